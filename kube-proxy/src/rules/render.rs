@@ -85,6 +85,9 @@ pub fn update(old: &RuleSet, new: &RuleSet, families: &[Family]) -> String {
             elements.difference_of(&set, &old.endpoints, &new.endpoints, own, |slot| {
                 format!("{} . {} . {}", slot.frontend.ip, slot.frontend.port, slot.index)
             });
+            let set = format!("allowed-{}", protocol.name());
+            let own = |(frontend, _): &&(Frontend, IpNet)| frontend.protocol == protocol;
+            elements.difference_of(&set, &old.allowed, &new.allowed, own, Key::text);
         }
         elements.difference("sticky-slots", &old.sticky_slots, &new.sticky_slots);
         elements.difference("sticky-endpoints", &old.sticky_endpoints, &new.sticky_endpoints);
@@ -93,7 +96,6 @@ pub fn update(old: &RuleSet, new: &RuleSet, families: &[Family]) -> String {
         elements.difference("cluster-ips", &old.cluster_ips, &new.cluster_ips);
         elements.difference("hairpin", &hairpin(old), &hairpin(new));
         elements.difference("restricted", &old.restricted, &new.restricted);
-        elements.difference("allowed", &old.allowed, &new.allowed);
         elements.difference("pod-network", &old.pod_network, &new.pod_network);
         elements.difference("local-pods", &old.local_pods, &new.local_pods);
         text.push_str(&elements.deleted);
@@ -157,10 +159,13 @@ const SETS: &[(&str, &str, &str)] = &[
     ("set", "cluster-ips", "type ADDR;"),
     ("set", "hairpin", "type ADDR . ADDR;"),
     ("set", "restricted", "type ADDR . inet_proto . inet_service;"),
+    // In the key of a set of ranges nft 1.0.6 has the one byte of the protocol swapped, which newer kernels refuse; hence a set a protocol.
+    ("set", "allowed-tcp", "type ADDR . inet_service . ADDR; flags interval;"),
+    ("set", "allowed-udp", "type ADDR . inet_service . ADDR; flags interval;"),
     (
         "set",
-        "allowed",
-        "type ADDR . inet_proto . inet_service . ADDR; flags interval;",
+        "allowed-sctp",
+        "type ADDR . inet_service . ADDR; flags interval;",
     ),
     ("set", "pod-network", "type ADDR; flags interval;"),
     ("set", "local-pods", "type ADDR; flags interval;"),
@@ -209,7 +214,11 @@ const BASE_CHAINS: &[(&str, &str, &[&str])] = &[
     (
         "restrict",
         "",
-        &["FRONTEND @restricted FRONTEND . IP saddr != @allowed drop"],
+        &[
+            "FRONTEND @restricted IP daddr . tcp dport . IP saddr != @allowed-tcp drop",
+            "FRONTEND @restricted IP daddr . udp dport . IP saddr != @allowed-udp drop",
+            "FRONTEND @restricted IP daddr . sctp dport . IP saddr != @allowed-sctp drop",
+        ],
     ),
     (
         "refuse",
@@ -477,7 +486,7 @@ impl Key for (Frontend, IpNet) {
         self.0.family()
     }
     fn text(&self) -> String {
-        format!("{} . {}", self.0.text(), self.1)
+        format!("{} . {} . {}", self.0.ip, self.0.port, self.1)
     }
 }
 
