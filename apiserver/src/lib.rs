@@ -416,7 +416,11 @@ async fn open(
         raft.vault = keys;
     }
     raft.registry = metrics.registry.clone();
-    let store = Arc::new(RaftStore::start(raft).await?);
+    let store = RaftStore::start(raft).await.map_err(|error| match error.remedy() {
+        Some(remedy) => anyhow::anyhow!("{error}; {remedy}"),
+        None => error.into(),
+    })?;
+    let store = Arc::new(store);
     Ok((store.clone(), Some(store)))
 }
 

@@ -57,6 +57,17 @@ pub enum StartError {
 }
 
 impl StartError {
+    /// What the operator can do, where the error does not say so itself.
+    pub fn remedy(&self) -> Option<&'static str> {
+        let Self::Damaged { path, .. } = self else { return None };
+        Some(match path.ends_with(super::restore::FILE) {
+            true => "run `keelson restore` again",
+            false => {
+                "check the disk; where other API servers run, empty the data folder and this one joins them again, else `keelson restore` a backup"
+            }
+        })
+    }
+
     pub(super) fn damaged(path: &Path, what: impl Into<String>) -> Self {
         Self::Damaged {
             path: path.to_owned(),

@@ -234,10 +234,8 @@ fn is_leaving(id: u64, own: &Membership) -> bool {
 /// Keeps this member's place in the cluster for as long as it runs.
 pub(super) async fn keep_place(node: Arc<Node>, me: Member) {
     while !node.is_stopping() {
-        let (own, leader) = {
-            let server = node.server.borrow();
-            (server.membership_config.membership().clone(), server.current_leader)
-        };
+        let own = node.server.borrow().membership_config.membership().clone();
+        let leader = node.leader_id();
         let place = if own.nodes().next().is_none() || leader.is_some() && has_place(node.id, &me, &own) {
             Place::Kept
         } else if leader == Some(node.id) && !is_leaving(node.id, &own) {

@@ -15,10 +15,6 @@ pub(super) fn note(node: &Node) -> bool {
     let is_news = !node.full.swap(true, Ordering::AcqRel);
     if is_news {
         tracing::warn!(folder = %node.log.dir().display(), "no room for the log: make room on this disk");
-        // Nobody stands against the only member.
-        if !node.log.status().is_sole_voter() {
-            node.raft.runtime_config().elect(false);
-        }
     }
     is_news
 }
@@ -49,7 +45,6 @@ pub(super) async fn look_for_room(node: Arc<Node>) {
         }
         if node.log.reserve_segment().is_ok() {
             node.full.store(false, Ordering::Release);
-            node.raft.runtime_config().elect(!node.leaving.load(Ordering::Acquire));
             tracing::info!(folder = %node.log.dir().display(), "there is room for the log again");
         } else if node.leader() == Leader::Here {
             // The others may have had none either when this one was to hand over.

@@ -12,6 +12,8 @@ use super::files::{At, StartError};
 
 /// The file that holds the number, in decimal.
 const FILE: &str = "member";
+/// The same once more, with a checksum. Earlier versions know only the first file, and may write another number there.
+const COPY: &str = "member.copy";
 /// The file that holds the text of the last recovery.
 const RECOVERED: &str = "recovered";
 /// Numbers below were given by `--raft-id`.
@@ -29,10 +31,20 @@ pub(super) fn of_folder(disk: &dyn Disk, dir: &Path, given: u64, has_state: bool
     let path = dir.join(FILE);
     match disk.read(&path) {
         Ok(text) => {
+            let copy = read_copy(disk, dir);
+            if let Some(id) = copy.filter(|id| differ_in_one_byte(format!("{id}\n").as_bytes(), &text)) {
+                tracing::warn!(path = %path.display(), "the file was damaged and is written anew; check this machine's disk");
+                return renew(disk, dir, id);
+            }
             let text = String::from_utf8(text).unwrap_or_default();
             let id = text.strip_suffix('\n').and_then(|id| id.parse().ok());
-            id.filter(|id| *id > 0)
-                .ok_or_else(|| StartError::damaged(&path, "it holds no member's number"))
+            let id = id.filter(|id| *id > 0);
+            let id = id.ok_or_else(|| StartError::damaged(&path, "it holds no member's number"))?;
+            if copy != Some(id) {
+                // On a full disk a later start writes it.
+                let _ = replace(disk, dir, COPY, &with_checksum(id));
+            }
+            Ok(id)
         }
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
             match (has_log(disk, dir)?, has_state) {
@@ -46,6 +58,21 @@ pub(super) fn of_folder(disk: &dyn Disk, dir: &Path, given: u64, has_state: bool
     }
 }
 
+fn with_checksum(id: u64) -> String {
+    format!("{id} {:08x}\n", crc32c::crc32c(&id.to_le_bytes()))
+}
+
+fn read_copy(disk: &dyn Disk, dir: &Path) -> Option<u64> {
+    let text = String::from_utf8(disk.read(&dir.join(COPY)).ok()?).ok()?;
+    let id = text.split_once(' ')?.0.parse().ok()?;
+    (text == with_checksum(id)).then_some(id)
+}
+
+/// Numbers are drawn by chance: two that are so alike are one.
+fn differ_in_one_byte(one: &[u8], other: &[u8]) -> bool {
+    one.len() == other.len() && one.iter().zip(other).filter(|(a, b)| a != b).count() == 1
+}
+
 fn has_log(disk: &dyn Disk, dir: &Path) -> Result<bool, StartError> {
     let files = disk.list(dir).at("list", dir)?;
     // Not the vote: a start that failed for want of the log leaves one.
@@ -54,6 +81,7 @@ fn has_log(disk: &dyn Disk, dir: &Path) -> Result<bool, StartError> {
 
 /// Gives the folder another number, durably.
 pub(super) fn renew(disk: &dyn Disk, dir: &Path, id: u64) -> Result<u64, StartError> {
+    replace(disk, dir, COPY, &with_checksum(id))?;
     replace(disk, dir, FILE, &format!("{id}\n"))?;
     Ok(id)
 }
@@ -123,5 +151,21 @@ mod tests {
             let refusal = of_folder(&LocalDisk, dir.path(), 1, false).unwrap_err().to_string();
             assert!(refusal.contains("/member is damaged"), "{text:?}: {refusal}");
         }
+    }
+
+    #[test]
+    fn a_flipped_bit_makes_no_other_member_but_an_earlier_version_may() {
+        let dir = tempfile::tempdir().unwrap();
+        let number = || of_folder(&LocalDisk, dir.path(), 1, true).unwrap();
+        std::fs::write(dir.path().join(FILE), "2\n").unwrap();
+        assert_eq!(number(), 2);
+        for file in [FILE, COPY, FILE] {
+            let mut text = std::fs::read(dir.path().join(file)).unwrap();
+            text[0] ^= 1;
+            std::fs::write(dir.path().join(file), text).unwrap();
+            assert_eq!(number(), 2, "{file}");
+        }
+        std::fs::write(dir.path().join(FILE), "4711081547110815\n").unwrap();
+        assert_eq!(number(), 4_711_081_547_110_815);
     }
 }

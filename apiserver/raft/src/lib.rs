@@ -11,6 +11,7 @@ mod batcher;
 mod codec;
 pub mod database;
 pub mod disk;
+mod election;
 mod files;
 mod formation;
 mod full;
@@ -73,6 +74,8 @@ pub use self::types::Member;
 
 /// Pause before something that needs the leader is tried again.
 const RETRY: Duration = Duration::from_millis(50);
+/// How long a member may take to have entries on its disk, before they are sent again.
+const APPEND: Duration = Duration::from_secs(1);
 
 /// How a member runs.
 #[derive(Clone)]
@@ -149,16 +152,19 @@ impl RaftConfig {
             election_timeout_min: millis(self.election.0),
             election_timeout_max: millis(self.election.1),
             install_snapshot_timeout: 600_000,
-            // Not before there was time to hear the leader: see `tasks::stand`.
+            // Both are up to `election`.
+            enable_heartbeat: false,
             enable_elect: false,
             // The maintenance task decides: openraft does not survive a snapshot that finds the disk full.
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: self.keep_entries,
             ..Config::default()
         };
-        Ok(Arc::new(
-            config.validate().map_err(|e| StartError::Raft(e.to_string()))?,
-        ))
+        Ok(Arc::new(Config {
+            // Without its heartbeats this is only how long it waits for an answer.
+            heartbeat_interval: millis(APPEND),
+            ..config.validate().map_err(|e| StartError::Raft(e.to_string()))?
+        }))
     }
 }
 
@@ -204,8 +210,7 @@ impl RaftStore {
         let factory = NetworkFactory {
             peers: Peers::new(config.ways.clone()),
             node_id: id,
-            disk: config.disk.clone(),
-            vault: config.vault.clone(),
+            snapshots: state_machine.snapshots.clone(),
         };
         let peers = factory.peers.clone();
         let (raft_log, raft_machine) = (log.clone(), state_machine.clone());
@@ -219,6 +224,7 @@ impl RaftStore {
             id,
             member: config.member.clone(),
             server: raft.server_metrics(),
+            given_up: tokio::sync::watch::Sender::new(None),
             raft,
             log,
             state_machine,
@@ -246,7 +252,7 @@ impl RaftStore {
             .set_membership(&membership.await.map_err(|e| StartError::Raft(e.to_string()))?);
         runtime.spawn(batcher::run(node.clone(), proposed));
         runtime.spawn(reads::run(node.clone(), reading));
-        runtime.spawn(tasks::stand(node.clone(), config.election.1));
+        runtime.spawn(election::run(node.clone(), config.heartbeat, config.election));
         runtime.spawn(tasks::tell_leader(node.clone()));
         runtime.spawn(tasks::try_reads(node.clone()));
         runtime.spawn(tasks::settle_members(node.clone()));
@@ -384,7 +390,6 @@ impl RaftStore {
     async fn leave(&self) {
         // Whatever happens to the others, this one does not stand any more.
         self.node.leaving.store(true, Ordering::Release);
-        self.node.raft.runtime_config().elect(false);
         if !self.is_leader() || self.node.log.status().is_sole_voter() {
             return;
         }

@@ -18,7 +18,6 @@ use openraft::storage::Snapshot;
 use parking_lot::Mutex;
 use proto::raft as pb;
 use proto::raft::raft_client::RaftClient;
-use store::vault::Vault;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tonic::body::Body;
@@ -28,8 +27,8 @@ use tower::ServiceExt;
 use tower::util::BoxCloneSyncService;
 
 use super::codec::Malformed;
-use super::disk::{Disk, Mode, apart};
-use super::snapshot::{self, meta_to_pb};
+use super::disk::{Mode, apart};
+use super::snapshot::{self, Snapshots, meta_to_pb};
 use super::types::{self, Member, TypeConfig, Vote};
 
 /// The largest message between members, bytes: a batch and what openraft puts beside it.
@@ -148,7 +147,7 @@ impl Peers {
     }
 
     /// Notes how a call to a member ended, and says so when that is news.
-    fn note(&self, id: u64, member: &Member, failure: Option<&str>) {
+    pub(super) fn note(&self, id: u64, member: &Member, failure: Option<&str>) {
         if !self.silent.lock().news(id, failure.is_some(), Instant::now()) {
             return;
         }
@@ -195,8 +194,7 @@ pub struct Network {
     node_id: u64,
     target: u64,
     member: Member,
-    disk: Arc<dyn Disk>,
-    vault: Arc<dyn Vault>,
+    snapshots: Arc<Snapshots>,
 }
 
 /// Makes [`Network`]s.
@@ -204,8 +202,7 @@ pub struct Network {
 pub struct NetworkFactory {
     pub(super) peers: Peers,
     pub(super) node_id: u64,
-    pub(super) disk: Arc<dyn Disk>,
-    pub(super) vault: Arc<dyn Vault>,
+    pub(super) snapshots: Arc<Snapshots>,
 }
 
 impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
@@ -216,8 +213,7 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
             peers: self.peers.clone(),
             node_id: self.node_id,
             target,
-            disk: self.disk.clone(),
-            vault: self.vault.clone(),
+            snapshots: self.snapshots.clone(),
             member: node.clone(),
         }
     }
@@ -322,11 +318,12 @@ impl RaftNetwork<TypeConfig> for Network {
         let mut open = meta_to_pb(&snapshot.meta);
         open.vote = Some(types::vote_to_pb(&vote));
         // Decrypted it is not longer.
-        let file = self.disk.open(&path, Mode::Read);
+        let disk = self.snapshots.disk();
+        let file = disk.open(&path, Mode::Read);
         open.length = file.and_then(|file| file.size()).map_err(|e| NetworkError::new(&e))?;
-        let sender = snapshot::Sender::open(&*self.disk, path, self.vault.clone());
+        let sender = snapshot::Sender::open(&**disk, path, self.snapshots.vault().clone());
         let sender = sender.map_err(|e| NetworkError::new(&e))?;
-        let parts = parts(self.disk.clone(), open, sender);
+        let parts = parts(self.snapshots.clone(), open, sender);
         let mut client = self.client()?;
         tokio::select! {
             closed = cancel => Err(closed.into()),
@@ -341,19 +338,19 @@ impl RaftNetwork<TypeConfig> for Network {
 
 /// The messages of a snapshot, read as they are sent. Where it cannot be read the receiver misses bytes and refuses.
 fn parts(
-    disk: Arc<dyn Disk>,
+    snapshots: Arc<Snapshots>,
     open: pb::SnapshotOpen,
     sender: snapshot::Sender,
 ) -> impl Stream<Item = pb::InstallSnapshotRequest> + Send + 'static {
     use pb::install_snapshot_request::Part;
     let pieces = stream::unfold(sender, move |mut sender| {
-        let disk = disk.clone();
+        let snapshots = snapshots.clone();
         async move {
-            let read = apart(&disk, move || (sender.next(), sender)).await;
+            let read = apart(snapshots.disk(), move || (sender.next(), sender)).await;
             let (piece, sender) = read
                 .inspect_err(|error| tracing::warn!(%error, "the snapshot is not sent"))
                 .ok()?;
-            let piece = piece.inspect_err(|error| tracing::warn!(%error, "cannot read the snapshot to send"));
+            let piece = piece.inspect_err(|error| snapshots.note_damage(error));
             Some((Bytes::from(piece.ok()??), sender))
         }
     });

@@ -17,7 +17,7 @@ use super::log::LogStore;
 use super::metrics::RaftMetrics;
 use super::network::Peers;
 use super::state_machine::StateMachine;
-use super::types::{Member, Raft};
+use super::types::{Member, Raft, Vote};
 
 /// How long a request waits for a leader and for its answer.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -39,6 +39,8 @@ pub(super) struct Node {
     pub(super) member: Member,
     pub(super) raft: Raft,
     pub(super) server: watch::Receiver<RaftServerMetrics<u64, Member>>,
+    /// The vote whose leader has been silent for too long. For openraft it leads until somebody stands against it.
+    pub(super) given_up: watch::Sender<Option<Vote>>,
     pub(super) log: LogStore,
     pub(super) state_machine: StateMachine,
     pub(super) peers: Peers,
@@ -86,25 +88,58 @@ pub(super) enum Leader {
 impl Node {
     /// Who leads, as far as this member knows.
     pub(super) fn leader(&self) -> Leader {
-        leader_in(&self.server.borrow(), self.id)
+        let given_up = *self.given_up.borrow();
+        let server = self.server.borrow();
+        match given_up == Some(server.vote) {
+            true => Leader::Unknown,
+            false => leader_in(&server, self.id),
+        }
+    }
+
+    /// The number of who leads.
+    pub(super) fn leader_id(&self) -> Option<u64> {
+        match self.leader() {
+            Leader::Here => Some(self.id),
+            Leader::At(id, _) => Some(id),
+            Leader::Unknown => None,
+        }
+    }
+
+    /// Notes whose leader has been silent for too long.
+    pub(super) fn give_up(&self, vote: Option<Vote>) {
+        self.given_up
+            .send_if_modified(|known| std::mem::replace(known, vote) != vote);
+    }
+
+    /// Waits until this holds of who leads; none once Raft has stopped.
+    pub(super) async fn wait_until(&self, holds: impl Fn(&Leader) -> bool) -> Option<Leader> {
+        let (mut server, mut given_up) = (self.server.clone(), self.given_up.subscribe());
+        loop {
+            let leader = self.leader();
+            if holds(&leader) {
+                return Some(leader);
+            }
+            tokio::select! {
+                changed = server.changed() => changed.ok()?,
+                changed = given_up.changed() => changed.ok()?,
+            }
+        }
     }
 
     /// Waits for somebody to lead.
     pub(super) async fn wait_for_leader(&self, deadline: Instant) -> Result<Leader, StoreError> {
-        let mut server = self.server.clone();
-        let known = server.wait_for(|m| leader_in(m, self.id) != Leader::Unknown);
-        match tokio::time::timeout_at(deadline, known).await {
-            Ok(Ok(metrics)) => Ok(leader_in(&metrics, self.id)),
-            Ok(Err(_)) => Err(StoreError::Unavailable("raft has stopped".into())),
+        match tokio::time::timeout_at(deadline, self.wait_until(|leader| *leader != Leader::Unknown)).await {
+            Ok(Some(leader)) => Ok(leader),
+            Ok(None) => Err(StoreError::Unavailable("raft has stopped".into())),
             Err(_) => Err(StoreError::Unavailable("no leader".into())),
         }
     }
 
-    /// Returns when `leader` does not lead any more, as far as this member knows.
+    /// Returns when the other member `leader` does not lead any more, as far as this one knows.
     pub(super) async fn has_lost(&self, leader: u64) {
-        let mut server = self.server.clone();
         // Where raft has stopped nobody leads.
-        let _ = server.wait_for(|m| m.current_leader != Some(leader)).await;
+        self.wait_until(|now| !matches!(now, Leader::At(id, _) if *id == leader))
+            .await;
     }
 
     /// Notes that a leader of another cluster counts on the member that was here.

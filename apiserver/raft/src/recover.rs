@@ -23,7 +23,7 @@ use super::disk::{Disk, Mode, Stream, apart};
 use super::files::{At, StartError};
 use super::formation::{Answer, Known, ask};
 use super::network::Peers;
-use super::types::{Member, Membership};
+use super::types::{Member, Membership, is_majority};
 use super::{Opened, RaftConfig, backup, identity, restore};
 
 /// The texts that were followed stand under keys that no kind has: the group of one has a dot.
@@ -77,9 +77,7 @@ fn is_alive(id: u64, me: &Member, membership: &Membership, answers: &[Answer]) -
         }
         there.insert(reply.node_id);
     }
-    let configs = membership.get_joint_config();
-    let majority = |voters: &BTreeSet<u64>| voters.intersection(&there).count() > voters.len() / 2;
-    let can_elect = there.len() > 1 && configs.iter().all(majority);
+    let can_elect = there.len() > 1 && is_majority(membership, &there);
     can_elect.then(|| "most servers of the cluster answer".to_owned())
 }
 

@@ -394,6 +394,12 @@ impl Opened {
     /// of a file in any order, and one that it did not get to is still full of zeros.
     fn refuse_lost_records(&self, rest: &Bytes) -> Result<(), StartError> {
         let next = self.segment.next();
+        if has_flipped_bit(self.segment.first, rest, self.segment.end as usize) {
+            return Err(StartError::damaged(
+                &self.segment.path,
+                format!("entry {next} has a bad checksum"),
+            ));
+        }
         let mut later = (1..rest.len().saturating_sub(RECORD_HEADER)).filter_map(|at| {
             let mut index = rest.slice(at + RECORD_HEADER..);
             let plausible = codec::number(&mut index).is_ok_and(|i| i > next && i < next + 10_000);
@@ -423,6 +429,31 @@ fn has_lost_sector(bytes: &[u8], position: usize) -> bool {
     let ends = (0..=bytes.len()).filter(|at| *at > 0 && (position + at).is_multiple_of(SECTOR));
     let mut sectors = ends.map(|end| &bytes[end.saturating_sub(SECTOR)..end]);
     sectors.any(|sector| sector.iter().all(|byte| *byte == 0))
+}
+
+/// Whether `bytes`, which lie at `position` in a file, begin with a record that is whole but for one bit. No write that was cut off leaves that, so it may have been
+/// acknowledged, even where it is the last one and the mark has not heard of it.
+fn has_flipped_bit(first: u64, bytes: &[u8], position: usize) -> bool {
+    /// That of CRC-32C, lowest bit first.
+    const POLYNOMIAL: u32 = 0x82f6_3b78;
+    let Some((header, rest)) = bytes.split_first_chunk::<RECORD_HEADER>() else {
+        return false;
+    };
+    let header = u64::from_le_bytes(*header);
+    let (length, crc) = (header as u32, (header >> 32) as u32);
+    let difference = |length: u32| {
+        let payload = rest.get(..length as usize).filter(|payload| !payload.is_empty())?;
+        let end = (position + RECORD_HEADER + payload.len()).next_multiple_of(SECTOR) - position;
+        let is_torn = has_lost_sector(&bytes[..end.min(bytes.len())], position);
+        (!is_torn).then(|| checksum(first, payload) ^ crc)
+    };
+    // What one bit does to a checksum depends on its distance from the end alone: first those of the checksum itself, then the payload's.
+    let effects = std::iter::successors(Some(1u32 << 31), |effect| {
+        Some((effect >> 1) ^ ((effect & 1) * POLYNOMIAL))
+    });
+    let mut effects = effects.take(32 + 8 * length as usize);
+    difference(length).is_some_and(|difference| effects.any(|effect| effect == difference))
+        || (0..32).any(|bit| difference(length ^ (1 << bit)) == Some(0))
 }
 
 fn checksum(first: u64, payload: &[u8]) -> u32 {
@@ -542,4 +573,35 @@ fn parse_header(content: &[u8]) -> Option<(u64, Option<LogId>)> {
         _ => None,
     };
     (header(first, prev) == *found).then_some((first, prev))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flipped_bit_is_told_from_a_write_that_was_cut_off() {
+        let payload = [1; 505];
+        let mut file = [
+            &505u32.to_le_bytes()[..],
+            &checksum(7, &payload).to_le_bytes(),
+            &payload,
+        ]
+        .concat();
+        let bits = file.len() * 8;
+        file.resize(4 * SECTOR, 0);
+        for bit in 0..bits {
+            let mut flipped = file.clone();
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            assert!(has_flipped_bit(7, &flipped, 100), "bit {bit}");
+        }
+        // At the beginning of a sector, all that the record has in the next one is a single bit.
+        for position in [0, 100, 511] {
+            for lost in [0..SECTOR - position, SECTOR - position..file.len()] {
+                let mut torn = file.clone();
+                torn[lost].fill(0);
+                assert!(!has_flipped_bit(7, &torn, position), "at {position}");
+            }
+        }
+    }
 }

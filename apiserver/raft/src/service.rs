@@ -25,7 +25,7 @@ use super::node::{Leader, Node, REQUEST_TIMEOUT, not_leader};
 use super::segment::RECORD_OVERHEAD;
 use super::snapshot::{self, Receiver, Snapshots};
 use super::types::{self, LogId, Member, entry_size};
-use super::{full, identity, reads};
+use super::{election, full, identity, reads};
 
 /// The Raft service of one member.
 #[derive(Debug, Clone)]
@@ -250,6 +250,7 @@ impl RaftService for Service {
         Ok(Response::new(pb::VoteReply {
             vote: Some(types::vote_to_pb(&reply.vote)),
             vote_granted: reply.vote_granted,
+            is_led: election::is_led(&self.node).await,
             last_log_id: reply.last_log_id.as_ref().map(types::log_id_to_pb),
         }))
     }
@@ -401,12 +402,11 @@ impl Service {
     }
 
     fn members(&self) -> pb::MembersReply {
+        let leader = self.node.leader_id();
         let metrics = self.node.server.borrow();
         let membership = metrics.membership_config.membership();
         // One that is cut off decides nothing.
-        let leader = metrics
-            .current_leader
-            .filter(|leader| *leader != self.node.id || self.node.is_followed());
+        let leader = leader.filter(|leader| *leader != self.node.id || self.node.is_followed());
         pb::MembersReply {
             members: membership
                 .nodes()

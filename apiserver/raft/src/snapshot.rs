@@ -7,6 +7,7 @@
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
@@ -36,6 +37,8 @@ pub(super) struct Snapshots {
     current: Mutex<Option<(SnapshotMeta, PathBuf)>>,
     /// Held while the current one changes: it is written by one task and received by another.
     changing: Mutex<()>,
+    /// Whether the current one was found unreadable.
+    is_damaged: AtomicBool,
 }
 
 /// What a snapshot says of itself.
@@ -76,6 +79,7 @@ impl Snapshots {
                 vault,
                 current: Mutex::new(current),
                 changing: Mutex::default(),
+                is_damaged: AtomicBool::default(),
             },
             damage,
         ))
@@ -99,6 +103,17 @@ impl Snapshots {
 
     pub(super) fn last_log_id(&self) -> Option<LogId> {
         self.current.lock().as_ref().and_then(|(meta, _)| meta.last_log_id)
+    }
+
+    /// The newest one could not be read, so no other member can get it.
+    pub(super) fn note_damage(&self, error: &StartError) {
+        if !self.is_damaged.swap(true, Ordering::AcqRel) {
+            tracing::warn!(%error, "the snapshot is written anew from memory; check this machine's disk");
+        }
+    }
+
+    pub(super) fn is_damaged(&self) -> bool {
+        self.is_damaged.load(Ordering::Acquire)
     }
 
     /// Bytes of the newest one.
@@ -162,6 +177,7 @@ impl Snapshots {
         }
         let path = self.keep(file, meta)?;
         *self.current.lock() = Some((meta.clone(), path.clone()));
+        self.is_damaged.store(false, Ordering::Release);
         for old in self.disk.list(&self.dir)? {
             if old < path && old.extension().is_some_and(|e| e == "snap") {
                 self.disk.remove_if_present(&old)?;
@@ -228,10 +244,7 @@ pub(super) fn read(
     mut each: impl FnMut(Entry),
 ) -> Result<Head, StartError> {
     let mut file = BufReader::with_capacity(BLOCK, Stream::open(disk, path, Mode::Read).at("open", path)?);
-    let mut magic = [0; 8];
-    if file.read_exact(&mut magic).is_err() || magic != MAGIC {
-        return Err(StartError::damaged(path, "not a snapshot"));
-    }
+    read_magic(&mut file, path)?;
     let damaged = |Malformed| StartError::damaged(path, "a block is malformed");
     let mut first = read_block(&mut file, path)?;
     let (head, count) = parse_head(&mut first).map_err(damaged)?;
@@ -343,8 +356,8 @@ impl Sender {
         }
         let mut out = Vec::new();
         if !self.begun {
-            out.resize(MAGIC.len(), 0);
-            self.file.read_exact(&mut out).at("read", &self.path)?;
+            read_magic(&mut self.file, &self.path)?;
+            out.extend(MAGIC);
             framed(&read_block(&mut self.file, &self.path)?, &mut out);
             self.begun = true;
             return Ok(Some(out));
@@ -414,6 +427,14 @@ impl Receiver {
     pub(super) fn is_complete(&self) -> bool {
         self.waiting.is_empty()
     }
+}
+
+fn read_magic(file: &mut impl Read, path: &Path) -> Result<(), StartError> {
+    let mut magic = [0; 8];
+    if file.read_exact(&mut magic).is_err() || magic != MAGIC {
+        return Err(StartError::damaged(path, "not a snapshot"));
+    }
+    Ok(())
 }
 
 fn read_block(file: &mut impl Read, path: &Path) -> Result<Bytes, StartError> {

@@ -316,10 +316,12 @@ fn encode_head(tally: Tally, point: &Point) -> Vec<u8> {
     codec::put_number(&mut out, tally.sum);
     codec::put_number(&mut out, point.revision);
     codec::put_bytes(&mut out, &meta_to_pb(&meta).encode_to_vec());
+    out.extend(crc32c::crc32c(&out).to_le_bytes());
     out
 }
 
-fn decode_head(mut input: Bytes) -> Result<(Tally, Point), Malformed> {
+fn decode_head(record: Bytes) -> Result<(Tally, Point), Malformed> {
+    let mut input = record.clone();
     let tally = Tally {
         count: codec::number(&mut input)?,
         sum: codec::number(&mut input)?,
@@ -327,6 +329,10 @@ fn decode_head(mut input: Bytes) -> Result<(Tally, Point), Malformed> {
     let revision = codec::number(&mut input)?;
     let meta = proto::raft::SnapshotOpen::decode(codec::bytes(&mut input)?).map_err(|_| Malformed)?;
     let meta = meta_from_pb(meta)?;
+    // Earlier versions write no checksum, and pass over one.
+    if !input.is_empty() && *input != crc32c::crc32c(&record[..record.len() - input.len()]).to_le_bytes() {
+        return Err(Malformed);
+    }
     Ok((
         tally,
         Point {
@@ -453,5 +459,32 @@ mod tests {
         let restored = restored.expect("the state is trusted");
         assert_eq!((restored.entries.len(), restored.point.revision), (PORTION * 3 + 1, 2));
         assert!(restored.entries.iter().all(|entry| *entry.value == *b"new"));
+    }
+
+    #[test]
+    fn no_flipped_bit_changes_the_point_of_a_state() {
+        let head = encode_head(
+            Tally::default(),
+            &Point {
+                revision: 4711,
+                ..Point::default()
+            },
+        );
+        let revision = |head: &[u8]| {
+            decode_head(Bytes::copy_from_slice(head))
+                .ok()
+                .map(|(_, point)| point.revision)
+        };
+        assert_eq!(revision(&head), Some(4711));
+        assert_eq!(
+            revision(&head[..head.len() - 4]),
+            Some(4711),
+            "as earlier versions write it"
+        );
+        for bit in 0..head.len() * 8 {
+            let mut flipped = head.clone();
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(revision(&flipped), None, "bit {bit}");
+        }
     }
 }

@@ -25,15 +25,6 @@ const READ: Duration = Duration::from_millis(400);
 /// Pause after a snapshot that failed.
 const SNAPSHOT_RETRY: Duration = Duration::from_secs(10);
 
-/// Lets the member stand for election from some time after its start on. openraft would have it stand at once, and where somebody leads, its
-/// higher term would end that leadership.
-pub(super) async fn stand(node: Arc<Node>, after: Duration) {
-    tokio::time::sleep(after).await;
-    if !node.leaving.load(Ordering::Acquire) {
-        node.raft.runtime_config().elect(true);
-    }
-}
-
 /// Reads time and again, so that this member knows whether it can: who leads, and who answers, may not be known here, and calls may get through in one
 /// direction only.
 pub(super) async fn try_reads(node: Arc<Node>) {
@@ -122,7 +113,7 @@ pub(super) async fn maintain(node: Arc<Node>, limits: Limits) {
         let snapshots = &node.state_machine.snapshots;
         let covered = snapshots.last_log_id().map_or(0, |l| l.index);
         let entries = applied - covered.min(applied);
-        if !limits.are_reached(entries, appended - bytes_at_last, || snapshots.size()) {
+        if !snapshots.is_damaged() && !limits.are_reached(entries, appended - bytes_at_last, || snapshots.size()) {
             continue;
         }
         match take_snapshot(&node).await {
@@ -146,11 +137,11 @@ pub(super) async fn take_snapshot(node: &Arc<Node>) -> io::Result<()> {
 
 fn update_gauges(node: &Node) {
     let number = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
-    let server = node.server.borrow();
+    let leader = node.leader();
     let metrics = &node.metrics;
-    metrics.term.set(number(server.vote.leader_id.term));
-    metrics.has_leader.set(i64::from(server.current_leader.is_some()));
-    metrics.is_leader.set(i64::from(server.current_leader == Some(node.id)));
+    metrics.term.set(number(node.server.borrow().vote.leader_id.term));
+    metrics.has_leader.set(i64::from(leader != Leader::Unknown));
+    metrics.is_leader.set(i64::from(leader == Leader::Here));
     metrics.last_index.set(number(node.log.last().map_or(0, |l| l.index)));
     metrics
         .applied_index
@@ -162,27 +153,23 @@ fn update_gauges(node: &Node) {
 
 /// Says who leads, each time that changes.
 pub(super) async fn tell_leader(node: Arc<Node>) {
-    let mut server = node.server.clone();
-    let mut told = None;
-    while server.changed().await.is_ok() {
-        if node.leader() == Leader::Unknown {
-            // Between two leaders there is nothing to tell.
-            let known = server.wait_for(|m| m.current_leader.is_some());
-            drop(tokio::time::timeout(ELECTION, known).await);
-        }
+    let mut told = Leader::Unknown;
+    while node.wait_until(|leader| *leader != told).await.is_some() {
+        // Between two leaders there is nothing to tell.
+        drop(node.wait_for_leader(Instant::now() + ELECTION).await);
         let leader = node.leader();
-        if told.as_ref() == Some(&leader) {
+        if told == leader || node.is_stopping() {
+            told = leader;
             continue;
         }
         match &leader {
             Leader::Here => tracing::info!("this server leads now"),
             Leader::At(_, member) => tracing::info!(leader = member.name, "another server leads now"),
-            Leader::Unknown if told.is_some() => tracing::warn!(
+            Leader::Unknown => tracing::warn!(
                 "no API server leads: most of them must run and reach one another; --raft-recover is for when they are lost for good"
             ),
-            Leader::Unknown => {}
         }
-        told = Some(leader);
+        told = leader;
     }
 }
 

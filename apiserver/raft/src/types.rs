@@ -191,3 +191,9 @@ pub(super) fn is_settled_voter(membership: &Membership, id: u64) -> bool {
     let configs = membership.get_joint_config();
     !configs.is_empty() && configs.iter().all(|config| config.contains(&id))
 }
+
+/// Whether these members can decide: during a change, most of the old voters and most of the new ones.
+pub(super) fn is_majority(membership: &Membership, members: &BTreeSet<u64>) -> bool {
+    let mut configs = membership.get_joint_config().iter();
+    configs.all(|voters| voters.intersection(members).count() > voters.len() / 2)
+}

@@ -115,6 +115,9 @@ pub struct VoteReply {
     pub vote_granted: bool,
     #[prost(message, optional, tag = "3")]
     pub last_log_id: ::core::option::Option<LogId>,
+    /// Whether the member leads, or has heard of its leader of late.
+    #[prost(bool, tag = "4")]
+    pub is_led: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SnapshotOpen {

@@ -140,6 +140,7 @@ impl Clients {
                     let _asked = asked;
                     let answer = tokio::time::timeout(PATIENCE, store.transact(txn)).await;
                     if is_heard() {
+                        judge.lock().reached(store.revision());
                         note_write(&judge, &beliefs, &keys, &values, floor, answer.ok(), &at);
                     }
                 });
@@ -149,6 +150,7 @@ impl Clients {
                     let _asked = asked;
                     let answer = tokio::time::timeout(PATIENCE, store.get(&key, ReadAt::Latest)).await;
                     if let (true, Ok(Ok(entry))) = (is_heard(), answer) {
+                        judge.lock().reached(store.revision());
                         judge
                             .lock()
                             .sight(&key, entry.as_deref(), floor, &format!("a get at {at}"));

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use raft::database::{Change, Database, Table};
 use raft::disk::{Disk, DiskFile, Mode};
 use rand::rngs::StdRng;
+use rand::seq::IteratorRandom;
 use rand::{Rng, SeedableRng};
 
 /// What the kernel writes in any order, bytes.
@@ -60,6 +61,7 @@ struct Image {
     steps: BTreeMap<PathBuf, Vec<Step>>,
     files: BTreeMap<u64, Content>,
     next: u64,
+    is_rotten: bool,
 }
 
 /// How a process ends.
@@ -176,6 +178,43 @@ impl Machine {
             dirty: BTreeSet::new(),
         };
         state.image.files.insert(file, content);
+    }
+
+    /// Flips a bit of any file, and answers with its name.
+    pub fn flip(&self) -> Option<PathBuf> {
+        let State { image, dice, left, .. } = &mut *self.0.lock();
+        let image = left.as_mut().unwrap_or(image);
+        let (path, file) = image.names.iter().choose(dice)?;
+        let content = image.files.get_mut(file)?;
+        // Most of a segment is zeros, and what is first and last in a file is read in ways of its own.
+        let used = content.synced.iter().rposition(|byte| *byte != 0)? + 1;
+        let at = match dice.random_range(0..3) {
+            0 => dice.random_range(0..used.min(64)),
+            1 => dice.random_range(used.saturating_sub(32)..used),
+            _ => dice.random_range(0..used),
+        };
+        let bit = 1 << dice.random_range(0..8);
+        content.synced[at] ^= bit;
+        if let Some(byte) = content
+            .now
+            .get_mut(at)
+            .filter(|_| !content.dirty.contains(&(at / PAGE)))
+        {
+            *byte ^= bit;
+        }
+        image.is_rotten = true;
+        Some(path.clone())
+    }
+
+    /// Whether a bit was flipped since the disk was empty.
+    pub fn is_rotten(&self) -> bool {
+        self.0.lock().image.is_rotten
+    }
+
+    /// No process ends any more, and no call fails.
+    pub fn mend(&self) {
+        let mut state = self.0.lock();
+        (state.fuse, state.full, state.failing) = (None, false, 0);
     }
 
     pub fn changes(&self) -> u64 {

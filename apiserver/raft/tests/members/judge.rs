@@ -101,6 +101,11 @@ impl Judge {
         self.made
     }
 
+    /// A replica has got so far: it may answer before it has told of its last change.
+    pub fn reached(&mut self, revision: Revision) {
+        self.made = self.made.max(revision);
+    }
+
     /// Somebody wants to write this.
     pub fn want(&mut self, value: &str) {
         self.fates.insert(value.to_owned(), Fate::Open);

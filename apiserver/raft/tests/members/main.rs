@@ -36,8 +36,10 @@ const MINUTES: &str = "SIMULATION_MINUTES";
 const SEEDS: std::ops::Range<u64> = 0..6;
 /// Times of trouble in one run, each followed by calm.
 const ROUNDS: usize = 4;
+/// More of them, in which a disk flips bits.
+const ROTTING_ROUNDS: usize = 2;
 /// How long a majority that is whole may take until it writes, in milliseconds.
-const SOON: u64 = 10_000;
+const SOON: u64 = 2000;
 /// How long a server that reaches nobody may say that it is ready.
 const HONEST: u64 = 2000;
 /// How long it may take until all are in again.
@@ -60,6 +62,10 @@ struct Simulation {
     /// Nobody asks anything new.
     is_quiet: bool,
     slowest: u64,
+    /// The machine whose disk flips bits. Only one does, and nobody else loses data meanwhile: that is what a cluster outlives.
+    rotting: Option<usize>,
+    /// Whoever begins a cluster with a copy has seen to it that the clocks are right.
+    clocks_are_kept: bool,
 }
 
 impl Simulation {
@@ -115,14 +121,19 @@ impl Simulation {
             calm_since: u64::MAX,
             is_quiet: false,
             slowest: 0,
+            rotting: None,
+            clocks_are_kept: false,
             dice,
         }
     }
 
     fn start(&mut self, number: usize) {
-        let machine = &mut self.machines[number - 1];
-        if machine.process.is_none() {
-            machine.start(&self.network, &self.judge);
+        if self.machines[number - 1].process.is_none() {
+            // Some files are there only between a stop and a start.
+            if self.rotting == Some(number) && self.dice.random() {
+                self.rot();
+            }
+            self.machines[number - 1].start(&self.network, &self.judge);
         }
     }
 
@@ -169,7 +180,11 @@ impl Simulation {
             Order::Start(number) => self.start(number),
             Order::Recover(number, text) => self.machines[number - 1].flags.recover = Some(text),
             Order::Put(number, path, content) => self.machines[number - 1].disk.put(&path, content),
-            Order::Begin => self.judge.lock().begun += 1,
+            Order::Begin => {
+                self.judge.lock().begun += 1;
+                self.clocks_are_kept = true;
+                self.machines.iter_mut().for_each(|machine| machine.skew %= 300);
+            }
             Order::Accuse(why) => self.judge.lock().accuse(why),
         }
     }
@@ -204,6 +219,12 @@ impl Simulation {
                         machine.disk.empty();
                         machine.back_at = Some(chance::now());
                     }
+                }
+                Stage::Refused(why) if machine.disk.is_rotten() && why.contains("empty the data folder") => {
+                    tracing::info!(machine = number, why, "is emptied, as it says");
+                    machine.end(&self.network, End::Killed);
+                    machine.disk.empty();
+                    machine.back_at = Some(chance::now());
                 }
                 Stage::Refused(why) => {
                     tracing::info!(machine = number, why, "does not start");
@@ -286,7 +307,14 @@ impl Simulation {
             }
             14 => machine.disk.set_full(self.dice.random()),
             15 => machine.disk.set_failing([0, 30, 300][self.dice.random_range(0..3)]),
-            16 => machine.skew = self.dice.random_range(-300..300),
+            16 => {
+                const YEAR: i64 = 365 * 86_400_000;
+                let far = match self.clocks_are_kept {
+                    true => 300,
+                    false => [300, 3_600_000, 20 * YEAR][self.dice.random_range(0..3)],
+                };
+                machine.skew = self.dice.random_range(-far..far);
+            }
             17 | 18 => {
                 if let (Some(process), Some(store)) = (&machine.process, machine.store()) {
                     let is_short = self.dice.random();
@@ -300,7 +328,14 @@ impl Simulation {
                     });
                 }
             }
-            _ => {}
+            _ => self.rot(),
+        }
+    }
+
+    fn rot(&mut self) {
+        if let Some(number) = self.rotting {
+            let file = self.machines[number - 1].disk.flip();
+            tracing::info!(machine = number, ?file, "a bit flips");
         }
     }
 
@@ -310,7 +345,8 @@ impl Simulation {
         let end = chance::now() + self.dice.random_range(5_000..30_000);
         let plan_at = chance::now() + self.dice.random_range(0..20_000);
         let calmness = self.dice.random_range(20..500);
-        let mut has_plan = false;
+        let mut has_plan = self.rotting.is_some();
+        self.clocks_are_kept = false;
         while chance::now() < end {
             self.pass();
             if self.dice.random_ratio(1, calmness) {
@@ -356,10 +392,13 @@ impl Simulation {
     fn calm(&mut self) {
         tracing::info!("all is well from now on");
         self.calm_since = chance::now();
+        self.rotting = None;
         self.network.mend();
         for machine in &mut self.machines {
-            machine.disk.set_full(false);
-            machine.disk.set_failing(0);
+            machine.disk.mend();
+            if let Some(process) = &mut machine.process {
+                process.hang(0);
+            }
             machine.skew = 0;
             if machine.back_at.is_some() {
                 machine.back_at = Some(chance::now());
@@ -440,6 +479,13 @@ fn simulate(seed: u64) {
     (1..=simulation.machines.len()).for_each(|number| simulation.start(number));
     simulation.calm();
     for _ in 0..ROUNDS {
+        simulation.storm();
+        simulation.calm();
+    }
+    // Last, since a flipped bit may show long after.
+    let rotting = simulation.dice.random_range(1..=simulation.machines.len());
+    for _ in 0..ROTTING_ROUNDS {
+        simulation.rotting = Some(rotting);
         simulation.storm();
         simulation.calm();
     }

@@ -120,8 +120,6 @@ impl Machine {
             address: address(self.number),
         };
         let (network, from, lives) = (network.clone(), self.number, boot.lives.clone());
-        // openraft draws what is between them from a source of its own.
-        let patience = rand::random_range(700..800);
         let addresses = |numbers: &[usize]| numbers.iter().map(|number| address(*number)).collect();
         RaftConfig {
             founders: addresses(&self.flags.founders),
@@ -137,7 +135,6 @@ impl Machine {
                 Ok::<Way, tower::BoxError>(network.way(from, to, lives.clone()))
             }),
             disk: boot.clone(),
-            election: (Duration::from_millis(patience), Duration::from_millis(patience + 1)),
             // Small, so that every border is crossed often.
             segment_bytes: 96 << 10,
             snapshot_entries: 300,
@@ -181,6 +178,7 @@ impl Machine {
                         text = format!("{text}: {error}");
                         cause = error.source();
                     }
+                    text.extend(error.remedy());
                     *now.lock() = Stage::Refused(text);
                 }
             }

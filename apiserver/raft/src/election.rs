@@ -1,0 +1,140 @@
+//! When a member stands for election, and when a leader makes itself heard.
+//!
+//! openraft 0.9 has timers for both, and they are off. Its members stand whether or not they can win, so one that was cut off comes back with a higher term and ends
+//! a leadership that was well. Here a member asks first (Raft's pre-vote), with a vote so low that it changes nothing, which members of every version answer. And its
+//! interval of heartbeats is also how long an append may take, which is too short for a slow disk.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use proto::raft as pb;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::network::addressed;
+use super::node::{Leader, Node};
+use super::types::{self, LogId, Member, Vote};
+
+/// How often a member that has no leader looks for one.
+const LOOK: Duration = Duration::from_millis(50);
+/// Pause after the others would not have elected this member.
+const ASK_AGAIN: Duration = Duration::from_millis(150);
+
+/// Runs as long as Raft does. `patience` is drawn anew between the two for each election.
+pub(super) async fn run(node: Arc<Node>, heartbeat: Duration, (shortest, longest): (Duration, Duration)) {
+    let mut patience = rand::random_range(shortest..=longest);
+    while let Some((vote, silence)) = last_heard(&node).await {
+        if node.leader() == Leader::Here {
+            // Where Raft has stopped the next turn sees it.
+            let _ = node.raft.trigger().heartbeat().await;
+            sleep(heartbeat).await;
+            continue;
+        }
+        let lease = if vote.committed { longest } else { Duration::ZERO };
+        if let Some(left) = (lease + patience).checked_sub(silence).filter(|left| !left.is_zero()) {
+            node.give_up(None);
+            sleep(left.min(if vote.committed { heartbeat } else { LOOK })).await;
+            continue;
+        }
+        node.give_up(Some(vote));
+        let asked = Instant::now();
+        if may_stand(&node) && timeout(shortest, would_win(&node)).await == Ok(true) {
+            // Somebody else may have been quicker.
+            let heard = last_heard(&node).await;
+            if heard.is_some_and(|(_, silence)| silence > asked.elapsed()) && may_stand(&node) {
+                let _ = node.raft.trigger().elect().await;
+                patience = rand::random_range(shortest..=longest);
+            }
+        }
+        tokio::time::sleep_until(asked + ASK_AGAIN).await;
+    }
+}
+
+/// This member's vote, and how long nobody has spoken in its name. None once Raft has stopped.
+async fn last_heard(node: &Node) -> Option<(Vote, Duration)> {
+    let state = node
+        .raft
+        .with_raft_state(|state| (*state.vote_ref(), state.vote_last_modified()));
+    let (vote, since) = state.await.ok()?;
+    Some((vote, since.map_or(Duration::MAX, |since| since.elapsed())))
+}
+
+/// Whether this member leads a majority, or has heard of its leader of late.
+pub(super) async fn is_led(node: &Node) -> bool {
+    if node.leader() == Leader::Here {
+        return node.is_followed();
+    }
+    let heard = last_heard(node).await;
+    heard.is_some_and(|(vote, silence)| vote.committed && silence <= node.election_max)
+}
+
+fn may_stand(node: &Node) -> bool {
+    // The only member leads without room too: it can still be read from.
+    let has_room = !node.full.load(Ordering::Acquire) || node.log.status().is_sole_voter();
+    has_room && !node.leaving.load(Ordering::Acquire)
+}
+
+async fn would_win(node: &Node) -> bool {
+    let membership = node.server.borrow().membership_config.membership().clone();
+    if !membership.voter_ids().any(|id| id == node.id) {
+        return false;
+    }
+    let others = membership.voter_ids().filter(|id| *id != node.id);
+    let others = others.filter_map(|id| Some(ask(node, id, membership.get_node(&id)?)));
+    let mut answers: FuturesUnordered<_> = others.collect();
+    let mut willing = BTreeSet::from([node.id]);
+    while !types::is_majority(&membership, &willing) {
+        match answers.next().await {
+            Some(id) => willing.extend(id),
+            None => return false,
+        }
+    }
+    true
+}
+
+/// The member's number, if it would vote for this one.
+async fn ask(node: &Node, id: u64, member: &Member) -> Option<u64> {
+    let request = pb::VoteRequest {
+        vote: Some(types::vote_to_pb(&Vote::default())),
+        last_log_id: None,
+    };
+    let mut client = node.peers.client(&member.address).ok()?;
+    let reply = client.vote(addressed(id, request)).await;
+    node.peers
+        .note(id, member, reply.as_ref().err().map(tonic::Status::message));
+    would_vote(reply.ok()?.get_ref(), node.log.last()).then_some(id)
+}
+
+fn would_vote(reply: &pb::VoteReply, own_last: Option<LogId>) -> bool {
+    !reply.is_led && types::optional_log_id(reply.last_log_id).is_ok_and(|last| last <= own_last)
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::CommittedLeaderId;
+
+    use super::*;
+
+    #[test]
+    fn who_has_a_leader_or_more_of_the_log_would_not_vote() {
+        let id = |term, index| LogId::new(CommittedLeaderId::new(term, 1), index);
+        for (is_led, last, would) in [
+            (false, None, true),
+            (false, Some(id(2, 5)), true),
+            (false, Some(id(1, 9)), true),
+            (false, Some(id(2, 6)), false),
+            (false, Some(id(3, 4)), false),
+            (true, Some(id(2, 5)), false),
+        ] {
+            let reply = pb::VoteReply {
+                is_led,
+                last_log_id: last.as_ref().map(types::log_id_to_pb),
+                ..Default::default()
+            };
+            assert_eq!(would_vote(&reply, Some(id(2, 5))), would, "{is_led} {last:?}");
+        }
+    }
+}
