@@ -77,9 +77,10 @@ pub(super) async fn run(node: Arc<Node>, mut proposals: mpsc::Receiver<Proposal>
 
 /// Returns when another member led and does not any more.
 async fn leader_is_lost(node: &Node) {
-    match node.leader() {
-        Leader::At(id, _) => node.has_lost(id).await,
-        Leader::Here | Leader::Unknown => std::future::pending().await,
+    // Also one that is elected while the batch waits.
+    match node.wait_until(|leader| matches!(leader, Leader::At(..))).await {
+        Some(Leader::At(id, _)) => node.has_lost(id).await,
+        _ => std::future::pending().await,
     }
 }
 

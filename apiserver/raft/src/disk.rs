@@ -245,10 +245,17 @@ impl Read for Stream {
     }
 }
 
+/// Bytes after which a large file is synced on the way. The log is on the same disk, and its next sync waits for whatever is being written.
+const UNSYNCED: u64 = 16 << 20;
+
 impl Write for Stream {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.file.write_at(bytes, self.at)?;
+        let before = self.at;
         self.at += bytes.len() as u64;
+        if before / UNSYNCED != self.at / UNSYNCED {
+            self.file.sync()?;
+        }
         Ok(bytes.len())
     }
 

@@ -263,7 +263,7 @@ pub(super) async fn keep_place(node: Arc<Node>, me: Member) {
     }
 }
 
-fn is_voter(node: &Node) -> bool {
+pub(super) fn is_voter(node: &Node) -> bool {
     let server = node.server.borrow();
     is_settled_voter(server.membership_config.membership(), node.id)
 }

@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use openraft::raft::AppendEntriesRequest;
 use openraft::{CommittedLeaderId, RaftMetrics};
 use proto::raft as pb;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::network::addressed;
 use super::node::{Leader, Node};
@@ -21,6 +21,8 @@ use super::types::{LogId, Member, Vote, log_id_to_pb, vote_to_pb};
 const NOWHERE: u64 = u64::MAX >> 1;
 /// How long the others may take, which elect one of them without this then.
 const LIMIT: Duration = Duration::from_secs(2);
+/// How long the successor waits for a member to hear of it. One that is down must not use up the time of all.
+const RELEASE: Duration = Duration::from_millis(400);
 
 /// Has the member that is furthest lead, if this one does. Writes that come meanwhile wait and go to the new leader.
 pub(super) async fn hand_over(node: &Node) -> Result<(), &'static str> {
@@ -53,21 +55,25 @@ pub(super) async fn hand_over(node: &Node) -> Result<(), &'static str> {
     let others = membership.voter_ids().filter(|id| ![node.id, successor].contains(id));
     let others = others.filter_map(|id| Some((id, membership.get_node(&id)?)));
     // Whoever does not hear of it keeps to its old leader for a while, and the successor needs one vote more from the others.
-    join_all(others.map(|(id, member)| timeout_at(deadline, release(node, id, member, &vote, &place)))).await;
+    join_all(others.map(|(id, member)| timeout(RELEASE, release(node, id, member, &vote, &place)))).await;
     let member = membership.get_node(&successor).ok_or("the successor has no address")?;
     let asked = async {
         let mut client = node.peers.client(&member.address)?;
         let stand = addressed(successor, pb::TransferLeadershipRequest {});
         client.transfer_leadership(stand).await
     };
-    if !matches!(timeout_at(deadline, asked).await, Ok(Ok(_))) {
-        return Err("the successor does not answer");
-    }
     let mut server = node.server.clone();
-    let moved = server.wait_for(|m| m.current_leader.is_some_and(|leader| leader != node.id));
-    match timeout_at(deadline, moved).await {
-        Ok(Ok(_)) => Ok(()),
-        _ => Err("nobody was elected in time"),
+    let elected = async {
+        let elected = server.wait_for(|m| m.vote > vote && m.current_leader.is_some()).await;
+        elected.ok().and_then(|m| m.current_leader)
+    };
+    // Writes wait for this, so it ends with the election, whatever has become of the answer.
+    tokio::select! {
+        Err(_) = asked => Err("the successor does not answer"),
+        elected = timeout_at(deadline, elected) => match elected {
+            Ok(Some(leader)) if leader != node.id => Ok(()),
+            _ => Err("nobody else was elected in time"),
+        },
     }
 }
 

@@ -327,6 +327,8 @@ impl RaftStore {
             Leader::Unknown => Err("no leader".into()),
             Leader::Here if !self.node.is_followed() => Err("this server leads, but reaches no majority".into()),
             _ if !self.node.can_read() => Err("reads get no answer from the leader, or from a majority".into()),
+            // Whoever waits for this one before taking down the next would lose the majority.
+            _ if !formation::is_voter(&self.node) => Err("this server does not vote yet".into()),
             _ => Ok(()),
         }
     }

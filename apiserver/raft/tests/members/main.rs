@@ -347,6 +347,7 @@ impl Simulation {
         let calmness = self.dice.random_range(20..500);
         let mut has_plan = self.rotting.is_some();
         self.clocks_are_kept = false;
+        self.machines.iter_mut().for_each(|machine| machine.alone = None);
         while chance::now() < end {
             self.pass();
             if self.dice.random_ratio(1, calmness) {
@@ -394,6 +395,7 @@ impl Simulation {
         self.calm_since = chance::now();
         self.rotting = None;
         self.network.mend();
+        self.network.reset_snapshots();
         for machine in &mut self.machines {
             machine.disk.mend();
             if let Some(process) = &mut machine.process {

@@ -111,6 +111,8 @@ struct State {
     flights: BTreeMap<(u64, u64), (usize, usize, Flight)>,
     waiting: BTreeMap<u64, oneshot::Sender<Answer>>,
     answering: BTreeMap<u64, Vec<AbortHandle>>,
+    /// Calls that carry a snapshot.
+    snapshots: Vec<u64>,
     cut: BTreeSet<(usize, usize)>,
     /// Machines where somebody listens.
     listening: BTreeSet<usize>,
@@ -152,6 +154,7 @@ impl Network {
             flights: BTreeMap::new(),
             waiting: BTreeMap::new(),
             answering: BTreeMap::new(),
+            snapshots: Vec::new(),
             cut: BTreeSet::new(),
             listening: BTreeSet::new(),
             weather: Weather::default(),
@@ -175,6 +178,14 @@ impl Network {
         let mut state = self.0.lock();
         state.cut.clear();
         state.weather = Weather::default();
+    }
+
+    /// Breaks off the snapshots on their way. They have minutes, and rely on their connection for that: it does not lose one call and go on with the next.
+    pub fn reset_snapshots(&self) {
+        let mut state = self.0.lock();
+        for token in std::mem::take(&mut state.snapshots) {
+            state.waiting.remove(&token);
+        }
     }
 
     /// Whether a machine reaches another one, and is reached, where somebody listens.
@@ -290,6 +301,7 @@ impl tower::Service<http::Request<Body>> for Line {
             let broken = |why: &str| WayError(why.into());
             let (head, body) = request.into_parts();
             let is_sent_once = head.uri.path().ends_with(ONCE);
+            let is_snapshot = head.uri.path().ends_with("/InstallSnapshot");
             let body = Packed::new(body).await.map_err(|e| WayError(e.into()))?;
             let request = http::Request::from_parts(head, body);
             let (sender, answer) = oneshot::channel();
@@ -298,6 +310,7 @@ impl tower::Service<http::Request<Body>> for Line {
                 let token = state.sent;
                 state.sent += 1;
                 state.waiting.insert(token, sender);
+                state.snapshots.extend(is_snapshot.then_some(token));
                 let copies = match !is_sent_once && state.dice.random_range(0..1000) < state.weather.doubled {
                     true => 2,
                     false => 1,
