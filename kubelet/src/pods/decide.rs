@@ -145,13 +145,18 @@ fn usable_sandbox<'a>(spec: &PodSpec, observed: &'a Observed) -> Option<&'a str>
 
 /// Whether a pod without a usable sandbox has anything left to run.
 fn wants_sandbox(spec: &PodSpec, observed: &Observed) -> bool {
-    let first = observed.sandboxes.is_empty() || observed.containers.is_empty();
+    let first = observed.sandboxes.is_empty() || observed.containers.iter().all(|seen| seen.state == State::Created);
     let never = spec.restart_policy.as_deref() == Some("Never");
     let again = |container: &Container| match observed.container(&container.name) {
         Some(seen) if seen.state == State::Exited => restarts(spec, container, seen.exit_code),
         _ => !never,
     };
     first || spec.containers.iter().any(again)
+}
+
+/// Whether a pod has lost its sandbox and gets no other one: what has not run by now never will.
+pub fn is_stranded(spec: &PodSpec, observed: &Observed) -> bool {
+    observed.is_stopped() && !wants_sandbox(spec, observed)
 }
 
 /// Whether all containers proper have ended for good: what serves them may go.
@@ -270,7 +275,7 @@ impl Step<'_> {
         let health = self.situation.health;
         let name = &container.name;
         let own_grace = |probe: &Option<api::core::v1::Probe>| probe.as_ref()?.termination_grace_period_seconds;
-        let (mut message, grace, changed) = if seen.hash.is_some_and(|hash| hash != labels::hash(container)) {
+        let (mut message, grace, changed) = if seen.hash.is_some_and(|hash| !labels::is_hash_of(container, hash)) {
             (format!("Container {name} definition changed"), None, true)
         } else if health.dead.contains(&seen.id) {
             (

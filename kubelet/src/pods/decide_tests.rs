@@ -261,3 +261,24 @@ fn durations_look_like_gos() {
         assert_eq!(go_duration(SignedDuration::from_secs(seconds)), text);
     }
 }
+
+#[test]
+fn a_pod_that_runs_once_and_loses_its_sandbox_begins_anew_or_ends() {
+    for (init, found, begins_anew) in [
+        (vec![], seen("a", State::Created, 0), true),
+        (vec![container("i")], seen("i", State::Created, 0), true),
+        (vec![container("i")], seen("i", State::Exited, 0), false),
+        (vec![], seen("a", State::Exited, 0), false),
+    ] {
+        let pod = pod("Never", init, &["a", "b"]);
+        let mut observed = with_sandbox(vec![found]);
+        assert!(!is_stranded(pod.spec.as_ref().unwrap(), &observed));
+        observed.sandboxes[0].ready = false;
+        assert_eq!(
+            plan(&pod, &observed).create_sandbox.is_some(),
+            begins_anew,
+            "{observed:?}"
+        );
+        assert_eq!(is_stranded(pod.spec.as_ref().unwrap(), &observed), !begins_anew);
+    }
+}

@@ -1,7 +1,7 @@
 //! A pod's status from what the runtime shows: pure. Phase, container states and the fields around them; conditions are in `conditions`.
 
 use super::conditions;
-use super::decide::time_of;
+use super::decide::{is_stranded, time_of};
 use super::resize::{InForce, Progress};
 use super::restart::restarts;
 use crate::runtime::model::{Container as Seen, Observed, State};
@@ -97,7 +97,10 @@ pub fn generate(inputs: &StatusInputs<'_>) -> PodStatus {
         .collect();
     // As long as something of it runs, a pod has what was given to it: others must not think that it is free.
     let failed = inputs.failed.filter(|_| inputs.over);
-    let phase = phase(spec, &init, &main, inputs.over, failed.is_some() || is_failed(&old));
+    let phase = match phase(spec, &init, &main, inputs.over, failed.is_some() || is_failed(&old)) {
+        "Pending" if is_stranded(spec, inputs.observed) => "Failed",
+        phase => phase,
+    };
     let ips = pod_ips(spec, inputs, &old);
     let mut status = PodStatus {
         phase: Some(phase.to_owned()),

@@ -98,7 +98,19 @@ pub fn termination_path(container: &Container) -> &str {
 
 /// Hash of what cannot change without a new container: its name and image, as upstream counts it since 1.31 (resources may be
 /// changed in place, and everything else is immutable in a pod).
+/// It is upstream's number too, so that either kubelet goes on with the containers of the other one: FNV-1a of what Go prints for the bytes of this JSON.
 pub fn hash(container: &Container) -> u64 {
+    let json = serde_json::json!({"image": container.image.as_deref().unwrap_or_default(), "name": container.name});
+    let bytes: Vec<String> = json.to_string().bytes().map(|byte| byte.to_string()).collect();
+    api::names::fnv1a(format!("([]uint8)[{}]", bytes.join(" ")).as_bytes()).into()
+}
+
+/// Whether a container with this hash was made from this definition, by this version or an earlier one.
+pub fn is_hash_of(container: &Container, found: u64) -> bool {
+    found == hash(container) || found == earlier_hash(container)
+}
+
+fn earlier_hash(container: &Container) -> u64 {
     let mut digest = Sha256::new();
     digest.update(container.name.as_bytes());
     digest.update([0]);
@@ -112,4 +124,24 @@ fn own(map: Option<&BTreeMap<String, String>>) -> HashMap<String, String> {
         .flatten()
         .map(|(key, value)| (key.clone(), value.clone()))
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn containers_of_earlier_versions_stay_until_their_image_changes() {
+        let web = |image: &str| Container {
+            name: "web".into(),
+            image: Some(image.into()),
+            ..Container::default()
+        };
+        for found in [hash(&web("nginx")), 0xa437_0b61_bbb8_6a37] {
+            assert!(
+                is_hash_of(&web("nginx"), found) && !is_hash_of(&web("nginx:2"), found),
+                "{found:x}"
+            );
+        }
+    }
 }

@@ -122,6 +122,11 @@ impl Work {
         if let Err(error) = self.volumes.adopt(&uid).await {
             tracing::warn!(%error, uid, "what an earlier kubelet set up is set up again");
         }
+        // The worker may have asked before they were known, and none of them will be news later.
+        if self.volumes.has_all(&self.pod.borrow()) {
+            self.news.send_replace(());
+            self.changed.notify_one();
+        }
         loop {
             let (pod, now) = (self.pod.borrow().clone(), Instant::now());
             let places = self.volumes.places(&uid);

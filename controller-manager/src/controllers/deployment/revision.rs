@@ -84,13 +84,7 @@ pub fn template_hash(template: &PodTemplateSpec, collisions: Option<i32>) -> Str
     if let Some(collisions) = collisions {
         text.extend(collisions.to_le_bytes());
     }
-    safe_encode(&fnv1a(&text).to_string())
-}
-
-fn fnv1a(bytes: &[u8]) -> u32 {
-    bytes.iter().fold(0x811c_9dc5, |hash, byte| {
-        (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193)
-    })
+    safe_encode(&api::names::fnv1a(&text).to_string())
 }
 
 /// Digits in upstream's alphabet without vowels and look-alikes, so that no hash spells a word.
