@@ -343,7 +343,8 @@ fn finish(status: &mut JobStatus, now: Timestamp) {
         now,
     );
     if !failed {
-        status.completion_time = Some(Time(now));
+        // The API takes no end before the start, which another clock may have noted.
+        status.completion_time = Some(Time(now)).max(status.start_time.clone());
     }
 }
 

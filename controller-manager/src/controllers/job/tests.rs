@@ -284,3 +284,14 @@ fn after_a_pod_that_was_deleted_the_next_one_waits() {
     let lost = losses.note(&job, &[], later);
     assert_eq!(plan(&job, &[], &lost, later).create.len(), 1);
 }
+
+#[test]
+fn a_job_that_began_by_a_clock_that_was_ahead_does_not_end_before_that() {
+    let mut job = job(Some(1), 1);
+    job.status = Some(JobStatus {
+        succeeded: Some(1),
+        start_time: Some(ago(-3600)),
+        ..Default::default()
+    });
+    assert_eq!(planned(&job, &[]).status.completion_time, Some(ago(-3600)));
+}
