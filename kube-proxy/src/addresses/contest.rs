@@ -1,7 +1,8 @@
 //! Who answers for an address: the node that its Lease names. This decides, at every look at the Leases, what this node does about them. No I/O, no clock.
 //!
 //! A node that holds addresses also renews one Lease of its own at every beat. Another one may take its addresses when that Lease stood still for [`MISSES`]
-//! beats in which the API could be read, so a cluster whose API is away keeps its addresses where they are.
+//! beats in which the API could be read, so a cluster whose API is away keeps its addresses where they are. One beat is enough where the holder's
+//! machine does not answer on the link either.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -61,6 +62,33 @@ impl Contest {
             own: own.to_owned(),
             signs: BTreeMap::new(),
             open: BTreeMap::new(),
+        }
+    }
+
+    /// The holders that have not signed since the last look, where this node is the next in line: it is worth asking whether their machines are there.
+    pub fn suspects<'a>(&self, places: &Places, leases: &'a Leases) -> BTreeSet<&'a String> {
+        let is_next = |address, holder: &String| {
+            let next = places
+                .get(address)
+                .and_then(|places| places.iter().find(|place| place.node != *holder));
+            next.is_some_and(|next| next.node == self.own)
+        };
+        let is_late = |holder| {
+            self.signs
+                .get(holder)
+                .is_some_and(|(seen, _)| seen.as_ref() == leases.signs.get(holder))
+        };
+        let suspects = leases
+            .holders
+            .iter()
+            .filter(|(address, holder)| is_late(*holder) && is_next(*address, holder));
+        suspects.map(|(_, holder)| holder).collect()
+    }
+
+    /// The machine of a suspect is gone.
+    pub fn bury(&mut self, holder: &str) {
+        if let Some((_, missed)) = self.signs.get_mut(holder) {
+            *missed = MISSES;
         }
     }
 
@@ -280,5 +308,20 @@ mod tests {
             ..Leases::default()
         };
         assert_eq!(contest.look(&places, &taken).held, BTreeSet::from([ADDRESS]));
+    }
+
+    #[test]
+    fn the_next_in_line_asks_after_one_beat_and_follows_a_machine_that_is_gone() {
+        let places = places("abc", "");
+        let [first, next, last] = [0, 1, 2].map(|rank| places[&ADDRESS][rank].node.clone());
+        let mut cluster = Cluster::new("abc");
+        let suspects = |cluster: &Cluster, node: &str| cluster.contests[node].suspects(&places, &cluster.leases).len();
+        cluster.beat("abc", &places);
+        cluster.beat(&first, &places);
+        assert_eq!(suspects(&cluster, &next), 0, "it has signed");
+        assert_eq!(cluster.beat(&"abc".replace(&first, ""), &places), Some(first.as_str()));
+        assert_eq!((suspects(&cluster, &next), suspects(&cluster, &last)), (1, 0));
+        cluster.contests.get_mut(&next).unwrap().bury(&first);
+        assert_eq!(cluster.beat(&next, &places), Some(next.as_str()));
     }
 }

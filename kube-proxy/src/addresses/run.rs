@@ -66,7 +66,8 @@ pub async fn run(
     }
     let mut announcer = Announcer {
         contest: Contest::new(&node),
-        leases: client.api(),
+        // The machine that is lost may be that of the API server which this node speaks to.
+        leases: Client::impatient(target.clone()).unwrap_or(client).api(),
         server: OwnServer::new(target),
         node,
         caches,
@@ -184,7 +185,13 @@ impl Announcer {
                 return Err(error);
             }
         };
-        let decision = self.contest.look(places, &leases(&seen));
+        let leases = leases(&seen);
+        for suspect in self.contest.suspects(places, &leases) {
+            if self.is_gone(suspect).await == Some(true) {
+                self.contest.bury(suspect);
+            }
+        }
+        let decision = self.contest.look(places, &leases);
         let mut held = decision.held;
         self.is_idle = places.is_empty() && decision.steps.is_empty();
         let mut outcome = Ok(());
@@ -210,6 +217,17 @@ impl Announcer {
         }
         self.answer_for(held).await?;
         outcome
+    }
+
+    /// Whether a node's kernel does not answer for its own address, as it does while kube-proxy is busy or starts again. Unknown for one on another link, and over
+    /// IPv6, where the question would cost a machine that is just starting its address.
+    async fn is_gone(&self, node: &str) -> Option<bool> {
+        let links = self.kernel.links().await.ok()?;
+        let is_near = |address: &IpAddr| address.is_ipv4() && !devices(*address, &links, &[]).is_empty();
+        let address = about(&*self.caches.node(node)?).addresses.into_iter().find(is_near)?;
+        let ports = self.ports(&[address].into()).await.ok()?;
+        ports.get(&address)?.first()?;
+        Some(self.link.as_ref()?.owners(&ports).await.is_empty())
     }
 
     /// Machines that have addresses which this node is about to take and no node had before. Of one that another node had, that node may still say so.

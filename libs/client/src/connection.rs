@@ -22,11 +22,27 @@ use crate::lanes::{Lanes, Place};
 use crate::typed::Api;
 use crate::{Dynamic, kubeconfig};
 
-/// Time to open a connection to one server before the next one is tried.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// A connection that answers no ping within these is dead.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
+/// When a server counts as dead, and the next one is tried.
+#[derive(Clone, Copy, Debug)]
+struct Patience {
+    /// To open a connection.
+    connect: Duration,
+    /// Before a ping,
+    silence: Duration,
+    /// and for its answer.
+    ping: Duration,
+}
+
+const USUAL: Patience = Patience {
+    connect: Duration::from_secs(3),
+    silence: Duration::from_secs(10),
+    ping: Duration::from_secs(5),
+};
+const SHORT: Patience = Patience {
+    connect: Duration::from_secs(1),
+    silence: Duration::from_secs(1),
+    ping: Duration::from_secs(1),
+};
 /// The largest message to accept: a chunk of a list or a batch of watch events.
 const MAX_MESSAGE: usize = 64 << 20;
 
@@ -121,6 +137,19 @@ impl Client {
     /// # Errors
     /// As [`Client::new`].
     pub fn with_listener(config: Config, listener: Option<Arc<dyn Listener>>) -> Result<Self, ConfigError> {
+        Self::make(config, listener, USUAL)
+    }
+
+    /// A client that leaves a silent server after two seconds, where there is another one. For few and small calls that cannot wait.
+    ///
+    /// # Errors
+    /// As [`Client::new`].
+    pub fn impatient(config: Config) -> Result<Self, ConfigError> {
+        let patience = if config.servers.len() > 1 { SHORT } else { USUAL };
+        Self::make(config, None, patience)
+    }
+
+    fn make(config: Config, listener: Option<Arc<dyn Listener>>, patience: Patience) -> Result<Self, ConfigError> {
         let usage = |error: &dyn std::fmt::Display| ConfigError::Usage(format!("client configuration: {error}"));
         if config.servers.is_empty() {
             return Err(usage(&"no API server is named"));
@@ -130,13 +159,14 @@ impl Client {
         let endpoint = Endpoint::from_static("http://kube-apiserver")
             .user_agent(config.user_agent)
             .map_err(|error| usage(&error))?
-            .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
-            .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
+            .http2_keep_alive_interval(patience.silence)
+            .keep_alive_timeout(patience.ping)
             .keep_alive_while_idle(true)
             .initial_stream_window_size(1 << 20)
             .initial_connection_window_size(16 << 20);
         let servers = Arc::new(Servers {
             addresses: config.servers,
+            connect: patience.connect,
             next: AtomicUsize::new(0),
             current: Current::default(),
         });
@@ -203,6 +233,7 @@ impl Client {
 #[derive(Debug)]
 pub(crate) struct Servers {
     addresses: Vec<String>,
+    connect: Duration,
     next: AtomicUsize,
     current: Current,
 }
@@ -214,7 +245,7 @@ impl Servers {
         for _ in 0..self.addresses.len() {
             let index = self.next.load(Ordering::Relaxed) % self.addresses.len();
             let address = &self.addresses[index];
-            let attempt = tokio::time::timeout(CONNECT_TIMEOUT, open(address, tls)).await;
+            let attempt = tokio::time::timeout(self.connect, open(address, tls)).await;
             match attempt.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into())) {
                 Ok(stream) => return Ok(self.current.wrap(lane, index, stream)),
                 Err(error) => {
