@@ -378,8 +378,8 @@ impl Kind {
         }
         let json = self.json_once(entry)?;
         Ok(if self.is_storage_version() {
-            // It stays as long as the entry, so without the spare room.
-            entry.json(|| Vec::from(json).into_boxed_slice().into()).clone()
+            // It stays as long as the entry, so without the spare room. Shrunk in place, mimalloc would keep up to half of that.
+            entry.json(|| Bytes::copy_from_slice(&json)).clone()
         } else {
             json
         })

@@ -101,6 +101,9 @@ pub fn shown(entry: &Arc<Entry>, revision: Option<Revision>) -> Arc<Entry> {
     }
 }
 
+/// So many objects of the initial state are told at once: whoever gets them makes a copy of all.
+const PORTION: usize = 256;
+
 /// A running watch.
 pub struct Watch {
     /// The resource.
@@ -126,7 +129,11 @@ impl Watch {
     /// 410 when the watcher was too slow. Nothing comes after an error.
     pub async fn next(&mut self) -> Option<Result<Vec<Event>, Error>> {
         if !self.initial.is_empty() {
-            return Some(Ok(self.initial.drain(..).collect()));
+            let portion = self.initial.drain(..PORTION.min(self.initial.len())).collect();
+            if self.initial.is_empty() {
+                self.initial.shrink_to_fit();
+            }
+            return Some(Ok(portion));
         }
         loop {
             let batch = tokio::select! {
@@ -198,10 +205,13 @@ impl Watch {
     /// A bookmark for now, if the caller wants any.
     pub fn bookmark(&mut self) -> Option<Event> {
         let revision = self.watcher.progress();
-        (self.bookmarks && revision > 0 && revision >= self.from).then_some(Event::Bookmark {
-            revision,
-            initial: false,
-        })
+        // Who went on from it would miss the rest of the initial state.
+        (self.bookmarks && self.initial.is_empty() && revision > 0 && revision >= self.from).then_some(
+            Event::Bookmark {
+                revision,
+                initial: false,
+            },
+        )
     }
 
     /// The event as this watcher sees it.

@@ -46,11 +46,11 @@ pub(crate) type IndexFn<T> = Box<dyn Fn(&T) -> Vec<String> + Send + Sync>;
 struct Index<T> {
     name: &'static str,
     values: IndexFn<T>,
-    keys: HashMap<String, HashSet<ObjectKey>>,
+    keys: HashMap<String, HashSet<Arc<ObjectKey>>>,
 }
 
 impl<T> Index<T> {
-    fn insert(&mut self, key: &ObjectKey, object: &T) {
+    fn insert(&mut self, key: &Arc<ObjectKey>, object: &T) {
         for value in (self.values)(object) {
             self.keys.entry(value).or_default().insert(key.clone());
         }
@@ -71,7 +71,8 @@ impl<T> Index<T> {
 pub(crate) struct State<T> {
     /// The revision that the state shows; 0 before the first list.
     pub(crate) revision: u64,
-    objects: HashMap<ObjectKey, Arc<T>>,
+    /// The indexes share these keys.
+    objects: HashMap<Arc<ObjectKey>, Arc<T>>,
     indexes: Vec<Index<T>>,
 }
 
@@ -95,6 +96,8 @@ impl<T> State<T> {
     /// Puts an object, added or changed.
     pub(crate) fn put(&mut self, key: ObjectKey, object: T) -> Event<T> {
         let new = Arc::new(object);
+        let known = self.objects.get_key_value(&key).map(|(key, _)| key.clone());
+        let key = known.unwrap_or_else(|| Arc::new(key));
         let old = self.objects.insert(key.clone(), new.clone());
         for index in &mut self.indexes {
             if let Some(old) = &old {
@@ -120,10 +123,10 @@ impl<T> State<T> {
     /// Makes the state equal to a list and answers what changed. Objects for which `same` holds are left alone.
     pub(crate) fn replace(&mut self, list: Vec<(ObjectKey, T)>, same: impl Fn(&T, &T) -> bool) -> Vec<Event<T>> {
         let listed: HashSet<&ObjectKey> = list.iter().map(|(key, _)| key).collect();
-        let gone: Vec<ObjectKey> = self
+        let gone: Vec<Arc<ObjectKey>> = self
             .objects
             .keys()
-            .filter(|key| !listed.contains(key))
+            .filter(|key| !listed.contains(key.as_ref()))
             .cloned()
             .collect();
         drop(listed);

@@ -320,6 +320,11 @@ impl<'de, 'a, I: Iterator<Item = Payload<'a>>> SeqAccess<'de> for ItemsReader<'a
         };
         seed.deserialize(reader).map(Some)
     }
+
+    /// Without it every list has room for four, and a container or a volume takes kilobytes.
+    fn size_hint(&self) -> Option<usize> {
+        Some(self.items.size_hint().0)
+    }
 }
 
 struct EntriesReader<'a> {

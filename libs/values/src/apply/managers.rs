@@ -101,8 +101,10 @@ impl Entry {
     fn into_value(self) -> Value {
         let mut value = json!({
             "manager": self.manager, "operation": self.operation.name(), "apiVersion": self.api_version,
-            "fieldsType": FIELDS_TYPE, "fieldsV1": self.fields.into_value(),
+            "fieldsType": FIELDS_TYPE,
         });
+        // The macro would copy it.
+        value["fieldsV1"] = self.fields.into_value();
         if let Some(time) = &self.time {
             value["time"] = time.as_str().into();
         }
