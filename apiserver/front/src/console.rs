@@ -242,6 +242,11 @@ fn answer(method: &Method, rest: &str, headers: &HeaderMap, policy: &str) -> Res
 /// Whether a page of another site has the browser ask: what the browser shows of its person by itself, a certificate, does not count then.
 pub fn is_foreign(headers: &HeaderMap, uri: &Uri) -> bool {
     let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+    // A proxy passes the browser's headers on, as those of Headlamp and `kubectl proxy` do, and the certificate is its own. No page can have a browser send this
+    // header to another site without a preflight, which nobody here answers.
+    if headers.contains_key("x-forwarded-for") {
+        return false;
+    }
     if let Some(site) = header("sec-fetch-site") {
         return !matches!(site, "same-origin" | "none");
     }
@@ -345,6 +350,10 @@ mod tests {
             (&[("host", "10.0.0.1:6443"), ("origin", "https://10.0.0.1:30443")], true),
             (&[("host", "10.0.0.1:6443"), ("origin", "http://10.0.0.1:6443")], true),
             (&[("host", "a:1"), ("origin", "null")], true),
+            (
+                &[("origin", "http://localhost:4466"), ("x-forwarded-for", "127.0.0.1")],
+                false,
+            ),
             (&[("host", "a:1"), ("sec-fetch-site", "cross-site")], true),
             (&[("host", "a:1"), ("sec-fetch-site", "same-site")], true),
             (&[("host", "a:1"), ("sec-fetch-site", "none")], false),

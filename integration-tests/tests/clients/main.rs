@@ -14,11 +14,12 @@ type Client = (&'static str, fn(&Cluster, &Tools));
 fn clients_work_unchanged() {
     let cluster = Cluster::start(1, 1);
     let tools = Tools::new(env!("CARGO_TARGET_TMPDIR"));
-    let clients: [Client; 8] = [
+    let clients: [Client; 9] = [
         ("the Python client", python),
         ("the JavaScript client", javascript),
         ("the console in a browser", console),
         ("k9s", k9s),
+        ("what Headlamp asks", headlamp),
         ("Ansible", ansible),
         ("Prometheus", prometheus::scrapes),
         ("kube-rs", kube_rs::client),
@@ -41,10 +42,18 @@ fn python(cluster: &Cluster, tools: &Tools) {
 }
 
 fn javascript(cluster: &Cluster, tools: &Tools) {
+    with_node("javascript.mjs", cluster, tools);
+}
+
+fn headlamp(cluster: &Cluster, tools: &Tools) {
+    with_node("headlamp.mjs", cluster, tools);
+}
+
+fn with_node(name: &str, cluster: &Cluster, tools: &Tools) {
     // Later ones need a newer Node.js than Debian has. Modules are looked for beside the script.
     let folder = tools.javascript("@kubernetes/client-node@1.3.0");
-    let copy = folder.join("client.mjs");
-    std::fs::copy(script("javascript.mjs"), &copy).expect("copy the script");
+    let copy = folder.join(name);
+    std::fs::copy(script(name), &copy).expect("copy the script");
     succeed(Command::new("node").arg(copy), cluster);
 }
 
