@@ -161,6 +161,16 @@ impl Cluster {
             .then(|| String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
+    /// What starts a program as a process of a node, which ends with the cluster at the latest. The program is the next argument.
+    pub fn command_on(&self, node: &str) -> Command {
+        let mut keelson = Command::new(&self.keelson);
+        keelson
+            .args(["local", "exec", "--dir"])
+            .arg(self.dir())
+            .args([node, "--"]);
+        keelson
+    }
+
     /// kubectl as the cluster's administrator.
     pub fn kubectl(&self) -> Kubectl {
         Kubectl::new(self.kubectl.clone(), self.dir().join("pki/admin.kubeconfig"))

@@ -6,6 +6,7 @@ mod cluster;
 mod control_plane;
 mod kubectl;
 pub mod manual;
+mod network;
 mod tools;
 pub mod upstream;
 mod wait;
@@ -13,5 +14,17 @@ mod wait;
 pub use cluster::{Cluster, is_built, program};
 pub use control_plane::ControlPlane;
 pub use kubectl::{Answer, Kubectl};
+pub use network::within;
 pub use tools::Tools;
 pub use wait::{eventually, poll};
+
+/// A number from the environment, by which a long run differs from that of the usual tests.
+///
+/// # Panics
+/// When it is no number.
+pub fn setting(name: &str, otherwise: u64) -> u64 {
+    let text = std::env::var(name).ok();
+    text.map_or(otherwise, |text| {
+        text.parse().unwrap_or_else(|_| panic!("{name} is a number"))
+    })
+}

@@ -79,7 +79,7 @@ pub static ENDPOINT_SLICE: SimpleRules = SimpleRules {
 
 fn shortened(items: &[String], none: &str) -> String {
     match items.len() {
-        0 => none.to_owned(),
+        0 | 1 if items.iter().all(String::is_empty) => none.to_owned(),
         n if n > SHOWN => format!("{} + {} more...", items[..SHOWN].join(","), n - SHOWN),
         _ => items.join(","),
     }

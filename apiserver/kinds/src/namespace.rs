@@ -13,6 +13,11 @@ pub struct Namespace;
 
 impl Strategy for Namespace {
     fn default(&self, object: &mut Value) {
+        if text(object, "/status/phase").is_empty()
+            && let Some(status) = ensure(object, "status")
+        {
+            set(status, "phase", "Active");
+        }
         let name = text(object, "/metadata/name").to_owned();
         let labels = ensure(object, "metadata").and_then(|m| ensure(m, "labels"));
         if let Some(labels) = labels.filter(|_| !name.is_empty()) {

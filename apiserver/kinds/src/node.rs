@@ -24,6 +24,7 @@ pub static NODE: SimpleRules = SimpleRules {
         // What a node says it can do is switched off in 1.35.
         if let Some(status) = object.get_mut("status") {
             remove(status, "declaredFeatures");
+            remove(status, "config");
         }
         if let Some(status) = object.get_mut("status")
             && capacity.is_object()

@@ -264,7 +264,7 @@ pub(super) fn put_in_namespace(access: &Access, object: &mut Value) -> Result<()
 }
 
 /// The namespace of the body, if it has one, is that of the request.
-fn check_namespace(request: &str, object: &str) -> Result<(), Error> {
+pub(super) fn check_namespace(request: &str, object: &str) -> Result<(), Error> {
     if object.is_empty() || object == request {
         return Ok(());
     }

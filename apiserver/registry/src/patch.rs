@@ -192,6 +192,9 @@ impl Registry {
             let (new, warnings) = patched?;
             *unknown.lock() = warnings;
             check_name(access, &new)?;
+            if kind.info.namespaced {
+                super::create::check_namespace(access.namespace(), terms::meta::text(&new, "namespace"))?;
+            }
             Ok(convert::to_storage(kind, new))
         };
         let mut written = self

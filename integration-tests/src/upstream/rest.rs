@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
@@ -17,7 +18,11 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio::runtime::Runtime;
+use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
+
+/// How long a server may take to greet.
+const CONNECT: Duration = Duration::from_secs(10);
 
 /// A request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -131,7 +136,7 @@ impl Rest {
             .worker_threads(1)
             .enable_all()
             .build()?;
-        let requests = runtime.block_on(async {
+        let open = async {
             let stream = TcpStream::connect(address).await?;
             stream.set_nodelay(true)?;
             let name = ServerName::IpAddress(address.ip().into());
@@ -140,7 +145,8 @@ impl Rest {
             // Requests that are open when it ends hear of an error themselves.
             tokio::spawn(connection);
             anyhow::Ok(requests)
-        })?;
+        };
+        let requests = runtime.block_on(async { timeout(CONNECT, open).await })??;
         Ok(Self {
             runtime: Arc::new(runtime),
             requests,
@@ -179,6 +185,14 @@ impl Rest {
     pub fn call(&self, call: &Call) -> Reply {
         let answer = self.runtime.block_on(self.ask(call));
         answer.unwrap_or_else(|error| panic!("{} {}: {error:#}", call.method, call.path))
+    }
+
+    /// The same to a server that may be gone.
+    ///
+    /// # Errors
+    /// When the connection fails, or there is no answer in this time.
+    pub fn try_call(&self, call: &Call, limit: Duration) -> Result<Reply> {
+        self.runtime.block_on(async { timeout(limit, self.ask(call)).await })?
     }
 
     /// Sends a request to each of two servers at the same time.

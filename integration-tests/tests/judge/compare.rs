@@ -168,6 +168,10 @@ fn named(word: &str) -> &str {
     if word.len() >= 20 && dashes(&[4, 7]) && word.starts_with("202") && word.contains('T') && word.ends_with('Z') {
         return "<time>";
     }
+    let node_port = word.split_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
+    if node_port.is_some_and(|port| (30_000..32_768).contains(&port)) {
+        return "<ports>";
+    }
     if word.starts_with("10.96.") {
         return "<address>";
     }

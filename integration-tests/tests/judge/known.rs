@@ -125,6 +125,11 @@ const KNOWN: &[(&str, &str, &str)] = &[
         "body.columnDefinitions",
         "columns are described in words of our own",
     ),
+    (
+        "/selfsubjectrulesreviews",
+        "body.metadata",
+        "an answer has the metadata of its question",
+    ),
     ("/version", "body.", "another product in another version"),
     (
         "/apis/authorization.k8s.io",
@@ -225,6 +230,12 @@ pub fn reason(call: &Call, difference: &Difference) -> Option<&'static str> {
     };
     if LATER.iter().any(is_later) {
         return Some("Kubernetes 1.35 does so");
+    }
+    let sent: Value = serde_json::from_slice(&call.body).unwrap_or_default();
+    let is_told =
+        call.path.contains("/tokenreviews") && sent.get("status").is_some() || sent["status"].get("qosClass").is_some();
+    if call.method == "POST" && is_told && difference.path.starts_with("body.status") {
+        return Some("a client does not choose the status of what it creates");
     }
     // Of types that are not spoken, ours says for every path which others there are.
     let by_router = difference

@@ -12,6 +12,7 @@ mod schema;
 
 use std::collections::BTreeMap;
 
+use integration_tests::setting;
 use objects::Life;
 use pair::{Pair, told};
 use schema::Schemas;
@@ -20,13 +21,6 @@ use schema::Schemas;
 const LIVES: u64 = 400;
 /// A kind of fault shows in many lives: so many are shown of each kind of object.
 const SHOWN: usize = 3;
-
-fn setting(name: &str, otherwise: u64) -> u64 {
-    let text = std::env::var(name).ok();
-    text.map_or(otherwise, |text| {
-        text.parse().unwrap_or_else(|_| panic!("{name} is a number"))
-    })
-}
 
 #[test]
 fn objects_live_the_same() {

@@ -529,6 +529,7 @@ impl<'a> Table<'a> {
             .collect();
         let patch_merge = strategies.contains(&"merge");
         let retain_keys = strategies.contains(&"retainKeys");
+        let replace = strategies.contains(&"replace");
         let merge_key = mark("patchMergeKey");
         let mut keys: Vec<&str> = marks
             .iter()
@@ -557,10 +558,10 @@ impl<'a> Table<'a> {
         let default = mark("default").filter(|default| !default.starts_with("ref("));
         let constant = format!(
             "Merge {{ list_type: {list_type}, atomic: {atomic}, patch_merge: {patch_merge}, patch_retain_keys: {retain_keys}, \
-             patch_merge_key: {merge_key:?}, default: {default:?} }}"
+             patch_replace: {replace}, patch_merge_key: {merge_key:?}, default: {default:?} }}"
         );
         let plain = "Merge { list_type: ListType::Atomic, atomic: false, patch_merge: false, patch_retain_keys: false, \
-                     patch_merge_key: None, default: None }";
+                     patch_replace: false, patch_merge_key: None, default: None }";
         if constant == plain {
             return None;
         }

@@ -46,6 +46,7 @@ pub fn user_of(value: &Value) -> UserInfo {
 /// # Errors
 /// 400 when there is no token.
 pub async fn token(tokens: &TokenChain, mut review: Value) -> Result<Value, api::Error> {
+    terms::meta::unborn(&mut review);
     let given = text(&review, "/spec/token").to_owned();
     if given.is_empty() {
         return Err(api::Error::bad_request(

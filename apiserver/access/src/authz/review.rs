@@ -21,6 +21,7 @@ pub async fn answer(
     user: &UserInfo,
     mut review: Value,
 ) -> Result<Value, Error> {
+    terms::meta::unborn(&mut review);
     let kind = match resource {
         "selfsubjectaccessreviews" => "SelfSubjectAccessReview",
         "subjectaccessreviews" => "SubjectAccessReview",

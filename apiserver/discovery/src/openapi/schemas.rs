@@ -248,6 +248,7 @@ fn property(dialect: Dialect, message: &Message, field: &Field) -> Value {
         (true, true) => "merge,retainKeys",
         (true, false) => "merge",
         (false, true) => "retainKeys",
+        (false, false) if field.merge.patch_replace => "replace",
         (false, false) => return schema,
     };
     schema["x-kubernetes-patch-strategy"] = strategy.into();

@@ -5,6 +5,7 @@
 //! means something, times are not. Names of figures on the command line choose among them.
 
 mod connection;
+mod control;
 mod daemons;
 mod extensions;
 mod gateway;
@@ -16,6 +17,7 @@ mod pods;
 mod process;
 mod report;
 mod requests;
+mod scale;
 mod scheduling;
 mod watchers;
 mod webhook;
@@ -60,6 +62,12 @@ fn main() -> ExitCode {
         }
         if wants("scheduling") {
             runtime.block_on(scheduling())?;
+        }
+        if wants("large-cluster") {
+            runtime.block_on(scale::cluster())?;
+        }
+        if wants("large-store") {
+            runtime.block_on(scale::store())?;
         }
         if wants("daemons") {
             daemons::measure(&runtime)?;

@@ -1,8 +1,6 @@
 //! Pods that find their nodes: kube-apiserver and kube-scheduler as programs, thousands of nodes without a kubelet, and the client that makes the pods.
 
 use std::collections::HashMap;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::process::{Child, Command, Stdio};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
@@ -11,10 +9,10 @@ use bytes::Bytes;
 use http::{Method, StatusCode};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use integration_tests::program;
 use serde_json::{Value as Json, json};
 
-use crate::connection::{Connection, Credentials};
+use crate::connection::Connection;
+use crate::control::Daemon;
 use crate::load::{Call, Plan, drive, paced};
 use crate::process::{self, Certificates, Server};
 use crate::report::{self, Figure, Value};
@@ -24,8 +22,6 @@ const NODES: usize = 5_000;
 const PODS: usize = 3_000;
 /// Nodes that are full when important pods come.
 const FULL: usize = 300;
-/// Between two looks at how many pods are bound.
-const PAUSE: Duration = Duration::from_millis(10);
 const NODES_PATH: &str = "/api/v1/nodes";
 const PODS_PATH: &str = "/api/v1/namespaces/bench/pods";
 
@@ -36,8 +32,8 @@ const PODS_PATH: &str = "/api/v1/namespaces/bench/pods";
 pub async fn measure(server: &Server, connection: &Connection, certificates: &Certificates) -> Result<()> {
     let credentials = certificates.admin()?;
     make_nodes(server, connection, "node", NODES, "32").await?;
-    let scheduler = Scheduler::start(server, certificates, &credentials).await?;
-    let with_nodes = process::resident(scheduler.child.id())? as f64;
+    let scheduler = Daemon::start("kube-scheduler", &[], server, certificates, &credentials).await?;
+    let with_nodes = process::resident(scheduler.pid())? as f64;
     let bench = Bench {
         server,
         connection,
@@ -56,10 +52,7 @@ pub async fn measure(server: &Server, connection: &Connection, certificates: &Ce
         .await?;
     bench.latency().await?;
     bench.preemption().await?;
-    let (pods, memory) = (
-        scheduler.bound().await?,
-        process::resident(scheduler.child.id())? as f64,
-    );
+    let (pods, memory) = (scheduler.bound().await?, process::resident(scheduler.pid())? as f64);
     report::print(&Figure {
         name: "memory of kube-scheduler",
         method: format!("VmRSS with {NODES} nodes, and with {pods} pods more"),
@@ -80,7 +73,7 @@ fn plan(total: usize) -> Plan {
     }
 }
 
-async fn make_nodes(server: &Server, connection: &Connection, pool: &str, count: usize, cpu: &str) -> Result<()> {
+pub async fn make_nodes(server: &Server, connection: &Connection, pool: &str, count: usize, cpu: &str) -> Result<()> {
     let make = |i| Call::json(Method::POST, NODES_PATH, node(pool, i, cpu));
     drive(server, connection, plan(count), make).await?;
     // Admission takes every new node for not ready.
@@ -145,12 +138,12 @@ fn pod(name: &str, cpu: &str, rules: &Json) -> Bytes {
 struct Bench<'a> {
     server: &'a Server,
     connection: &'a Connection,
-    scheduler: &'a Scheduler,
+    scheduler: &'a Daemon,
 }
 
 impl Bench<'_> {
     fn cpu(&self) -> Result<[Duration; 3]> {
-        let pids = [self.server.pid(), self.scheduler.child.id(), std::process::id()];
+        let pids = [self.server.pid(), self.scheduler.pid(), std::process::id()];
         let mut times = [Duration::ZERO; 3];
         for (time, pid) in times.iter_mut().zip(pids) {
             *time = process::cpu(pid)?;
@@ -295,101 +288,4 @@ async fn arrivals(mut body: Incoming) -> Result<HashMap<String, Instant>> {
         }
     }
     Ok(bound)
-}
-
-/// A running kube-scheduler; killed with the value.
-struct Scheduler {
-    child: Child,
-    address: SocketAddr,
-    metrics: Connection,
-}
-
-impl Scheduler {
-    async fn start(server: &Server, certificates: &Certificates, credentials: &Credentials) -> Result<Self> {
-        let own = certificates.own("kube-scheduler.kubeconfig");
-        let mut kubeconfig: Json = serde_json::from_slice(&std::fs::read(&own)?)?;
-        kubeconfig["clusters"][0]["cluster"]["server"] = format!("https://{}", server.address()).into();
-        std::fs::write(&own, kubeconfig.to_string())?;
-        // Free a moment ago; nothing else takes ports of this kind by number.
-        let port = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?.port();
-        let file = |name: &str, file: &str| format!("--{name}={}", certificates.own(file).display());
-        let mut child = Command::new(program("kube-scheduler"))
-            .args([
-                "--bind-address=127.0.0.1",
-                "--leader-elect=false",
-                &format!("--secure-port={port}"),
-            ])
-            .args([
-                file("kubeconfig", "kube-scheduler.kubeconfig"),
-                file("tls-cert-file", "kube-scheduler.crt"),
-                file("tls-private-key-file", "kube-scheduler.key"),
-                file("client-ca-file", "ca.crt"),
-            ])
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .context("start kube-scheduler")?;
-        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-        let begun = Instant::now();
-        let metrics = loop {
-            if let Some(status) = child.try_wait()? {
-                anyhow::bail!("kube-scheduler ended: {status}");
-            }
-            if begun.elapsed() > LIMIT {
-                let _ = child.kill();
-                anyhow::bail!("kube-scheduler is not ready after {LIMIT:?}");
-            }
-            let ready = async {
-                let connection = Connection::open(address, credentials).await?;
-                let (status, _) = connection.call(Call::get("/readyz", "*/*")).await?;
-                ensure!(status.is_success(), "{status}");
-                Ok(connection)
-            };
-            match ready.await {
-                Ok(connection) => break connection,
-                Err(_) => tokio::time::sleep(PAUSE).await,
-            }
-        };
-        Ok(Self {
-            child,
-            address,
-            metrics,
-        })
-    }
-
-    /// How many pods it has bound.
-    async fn bound(&self) -> Result<usize> {
-        let (status, text) = self.metrics.call(Call::get("/metrics", "*/*")).await?;
-        ensure!(status.is_success(), "{}/metrics: {status}", self.address);
-        let text = String::from_utf8_lossy(&text);
-        let line = text.lines().find(|line| {
-            line.starts_with("scheduler_schedule_attempts_total{") && line.contains(r#"result="scheduled""#)
-        });
-        let count = line.and_then(|line| line.rsplit(' ').next()?.parse().ok());
-        count.context("the scheduler's metrics do not tell how many pods it has bound")
-    }
-
-    async fn wait_for(&self, bound: usize) -> Result<()> {
-        let begun = Instant::now();
-        loop {
-            let now = self.bound().await?;
-            if now >= bound {
-                return Ok(());
-            }
-            ensure!(
-                begun.elapsed() < FILL_LIMIT,
-                "{} pods have no node after {FILL_LIMIT:?}",
-                bound - now
-            );
-            tokio::time::sleep(PAUSE).await;
-        }
-    }
-}
-
-impl Drop for Scheduler {
-    fn drop(&mut self) {
-        // Both fail only for a process that has ended.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
 }

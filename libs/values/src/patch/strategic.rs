@@ -43,6 +43,7 @@ fn merge_object(
         let field = message.and_then(|message| message.field(&key));
         let merged = match (original.remove(&key), change) {
             (_, Value::Null) => continue,
+            (_, change) if field.is_some_and(|field| field.merge.patch_replace) => clean(change),
             (Some(Value::Object(original)), Value::Object(change)) => Value::Object(merge_object(
                 field.and_then(|field| field.ty.message()),
                 original,

@@ -101,6 +101,8 @@ pub struct Merge {
     pub patch_merge: bool,
     /// Strategic merge drops the keys that `$retainKeys` does not name.
     pub patch_retain_keys: bool,
+    /// Strategic merge takes what the patch has, as a whole.
+    pub patch_replace: bool,
     /// The key by which strategic merge finds a list's items.
     pub patch_merge_key: Option<&'static str>,
     /// The default of a field that is a key of its list, as JSON text.
@@ -126,6 +128,7 @@ const PLAIN: &Merge = &Merge {
     atomic: false,
     patch_merge: false,
     patch_retain_keys: false,
+    patch_replace: false,
     patch_merge_key: None,
     default: None,
 };

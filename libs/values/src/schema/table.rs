@@ -3,46 +3,47 @@
 use super::FieldType::*;
 use super::{f, ListType, Merge};
 
-static S0: Merge = Merge { list_type: ListType::Map { keys: &["uid"] }, atomic: false, patch_merge: true, patch_retain_keys: false, patch_merge_key: Some("uid"), default: None };
-static S1: Merge = Merge { list_type: ListType::Set, atomic: false, patch_merge: true, patch_retain_keys: false, patch_merge_key: None, default: None };
-static S2: Merge = Merge { list_type: ListType::Map { keys: &["type"] }, atomic: false, patch_merge: true, patch_retain_keys: false, patch_merge_key: Some("type"), default: None };
-static S3: Merge = Merge { list_type: ListType::Atomic, atomic: false, patch_merge: true, patch_retain_keys: false, patch_merge_key: Some("ip"), default: None };
-static S4: Merge = Merge { list_type: ListType::Map { keys: &["ip"] }, atomic: false, patch_merge: true, patch_retain_keys: false, patch_merge_key: Some("ip"), default: None };
-static S5: Merge = Merge { list_type: ListType::Map { keys: &["name"] }, atomic: false, patch_merge: true, patch_retain_keys: true, patch_merge_key: Some("name"), default: None };
-static S6: Merge = Merge { list_type: ListType::Map { keys: &["name"] }, atomic: false, patch_merge: false, patch_retain_keys: false, patch_merge_key: None, default: None };
-static S7: Merge = Merge { list_type: ListType::Map { keys: &["mountPath"] }, atomic: false, patch_merge: true, patch_retain_keys: false, patch_merge_key: Some("mountPath"), default: None };
-static S8: Merge = Merge { list_type: ListType::Map { keys: &["name"] }, atomic: false, patch_merge: true, patch_retain_keys: false, patch_merge_key: Some("name"), default: None };
-static S9: Merge = Merge { list_type: ListType::Map { keys: &["resourceID"] }, atomic: false, patch_merge: false, patch_retain_keys: false, patch_merge_key: None, default: None };
-static S10: Merge = Merge { list_type: ListType::Map { keys: &["version"] }, atomic: false, patch_merge: false, patch_retain_keys: false, patch_merge_key: None, default: None };
-static S11: Merge = Merge { list_type: ListType::Map { keys: &["resource"] }, atomic: false, patch_merge: false, patch_retain_keys: false, patch_merge_key: None, default: None };
-static S12: Merge = Merge { list_type: ListType::Set, atomic: false, patch_merge: false, patch_retain_keys: false, patch_merge_key: None, default: None };
-static S13: Merge = Merge { list_type: ListType::Map { keys: &["subresource"] }, atomic: false, patch_merge: false, patch_retain_keys: false, patch_merge_key: None, default: None };
-static S14: Merge = Merge { list_type: ListType::Map { keys: &["group", "version", "kind"] }, atomic: false, patch_merge: false, patch_retain_keys: false, patch_merge_key: None, default: None };
-static S15: Merge = Merge { list_type: ListType::Map { keys: &["type"] }, atomic: false, patch_merge: false, patch_retain_keys: false, patch_merge_key: None, default: None };
-static S16: Merge = Merge { list_type: ListType::Map { keys: &["rule"] }, atomic: false, patch_merge: true, patch_retain_keys: false, patch_merge_key: Some("rule"), default: None };
-static S17: Merge = Merge { list_type: ListType::Atomic, atomic: true, patch_merge: false, patch_retain_keys: false, patch_merge_key: None, default: None };
-static S18: Merge = Merge { list_type: ListType::Atomic, atomic: false, patch_merge: false, patch_retain_keys: false, patch_merge_key: None, default: Some("\"ThinProvisioned\"") };
-static S19: Merge = Merge { list_type: ListType::Atomic, atomic: false, patch_merge: false, patch_retain_keys: false, patch_merge_key: None, default: Some("\"xfs\"") };
-static S20: Merge = Merge { list_type: ListType::Atomic, atomic: false, patch_merge: false, patch_retain_keys: false, patch_merge_key: None, default: Some("\"ext4\"") };
-static S21: Merge = Merge { list_type: ListType::Atomic, atomic: false, patch_merge: false, patch_retain_keys: false, patch_merge_key: None, default: Some("false") };
-static S22: Merge = Merge { list_type: ListType::Atomic, atomic: false, patch_merge: false, patch_retain_keys: false, patch_merge_key: None, default: Some("\"default\"") };
-static S23: Merge = Merge { list_type: ListType::Atomic, atomic: false, patch_merge: false, patch_retain_keys: false, patch_merge_key: None, default: Some("\"rbd\"") };
-static S24: Merge = Merge { list_type: ListType::Atomic, atomic: false, patch_merge: false, patch_retain_keys: false, patch_merge_key: None, default: Some("\"admin\"") };
-static S25: Merge = Merge { list_type: ListType::Atomic, atomic: false, patch_merge: false, patch_retain_keys: false, patch_merge_key: None, default: Some("\"/etc/ceph/keyring\"") };
-static S26: Merge = Merge { list_type: ListType::Atomic, atomic: false, patch_merge: false, patch_retain_keys: false, patch_merge_key: None, default: Some("\"Equal\"") };
-static S27: Merge = Merge { list_type: ListType::Map { keys: &["driver", "device", "pool", "shareID"] }, atomic: false, patch_merge: false, patch_retain_keys: false, patch_merge_key: None, default: None };
-static S28: Merge = Merge { list_type: ListType::Atomic, atomic: false, patch_merge: false, patch_retain_keys: false, patch_merge_key: None, default: Some("\"\"") };
-static S29: Merge = Merge { list_type: ListType::Map { keys: &["port", "protocol"] }, atomic: false, patch_merge: true, patch_retain_keys: false, patch_merge_key: Some("port"), default: None };
-static S30: Merge = Merge { list_type: ListType::Atomic, atomic: false, patch_merge: false, patch_retain_keys: false, patch_merge_key: None, default: Some("\"TCP\"") };
-static S31: Merge = Merge { list_type: ListType::Atomic, atomic: false, patch_merge: false, patch_retain_keys: false, patch_merge_key: None, default: Some("1") };
-static S32: Merge = Merge { list_type: ListType::Atomic, atomic: false, patch_merge: false, patch_retain_keys: false, patch_merge_key: None, default: Some("0") };
-static S33: Merge = Merge { list_type: ListType::Map { keys: &["topologyKey", "whenUnsatisfiable"] }, atomic: false, patch_merge: true, patch_retain_keys: false, patch_merge_key: Some("topologyKey"), default: None };
-static S34: Merge = Merge { list_type: ListType::Map { keys: &["containerPort", "protocol"] }, atomic: false, patch_merge: true, patch_retain_keys: false, patch_merge_key: Some("containerPort"), default: None };
-static S35: Merge = Merge { list_type: ListType::Map { keys: &["devicePath"] }, atomic: false, patch_merge: true, patch_retain_keys: false, patch_merge_key: Some("devicePath"), default: None };
-static S36: Merge = Merge { list_type: ListType::Atomic, atomic: false, patch_merge: false, patch_retain_keys: false, patch_merge_key: None, default: Some("86400") };
-static S37: Merge = Merge { list_type: ListType::Atomic, atomic: false, patch_merge: true, patch_retain_keys: false, patch_merge_key: Some("type"), default: None };
-static S38: Merge = Merge { list_type: ListType::Atomic, atomic: false, patch_merge: false, patch_retain_keys: true, patch_merge_key: None, default: None };
-static S39: Merge = Merge { list_type: ListType::Map { keys: &["apiServerID"] }, atomic: false, patch_merge: false, patch_retain_keys: false, patch_merge_key: None, default: None };
+static S0: Merge = Merge { list_type: ListType::Map { keys: &["uid"] }, atomic: false, patch_merge: true, patch_retain_keys: false, patch_replace: false, patch_merge_key: Some("uid"), default: None };
+static S1: Merge = Merge { list_type: ListType::Set, atomic: false, patch_merge: true, patch_retain_keys: false, patch_replace: false, patch_merge_key: None, default: None };
+static S2: Merge = Merge { list_type: ListType::Map { keys: &["type"] }, atomic: false, patch_merge: true, patch_retain_keys: false, patch_replace: false, patch_merge_key: Some("type"), default: None };
+static S3: Merge = Merge { list_type: ListType::Atomic, atomic: false, patch_merge: true, patch_retain_keys: false, patch_replace: false, patch_merge_key: Some("ip"), default: None };
+static S4: Merge = Merge { list_type: ListType::Map { keys: &["ip"] }, atomic: false, patch_merge: true, patch_retain_keys: false, patch_replace: false, patch_merge_key: Some("ip"), default: None };
+static S5: Merge = Merge { list_type: ListType::Map { keys: &["name"] }, atomic: false, patch_merge: true, patch_retain_keys: true, patch_replace: false, patch_merge_key: Some("name"), default: None };
+static S6: Merge = Merge { list_type: ListType::Map { keys: &["name"] }, atomic: false, patch_merge: false, patch_retain_keys: false, patch_replace: false, patch_merge_key: None, default: None };
+static S7: Merge = Merge { list_type: ListType::Map { keys: &["mountPath"] }, atomic: false, patch_merge: true, patch_retain_keys: false, patch_replace: false, patch_merge_key: Some("mountPath"), default: None };
+static S8: Merge = Merge { list_type: ListType::Map { keys: &["name"] }, atomic: false, patch_merge: true, patch_retain_keys: false, patch_replace: false, patch_merge_key: Some("name"), default: None };
+static S9: Merge = Merge { list_type: ListType::Map { keys: &["resourceID"] }, atomic: false, patch_merge: false, patch_retain_keys: false, patch_replace: false, patch_merge_key: None, default: None };
+static S10: Merge = Merge { list_type: ListType::Map { keys: &["version"] }, atomic: false, patch_merge: false, patch_retain_keys: false, patch_replace: false, patch_merge_key: None, default: None };
+static S11: Merge = Merge { list_type: ListType::Map { keys: &["resource"] }, atomic: false, patch_merge: false, patch_retain_keys: false, patch_replace: false, patch_merge_key: None, default: None };
+static S12: Merge = Merge { list_type: ListType::Set, atomic: false, patch_merge: false, patch_retain_keys: false, patch_replace: false, patch_merge_key: None, default: None };
+static S13: Merge = Merge { list_type: ListType::Map { keys: &["subresource"] }, atomic: false, patch_merge: false, patch_retain_keys: false, patch_replace: false, patch_merge_key: None, default: None };
+static S14: Merge = Merge { list_type: ListType::Map { keys: &["group", "version", "kind"] }, atomic: false, patch_merge: false, patch_retain_keys: false, patch_replace: false, patch_merge_key: None, default: None };
+static S15: Merge = Merge { list_type: ListType::Map { keys: &["type"] }, atomic: false, patch_merge: false, patch_retain_keys: false, patch_replace: false, patch_merge_key: None, default: None };
+static S16: Merge = Merge { list_type: ListType::Map { keys: &["rule"] }, atomic: false, patch_merge: true, patch_retain_keys: false, patch_replace: false, patch_merge_key: Some("rule"), default: None };
+static S17: Merge = Merge { list_type: ListType::Atomic, atomic: true, patch_merge: false, patch_retain_keys: false, patch_replace: false, patch_merge_key: None, default: None };
+static S18: Merge = Merge { list_type: ListType::Atomic, atomic: false, patch_merge: false, patch_retain_keys: false, patch_replace: false, patch_merge_key: None, default: Some("\"ThinProvisioned\"") };
+static S19: Merge = Merge { list_type: ListType::Atomic, atomic: false, patch_merge: false, patch_retain_keys: false, patch_replace: false, patch_merge_key: None, default: Some("\"xfs\"") };
+static S20: Merge = Merge { list_type: ListType::Atomic, atomic: false, patch_merge: false, patch_retain_keys: false, patch_replace: false, patch_merge_key: None, default: Some("\"ext4\"") };
+static S21: Merge = Merge { list_type: ListType::Atomic, atomic: false, patch_merge: false, patch_retain_keys: false, patch_replace: false, patch_merge_key: None, default: Some("false") };
+static S22: Merge = Merge { list_type: ListType::Atomic, atomic: false, patch_merge: false, patch_retain_keys: false, patch_replace: false, patch_merge_key: None, default: Some("\"default\"") };
+static S23: Merge = Merge { list_type: ListType::Atomic, atomic: false, patch_merge: false, patch_retain_keys: false, patch_replace: false, patch_merge_key: None, default: Some("\"rbd\"") };
+static S24: Merge = Merge { list_type: ListType::Atomic, atomic: false, patch_merge: false, patch_retain_keys: false, patch_replace: false, patch_merge_key: None, default: Some("\"admin\"") };
+static S25: Merge = Merge { list_type: ListType::Atomic, atomic: false, patch_merge: false, patch_retain_keys: false, patch_replace: false, patch_merge_key: None, default: Some("\"/etc/ceph/keyring\"") };
+static S26: Merge = Merge { list_type: ListType::Atomic, atomic: false, patch_merge: false, patch_retain_keys: false, patch_replace: false, patch_merge_key: None, default: Some("\"Equal\"") };
+static S27: Merge = Merge { list_type: ListType::Map { keys: &["driver", "device", "pool", "shareID"] }, atomic: false, patch_merge: false, patch_retain_keys: false, patch_replace: false, patch_merge_key: None, default: None };
+static S28: Merge = Merge { list_type: ListType::Atomic, atomic: true, patch_merge: false, patch_retain_keys: false, patch_replace: true, patch_merge_key: None, default: None };
+static S29: Merge = Merge { list_type: ListType::Atomic, atomic: false, patch_merge: false, patch_retain_keys: false, patch_replace: false, patch_merge_key: None, default: Some("\"\"") };
+static S30: Merge = Merge { list_type: ListType::Map { keys: &["port", "protocol"] }, atomic: false, patch_merge: true, patch_retain_keys: false, patch_replace: false, patch_merge_key: Some("port"), default: None };
+static S31: Merge = Merge { list_type: ListType::Atomic, atomic: false, patch_merge: false, patch_retain_keys: false, patch_replace: false, patch_merge_key: None, default: Some("\"TCP\"") };
+static S32: Merge = Merge { list_type: ListType::Atomic, atomic: false, patch_merge: false, patch_retain_keys: false, patch_replace: false, patch_merge_key: None, default: Some("1") };
+static S33: Merge = Merge { list_type: ListType::Atomic, atomic: false, patch_merge: false, patch_retain_keys: false, patch_replace: false, patch_merge_key: None, default: Some("0") };
+static S34: Merge = Merge { list_type: ListType::Map { keys: &["topologyKey", "whenUnsatisfiable"] }, atomic: false, patch_merge: true, patch_retain_keys: false, patch_replace: false, patch_merge_key: Some("topologyKey"), default: None };
+static S35: Merge = Merge { list_type: ListType::Map { keys: &["containerPort", "protocol"] }, atomic: false, patch_merge: true, patch_retain_keys: false, patch_replace: false, patch_merge_key: Some("containerPort"), default: None };
+static S36: Merge = Merge { list_type: ListType::Map { keys: &["devicePath"] }, atomic: false, patch_merge: true, patch_retain_keys: false, patch_replace: false, patch_merge_key: Some("devicePath"), default: None };
+static S37: Merge = Merge { list_type: ListType::Atomic, atomic: false, patch_merge: false, patch_retain_keys: false, patch_replace: false, patch_merge_key: None, default: Some("86400") };
+static S38: Merge = Merge { list_type: ListType::Atomic, atomic: false, patch_merge: true, patch_retain_keys: false, patch_replace: false, patch_merge_key: Some("type"), default: None };
+static S39: Merge = Merge { list_type: ListType::Atomic, atomic: false, patch_merge: false, patch_retain_keys: true, patch_replace: false, patch_merge_key: None, default: None };
+static S40: Merge = Merge { list_type: ListType::Map { keys: &["apiServerID"] }, atomic: false, patch_merge: false, patch_retain_keys: false, patch_replace: false, patch_merge_key: None, default: None };
 
 static M0: super::Message = super::Message { name: "k8s.io.api.admission.v1.AdmissionRequest", atomic: false, fields: &[
     f("uid", 1, String).required().always(),
@@ -445,7 +446,7 @@ static M73: super::Message = super::Message { name: "k8s.io.api.apiserverinterna
 static M74: super::Message = super::Message { name: "k8s.io.api.apiserverinternal.v1alpha1.StorageVersionSpec", atomic: false, fields: &[
 ] };
 static M75: super::Message = super::Message { name: "k8s.io.api.apiserverinternal.v1alpha1.StorageVersionStatus", atomic: false, fields: &[
-    f("storageVersions", 1, Message(&M70)).list().merge(&S39),
+    f("storageVersions", 1, Message(&M70)).list().merge(&S40),
     f("commonEncodingVersion", 2, String),
     f("conditions", 3, Message(&M72)).list().merge(&S15),
 ] };
@@ -518,7 +519,7 @@ static M87: super::Message = super::Message { name: "k8s.io.api.apps.v1.Deployme
     f("replicas", 1, Int32),
     f("selector", 2, Message(&M740)).required().null().merge(&S17),
     f("template", 3, Message(&M363)).required().always(),
-    f("strategy", 4, Message(&M89)).always().merge(&S38),
+    f("strategy", 4, Message(&M89)).always().merge(&S39),
     f("minReadySeconds", 5, Int32).drops_zero(),
     f("revisionHistoryLimit", 6, Int32),
     f("paused", 7, Bool).drops_zero(),
@@ -795,7 +796,7 @@ static M136: super::Message = super::Message { name: "k8s.io.api.autoscaling.v1.
     f("status", 3, Message(&M138)).always(),
 ] };
 static M137: super::Message = super::Message { name: "k8s.io.api.autoscaling.v1.ScaleSpec", atomic: false, fields: &[
-    f("replicas", 1, Int32).drops_zero().merge(&S32),
+    f("replicas", 1, Int32).drops_zero().merge(&S33),
 ] };
 static M138: super::Message = super::Message { name: "k8s.io.api.autoscaling.v1.ScaleStatus", atomic: false, fields: &[
     f("replicas", 1, Int32).required().always(),
@@ -987,7 +988,7 @@ static M170: super::Message = super::Message { name: "k8s.io.api.batch.v1.JobSpe
     f("managedBy", 15, String),
 ] };
 static M171: super::Message = super::Message { name: "k8s.io.api.batch.v1.JobStatus", atomic: false, fields: &[
-    f("conditions", 1, Message(&M168)).list().merge(&S37),
+    f("conditions", 1, Message(&M168)).list().merge(&S38),
     f("startTime", 2, Time),
     f("completionTime", 3, Time),
     f("active", 4, Int32).drops_zero(),
@@ -1103,7 +1104,7 @@ static M193: super::Message = super::Message { name: "k8s.io.api.certificates.v1
     f("serviceAccountUID", 5, String).required().always(),
     f("nodeName", 6, String).required().always(),
     f("nodeUID", 7, String).required().always(),
-    f("maxExpirationSeconds", 8, Int32).merge(&S36),
+    f("maxExpirationSeconds", 8, Int32).merge(&S37),
     f("pkixPublicKey", 9, Bytes).required().null(),
     f("proofOfPossession", 10, Bytes).required().null(),
     f("unverifiedUserAnnotations", 11, Map(&String)),
@@ -1324,7 +1325,7 @@ static M231: super::Message = super::Message { name: "k8s.io.api.core.v1.Contain
     f("command", 3, String).list(),
     f("args", 4, String).list(),
     f("workingDir", 5, String).drops_zero(),
-    f("ports", 6, Message(&M234)).list().merge(&S34),
+    f("ports", 6, Message(&M234)).list().merge(&S35),
     f("envFrom", 19, Message(&M254)).list(),
     f("env", 7, Message(&M255)).list().merge(&S8),
     f("resources", 8, Message(&M386)).always(),
@@ -1332,7 +1333,7 @@ static M231: super::Message = super::Message { name: "k8s.io.api.core.v1.Contain
     f("restartPolicy", 24, String),
     f("restartPolicyRules", 25, Message(&M236)).list(),
     f("volumeMounts", 9, Message(&M426)).list().merge(&S7),
-    f("volumeDevices", 21, Message(&M425)).list().merge(&S35),
+    f("volumeDevices", 21, Message(&M425)).list().merge(&S36),
     f("livenessProbe", 10, Message(&M367)),
     f("readinessProbe", 11, Message(&M367)),
     f("startupProbe", 22, Message(&M367)),
@@ -1358,7 +1359,7 @@ static M234: super::Message = super::Message { name: "k8s.io.api.core.v1.Contain
     f("name", 1, String).drops_zero(),
     f("hostPort", 2, Int32).drops_zero(),
     f("containerPort", 3, Int32).required().always(),
-    f("protocol", 4, String).drops_zero().merge(&S30),
+    f("protocol", 4, String).drops_zero().merge(&S31),
     f("hostIP", 5, String).drops_zero(),
 ] };
 static M235: super::Message = super::Message { name: "k8s.io.api.core.v1.ContainerResizePolicy", atomic: false, fields: &[
@@ -1486,7 +1487,7 @@ static M258: super::Message = super::Message { name: "k8s.io.api.core.v1.Ephemer
     f("command", 3, String).list(),
     f("args", 4, String).list(),
     f("workingDir", 5, String).drops_zero(),
-    f("ports", 6, Message(&M234)).list().merge(&S34),
+    f("ports", 6, Message(&M234)).list().merge(&S35),
     f("envFrom", 19, Message(&M254)).list(),
     f("env", 7, Message(&M255)).list().merge(&S8),
     f("resources", 8, Message(&M386)).always(),
@@ -1494,7 +1495,7 @@ static M258: super::Message = super::Message { name: "k8s.io.api.core.v1.Ephemer
     f("restartPolicy", 24, String),
     f("restartPolicyRules", 25, Message(&M236)).list(),
     f("volumeMounts", 9, Message(&M426)).list().merge(&S7),
-    f("volumeDevices", 21, Message(&M425)).list().merge(&S35),
+    f("volumeDevices", 21, Message(&M425)).list().merge(&S36),
     f("livenessProbe", 10, Message(&M367)),
     f("readinessProbe", 11, Message(&M367)),
     f("startupProbe", 22, Message(&M367)),
@@ -1581,7 +1582,7 @@ static M270: super::Message = super::Message { name: "k8s.io.api.core.v1.GCEPers
 ] };
 static M271: super::Message = super::Message { name: "k8s.io.api.core.v1.GRPCAction", atomic: false, fields: &[
     f("port", 1, Int32).required().always(),
-    f("service", 2, String).null().merge(&S28),
+    f("service", 2, String).null().merge(&S29),
 ] };
 static M272: super::Message = super::Message { name: "k8s.io.api.core.v1.GitRepoVolumeSource", atomic: false, fields: &[
     f("repository", 1, String).required().always(),
@@ -1701,7 +1702,7 @@ static M292: super::Message = super::Message { name: "k8s.io.api.core.v1.LoadBal
     f("ingress", 1, Message(&M291)).list(),
 ] };
 static M293: super::Message = super::Message { name: "k8s.io.api.core.v1.LocalObjectReference", atomic: true, fields: &[
-    f("name", 1, String).required().drops_zero().merge(&S28),
+    f("name", 1, String).required().drops_zero().merge(&S29),
 ] };
 static M294: super::Message = super::Message { name: "k8s.io.api.core.v1.LocalVolumeSource", atomic: false, fields: &[
     f("path", 1, String).required().always(),
@@ -2116,7 +2117,7 @@ static M358: super::Message = super::Message { name: "k8s.io.api.core.v1.PodSpec
     f("enableServiceLinks", 30, Bool),
     f("preemptionPolicy", 31, String),
     f("overhead", 32, Map(&Quantity)),
-    f("topologySpreadConstraints", 33, Message(&M421)).list().merge(&S33),
+    f("topologySpreadConstraints", 33, Message(&M421)).list().merge(&S34),
     f("setHostnameAsFQDN", 35, Bool),
     f("os", 36, Message(&M350)),
     f("hostUsers", 37, Bool),
@@ -2247,8 +2248,8 @@ static M376: super::Message = super::Message { name: "k8s.io.api.core.v1.Replica
     f("items", 2, Message(&M374)).list().required().empty(),
 ] };
 static M377: super::Message = super::Message { name: "k8s.io.api.core.v1.ReplicationControllerSpec", atomic: false, fields: &[
-    f("replicas", 1, Int32).merge(&S31),
-    f("minReadySeconds", 4, Int32).drops_zero().merge(&S32),
+    f("replicas", 1, Int32).merge(&S32),
+    f("minReadySeconds", 4, Int32).drops_zero().merge(&S33),
     f("selector", 2, Map(&String)).merge(&S17),
     f("template", 3, Message(&M363)),
 ] };
@@ -2417,7 +2418,7 @@ static M406: super::Message = super::Message { name: "k8s.io.api.core.v1.Service
 ] };
 static M407: super::Message = super::Message { name: "k8s.io.api.core.v1.ServicePort", atomic: false, fields: &[
     f("name", 1, String).drops_zero(),
-    f("protocol", 2, String).drops_zero().merge(&S30),
+    f("protocol", 2, String).drops_zero().merge(&S31),
     f("appProtocol", 6, String),
     f("port", 3, Int32).required().always(),
     f("targetPort", 4, IntOrString).always(),
@@ -2427,7 +2428,7 @@ static M408: super::Message = super::Message { name: "k8s.io.api.core.v1.Service
     f("path", 1, String).drops_zero(),
 ] };
 static M409: super::Message = super::Message { name: "k8s.io.api.core.v1.ServiceSpec", atomic: false, fields: &[
-    f("ports", 1, Message(&M407)).list().merge(&S29),
+    f("ports", 1, Message(&M407)).list().merge(&S30),
     f("selector", 2, Map(&String)).merge(&S17),
     f("clusterIP", 3, String).drops_zero(),
     f("clusterIPs", 18, String).list(),
@@ -2997,7 +2998,7 @@ static M519: super::Message = super::Message { name: "k8s.io.api.policy.v1.PodDi
 ] };
 static M520: super::Message = super::Message { name: "k8s.io.api.policy.v1.PodDisruptionBudgetSpec", atomic: false, fields: &[
     f("minAvailable", 1, IntOrString),
-    f("selector", 2, Message(&M740)).merge(&S17),
+    f("selector", 2, Message(&M740)).merge(&S28),
     f("maxUnavailable", 3, IntOrString),
     f("unhealthyPodEvictionPolicy", 4, String),
 ] };

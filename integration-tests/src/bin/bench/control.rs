@@ -1,0 +1,125 @@
+//! kube-scheduler and kube-controller-manager as processes beside an API server.
+
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use integration_tests::program;
+use serde_json::Value as Json;
+
+use crate::connection::{Connection, Credentials};
+use crate::load::Call;
+use crate::process::{Certificates, Server};
+use crate::{FILL_LIMIT, LIMIT};
+
+/// Between two looks at how far one is.
+const PAUSE: Duration = Duration::from_millis(10);
+
+/// Killed with the value.
+pub struct Daemon {
+    child: Child,
+    address: SocketAddr,
+    metrics: Connection,
+}
+
+impl Daemon {
+    pub async fn start(
+        name: &str,
+        flags: &[&str],
+        server: &Server,
+        certificates: &Certificates,
+        credentials: &Credentials,
+    ) -> Result<Self> {
+        let own = certificates.own(&format!("{name}.kubeconfig"));
+        let mut kubeconfig: Json = serde_json::from_slice(&std::fs::read(&own)?)?;
+        kubeconfig["clusters"][0]["cluster"]["server"] = format!("https://{}", server.address()).into();
+        std::fs::write(&own, kubeconfig.to_string())?;
+        // Free a moment ago; nothing else takes ports of this kind by number.
+        let port = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?.port();
+        let file = |flag: &str, file: &str| format!("--{flag}={}", certificates.own(file).display());
+        let mut child = Command::new(program(name))
+            .args(flags)
+            .args([
+                "--bind-address=127.0.0.1",
+                "--leader-elect=false",
+                &format!("--secure-port={port}"),
+            ])
+            .args([
+                file("kubeconfig", &format!("{name}.kubeconfig")),
+                file("tls-cert-file", &format!("{name}.crt")),
+                file("tls-private-key-file", &format!("{name}.key")),
+                file("client-ca-file", "ca.crt"),
+            ])
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()
+            .with_context(|| format!("start {name}"))?;
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+        let begun = Instant::now();
+        let metrics = loop {
+            if let Some(status) = child.try_wait()? {
+                anyhow::bail!("{name} ended: {status}");
+            }
+            if begun.elapsed() > LIMIT {
+                let _ = child.kill();
+                anyhow::bail!("{name} is not ready after {LIMIT:?}");
+            }
+            let ready = async {
+                let connection = Connection::open(address, credentials).await?;
+                let (status, _) = connection.call(Call::get("/readyz", "*/*")).await?;
+                ensure!(status.is_success(), "{status}");
+                Ok(connection)
+            };
+            match ready.await {
+                Ok(connection) => break connection,
+                Err(_) => tokio::time::sleep(PAUSE).await,
+            }
+        };
+        Ok(Self {
+            child,
+            address,
+            metrics,
+        })
+    }
+
+    pub fn pid(&self) -> u32 {
+        self.child.id()
+    }
+
+    /// How many pods a scheduler has bound.
+    pub async fn bound(&self) -> Result<usize> {
+        let (status, text) = self.metrics.call(Call::get("/metrics", "*/*")).await?;
+        ensure!(status.is_success(), "{}/metrics: {status}", self.address);
+        let text = String::from_utf8_lossy(&text);
+        let line = text.lines().find(|line| {
+            line.starts_with("scheduler_schedule_attempts_total{") && line.contains(r#"result="scheduled""#)
+        });
+        let count = line.and_then(|line| line.rsplit(' ').next()?.parse().ok());
+        count.context("the scheduler's metrics do not tell how many pods it has bound")
+    }
+
+    pub async fn wait_for(&self, bound: usize) -> Result<()> {
+        let begun = Instant::now();
+        loop {
+            let now = self.bound().await?;
+            if now >= bound {
+                return Ok(());
+            }
+            ensure!(
+                begun.elapsed() < FILL_LIMIT,
+                "{} pods have no node after {FILL_LIMIT:?}",
+                bound - now
+            );
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+}
+
+impl Drop for Daemon {
+    fn drop(&mut self) {
+        // Both fail only for a process that has ended.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}

@@ -1,0 +1,287 @@
+//! Ten times the usual: a large cluster with its controllers, and a store of 2 GB.
+
+use std::cell::Cell;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
+use http::Method;
+use http_body_util::BodyExt;
+use serde_json::{Value as Json, json};
+
+use crate::connection::Connection;
+use crate::control::Daemon;
+use crate::load::{Call, Load, Plan, drive};
+use crate::process::{self, Certificates, Server};
+use crate::report::{self, Figure, Value};
+use crate::{millis, prepare, requests, scheduling};
+
+const MAPS: &str = "/api/v1/namespaces/bench/configmaps";
+const LIMIT: Duration = Duration::from_secs(600);
+
+async fn create(
+    server: &Server,
+    connection: &Connection,
+    total: usize,
+    make: impl Fn(usize) -> (String, Bytes) + Sync,
+) -> Result<Load> {
+    let plan = Plan {
+        total,
+        in_flight: 64,
+        limit: LIMIT,
+    };
+    let load = drive(server, connection, plan, |number| {
+        let (path, body) = make(number);
+        Call::json(Method::POST, &path, body)
+    })
+    .await?;
+    ensure!(load.requests() == total, "{total} objects take more than {LIMIT:?}");
+    Ok(load)
+}
+
+/// Waits until a process has nothing to do any more, and answers its memory.
+async fn at_rest(pid: u32) -> Result<f64> {
+    let begun = Instant::now();
+    loop {
+        let before = process::cpu(pid)?;
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        if process::cpu(pid)? - before < Duration::from_millis(150) {
+            return Ok(process::resident(pid)? as f64);
+        }
+        ensure!(begun.elapsed() < LIMIT, "no rest after {LIMIT:?}");
+    }
+}
+
+/// 50,000 pods of 5,000 ReplicaSets with a service each, on 1,000 nodes, beside 500 definitions.
+///
+/// # Errors
+/// When a daemon does not start or refuses something.
+pub async fn cluster() -> Result<()> {
+    const NODES: usize = 1_000;
+    const SETS: usize = 5_000;
+    const NAMESPACES: usize = 200;
+    let folder = tempfile::Builder::new().prefix("keelson-bench-").tempdir()?;
+    let certificates = Certificates::make(&folder.path().join("pki"))?;
+    let credentials = certificates.admin()?;
+    let (server, _) = Server::start(&certificates, &credentials, &folder.path().join("data")).await?;
+    let connection = Connection::open(server.address(), &credentials).await?;
+    let start = async |name, flags| Daemon::start(name, flags, &server, &certificates, &credentials).await;
+    // No kubelet speaks for the nodes.
+    let manager = start("kube-controller-manager", &["--node-monitor-grace-period=1h"]).await?;
+    let scheduler = start("kube-scheduler", &[]).await?;
+    scheduling::make_nodes(&server, &connection, "node", NODES, "32").await?;
+    let ready = |number| Call {
+        content_type: "application/merge-patch+json",
+        ..Call::json(
+            Method::PATCH,
+            &format!("/api/v1/nodes/node-{number}/status"),
+            r#"{"status":{"conditions":[{"type":"Ready","status":"True"}]}}"#.into(),
+        )
+    };
+    drive(
+        &server,
+        &connection,
+        Plan {
+            total: NODES,
+            in_flight: 64,
+            limit: LIMIT,
+        },
+        ready,
+    )
+    .await?;
+    let make = async |total, path: &str, object: &(dyn Fn(String) -> Json + Sync)| {
+        let path = |number: usize| path.replace('*', &format!("x{}", number % NAMESPACES));
+        create(&server, &connection, total, |number| {
+            (path(number), object(format!("x{number}")).to_string().into())
+        })
+        .await
+    };
+    make(
+        NAMESPACES,
+        "/api/v1/namespaces",
+        &|name| json!({"metadata": {"name": name}}),
+    )
+    .await?;
+    make(500, "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", &|name| {
+        let version = json!({"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {"type": "object"}}});
+        let spec = json!({"group": "bench.test", "scope": "Namespaced", "names": {"plural": format!("{name}s"), "kind": name.to_uppercase()}, "versions": [version]});
+        json!({"metadata": {"name": format!("{name}s.bench.test")}, "spec": spec})
+    }).await?;
+    make(SETS, "/api/v1/namespaces/*/services", &|name| {
+        json!({"metadata": {"name": name}, "spec": {"clusterIP": "None", "selector": {"app": name}, "ports": [{"port": 80}]}})
+    }).await?;
+    let (without, begun) = (at_rest(manager.pid()).await?, Instant::now());
+    let pod: Json = serde_json::from_slice(&requests::pod("", false))?;
+    make(SETS, "/apis/apps/v1/namespaces/*/replicasets", &|name| {
+        let template = json!({"metadata": {"labels": {"app": name}}, "spec": pod["spec"]});
+        json!({"metadata": {"name": name}, "spec": {"replicas": 10, "selector": {"matchLabels": {"app": name}}, "template": template}})
+    }).await?;
+    for part in 1..=10 {
+        scheduler.wait_for(part * SETS).await?;
+    }
+    let mut values = vec![Value::new(
+        "until all have a node, s",
+        begun.elapsed().as_secs_f64(),
+        None,
+    )];
+    let each = (at_rest(manager.pid()).await? - without) / (10 * SETS) as f64;
+    values.push(Value::new("manager, kB/pod", each / 1e3, None));
+    for (name, pid) in [
+        ("API server", server.pid()),
+        ("manager", manager.pid()),
+        ("scheduler", scheduler.pid()),
+    ] {
+        values.push(Value::new(
+            format!("{name}, CPU s"),
+            process::cpu(pid)?.as_secs_f64(),
+            None,
+        ));
+        values.push(Value::new(
+            format!("{name}, MB"),
+            process::resident(pid)? as f64 / 1e6,
+            None,
+        ));
+    }
+    report::print(&Figure {
+        name: "50,000 pods, 5,000 services, 500 definitions",
+        method: "ReplicaSets of ten pods with two containers, in 200 namespaces, on 1,000 nodes without kubelets; a pod's memory includes its share of the ReplicaSet".into(),
+        values,
+    });
+    Ok(())
+}
+
+/// 500,000 objects of 4 kB: written, listed, watched, and there again after a crash.
+///
+/// # Errors
+/// When the server does not start or refuses something, as it does with less than 12 GB of memory.
+pub async fn store() -> Result<()> {
+    const OBJECTS: usize = 500_000;
+    let folder = tempfile::Builder::new().prefix("keelson-bench-").tempdir()?;
+    let certificates = Certificates::make(&folder.path().join("pki"))?;
+    let (credentials, data) = (certificates.admin()?, folder.path().join("data"));
+    let (server, _) = Server::start(&certificates, &credentials, &data).await?;
+    let connection = Connection::open(server.address(), &credentials).await?;
+    let writer = Connection::open(server.address(), &credentials).await?;
+    prepare(&connection).await?;
+    create(&server, &writer, 1, |_| (MAPS.into(), requests::config_map("beside"))).await?;
+    let text = "x".repeat(3_750);
+    let object = |number| format!(r#"{{"metadata":{{"name":"large-{number}"}},"data":{{"text":"{text}"}}}}"#);
+    let fill = create(&server, &connection, OBJECTS, |number| {
+        (MAPS.into(), object(number).into())
+    });
+    beside_writes("written, with the snapshots that this takes", &server, &writer, fill).await?;
+    beside_writes("listed in pages of 500, JSON", &server, &writer, pages(&connection)).await?;
+    let list = Call::get(MAPS, "application/vnd.kubernetes.protobuf");
+    beside_writes(
+        "listed at once, protobuf",
+        &server,
+        &writer,
+        read(&connection, list, None),
+    )
+    .await?;
+    let watch = Call::get(&format!("{MAPS}?watch=1"), "application/json");
+    beside_writes(
+        "told to a new watch, JSON",
+        &server,
+        &writer,
+        read(&connection, watch, Some(OBJECTS)),
+    )
+    .await?;
+    drop(server);
+    let (server, took) = Server::start(&certificates, &credentials, &data).await?;
+    report::print(&Figure {
+        name: "500,000 objects of 4 kB after kill -9",
+        method: "from the start of the process until /readyz answers 200".into(),
+        values: vec![
+            Value::new("time, s", took.as_secs_f64(), None),
+            Value::new("most memory, MB", process::peak(server.pid())? as f64 / 1e6, None),
+        ],
+    });
+    Ok(())
+}
+
+async fn pages(connection: &Connection) -> Result<()> {
+    let mut token = String::new();
+    loop {
+        let (status, page) = connection
+            .call(Call::get(
+                &format!("{MAPS}?limit=500&continue={token}"),
+                "application/json",
+            ))
+            .await?;
+        ensure!(status.is_success(), "a page: {status}");
+        let page: Json = serde_json::from_slice(&page)?;
+        match page["metadata"]["continue"].as_str() {
+            None | Some("") => return Ok(()),
+            Some(next) => token = next.to_owned(),
+        }
+    }
+}
+
+/// Reads an answer to its end, or so many lines of it.
+async fn read(connection: &Connection, call: Call, mut lines: Option<usize>) -> Result<()> {
+    let (status, mut body) = connection.stream(call).await?;
+    ensure!(status.is_success(), "a read: {status}");
+    while lines != Some(0)
+        && let Some(frame) = body.frame().await
+    {
+        let data = frame?.into_data().unwrap_or_default();
+        lines = lines.map(|left| left.saturating_sub(data.iter().filter(|byte| **byte == b'\n').count()));
+    }
+    ensure!(lines.unwrap_or(0) == 0, "the watch ended early");
+    Ok(())
+}
+
+/// Prints what some work takes, and how long it holds up another client's writes.
+async fn beside_writes<T>(
+    what: &str,
+    server: &Server,
+    writer: &Connection,
+    work: impl Future<Output = Result<T>>,
+) -> Result<()> {
+    let (begun, before, is_done) = (Instant::now(), process::cpu(server.pid())?, Cell::new(false));
+    let work = async {
+        let done = work.await.with_context(|| what.to_owned());
+        is_done.set(true);
+        done
+    };
+    let writes = async {
+        let mut longest = Duration::ZERO;
+        while !is_done.get() {
+            let sent = Instant::now();
+            let object = json!({"metadata": {"name": "beside"}, "data": {"at": format!("{sent:?}")}});
+            let (status, _) = writer
+                .call(Call::json(
+                    Method::PUT,
+                    &format!("{MAPS}/beside"),
+                    object.to_string().into(),
+                ))
+                .await?;
+            ensure!(status.is_success(), "a write beside: {status}");
+            longest = longest.max(sent.elapsed());
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        Ok(longest)
+    };
+    let (_, longest) = tokio::try_join!(work, writes)?;
+    report::print(&Figure {
+        name: &format!("500,000 objects of 4 kB {what}"),
+        method: "ConfigMaps; another client changes one of them every 10 ms".into(),
+        values: vec![
+            Value::new("time, s", begun.elapsed().as_secs_f64(), None),
+            Value::new(
+                "server CPU, s",
+                (process::cpu(server.pid())? - before).as_secs_f64(),
+                None,
+            ),
+            Value::new("longest write beside, ms", millis(longest), None),
+            Value::new("memory, MB", process::resident(server.pid())? as f64 / 1e6, None),
+            Value::new(
+                "most memory so far, MB",
+                process::peak(server.pid())? as f64 / 1e6,
+                None,
+            ),
+        ],
+    });
+    Ok(())
+}
