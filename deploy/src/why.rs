@@ -123,7 +123,18 @@ async fn ask_gateways(api: &Api, url: &str) -> Result<String> {
         .filter_map(|address| address.parse().ok());
     let coded: String = url.bytes().map(|byte| format!("%{byte:02X}")).collect();
     let mut trouble = anyhow!("no gateway runs: `systemctl status keelson-gateway` on a node tells more");
-    for address in addresses {
+    // Certificates have the nodes' own addresses, and users may come by others. Who may not list nodes has only those.
+    let published: Vec<IpAddr> = addresses.collect();
+    let nodes = if published.is_empty() {
+        Vec::new()
+    } else {
+        neighbours::ask(api).await.unwrap_or_default()
+    };
+    let own = nodes
+        .iter()
+        .map(|node| node.address)
+        .filter(|address| !published.contains(address));
+    for address in published.iter().copied().chain(own) {
         let request = Request::get(format!("/debug/request?url={coded}")).body(Default::default())?;
         let server = std::net::SocketAddr::new(address, GATEWAY).to_string();
         match https::send(api.tls(), &server, request).await {

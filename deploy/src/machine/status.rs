@@ -4,6 +4,7 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use jiff::Timestamp;
+use serde_json::Value;
 use time::OffsetDateTime;
 
 use super::bundle::Machine;
@@ -13,7 +14,7 @@ use super::gateway::{self, GATEWAY};
 use super::install::CONFIGURATION;
 use super::neighbours::{self, Neighbour};
 use super::register::Register;
-use super::{CLUSTER, units};
+use super::{CLUSTER, preflight, units};
 use crate::backup::record;
 use crate::member::Servers;
 use crate::{console, host, pki};
@@ -21,6 +22,11 @@ use crate::{console, host, pki};
 /// How many warnings are shown, and since when.
 const WARNINGS: &str = "--lines=8";
 const SINCE: &str = "--since=-1h";
+
+/// A node that is ready has renewed its Lease within a minute: beyond so many seconds it is the clock.
+const CLOCK_DIFFERENCE: i64 = 120;
+/// Percent of the store's limit, as in the alert.
+const NEARLY_FULL: f64 = 80.0;
 
 /// How a daemon begins to say what has failed in it for a while.
 const FAILS: &str = "fails: ";
@@ -38,6 +44,9 @@ pub fn status() -> Result<()> {
         troubles += block_on(cluster(&mut register))?;
     }
     troubles += certificates(OffsetDateTime::now_utc())?;
+    for advice in preflight::advice(machine.raft_id.is_some())? {
+        console::line(format_args!("\nthis machine: {advice}"));
+    }
     warnings(&machine);
     ensure!(troubles == 0, "{troubles} of these are not as they should be");
     Ok(())
@@ -55,7 +64,13 @@ fn units(machine: &Machine) -> usize {
     for unit in all.iter().copied().chain(["containerd"]) {
         let (state, is_active) = state(unit);
         troubles += usize::from(!is_active);
-        tell(unit, &state);
+        match is_active {
+            true => tell(unit, &state),
+            false => tell(
+                unit,
+                &format!("{state}: `journalctl -u {unit}` says why, `systemctl restart {unit}` starts it"),
+            ),
+        }
     }
     troubles + gateway()
 }
@@ -118,12 +133,82 @@ async fn cluster(register: &mut Register) -> usize {
     }
     console::line("\nnodes");
     match neighbours {
-        Ok(neighbours) => troubles + nodes(&neighbours) + backups(register).await,
+        Ok(neighbours) => {
+            troubles
+                + nodes(&neighbours)
+                + clocks(register, &neighbours).await
+                + store(register).await
+                + backups(register).await
+        }
         Err(error) => {
             console::line(format_args!("  not known: {error:#}"));
             troubles + 1
         }
     }
+}
+
+/// Tells of nodes whose clocks differ from this machine's.
+async fn clocks(register: &Register, neighbours: &[Neighbour]) -> usize {
+    let leases = async {
+        register
+            .api()?
+            .get("/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases")
+            .await
+    };
+    let leases = leases.await.unwrap_or_default();
+    let is_ready = |lease: &&Value| {
+        neighbours
+            .iter()
+            .any(|node| node.is_ready && lease["metadata"]["name"] == node.name)
+    };
+    let leases = leases["items"].as_array().into_iter().flatten().filter(is_ready);
+    let wrong: Vec<_> = leases
+        .filter_map(|lease| wrong_clock(lease, Timestamp::now()))
+        .collect();
+    wrong.iter().for_each(|text| console::line(format_args!("  {text}")));
+    wrong.len()
+}
+
+fn wrong_clock(lease: &Value, now: Timestamp) -> Option<String> {
+    let renewed: Timestamp = lease["spec"]["renewTime"].as_str()?.parse().ok()?;
+    let (name, ahead) = (
+        lease["metadata"]["name"].as_str()?,
+        renewed.duration_since(now).as_secs(),
+    );
+    let (minutes, side) = ((ahead.abs() + 30) / 60, if ahead > 0 { "ahead of" } else { "behind" });
+    (ahead.abs() > CLOCK_DIFFERENCE).then(|| {
+        format!("the clock of {name} is {minutes} minutes {side} this machine's: `timedatectl set-ntp true` on both")
+    })
+}
+
+/// Tells how near the objects are to their limit. An API server of an earlier version has none.
+async fn store(register: &Register) -> usize {
+    let metrics = async { register.api()?.read("/metrics").await };
+    let Some((text, is_trouble)) = fullness(&String::from_utf8_lossy(&metrics.await.unwrap_or_default())) else {
+        return 0;
+    };
+    console::line(format_args!("\nobjects: {text}"));
+    usize::from(is_trouble)
+}
+
+fn fullness(metrics: &str) -> Option<(String, bool)> {
+    let gauge = |name| {
+        metrics
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.parse::<f64>().ok())
+    };
+    let limit = gauge("etcd_server_quota_backend_bytes ").filter(|limit| *limit > 0.0)?;
+    let percent = gauge("etcd_mvcc_db_total_size_in_bytes ")? * 100.0 / limit;
+    let is_trouble = percent >= NEARLY_FULL;
+    let remedy = if is_trouble {
+        "; delete some, or give kube-apiserver more memory or a higher --quota-backend-bytes"
+    } else {
+        ""
+    };
+    Some((
+        format!("{percent:.0} % of {:.0} MiB{remedy}", limit / f64::from(1 << 20)),
+        is_trouble,
+    ))
 }
 
 /// Tells whether the cluster could be made again tomorrow.
@@ -188,5 +273,40 @@ fn warnings(machine: &Machine) {
         Ok(lines) if lines.trim().is_empty() => console::line("\nno warnings in the last hour"),
         Ok(lines) => console::line(format_args!("\nthe last warnings\n{}", lines.trim_end())),
         Err(error) => console::line(format_args!("\nwarnings are not known: {error:#}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_clock_is_wrong_beyond_what_a_late_renewal_explains() {
+        for (time, expected) in [
+            ("11:59:10", None),
+            ("12:59:55", Some("b is 60 minutes ahead")),
+            ("11:50:00", Some("b is 10 minutes behind")),
+        ] {
+            let lease = serde_json::json!({"metadata": {"name": "b"}, "spec": {"renewTime": format!("2026-01-01T{time}.000000Z")}});
+            let said = wrong_clock(&lease, "2026-01-01T12:00:00Z".parse().unwrap());
+            assert_eq!(said.is_some(), expected.is_some(), "{said:?}");
+            assert!(
+                said.unwrap_or_default().contains(expected.unwrap_or_default()),
+                "{time}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_store_is_a_trouble_before_it_is_full() {
+        let of = |mib: u64| {
+            fullness(&format!(
+                "etcd_mvcc_db_total_size_in_bytes {}\netcd_server_quota_backend_bytes 104857600\n",
+                mib << 20
+            ))
+        };
+        assert_eq!(of(79), Some(("79 % of 100 MiB".to_owned(), false)));
+        assert!(of(80).is_some_and(|(text, is_trouble)| is_trouble && text.contains("--quota-backend-bytes")));
+        assert_eq!(fullness(""), None);
     }
 }

@@ -106,6 +106,13 @@ fn pods_have_their_network_beside_other_firewalls_and_keep_it() {
     };
     wait("a warning", || warnings().contains(remedy));
     assert!(!reaches(&machine, &b, &a));
+    let status = String::from_utf8_lossy(&machine.try_run(["/keelson/keelson", "status"]).stdout).into_owned();
+    assert!(
+        status
+            .lines()
+            .any(|line| line.starts_with("this machine: ") && line.contains(remedy)),
+        "{status}"
+    );
     let told = keelson(&machine, &format!("init --name one --address {ADDRESS}")).expect("the same cluster");
     assert!(told.contains(remedy), "{told}");
     for way in ["saddr", "daddr"] {

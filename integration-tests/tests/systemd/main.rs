@@ -5,13 +5,16 @@ mod cluster_upgrade;
 mod faults;
 mod firewalls;
 mod first_release;
+mod gateway;
 mod joining;
 mod machine;
+mod manual;
 mod operator;
 mod own_kernel;
 mod packages;
 mod renewal;
 mod rotation;
+mod surroundings;
 mod virtual_machine;
 mod visits;
 

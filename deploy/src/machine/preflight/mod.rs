@@ -69,6 +69,16 @@ pub fn check(control_plane: bool) -> Result<()> {
     tell(&judge(&Facts::gather()?, control_plane))
 }
 
+/// What troubles a machine that is in a cluster, each with its remedy.
+pub fn advice(control_plane: bool) -> Result<Vec<String>> {
+    let findings = judge(&Facts::gather()?, control_plane).into_iter();
+    let texts = findings.filter_map(|finding| match finding {
+        Bites(text) => Some(text),
+        Stops(_) => None,
+    });
+    Ok(texts.chain(facts::firewalls()).collect())
+}
+
 fn tell(findings: &[Finding]) -> Result<()> {
     for finding in findings {
         if let Bites(text) = finding {
