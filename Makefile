@@ -10,7 +10,7 @@ PROFILE ?= quick
 KEELSON := $(TARGET)/$(PROFILE)/keelson
 TEST := $(if $(shell command -v cargo-nextest),nextest run,test)
 
-.PHONY: help up down status build packages test test-kernel test-upgrade simulate judge rivals verify fix bench
+.PHONY: help up down status build packages test test-kernel test-upgrade simulate judge rivals beside chaos verify fix bench
 
 help:
 	@echo 'make up       a cluster on this machine with a sample on it (NODES=1 CONTROL_PLANES=1 DIR=.keelson PROFILE=quick)'
@@ -23,6 +23,8 @@ help:
 	@echo 'make simulate the store in a model of its world, with new seeds for MINUTES=10'
 	@echo 'make judge    Kubernetes'"'"' own API server and ours are asked the same, with new objects each time (LIVES=20000 SEED=...)'
 	@echo 'make rivals   Kubernetes'"'"' own manager and scheduler and ours do the same work, and what they leave is compared (ONLY=all or a name)'
+	@echo 'make beside   Kubernetes'"'"' own kubelet and kube-proxy beside ours, with new pods and services each time (ROUNDS=40 SEED=...)'
+	@echo 'make chaos    five nodes at work, and one fault after another (ROUNDS=200 SEED=...)'
 	@echo 'make verify   format, lints, dependencies: looks only'
 	@echo 'make fix      format and lints: mends what it can'
 	@echo 'make bench    figures, with the method beside each'
@@ -82,6 +84,16 @@ SEED ?= $(shell date +%s)
 judge:
 	cargo build --workspace --bins --tests --locked
 	KEELSON_JUDGE_SEED=$(SEED) KEELSON_JUDGE_LIVES=$(LIVES) cargo test --workspace --locked --test judge -- --nocapture --test-threads=1
+
+beside:
+	cargo build --workspace --bins --tests --locked
+	KEELSON_BESIDE_SEED=$(SEED) KEELSON_BESIDE_ROUNDS=$(or $(ROUNDS),40) cargo test --workspace --locked --test cluster -- kubernetes_own --nocapture --test-threads=1
+
+# Five rounds a minute. Each prints its seed.
+chaos:
+	deploy/install-packages test
+	cargo build --workspace --bins --tests --locked
+	KEELSON_CHAOS_SEED=$(SEED) KEELSON_CHAOS_ROUNDS=$(or $(ROUNDS),200) cargo test --workspace --locked --test chaos -- --nocapture
 
 verify:
 	cargo fmt --all --check

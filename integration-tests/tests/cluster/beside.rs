@@ -2,10 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 
 use integration_tests::upstream::Upstream;
-use integration_tests::{Cluster, eventually, poll, program};
+use integration_tests::{Cluster, eventually, poll, setting};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 
 use crate::namespace;
@@ -39,10 +43,8 @@ impl Theirs {
             .run(&format!("get node {node} -o jsonpath={{.status.addresses[0].address}}"));
         let kubeconfig = cluster.dir().join("pki").join(node).join("kubelet.kubeconfig");
         let log = std::fs::File::create(folder.join("log/their-kubelet.log")).expect("a log");
-        let kubelet = Command::new(program("keelson"))
-            .args(["local", "exec", "--dir"])
-            .arg(cluster.dir())
-            .args([node, "--"])
+        let kubelet = cluster
+            .command_on(node)
             .arg(programs.program("kubelet"))
             .arg(format!("--config={}", configuration.display()))
             .arg(format!("--kubeconfig={}", kubeconfig.display()))
@@ -160,6 +162,56 @@ fn pods() -> Vec<(&'static str, Value, &'static str)> {
     ]
 }
 
+/// A pod with probes, hooks and other containers by a seed, and the text that its status has in the end.
+fn drawn(seed: u64) -> (String, Value, &'static str) {
+    let mut dice = StdRng::seed_from_u64(seed);
+    // It does not hear of SIGTERM, so it ends in one way whenever that comes.
+    let mut container = shell("c", "touch /tmp/here; exec httpd -f -p 80 -h /tmp");
+    let failing = ["", "", "readinessProbe", "livenessProbe", "startupProbe", "postStart"][dice.random_range(0..6)];
+    let exec = |fails| json!({"exec": {"command": [if fails { "false" } else { "true" }]}});
+    for name in ["readinessProbe", "livenessProbe", "startupProbe"] {
+        let fails = name == failing;
+        let probe = match dice.random_range(0..4) {
+            0 => json!({"httpGet": {"port": 80, "path": if fails { "/gone" } else { "/here" }}}),
+            1 => json!({"tcpSocket": {"port": if fails { 81 } else { 80 }}}),
+            2 => exec(fails),
+            _ if fails => json!({"grpc": {"port": 81}}),
+            _ => continue,
+        };
+        container[name] = probe;
+        for (field, value) in [
+            ("periodSeconds", 3),
+            ("timeoutSeconds", 20),
+            ("failureThreshold", if fails { 2 } else { 10 }),
+        ] {
+            container[name][field] = json!(value);
+        }
+    }
+    for name in ["postStart", "preStop"] {
+        container["lifecycle"][name] = match dice.random_range(0..3) {
+            _ if name == failing => exec(true),
+            0 => exec(name == "preStop"),
+            1 => json!({"sleep": {"seconds": 1}}),
+            _ => continue,
+        };
+    }
+    let others = [
+        shell("i", "true"),
+        with(shell("s", "exec sleep 9999"), "restartPolicy", json!("Always")),
+    ];
+    let others: Vec<_> = others.into_iter().filter(|_| dice.random_ratio(1, 3)).collect();
+    let sign = match failing {
+        "" => r#""status":"True","type":"Ready""#,
+        "readinessProbe" => r#""phase":"Running""#,
+        _ => r#""phase":"Failed""#,
+    };
+    (
+        format!("seed-{seed}"),
+        json!({"restartPolicy": "Never", "initContainers": others, "containers": [container]}),
+        sign,
+    )
+}
+
 /// A status without what no two pods have in common.
 fn plain(status: &Value) -> Value {
     match status {
@@ -195,37 +247,60 @@ fn plain(status: &Value) -> Value {
 pub fn compare() {
     let Some(programs) = Upstream::find() else { return };
     let cluster = Cluster::start(2, 1);
-    let _theirs = Theirs::replace(&cluster, "node-2", &programs);
     let kubectl = cluster.kubectl();
+    let before = namespace(&cluster, "before");
+    kubectl.run(&format!(
+        r#"run plain -n {before} --image={IMAGE} --overrides={{"spec":{{"nodeName":"node-2"}}}}"#
+    ));
+    kubectl.run(&format!(
+        "wait pod/plain -n {before} --for=condition=Ready --timeout=90s"
+    ));
+    let container = |namespace: &str| {
+        kubectl.run(&format!(
+            "get pod plain -n {namespace} -o jsonpath={{.status.containerStatuses[0].containerID}}"
+        ))
+    };
+    let of_ours = container(&before);
+    let their_kubelet = Theirs::replace(&cluster, "node-2", &programs);
+    let first = setting("KEELSON_BESIDE_SEED", 0);
+    let written = pods()
+        .into_iter()
+        .map(|(name, spec, sign)| (name.to_owned(), spec, sign));
+    let pods: Vec<_> = written
+        .chain((first..first + setting("KEELSON_BESIDE_ROUNDS", 6)).map(drawn))
+        .collect();
     let sides = [
         ("node-1", namespace(&cluster, "ours")),
         ("node-2", namespace(&cluster, "theirs")),
     ];
     for (node, namespace) in &sides {
-        let pod = |(name, spec, _): &(&str, Value, &str)| {
+        let pod = |(name, spec, _): &(String, Value, &str)| {
             let mut spec = spec.clone();
             spec["nodeName"] = json!(node);
             spec["terminationGracePeriodSeconds"] = json!(1);
             json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "namespace": namespace}, "spec": spec})
         };
-        let all: Vec<Value> = pods().iter().map(pod).collect();
+        let all: Vec<Value> = pods.iter().map(pod).collect();
         let list = json!({"apiVersion": "v1", "kind": "List", "items": all});
         kubectl.run_with("create -f -", &list.to_string());
     }
     let read = |what: &str| serde_json::from_str::<Value>(&kubectl.run(&format!("{what} -o json"))).unwrap_or_default();
-    for (name, _, sign) in pods() {
-        poll(&format!("{name} is the same on both"), || {
-            let [ours, theirs] = sides
-                .each_ref()
-                .map(|(_, namespace)| read(&format!("get pod {name} -n {namespace}"))["status"].clone());
-            let has_settled = [&ours, &theirs].iter().all(|status| status.to_string().contains(sign));
-            let (ours, theirs) = (plain(&ours), plain(&theirs));
-            match has_settled && ours == theirs {
-                true => Ok(()),
-                false => Err(format!("ours:\n{ours:#}\ntheirs:\n{theirs:#}")),
-            }
-        });
-    }
+    let all_are_the_same = || {
+        for (name, _, sign) in &pods {
+            poll(&format!("{name} is the same on both"), || {
+                let [ours, theirs] = sides
+                    .each_ref()
+                    .map(|(_, namespace)| read(&format!("get pod {name} -n {namespace}"))["status"].clone());
+                let has_settled = [&ours, &theirs].iter().all(|status| status.to_string().contains(sign));
+                let (ours, theirs) = (plain(&ours), plain(&theirs));
+                match has_settled && ours == theirs {
+                    true => Ok(()),
+                    false => Err(format!("ours:\n{ours:#}\ntheirs:\n{theirs:#}")),
+                }
+            });
+        }
+    };
+    all_are_the_same();
     poll("the same is told of a pod on both", || {
         let [ours, theirs] = sides.each_ref().map(|(_, namespace)| {
             let events = read(&format!(
@@ -244,4 +319,41 @@ pub fn compare() {
             false => Err(format!("ours: {ours:?}, theirs: {theirs:?}")),
         }
     });
+
+    let of_theirs = container("theirs");
+    let away = [
+        ("node-1", "kube-apiserver"),
+        ("node-1", "containerd"),
+        ("node-2", "containerd"),
+    ];
+    let away = away.map(|(node, daemon)| Pid::from_raw(cluster.pid(node, daemon).cast_signed()));
+    let send = |signal| away.iter().for_each(|pid| kill(*pid, signal).expect("it runs"));
+    send(Signal::SIGSTOP);
+    // Longer than the period of every probe.
+    std::thread::sleep(std::time::Duration::from_secs(4));
+    send(Signal::SIGCONT);
+    all_are_the_same();
+    for (node, namespace) in &sides {
+        let id = kubectl.run(&format!(
+            "get pod limited -n {namespace} -o jsonpath={{.status.containerStatuses[0].containerID}}"
+        ));
+        kubectl.run(&format!("delete pod limited -n {namespace} --force --grace-period=0"));
+        eventually("what is deleted by force ends", || {
+            let tasks = cluster.on_node(node, &["ctr", "-n", "k8s.io", "tasks", "ls", "-q"]);
+            tasks.is_some_and(|tasks| !tasks.contains(id.trim_start_matches("containerd://")))
+        });
+    }
+
+    assert_eq!(
+        container(&before),
+        of_ours,
+        "theirs goes on with the containers of ours"
+    );
+    drop(their_kubelet);
+    cluster.keelson(&["up"]);
+    // A change that the kubelet has to look at the pod for.
+    kubectl.run(r#"patch pod plain -n theirs -p {"spec":{"activeDeadlineSeconds":9999}}"#);
+    kubectl.run("wait pod/plain -n theirs --for=jsonpath={.status.observedGeneration}=2 --timeout=90s");
+    kubectl.run("exec plain -n theirs -- true");
+    assert_eq!(container("theirs"), of_theirs, "and ours with those of theirs");
 }

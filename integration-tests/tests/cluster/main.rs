@@ -5,6 +5,7 @@
 mod access;
 mod acme;
 mod beside;
+mod beside_proxy;
 mod gateway;
 mod inspect;
 mod load_balancing;
@@ -95,6 +96,11 @@ fn three_machines_are_one_cluster() {
 #[test]
 fn pods_are_the_same_on_kubernetes_own_kubelet() {
     beside::compare();
+}
+
+#[test]
+fn packets_go_the_same_way_with_kubernetes_own_proxy() {
+    beside_proxy::compare();
 }
 
 /// Runs all phases on one cluster. One that fails does not hide what the later ones have to say.

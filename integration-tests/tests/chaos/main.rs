@@ -1,0 +1,95 @@
+//! One fault after another, by a seed, in a cluster of five real nodes that is at work. Nothing that was acknowledged is lost, pages are served, and all comes to rest.
+//!
+//! `make chaos` goes on with new seeds; `KEELSON_CHAOS_SEED` and `KEELSON_CHAOS_ROUNDS` say where it begins and how far it goes.
+
+mod faults;
+mod ledger;
+mod machine;
+mod site;
+mod work;
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
+
+use integration_tests::{poll, setting};
+
+use faults::Fault;
+use ledger::Ledger;
+use site::Site;
+use work::Work;
+
+/// What the usual tests run.
+const SEED: u64 = 0;
+const ROUNDS: u64 = 6;
+
+#[test]
+fn a_cluster_outlives_one_fault_after_another() {
+    let (first, rounds) = (
+        setting("KEELSON_CHAOS_SEED", SEED),
+        setting("KEELSON_CHAOS_ROUNDS", ROUNDS),
+    );
+    let site = Site::start();
+    beside(
+        |is_over| site.supervise(is_over),
+        || {
+            let work = Work::begin(&site);
+            (first..first + rounds).for_each(|seed| round(&site, &work, seed));
+        },
+    );
+}
+
+fn round(site: &Site, work: &Work<'_>, seed: u64) {
+    let fault = Fault::draw(seed, site);
+    eprintln!("SEED={seed}: {fault:?}");
+    let ledger = Ledger::open(site, seed);
+    let containers = work.lasting_containers(&fault.loses_power());
+    work.order(seed);
+    let suffer = || {
+        fault.strike(site);
+        let ended = Instant::now();
+        poll("all is at rest", || work.is_at_rest());
+        ended.elapsed()
+    };
+    let with_pages = || beside(|is_over| work.visit(is_over), suffer);
+    let with_items = || beside(|is_over| work.enqueue(seed, is_over), with_pages);
+    let (writes, (items, (visits, until_rest))) = beside(|is_over| ledger.write(is_over), with_items);
+    eprintln!(
+        "  at rest after {until_rest:.1?}; {writes}; {} items; service: {}; Ingress: {}",
+        items.len(),
+        visits[0],
+        visits[1]
+    );
+    ledger.check(&writes);
+    work.check_queue(&items);
+    work.check_job(seed);
+    for (visits, may_fail) in visits.iter().zip(fault.may_fail_pages()) {
+        assert!(may_fail || visits.failures.is_empty(), "{:?}", visits.failures);
+    }
+    let now = work.lasting_containers(&[]);
+    assert!(
+        containers.is_subset(&now),
+        "containers were restarted: {containers:?}, then {now:?}"
+    );
+    site.check_daemons();
+}
+
+/// Runs `background` until `work` is done, or has failed.
+fn beside<B: Send, W>(
+    background: impl FnOnce(&(dyn Fn() -> bool + Sync)) -> B + Send,
+    work: impl FnOnce() -> W,
+) -> (B, W) {
+    struct Ends<'a>(&'a AtomicBool);
+    impl Drop for Ends<'_> {
+        fn drop(&mut self) {
+            self.0.store(true, Ordering::Relaxed);
+        }
+    }
+    let is_over = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let background = scope.spawn(|| background(&|| is_over.load(Ordering::Relaxed)));
+        let ends = Ends(&is_over);
+        let done = work();
+        drop(ends);
+        (background.join().expect("what ran beside"), done)
+    })
+}
