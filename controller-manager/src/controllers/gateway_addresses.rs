@@ -15,8 +15,9 @@ use api::networking::v1::{Ingress, IngressClass};
 use api::{Object, ObjectKey};
 use client::{Cache, Client, DeleteParams, Event, Informer, ListParams};
 use controller::{Action, Error, Queue};
-use jiff::Timestamp;
+use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
+use tokio::time::Instant;
 
 use super::endpointslice::SERVICE_NAME;
 use super::entrances::{GROUP, Known, is_accepted, parent};
@@ -191,14 +192,15 @@ fn is_same_service(before: &Service, after: &Service) -> bool {
         && before.spec == after.spec
 }
 
+/// When each Lease was seen to change. The time in it is that of another machine's clock, and old for all after the API was away.
+type Heard = BTreeMap<String, Instant>;
+
 /// The gateways that live, by their Leases.
-pub fn doors(leases: &[Arc<Lease>], now: Timestamp) -> BTreeSet<Door> {
-    let alive = leases.iter().filter_map(|lease| {
-        let spec = lease.spec.as_ref()?;
-        let renewed = spec.renew_time.as_ref()?.0;
-        let age = now.duration_since(renewed);
-        (age < jiff::SignedDuration::try_from(LIFE).ok()?).then_some((lease.name(), spec.holder_identity.as_deref()?))
-    });
+fn doors(leases: &[Arc<Lease>], heard: &Heard, now: Instant) -> BTreeSet<Door> {
+    let alive = leases
+        .iter()
+        .filter(|lease| heard.get(lease.name()).is_none_or(|at| now - *at < LIFE));
+    let alive = alive.filter_map(|lease| Some((lease.name(), lease.spec.as_ref()?.holder_identity.as_deref()?)));
     alive
         .flat_map(|(name, addresses)| {
             let node = name.strip_prefix(LEASE_NAME).unwrap_or(name);
@@ -217,6 +219,7 @@ pub fn doors(leases: &[Arc<Lease>], now: Timestamp) -> BTreeSet<Door> {
 struct Own {
     entrances: Known,
     leases: Cache<Lease>,
+    heard: Arc<Mutex<Heard>>,
 }
 
 impl Own {
@@ -333,18 +336,29 @@ pub fn start(setup: &mut Setup) {
         .on_event(move |event| by_gateway.add(event.object().key()));
     following.classes.on_event(move |_| by_class());
     following.sets.on_event(move |event| by_set.add(parent(event.object())));
+    let heard = Arc::<Mutex<Heard>>::default();
+    let hears = heard.clone();
     let leases = Informer::<Lease>::new(&client, &ListParams::namespace(INGRESSES.0).labels(LEASES))
         .on_event(move |event| {
             let holder = |lease: &Lease| lease.spec.as_ref().and_then(|spec| spec.holder_identity.clone());
             let is_renewed = event
                 .previous()
                 .is_some_and(|before| holder(before) == holder(event.object()));
-            if !is_renewed || matches!(event, Event::Deleted(_)) {
+            let name = event.object().name();
+            let last = match event {
+                Event::Deleted(_) => hears.lock().remove(name).and(None),
+                _ => hears.lock().insert(name.to_owned(), Instant::now()),
+            };
+            if !is_renewed || last.is_none_or(|at| at.elapsed() >= LIFE) {
                 by_lease();
             }
         })
         .start(&setup.shutdown);
-    let own = Own { entrances, leases };
+    let own = Own {
+        entrances,
+        leases,
+        heard,
+    };
     setup.informers.load_balancing.on_event(move |_| by_pool());
     let by_service: Queue<ObjectKey> = queue.clone();
     setup.informers.services.on_event(move |event| {
@@ -408,7 +422,7 @@ impl Assigner {
                 .map_err(Error::client(format!("update Service {key}")))?,
         };
         let slices = self.client.api::<EndpointSlice>();
-        let nodes = doors(&self.own.leases.list(), Timestamp::now());
+        let nodes = doors(&self.own.leases.list(), &self.own.heard.lock(), Instant::now());
         let name = format!("{}-nodes", key.name);
         let before = self
             .caches
@@ -486,16 +500,25 @@ mod tests {
     }
 
     #[test]
-    fn a_gateway_that_is_silent_is_left_out() {
+    fn a_gateway_that_is_silent_is_left_out_whatever_its_clock_says() {
         let lease = |name: &str, renewed: &str| {
             let spec = json!({"holderIdentity": "10.0.0.1,fd00::1", "renewTime": renewed});
             Arc::new(serde_json::from_value::<Lease>(json!({"metadata": {"name": name}, "spec": spec})).unwrap())
         };
         let leases = [
-            lease("keelson-gateway-one", "2026-01-01T00:00:30.000000Z"),
-            lease("keelson-gateway-two", "2026-01-01T00:00:00.000000Z"),
+            lease("keelson-gateway-one", "2001-01-01T00:00:00.000000Z"),
+            lease("keelson-gateway-two", "2099-01-01T00:00:00.000000Z"),
         ];
-        let found = doors(&leases, "2026-01-01T00:00:45Z".parse().unwrap());
+        let start = Instant::now();
+        let heard = [
+            ("keelson-gateway-one", start + LIFE / 2),
+            ("keelson-gateway-two", start),
+        ];
+        let found = doors(
+            &leases,
+            &heard.map(|(name, at)| (name.to_owned(), at)).into(),
+            start + LIFE,
+        );
         let found: Vec<_> = found
             .iter()
             .map(|door| (door.node.as_str(), door.address.as_str()))

@@ -80,6 +80,8 @@ impl Machine {
             daemons: Mutex::new(daemons.collect()),
         };
         machine.set_clock("+0");
+        // The kernel remembers for two minutes where a connection went that nobody answered, and a visitor of a later round may have its port.
+        machine.run("echo 3 >/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_syn_sent");
         if is_control_plane {
             machine.run("mke2fs -q -t ext4 -b 4096 -m 0 disk 400M");
             // The zeros in the log are room that it counts on.
