@@ -5,7 +5,7 @@ use crate::walk;
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
 use std::io;
-use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt, PermissionsExt as _};
 use std::path::Path;
 
 /// What an emptyDir is on.
@@ -29,7 +29,7 @@ pub(super) fn empty_dir(path: &Path, medium: Medium) -> Result<bool, VolumeError
     let is_new = match medium {
         Medium::Disk => !path.exists(),
         // What was in memory went with the last boot, but not the folder below it.
-        _ => !is_mount_point(path)?,
+        _ => !has_own_file_system(path)?,
     };
     create_dir(path, 0o777)?;
     match medium {
@@ -54,7 +54,7 @@ pub(super) fn empty_dir(path: &Path, medium: Medium) -> Result<bool, VolumeError
 
 /// Mounts a tmpfs once.
 pub(super) fn tmpfs(path: &Path, size: Option<i64>, mode: u32) -> Result<(), VolumeError> {
-    if is_mount_point(path)? {
+    if has_own_file_system(path)? {
         return Ok(());
     }
     let mut options = format!("mode={mode:o}");
@@ -68,6 +68,15 @@ pub(super) fn tmpfs(path: &Path, size: Option<i64>, mode: u32) -> Result<(), Vol
         mounted => mounted,
     };
     mounted.map_err(|errno| failed("mount tmpfs on", path)(errno.into()))
+}
+
+/// Whether `path` is on another file system than its folder. Asked of every pod's volumes each minute, where the table of all mounts would cost the square of their number.
+fn has_own_file_system(path: &Path) -> Result<bool, VolumeError> {
+    let device = |path: &Path| std::fs::metadata(path).map(|meta| meta.dev());
+    match device(path).and_then(|own| Ok(own != device(&path.join(".."))?)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        found => found.map_err(failed("look at", path)),
+    }
 }
 
 /// Whether something is mounted exactly at `path`.
