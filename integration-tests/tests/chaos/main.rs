@@ -8,8 +8,9 @@ mod machine;
 mod site;
 mod work;
 
+use std::sync::Once;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use integration_tests::{poll, setting};
 
@@ -21,6 +22,8 @@ use work::Work;
 /// What the usual tests run.
 const SEED: u64 = 0;
 const ROUNDS: u64 = 6;
+/// Longer than Leases take to pass to another leader.
+const SLOW: Duration = Duration::from_secs(30);
 
 #[test]
 fn a_cluster_outlives_one_fault_after_another() {
@@ -47,7 +50,13 @@ fn round(site: &Site, work: &Work<'_>, seed: u64) {
     let suffer = || {
         fault.strike(site);
         let ended = Instant::now();
-        poll("all is at rest", || work.is_at_rest());
+        let told = Once::new();
+        let tell = |why: &String| {
+            if ended.elapsed() > SLOW {
+                told.call_once(|| eprintln!("  still waiting for {why}"));
+            }
+        };
+        poll("all is at rest", || work.is_at_rest().inspect_err(tell));
         ended.elapsed()
     };
     let with_pages = || beside(|is_over| work.visit(is_over), suffer);
