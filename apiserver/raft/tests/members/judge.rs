@@ -381,6 +381,10 @@ impl<'a> History<'a> {
     fn begin(&mut self) {
         let Some((at, copy)) = self.copies.next() else { return };
         self.at = *at;
+        // A recovery takes what is in the log alone, which no replica has told of.
+        for key in copy.keys() {
+            self.values.entry(key).or_default();
+        }
         for (key, values) in &mut self.values {
             values.push((*at, copy.get(*key).cloned()));
         }
