@@ -6,6 +6,7 @@ use std::process::Command;
 use raft::{RaftConfig, RaftStore};
 use store::{ReadAt, Store, StoreError, Txn};
 
+use crate::faults::segments;
 use crate::fixture::{committed, create, eventually, list, single};
 use crate::members::{self, Cluster};
 
@@ -96,8 +97,7 @@ async fn a_full_disk_refuses_writes_until_there_is_room() {
     create(&store, "core/configmaps/a/again", &kilobytes).await;
     store.snapshot().await.unwrap();
     eventually("old segments go", async || {
-        let left = std::fs::read_dir(disk.path().join("data/raft")).unwrap().count();
-        (left <= 5).then_some(())
+        (segments(&disk.path().join("data")).len() <= 2).then_some(())
     })
     .await;
     drop(store);

@@ -96,7 +96,7 @@ async fn left_behind(stop: Stop, with_snapshot: bool) -> tempfile::TempDir {
     dir
 }
 
-fn segments(dir: &Path) -> Vec<PathBuf> {
+pub fn segments(dir: &Path) -> Vec<PathBuf> {
     files(&dir.join("raft"), "log")
 }
 
