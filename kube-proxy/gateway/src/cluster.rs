@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use api::core::v1::{Namespace, Node, Secret, Service};
 use api::discovery::v1::EndpointSlice;
+use api::meta::ObjectMeta;
 use api::networking::v1::{Ingress, IngressClass};
 use api::{GroupVersionResource, Object, ObjectKey};
 use client::{Cache, Client, Custom, Informer, ListParams};
@@ -181,16 +182,14 @@ impl Caches {
         }
     }
 
-    /// The status, generation and resourceVersion of an object of Gateway API.
-    pub fn state(&self, resource: &str, key: &ObjectKey) -> Option<(Value, i64, String)> {
-        fn of<S>(cache: &Cache<Custom<S>>, key: &ObjectKey) -> Option<(Value, i64, String)>
+    /// The metadata and status of an object of Gateway API.
+    pub fn state(&self, resource: &str, key: &ObjectKey) -> Option<(ObjectMeta, Value)> {
+        fn of<S>(cache: &Cache<Custom<S>>, key: &ObjectKey) -> Option<(ObjectMeta, Value)>
         where
             S: Send + Sync + 'static,
         {
             let object = cache.get(key)?;
-            let meta = &object.metadata;
-            let version = meta.resource_version.clone().unwrap_or_default();
-            Some((object.status.clone(), meta.generation.unwrap_or(0), version))
+            Some((object.metadata.clone(), object.status.clone()))
         }
         match resource {
             "gatewayclasses" => of(&self.gateway_classes, key),

@@ -19,7 +19,7 @@ use crate::certificates::{Certificates, Read};
 use crate::challenges::{ANSWERS, Challenges};
 use crate::cluster::{Caches, News, Singles};
 use crate::endpoints;
-use crate::gateways::conditions::Status;
+use crate::gateways::conditions::Report;
 use crate::gateways::{self, Around, Kept, Made, Objects, Place};
 use crate::ingress::manners::{Counts, Means};
 use crate::ingress::{Problem, table};
@@ -42,7 +42,7 @@ const POOL: (&str, &str) = ("kube-system", "load-balancing");
 const SERVICE: (&str, &str) = ("kube-system", "keelson-gateway");
 
 /// What is to stand in statuses.
-pub type Statuses = Arc<Vec<(&'static str, ObjectKey, Status)>>;
+pub type Statuses = Arc<Vec<Report>>;
 
 /// See the module.
 pub struct Follower {
@@ -101,7 +101,7 @@ struct Lasting {
 /// All that comes of a look at the cluster.
 struct Look {
     plan: Plan,
-    statuses: Vec<(&'static str, ObjectKey, Status)>,
+    statuses: Vec<Report>,
     problems: HashSet<Problem>,
 }
 

@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use crate::cluster::{Caches, News, version_of};
 use crate::follower::Statuses;
 use crate::front::Taken;
-use crate::gateways::conditions::Status;
+use crate::gateways::conditions::Report;
 use crate::gateways::objects::GROUP;
 
 /// The namespace of the Leases.
@@ -156,9 +156,9 @@ impl Reporter {
         loop {
             let wanted = statuses.borrow_and_update().clone();
             for some in wanted.chunks(WRITES) {
-                let writes = some.iter().map(|one| -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
-                    Box::pin(self.write_status(one.0, &one.1, &one.2))
-                });
+                let writes = some
+                    .iter()
+                    .map(|one| -> Pin<Box<dyn Future<Output = ()> + Send + '_>> { Box::pin(self.write_status(one)) });
                 futures_util::future::join_all(writes).await;
             }
             self.write_ingresses().await;
@@ -170,14 +170,14 @@ impl Reporter {
         }
     }
 
-    async fn write_status(&self, resource: &'static str, key: &ObjectKey, status: &Status) {
-        let Some((before, generation, version)) = self.caches.state(resource, key) else {
+    async fn write_status(&self, report: &Report) {
+        let (resource, key) = (report.resource, &report.key);
+        let Some((object, before)) = self.caches.state(resource, key) else {
             return;
         };
-        let after = status.write(&before, generation, jiff::Timestamp::now());
-        if after == before {
+        let Some(after) = report.change(&object, &before, jiff::Timestamp::now()) else {
             return;
-        }
+        };
         let path = Path {
             group: GROUP,
             version: version_of(resource),
@@ -186,7 +186,7 @@ impl Reporter {
             name: &key.name,
             subresource: "status",
         };
-        let patch = json!({"metadata": {"resourceVersion": version}, "status": after});
+        let patch = json!({"metadata": {"resourceVersion": object.resource_version}, "status": after});
         if let Err(error) = self.client.merge(&path, &patch).await {
             tracing::debug!(resource, %key, %error, "status not written");
         }

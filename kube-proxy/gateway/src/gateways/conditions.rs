@@ -1,6 +1,7 @@
 //! Conditions, and how they are written into a status where others write too.
 
 use api::ObjectKey;
+use api::meta::ObjectMeta;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
@@ -89,6 +90,39 @@ pub enum Status {
     Policy(Vec<(ObjectKey, Vec<Condition>)>),
 }
 
+/// A status, and what it is about.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Report {
+    /// As the API has it in paths.
+    pub resource: &'static str,
+    /// The object's name.
+    pub key: ObjectKey,
+    /// What was looked at: this object of that name, as it was then.
+    seen: (Option<String>, Option<i64>),
+    /// What is to be told.
+    pub status: Status,
+}
+
+impl Report {
+    /// About an object as it is.
+    pub fn of(resource: &'static str, about: &ObjectMeta, status: Status) -> Self {
+        let text = |text: &Option<String>| text.clone().unwrap_or_default();
+        Self {
+            resource,
+            key: ObjectKey::new(text(&about.namespace), text(&about.name)),
+            seen: (about.uid.clone(), about.generation),
+            status,
+        }
+    }
+
+    /// The object's new status. None where it has that already, or has changed since: `observedGeneration` promises that this very spec was looked at.
+    pub fn change(&self, object: &ObjectMeta, before: &Value, now: Timestamp) -> Option<Value> {
+        let is_same = self.seen.0 == object.uid && self.seen.1 == object.generation;
+        let after = is_same.then(|| self.status.write(before, object.generation.unwrap_or(0), now));
+        after.filter(|after| after != before)
+    }
+}
+
 /// How a listener fares.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Listening {
@@ -121,7 +155,7 @@ const ROUTE: &[&str] = &["Accepted", "ResolvedRefs", "PartiallyInvalid"];
 
 impl Status {
     /// The whole status, made of what is there and what is ours.
-    pub fn write(&self, before: &Value, generation: i64, now: Timestamp) -> Value {
+    fn write(&self, before: &Value, generation: i64, now: Timestamp) -> Value {
         let mut status = match before {
             Value::Object(_) => before.clone(),
             _ => json!({}),
@@ -220,6 +254,23 @@ fn reference(parent: &Reference) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn nothing_is_told_of_a_spec_that_was_not_looked_at() {
+        let object = |uid: &str, generation| ObjectMeta {
+            uid: Some(uid.to_owned()),
+            generation: Some(generation),
+            ..ObjectMeta::default()
+        };
+        let status = Status::Class(vec![Condition::yes("Accepted", "Accepted")]);
+        let report = Report::of("gatewayclasses", &object("a", 2), status);
+        let change = |object: ObjectMeta, before: &Value| report.change(&object, before, Timestamp::UNIX_EPOCH);
+        let after = change(object("a", 2), &Value::Null).unwrap();
+        assert_eq!(after["conditions"][0]["observedGeneration"], 2);
+        assert_eq!(change(object("a", 2), &after), None);
+        assert_eq!(change(object("a", 3), &after), None);
+        assert_eq!(change(object("b", 2), &Value::Null), None);
+    }
 
     #[test]
     fn what_others_say_stays_and_time_goes_on_only_with_a_change() {

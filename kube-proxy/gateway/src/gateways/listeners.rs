@@ -6,7 +6,7 @@ use api::ObjectKey;
 use rustls::ServerConfig;
 use rustls::sign::CertifiedKey;
 
-use super::conditions::{Condition, Listening, Status};
+use super::conditions::{Condition, Listening, Report, Status};
 use super::grants::{self, From, To};
 use super::objects::{GROUP, GatewaySpec, Listener as Spec, ListenerSetSpec, Reference};
 use super::{Around, Kept, Made, Object, Objects, Place, put};
@@ -34,6 +34,7 @@ pub struct Front {
 pub struct Set {
     /// Its name.
     pub key: ObjectKey,
+    object: ListenerSet,
     is_allowed: bool,
 }
 
@@ -107,6 +108,7 @@ impl Front {
             }
             sets.push(Set {
                 key: set.key(),
+                object: set.clone(),
                 is_allowed,
             });
         }
@@ -365,7 +367,8 @@ impl Front {
             };
             let listeners = of(Some(number)).map(|state| state.1.clone()).collect();
             let status = Status::Set(conditions, listeners);
-            made.statuses.push(("listenersets", set.key.clone(), status));
+            made.statuses
+                .push(Report::of("listenersets", &set.object.metadata, status));
         }
         let status = Status::Gateway {
             addresses: if is_accepted { addresses } else { Vec::new() },
@@ -373,7 +376,8 @@ impl Front {
             listeners: of(None).map(|state| state.1.clone()).collect(),
             sets: attached,
         };
-        made.statuses.push(("gateways", self.key, status));
+        made.statuses
+            .push(Report::of("gateways", &self.gateway.metadata, status));
     }
 
     /// Why the whole Gateway cannot be.

@@ -26,7 +26,7 @@ use crate::ingress::CONTROLLER;
 use crate::plan::{Door, Listener, Serves, Socket};
 use crate::services::Services;
 use crate::tls::Configs;
-use conditions::{Condition, Status};
+use conditions::{Condition, Report, Status};
 use listeners::Front;
 use objects::{
     BackendTlsPolicySpec, GatewayClassSpec, GatewaySpec, GrpcRouteSpec, HttpRouteSpec, ListenerSetSpec, Namespaces,
@@ -90,8 +90,8 @@ pub struct Kept<'a> {
 pub struct Made {
     /// What is listened on.
     pub doors: BTreeMap<Socket, Door>,
-    /// What is to stand in the status of each object, by resource, with its generation.
-    pub statuses: Vec<(&'static str, ObjectKey, Status)>,
+    /// What is to stand in the status of each object.
+    pub statuses: Vec<Report>,
 }
 
 /// Age, then name: who comes first has what two want.
@@ -149,8 +149,8 @@ pub fn make(mut objects: Objects, around: &Around<'_>, kept: Kept<'_>, read: &mu
             let name = class.metadata.name.as_deref().unwrap_or_default();
             let is_good = accepted.status == "True";
             let conditions = vec![accepted, Condition::yes("SupportedVersion", "SupportedVersion")];
-            made.statuses
-                .push(("gatewayclasses", class.key(), Status::Class(conditions)));
+            let report = Report::of("gatewayclasses", &class.metadata, Status::Class(conditions));
+            made.statuses.push(report);
             (name, is_good)
         })
         .collect();

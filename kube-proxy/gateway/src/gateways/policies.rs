@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use api::ObjectKey;
 
-use super::conditions::{Condition, Status};
+use super::conditions::{Condition, Report, Status};
 use super::objects::{BackendTlsPolicySpec, BackendValidation};
 use super::{Around, Object, Objects, age};
 use crate::tls::{Authorities, Expectation, Name};
@@ -14,7 +14,7 @@ type Target = (ObjectKey, Option<String>);
 
 /// A policy, and what came of it.
 struct Policy {
-    key: ObjectKey,
+    object: Object<BackendTlsPolicySpec>,
     targets: Vec<Target>,
     /// Whom to expect; none where that cannot be known.
     expected: Option<Expectation>,
@@ -121,7 +121,7 @@ impl Policies {
                 policies.by_target.extend(own);
             }
             policies.all.push(Policy {
-                key,
+                object: policy,
                 targets,
                 expected,
                 conditions,
@@ -138,13 +138,13 @@ impl Policies {
     }
 
     /// What is to be told of each, for the Gateways that use it.
-    pub fn statuses(self, used: &Used) -> impl Iterator<Item = (&'static str, ObjectKey, Status)> {
+    pub fn statuses(self, used: &Used) -> impl Iterator<Item = Report> {
         self.all.into_iter().map(|policy| {
             let gateways = policy.targets.iter().filter_map(|(service, _)| used.get(service));
             let gateways: BTreeSet<&ObjectKey> = gateways.flatten().collect();
             let conditions = |gateway: &ObjectKey| (gateway.clone(), policy.conditions.clone());
             let status = Status::Policy(gateways.into_iter().map(conditions).collect());
-            ("backendtlspolicies", policy.key, status)
+            Report::of("backendtlspolicies", &policy.object.metadata, status)
         })
     }
 }

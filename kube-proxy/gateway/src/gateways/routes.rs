@@ -4,8 +4,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use api::ObjectKey;
+use api::meta::ObjectMeta;
 
-use super::conditions::{Condition, Status};
+use super::conditions::{Condition, Report, Status};
 use super::grants::From;
 use super::http::{self, Parsed};
 use super::listeners::{Entry, Front};
@@ -57,6 +58,14 @@ impl Route {
             Self::Http(route) => age(route),
             Self::Grpc(route) => age(route),
             Self::Stream(_, route) => age(route),
+        }
+    }
+
+    fn metadata(&self) -> &ObjectMeta {
+        match self {
+            Self::Http(route) => &route.metadata,
+            Self::Grpc(route) => &route.metadata,
+            Self::Stream(_, route) => &route.metadata,
         }
     }
 
@@ -153,7 +162,7 @@ pub fn attach(
     policies: &Policies,
     used: &mut Used,
     fronts: &mut [Front],
-) -> Vec<(&'static str, ObjectKey, Status)> {
+) -> Vec<Report> {
     let streams = [
         ("TLSRoute", &objects.tls),
         ("TCPRoute", &objects.tcp),
@@ -220,7 +229,7 @@ pub fn attach(
             }
             parents.push((parent.clone(), conditions));
         }
-        statuses.push((route.resource(), key, Status::Route(parents)));
+        statuses.push(Report::of(route.resource(), route.metadata(), Status::Route(parents)));
     }
     statuses
 }

@@ -148,20 +148,26 @@ impl World {
         make(self.objects.clone(), &around, kept, &mut Certificates::default())
     }
 
-    /// The conditions of an object as `Accepted=True/Accepted`, and of its listeners as `name: ...`, for its first parent if it is a route.
-    pub fn told(&self, resource: &str, name: &str) -> Vec<String> {
+    /// What is told of an object.
+    pub fn status(&self, resource: &str, name: &str) -> Status {
         let (namespace, name) = name.split_once('/').unwrap_or(("shop", name));
         let key = ObjectKey::new(namespace, name);
-        let made = self.make();
-        let status = made.statuses.into_iter().find(|one| one.0 == resource && one.1 == key);
-        let (.., status) = status.unwrap_or_else(|| panic!("nothing is told of {resource} {name}"));
+        let mut all = self.make().statuses.into_iter();
+        let report = all.find(|one| one.resource == resource && one.key == key);
+        report
+            .unwrap_or_else(|| panic!("nothing is told of {resource} {name}"))
+            .status
+    }
+
+    /// The conditions of an object as `Accepted=True/Accepted`, and of its listeners as `name: ...`, for its first parent if it is a route.
+    pub fn told(&self, resource: &str, name: &str) -> Vec<String> {
         let words = |prefix: &str, all: Vec<gateway::gateways::conditions::Condition>| {
             let one = |one: gateway::gateways::conditions::Condition| {
                 format!("{prefix}{}={}/{}", one.name, one.status, one.reason)
             };
             all.into_iter().map(one).collect::<Vec<_>>()
         };
-        match status {
+        match self.status(resource, name) {
             Status::Class(own) => words("", own),
             Status::Gateway {
                 conditions, listeners, ..
