@@ -1,5 +1,6 @@
 //! The listeners of a Gateway, its own and those of ListenerSets: which can be, and what is wrong with the others.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use api::ObjectKey;
@@ -48,8 +49,8 @@ pub struct Entry {
     pub hosts: Hosts,
     /// The routes that it takes.
     pub kinds: Vec<&'static str>,
-    /// How many it has.
-    pub routes: usize,
+    /// Those that it has, by kind and name.
+    pub routes: HashSet<(&'static str, ObjectKey)>,
     /// Whose hosts of HTTP are, by the kind of route.
     pub taken: Vec<(&'static str, Hosts)>,
     /// Its rules for HTTP.
@@ -293,15 +294,16 @@ impl Front {
     pub fn finish(mut self, made: &mut Made, around: &Around<'_>) {
         let place = (around.place)(&self.key);
         let refused = self.refusal();
-        let mut states: Vec<(Option<usize>, Listening, bool)> = Vec::new();
+        let mut states: Vec<(Option<usize>, Listening)> = Vec::new();
         for entry in std::mem::take(&mut self.entries) {
-            let set = entry.set;
-            let (listening, is_open) = entry.open(&self.key, &place, refused.is_some(), made);
-            states.push((set, listening, is_open));
+            states.push((entry.set, entry.open(&self.key, &place, refused.is_some(), made)));
         }
-        let of = |number: Option<usize>| states.iter().filter(move |state| state.0 == number);
-        let good = of(None).filter(|state| state.1.is_accepted()).count();
-        let is_open = states.iter().any(|state| state.2);
+        let of = |number: Option<usize>| {
+            let own = states.iter().filter(move |(set, _)| *set == number);
+            own.map(|(_, listener)| listener)
+        };
+        let good = of(None).filter(|listener| listener.is("Accepted")).count();
+        let is_open = states.iter().any(|(_, listener)| listener.is("Programmed"));
         let all = of(None).count();
         let addresses = match &place {
             Place::Nodes(addresses) | Place::Own { addresses, .. } => addresses.clone(),
@@ -345,27 +347,9 @@ impl Front {
         }
         let mut attached = 0;
         for (number, set) in self.sets.iter().enumerate() {
-            let good = of(Some(number)).filter(|state| state.1.is_accepted()).count();
-            let all = of(Some(number)).count();
-            let both = |reason, message: &str| {
-                ["Accepted", "Programmed"]
-                    .map(|name| Condition::no(name, reason, message))
-                    .to_vec()
-            };
-            let conditions = match good {
-                _ if !set.is_allowed => both("NotAllowed", "the Gateway takes no listeners from this namespace"),
-                _ if !is_accepted => both("ParentNotAccepted", "see the Gateway's condition Accepted"),
-                0 => both("ListenersNotValid", "no listener can be used"),
-                good => {
-                    attached += 1;
-                    let reason = if good == all { "Accepted" } else { "ListenersNotValid" };
-                    vec![
-                        Condition::yes("Accepted", reason),
-                        Condition::yes("Programmed", "Programmed"),
-                    ]
-                }
-            };
-            let listeners = of(Some(number)).map(|state| state.1.clone()).collect();
+            let listeners: Vec<Listening> = of(Some(number)).cloned().collect();
+            let conditions = set.conditions(&listeners, is_accepted);
+            attached += usize::from(conditions[0].status == "True");
             let status = Status::Set(conditions, listeners);
             made.statuses
                 .push(Report::of("listenersets", &set.object.metadata, status));
@@ -373,7 +357,7 @@ impl Front {
         let status = Status::Gateway {
             addresses: if is_accepted { addresses } else { Vec::new() },
             conditions,
-            listeners: of(None).map(|state| state.1.clone()).collect(),
+            listeners: of(None).cloned().collect(),
             sets: attached,
         };
         made.statuses
@@ -395,11 +379,39 @@ impl Front {
     }
 }
 
+impl Set {
+    /// `Accepted`, then `Programmed`.
+    fn conditions(&self, listeners: &[Listening], has_parent: bool) -> Vec<Condition> {
+        let both = |reason, message: &str| {
+            let both = ["Accepted", "Programmed"].map(|name| Condition::no(name, reason, message));
+            both.to_vec()
+        };
+        let good = listeners.iter().filter(|listener| listener.is_valid()).count();
+        let accepted = match good {
+            _ if !self.is_allowed => return both("NotAllowed", "the Gateway takes no listeners from this namespace"),
+            _ if !has_parent => return both("ParentNotAccepted", "see the Gateway's condition Accepted"),
+            0 => return both("ListenersNotValid", "no listener can be used"),
+            good if good == listeners.len() => "Accepted",
+            _ => "ListenersNotValid",
+        };
+        let programmed = match listeners.iter().any(|listener| listener.is("Programmed")) {
+            true => Condition::yes("Programmed", "Programmed"),
+            false => Condition::no("Programmed", "Pending", "no listener is open yet: see their conditions"),
+        };
+        vec![Condition::yes("Accepted", accepted), programmed]
+    }
+}
+
 impl Listening {
-    fn is_accepted(&self) -> bool {
-        self.conditions
-            .iter()
-            .any(|condition| condition.name == "Accepted" && condition.status == "True")
+    fn is(&self, name: &str) -> bool {
+        let mut all = self.conditions.iter();
+        all.any(|condition| condition.name == name && condition.status == "True")
+    }
+
+    /// One whose Secret is only missing counts: an authority's certificates are ordered for accepted ListenerSets alone.
+    fn is_valid(&self) -> bool {
+        let mut reasons = self.conditions.iter().map(|condition| condition.reason);
+        self.is("Programmed") || (self.is("Accepted") && reasons.all(|reason| reason != "RefNotPermitted"))
     }
 }
 
@@ -449,7 +461,7 @@ impl Entry {
             spec: spec.clone(),
             hosts: Hosts::read(spec.hostname.as_deref().unwrap_or("")),
             kinds,
-            routes: 0,
+            routes: HashSet::new(),
             taken: Vec::new(),
             site: Site::default(),
             streams: Vec::new(),
@@ -488,8 +500,8 @@ impl Entry {
         }
     }
 
-    /// Opens its door, and says how it fares and whether it is open.
-    fn open(mut self, gateway: &ObjectKey, place: &Place, is_refused: bool, made: &mut Made) -> (Listening, bool) {
+    /// Opens its door, and says how it fares.
+    fn open(mut self, gateway: &ObjectKey, place: &Place, is_refused: bool, made: &mut Made) -> Listening {
         let socket = Socket {
             port: self.spec.port,
             is_udp: self.spec.protocol == "UDP",
@@ -530,7 +542,6 @@ impl Entry {
                 programmed = Condition::no("Programmed", "Invalid", "see the condition Accepted");
             }
         }
-        let is_open = programmed.status == "True";
         let conflicted = match self.conflict {
             Some(reason) => Condition {
                 message: "see the condition Accepted".to_owned(),
@@ -545,13 +556,12 @@ impl Entry {
                 ..Condition::yes("OverlappingTLSConfig", "OverlappingHostnames")
             });
         }
-        let listening = Listening {
+        Listening {
             name: self.spec.name,
             kinds: self.kinds,
-            routes: self.routes,
+            routes: self.routes.len(),
             conditions,
-        };
-        (listening, is_open)
+        }
     }
 }
 

@@ -295,10 +295,10 @@ fn join(
             continue;
         }
         is_there = true;
-        if is_bad {
+        // Several of a route's parents may mean the same listener.
+        if is_bad || !entry.routes.insert((route.kind(), key.clone())) {
             continue;
         }
-        entry.routes += 1;
         for hosts in &common {
             match does {
                 Does::Rules(rules) => {

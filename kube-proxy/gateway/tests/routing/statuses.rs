@@ -1,5 +1,8 @@
 //! What is told of objects, to the letter.
 
+use gateway::gateways::conditions::Status;
+
+use crate::gateways::secret;
 use crate::world::World;
 
 const FRONT: &str = "
@@ -244,4 +247,61 @@ spec: {targetRefs: [{group: '', kind: Service, name: web}], validation: {hostnam
     ] {
         assert_eq!(World::read(&yaml).told("backendtlspolicies", "a"), expected, "{yaml}");
     }
+}
+
+#[test]
+fn a_set_counts_with_a_certificate_that_it_may_have() {
+    let far = secret("far", &["a.test"])
+        .0
+        .replace("{name: far}", "{name: far, namespace: other}");
+    let grant = |kind: &str| {
+        format!(
+            "kind: ReferenceGrant\nmetadata: {{name: a, namespace: other}}\nspec: {{from: [{{group: gateway.networking.k8s.io, kind: {kind}, namespace: shop}}], to: [{{kind: Secret}}]}}"
+        )
+    };
+    let refused = ["Accepted=False/ListenersNotValid", "Programmed=False/ListenersNotValid"];
+    for (name, granted, expected, count) in [
+        (
+            "far",
+            "ListenerSet",
+            ["Accepted=True/Accepted", "Programmed=True/Programmed"],
+            1,
+        ),
+        ("far", "Gateway", refused, 0),
+        (
+            "none",
+            "ListenerSet",
+            ["Accepted=True/Accepted", "Programmed=False/Pending"],
+            1,
+        ),
+    ] {
+        let world = World::read(&format!(
+            "{FRONT}{far}{}
+---
+kind: ListenerSet
+metadata: {{name: more}}
+spec:
+  parentRef: {{name: front}}
+  listeners: [{{name: safe, port: 443, protocol: HTTPS, tls: {{certificateRefs: [{{name: {name}, namespace: other}}]}}}}]
+",
+            grant(granted)
+        ));
+        assert_eq!(world.told("listenersets", "more")[..2], expected, "{name} {granted}");
+        let status = world.status("gateways", "front");
+        assert!(
+            matches!(status, Status::Gateway { sets, .. } if sets == count),
+            "{status:?}"
+        );
+    }
+}
+
+#[test]
+fn a_route_that_names_a_listener_twice_counts_once() {
+    let parents = "[{name: front, sectionName: web}, {name: front, namespace: shop, port: 80}]";
+    let world = World::read(&format!(
+        "{FRONT}kind: HTTPRoute\nmetadata: {{name: a}}\nspec: {{parentRefs: {parents}, rules: [{{}}]}}"
+    ));
+    let good = ["Accepted=True/Accepted", "ResolvedRefs=True/ResolvedRefs"];
+    assert_eq!(world.told("httproutes", "a"), [good, good].concat());
+    assert_eq!(world.told("gateways", "front")[2], "web: 1 HTTPRoute,GRPCRoute");
 }
