@@ -1,9 +1,10 @@
 //! Addresses for Gateways, and one for all Ingresses, from the pool that services of type LoadBalancer have: each gets such a service, whose endpoints are the
 //! nodes with a gateway. Which node answers for the address is the business of the kube-proxies, as for all services.
 //!
-//! Without a pool there are no services, and gateways answer at the nodes' own addresses.
+//! Without a pool gateways answer at the nodes' own addresses. A Gateway that cannot have its ports there gets a service of type NodePort.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,14 +14,14 @@ use api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSli
 use api::meta::{ObjectMeta, OwnerReference};
 use api::networking::v1::{Ingress, IngressClass};
 use api::{Object, ObjectKey};
-use client::{Cache, Client, DeleteParams, Event, Informer, ListParams};
+use client::{Cache, Client, Custom, DeleteParams, Event, Informer, ListParams};
 use controller::{Action, Error, Queue};
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
 
 use super::endpointslice::SERVICE_NAME;
-use super::entrances::{GROUP, Known, is_accepted, parent};
+use super::entrances::{DoorSpec, GROUP, Known, is_accepted, parent};
 use super::service_lb::Settings;
 use crate::setup::{Caches, Setup};
 
@@ -32,6 +33,8 @@ const GATEWAY: &str = "gateway.keelson.dev/gateway";
 const GATEWAY_NAME: &str = "gateway.networking.k8s.io/gateway-name";
 const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 const MANAGER: &str = "gateway-addresses-controller.keelson.dev";
+/// The type of the services that are made without a pool.
+const NODE_PORT: &str = "NodePort";
 /// The service for Ingresses.
 const INGRESSES: (&str, &str) = ("kube-system", "keelson-gateway");
 /// On the Leases of gateways.
@@ -62,6 +65,8 @@ pub struct Wanted {
     ports: BTreeSet<Port>,
     /// Whether the nodes answer at the same ports, and not at those that they have for this service.
     is_direct: bool,
+    /// Whether the cluster has no pool, so that the service has only its address inside and ports of the nodes.
+    is_inside: bool,
 }
 
 /// A node with a gateway.
@@ -105,7 +110,10 @@ pub fn service(wanted: &Wanted, key: &ObjectKey, before: Option<&Service>) -> Se
     annotations.extend(wanted.annotations.clone());
     annotations.insert(GATEWAY.to_owned(), wanted.gateway.clone());
     let spec: &mut ServiceSpec = service.spec.get_or_insert_default();
-    spec.type_ = Some("LoadBalancer".to_owned());
+    spec.type_ = Some(if wanted.is_inside { NODE_PORT } else { "LoadBalancer" }.to_owned());
+    if wanted.is_inside {
+        (spec.health_check_node_port, spec.allocate_load_balancer_node_ports) = (None, None);
+    }
     // The client's address reaches the gateway, and only nodes with one answer.
     spec.external_traffic_policy = Some("Local".to_owned());
     spec.load_balancer_ip.clone_from(&wanted.address);
@@ -122,6 +130,22 @@ pub fn service(wanted: &Wanted, key: &ObjectKey, before: Option<&Service>) -> Se
     });
     spec.ports = Some(ports.collect());
     service
+}
+
+/// Whether a Gateway has a service in a cluster without a pool: when an older one has a port of its own listeners, or when it has something to say of what is
+/// made for it. Then it keeps it, since clients know the address.
+fn has_service_inside(gateway: &Custom<DoorSpec>, before: Option<&Service>) -> bool {
+    let listeners = gateway.status["listeners"].as_array().into_iter().flatten();
+    let mut conditions = listeners.filter_map(|one| one["conditions"].as_array()).flatten();
+    let said = &gateway.spec.infrastructure;
+    let is_needed = conditions.any(|condition| condition["reason"] == "PortUnavailable")
+        || !(said.labels.is_empty() && said.annotations.is_empty());
+    match before {
+        None => is_needed,
+        // Somebody else's of that name stays theirs.
+        Some(service) if !service.annotations().contains_key(GATEWAY) => false,
+        Some(service) => is_needed || service.spec.as_ref().and_then(|spec| spec.type_.as_deref()) == Some(NODE_PORT),
+    }
 }
 
 /// The endpoints of a service: every gateway, at the ports that the nodes have for it.
@@ -229,7 +253,7 @@ impl Own {
     }
 
     /// The service that a Gateway needs.
-    fn wanted(&self, key: &ObjectKey) -> Option<Wanted> {
+    fn wanted(&self, key: &ObjectKey, has_pool: bool, before: Option<&Service>) -> Option<Wanted> {
         let gateway = self
             .entrances
             .gateways
@@ -240,7 +264,7 @@ impl Own {
             .entrances
             .classes
             .get(&ObjectKey::new("", spec.gateway_class_name.clone()))?;
-        if class.spec.controller_name != CONTROLLER {
+        if class.spec.controller_name != CONTROLLER || !(has_pool || has_service_inside(&gateway, before)) {
             return None;
         }
         let sets = self.entrances.sets.list();
@@ -260,7 +284,7 @@ impl Own {
             gateway: key.name.clone(),
             labels: spec.infrastructure.labels.clone(),
             annotations: spec.infrastructure.annotations.clone(),
-            address: addresses.find(|address| !address.is_empty()),
+            address: addresses.find(|address| has_pool && address.parse::<IpAddr>().is_ok()),
             ports: ports
                 .flat_map(|listener| {
                     let (is_udp, is_both) = (listener.protocol == "UDP", listener.protocol == "HTTPS");
@@ -269,6 +293,7 @@ impl Own {
                 })
                 .collect(),
             is_direct: false,
+            is_inside: !has_pool,
         })
     }
 
@@ -385,15 +410,19 @@ struct Assigner {
 impl Assigner {
     async fn reconcile(&self, gateway: &ObjectKey) -> Result<Action, Error> {
         self.own.synced().await;
-        let (wanted, name) = match gateway.name.as_str() {
-            "" => (self.own.for_ingresses(), INGRESSES.1.to_owned()),
-            name => (self.own.wanted(gateway), name_of(name)),
+        let name = match gateway.name.as_str() {
+            "" => INGRESSES.1.to_owned(),
+            name => name_of(name),
         };
         let key = ObjectKey::new(gateway.namespace.clone(), name);
         let has_pool = Settings::of(&self.caches).pool.is_some();
         let services = self.client.api::<Service>();
         let before = self.caches.services.get(&key);
-        let Some(wanted) = wanted.filter(|_| has_pool) else {
+        let wanted = match gateway.name.as_str() {
+            "" => self.own.for_ingresses().filter(|_| has_pool),
+            _ => self.own.wanted(gateway, has_pool, before.as_deref()),
+        };
+        let Some(wanted) = wanted else {
             // Nothing but what was made here has this mark.
             if let Some(service) = before.filter(|service| service.annotations().contains_key(GATEWAY)) {
                 let params = DeleteParams {
@@ -497,6 +526,39 @@ mod tests {
         let made = slice(&more, &second, &nodes.into(), None);
         let seen: Vec<_> = made.ports.unwrap().into_iter().map(|port| port.port).collect();
         assert_eq!(seen, [Some(30_001), Some(30_002)]);
+    }
+
+    #[test]
+    fn without_a_pool_only_who_needs_a_service_has_one() {
+        let gateway = |spec, reason: &str| {
+            let status = json!({"listeners": [{"conditions": [{"type": "Accepted", "reason": reason}]}]});
+            let text = json!({"metadata": {"name": "front"}, "spec": spec, "status": status}).to_string();
+            Custom::<DoorSpec>::read(text.as_bytes()).unwrap()
+        };
+        let (plain, displaced) = (gateway(json!({}), "Accepted"), gateway(json!({}), "PortUnavailable"));
+        let labelled = gateway(json!({"infrastructure": {"labels": {"team": "a"}}}), "Accepted");
+        let key = ObjectKey::new("shop", "gateway-front");
+        let mut outside = service(&Wanted::default(), &key, None);
+        outside.spec.as_mut().unwrap().health_check_node_port = Some(30_001);
+        let wanted = Wanted {
+            is_inside: true,
+            ..Wanted::default()
+        };
+        let inside = service(&wanted, &key, Some(&outside));
+        assert_eq!(inside.spec.as_ref().unwrap().health_check_node_port, None);
+        let theirs = Service::default();
+        let cases = [
+            (&plain, None, false),
+            (&displaced, None, true),
+            (&labelled, None, true),
+            (&plain, Some(&inside), true),
+            (&plain, Some(&outside), false),
+            (&displaced, Some(&outside), true),
+            (&displaced, Some(&theirs), false),
+        ];
+        for (number, (gateway, before, expected)) in cases.into_iter().enumerate() {
+            assert_eq!(has_service_inside(gateway, before), expected, "{number}");
+        }
     }
 
     #[test]

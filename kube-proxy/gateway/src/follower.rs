@@ -1,6 +1,6 @@
 //! Makes the plan of what the cluster says, at each change, and tells who made something that cannot be.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use crate::challenges::{ANSWERS, Challenges};
 use crate::cluster::{Caches, News, Singles};
 use crate::endpoints;
 use crate::gateways::conditions::Report;
-use crate::gateways::{self, Around, Kept, Made, Objects, Place};
+use crate::gateways::{self, Around, Kept, Made, Objects, Own, Place};
 use crate::ingress::manners::{Counts, Means};
 use crate::ingress::{Problem, table};
 use crate::known::{Known, Seen, by_name};
@@ -274,11 +274,16 @@ impl Follower {
             secret: &|key| known.secret(key),
             config_map: &|key| known.config_map(key),
             namespace: &|name| known.namespace(name),
-            place: &|gateway| match has_pool {
-                false => Place::Nodes(self.addresses.lock().iter().cloned().collect()),
-                true => known
-                    .own_service(gateway)
-                    .map_or_else(Place::nowhere, |service| own_place(&service)),
+            place: &|gateway| {
+                let service = known.own_service(gateway);
+                let service = service.as_deref();
+                match has_pool {
+                    true => Place::Pool(service.map(Own::outside).unwrap_or_default()),
+                    false => {
+                        let nodes = self.addresses.lock().iter().cloned().collect();
+                        Place::Nodes(nodes, service.map(Own::inside))
+                    }
+                }
             },
         };
         let kept = Kept {
@@ -383,32 +388,4 @@ fn is_reached(known: &dyn Known, port: u16) -> bool {
         let mut ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
         ports.any(|one| one.port == i32::from(port) && one.protocol.as_deref() == Some("UDP"))
     })
-}
-
-impl Place {
-    fn nowhere() -> Self {
-        Self::Own {
-            addresses: Vec::new(),
-            ports: BTreeMap::new(),
-        }
-    }
-}
-
-/// What the service of a Gateway has been given.
-fn own_place(service: &Service) -> Place {
-    let status = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
-    let given = status.into_iter().flat_map(|status| status.ingress.iter().flatten());
-    let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
-    Place::Own {
-        addresses: given.filter_map(|one| one.ip.clone()).collect(),
-        ports: ports
-            .filter_map(|port| {
-                let socket = Socket {
-                    port: port.port.try_into().ok()?,
-                    is_udp: port.protocol.as_deref() == Some("UDP"),
-                };
-                Some((socket, port.node_port?.try_into().ok()?))
-            })
-            .collect(),
-    }
 }

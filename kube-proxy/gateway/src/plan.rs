@@ -94,7 +94,7 @@ impl Plan {
 }
 
 /// A listener of a Gateway.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Listener {
     /// As `shop/front/https`.
     pub name: String,

@@ -10,7 +10,8 @@ use rustls::sign::CertifiedKey;
 use super::conditions::{Condition, Listening, Report, Status};
 use super::grants::{self, From, To};
 use super::objects::{GROUP, GatewaySpec, Listener as Spec, ListenerSetSpec, Reference};
-use super::{Around, Kept, Made, Object, Objects, Place, put};
+use super::places::{Way, obstacle};
+use super::{Around, Kept, Made, Object, Objects};
 use crate::certificates::Read;
 use crate::hosts::Hosts;
 use crate::plan::{Listener, Serves, Socket, Streams};
@@ -294,9 +295,21 @@ impl Front {
     pub fn finish(mut self, made: &mut Made, around: &Around<'_>) {
         let place = (around.place)(&self.key);
         let refused = self.refusal();
+        let entries = std::mem::take(&mut self.entries).into_iter();
+        let entries: Vec<(Listener, Entry)> = entries
+            .map(|mut entry| (entry.listener(&self.key, refused.is_some()), entry))
+            .collect();
+        // A ListenerSet is somebody else's, and does not move the Gateway.
+        let is_displaced = entries.iter().any(|(listener, entry)| {
+            let door = made.doors.get(&entry.socket());
+            entry.set.is_none()
+                && entry.accepted.status == "True"
+                && door.is_some_and(|door| obstacle(door, listener).is_some())
+        });
+        let (way, beside) = place.ways(is_displaced);
         let mut states: Vec<(Option<usize>, Listening)> = Vec::new();
-        for entry in std::mem::take(&mut self.entries) {
-            states.push((entry.set, entry.open(&self.key, &place, refused.is_some(), made)));
+        for (listener, entry) in entries {
+            states.push((entry.set, entry.open(&listener, (way, beside), refused.is_some(), made)));
         }
         let of = |number: Option<usize>| {
             let own = states.iter().filter(move |(set, _)| *set == number);
@@ -305,18 +318,21 @@ impl Front {
         let good = of(None).filter(|listener| listener.is("Accepted")).count();
         let is_open = states.iter().any(|(_, listener)| listener.is("Programmed"));
         let all = of(None).count();
-        let addresses = match &place {
-            Place::Nodes(addresses) | Place::Own { addresses, .. } => addresses.clone(),
-        };
+        let mut addresses = way.addresses().to_vec();
         let accepted = match refused {
             Some(refused) => refused,
             None if good == all => Condition::yes("Accepted", "Accepted"),
             None if good > 0 => Condition::yes("Accepted", "ListenersNotValid"),
             None => Condition::no("Accepted", "ListenersNotValid", "no listener can be used"),
         };
-        let wanted = self.gateway.spec.addresses.iter();
-        let mut wanted = wanted.filter_map(|address| address.value.as_ref().filter(|value| !value.is_empty()));
-        let missing = wanted.find(|value| !addresses.contains(value));
+        let wanted = &self.gateway.spec.addresses;
+        let named = wanted.iter().filter_map(|address| address.value.as_ref());
+        let named: Vec<&String> = named.filter(|value| !value.is_empty()).collect();
+        // One without a value asks for any.
+        if !named.is_empty() && named.len() == wanted.len() {
+            addresses.retain(|address| named.contains(&address));
+        }
+        let missing = named.into_iter().find(|value| !addresses.contains(value));
         let programmed = match missing {
             _ if accepted.status != "True" => Condition::no("Programmed", "Invalid", "see the condition Accepted"),
             Some(missing) => {
@@ -328,6 +344,12 @@ impl Front {
                 Condition::no("Programmed", "AddressNotAssigned", message)
             }
             None if !is_open => Condition::no("Programmed", "Invalid", "no listener can be used"),
+            None if is_displaced && matches!(beside, Some(Way::Nodes(_))) => Condition {
+                message: "an older Gateway has a port of the nodes for the same hosts: this address is inside the cluster, and others come by the node ports \
+                          of this Gateway's service. A Gateway has an address for all where the cluster has some for load balancers"
+                    .to_owned(),
+                ..Condition::yes("Programmed", "Programmed")
+            },
             None => Condition::yes("Programmed", "Programmed"),
         };
         let is_accepted = accepted.status == "True";
@@ -500,23 +522,39 @@ impl Entry {
         }
     }
 
-    /// Opens its door, and says how it fares.
-    fn open(mut self, gateway: &ObjectKey, place: &Place, is_refused: bool, made: &mut Made) -> Listening {
-        let socket = Socket {
+    /// Its port as clients know it.
+    fn socket(&self) -> Socket {
+        Socket {
             port: self.spec.port,
             is_udp: self.spec.protocol == "UDP",
-        };
-        let here = |socket: Socket| match place {
-            Place::Nodes(_) => Some(socket),
-            Place::Own { ports, .. } => ports.get(&socket).map(|port| Socket { port: *port, ..socket }),
-        };
-        let own = here(socket);
-        let quic = here(Socket { is_udp: true, ..socket });
+        }
+    }
+
+    /// What is to be behind its doors. One that cannot serve is there too, so that its hosts do not fall to another.
+    fn listener(&mut self, gateway: &ObjectKey, is_refused: bool) -> Listener {
         let is_good = self.accepted.status == "True" && !is_refused;
-        let serves = if is_good { self.serves() } else { Serves::Nothing };
-        let is_waiting = matches!((&serves, self.spec.protocol.as_str()), (Serves::Nothing, "TCP" | "UDP"));
+        Listener {
+            name: format!("{gateway}/{}", self.spec.name),
+            hosts: self.hosts.clone(),
+            serves: if is_good { self.serves() } else { Serves::Nothing },
+            is_guarded: self.is_guarded,
+        }
+    }
+
+    /// Opens its doors, and says how it fares.
+    fn open(
+        mut self,
+        listener: &Listener,
+        (way, beside): (Way<'_>, Option<Way<'_>>),
+        is_refused: bool,
+        made: &mut Made,
+    ) -> Listening {
+        let socket = self.socket();
+        let is_good = self.accepted.status == "True" && !is_refused;
+        let serves = &listener.serves;
+        let is_waiting = matches!((serves, self.spec.protocol.as_str()), (Serves::Nothing, "TCP" | "UDP"));
         let can_serve = !matches!(serves, Serves::Nothing | Serves::Waits) || is_waiting;
-        let mut programmed = match (is_good, can_serve, own) {
+        let mut programmed = match (is_good, can_serve, way.end(socket)) {
             (false, ..) => Condition::no(
                 "Programmed",
                 self.conflict.unwrap_or("Invalid"),
@@ -530,16 +568,17 @@ impl Entry {
             ),
             _ => Condition::yes("Programmed", "Programmed"),
         };
-        if let Some(own) = own.filter(|_| self.conflict.is_none()) {
-            let listener = Listener {
-                name: format!("{gateway}/{}", self.spec.name),
-                hosts: self.hosts.clone(),
-                serves,
-                is_guarded: self.is_guarded,
-            };
-            if let Err(error) = put(&mut made.doors, (own, quic), self.spec.port, listener) {
+        if self.conflict.is_none() {
+            if let Err(error) = way.put(&mut made.doors, socket, listener)
+                && self.accepted.status == "True"
+            {
+                // By this reason kube-controller-manager knows that the Gateway needs a service.
                 self.accepted = Condition::no("Accepted", "PortUnavailable", error);
                 programmed = Condition::no("Programmed", "Invalid", "see the condition Accepted");
+            }
+            if let Some(beside) = beside {
+                // Nobody is promised this way.
+                let _ = beside.put(&mut made.doors, socket, listener);
             }
         }
         let conflicted = match self.conflict {

@@ -9,6 +9,7 @@ pub mod grants;
 mod http;
 mod listeners;
 pub mod objects;
+mod places;
 mod policies;
 mod routes;
 mod services;
@@ -32,6 +33,7 @@ use objects::{
     BackendTlsPolicySpec, GatewayClassSpec, GatewaySpec, GrpcRouteSpec, HttpRouteSpec, ListenerSetSpec, Namespaces,
     ReferenceGrantSpec, Requirement, Selector, StreamRouteSpec,
 };
+pub use places::{Own, Place};
 
 /// An object of the API.
 pub type Object<S> = Arc<Custom<S>>;
@@ -50,20 +52,6 @@ pub struct Objects {
     pub udp: Vec<Object<StreamRouteSpec>>,
     pub grants: Vec<Object<ReferenceGrantSpec>>,
     pub policies: Vec<Object<BackendTlsPolicySpec>>,
-}
-
-/// Where clients reach a Gateway.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Place {
-    /// At the nodes' own addresses and ports, which it shares with others.
-    Nodes(Vec<String>),
-    /// At addresses of its own.
-    Own {
-        /// The addresses.
-        addresses: Vec<String>,
-        /// The port of the nodes behind each of its ports.
-        ports: BTreeMap<Socket, u16>,
-    },
 }
 
 /// The rest of the cluster.
@@ -177,37 +165,4 @@ pub fn make(mut objects: Objects, around: &Around<'_>, kept: Kept<'_>, read: &mu
             .sort_by_key(|listener| std::cmp::Reverse(listener.hosts.rank()));
     }
     made
-}
-
-/// Puts a listener behind a port.
-///
-/// # Errors
-/// Why it cannot be there beside those of other Gateways.
-fn put(
-    doors: &mut BTreeMap<Socket, Door>,
-    (socket, quic): (Socket, Option<Socket>),
-    port: u16,
-    listener: Listener,
-) -> Result<(), String> {
-    let door = doors.entry(socket).or_default();
-    (door.port, door.quic) = (port, quic);
-    let kind = |serves: &Serves| match serves {
-        Serves::Http(_) => Some("HTTP"),
-        Serves::Https(..) | Serves::Tls(..) | Serves::Waits => Some("TLS"),
-        Serves::Bytes(_) => Some("bytes"),
-        Serves::Nothing => None,
-    };
-    let own = kind(&listener.serves);
-    let taken = door.listeners.iter().find(|other| {
-        let are_unlike = kind(&other.serves).is_some_and(|other| own.is_some_and(|own| own != other));
-        other.hosts == listener.hosts || are_unlike
-    });
-    if let Some(taken) = taken {
-        return Err(format!(
-            "port {port} has {} for {} already; a Gateway has ports of its own where the cluster has addresses for load balancers",
-            taken.name, taken.hosts
-        ));
-    }
-    door.listeners.push(listener);
-    Ok(())
 }

@@ -16,7 +16,7 @@ spec: {controllerName: keelson.dev/gateway}
 ";
 
 /// The first line, and the name of who answered.
-fn head(answer: &str) -> (&str, &str) {
+pub fn head(answer: &str) -> (&str, &str) {
     let status = answer.split(' ').nth(1).unwrap_or("");
     let from = answer.lines().find_map(|line| line.strip_prefix("x-from: "));
     (status, from.unwrap_or(""))

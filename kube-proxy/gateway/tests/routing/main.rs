@@ -4,5 +4,6 @@ mod alone;
 mod gateways;
 mod http3;
 mod ingresses;
+mod places;
 mod statuses;
 mod world;

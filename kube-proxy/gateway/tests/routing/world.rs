@@ -17,7 +17,7 @@ use gateway::certificates::Read as Certificates;
 use gateway::endpoints::{Endpoints, Place as Here};
 use gateway::front::{Front, Inherited};
 use gateway::gateways::conditions::Status;
-use gateway::gateways::{Around, Kept, Made, Objects, Place, make};
+use gateway::gateways::{Around, Kept, Made, Objects, Own, Place, make};
 use gateway::ingress;
 use gateway::ingress::manners::{Counts, Means};
 use gateway::known::{Seen, by_name};
@@ -41,6 +41,8 @@ pub struct World {
     namespaces: BTreeMap<String, Arc<Namespace>>,
     /// What the cluster's addresses are.
     pub addresses: Vec<String>,
+    /// Whether it has some for load balancers too.
+    pub has_pool: bool,
     pub kept: (Services, Configs),
     counts: Counts,
 }
@@ -139,7 +141,14 @@ impl World {
             secret: &|key| self.secrets.get(key).cloned(),
             config_map: &|key| self.maps.get(key).cloned(),
             namespace: &|name| self.namespaces.get(name).cloned(),
-            place: &|_| Place::Nodes(self.addresses.clone()),
+            place: &|gateway| {
+                let service = ObjectKey::new(gateway.namespace.clone(), format!("gateway-{}", gateway.name));
+                let service = self.services.get(&service);
+                match self.has_pool {
+                    true => Place::Pool(service.map(|service| Own::outside(service)).unwrap_or_default()),
+                    false => Place::Nodes(self.addresses.clone(), service.map(|service| Own::inside(service))),
+                }
+            },
         };
         let kept = Kept {
             services: &self.kept.0,
