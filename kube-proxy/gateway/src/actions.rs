@@ -121,12 +121,16 @@ impl Edits {
             headers.insert(name.clone(), value.clone());
         }
         for (name, value) in &self.add {
+            // Cookies have commas of their own.
+            if name == header::SET_COOKIE {
+                headers.append(name.clone(), value.clone());
+                continue;
+            }
             // As one line: some services read the first one only.
-            let joined = headers.get(name).and_then(|before| {
-                let both = [before.as_bytes(), b",", value.as_bytes()].concat();
-                HeaderValue::from_bytes(&both).ok()
-            });
-            headers.insert(name.clone(), joined.unwrap_or_else(|| value.clone()));
+            let all = headers.get_all(name).iter().chain([value]);
+            let joined = all.map(HeaderValue::as_bytes).collect::<Vec<_>>().join(&b',');
+            let joined = HeaderValue::from_bytes(&joined).unwrap_or_else(|_| value.clone());
+            headers.insert(name.clone(), joined);
         }
         for name in &self.remove {
             headers.remove(name);
@@ -479,12 +483,25 @@ mod tests {
         let pair = |name: &'static str, value| (HeaderName::from_static(name), HeaderValue::from_static(value));
         let edits = Edits {
             set: vec![pair("a", "new")],
-            add: vec![pair("b", "more"), pair("c", "first")],
+            add: vec![pair("b", "more"), pair("c", "first"), pair("set-cookie", "b=2")],
             remove: vec![HeaderName::from_static("d")],
         };
-        let mut headers: HeaderMap = [pair("a", "1"), pair("b", "1"), pair("d", "1")].into_iter().collect();
+        let before = [
+            pair("a", "1"),
+            pair("b", "1"),
+            pair("b", "2"),
+            pair("d", "1"),
+            pair("set-cookie", "a=1"),
+        ];
+        let mut headers: HeaderMap = before.into_iter().collect();
         edits.apply(&mut headers);
-        let all = [pair("a", "new"), pair("b", "1,more"), pair("c", "first")];
+        let all = [
+            pair("a", "new"),
+            pair("b", "1,2,more"),
+            pair("c", "first"),
+            pair("set-cookie", "a=1"),
+            pair("set-cookie", "b=2"),
+        ];
         assert_eq!(headers, all.into_iter().collect());
     }
 

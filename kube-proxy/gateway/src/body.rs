@@ -216,7 +216,11 @@ impl Content {
             }
             None | Some(Ok(None)) => {}
         }
-        if self.body.lock().is_end_stream() {
+        // One without a length does not know that it has ended.
+        let is_last = frame
+            .as_ref()
+            .is_none_or(|frame| frame.as_ref().is_ok_and(Frame::is_trailers));
+        if is_last || self.body.lock().is_end_stream() {
             copies
                 .drain(..)
                 .for_each(|copy| copy.is_whole.store(true, Ordering::Release));

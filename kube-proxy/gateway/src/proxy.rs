@@ -18,7 +18,7 @@ use hyper_util::rt::TokioIo;
 use ipnet::IpNet;
 use sha2::{Digest as _, Sha256};
 
-use crate::actions::{Action, Came, Filters, Owner, Redirect, draw};
+use crate::actions::{Action, Came, Cors, Filters, Owner, Redirect, draw};
 use crate::body::{Arriving, Holding, Offered, Sent};
 use crate::endpoints::Resting;
 use crate::guard::{Denial, Guard, Pass, Turn};
@@ -240,19 +240,7 @@ impl Proxy {
             };
             return Ok(redirected(&redirect, came, request.uri(), rule));
         }
-        let asked = action
-            .filters
-            .cors
-            .as_ref()
-            .map(|cors| (cors.clone(), request.headers().clone()));
-        if let Some((cors, headers)) = &asked
-            && let Some(answer) = cors.preflight(request.method(), headers)
-        {
-            return Ok(answer.map(|()| empty()));
-        }
-        if let Some(redirect) = &action.filters.redirect {
-            let mut answer = redirected(redirect, came, request.uri(), rule);
-            action.filters.response.apply(answer.headers_mut());
+        if let Some(answer) = own_answer(&[&action.filters], &request, came, rule) {
             return Ok(answer);
         }
         let extras = action.extras.as_deref();
@@ -276,8 +264,9 @@ impl Proxy {
                 StatusCode::INTERNAL_SERVER_ERROR,
                 "the route leads to no service",
             ))?;
-        if let Some(redirect) = &choice.filters.redirect {
-            return Ok(redirected(redirect, came, request.uri(), rule));
+        let filters = [&action.filters, &choice.filters];
+        if let Some(answer) = own_answer(&filters, &request, came, rule) {
+            return Ok(answer);
         }
         let slot = choice.service.as_ref().ok_or(Refusal(
             StatusCode::INTERNAL_SERVER_ERROR,
@@ -285,7 +274,7 @@ impl Proxy {
         ))?;
 
         let client = hops::wants_upgrade(request.headers()).then(|| hyper::upgrade::on(&mut request));
-        let filters = [&action.filters, &choice.filters];
+        let asked = cors_of(&filters).map(|cors| (cors, request.headers().clone()));
         let cookie = extras.and_then(|extras| extras.cookie.as_ref());
         let own = cookie.and_then(|wanted| cookie_of(request.headers(), &wanted.name));
         let mut ready = self.prepare(request, visit, came, rule, filters)?;
@@ -547,6 +536,25 @@ async fn in_time<T>(
             Err(_) => return None,
         }
     }
+}
+
+fn cors_of<'a>(filters: &[&'a Filters]) -> Option<&'a Cors> {
+    filters.iter().find_map(|filters| filters.cors.as_deref())
+}
+
+/// What filters answer by themselves: a browser that asks before it asks, or a client that belongs elsewhere.
+fn own_answer(filters: &[&Filters], request: &Request<Arriving>, came: Came<'_>, rule: &Rule) -> Option<Answer> {
+    let cors = cors_of(filters);
+    if let Some(answer) = cors.and_then(|cors| cors.preflight(request.method(), request.headers())) {
+        return Some(answer.map(|()| empty()));
+    }
+    let redirect = filters.iter().find_map(|filters| filters.redirect.as_ref())?;
+    let mut answer = redirected(redirect, came, request.uri(), rule);
+    if let Some(cors) = cors {
+        cors.mark(request.headers(), answer.headers_mut());
+    }
+    filters.iter().for_each(|all| all.response.apply(answer.headers_mut()));
+    Some(answer)
 }
 
 fn redirected(redirect: &Redirect, came: Came<'_>, uri: &Uri, rule: &Rule) -> Answer {

@@ -1,6 +1,7 @@
 //! Requests on loopback, from a client's socket to a service's, as Ingresses and the objects of Gateway API say; and what is told of these.
 
 mod alone;
+mod filters;
 mod gateways;
 mod http3;
 mod ingresses;

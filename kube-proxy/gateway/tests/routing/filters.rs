@@ -1,0 +1,86 @@
+//! What a rule of an HTTPRoute does on a request's way, beside choosing its service.
+
+use std::io::Write;
+use std::net::SocketAddr;
+
+use crate::gateways::{CLASS, get, head};
+use crate::world::{Gateway, World, ask, echo, read_until, service};
+
+/// A gateway with one rule, which has these services.
+fn serve(rule: &str, services: &[(&str, SocketAddr)]) -> (testing::Port, Gateway) {
+    let port = testing::Port::reserve();
+    let mut world = World::read(&format!(
+        "{CLASS}kind: Gateway
+metadata: {{name: front}}
+spec: {{gatewayClassName: keelson, listeners: [{{name: all, port: {}, protocol: HTTP}}]}}
+---
+kind: HTTPRoute
+metadata: {{name: web}}
+spec: {{parentRefs: [{{name: front}}], rules: [{rule}]}}
+",
+        port.number()
+    ));
+    for (name, endpoint) in services {
+        world.service(name, None, &[*endpoint]);
+    }
+    (port, world.serve())
+}
+
+#[test]
+fn a_copy_of_a_body_without_a_length_has_an_end() {
+    let (sender, copies) = std::sync::mpsc::channel();
+    let copy = service("127.0.0.1", move |stream| {
+        sender.send(read_until(stream, "\r\n0\r\n\r\n")).unwrap()
+    });
+    let main = service("127.0.0.1", |stream| {
+        read_until(stream, "\r\n0\r\n\r\n");
+        stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").unwrap();
+    });
+    let rule = "{filters: [{type: RequestMirror, requestMirror: {backendRef: {name: copy, port: 80}}}], backendRefs: [{name: main, port: 80}]}";
+    let (port, _gateway) = serve(rule, &[("main", main), ("copy", copy)]);
+    let body = "4\r\npart\r\n0\r\n\r\n";
+    let request = get("a.test", "/", "Transfer-Encoding: chunked\r\n").replace("GET", "POST") + body;
+    assert_eq!(head(&ask(port.number(), &request)).0, "204");
+    let copy = copies.recv().unwrap();
+    assert!(copy.ends_with(body), "{copy:?}");
+}
+
+#[test]
+fn a_service_may_have_its_own_word_on_other_sites() {
+    let cors = "{type: CORS, cors: {allowOrigins: ['https://*.good.test'], allowMethods: [PUT]}}";
+    let rule = format!("{{backendRefs: [{{name: one, port: 80, filters: [{cors}]}}]}}");
+    let (port, _gateway) = serve(&rule, &[("one", echo("one"))]);
+    for (method, origin, expected, is_allowed) in [
+        ("OPTIONS", "https://a.good.test", ("204", ""), true),
+        ("PUT", "https://a.good.test", ("200", "one"), true),
+        ("PUT", "https://a.test", ("200", "one"), false),
+    ] {
+        let more = format!("Origin: {origin}\r\nAccess-Control-Request-Method: PUT\r\n");
+        let answer = ask(port.number(), &get("a.test", "/", &more).replace("GET", method));
+        assert_eq!(head(&answer), expected, "{answer}");
+        let allowed = format!("access-control-allow-origin: {origin}\r\n");
+        assert_eq!(answer.contains(&allowed), is_allowed, "{answer}");
+    }
+}
+
+#[test]
+fn a_redirect_has_the_headers_of_both_filters() {
+    let adds = |name: &str| {
+        format!("{{type: ResponseHeaderModifier, responseHeaderModifier: {{add: [{{name: {name}, value: a}}]}}}}")
+    };
+    let rule = format!(
+        "{{filters: [{}], backendRefs: [{{name: one, port: 80, filters: [{}, {{type: RequestRedirect, requestRedirect: {{port: 80}}}}]}}]}}",
+        adds("x-rule"),
+        adds("x-service")
+    );
+    let (port, _gateway) = serve(&rule, &[("one", echo("one"))]);
+    let answer = ask(port.number(), &get("a.test", "/x", ""));
+    for expected in [
+        "HTTP/1.1 302",
+        "location: http://a.test/x\r\n",
+        "x-rule: a\r\n",
+        "x-service: a\r\n",
+    ] {
+        assert!(answer.contains(expected), "{answer}");
+    }
+}
