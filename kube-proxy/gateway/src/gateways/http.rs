@@ -9,7 +9,7 @@ use super::conditions::Condition;
 use super::grants::From;
 use super::objects::{
     BackendRef, Cors as CorsSpec, Filter, GrpcMatch, GrpcRouteSpec, Header, HeaderModifier, HttpMatch, HttpRouteSpec,
-    NamedMatch, PathModifier, RequestRedirect,
+    NamedMatch, PathModifier, RequestRedirect, Timeouts,
 };
 use super::services::{Finder, Speaks};
 use crate::actions::{Action, Choice, Cors, Edits, Filters, Mirror, Owner, Path, Redirect, Rewrite};
@@ -47,17 +47,12 @@ pub fn http(spec: &HttpRouteSpec, owner: Owner, finder: &mut Finder<'_>) -> Pars
     let mut parser = Parser::new(finder, owner, Speaks::Http);
     let (mut rules, mut dropped) = (Vec::new(), Vec::new());
     for (number, rule) in spec.rules.iter().enumerate() {
-        let time = |text: Option<&String>| {
-            let time = text.and_then(|text| times::duration::parse(text));
-            // Zero is no limit.
-            time.filter(|time| !time.is_zero())
-        };
-        let timeouts = rule.timeouts.clone().unwrap_or_default();
+        let (patience, patience_for_one) = rule.timeouts.as_ref().map(patience).unwrap_or_default();
         let common = Common {
             filters: &rule.filters,
             backends: &rule.backend_refs,
-            patience: time(timeouts.request.as_ref()),
-            patience_for_one: time(timeouts.backend_request.as_ref()),
+            patience,
+            patience_for_one,
         };
         let terms = match rule.matches.as_slice() {
             [] => Ok(vec![Terms::path(Paths::below("/"))]),
@@ -77,6 +72,16 @@ pub fn http(spec: &HttpRouteSpec, owner: Owner, finder: &mut Finder<'_>) -> Pars
         dropped,
         count: spec.rules.len(),
     }
+}
+
+/// The time for a request, and for one try. Whatever a route says is in the place of the gateway's own limit, and zero is no limit.
+fn patience(timeouts: &Timeouts) -> (Option<Duration>, Option<Duration>) {
+    let time = |text: &Option<String>| text.as_deref().and_then(times::duration::parse);
+    let (all, one) = (time(&timeouts.request), time(&timeouts.backend_request));
+    let one = one
+        .or(all)
+        .map(|time| if time.is_zero() { Duration::MAX } else { time });
+    (all.filter(|time| !time.is_zero()), one)
 }
 
 /// Reads a GRPCRoute.
@@ -304,4 +309,29 @@ fn cors(spec: CorsSpec) -> Arc<Cors> {
         with_credentials: spec.allow_credentials,
         max_age: spec.max_age.unwrap_or(5),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_route_may_wait_longer_than_the_gateway_would() {
+        let (minutes, endless) = (|count: u64| Some(Duration::from_secs(count * 60)), Some(Duration::MAX));
+        for (request, backend, expected) in [
+            (None, None, (None, None)),
+            (Some("5m"), None, (minutes(5), minutes(5))),
+            (Some("5m"), Some("2m"), (minutes(5), minutes(2))),
+            (Some("5m"), Some("0s"), (minutes(5), endless)),
+            (Some("0s"), None, (None, endless)),
+            (Some("0s"), Some("2m"), (None, minutes(2))),
+            (None, Some("0s"), (None, endless)),
+        ] {
+            let timeouts = Timeouts {
+                request: request.map(str::to_owned),
+                backend_request: backend.map(str::to_owned),
+            };
+            assert_eq!(patience(&timeouts), expected, "{timeouts:?}");
+        }
+    }
 }

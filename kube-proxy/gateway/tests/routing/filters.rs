@@ -84,3 +84,21 @@ fn a_redirect_has_the_headers_of_both_filters() {
         assert!(answer.contains(expected), "{answer}");
     }
 }
+
+#[test]
+fn a_route_says_how_long_a_service_may_be_silent() {
+    let silent = service("127.0.0.1", |stream| drop(read_until(stream, "what nobody says")));
+    for (timeouts, endpoint, expected) in [
+        ("{request: 10ms}", silent, "504"),
+        ("{request: 0s, backendRequest: 10ms}", silent, "504"),
+        ("{request: 0s}", echo("one"), "200"),
+    ] {
+        let rule = format!("{{timeouts: {timeouts}, backendRefs: [{{name: one, port: 80}}]}}");
+        let (port, _gateway) = serve(&rule, &[("one", endpoint)]);
+        assert_eq!(
+            head(&ask(port.number(), &get("a.test", "/", ""))).0,
+            expected,
+            "{timeouts}"
+        );
+    }
+}
