@@ -77,21 +77,19 @@ impl Pool {
         }
     }
 
-    /// Connects, for streams that are no HTTP too.
+    /// Connects for a stream that is no HTTP. One that is sealed has the client's own TLS in it, and gets none around that.
     ///
     /// # Errors
     /// When the endpoint is not there in time, or is not who it should be.
-    pub async fn connect(&self, to: SocketAddr) -> std::io::Result<Box<dyn AsyncStream>> {
-        let stream = self.open(to, false).await?;
-        Ok(stream)
+    pub async fn connect(&self, to: SocketAddr, is_sealed: bool) -> std::io::Result<Box<dyn AsyncStream>> {
+        match is_sealed {
+            true => Ok(Box::new(reach(to).await?)),
+            false => self.open(to, false).await,
+        }
     }
 
     async fn open(&self, to: SocketAddr, is_http2: bool) -> std::io::Result<Box<dyn AsyncStream>> {
-        let late = |_| std::io::Error::from(std::io::ErrorKind::TimedOut);
-        let stream = tokio::time::timeout(CONNECT, TcpStream::connect(to))
-            .await
-            .map_err(late)??;
-        stream.set_nodelay(true)?;
+        let stream = reach(to).await?;
         let Some(trust) = &self.trust else {
             return Ok(Box::new(stream));
         };
@@ -100,9 +98,7 @@ impl Pool {
             Arc::make_mut(&mut config).alpn_protocols = vec![b"h2".to_vec()];
         }
         let handshake = TlsConnector::from(config).connect(trust.host.clone(), stream);
-        Ok(Box::new(
-            tokio::time::timeout(HANDSHAKE, handshake).await.map_err(late)??,
-        ))
+        Ok(Box::new(tokio::time::timeout(HANDSHAKE, handshake).await??))
     }
 
     /// Sends a request to an endpoint and waits for the head of its answer. What happens seldom is in a box: each request would carry the room for it.
@@ -278,6 +274,12 @@ impl Own {
         }
         None
     }
+}
+
+async fn reach(to: SocketAddr) -> std::io::Result<TcpStream> {
+    let stream = tokio::time::timeout(CONNECT, TcpStream::connect(to)).await??;
+    stream.set_nodelay(true)?;
+    Ok(stream)
 }
 
 fn absent(error: Box<dyn std::error::Error + Send + Sync>, request: Request<Sent>) -> Failed {

@@ -337,7 +337,9 @@ impl Entrance {
             return Ok(nothing());
         };
         if let Some(streams) = door.bytes() {
-            return Ok(self.clone().pass(Box::new(stream), streams.clone(), (peer, own), held));
+            return Ok(self
+                .clone()
+                .pass(Box::new(stream), false, streams.clone(), (peer, own), held));
         }
         let mut visit = Visit {
             socket: self.socket,
@@ -372,13 +374,13 @@ impl Entrance {
                     let Some((_, streams)) = route else {
                         return Ok(nothing());
                     };
-                    let streams = streams.clone();
+                    let (streams, is_sealed) = (streams.clone(), config.is_none());
                     let stream: Box<dyn AsyncStream> = match config {
                         None => Box::new(hello.unread()),
                         Some(config) => Box::new(tokio::time::timeout(HANDSHAKE, hello.finish(config.clone())).await??),
                     };
                     drop(plan);
-                    return Ok(self.clone().pass(stream, streams, (peer, own), held));
+                    return Ok(self.clone().pass(stream, is_sealed, streams, (peer, own), held));
                 }
                 _ => None,
             },
@@ -414,6 +416,7 @@ impl Entrance {
     fn pass(
         self,
         mut client: Box<dyn AsyncStream>,
+        is_sealed: bool,
         streams: Arc<Streams>,
         (peer, own): (SocketAddr, SocketAddr),
         held: Arc<dyn Any + Send + Sync>,
@@ -425,7 +428,7 @@ impl Entrance {
             };
             let endpoints = slot.endpoints.load_full();
             for endpoint in endpoints.choose(&self.resting) {
-                match slot.pool.connect(endpoint).await {
+                match slot.pool.connect(endpoint, is_sealed).await {
                     Ok(mut service) => {
                         if let Some(told) = endpoints.told {
                             told.tell(&mut service, peer, own).await?;

@@ -181,7 +181,7 @@ pub fn ask_safely(port: u16, name: &str, certificate: &rcgen::Certificate, reque
 #[test]
 fn a_handshake_decides_who_goes_on() {
     let port = testing::Port::reserve();
-    let (front, front_pair) = secret("front", &["a.test", "b.test", "other.test"]);
+    let (front, front_pair) = secret("front", &["a.test", "b.test", "other.test", "a.ended.test"]);
     let (_, own_pair) = secret("own", &["own.test"]);
     let own_config = {
         let key = rustls::pki_types::PrivateKeyDer::try_from(own_pair.signing_key.serialize_der()).unwrap();
@@ -212,6 +212,7 @@ spec:
   - {{name: a, port: {0}, protocol: HTTPS, hostname: a.test, tls: {{certificateRefs: [{{name: front}}]}}}}
   - {{name: rest, port: {0}, protocol: HTTPS, tls: {{certificateRefs: [{{name: front}}]}}}}
   - {{name: own, port: {0}, protocol: TLS, hostname: own.test, tls: {{mode: Passthrough}}}}
+  - {{name: ended, port: {0}, protocol: TLS, hostname: a.ended.test, tls: {{mode: Terminate, certificateRefs: [{{name: front}}]}}}}
 ---
 kind: HTTPRoute
 metadata: {{name: a}}
@@ -232,8 +233,33 @@ spec:
   parentRefs: [{{name: front, sectionName: own}}]
   hostnames: [own.test]
   rules: [{{backendRefs: [{{name: passed, port: 80}}]}}]
+---
+kind: ConfigMap
+metadata: {{name: own}}
+data: {{ca.crt: {1:?}}}
+---
+kind: BackendTLSPolicy
+metadata: {{name: own}}
+spec:
+  targetRefs: [{{group: '', kind: Service, name: passed}}]
+  validation: {{hostname: own.test, caCertificateRefs: [{{name: own}}]}}
+---
+kind: HTTPRoute
+metadata: {{name: c}}
+spec:
+  parentRefs: [{{name: front, sectionName: rest}}]
+  hostnames: [c.test]
+  rules: [{{backendRefs: [{{name: passed, port: 80}}]}}]
+---
+kind: TLSRoute
+metadata: {{name: ended}}
+spec:
+  parentRefs: [{{name: front, sectionName: ended}}]
+  hostnames: ['*.ended.test']
+  rules: [{{backendRefs: [{{name: one, port: 80}}]}}]
 ",
-        port.number()
+        port.number(),
+        own_pair.cert.pem()
     ));
     world.service("one", None, &[echo("one")]);
     world.service("two", None, &[echo("two")]);
@@ -247,6 +273,8 @@ spec:
         // Both belong to the listener for the rest.
         ("other.test", "b.test", ("200", "two")),
         ("other.test", "other.test", ("404", "")),
+        ("other.test", "c.test", ("200", "passed")),
+        ("a.ended.test", "any.test", ("200", "one")),
     ] {
         let answer = ask_safely(port.number(), name, &front_pair.cert, &get(host, "/", "")).unwrap();
         assert_eq!(head(&answer), expected, "{name} {host}: {answer}");
