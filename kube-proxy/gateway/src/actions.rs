@@ -43,8 +43,21 @@ pub struct Action {
     pub patience: Option<Duration>,
     /// How long one try may take until the answer begins.
     pub patience_for_one: Option<Duration>,
+    /// When a request is tried again, beside where that is safe.
+    pub retry: Option<Retry>,
     /// What few rules have.
     pub extras: Option<Box<Extras>>,
+}
+
+/// When a request is tried again though a service may have begun to work on it: after a broken connection, after a try that took too long, and after these answers.
+#[derive(Clone, Debug)]
+pub struct Retry {
+    /// The answers.
+    pub codes: Vec<u16>,
+    /// Tries after the first one.
+    pub attempts: usize,
+    /// The pause before each.
+    pub pause: Duration,
 }
 
 /// What few rules have.
@@ -70,6 +83,7 @@ impl Action {
             choices: Vec::new(),
             patience: None,
             patience_for_one: None,
+            retry: None,
             extras: None,
         }
     }

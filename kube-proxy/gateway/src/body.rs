@@ -155,6 +155,11 @@ impl Offered {
         }))
     }
 
+    /// Whether the request has none.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_none()
+    }
+
     /// Whether something of it is gone.
     pub fn is_begun(&self) -> bool {
         let content = self.0.as_ref();

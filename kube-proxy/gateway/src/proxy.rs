@@ -76,6 +76,7 @@ pub struct Proxy {
 struct Refusal(StatusCode, &'static str);
 
 const TOO_LARGE: Refusal = Refusal(StatusCode::PAYLOAD_TOO_LARGE, "the body is larger than allowed");
+const SILENT: Refusal = Refusal(StatusCode::GATEWAY_TIMEOUT, "the service does not answer");
 
 /// What is known of a request for figures and logs.
 #[derive(Debug, Default)]
@@ -403,36 +404,52 @@ impl Proxy {
                 "no pod of the service is ready",
             ));
         }
-        // What only reads may be asked twice.
-        let is_safe = matches!(ready.method, Method::GET | Method::HEAD | Method::OPTIONS);
+        let retry = action.retry.as_ref();
+        let tries = retry.map_or(TRIES.min(order.len()), |retry| retry.attempts + 1);
+        // What only reads may be asked twice, and whatever a route says so of.
+        let is_safe = retry.is_some() || matches!(ready.method, Method::GET | Method::HEAD | Method::OPTIONS);
         let deadline = action.patience.map(|patience| Instant::now() + patience);
+        let left = || deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         let mut headers = std::mem::take(&mut ready.headers);
-        for endpoint in order.into_iter().take(TRIES) {
+        for (number, &endpoint) in order.iter().cycle().take(tries).enumerate() {
+            if let Some(retry) = retry.filter(|_| number > 0) {
+                if left().is_some_and(|left| left <= retry.pause) {
+                    return Err(SILENT);
+                }
+                Box::pin(tokio::time::sleep(retry.pause)).await;
+            }
             known.endpoint = Some(endpoint);
             let kept = is_safe.then(|| headers.clone());
             let request = ready.request(headers, is_http2, Sent::Offered(ready.body.clone()));
             let patience = action.patience_for_one.unwrap_or(self.settings.timeout);
-            let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-            let patience = left.map_or(patience, |left| left.min(patience));
+            let patience = left().map_or(patience, |left| left.min(patience));
             let sending = slot.pool.send(endpoint, is_http2, request);
-            let failed = match in_time(sending, &ready.body, patience, left.is_some()).await {
+            let outcome = in_time(sending, &ready.body, patience, deadline.is_some()).await;
+            let again = retry.filter(|_| number + 1 < tries && ready.body.is_empty());
+            let unsent = match outcome {
                 Some(Ok(answer)) => {
-                    let is_error = answer.status().is_server_error() && answer.status() != StatusCode::NOT_IMPLEMENTED;
+                    let status = answer.status();
+                    let is_error = status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED;
                     self.resting.answered(endpoint, is_error);
-                    return Ok(answer);
+                    if !again.is_some_and(|retry| retry.codes.contains(&status.as_u16())) {
+                        return Ok(answer);
+                    }
+                    None
                 }
-                Some(Err(failed)) => failed,
-                None => return Err(Refusal(StatusCode::GATEWAY_TIMEOUT, "the service does not answer")),
+                Some(Err(Failed {
+                    error,
+                    unsent,
+                    is_absent,
+                })) => {
+                    tracing::debug!(%endpoint, %error, "request not taken");
+                    if is_absent {
+                        self.resting.add(endpoint);
+                    }
+                    unsent
+                }
+                None if again.is_some() => None,
+                None => return Err(SILENT),
             };
-            let Failed {
-                error,
-                unsent,
-                is_absent,
-            } = failed;
-            tracing::debug!(%endpoint, %error, "request not taken");
-            if is_absent {
-                self.resting.add(endpoint);
-            }
             if ready.body.is_too_large() {
                 return Err(TOO_LARGE);
             }
@@ -443,7 +460,8 @@ impl Proxy {
                 (None, None) => break,
             };
         }
-        Err(Refusal(StatusCode::BAD_GATEWAY, "the service cannot be reached"))
+        let status = retry.map_or(StatusCode::BAD_GATEWAY, |_| StatusCode::SERVICE_UNAVAILABLE);
+        Err(Refusal(status, "the service cannot be reached"))
     }
 
     /// Has another service get the same. Nobody waits for its answer.

@@ -9,11 +9,16 @@ use super::conditions::Condition;
 use super::grants::From;
 use super::objects::{
     BackendRef, Cors as CorsSpec, Filter, GrpcMatch, GrpcRouteSpec, Header, HeaderModifier, HttpMatch, HttpRouteSpec,
-    NamedMatch, PathModifier, RequestRedirect, Timeouts,
+    NamedMatch, PathModifier, RequestRedirect, Retry as RetrySpec, Timeouts,
 };
 use super::services::{Finder, Speaks};
-use crate::actions::{Action, Choice, Cors, Edits, Filters, Mirror, Owner, Path, Redirect, Rewrite};
+use crate::actions::{Action, Choice, Cors, Edits, Filters, Mirror, Owner, Path, Redirect, Retry, Rewrite};
 use crate::rules::{Paths, Rule, Terms, Values, pattern};
+
+/// Tries after the first one at most: a service that fails is not helped by more.
+const ATTEMPTS: u32 = 10;
+/// The pause before each, where a route names none.
+const PAUSE: Duration = Duration::from_millis(25);
 
 /// The rules of a route, and what is wrong with it.
 pub struct Parsed {
@@ -33,6 +38,7 @@ struct Common<'a> {
     backends: &'a [BackendRef],
     patience: Option<Duration>,
     patience_for_one: Option<Duration>,
+    retry: Option<Retry>,
 }
 
 struct Parser<'a, 'b> {
@@ -53,6 +59,7 @@ pub fn http(spec: &HttpRouteSpec, owner: Owner, finder: &mut Finder<'_>) -> Pars
             backends: &rule.backend_refs,
             patience,
             patience_for_one,
+            retry: rule.retry.as_ref().map(retry),
         };
         let terms = match rule.matches.as_slice() {
             [] => Ok(vec![Terms::path(Paths::below("/"))]),
@@ -84,6 +91,18 @@ fn patience(timeouts: &Timeouts) -> (Option<Duration>, Option<Duration>) {
     (all.filter(|time| !time.is_zero()), one)
 }
 
+fn retry(spec: &RetrySpec) -> Retry {
+    Retry {
+        codes: spec.codes.clone(),
+        attempts: spec.attempts.unwrap_or(1).min(ATTEMPTS) as usize,
+        pause: spec
+            .backoff
+            .as_deref()
+            .and_then(times::duration::parse)
+            .unwrap_or(PAUSE),
+    }
+}
+
 /// Reads a GRPCRoute.
 pub fn grpc(spec: &GrpcRouteSpec, owner: Owner, finder: &mut Finder<'_>) -> Parsed {
     let mut parser = Parser::new(finder, owner, Speaks::Http2);
@@ -94,6 +113,7 @@ pub fn grpc(spec: &GrpcRouteSpec, owner: Owner, finder: &mut Finder<'_>) -> Pars
             backends: &rule.backend_refs,
             patience: None,
             patience_for_one: None,
+            retry: None,
         };
         let terms = match rule.matches.as_slice() {
             [] => Ok(vec![Terms::path(Paths::below("/"))]),
@@ -220,6 +240,7 @@ impl<'a, 'b> Parser<'a, 'b> {
             choices,
             patience: common.patience,
             patience_for_one: common.patience_for_one,
+            retry: common.retry.clone(),
             ..Action::of(self.owner.clone())
         }))
     }

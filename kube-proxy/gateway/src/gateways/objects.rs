@@ -88,6 +88,7 @@ objects! {
         filters: Vec<Filter>,
         backend_refs: Vec<BackendRef>,
         timeouts: Option<Timeouts>,
+        retry: Option<Retry>,
     }
     /// Which requests.
     HttpMatch {
@@ -102,6 +103,8 @@ objects! {
     NamedMatch { r#type: Option<String>, name: String, value: String, }
     /// How long a request may take, and one try of it.
     Timeouts { request: Option<String>, backend_request: Option<String>, }
+    /// When a request is tried again; only the experimental definitions have it.
+    Retry { codes: Vec<u16>, attempts: Option<u32>, backoff: Option<String>, }
     /// gRPC by service and method.
     GrpcRouteSpec { parent_refs: Vec<Reference>, hostnames: Vec<String>, rules: Vec<GrpcRule>, }
     /// What becomes of some calls.

@@ -102,3 +102,53 @@ fn a_route_says_how_long_a_service_may_be_silent() {
         );
     }
 }
+
+#[test]
+fn a_request_is_tried_again_as_its_route_says() {
+    let (get, post) = (
+        get("a.test", "/", ""),
+        get("a.test", "/", "Content-Length: 1\r\n").replace("GET", "POST") + "x",
+    );
+    // What the service does with one request after the other, and how many it gets.
+    let cases: [(&str, &[&str], &str, usize); 7] = [
+        (&get, &["500", "500", "200"], "200", 3),
+        (&get, &["500", "500", "500", "200"], "500", 3),
+        (&get, &["503", "200"], "503", 1),
+        (&get, &["hang up", "500", "200"], "200", 3),
+        (&get, &["hang up"; 4], "503", 3),
+        (&get, &["wait", "200"], "200", 2),
+        (&post, &["500", "200"], "500", 1),
+    ];
+    for (request, steps, expected, count) in cases {
+        let (sender, asked) = std::sync::mpsc::channel();
+        let steps = std::sync::Mutex::new(
+            steps
+                .iter()
+                .map(|&step| step.to_owned())
+                .collect::<Vec<_>>()
+                .into_iter(),
+        );
+        let end = if request == post { "\r\n\r\nx" } else { "\r\n\r\n" };
+        let endpoint = service("127.0.0.1", move |stream| {
+            read_until(stream, end);
+            sender.send(()).unwrap();
+            let step = steps.lock().unwrap().next().unwrap();
+            match step.as_str() {
+                "hang up" => {}
+                "wait" => drop(read_until(stream, "what nobody says")),
+                code => {
+                    let answer = format!("HTTP/1.1 {code} So\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
+                    stream.write_all(answer.as_bytes()).unwrap();
+                }
+            }
+        });
+        let rule = "{retry: {codes: [500], attempts: 2, backoff: 1ms}, backendRefs: [{name: one, port: 80}]}";
+        let (port, _gateway) = serve(rule, &[("one", endpoint)]);
+        let answer = ask(port.number(), request);
+        assert_eq!(
+            (head(&answer).0, asked.try_iter().count()),
+            (expected, count),
+            "{answer}"
+        );
+    }
+}
