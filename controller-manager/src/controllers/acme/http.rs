@@ -47,6 +47,18 @@ impl Http {
         answer.map_err(|error| Error::Other(error.into()))
     }
 
+    /// Reads a page that anybody may read.
+    ///
+    /// # Errors
+    /// One line about why there is no answer.
+    pub async fn get(&self, url: &str) -> Result<http::Response<Bytes>, String> {
+        // Authorities refuse who does not say what they are.
+        let request = Request::get(url).header(header::USER_AGENT, "keelson");
+        let request = request.body(BodyWrapper::default());
+        let answer = self.send(request.map_err(|error| format!("{url}: {error}"))?).await;
+        answer.map_err(|error| format!("GET {url}: {}", chain(&error)))
+    }
+
     /// Has a TXT record made, or removed.
     ///
     /// # Errors

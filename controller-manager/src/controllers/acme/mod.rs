@@ -28,7 +28,7 @@ use tokio::sync::Mutex;
 
 use self::http::Http;
 use self::order::{Issued, Kept, Proof, Way};
-use self::plan::{Held, MARK, Step, Tries};
+use self::plan::{Advice, Heard, Held, Id, MARK, Step, Tries};
 use self::settings::{Credentials, Settings};
 use self::wanted::{Doors, Wanted};
 use super::entrances::Known;
@@ -78,6 +78,7 @@ pub fn start(setup: &mut Setup) {
             entrances,
             is_tidy: AtomicBool::new(false),
             wanted: parking_lot::Mutex::default(),
+            advice: parking_lot::Mutex::default(),
             account: Mutex::default(),
             trouble: Repeated::new("read the settings of ACME", "correct the ConfigMap kube-system/acme"),
         });
@@ -107,6 +108,8 @@ struct Certifier {
     is_tidy: AtomicBool,
     /// As of the last look, with the settings of then.
     wanted: parking_lot::Mutex<(Option<Settings>, BTreeMap<ObjectKey, Wanted>)>,
+    /// What the authority has said of each Secret's certificate. A new leader asks once more.
+    advice: parking_lot::Mutex<BTreeMap<ObjectKey, Advice>>,
     account: Mutex<Option<Arc<Opened>>>,
     trouble: Repeated,
 }
@@ -140,13 +143,27 @@ impl Certifier {
         };
         let tries = self.tries(&key).await?;
         let now = Timestamp::now();
-        match plan::decide(&key, &wanted, secret.as_ref(), tries.as_ref(), &settings.server, now) {
+        let advice = self.advice.lock().get(&key).cloned();
+        let known = (tries.as_ref(), advice.as_ref());
+        match plan::decide(&key, &wanted, secret.as_ref(), known, &settings.server, now) {
             Step::Leave => Ok(Action::Done),
             Step::Later(wait) => Ok(Action::RequeueAfter(wait)),
-            Step::Order => {
+            Step::Ask(about) => {
+                let Some(heard) = self.shutdown.run_until(self.ask(&settings, &about)).await else {
+                    return Ok(Action::Done);
+                };
+                let heard = heard.unwrap_or_else(|error| {
+                    tracing::info!(secret = %key, %error, "the authority cannot be asked when to renew");
+                    Heard::default()
+                });
+                let advice = Advice::after(advice.as_ref(), about, heard, Timestamp::now());
+                self.advice.lock().insert(key, advice);
+                Ok(Action::RequeueAfter(Duration::from_secs(1)))
+            }
+            Step::Order(replaces) => {
                 let tries = Tries::one_more(tries.as_ref(), &wanted.hosts, now);
                 self.note(&key, &tries).await?;
-                let work = self.order(&settings, &wanted, &tries);
+                let work = self.order(&settings, &wanted, replaces.as_ref(), &tries);
                 let Some(outcome) = self.shutdown.run_until(work).await else {
                     return Ok(Action::Done);
                 };
@@ -170,6 +187,7 @@ impl Certifier {
         self.entrances.synced().await;
         let wanted = wanted::wanted(&Doors::of(&self.entrances));
         let (then, before) = std::mem::replace(&mut *self.wanted.lock(), (Some(settings.clone()), wanted.clone()));
+        self.advice.lock().retain(|key, _| wanted.contains_key(key));
         let is_same = then.is_some_and(|then| then == settings);
         for (key, now) in wanted {
             if !is_same || before.get(&key) != Some(&now) {
@@ -179,10 +197,21 @@ impl Certifier {
         Ok(Action::Done)
     }
 
-    async fn order(&self, settings: &Settings, wanted: &Wanted, tries: &Tries) -> Result<Issued, String> {
+    async fn ask(&self, settings: &Settings, about: &Id) -> Result<Heard, String> {
+        let opened = self.open(settings).await?;
+        order::ask(&opened.http, &settings.server, about, Timestamp::now()).await
+    }
+
+    async fn order(
+        &self,
+        settings: &Settings,
+        wanted: &Wanted,
+        replaces: Option<&Id>,
+        tries: &Tries,
+    ) -> Result<Issued, String> {
         let opened = self.open(settings).await?;
         let way = Way::of(settings, wanted.has_http, tries.count);
-        let (mut order, proofs) = order::begin(&opened.account, &wanted.hosts, &way).await?;
+        let (mut order, proofs) = order::begin(&opened.account, &wanted.hosts, replaces, &way).await?;
         let shown = self.show(&opened, &way, &proofs, true).await;
         let outcome = match shown {
             Ok(()) => order::finish(&mut order, &way).await,

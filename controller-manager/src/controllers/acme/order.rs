@@ -1,15 +1,18 @@
-//! One order, from the account to the certificate.
+//! One order, from the question when it is welcome to the certificate.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use http::header::RETRY_AFTER;
 use instant_acme::{
-    Account, AccountCredentials, AuthorizationStatus, ChallengeStatus, ChallengeType, ExternalAccountKey, Identifier,
-    NewAccount, NewOrder, Order, OrderStatus, RetryPolicy,
+    Account, AccountCredentials, AuthorizationStatus, CertificateIdentifier, ChallengeStatus, ChallengeType, Error,
+    ExternalAccountKey, Identifier, NewAccount, NewOrder, Order, OrderStatus, RetryPolicy,
 };
+use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::http::{Http, chain};
+use super::plan::{Heard, Id};
 use super::settings::{Credentials, Dns, Settings};
 
 /// What an authority may take to look at a host, and to sign.
@@ -128,11 +131,67 @@ pub async fn account(
     ))
 }
 
+/// Asks an authority when it would like to renew a certificate (RFC 9773).
+///
+/// # Errors
+/// Why it cannot be asked.
+pub async fn ask(http: &Http, server: &str, about: &Id, now: Timestamp) -> Result<Heard, String> {
+    let read = |body: &[u8]| serde_json::from_slice::<serde_json::Value>(body).unwrap_or_default();
+    let mut answer = http.get(server).await?;
+    // A directory that is refused says when to come again, too.
+    if let Some(url) = read(answer.body())["renewalInfo"].as_str() {
+        let url = format!("{}/{}", url.trim_end_matches('/'), identifier(about));
+        answer = http.get(&url).await?;
+    }
+    let window = serde_json::from_value(read(answer.body())["suggestedWindow"].clone());
+    let pause = answer.headers().get(RETRY_AFTER).and_then(|text| text.to_str().ok());
+    Ok(Heard {
+        window: window.ok().filter(|_| answer.status().is_success()),
+        pause: pause.and_then(|text| pause_of(text.trim(), now)),
+    })
+}
+
+/// Seconds, or a date.
+fn pause_of(text: &str, now: Timestamp) -> Option<SignedDuration> {
+    match text.parse() {
+        Ok(seconds) => Some(SignedDuration::from_secs(seconds)),
+        Err(_) => Some(now.duration_until(jiff::fmt::rfc2822::parse(text).ok()?.timestamp())),
+    }
+}
+
+fn identifier(id: &Id) -> CertificateIdentifier<'_> {
+    CertificateIdentifier {
+        authority_key_identifier: id.authority.as_str().into(),
+        serial: id.serial.as_str().into(),
+    }
+}
+
+/// Places an order. One that replaces a certificate counts against no limit, but is refused where that was replaced already or is another account's.
+async fn place(account: &Account, hosts: &BTreeSet<String>, replaces: Option<&Id>) -> Result<Order, Error> {
+    let identifiers: Vec<Identifier> = hosts.iter().cloned().map(Identifier::Dns).collect();
+    if let Some(id) = replaces {
+        match account
+            .new_order(&NewOrder::new(&identifiers).replaces(identifier(id)))
+            .await
+        {
+            Err(Error::Api(problem)) if problem.status == Some(429) => return Err(problem.into()),
+            Err(error) => tracing::debug!(%error, "ordering without naming the certificate before"),
+            placed => return placed,
+        }
+    }
+    account.new_order(&NewOrder::new(&identifiers)).await
+}
+
 /// Begins an order: what the authority wants to see.
 ///
 /// # Errors
 /// What it said.
-pub async fn begin(account: &Account, hosts: &BTreeSet<String>, way: &Way) -> Result<(Order, Vec<Proof>), String> {
+pub async fn begin(
+    account: &Account,
+    hosts: &BTreeSet<String>,
+    replaces: Option<&Id>,
+    way: &Way,
+) -> Result<(Order, Vec<Proof>), String> {
     if let Some(host) = hosts
         .iter()
         .find(|host| host.starts_with("*.") && !matches!(way, Way::Dns(_)))
@@ -141,9 +200,7 @@ pub async fn begin(account: &Account, hosts: &BTreeSet<String>, way: &Way) -> Re
             "{host}: certificates for all names of a domain need dns-url in the ConfigMap kube-system/acme"
         ));
     }
-    let identifiers: Vec<Identifier> = hosts.iter().cloned().map(Identifier::Dns).collect();
-    let order = account.new_order(&NewOrder::new(&identifiers)).await;
-    let mut order = order.map_err(|error| chain(&error))?;
+    let mut order = place(account, hosts, replaces).await.map_err(|error| chain(&error))?;
     let mut proofs = Vec::new();
     let mut all = order.authorizations();
     while let Some(authorization) = all.next().await {
@@ -216,5 +273,137 @@ async fn reasons(order: &mut Order) -> String {
     match found.is_empty() {
         true => "the authority refused the order and gave no reason".to_owned(),
         false => found.join("; "),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+    use std::net::TcpListener;
+    use std::sync::mpsc::{Receiver, channel};
+
+    use base64::Engine as _;
+    use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+    use serde_json::{Value, json};
+
+    use super::super::plan::Window;
+    use super::*;
+
+    /// An authority on loopback, and what each order that it gets replaces. What it says of a certificate is by its number; without `knows` it has no RFC 9773.
+    fn authority(knows: bool) -> (Settings, Receiver<Value>) {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let own = format!("http://{}", listener.local_addr().unwrap());
+        let settings = Settings {
+            server: format!("{own}/directory"),
+            email: None,
+            authorities: String::new(),
+            dns: None,
+        };
+        let (sender, orders) = channel();
+        std::thread::spawn(move || {
+            for mut stream in listener.incoming().flatten() {
+                let mut reader = BufReader::new(&stream);
+                let lines = reader.by_ref().lines().map(Result::unwrap);
+                let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+                let length = head.iter().find_map(|line| line.strip_prefix("content-length: "));
+                let mut body = vec![0; length.map_or(0, |text| text.parse().unwrap())];
+                reader.read_exact(&mut body).unwrap();
+                let window =
+                    json!({"suggestedWindow": {"start": "2026-03-01T00:00:00Z", "end": "2026-03-03T01:00:00+01:00"}});
+                let (status, more, answer) = match head[0].split(' ').nth(1).unwrap() {
+                    "/directory" => {
+                        let [nonce, account, order, renewal] =
+                            ["nonce", "account", "order", "renewal"].map(|path| format!("{own}/{path}"));
+                        let renewal = knows.then_some(renewal);
+                        (
+                            200,
+                            "",
+                            json!({"newNonce": nonce, "newAccount": account, "newOrder": order, "renewalInfo": renewal}),
+                        )
+                    }
+                    "/nonce" | "/account" => (200, "", json!({})),
+                    "/renewal/key.good" => (200, "retry-after: 3600\r\n", window),
+                    "/renewal/key.bare" => (200, "", window),
+                    "/renewal/key.busy" => (503, "retry-after: Thu, 01 Jan 1970 02:00:00 GMT\r\n", window),
+                    "/order" => {
+                        let signed: Value = serde_json::from_slice(&body).unwrap();
+                        let payload = BASE64_URL_SAFE_NO_PAD
+                            .decode(signed["payload"].as_str().unwrap())
+                            .unwrap();
+                        let replaces = serde_json::from_slice::<Value>(&payload).unwrap()["replaces"].clone();
+                        sender.send(replaces.clone()).unwrap();
+                        match replaces.as_str() {
+                            Some("key.replaced") => (
+                                409,
+                                "",
+                                json!({"type": "urn:ietf:params:acme:error:alreadyReplaced", "status": 409}),
+                            ),
+                            Some("key.busy") => (
+                                429,
+                                "",
+                                json!({"type": "urn:ietf:params:acme:error:rateLimited", "status": 429}),
+                            ),
+                            _ => (
+                                201,
+                                "",
+                                json!({"status": "ready", "authorizations": [], "finalize": own, "replaces": replaces}),
+                            ),
+                        }
+                    }
+                    _ => (404, "", json!({})),
+                };
+                let head = format!(
+                    "HTTP/1.1 {status} So\r\nconnection: close\r\nreplay-nonce: a\r\nlocation: {own}/a\r\n{more}\r\n"
+                );
+                // Who asks for the head alone has gone.
+                let _ = stream.write_all(format!("{head}{answer}").as_bytes());
+            }
+        });
+        (settings, orders)
+    }
+
+    fn id(serial: &str) -> Id {
+        Id {
+            authority: "key".to_owned(),
+            serial: serial.to_owned(),
+        }
+    }
+
+    #[tokio::test]
+    async fn an_authority_says_when_to_renew_and_when_to_ask_again() {
+        let suggested = Some(Window {
+            start: "2026-03-01T00:00:00Z".parse().unwrap(),
+            end: "2026-03-03T00:00:00Z".parse().unwrap(),
+        });
+        for (knows, serial, window, hours) in [
+            (true, "good", suggested, Some(1)),
+            (true, "bare", suggested, None),
+            (true, "busy", None, Some(2)),
+            (true, "unknown", None, None),
+            (false, "good", None, None),
+        ] {
+            let (settings, _orders) = authority(knows);
+            let http = Http::new(&settings).unwrap();
+            let heard = ask(&http, &settings.server, &id(serial), Timestamp::UNIX_EPOCH).await;
+            let pause = hours.map(SignedDuration::from_hours);
+            assert_eq!(heard, Ok(Heard { window, pause }), "{serial}");
+        }
+    }
+
+    #[tokio::test]
+    async fn an_order_goes_on_without_the_certificate_before_where_that_is_refused() {
+        for (knows, serial, expected, is_placed) in [
+            (true, "good", json!(["key.good"]), true),
+            (true, "replaced", json!(["key.replaced", null]), true),
+            (true, "busy", json!(["key.busy"]), false),
+            (false, "good", json!([null]), true),
+        ] {
+            let (settings, orders) = authority(knows);
+            let http = Http::new(&settings).unwrap();
+            let (account, _) = account(&http, &settings, &Credentials::default(), None).await.unwrap();
+            let begun = begin(&account, &["a.test".to_owned()].into(), Some(&id(serial)), &Way::Http).await;
+            assert_eq!(begun.is_ok(), is_placed, "{serial}: {:?}", begun.err());
+            assert_eq!(orders.try_iter().collect::<Value>(), expected);
+        }
     }
 }

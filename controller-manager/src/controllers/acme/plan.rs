@@ -1,10 +1,12 @@
-//! When a certificate is ordered, and how often one is tried for.
+//! When a certificate is ordered, how often one is tried for, and when its authority is asked about it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use api::core::v1::Secret;
 use api::{Object as _, ObjectKey};
+use base64::Engine as _;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -21,6 +23,10 @@ const LONGEST: SignedDuration = SignedDuration::from_hours(24);
 const MEMORY: SignedDuration = SignedDuration::from_hours(48);
 /// A certificate is not waited for longer than this: who changed the clock or the Secret is noticed.
 const LOOK: SignedDuration = SignedDuration::from_hours(6);
+/// The pause between questions about a certificate where the authority names none, and the least and most that it may name.
+const QUESTIONS: SignedDuration = SignedDuration::from_hours(6);
+const QUESTIONS_WITHIN: (SignedDuration, SignedDuration) =
+    (SignedDuration::from_mins(1), SignedDuration::from_hours(24));
 
 /// The orders for one Secret so far, good ones too: who deletes a Secret again and again does not order as often.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -56,6 +62,59 @@ impl Tries {
     }
 }
 
+/// What an authority calls a certificate (RFC 9773).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Id {
+    /// The key that signed it, in base64url.
+    pub authority: String,
+    /// Its number, in base64url.
+    pub serial: String,
+}
+
+/// When an authority would like to make the next certificate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+pub struct Window {
+    /// From then.
+    pub start: Timestamp,
+    /// Until then.
+    pub end: Timestamp,
+}
+
+/// What came of a question about a certificate; nothing where the authority suggests no times, or cannot be reached.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Heard {
+    /// What it suggests.
+    pub window: Option<Window>,
+    /// How long it does not want to be asked again.
+    pub pause: Option<SignedDuration>,
+}
+
+/// What is known of the authority's wishes for a certificate.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Advice {
+    about: Id,
+    window: Option<Window>,
+    /// It is not asked again before this time.
+    next: Timestamp,
+}
+
+impl Advice {
+    /// After a question. What was suggested before stays until something else is.
+    pub fn after(before: Option<&Self>, about: Id, heard: Heard, now: Timestamp) -> Self {
+        let before = before.filter(|before| before.about == about);
+        let window = heard.window.filter(|window| window.start < window.end);
+        let pause = heard
+            .pause
+            .unwrap_or(QUESTIONS)
+            .clamp(QUESTIONS_WITHIN.0, QUESTIONS_WITHIN.1);
+        Self {
+            about,
+            window: window.or_else(|| before?.window),
+            next: now.checked_add(pause).unwrap_or(Timestamp::MAX),
+        }
+    }
+}
+
 /// What is to be done for a Secret.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Step {
@@ -63,14 +122,17 @@ pub enum Step {
     Leave,
     /// It is good, or its time has not come.
     Later(Duration),
-    /// A certificate is due.
-    Order,
+    /// The authority is asked when it would like to renew this one.
+    Ask(Id),
+    /// A certificate is due, in the place of this one of the same authority.
+    Order(Option<Id>),
 }
 
 /// A certificate's hosts and days.
 #[derive(Debug, PartialEq)]
 pub struct Held {
     hosts: BTreeSet<String>,
+    id: Option<Id>,
     from: Timestamp,
     /// When it ends.
     pub until: Timestamp,
@@ -90,20 +152,37 @@ impl Held {
             GeneralName::DNSName(host) => Some(host.to_lowercase()),
             _ => None,
         });
+        let authority = parsed
+            .extensions()
+            .iter()
+            .find_map(|extension| match extension.parsed_extension() {
+                ParsedExtension::AuthorityKeyIdentifier(authority) => authority.key_identifier.as_ref(),
+                _ => None,
+            });
         let days = parsed.validity();
         Some(Self {
             hosts: hosts.collect(),
+            id: authority.map(|authority| Id {
+                authority: BASE64_URL_SAFE_NO_PAD.encode(authority.0),
+                serial: BASE64_URL_SAFE_NO_PAD.encode(parsed.raw_serial()),
+            }),
             from: Timestamp::from_second(days.not_before.timestamp()).ok()?,
             until: Timestamp::from_second(days.not_after.timestamp()).ok()?,
         })
     }
 
-    /// When the next one is ordered: with a third of its life left, and a little earlier by the Secret's name, so that certificates that were made
-    /// together part.
-    fn renewal(&self, secret: &ObjectKey) -> Timestamp {
+    /// When the next one is ordered: within the authority's window, or else with about a third of its life left. The place there is by the Secret's name, so
+    /// that certificates that were made together part.
+    fn renewal(&self, secret: &ObjectKey, window: Option<Window>) -> Timestamp {
         let life = self.from.duration_until(self.until);
         let spread = i32::from(Sha256::digest(secret.to_string())[0]);
-        let early = life / 3 + life / 30 * spread / 255;
+        let early = match window {
+            None => life / 3 + life / 30 * spread / 255,
+            // Whatever the authority says, there is time left for tries that fail.
+            Some(Window { start, end }) => {
+                (end.duration_until(self.until) + start.duration_until(end) * spread / 255).max(life / 10)
+            }
+        };
         self.until.checked_sub(early).unwrap_or(self.from)
     }
 }
@@ -113,7 +192,7 @@ pub fn decide(
     key: &ObjectKey,
     wanted: &Wanted,
     secret: Option<&Secret>,
-    tries: Option<&Tries>,
+    (tries, advice): (Option<&Tries>, Option<&Advice>),
     server: &str,
     now: Timestamp,
 ) -> Step {
@@ -121,28 +200,42 @@ pub fn decide(
         let wait = now.duration_until(at).min(LOOK);
         Step::Later(Duration::try_from(wait).unwrap_or_default().max(Duration::from_secs(1)))
     };
+    let mut held = None;
     if let Some(secret) = secret {
         let Some(by) = secret.annotations().get(MARK) else {
             return Step::Leave;
         };
         let pem = secret.data.as_ref().and_then(|data| data.get("tls.crt"));
-        if let Some(held) = pem.and_then(|pem| Held::read(&pem.0))
-            && by == server
-            && wanted.hosts.is_subset(&held.hosts)
-            && now < held.renewal(key)
+        held = pem.filter(|_| by == server).and_then(|pem| Held::read(&pem.0));
+    }
+    if let Some(held) = &held
+        && wanted.hosts.is_subset(&held.hosts)
+        && now < held.until
+    {
+        let advice = advice.filter(|advice| Some(&advice.about) == held.id.as_ref());
+        if let Some(id) = &held.id
+            && advice.is_none_or(|advice| advice.next <= now)
         {
-            return later(held.renewal(key));
+            return Step::Ask(id.clone());
+        }
+        let renewal = held.renewal(key, advice.and_then(|advice| advice.window));
+        if now < renewal {
+            return later(advice.map_or(renewal, |advice| advice.next.min(renewal)));
         }
     }
     match tries.filter(|tries| tries.hosts == wanted.hosts && now < tries.next) {
         Some(tries) => later(tries.next),
-        None => Step::Order,
+        // One for other hosts altogether replaces nothing.
+        None => Step::Order(
+            held.filter(|held| !held.hosts.is_disjoint(&wanted.hosts))
+                .and_then(|held| held.id),
+        ),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use rcgen::{CertificateParams, KeyPair};
+    use rcgen::{CertificateParams, KeyIdMethod, KeyPair};
     use serde_json::json;
 
     use super::*;
@@ -154,7 +247,15 @@ mod tests {
     }
 
     fn secret(hosts: &[&str], server: Option<&str>) -> Secret {
+        numbered(hosts, server, None)
+    }
+
+    /// With a number it is one that an authority can be asked about.
+    fn numbered(hosts: &[&str], server: Option<&str>, number: Option<u64>) -> Secret {
         let mut params = CertificateParams::new(hosts.iter().map(|&host| host.to_owned()).collect::<Vec<_>>()).unwrap();
+        params.use_authority_key_identifier_extension = number.is_some();
+        params.key_identifier_method = KeyIdMethod::PreSpecified(vec![0xfb, 0xff]);
+        params.serial_number = number.map(Into::into);
         params.not_before = rcgen::date_time_ymd(2026, 1, 1);
         params.not_after = rcgen::date_time_ymd(2026, 4, 1);
         let made = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
@@ -185,13 +286,126 @@ mod tests {
             (&["a.test"], Some(&staged), early, true),
             (&["a.test"], None, early, true),
         ] {
-            let step = decide(&key, &wanted(hosts), held, None, SERVER, now);
-            assert_eq!(step == Step::Order, is_due, "{hosts:?} at {now}: {step:?}");
+            let step = decide(&key, &wanted(hosts), held, (None, None), SERVER, now);
+            assert_eq!(step == Step::Order(None), is_due, "{hosts:?} at {now}: {step:?}");
         }
         assert_eq!(
-            decide(&key, &wanted(&["c.test"]), Some(&theirs), None, SERVER, late),
+            decide(&key, &wanted(&["c.test"]), Some(&theirs), (None, None), SERVER, late),
             Step::Leave
         );
+    }
+
+    fn window(start: &str, end: &str) -> Heard {
+        let [start, end] = [start, end].map(|day| at(&format!("2026-{day}T00:00:00Z")));
+        Heard {
+            window: Some(Window { start, end }),
+            pause: None,
+        }
+    }
+
+    /// From the first day of a certificate on: when it is asked about, and when one is ordered. Each order is answered with
+    /// another certificate for the same days.
+    fn follow(until: &str, says: impl Fn(Timestamp) -> Heard) -> (Vec<Timestamp>, Vec<Timestamp>) {
+        let (key, hosts) = (ObjectKey::new("shop", "tls"), wanted(&["a.test"]));
+        let (mut now, mut tries, mut advice) = (at("2026-01-01T00:00:00Z"), None, None);
+        let (mut questions, mut orders) = (Vec::new(), Vec::new());
+        let mut held = numbered(&["a.test"], Some(SERVER), Some(1));
+        while now < at(until) {
+            match decide(
+                &key,
+                &hosts,
+                Some(&held),
+                (tries.as_ref(), advice.as_ref()),
+                SERVER,
+                now,
+            ) {
+                Step::Ask(id) => {
+                    questions.push(now);
+                    advice = Some(Advice::after(advice.as_ref(), id, says(now), now));
+                }
+                Step::Order(_) => {
+                    orders.push(now);
+                    tries = Some(Tries::one_more(tries.as_ref(), &hosts.hosts, now));
+                    held = numbered(&["a.test"], Some(SERVER), Some(orders.len() as u64 + 1));
+                }
+                Step::Later(wait) => now += wait,
+                Step::Leave => unreachable!("the Secret is ours"),
+            }
+        }
+        (questions, orders)
+    }
+
+    #[test]
+    fn a_certificate_is_renewed_when_its_authority_suggests() {
+        let (nothing, usual) = (Heard::default(), window("03-10", "03-12"));
+        // What it says in January, what from then on, and between which days the order is.
+        for (first, then, days) in [
+            (nothing, nothing, ["02-27", "03-02"]),
+            (usual, usual, ["03-10", "03-12"]),
+            (usual, window("02-10", "02-11"), ["02-10", "02-11"]),
+            (usual, window("01-01", "01-02"), ["02-01", "02-01"]),
+            (usual, nothing, ["03-10", "03-12"]),
+            (nothing, window("02-11", "02-10"), ["02-27", "03-02"]),
+            (usual, window("05-01", "05-02"), ["03-23", "03-23"]),
+        ] {
+            let says = |now| if now < at("2026-02-01T00:00:00Z") { first } else { then };
+            let (_, orders) = follow("2026-04-01T00:00:00Z", says);
+            let [start, end] = days.map(|day| at(&format!("2026-{day}T00:00:00Z")));
+            assert!((start..=end).contains(&orders[0]), "{then:?}: {}", orders[0]);
+        }
+    }
+
+    #[test]
+    fn an_authority_is_asked_as_often_as_it_allows_within_reason() {
+        for (seconds, expected) in [
+            (None, 8),
+            (Some(7200), 24),
+            (Some(0), 2880),
+            (Some(-5), 2880),
+            (Some(i64::MAX), 2),
+        ] {
+            let heard = Heard {
+                pause: seconds.map(SignedDuration::from_secs),
+                ..Heard::default()
+            };
+            let (questions, orders) = follow("2026-01-03T00:00:00Z", |_| heard);
+            assert_eq!((questions.len(), orders.len()), (expected, 0), "{seconds:?}");
+        }
+        // One that wants every certificate renewed at once gets the pauses that failures get.
+        let (questions, orders) = follow("2026-01-04T00:00:00Z", |_| Heard {
+            window: Some(Window {
+                start: Timestamp::UNIX_EPOCH,
+                end: at("2025-01-01T00:00:00Z"),
+            }),
+            pause: None,
+        });
+        assert_eq!(orders.len(), 11);
+        assert!(questions.len() <= 24, "{questions:?}");
+    }
+
+    #[test]
+    fn an_order_names_the_certificate_that_it_replaces() {
+        // A number whose first bit is set has a zero before it.
+        let id = Id {
+            authority: "-_8".to_owned(),
+            serial: "AIA".to_owned(),
+        };
+        let (key, early, over) = (
+            ObjectKey::new("shop", "tls"),
+            "2026-01-02T00:00:00Z",
+            "2026-04-02T00:00:00Z",
+        );
+        for (hosts, server, now, expected) in [
+            (&["a.test"][..], SERVER, early, Step::Ask(id.clone())),
+            (&["a.test"], SERVER, over, Step::Order(Some(id.clone()))),
+            (&["a.test", "b.test"], SERVER, early, Step::Order(Some(id.clone()))),
+            (&["b.test"], SERVER, early, Step::Order(None)),
+            (&["a.test"], "https://staging.test", early, Step::Order(None)),
+        ] {
+            let held = numbered(&["a.test"], Some(server), Some(0x80));
+            let step = decide(&key, &wanted(hosts), Some(&held), (None, None), SERVER, at(now));
+            assert_eq!(step, expected, "{hosts:?} {server} {now}");
+        }
     }
 
     #[test]
@@ -200,19 +414,19 @@ mod tests {
         let (hosts, start) = (wanted(&["a.test"]), at("2026-02-15T00:00:00Z"));
         let (mut now, mut tries, mut orders) = (start, None::<Tries>, Vec::new());
         while now.duration_since(start) < SignedDuration::from_hours(72) {
-            match decide(&key, &hosts, None, tries.as_ref(), SERVER, now) {
-                Step::Order => {
+            match decide(&key, &hosts, None, (tries.as_ref(), None), SERVER, now) {
+                Step::Order(_) => {
                     orders.push(now.duration_since(start).as_mins());
                     tries = Some(Tries::one_more(tries.as_ref(), &hosts.hosts, now));
                 }
                 Step::Later(wait) => now += wait,
-                Step::Leave => unreachable!("there is no Secret"),
+                Step::Leave | Step::Ask(_) => unreachable!("there is no Secret"),
             }
         }
         assert_eq!(orders, [0, 5, 15, 35, 75, 155, 315, 635, 1275, 2555, 3995]);
         // A host that was corrected is tried at once.
-        let step = decide(&key, &wanted(&["b.test"]), None, tries.as_ref(), SERVER, now);
-        assert_eq!(step, Step::Order);
+        let step = decide(&key, &wanted(&["b.test"]), None, (tries.as_ref(), None), SERVER, now);
+        assert_eq!(step, Step::Order(None));
         assert_eq!(
             Tries::one_more(tries.as_ref(), &wanted(&["b.test"]).hosts, now).count,
             1
