@@ -16,7 +16,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
-use super::Rest;
+use super::{Rest, idle};
 use crate::body::Arriving;
 use crate::pool::AsyncStream;
 use crate::proxy::{Answer, Proxy, Visit};
@@ -25,8 +25,6 @@ use crate::proxy::{Answer, Proxy, Visit};
 pub(super) const HEAD: u32 = 64 << 10;
 /// Time until a request's head is there, also of the next one on the same connection.
 pub(super) const IDLE: Duration = Duration::from_secs(75);
-/// Time in which clients that ask again hear that the connection ends, before it does. Without it a request could meet the end on its way.
-const NOTICE: Duration = Duration::from_secs(1);
 /// Requests at once on one connection.
 pub(super) const STREAMS: u32 = 250;
 
@@ -77,7 +75,7 @@ where
         closing: closing.clone(),
     });
     match speaks {
-        Speaks::Http1 => Box::pin(serve1(stream, client)),
+        Speaks::Http1 => serve1(stream, client),
         Speaks::Http2 => Box::pin(serve2(stream, client)),
     }
 }
@@ -101,34 +99,18 @@ impl Client {
     }
 }
 
-async fn serve1(stream: impl AsyncStream + 'static, client: Arc<Client>) -> anyhow::Result<()> {
-    let own = client.clone();
-    let service = service_fn(move |request: Request<Incoming>| {
-        let client = own.clone();
+fn serve1(stream: impl AsyncStream + 'static, client: Arc<Client>) -> Rest {
+    idle::serve(stream, client.closing.clone(), move |request| {
+        let client = client.clone();
         async move {
-            let mut answer = client.answer(request).await?;
+            let Ok(mut answer) = client.answer(request).await;
             if client.closing.is_requested() && answer.status() != StatusCode::SWITCHING_PROTOCOLS {
                 let close = HeaderValue::from_static("close");
                 answer.headers_mut().insert(CONNECTION, close);
             }
-            Ok::<_, Infallible>(answer)
+            answer
         }
-    });
-    let mut builder = hyper::server::conn::http1::Builder::new();
-    builder
-        .timer(TokioTimer::new())
-        .header_read_timeout(IDLE)
-        .max_buf_size(HEAD as usize);
-    let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service).with_upgrades());
-    tokio::select! {
-        outcome = &mut connection => return Ok(outcome?),
-        () = client.closing.cancelled() => {}
-    }
-    if let Ok(outcome) = tokio::time::timeout(NOTICE, &mut connection).await {
-        return Ok(outcome?);
-    }
-    connection.as_mut().graceful_shutdown();
-    Ok(connection.await?)
+    })
 }
 
 async fn serve2(stream: impl AsyncStream + 'static, client: Arc<Client>) -> anyhow::Result<()> {

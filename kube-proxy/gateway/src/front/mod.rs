@@ -2,6 +2,7 @@
 
 mod hello;
 mod http;
+mod idle;
 mod inherited;
 mod origin;
 mod quic;
