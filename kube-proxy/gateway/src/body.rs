@@ -155,6 +155,11 @@ impl Offered {
         }))
     }
 
+    /// Whether the request has none.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_none()
+    }
+
     /// Whether something of it is gone.
     pub fn is_begun(&self) -> bool {
         let content = self.0.as_ref();
@@ -216,7 +221,11 @@ impl Content {
             }
             None | Some(Ok(None)) => {}
         }
-        if self.body.lock().is_end_stream() {
+        // One without a length does not know that it has ended.
+        let is_last = frame
+            .as_ref()
+            .is_none_or(|frame| frame.as_ref().is_ok_and(Frame::is_trailers));
+        if is_last || self.body.lock().is_end_stream() {
             copies
                 .drain(..)
                 .for_each(|copy| copy.is_whole.store(true, Ordering::Release));

@@ -9,11 +9,16 @@ use super::conditions::Condition;
 use super::grants::From;
 use super::objects::{
     BackendRef, Cors as CorsSpec, Filter, GrpcMatch, GrpcRouteSpec, Header, HeaderModifier, HttpMatch, HttpRouteSpec,
-    NamedMatch, PathModifier, RequestRedirect,
+    NamedMatch, PathModifier, RequestRedirect, Retry as RetrySpec, Timeouts,
 };
 use super::services::{Finder, Speaks};
-use crate::actions::{Action, Choice, Cors, Edits, Filters, Mirror, Owner, Path, Redirect, Rewrite};
+use crate::actions::{Action, Choice, Cors, Edits, Filters, Mirror, Owner, Path, Redirect, Retry, Rewrite};
 use crate::rules::{Paths, Rule, Terms, Values, pattern};
+
+/// Tries after the first one at most: a service that fails is not helped by more.
+const ATTEMPTS: u32 = 10;
+/// The pause before each, where a route names none.
+const PAUSE: Duration = Duration::from_millis(25);
 
 /// The rules of a route, and what is wrong with it.
 pub struct Parsed {
@@ -33,6 +38,7 @@ struct Common<'a> {
     backends: &'a [BackendRef],
     patience: Option<Duration>,
     patience_for_one: Option<Duration>,
+    retry: Option<Retry>,
 }
 
 struct Parser<'a, 'b> {
@@ -47,17 +53,13 @@ pub fn http(spec: &HttpRouteSpec, owner: Owner, finder: &mut Finder<'_>) -> Pars
     let mut parser = Parser::new(finder, owner, Speaks::Http);
     let (mut rules, mut dropped) = (Vec::new(), Vec::new());
     for (number, rule) in spec.rules.iter().enumerate() {
-        let time = |text: Option<&String>| {
-            let time = text.and_then(|text| times::duration::parse(text));
-            // Zero is no limit.
-            time.filter(|time| !time.is_zero())
-        };
-        let timeouts = rule.timeouts.clone().unwrap_or_default();
+        let (patience, patience_for_one) = rule.timeouts.as_ref().map(patience).unwrap_or_default();
         let common = Common {
             filters: &rule.filters,
             backends: &rule.backend_refs,
-            patience: time(timeouts.request.as_ref()),
-            patience_for_one: time(timeouts.backend_request.as_ref()),
+            patience,
+            patience_for_one,
+            retry: rule.retry.as_ref().map(retry),
         };
         let terms = match rule.matches.as_slice() {
             [] => Ok(vec![Terms::path(Paths::below("/"))]),
@@ -79,6 +81,28 @@ pub fn http(spec: &HttpRouteSpec, owner: Owner, finder: &mut Finder<'_>) -> Pars
     }
 }
 
+/// The time for a request, and for one try. Whatever a route says is in the place of the gateway's own limit, and zero is no limit.
+fn patience(timeouts: &Timeouts) -> (Option<Duration>, Option<Duration>) {
+    let time = |text: &Option<String>| text.as_deref().and_then(times::duration::parse);
+    let (all, one) = (time(&timeouts.request), time(&timeouts.backend_request));
+    let one = one
+        .or(all)
+        .map(|time| if time.is_zero() { Duration::MAX } else { time });
+    (all.filter(|time| !time.is_zero()), one)
+}
+
+fn retry(spec: &RetrySpec) -> Retry {
+    Retry {
+        codes: spec.codes.clone(),
+        attempts: spec.attempts.unwrap_or(1).min(ATTEMPTS) as usize,
+        pause: spec
+            .backoff
+            .as_deref()
+            .and_then(times::duration::parse)
+            .unwrap_or(PAUSE),
+    }
+}
+
 /// Reads a GRPCRoute.
 pub fn grpc(spec: &GrpcRouteSpec, owner: Owner, finder: &mut Finder<'_>) -> Parsed {
     let mut parser = Parser::new(finder, owner, Speaks::Http2);
@@ -89,6 +113,7 @@ pub fn grpc(spec: &GrpcRouteSpec, owner: Owner, finder: &mut Finder<'_>) -> Pars
             backends: &rule.backend_refs,
             patience: None,
             patience_for_one: None,
+            retry: None,
         };
         let terms = match rule.matches.as_slice() {
             [] => Ok(vec![Terms::path(Paths::below("/"))]),
@@ -215,6 +240,7 @@ impl<'a, 'b> Parser<'a, 'b> {
             choices,
             patience: common.patience,
             patience_for_one: common.patience_for_one,
+            retry: common.retry.clone(),
             ..Action::of(self.owner.clone())
         }))
     }
@@ -304,4 +330,29 @@ fn cors(spec: CorsSpec) -> Arc<Cors> {
         with_credentials: spec.allow_credentials,
         max_age: spec.max_age.unwrap_or(5),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_route_may_wait_longer_than_the_gateway_would() {
+        let (minutes, endless) = (|count: u64| Some(Duration::from_secs(count * 60)), Some(Duration::MAX));
+        for (request, backend, expected) in [
+            (None, None, (None, None)),
+            (Some("5m"), None, (minutes(5), minutes(5))),
+            (Some("5m"), Some("2m"), (minutes(5), minutes(2))),
+            (Some("5m"), Some("0s"), (minutes(5), endless)),
+            (Some("0s"), None, (None, endless)),
+            (Some("0s"), Some("2m"), (None, minutes(2))),
+            (None, Some("0s"), (None, endless)),
+        ] {
+            let timeouts = Timeouts {
+                request: request.map(str::to_owned),
+                backend_request: backend.map(str::to_owned),
+            };
+            assert_eq!(patience(&timeouts), expected, "{timeouts:?}");
+        }
+    }
 }

@@ -1,15 +1,17 @@
 //! The listeners of a Gateway, its own and those of ListenerSets: which can be, and what is wrong with the others.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use api::ObjectKey;
 use rustls::ServerConfig;
 use rustls::sign::CertifiedKey;
 
-use super::conditions::{Condition, Listening, Status};
+use super::conditions::{Condition, Listening, Report, Status};
 use super::grants::{self, From, To};
 use super::objects::{GROUP, GatewaySpec, Listener as Spec, ListenerSetSpec, Reference};
-use super::{Around, Kept, Made, Object, Objects, Place, put};
+use super::places::{Way, obstacle};
+use super::{Around, Kept, Made, Object, Objects};
 use crate::certificates::Read;
 use crate::hosts::Hosts;
 use crate::plan::{Listener, Serves, Socket, Streams};
@@ -34,6 +36,7 @@ pub struct Front {
 pub struct Set {
     /// Its name.
     pub key: ObjectKey,
+    object: ListenerSet,
     is_allowed: bool,
 }
 
@@ -47,8 +50,8 @@ pub struct Entry {
     pub hosts: Hosts,
     /// The routes that it takes.
     pub kinds: Vec<&'static str>,
-    /// How many it has.
-    pub routes: usize,
+    /// Those that it has, by kind and name.
+    pub routes: HashSet<(&'static str, ObjectKey)>,
     /// Whose hosts of HTTP are, by the kind of route.
     pub taken: Vec<(&'static str, Hosts)>,
     /// Its rules for HTTP.
@@ -107,6 +110,7 @@ impl Front {
             }
             sets.push(Set {
                 key: set.key(),
+                object: set.clone(),
                 is_allowed,
             });
         }
@@ -291,28 +295,44 @@ impl Front {
     pub fn finish(mut self, made: &mut Made, around: &Around<'_>) {
         let place = (around.place)(&self.key);
         let refused = self.refusal();
-        let mut states: Vec<(Option<usize>, Listening, bool)> = Vec::new();
-        for entry in std::mem::take(&mut self.entries) {
-            let set = entry.set;
-            let (listening, is_open) = entry.open(&self.key, &place, refused.is_some(), made);
-            states.push((set, listening, is_open));
+        let entries = std::mem::take(&mut self.entries).into_iter();
+        let entries: Vec<(Listener, Entry)> = entries
+            .map(|mut entry| (entry.listener(&self.key, refused.is_some()), entry))
+            .collect();
+        // A ListenerSet is somebody else's, and does not move the Gateway.
+        let is_displaced = entries.iter().any(|(listener, entry)| {
+            let door = made.doors.get(&entry.socket());
+            entry.set.is_none()
+                && entry.accepted.status == "True"
+                && door.is_some_and(|door| obstacle(door, listener).is_some())
+        });
+        let (way, beside) = place.ways(is_displaced);
+        let mut states: Vec<(Option<usize>, Listening)> = Vec::new();
+        for (listener, entry) in entries {
+            states.push((entry.set, entry.open(&listener, (way, beside), refused.is_some(), made)));
         }
-        let of = |number: Option<usize>| states.iter().filter(move |state| state.0 == number);
-        let good = of(None).filter(|state| state.1.is_accepted()).count();
-        let is_open = states.iter().any(|state| state.2);
-        let all = of(None).count();
-        let addresses = match &place {
-            Place::Nodes(addresses) | Place::Own { addresses, .. } => addresses.clone(),
+        let of = |number: Option<usize>| {
+            let own = states.iter().filter(move |(set, _)| *set == number);
+            own.map(|(_, listener)| listener)
         };
+        let good = of(None).filter(|listener| listener.is("Accepted")).count();
+        let is_open = states.iter().any(|(_, listener)| listener.is("Programmed"));
+        let all = of(None).count();
+        let mut addresses = way.addresses().to_vec();
         let accepted = match refused {
             Some(refused) => refused,
             None if good == all => Condition::yes("Accepted", "Accepted"),
             None if good > 0 => Condition::yes("Accepted", "ListenersNotValid"),
             None => Condition::no("Accepted", "ListenersNotValid", "no listener can be used"),
         };
-        let wanted = self.gateway.spec.addresses.iter();
-        let mut wanted = wanted.filter_map(|address| address.value.as_ref().filter(|value| !value.is_empty()));
-        let missing = wanted.find(|value| !addresses.contains(value));
+        let wanted = &self.gateway.spec.addresses;
+        let named = wanted.iter().filter_map(|address| address.value.as_ref());
+        let named: Vec<&String> = named.filter(|value| !value.is_empty()).collect();
+        // One without a value asks for any.
+        if !named.is_empty() && named.len() == wanted.len() {
+            addresses.retain(|address| named.contains(&address));
+        }
+        let missing = named.into_iter().find(|value| !addresses.contains(value));
         let programmed = match missing {
             _ if accepted.status != "True" => Condition::no("Programmed", "Invalid", "see the condition Accepted"),
             Some(missing) => {
@@ -324,6 +344,12 @@ impl Front {
                 Condition::no("Programmed", "AddressNotAssigned", message)
             }
             None if !is_open => Condition::no("Programmed", "Invalid", "no listener can be used"),
+            None if is_displaced && matches!(beside, Some(Way::Nodes(_))) => Condition {
+                message: "an older Gateway has a port of the nodes for the same hosts: this address is inside the cluster, and others come by the node ports \
+                          of this Gateway's service. A Gateway has an address for all where the cluster has some for load balancers"
+                    .to_owned(),
+                ..Condition::yes("Programmed", "Programmed")
+            },
             None => Condition::yes("Programmed", "Programmed"),
         };
         let is_accepted = accepted.status == "True";
@@ -343,37 +369,21 @@ impl Front {
         }
         let mut attached = 0;
         for (number, set) in self.sets.iter().enumerate() {
-            let good = of(Some(number)).filter(|state| state.1.is_accepted()).count();
-            let all = of(Some(number)).count();
-            let both = |reason, message: &str| {
-                ["Accepted", "Programmed"]
-                    .map(|name| Condition::no(name, reason, message))
-                    .to_vec()
-            };
-            let conditions = match good {
-                _ if !set.is_allowed => both("NotAllowed", "the Gateway takes no listeners from this namespace"),
-                _ if !is_accepted => both("ParentNotAccepted", "see the Gateway's condition Accepted"),
-                0 => both("ListenersNotValid", "no listener can be used"),
-                good => {
-                    attached += 1;
-                    let reason = if good == all { "Accepted" } else { "ListenersNotValid" };
-                    vec![
-                        Condition::yes("Accepted", reason),
-                        Condition::yes("Programmed", "Programmed"),
-                    ]
-                }
-            };
-            let listeners = of(Some(number)).map(|state| state.1.clone()).collect();
+            let listeners: Vec<Listening> = of(Some(number)).cloned().collect();
+            let conditions = set.conditions(&listeners, is_accepted);
+            attached += usize::from(conditions[0].status == "True");
             let status = Status::Set(conditions, listeners);
-            made.statuses.push(("listenersets", set.key.clone(), status));
+            made.statuses
+                .push(Report::of("listenersets", &set.object.metadata, status));
         }
         let status = Status::Gateway {
             addresses: if is_accepted { addresses } else { Vec::new() },
             conditions,
-            listeners: of(None).map(|state| state.1.clone()).collect(),
+            listeners: of(None).cloned().collect(),
             sets: attached,
         };
-        made.statuses.push(("gateways", self.key, status));
+        made.statuses
+            .push(Report::of("gateways", &self.gateway.metadata, status));
     }
 
     /// Why the whole Gateway cannot be.
@@ -391,11 +401,39 @@ impl Front {
     }
 }
 
+impl Set {
+    /// `Accepted`, then `Programmed`.
+    fn conditions(&self, listeners: &[Listening], has_parent: bool) -> Vec<Condition> {
+        let both = |reason, message: &str| {
+            let both = ["Accepted", "Programmed"].map(|name| Condition::no(name, reason, message));
+            both.to_vec()
+        };
+        let good = listeners.iter().filter(|listener| listener.is_valid()).count();
+        let accepted = match good {
+            _ if !self.is_allowed => return both("NotAllowed", "the Gateway takes no listeners from this namespace"),
+            _ if !has_parent => return both("ParentNotAccepted", "see the Gateway's condition Accepted"),
+            0 => return both("ListenersNotValid", "no listener can be used"),
+            good if good == listeners.len() => "Accepted",
+            _ => "ListenersNotValid",
+        };
+        let programmed = match listeners.iter().any(|listener| listener.is("Programmed")) {
+            true => Condition::yes("Programmed", "Programmed"),
+            false => Condition::no("Programmed", "Pending", "no listener is open yet: see their conditions"),
+        };
+        vec![Condition::yes("Accepted", accepted), programmed]
+    }
+}
+
 impl Listening {
-    fn is_accepted(&self) -> bool {
-        self.conditions
-            .iter()
-            .any(|condition| condition.name == "Accepted" && condition.status == "True")
+    fn is(&self, name: &str) -> bool {
+        let mut all = self.conditions.iter();
+        all.any(|condition| condition.name == name && condition.status == "True")
+    }
+
+    /// One whose Secret is only missing counts: an authority's certificates are ordered for accepted ListenerSets alone.
+    fn is_valid(&self) -> bool {
+        let mut reasons = self.conditions.iter().map(|condition| condition.reason);
+        self.is("Programmed") || (self.is("Accepted") && reasons.all(|reason| reason != "RefNotPermitted"))
     }
 }
 
@@ -445,7 +483,7 @@ impl Entry {
             spec: spec.clone(),
             hosts: Hosts::read(spec.hostname.as_deref().unwrap_or("")),
             kinds,
-            routes: 0,
+            routes: HashSet::new(),
             taken: Vec::new(),
             site: Site::default(),
             streams: Vec::new(),
@@ -484,23 +522,39 @@ impl Entry {
         }
     }
 
-    /// Opens its door, and says how it fares and whether it is open.
-    fn open(mut self, gateway: &ObjectKey, place: &Place, is_refused: bool, made: &mut Made) -> (Listening, bool) {
-        let socket = Socket {
+    /// Its port as clients know it.
+    fn socket(&self) -> Socket {
+        Socket {
             port: self.spec.port,
             is_udp: self.spec.protocol == "UDP",
-        };
-        let here = |socket: Socket| match place {
-            Place::Nodes(_) => Some(socket),
-            Place::Own { ports, .. } => ports.get(&socket).map(|port| Socket { port: *port, ..socket }),
-        };
-        let own = here(socket);
-        let quic = here(Socket { is_udp: true, ..socket });
+        }
+    }
+
+    /// What is to be behind its doors. One that cannot serve is there too, so that its hosts do not fall to another.
+    fn listener(&mut self, gateway: &ObjectKey, is_refused: bool) -> Listener {
         let is_good = self.accepted.status == "True" && !is_refused;
-        let serves = if is_good { self.serves() } else { Serves::Nothing };
-        let is_waiting = matches!((&serves, self.spec.protocol.as_str()), (Serves::Nothing, "TCP" | "UDP"));
+        Listener {
+            name: format!("{gateway}/{}", self.spec.name),
+            hosts: self.hosts.clone(),
+            serves: if is_good { self.serves() } else { Serves::Nothing },
+            is_guarded: self.is_guarded,
+        }
+    }
+
+    /// Opens its doors, and says how it fares.
+    fn open(
+        mut self,
+        listener: &Listener,
+        (way, beside): (Way<'_>, Option<Way<'_>>),
+        is_refused: bool,
+        made: &mut Made,
+    ) -> Listening {
+        let socket = self.socket();
+        let is_good = self.accepted.status == "True" && !is_refused;
+        let serves = &listener.serves;
+        let is_waiting = matches!((serves, self.spec.protocol.as_str()), (Serves::Nothing, "TCP" | "UDP"));
         let can_serve = !matches!(serves, Serves::Nothing | Serves::Waits) || is_waiting;
-        let mut programmed = match (is_good, can_serve, own) {
+        let mut programmed = match (is_good, can_serve, way.end(socket)) {
             (false, ..) => Condition::no(
                 "Programmed",
                 self.conflict.unwrap_or("Invalid"),
@@ -514,19 +568,19 @@ impl Entry {
             ),
             _ => Condition::yes("Programmed", "Programmed"),
         };
-        if let Some(own) = own.filter(|_| self.conflict.is_none()) {
-            let listener = Listener {
-                name: format!("{gateway}/{}", self.spec.name),
-                hosts: self.hosts.clone(),
-                serves,
-                is_guarded: self.is_guarded,
-            };
-            if let Err(error) = put(&mut made.doors, (own, quic), self.spec.port, listener) {
+        if self.conflict.is_none() {
+            if let Err(error) = way.put(&mut made.doors, socket, listener)
+                && self.accepted.status == "True"
+            {
+                // By this reason kube-controller-manager knows that the Gateway needs a service.
                 self.accepted = Condition::no("Accepted", "PortUnavailable", error);
                 programmed = Condition::no("Programmed", "Invalid", "see the condition Accepted");
             }
+            if let Some(beside) = beside {
+                // Nobody is promised this way.
+                let _ = beside.put(&mut made.doors, socket, listener);
+            }
         }
-        let is_open = programmed.status == "True";
         let conflicted = match self.conflict {
             Some(reason) => Condition {
                 message: "see the condition Accepted".to_owned(),
@@ -541,13 +595,12 @@ impl Entry {
                 ..Condition::yes("OverlappingTLSConfig", "OverlappingHostnames")
             });
         }
-        let listening = Listening {
+        Listening {
             name: self.spec.name,
             kinds: self.kinds,
-            routes: self.routes,
+            routes: self.routes.len(),
             conditions,
-        };
-        (listening, is_open)
+        }
     }
 }
 

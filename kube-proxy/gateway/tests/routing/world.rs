@@ -17,7 +17,7 @@ use gateway::certificates::Read as Certificates;
 use gateway::endpoints::{Endpoints, Place as Here};
 use gateway::front::{Front, Inherited};
 use gateway::gateways::conditions::Status;
-use gateway::gateways::{Around, Kept, Made, Objects, Place, make};
+use gateway::gateways::{Around, Kept, Made, Objects, Own, Place, make};
 use gateway::ingress;
 use gateway::ingress::manners::{Counts, Means};
 use gateway::known::{Seen, by_name};
@@ -41,6 +41,8 @@ pub struct World {
     namespaces: BTreeMap<String, Arc<Namespace>>,
     /// What the cluster's addresses are.
     pub addresses: Vec<String>,
+    /// Whether it has some for load balancers too.
+    pub has_pool: bool,
     pub kept: (Services, Configs),
     counts: Counts,
 }
@@ -139,7 +141,14 @@ impl World {
             secret: &|key| self.secrets.get(key).cloned(),
             config_map: &|key| self.maps.get(key).cloned(),
             namespace: &|name| self.namespaces.get(name).cloned(),
-            place: &|_| Place::Nodes(self.addresses.clone()),
+            place: &|gateway| {
+                let service = ObjectKey::new(gateway.namespace.clone(), format!("gateway-{}", gateway.name));
+                let service = self.services.get(&service);
+                match self.has_pool {
+                    true => Place::Pool(service.map(|service| Own::outside(service)).unwrap_or_default()),
+                    false => Place::Nodes(self.addresses.clone(), service.map(|service| Own::inside(service))),
+                }
+            },
         };
         let kept = Kept {
             services: &self.kept.0,
@@ -148,20 +157,26 @@ impl World {
         make(self.objects.clone(), &around, kept, &mut Certificates::default())
     }
 
-    /// The conditions of an object as `Accepted=True/Accepted`, and of its listeners as `name: ...`, for its first parent if it is a route.
-    pub fn told(&self, resource: &str, name: &str) -> Vec<String> {
+    /// What is told of an object.
+    pub fn status(&self, resource: &str, name: &str) -> Status {
         let (namespace, name) = name.split_once('/').unwrap_or(("shop", name));
         let key = ObjectKey::new(namespace, name);
-        let made = self.make();
-        let status = made.statuses.into_iter().find(|one| one.0 == resource && one.1 == key);
-        let (.., status) = status.unwrap_or_else(|| panic!("nothing is told of {resource} {name}"));
+        let mut all = self.make().statuses.into_iter();
+        let report = all.find(|one| one.resource == resource && one.key == key);
+        report
+            .unwrap_or_else(|| panic!("nothing is told of {resource} {name}"))
+            .status
+    }
+
+    /// The conditions of an object as `Accepted=True/Accepted`, and of its listeners as `name: ...`, for its first parent if it is a route.
+    pub fn told(&self, resource: &str, name: &str) -> Vec<String> {
         let words = |prefix: &str, all: Vec<gateway::gateways::conditions::Condition>| {
             let one = |one: gateway::gateways::conditions::Condition| {
                 format!("{prefix}{}={}/{}", one.name, one.status, one.reason)
             };
             all.into_iter().map(one).collect::<Vec<_>>()
         };
-        match status {
+        match self.status(resource, name) {
             Status::Class(own) => words("", own),
             Status::Gateway {
                 conditions, listeners, ..
