@@ -73,6 +73,15 @@ pub enum End {
     PowerCut,
 }
 
+/// What a process is about to do when it ends. By chance alone it would hardly ever be at these.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Moment {
+    /// A snapshot is synced, be it its own or another member's.
+    Snapshot,
+    /// Several pages of the log are written at once.
+    LongAppend,
+}
+
 #[derive(Debug)]
 struct State {
     image: Image,
@@ -82,6 +91,8 @@ struct State {
     lives: Arc<AtomicBool>,
     /// After this many changes the process ends.
     fuse: Option<(u32, End)>,
+    /// The fuse that is lit at such a moment, for whichever process comes to it.
+    trap: Option<(Moment, u32, End)>,
     /// What is left when it has; until it is buried it works on something that nobody will see.
     left: Option<Image>,
     full: bool,
@@ -102,6 +113,7 @@ impl Machine {
             process: 0,
             lives: Arc::default(),
             fuse: None,
+            trap: None,
             left: None,
             full: false,
             failing: 0,
@@ -130,6 +142,11 @@ impl Machine {
     /// Has the process end in the middle of one of the next changes.
     pub fn light(&self, changes: u32, end: End) {
         self.0.lock().fuse = Some((changes, end));
+    }
+
+    /// The same, counted from the next such moment.
+    pub fn light_at(&self, moment: Moment, changes: u32, end: End) {
+        self.0.lock().trap = Some((moment, changes, end));
     }
 
     /// Whether the process has ended by itself.
@@ -214,7 +231,7 @@ impl Machine {
     /// No process ends any more, and no call fails.
     pub fn mend(&self) {
         let mut state = self.0.lock();
-        (state.fuse, state.full, state.failing) = (None, false, 0);
+        (state.fuse, state.trap, state.full, state.failing) = (None, None, false, 0);
     }
 
     pub fn changes(&self) -> u64 {
@@ -265,6 +282,14 @@ impl State {
             };
         }
         image
+    }
+
+    fn reach(&mut self, now: Moment) {
+        if self.left.is_none()
+            && let Some((_, changes, end)) = self.trap.take_if(|(moment, ..)| *moment == now)
+        {
+            self.fuse = Some((changes, end));
+        }
     }
 
     /// Before each change: the process may end right here.
@@ -364,6 +389,7 @@ impl Disk for Boot {
             machine: self.machine.clone(),
             process: self.process,
             file,
+            path: path.to_owned(),
         }))
     }
 
@@ -470,6 +496,8 @@ struct File {
     machine: Machine,
     process: u64,
     file: u64,
+    /// By which it was opened.
+    path: PathBuf,
 }
 
 impl fmt::Debug for File {
@@ -515,7 +543,11 @@ impl DiskFile for File {
             content.now[from..to].copy_from_slice(bytes);
             content.dirty.extend(from / PAGE..to.div_ceil(PAGE));
             Ok(())
-        })
+        })?;
+        if bytes.len() > PAGE && bytes.iter().any(|byte| *byte != 0) && folder(&self.path).ends_with("raft") {
+            self.machine.0.lock().reach(Moment::LongAppend);
+        }
+        Ok(())
     }
 
     fn size(&self) -> io::Result<u64> {
@@ -536,6 +568,9 @@ impl DiskFile for File {
     fn sync(&self) -> io::Result<()> {
         let fails = {
             let mut state = self.machine.0.lock();
+            if folder(&self.path).ends_with("snap") {
+                state.reach(Moment::Snapshot);
+            }
             let one_in = state.failing;
             one_in > 0 && state.dice.random_ratio(1, one_in)
         };

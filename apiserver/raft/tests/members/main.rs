@@ -24,7 +24,7 @@ use store::{ListQuery, ListResult, ReadAt, Store};
 use tokio::runtime::Runtime;
 
 use clients::Clients;
-use disk::End;
+use disk::{End, Moment};
 use judge::{Judge, picture};
 use member::{EVERYTHING, Flags, Machine, Stage};
 use network::{Network, Weather};
@@ -268,7 +268,7 @@ impl Simulation {
         let how = [End::Killed, End::PowerCut][self.dice.random_range(0..2)];
         let back = chance::now() + self.dice.random_range(0..5000);
         let machine = &mut self.machines[number - 1];
-        match self.dice.random_range(0..20) {
+        match self.dice.random_range(0..22) {
             0 if machine.process.is_some() => {
                 machine.end(&self.network, how);
                 machine.back_at = Some(back);
@@ -316,8 +316,9 @@ impl Simulation {
                 machine.skew = self.dice.random_range(-far..far);
             }
             17 | 18 => {
-                if let (Some(process), Some(store)) = (&machine.process, machine.store()) {
-                    let is_short = self.dice.random();
+                if let (Some(store), Some(process)) = (machine.store(), &mut machine.process) {
+                    let is_short: bool = self.dice.random();
+                    process.is_leaving |= !is_short;
                     tracing::info!(machine = number, is_short, "takes a snapshot or stops in order");
                     process.spawn(async move {
                         match is_short {
@@ -328,6 +329,10 @@ impl Simulation {
                     });
                 }
             }
+            19 => machine
+                .disk
+                .light_at(Moment::Snapshot, self.dice.random_range(0..16), how),
+            20 => machine.disk.light_at(Moment::LongAppend, 0, End::PowerCut),
             _ => self.rot(),
         }
     }
@@ -411,7 +416,9 @@ impl Simulation {
             plan.as_ref().is_none_or(|plan| plan.is_finished())
         });
         self.wait("to start all", SETTLED, |simulation| {
-            simulation.machines.iter().all(|machine| machine.store().is_some())
+            let stays = |process: &member::Process| process.store().is_some() && !process.is_leaving;
+            let mut processes = simulation.machines.iter().map(|machine| machine.process.as_ref());
+            processes.all(|process| process.is_some_and(stays))
         });
         let took = self.wait("a write", SOON, Self::writes);
         self.slowest = self.slowest.max(took);

@@ -44,6 +44,8 @@ pub struct Process {
     hangs: u64,
     /// and has hung.
     missed: u64,
+    /// It was told to stop, and will.
+    pub is_leaving: bool,
 }
 
 impl Process {
@@ -189,6 +191,7 @@ impl Machine {
             stage,
             hangs: 0,
             missed: 0,
+            is_leaving: false,
         });
         chance::turn(0, 0);
     }

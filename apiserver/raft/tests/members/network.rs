@@ -24,6 +24,9 @@ const KEEPALIVE: Duration = Duration::from_secs(10);
 /// Nobody would send these twice: a write without conditions is no message between members, but a client's.
 const ONCE: &str = "/Propose";
 
+/// The calls that bring a member its data.
+const DATA: [&str; 2] = ["/AppendEntries", "/InstallSnapshot"];
+
 /// A message with its body in one piece.
 #[derive(Clone)]
 struct Packed {
@@ -114,6 +117,8 @@ struct State {
     /// Calls that carry a snapshot.
     snapshots: Vec<u64>,
     cut: BTreeSet<(usize, usize)>,
+    /// The machine that everything reaches but data, as behind a link that drops large packets.
+    starved: Option<usize>,
     /// Machines where somebody listens.
     listening: BTreeSet<usize>,
     weather: Weather,
@@ -156,6 +161,7 @@ impl Network {
             answering: BTreeMap::new(),
             snapshots: Vec::new(),
             cut: BTreeSet::new(),
+            starved: None,
             listening: BTreeSet::new(),
             weather: Weather::default(),
         })))
@@ -172,6 +178,10 @@ impl Network {
             true => state.cut.insert((from, to)),
             false => state.cut.remove(&(from, to)),
         };
+    }
+
+    pub fn starve(&self, machine: Option<usize>) {
+        self.0.lock().starved = machine;
     }
 
     pub fn mend(&self) {
@@ -216,7 +226,9 @@ impl Network {
                 break;
             }
             let (from, to, what) = first.remove();
+            let is_data = |request: &http::Request<_>| DATA.iter().any(|call| request.uri().path().ends_with(call));
             match what {
+                Flight::Call(_, request) if state.starved == Some(to) && is_data(&request) => {}
                 Flight::Call(token, request) if state.listening.contains(&to) => {
                     let (network, owed) = (self.clone(), token);
                     let owed = Owed {

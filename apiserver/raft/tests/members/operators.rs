@@ -76,16 +76,20 @@ impl Desk {
         RaftClient::new(self.network.way(0, machine, Arc::new(AtomicBool::new(true))))
     }
 
+    async fn ask(&self, machine: usize) -> Option<pb::MembersReply> {
+        let mut client = self.client(machine);
+        let asked = timeout(ANSWER, client.members(pb::MembersRequest {})).await;
+        Some(asked.ok()?.ok()?.into_inner())
+    }
+
     /// What the first server says that knows of a leader, or the leader itself.
     async fn members(&self, is_leaders: bool) -> Option<pb::MembersReply> {
         for machine in &self.machines {
-            let mut client = self.client(*machine);
-            let asked = timeout(ANSWER, client.members(pb::MembersRequest {})).await;
-            if let Ok(Ok(reply)) = asked
-                && reply.get_ref().leader != 0
-                && (!is_leaders || reply.get_ref().leader == reply.get_ref().node_id)
+            if let Some(reply) = self.ask(*machine).await
+                && reply.leader != 0
+                && (!is_leaders || reply.leader == reply.node_id)
             {
-                return Some(reply.into_inner());
+                return Some(reply);
             }
         }
         None
@@ -119,6 +123,40 @@ impl Desk {
     async fn lose(self, machine: usize) {
         tracing::info!(machine, "loses its data");
         self.empty(machine).await;
+    }
+
+    /// The same, and for a while its data does not arrive: it has no vote without.
+    async fn starve(self, machine: usize) {
+        tracing::info!(machine, "loses its data, and waits for the copy");
+        self.network.starve(Some(machine));
+        self.empty(machine).await;
+        self.pause(8000).await;
+        if let (Some(new), Some(known)) = (self.ask(machine).await, self.members(false).await)
+            && known.voters.contains(&new.node_id)
+        {
+            self.order(Order::Accuse(format!("m{machine} votes and has no data")));
+        }
+        self.network.starve(None);
+        self.network.reset_snapshots();
+    }
+
+    /// It is to be taken out while so many others are down that the rest would be no majority.
+    async fn remove_rashly(self, machine: usize) {
+        let others = self.machines.iter().copied().filter(|other| *other != machine);
+        let down: Vec<_> = others.take(self.machines.len() / 2).collect();
+        tracing::info!(machine, ?down, "is to be taken out");
+        down.iter()
+            .for_each(|other| self.order(Order::End(*other, End::Killed)));
+        self.remove(machine).await;
+        for other in &self.machines {
+            let voters = self.ask(*other).await.map(|known| known.voters.len());
+            if voters.is_some_and(|voters| voters < self.machines.len()) {
+                self.order(Order::Accuse(format!(
+                    "m{machine} loses its vote while {down:?} are down"
+                )));
+            }
+        }
+        down.into_iter().for_each(|other| self.order(Order::Start(other)));
     }
 
     /// It is taken out, and joins again as a new machine. Or it comes back first, with what it had.
@@ -180,9 +218,7 @@ impl Desk {
     async fn join_others(&self, first: usize) {
         loop {
             sleep(Duration::from_millis(100)).await;
-            let mut client = self.client(first);
-            let asked = timeout(ANSWER, client.members(pb::MembersRequest {})).await;
-            if matches!(asked, Ok(Ok(reply)) if reply.get_ref().leader != 0) {
+            if self.ask(first).await.is_some_and(|reply| reply.leader != 0) {
                 break;
             }
         }
@@ -198,12 +234,14 @@ impl Desk {
             let mut dice = self.dice.lock();
             (
                 self.machines[dice.random_range(0..self.machines.len())],
-                dice.random_range(0..10),
+                dice.random_range(0..12),
             )
         };
         let desk = self.clone();
         match (what, copy) {
-            (0..4, _) => Box::pin(desk.lose(machine)),
+            (0..3, _) => Box::pin(desk.lose(machine)),
+            (3 | 10, _) => Box::pin(desk.starve(machine)),
+            (11, _) => Box::pin(desk.remove_rashly(machine)),
             (4..8, _) => Box::pin(desk.replace(machine)),
             (8, Some(copy)) => Box::pin(desk.restore(machine, copy)),
             _ => Box::pin(desk.recover(machine, format!("day {number}"))),
