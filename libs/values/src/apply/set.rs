@@ -46,7 +46,8 @@ pub(super) fn item(value: &Value) -> String {
 
 /// The step to an item told apart by keys.
 pub(super) fn keyed(keys: Map<String, Value>) -> String {
-    format!("k:{}", Value::Object(keys))
+    // Values always have a text. This way to it is the quicker one.
+    ["k:", &serde_json::to_string(&keys).unwrap_or_default()].concat()
 }
 
 impl Set {

@@ -28,13 +28,17 @@ pub fn parse_json_checked(message: &'static Message, bytes: &[u8]) -> Result<(Va
 }
 
 fn strict(bytes: &[u8], ty: Option<FieldType>) -> Result<(Value, Vec<String>), Error> {
-    let found = RefCell::new(Faults::default());
+    let found = RefCell::default();
     let mut deserializer = serde_json::Deserializer::from_slice(bytes);
-    let value = Strict { found: &found, ty }
-        .deserialize(&mut deserializer)
-        .map_err(|error| syntax(bytes, &error))?;
+    let value = Strict {
+        found: &found,
+        place: Place::Root,
+        ty,
+    }
+    .deserialize(&mut deserializer)
+    .map_err(|error| syntax(bytes, &error))?;
     deserializer.end().map_err(|error| syntax(bytes, &error))?;
-    Ok((value, found.into_inner().texts))
+    Ok((value, found.into_inner()))
 }
 
 /// The messages that Go's decoder gives.
@@ -80,18 +84,22 @@ fn offset(bytes: &[u8], line: usize, column: usize) -> usize {
     start + column.saturating_sub(1)
 }
 
-#[derive(Default)]
-struct Faults {
-    path: Vec<String>,
-    texts: Vec<String>,
+/// The way to what is being read. It becomes text only for a fault.
+#[derive(Clone, Copy)]
+enum Place<'a> {
+    Root,
+    Field(&'a Place<'a>, &'a str),
+    Item(&'a Place<'a>, usize),
 }
 
-impl Faults {
-    /// Notes a fault of the field that is being read.
-    fn note(&mut self, what: &str) {
-        let text = format!("{what} field {:?}", dotted(&self.path));
-        if self.texts.len() < MOST_FAULTS && !self.texts.contains(&text) {
-            self.texts.push(text);
+/// `spec.containers[0].image`.
+impl fmt::Display for Place<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Root => Ok(()),
+            Self::Field(Self::Root, key) => f.write_str(key),
+            Self::Field(above, key) => write!(f, "{above}.{key}"),
+            Self::Item(above, index) => write!(f, "{above}[{index}]"),
         }
     }
 }
@@ -99,27 +107,40 @@ impl Faults {
 /// Reads a value and keeps watch for keys that come twice and, where the type is known, for keys that it does not have.
 #[derive(Clone, Copy)]
 struct Strict<'a> {
-    found: &'a RefCell<Faults>,
+    found: &'a RefCell<Vec<String>>,
+    place: Place<'a>,
     ty: Option<FieldType>,
 }
 
 impl Strict<'_> {
+    /// Notes a fault of the field under a key.
+    fn note(&self, what: &str, key: &str) {
+        let mut found = self.found.borrow_mut();
+        if found.len() < MOST_FAULTS {
+            let text = format!("{what} field {:?}", Place::Field(&self.place, key).to_string());
+            if !found.contains(&text) {
+                found.push(text);
+            }
+        }
+    }
+
     /// The same for what stands under a key.
-    fn below(self, key: &str) -> Self {
+    fn below<'k>(&'k self, key: &'k str) -> Strict<'k> {
         let ty = match self.ty {
             Some(FieldType::Map(inner)) => Some(*inner),
             Some(ty) => content(ty).and_then(|message| match message.field(key) {
                 Some(field) => Some(field.ty),
                 None => {
                     if !is_known(message, key) {
-                        self.found.borrow_mut().note("unknown");
+                        self.note("unknown", key);
                     }
                     None
                 }
             }),
             None => None,
         };
-        Self { ty, ..self }
+        let place = Place::Field(&self.place, key);
+        Strict { ty, place, ..*self }
     }
 }
 
@@ -169,10 +190,8 @@ impl<'de> Visitor<'de> for Strict<'_> {
     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Value, A::Error> {
         let mut items = Vec::new();
         loop {
-            self.found.borrow_mut().path.push(format!("[{}]", items.len()));
-            let item = seq.next_element_seed(self)?;
-            self.found.borrow_mut().path.pop();
-            match item {
+            let place = Place::Item(&self.place, items.len());
+            match seq.next_element_seed(Strict { place, ..self })? {
                 Some(item) => items.push(item),
                 None => return Ok(Value::Array(items)),
             }
@@ -182,28 +201,14 @@ impl<'de> Visitor<'de> for Strict<'_> {
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Value, A::Error> {
         let mut members = Map::new();
         while let Some(key) = map.next_key::<String>()? {
-            self.found.borrow_mut().path.push(key.clone());
             if members.contains_key(&key) {
-                self.found.borrow_mut().note("duplicate");
+                self.note("duplicate", &key);
             }
             let value = map.next_value_seed(self.below(&key))?;
-            self.found.borrow_mut().path.pop();
             members.insert(key, value);
         }
         Ok(Value::Object(members))
     }
-}
-
-/// `spec.containers[0].image`.
-fn dotted(path: &[String]) -> String {
-    let mut out = String::new();
-    for part in path {
-        if !out.is_empty() && !part.starts_with('[') {
-            out.push('.');
-        }
-        out.push_str(part);
-    }
-    out
 }
 
 /// Writes JSON text.

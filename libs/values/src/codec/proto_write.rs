@@ -68,8 +68,11 @@ impl Writer {
         members: &Map<String, Value>,
         out: &mut Vec<u8>,
     ) -> Result<(), Error> {
+        // Most objects have few of their fields, and those that come first.
+        let mut left = members.len();
         for field in message.fields {
             match field.ty {
+                _ if left == 0 => break,
                 FieldType::Message(inner) if field.inlined => {
                     let before = out.len();
                     let start = wire::begin_nested(out, field.tag);
@@ -82,6 +85,7 @@ impl Writer {
                 }
                 _ => {
                     if let Some(value) = members.get(field.json).filter(|value| !value.is_null()) {
+                        left -= 1;
                         self.path.push(field.json);
                         self.field(field, value, out)?;
                         self.path.pop();
@@ -160,7 +164,10 @@ impl Writer {
             (FieldType::Time | FieldType::MicroTime, Value::String(text)) => {
                 put_time(ty, tag, text, out)?;
             }
-            (FieldType::RawJson, value) => scalar::put_raw(out, tag, value.to_string().as_bytes()),
+            (FieldType::RawJson, value) => {
+                let json = serde_json::to_vec(value).map_err(|error| Error::Json(error.to_string()))?;
+                scalar::put_raw(out, tag, &json);
+            }
             (FieldType::StringList, Value::Array(items)) => {
                 let start = wire::begin_nested(out, tag);
                 items
