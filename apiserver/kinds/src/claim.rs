@@ -12,7 +12,7 @@ use terms::table::{self, Column};
 use super::common::{label_selector, labels, parse_quantity};
 use super::pod::annotations;
 use super::resource_names;
-use super::volume::{access_modes, amount, phase, short_modes, storage_class, unset};
+use super::volume::{access_modes, amount, default_phase, phase, short_modes, storage_class, unset};
 
 /// The older way to name a storage class.
 pub const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
@@ -31,6 +31,7 @@ const RESIZE_STATES: &[&str] = &[
 /// Rules of `persistentvolumeclaims`.
 pub static CLAIM: SimpleRules = SimpleRules {
     default: |object| {
+        default_phase(object);
         if let Some(spec) = ensure(object, "spec") {
             fill_spec(spec);
         }
@@ -118,11 +119,7 @@ pub fn fill_spec(spec: &mut Value) {
 
 /// Defaults of a StatefulSet's claim template, which shows the phase that its claims begin with.
 pub fn fill_template(claim: &mut Value) {
-    if claim.at("/status/phase").is_none()
-        && let Some(status) = ensure(claim, "status")
-    {
-        set(status, "phase", "Pending");
-    }
+    default_phase(claim);
     if let Some(spec) = ensure(claim, "spec") {
         default(spec, "volumeMode", "Filesystem");
         ensure(spec, "resources");

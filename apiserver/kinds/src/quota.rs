@@ -41,16 +41,16 @@ const ONLY_EXISTS: &str = "must be 'Exists' when scope is any of ResourceQuotaSc
 /// Rules of `limitranges`.
 pub static LIMIT_RANGE: SimpleRules = SimpleRules {
     create_on_update: true,
-    prepare_create: |object| {
-        // This kind alone needs no name.
+    default: |object| {
+        // This kind alone needs no name. It gets one before its key is made of it.
         if text(object, "/metadata/name").is_empty()
             && text(object, "/metadata/generateName").is_empty()
             && let Some(metadata) = ensure(object, "metadata")
         {
             set(metadata, "name", uuid::Uuid::new_v4().to_string());
         }
+        fill_limits(object);
     },
-    default: fill_limits,
     validate: validate_limits,
     columns: &[
         Column::NAME,

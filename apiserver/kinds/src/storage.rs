@@ -7,6 +7,7 @@ use api::names;
 use serde_json::{Value, json};
 use terms::enums::values;
 use terms::field::{Errors, Field, default, default_zero, ensure, list, same, text};
+use terms::meta;
 use terms::rules::SimpleRules;
 use terms::strategy::remove;
 use terms::table::{self, Column};
@@ -183,6 +184,12 @@ pub static CSI_NODE: SimpleRules = SimpleRules {
 
 /// Rules of `csidrivers.storage.k8s.io`.
 pub static CSI_DRIVER: SimpleRules = SimpleRules {
+    // It has no generation until it changes.
+    prepare_update: |new, old| {
+        if !same(&new["spec"], &old["spec"]) {
+            new["metadata"]["generation"] = json!(meta::generation(old) + 1);
+        }
+    },
     default: |object| {
         let Some(spec) = ensure(object, "spec") else { return };
         for (field, value) in [

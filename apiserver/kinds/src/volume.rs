@@ -48,6 +48,7 @@ const MOUNT_OPTIONS: &str = "volume.beta.kubernetes.io/mount-options";
 /// Rules of `persistentvolumes`.
 pub static VOLUME: SimpleRules = SimpleRules {
     default: |object| {
+        default_phase(object);
         let Some(spec) = ensure(object, "spec") else { return };
         default_zero(spec, "persistentVolumeReclaimPolicy", "Retain");
         default(spec, "volumeMode", "Filesystem");
@@ -96,6 +97,13 @@ pub static VOLUME: SimpleRules = SimpleRules {
     prepare_update: |new, old| date_phase(new, &old["status"]),
     ..SimpleRules::NONE
 };
+
+/// A volume or a claim whose status names no phase waits.
+pub fn default_phase(object: &mut Value) {
+    if let Some(status) = ensure(object, "status") {
+        default_zero(status, "phase", "Pending");
+    }
+}
 
 /// Whoever changes the phase without a word about the time does it now.
 fn date_phase(new: &mut Value, old: &Value) {

@@ -229,7 +229,10 @@ impl Registry {
                 return Ok(Step::Denied(error));
             }
             warnings.append(&mut attempt.cx.warned.lock());
-            warnings.extend(kind.strategy.warnings(&new, Some(&old)));
+            // Who reports on an object has no say in what is doubtful about it.
+            if access.attributes.subresource != "status" {
+                warnings.extend(kind.strategy.warnings(&new, Some(&old)));
+            }
             warnings.extend(attempt.request.take_warnings());
         }
         if meta::is_deleting(&new) && self.may_go(access, &new) {

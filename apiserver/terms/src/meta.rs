@@ -309,6 +309,13 @@ pub fn validate_update(new: &Value, old: &Value) -> Vec<FieldError> {
     }
     errors.extend(validate_maps(new));
     errors.extend(validate_references(new));
+    // What is stored with such a fault has to be able to lose it.
+    let known = validate_finalizers(old);
+    errors.extend(
+        validate_finalizers(new)
+            .into_iter()
+            .filter(|fault| !known.contains(fault)),
+    );
     errors
 }
 
@@ -446,6 +453,20 @@ mod tests {
                 "metadata.finalizers: Invalid value: [\"orphan\",\"foregroundDeletion\"]: finalizer orphan and foregroundDeletion cannot be both set"
             ]
         );
+    }
+
+    #[test]
+    fn an_update_brings_no_bad_finalizer_and_may_keep_one() {
+        let with = |list: &[&str]| json!({"metadata": {"name": "a", "finalizers": list}});
+        for (old, new, is_refused) in [
+            (&[][..], &["*"][..], true),
+            (&["orphan"], &["orphan", "foregroundDeletion"], true),
+            (&["*"], &["*", "example.com/x"], false),
+            (&["*"], &[], false),
+        ] {
+            let faults = validate_update(&with(new), &with(old));
+            assert_eq!(!faults.is_empty(), is_refused, "{old:?} to {new:?}: {faults:?}");
+        }
     }
 
     #[test]

@@ -34,7 +34,10 @@ pub fn shown(reply: &Reply) -> Value {
         settle(&mut body);
     }
     let kind = reply.headers.get("content-type").and_then(|value| value.to_str().ok());
-    let mut warnings = Value::from(reply.warnings());
+    let mut warnings = reply.warnings();
+    // In any order.
+    warnings.sort();
+    let mut warnings = Value::from(warnings);
     blur(&mut warnings);
     json!({"status": reply.status, "type": kind, "warnings": warnings, "body": body})
 }

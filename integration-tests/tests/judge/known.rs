@@ -1,7 +1,7 @@
 //! What differs on purpose, and why.
 
 use integration_tests::upstream::Call;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::compare::Difference;
 
@@ -12,36 +12,6 @@ const KNOWN: &[(&str, &str, &str)] = &[
         "",
         "body.metadata.selfLink",
         "nobody keeps it, and a dry run does not pretend to",
-    ),
-    (
-        "/persistentvolumeclaims",
-        "body.spec.storageClassName",
-        "there is a default class from the beginning",
-    ),
-    (
-        "/persistentvolumeclaims",
-        "body.metadata.managedFields",
-        "there is a default class from the beginning",
-    ),
-    (
-        "/persistentvolumeclaims",
-        "body.rows[0]",
-        "there is a default class from the beginning",
-    ),
-    (
-        "/ingresses",
-        "body.spec.ingressClassName",
-        "there is a default class from the beginning",
-    ),
-    (
-        "/ingresses",
-        "body.metadata.managedFields",
-        "there is a default class from the beginning",
-    ),
-    (
-        "/ingresses",
-        "body.rows[0]",
-        "there is a default class from the beginning",
     ),
     (
         "/roles",
@@ -130,6 +100,12 @@ const KNOWN: &[(&str, &str, &str)] = &[
         "body.metadata",
         "an answer has the metadata of its question",
     ),
+    (
+        "/nodes",
+        "body.metadata.managedFields[0].fieldsV1.f:spec.f:configSource",
+        "upstream notes fields that it drops",
+    ),
+    ("/csinodes", "body.metadata.managedFields", "an empty list is none"),
     ("/version", "body.", "another product in another version"),
     (
         "/apis/authorization.k8s.io",
@@ -142,7 +118,6 @@ const KNOWN: &[(&str, &str, &str)] = &[
         "nobody manages an answer",
     ),
     ("/priorityclasses", "body.metadata.generation", COUNTS),
-    ("/priorityclasses", "body.rows[0].object.metadata.generation", COUNTS),
     (
         "/daemonsets",
         "body.rows[0].object.metadata.annotations",
@@ -160,17 +135,6 @@ const KNOWN: &[(&str, &str, &str)] = &[
         "a struct that can be left out is owned itself",
     ),
     (
-        "/limitranges",
-        "body.details.name",
-        "a LimitRange without a name gets none",
-    ),
-    ("/limitranges", "body.message", "a LimitRange without a name gets none"),
-    (
-        "/validatingadmissionpolicybindings",
-        "body.details.causes",
-        "without a parameterNotFoundAction it is Deny",
-    ),
-    (
         "/horizontalpodautoscalers",
         "body.metadata.managedFields",
         "autoscaling/v1 has no annotations in the place of fields",
@@ -179,6 +143,14 @@ const KNOWN: &[(&str, &str, &str)] = &[
 
 const BETA: &str = "mutating admission policies are served, as they were in the first release";
 const COUNTS: &str = "generation counts the changes of every kind that has it";
+
+/// What upstream alone refuses, by the end of the field that it names. The first release took it, and what it means is plain.
+const TAKEN: &[(&str, &str)] = &[
+    ("paramRef.parameterNotFoundAction", "without one it is Deny"),
+    ("].matchLabelExpressions", "an empty term is no duplicate of anything"),
+    ("parameters", "an empty map is none"),
+    ("metadata.generation", "a client does not choose the generation"),
+];
 
 /// Words of what Kubernetes 1.35 has, which ours is like, and 1.34 has not.
 const LATER: &[&str] = &[
@@ -189,6 +161,7 @@ const LATER: &[&str] = &[
     "preferredHolder",
     "nodeAllocatableUpdatePeriodSeconds",
     "hostnameOverride",
+    "\"image\":{",
     "].observedGeneration",
 ];
 
@@ -201,6 +174,30 @@ pub fn is_chance(call: &Call, [ours, theirs]: [u64; 2]) -> bool {
     // Their status is written while it is asked for.
     let of_status = is_on(&WRITTEN_TO[..2]) && ours != theirs;
     theirs == 504 || of_status || is_on(WRITTEN_TO) && (ours == 409) != (theirs == 409)
+}
+
+/// Whether a cause of our refusal is about a field that Kubernetes 1.34 drops unseen.
+pub fn is_later(cause: &Value) -> bool {
+    cause["field"]
+        .as_str()
+        .is_some_and(|field| field.ends_with("].restartPolicy"))
+}
+
+/// Whether a cause of upstream's refusal is none here.
+pub fn is_taken(call: &Call, cause: &Value) -> bool {
+    let field = cause["field"].as_str().unwrap_or_default();
+    let has_parameters = || {
+        let sent = String::from_utf8_lossy(&call.body);
+        sent.contains(r#""parameters":{""#) || sent.contains("/parameters/")
+    };
+    let sent: Value = serde_json::from_slice(&call.body).unwrap_or_default();
+    if field == "metadata" && sent["metadata"].get("generation").is_some() {
+        return true;
+    }
+    if field == "spec" && call.path.contains("/persistentvolumeclaims/") && sent["spec"]["selector"] == json!({}) {
+        return true;
+    }
+    TAKEN.iter().any(|(end, _)| field.ends_with(end)) && !(field == "parameters" && has_parameters())
 }
 
 /// Why this is no fault, if it is none.
@@ -237,6 +234,19 @@ pub fn reason(call: &Call, difference: &Difference) -> Option<&'static str> {
     if call.method == "POST" && is_told && difference.path.starts_with("body.status") {
         return Some("a client does not choose the status of what it creates");
     }
+    if sent["metadata"].get("generation").is_some() && difference.path.ends_with("metadata.generation") {
+        return Some("a client does not choose the generation");
+    }
+    let begins = |value: &Value, start: &str| value.as_str().is_some_and(|text| text.starts_with(start));
+    if begins(&difference.ours, "RBAC: allowed by") && begins(&difference.theirs, "RBAC: allowed by") {
+        return Some("which of several bindings upstream names is chance");
+    }
+    if call.path.contains("/rolebindings")
+        && begins(&difference.ours, "clusterroles")
+        && begins(&difference.theirs, "rolebindings")
+    {
+        return Some("what is not found is the role, not the binding");
+    }
     // Of types that are not spoken, ours says for every path which others there are.
     let by_router = difference
         .theirs
@@ -247,9 +257,10 @@ pub fn reason(call: &Call, difference: &Difference) -> Option<&'static str> {
     }
     // An empty list in a message is no list, so nobody owns it.
     let is_empty = |value: &Value| value.is_null();
-    if difference.path == "body.metadata.managedFields"
+    let has_no_rules = call.path.contains("roles/") && shown(&difference.theirs, r#""f:rules":{}"#);
+    if difference.path.contains("metadata.managedFields")
         && is_empty(&difference.ours)
-        && (body.contains("[]") || body.contains("{}") || body.contains("remove"))
+        && (body.contains("[]") || body.contains("{}") || body.contains("remove") || has_no_rules)
     {
         return Some("an empty list is none");
     }

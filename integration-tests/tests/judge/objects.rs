@@ -6,7 +6,7 @@ use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 
 use crate::compare::Difference;
-use crate::pair::{NAMESPACE, Pair};
+use crate::pair::{Answers, NAMESPACE, Pair};
 use crate::schema::{Edit, Resource, Schemas, pick};
 
 const SAMPLES: &str = include_str!("samples.yaml");
@@ -163,7 +163,10 @@ impl Life {
             if !there.are_good() {
                 return Ok(());
             }
-            self.change(pair, &format!("{one}{}?{}", self.part, query(is_tried)), &there.bodies)?;
+            let changed = self.change(pair, &format!("{one}{}?{}", self.part, query(is_tried)), &there.bodies)?;
+            if changed.are_apart() {
+                return Ok(());
+            }
             let table = "application/json;as=Table;v=v1;g=meta.k8s.io";
             asked(Call::new("GET", &one).header("accept", table))?;
             Ok(())
@@ -175,12 +178,12 @@ impl Life {
         outcome.err().map(|dissent| *dissent)
     }
 
-    fn change(&self, pair: &Pair, path: &str, there: &[Value; 2]) -> Result<(), Box<Dissent>> {
+    fn change(&self, pair: &Pair, path: &str, there: &[Value; 2]) -> Result<Answers, Box<Dissent>> {
         let calls = there.each_ref().map(|there| self.changing(path, there));
         let answers = pair.ask_each([&calls[0], &calls[1]]);
         let [call, _] = calls;
         match answers.differences.is_empty() || answers.are_refusals() {
-            true => Ok(()),
+            true => Ok(answers),
             false => Err(Box::new(Dissent {
                 call,
                 differences: answers.differences,

@@ -39,9 +39,10 @@ impl Answers {
         ours.0 >= 400 && (ours == theirs || theirs.0 == 500)
     }
 
-    /// Whether one did it and the other did not, for a reason that is known.
+    /// Whether one did or counted what the other did not, for a reason that is known.
     pub fn are_apart(&self) -> bool {
-        self.shown[0]["status"] != self.shown[1]["status"]
+        let [ours, theirs] = self.bodies.each_ref().map(|body| &body["metadata"]["generation"]);
+        self.shown[0]["status"] != self.shown[1]["status"] || ours != theirs
     }
 
     /// Whether both did what was asked.
@@ -75,6 +76,15 @@ impl Pair {
             let answers = pair.ask(&Call::new("POST", path).json(&object));
             assert!(answers.are_good(), "{:?}", answers.shown);
         }
+        // Ours begins with default classes, which would get into every claim and Ingress.
+        for class in [
+            "/apis/storage.k8s.io/v1/storageclasses/standard",
+            "/apis/networking.k8s.io/v1/ingressclasses/keelson",
+        ] {
+            integration_tests::eventually(class, || {
+                pair.ask(&Call::new("DELETE", class)).shown[0]["status"] == 200
+            });
+        }
         Some(pair)
     }
 
@@ -90,7 +100,14 @@ impl Pair {
         let shown = replies.each_ref().map(compare::shown);
         let mut differences = compare::differences(&shown[0], &shown[1]);
         let codes = shown.each_ref().map(|shown| shown["status"].as_u64().unwrap_or(0));
-        if known::is_chance(calls[0], codes) {
+        let refuses_alone = |side: usize, is_known: &dyn Fn(&Value) -> bool| {
+            let causes = shown[side]["body"]["details"]["causes"].as_array();
+            codes[1 - side] < 300 && causes.is_some_and(|causes| causes.iter().all(is_known))
+        };
+        if refuses_alone(0, &known::is_later)
+            || refuses_alone(1, &|cause| known::is_taken(calls[0], cause))
+            || known::is_chance(calls[0], codes)
+        {
             differences.clear();
         }
         differences.retain(|difference| known::reason(calls[0], difference).is_none());

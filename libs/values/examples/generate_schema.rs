@@ -514,6 +514,7 @@ impl<'a> Table<'a> {
             _ if required && scalar => ".always()",
             _ if required && (list || ty.ends_with("Time") || ty == "RawJson") => ".null()",
             _ if required => ".always()",
+            _ if ty == "Bytes" && !repeated => ".drops_zero()",
             _ => "",
         }
     }

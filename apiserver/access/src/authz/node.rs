@@ -62,7 +62,7 @@ impl Node {
             (true, "", "persistentvolumeclaims" | "persistentvolumes")
             | (true, "storage.k8s.io", "volumeattachments")
             | (true, "resource.k8s.io", "resourceclaims") => self.get(node, a),
-            (true, "", "serviceaccounts") if a.verb == "get" => self.read(node, a),
+            (true, "", "serviceaccounts") if a.verb == "get" && a.subresource.is_empty() => self.read(node, a),
             (true, "", "serviceaccounts") => self.token(node, a),
             (true, "coordination.k8s.io", "leases") => own_lease(node, a),
             (true, "storage.k8s.io", "csinodes") => own_csi_node(node, a),

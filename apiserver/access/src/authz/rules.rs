@@ -203,9 +203,6 @@ pub fn compact(atoms: Vec<Rule>) -> Vec<Rule> {
             None => out.push(atom),
         }
     }
-    for rule in &mut out {
-        rule.verbs.sort();
-    }
     out.sort_by_key(describe);
     out
 }

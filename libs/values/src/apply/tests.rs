@@ -313,12 +313,22 @@ fn malformed_configurations() {
     let version = json!({"apiVersion": "v1", "kind": "Deployment"});
     let mut managed = config(json!({}));
     managed["metadata"]["managedFields"] = json!([{}]);
-    for config in [version, managed, json!([]), containers(json!([{"image": "x"}]))] {
+    for config in [version, managed, json!([]), containers(json!(["x"]))] {
         assert!(
             matches!(applied(None, &config, "a", false), Err(Error::Malformed(_))),
             "{config}"
         );
     }
+}
+
+#[test]
+fn an_item_without_its_key_is_left_to_validation() {
+    let made = applied(None, &containers(json!([{"image": "x"}])), "a", false).unwrap();
+    let fields = &made["metadata"]["managedFields"][0]["fieldsV1"]["f:spec"]["f:template"]["f:spec"];
+    assert_eq!(
+        fields["f:containers"],
+        json!({"k:{\"name\":\"\"}": {".": {}, "f:image": {}}})
+    );
 }
 
 #[test]

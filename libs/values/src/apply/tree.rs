@@ -4,7 +4,7 @@
 use super::Error;
 use super::set::{self, Set};
 use super::shape::{Schema, Shape};
-use crate::schema::{Field, FieldType, ListType, Message};
+use crate::schema::{Absent, Field, FieldType, ListType, Message};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 
@@ -152,8 +152,7 @@ pub(super) fn items<'s, 'v>(node: Node<'s>, list: &'v [Value]) -> Result<Vec<Ite
 pub(super) fn item<'s, 'v>(node: Node<'s>, item: &'v Value) -> Result<Item<'s, 'v>, String> {
     match node {
         Node::Keyed(keys, message) => {
-            let default = |key: &str| serde_json::from_str(message.field(key)?.merge.default?).ok();
-            let keys = keys.iter().map(|key| (*key, default(key)));
+            let keys = keys.iter().map(|key| (*key, message.field(key).and_then(default)));
             Ok((keyed_step(keys, item)?, Node::of_item(message), item))
         }
         Node::Items(keys, shape) => {
@@ -169,20 +168,32 @@ pub(super) fn item<'s, 'v>(node: Node<'s>, item: &'v Value) -> Result<Item<'s, '
     }
 }
 
-fn keyed_step<'k>(keys: impl Iterator<Item = (&'k str, Option<Value>)>, item: &Value) -> Result<String, String> {
+/// What a key is that an item leaves out. A field that Go's JSON always shows has its zero.
+fn default(key: &Field) -> Option<Value> {
+    match (key.merge.default, key.absent, key.ty) {
+        (Some(json), ..) => serde_json::from_str(json).ok(),
+        (None, Absent::Zero, FieldType::String) => Some("".into()),
+        (None, Absent::Zero, FieldType::Int32 | FieldType::Int64) => Some(0.into()),
+        _ => None,
+    }
+}
+
+fn keyed_step<'k>(
+    keys: impl Iterator<Item = (&'k str, Option<Value>)> + Clone,
+    item: &Value,
+) -> Result<String, String> {
     let members = match item {
         Value::Object(members) => members,
         Value::Null => return Err("associative list with keys may not have a null element".into()),
         _ => return Err("associative list with keys may not have non-map elements".into()),
     };
     let mut found = Map::new();
-    let mut names = Vec::new();
-    for (key, default) in keys {
+    for (key, default) in keys.clone() {
         let value = members.get(key).cloned().or(default);
         found.extend(value.map(|value| (key.to_string(), value)));
-        names.push(format!("{key:?}"));
     }
     if found.is_empty() {
+        let names: Vec<_> = keys.map(|(key, _)| format!("{key:?}")).collect();
         return Err(format!(
             "associative list with keys has an element that omits all key fields [{}] (and doesn't have default values for any key fields)",
             names.join(" ")

@@ -66,7 +66,7 @@ static M1: super::Message = super::Message { name: "k8s.io.api.admission.v1.Admi
     f("uid", 1, String).required().always(),
     f("allowed", 2, Bool).required().always(),
     f("status", 3, Message(&M752)),
-    f("patch", 4, Bytes),
+    f("patch", 4, Bytes).drops_zero(),
     f("patchType", 5, String),
     f("auditAnnotations", 6, Map(&String)),
     f("warnings", 7, String).list(),
@@ -220,7 +220,7 @@ static M28: super::Message = super::Message { name: "k8s.io.api.admissionregistr
 static M29: super::Message = super::Message { name: "k8s.io.api.admissionregistration.v1.WebhookClientConfig", atomic: false, fields: &[
     f("url", 3, String),
     f("service", 1, Message(&M15)),
-    f("caBundle", 2, Bytes),
+    f("caBundle", 2, Bytes).drops_zero(),
 ] };
 static M30: super::Message = super::Message { name: "k8s.io.api.admissionregistration.v1alpha1.ApplyConfiguration", atomic: false, fields: &[
     f("expression", 1, String).drops_zero(),
@@ -1061,7 +1061,7 @@ static M183: super::Message = super::Message { name: "k8s.io.api.certificates.v1
 ] };
 static M184: super::Message = super::Message { name: "k8s.io.api.certificates.v1.CertificateSigningRequestStatus", atomic: false, fields: &[
     f("conditions", 1, Message(&M181)).list().merge(&S15),
-    f("certificate", 2, Bytes),
+    f("certificate", 2, Bytes).drops_zero(),
 ] };
 static M185: super::Message = super::Message { name: "k8s.io.api.certificates.v1alpha1.ClusterTrustBundle", atomic: false, fields: &[
     f("metadata", 1, Message(&M745)).required().always(),
@@ -4088,7 +4088,7 @@ static M723: super::Message = super::Message { name: "k8s.io.apiextensions_apise
 static M724: super::Message = super::Message { name: "k8s.io.apiextensions_apiserver.pkg.apis.apiextensions.v1.WebhookClientConfig", atomic: false, fields: &[
     f("url", 3, String),
     f("service", 1, Message(&M722)),
-    f("caBundle", 2, Bytes),
+    f("caBundle", 2, Bytes).drops_zero(),
 ] };
 static M725: super::Message = super::Message { name: "k8s.io.apiextensions_apiserver.pkg.apis.apiextensions.v1.WebhookConversion", atomic: false, fields: &[
     f("clientConfig", 2, Message(&M724)),
@@ -4306,7 +4306,7 @@ static M761: super::Message = super::Message { name: "k8s.io.kube_aggregator.pkg
     f("group", 2, String).drops_zero(),
     f("version", 3, String).drops_zero(),
     f("insecureSkipTLSVerify", 4, Bool).drops_zero(),
-    f("caBundle", 5, Bytes),
+    f("caBundle", 5, Bytes).drops_zero(),
     f("groupPriorityMinimum", 7, Int32).required().always(),
     f("versionPriority", 8, Int32).required().always(),
 ] };
