@@ -461,6 +461,8 @@ impl Inner {
         )?;
         self.spare.take();
         self.disk.sync_folder(&self.dir)?;
+        // An empty one that began there too has lost its name to this one: to remove it later would remove this one's file.
+        self.segments.retain(|earlier| earlier.first != first);
         self.segments.push_back(segment);
         Ok(())
     }
@@ -723,6 +725,40 @@ mod tests {
     /// Where the record of an entry begins.
     fn position(log: &LogStore, index: u64) -> usize {
         log.inner.lock().segments[0].position(index) as usize
+    }
+
+    #[test]
+    fn a_log_that_begins_anew_where_its_segment_begins_keeps_its_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = open(dir.path()).unwrap();
+        log.inner.lock().purge(id(9)).unwrap();
+        append(&log, 10..12);
+        log.inner
+            .lock()
+            .purge(LogId::new(CommittedLeaderId::new(2, 2), 9))
+            .unwrap();
+        assert_eq!(
+            find_segments(&LocalDisk, dir.path()).unwrap(),
+            [dir.path().join(segment::file_name(10))]
+        );
+        let last = log.last();
+        drop(log);
+        assert_eq!(open(dir.path()).unwrap().last(), last);
+    }
+
+    #[test]
+    fn a_power_cut_takes_away_the_very_first_append() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, mark) = (dir.path().join(segment::file_name(0)), dir.path().join("mark"));
+        let log = open(dir.path()).unwrap();
+        let old_mark = std::fs::read(&mark).unwrap();
+        append(&log, 0..30);
+        drop(log);
+        let mut content = std::fs::read(&path).unwrap();
+        content[segment::HEADER as usize..4096].fill(0);
+        std::fs::write(&path, content).unwrap();
+        std::fs::write(&mark, old_mark).unwrap();
+        assert_eq!(open(dir.path()).unwrap().last(), None);
     }
 
     #[test]

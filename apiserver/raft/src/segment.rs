@@ -409,8 +409,9 @@ impl Opened {
         let Some((found, committed)) = later.next() else {
             return Ok(());
         };
-        // What had been committed when a later one was written was there.
-        let was_there = committed >= next || later.any(|(_, committed)| committed >= next);
+        // What had been committed when a later one was written was there. 0 stands for nothing, too.
+        let covers = |committed: u64| committed >= next.max(1);
+        let was_there = covers(committed) || later.any(|(_, committed)| covers(committed));
         if !was_there && has_lost_sector(&rest[..found], self.segment.end as usize) {
             return Ok(());
         }

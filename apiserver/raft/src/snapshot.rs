@@ -63,6 +63,8 @@ impl Snapshots {
                 _ => {}
             }
         }
+        // A process that was killed may have left a name that is not durable yet, and the log is about to build on it.
+        disk.sync_folder(dir).at("sync", dir)?;
         names.sort();
         let (mut current, mut damage) = (None, None);
         while let (None, Some(path)) = (&current, names.pop()) {

@@ -128,6 +128,10 @@ pub(super) async fn maintain(node: Arc<Node>, limits: Limits) {
 
 /// Writes a snapshot, then tells openraft, which lets the log before it go.
 pub(super) async fn take_snapshot(node: &Arc<Node>) -> io::Result<()> {
+    if node.state_machine.applied.log_id().is_none() {
+        // There is nothing to keep. And its file would have the name of the one that a restored cluster begins with, which may be arriving.
+        return Ok(());
+    }
     let state_machine = node.state_machine.clone();
     let disk = node.state_machine.snapshots.disk();
     apart(disk, move || state_machine.write_snapshot()).await??;

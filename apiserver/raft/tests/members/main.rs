@@ -411,6 +411,9 @@ impl Simulation {
                 machine.back_at = Some(chance::now());
             }
         }
+        // What a dead leader sent counts as a sign of life when it arrives.
+        let late = self.network.last_arrival();
+        self.wait("what is late", SETTLED, |_| chance::now() >= late);
         let plan = self.plan.take();
         self.wait("what people do", 4 * SETTLED, |_| {
             plan.as_ref().is_none_or(|plan| plan.is_finished())

@@ -190,6 +190,11 @@ impl Network {
         state.weather = Weather::default();
     }
 
+    /// When the last message arrives that is on its way now.
+    pub fn last_arrival(&self) -> u64 {
+        self.0.lock().flights.last_key_value().map_or(0, |((at, _), _)| *at)
+    }
+
     /// Breaks off the snapshots on their way. They have minutes, and rely on their connection for that: it does not lose one call and go on with the next.
     pub fn reset_snapshots(&self) {
         let mut state = self.0.lock();
