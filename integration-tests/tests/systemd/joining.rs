@@ -1,7 +1,10 @@
 //! Machines join with a token, leave, and begin anew.
 
+use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+use integration_tests::within;
 
 use crate::machine::{Machine, poll};
 use crate::{ADDRESS, DAEMONS, TIMEOUT, copy_kubectl, copy_programs, keelson, kubectl, wait_until_active};
@@ -32,6 +35,28 @@ fn commands(told: &str) -> [String; 2] {
 
 fn exists(machine: &Machine, path: &str) -> bool {
     machine.try_run(["test", "-e", path]).status.success()
+}
+
+/// The node that answers for the API's virtual address.
+fn holder(asked: &Machine) -> String {
+    kubectl(
+        asked,
+        &format!("get lease address-{VIRTUAL} -n kube-public -o jsonpath={{.spec.holderIdentity}}"),
+    )
+}
+
+/// Starts an API server again while a client of another machine comes to the virtual address, time and again.
+fn restart_unnoticed(server: &Machine, client: &Machine) {
+    let entry: SocketAddr = format!("{VIRTUAL}:6443").parse().expect("an address");
+    within(client.process("1"), || {
+        std::thread::scope(|scope| {
+            let restart = scope.spawn(|| server.run(["systemctl", "restart", "kube-apiserver"]));
+            while !restart.is_finished() {
+                TcpStream::connect_timeout(&entry, TIMEOUT).expect("somebody answers, all the time");
+                std::thread::sleep(Duration::from_millis(20));
+            }
+        });
+    });
 }
 
 #[test]
@@ -119,16 +144,10 @@ fn machines_join_with_a_token_and_leave_without_a_trace() {
         let entry = kubectl(machine, "config view -o jsonpath={.clusters[0].cluster.server}");
         assert_eq!(entry, format!("https://{VIRTUAL}:6443"));
     }
-    let holder = || {
-        kubectl(
-            &one,
-            &format!("get lease address-{VIRTUAL} -n kube-public -o jsonpath={{.spec.holderIdentity}}"),
-        )
-    };
-    let first = holder();
+    let first = holder(&one);
     kubectl(&one, &format!("cordon {first}"));
     wait("the other machine to answer for it", || {
-        !["", &first].contains(&holder().as_str())
+        !["", &first].contains(&holder(&one).as_str())
     });
     kubectl(&one, &format!("uncordon {first}"));
     wait_for_nodes(&one, 2);
@@ -180,12 +199,25 @@ fn three_commands_make_a_cluster_that_goes_on_without_one_of_them() {
     one.run(["ip", "address", "add", &format!("{ADDRESS}/24"), "dev", "switch"]);
     one.run(["ip", "link", "set", "switch", "up"]);
 
-    let told = keelson(&one, &format!("init --name one --address {ADDRESS}")).expect("a cluster");
+    let told = keelson(
+        &one,
+        &format!("init --name one --address {ADDRESS} --virtual-address {VIRTUAL}"),
+    )
+    .expect("a cluster");
     let [_, as_control_plane] = commands(&told);
     let two_of_them = keelson(&two, &format!("{as_control_plane} --name two")).expect("it joins");
     assert!(two_of_them.contains("add a third"), "{two_of_them}");
     keelson(&three, &format!("{as_control_plane} --name three")).expect("it joins");
     wait_for_nodes(&three, 3);
+
+    eprintln!("--- an API server that stops hands the virtual address over before it closes its port");
+    let machines = [("one", &one), ("two", &two), ("three", &three)];
+    for _ in 0..2 {
+        let first = holder(&one);
+        let at = machines.iter().position(|(name, _)| *name == first).expect("a holder");
+        restart_unnoticed(machines[at].1, machines[(at + 1) % machines.len()].1);
+        wait("all to be well again", || keelson(machines[at].1, "status").is_ok());
+    }
 
     eprintln!("--- one goes off, is taken out though it is silent, and the others go on");
     drop(two);
