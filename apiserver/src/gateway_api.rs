@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::ingress::CONTROLLER;
 use api::{At, Error};
 use daemon::Shutdown;
 use daemon::repeated::Repeated;
@@ -32,9 +33,8 @@ const OWN: &str = "keelson.dev/bundle-version";
 /// On `kube-system`: the classes have been made.
 const GATEWAY_MARK: &str = "keelson.dev/gateway-class";
 const INGRESS_MARK: &str = "keelson.dev/ingress-class";
-/// The name of both classes, and who serves them.
+/// The name of both classes.
 const CLASS: &str = "keelson";
-const CONTROLLER: &str = "keelson.dev/gateway";
 /// Pauses before it is tried again.
 const AGAIN: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(60));
 

@@ -11,8 +11,8 @@ use std::time::Duration;
 use api::coordination::v1::Lease;
 use api::core::v1::{Service, ServicePort, ServiceSpec};
 use api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
+use api::ingress::{CONTROLLER, is_served};
 use api::meta::{ObjectMeta, OwnerReference};
-use api::networking::v1::{Ingress, IngressClass};
 use api::{Object, ObjectKey};
 use client::{Cache, Client, Custom, DeleteParams, Event, Informer, ListParams};
 use controller::{Action, Error, Queue};
@@ -25,8 +25,6 @@ use super::entrances::{DoorSpec, GROUP, Known, is_accepted, parent};
 use super::service_lb::Settings;
 use crate::setup::{Caches, Setup};
 
-/// What the classes of Keelson's gateways name as their controller.
-pub const CONTROLLER: &str = "keelson.dev/gateway";
 /// On the services made here: the Gateway's name. The gateways know them by it.
 const GATEWAY: &str = "gateway.keelson.dev/gateway";
 /// As the API has it, on whatever is made for a Gateway.
@@ -314,29 +312,6 @@ fn all(entrances: &Known) -> Vec<ObjectKey> {
     let gateways = entrances.gateways.list();
     let gateways = gateways.iter().map(|gateway| gateway.key());
     gateways.chain([ObjectKey::new(INGRESSES.0, "")]).collect()
-}
-
-/// Whether Keelson's gateways serve an Ingress, by its class or as those that name none.
-pub fn is_served(ingress: &Ingress, classes: &[Arc<IngressClass>]) -> bool {
-    let is_ours = |class: &&Arc<IngressClass>| {
-        let controller = class.spec.as_ref().and_then(|spec| spec.controller.as_deref());
-        controller == Some(CONTROLLER)
-    };
-    let is_default = |class: &Arc<IngressClass>| {
-        let mark = class.annotations().get("ingressclass.kubernetes.io/is-default-class");
-        mark.is_some_and(|mark| mark == "true")
-    };
-    let by_annotation = ingress.annotations().get("kubernetes.io/ingress.class");
-    let named = ingress
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.ingress_class_name.as_ref())
-        .or(by_annotation);
-    let mut ours = classes.iter().filter(is_ours);
-    match named {
-        Some(name) => ours.any(|class| class.name() == name),
-        None => ours.any(is_default),
-    }
 }
 
 /// Adds the controller.

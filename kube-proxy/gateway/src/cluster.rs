@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use api::core::v1::{Namespace, Node, Secret, Service};
 use api::discovery::v1::EndpointSlice;
+use api::ingress::is_served;
 use api::meta::ObjectMeta;
 use api::networking::v1::{Ingress, IngressClass};
 use api::{GroupVersionResource, Object, ObjectKey};
@@ -22,7 +23,6 @@ use crate::gateways::objects::{
     BackendTlsPolicySpec, GROUP, GatewayClassSpec, GatewaySpec, GrpcRouteSpec, HttpRouteSpec, ListenerSetSpec,
     ReferenceGrantSpec, StreamRouteSpec,
 };
-use crate::ingress::is_ours;
 
 /// How long the first answer about a single object is waited for.
 const PATIENCE: std::time::Duration = std::time::Duration::from_secs(1);
@@ -162,7 +162,7 @@ impl Caches {
     pub fn ours(&self) -> Vec<Arc<Ingress>> {
         let classes = self.classes.list();
         let mut all = self.ingresses.list();
-        all.retain(|ingress| is_ours(ingress, &classes));
+        all.retain(|ingress| is_served(ingress, &classes));
         all
     }
 

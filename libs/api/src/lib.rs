@@ -10,6 +10,7 @@ mod field_error;
 pub mod fields;
 mod groups;
 mod gvk;
+pub mod ingress;
 pub mod labels;
 pub mod names;
 mod object;

@@ -8,6 +8,7 @@ use api::codec;
 use api::meta::ObjectMeta;
 use api::{Object, ObjectKey};
 use daemon::Shutdown;
+use daemon::backoff::Backoff;
 use parking_lot::RwLock;
 use proto::cluster as pb;
 use tokio::sync::watch;
@@ -16,7 +17,7 @@ use tokio::time::Instant;
 use crate::dynamic::{Dynamic, PartialObject};
 use crate::store::{Cache, Event, IndexFn, State};
 use crate::typed::{ListParams, resource_of};
-use crate::watch::{Backoff, Listed, Source, list_once};
+use crate::watch::{LONGEST_PAUSE, Listed, Source, backoff, list_once};
 use crate::{Client, Error, Result};
 
 type Handler<T> = Box<dyn Fn(&Event<T>) + Send + Sync>;
@@ -162,7 +163,7 @@ impl Follower {
     }
 
     async fn follow(mut self) {
-        let mut backoff = Backoff::default();
+        let mut backoff = backoff();
         let mut told = false;
         loop {
             let begun = Instant::now();
@@ -175,7 +176,7 @@ impl Follower {
                 told = false;
                 continue;
             };
-            if begun.elapsed() > Backoff::LAST {
+            if begun.elapsed() > LONGEST_PAUSE {
                 // It had worked, though nothing may have happened that a watch could tell.
                 backoff.reset();
             }
@@ -188,7 +189,7 @@ impl Follower {
                 After::NotUnderstood => self.mirror.list_again(false),
                 After::TryAgain => {}
             }
-            let wait = backoff.next();
+            let wait = backoff.pause();
             // The first tries fail wherever an API server starts or moves.
             let is_worth_telling =
                 error.is_forbidden() || matches!(error, Error::Decode(_)) || backoff.is_at_its_longest();

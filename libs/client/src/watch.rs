@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use daemon::backoff::Backoff;
 use proto::cluster as pb;
 
 use crate::calls::Answer;
@@ -102,10 +103,10 @@ impl Source {
 pub(crate) fn list(source: Source, resource_version: &str) -> Answer<Listed> {
     let resource_version = resource_version.to_owned();
     Box::pin(async move {
-        let mut backoff = Backoff::default();
+        let mut backoff = backoff();
         for _ in 0..3 {
             match list_once(&source, &resource_version).await {
-                Err(error) if error.is_transport() => tokio::time::sleep(backoff.next()).await,
+                Err(error) if error.is_transport() => tokio::time::sleep(backoff.pause()).await,
                 outcome => return outcome,
             }
         }
@@ -141,33 +142,10 @@ pub(crate) async fn list_once(source: &Source, resource_version: &str) -> Result
     }
 }
 
-/// Waits between tries: doubling, with jitter so that a thousand clients do not come back at once.
-pub(crate) struct Backoff {
-    next: Duration,
-}
+/// The longest pause between two tries.
+pub(crate) const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 
-impl Backoff {
-    const FIRST: Duration = Duration::from_millis(25);
-    pub(crate) const LAST: Duration = Duration::from_secs(5);
-
-    pub(crate) fn reset(&mut self) {
-        *self = Self::default();
-    }
-
-    /// Whether nothing has worked for some seconds.
-    pub(crate) fn is_at_its_longest(&self) -> bool {
-        self.next == Self::LAST
-    }
-
-    pub(crate) fn next(&mut self) -> Duration {
-        let wait = self.next;
-        self.next = (wait * 2).min(Self::LAST);
-        wait.mul_f64(rand::random_range(0.5..1.0))
-    }
-}
-
-impl Default for Backoff {
-    fn default() -> Self {
-        Self { next: Self::FIRST }
-    }
+/// The pauses between the tries of a list or a watch.
+pub(crate) fn backoff() -> Backoff {
+    Backoff::new(Duration::from_millis(25), LONGEST_PAUSE)
 }

@@ -34,6 +34,11 @@ impl Backoff {
         pause.mul_f64(0.8 + 0.4 * chance)
     }
 
+    /// Whether the pauses have stopped growing: nothing has worked for a while.
+    pub fn is_at_its_longest(&self) -> bool {
+        self.next == self.last
+    }
+
     /// It went well: the next failure is a first one.
     pub fn reset(&mut self) {
         self.next = self.first;

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use api::core::v1::ObjectReference;
+use api::ingress::{CONTROLLER, is_served};
 use api::networking::v1::{Ingress, IngressClass};
 use api::{Object, ObjectKey};
 use client::Custom;
 use client::events::reference;
 
 use crate::controllers::entrances::{ClassSpec, DoorSpec, GROUP, Known, is_accepted, parent};
-use crate::controllers::gateway_addresses::{CONTROLLER, is_served};
 
 /// On an Ingress, a Gateway or a ListenerSet: `false` leaves its hosts alone.
 const SWITCH: &str = "gateway.keelson.dev/acme";

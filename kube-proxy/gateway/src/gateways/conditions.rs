@@ -1,12 +1,12 @@
 //! Conditions, and how they are written into a status where others write too.
 
 use api::ObjectKey;
+use api::ingress::CONTROLLER;
 use api::meta::ObjectMeta;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::objects::Reference;
-use crate::ingress::CONTROLLER;
 
 /// What is true of an object, with the reason.
 #[derive(Clone, Debug, PartialEq, Eq)]

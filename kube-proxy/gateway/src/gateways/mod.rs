@@ -18,12 +18,12 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use api::core::v1::{ConfigMap, Namespace, Secret, Service};
+use api::ingress::CONTROLLER;
 use api::meta::{LabelSelector, LabelSelectorRequirement};
 use api::{ObjectKey, labels};
 use client::Custom;
 
 use crate::certificates::Read;
-use crate::ingress::CONTROLLER;
 use crate::plan::{Door, Listener, Serves, Socket};
 use crate::services::Services;
 use crate::tls::Configs;

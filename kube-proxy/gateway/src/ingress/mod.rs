@@ -5,7 +5,7 @@ pub mod manners;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
-use api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend, IngressClass};
+use api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend};
 use api::{Object, ObjectKey};
 use http::StatusCode;
 use nginx::manners::{Canary as Wanted, Manners};
@@ -15,11 +15,6 @@ use crate::rules::{self, Ask, Paths, Rule, Terms};
 use crate::services::Port;
 use manners::{Canary, Means, target};
 
-/// What the classes of this gateway name as their controller.
-pub const CONTROLLER: &str = "keelson.dev/gateway";
-/// How an Ingress named its class before there was a field for it.
-const OLD_CLASS: &str = "kubernetes.io/ingress.class";
-const IS_DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
 /// Namespaces that may have paths under the hosts of an Ingress, separated by commas; `*` for all.
 pub const SHARED_WITH: &str = "gateway.keelson.dev/shared-with";
 
@@ -95,22 +90,6 @@ impl Table {
     /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.hosts.is_empty()
-    }
-}
-
-/// Whether an Ingress is for this gateway.
-pub fn is_ours(ingress: &Ingress, classes: &[Arc<IngressClass>]) -> bool {
-    let mut ours = classes
-        .iter()
-        .filter(|class| class.spec.as_ref().and_then(|spec| spec.controller.as_deref()) == Some(CONTROLLER));
-    let named = ingress
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.ingress_class_name.as_deref());
-    let named = named.or_else(|| annotation(ingress, OLD_CLASS));
-    match named {
-        Some(name) => ours.any(|class| class.name() == name),
-        None => ours.any(|class| class.annotations().get(IS_DEFAULT).is_some_and(|is| is == "true")),
     }
 }
 
@@ -527,29 +506,6 @@ mod tests {
         let (table, problems) = table(vec![ingress("a", json!({"defaultBackend": resource}))]);
         assert_eq!(problems[0].reason, "NoSuchBackend");
         assert!(find(&table, "h.test", "/").is_some_and(|rule| rule.action.choices[0].service.is_none()));
-    }
-
-    #[test]
-    fn an_ingress_is_ours_by_its_class_or_by_default() {
-        let class = |name: &str, controller: &str, is_default: &str| {
-            let class = json!({"metadata": {"name": name, "annotations": {IS_DEFAULT: is_default}}, "spec": {"controller": controller}});
-            Arc::new(serde_json::from_value::<IngressClass>(class).unwrap())
-        };
-        let classes = [
-            class("own", CONTROLLER, "true"),
-            class("nginx", "k8s.io/ingress-nginx", "false"),
-        ];
-        for (name, expected) in [
-            (Some("own"), true),
-            (Some("nginx"), false),
-            (Some("gone"), false),
-            (None, true),
-        ] {
-            let one = ingress("a", json!({"ingressClassName": name}));
-            assert_eq!(is_ours(&one, &classes), expected, "{name:?}");
-        }
-        let quiet = [class("own", CONTROLLER, "false")];
-        assert!(!is_ours(&ingress("a", json!({})), &quiet));
     }
 
     #[test]

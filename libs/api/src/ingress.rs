@@ -1,0 +1,59 @@
+//! Which Ingresses are for Keelson's gateways. They serve these, and controllers give the same ones addresses and certificates.
+
+use std::sync::Arc;
+
+use crate::Object;
+use crate::networking::v1::{Ingress, IngressClass};
+
+/// What the classes of Keelson's gateways name as their controller, those of Gateway API too.
+pub const CONTROLLER: &str = "keelson.dev/gateway";
+/// How an Ingress named its class before there was a field for it.
+const OLD_CLASS: &str = "kubernetes.io/ingress.class";
+const IS_DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
+
+/// Whether they serve an Ingress, by its class or as one that names none.
+pub fn is_served(ingress: &Ingress, classes: &[Arc<IngressClass>]) -> bool {
+    let mut ours = classes
+        .iter()
+        .filter(|class| class.spec.as_ref().and_then(|spec| spec.controller.as_deref()) == Some(CONTROLLER));
+    let named = ingress.spec.as_ref().and_then(|spec| spec.ingress_class_name.as_ref());
+    match named.or_else(|| ingress.annotations().get(OLD_CLASS)) {
+        Some(name) => ours.any(|class| class.name() == name),
+        None => ours.any(|class| class.annotations().get(IS_DEFAULT).is_some_and(|is| is == "true")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn an_ingress_is_served_by_its_class_or_by_default() {
+        let class = |name: &str, controller: &str, is_default: &str| {
+            let class = json!({"metadata": {"name": name, "annotations": {IS_DEFAULT: is_default}}, "spec": {"controller": controller}});
+            Arc::new(IngressClass::from_value(class).unwrap())
+        };
+        let ingress = |name: Option<&str>, old: Option<&str>| {
+            let annotations = old.map(|old| json!({OLD_CLASS: old}));
+            Ingress::from_value(json!({"metadata": {"annotations": annotations}, "spec": {"ingressClassName": name}}))
+                .unwrap()
+        };
+        let classes = [
+            class("own", CONTROLLER, "true"),
+            class("nginx", "k8s.io/ingress-nginx", "false"),
+        ];
+        for (name, old, expected) in [
+            (Some("own"), None, true),
+            (Some("nginx"), None, false),
+            (Some("gone"), None, false),
+            (None, None, true),
+            (None, Some("nginx"), false),
+            (Some("own"), Some("nginx"), true),
+        ] {
+            assert_eq!(is_served(&ingress(name, old), &classes), expected, "{name:?} {old:?}");
+        }
+        assert!(!is_served(&ingress(None, None), &[class("own", CONTROLLER, "false")]));
+    }
+}
