@@ -51,7 +51,7 @@ pub(super) struct LogStatus {
     /// Whether the newest membership in the log is this member alone.
     sole_voter: AtomicBool,
     caught_up: AtomicBool,
-    /// Bytes appended since the start.
+    /// Bytes that were in the log behind the snapshot at the start, and those appended since.
     pub(super) appended: AtomicU64,
     node_id: u64,
 }
@@ -154,6 +154,8 @@ impl LogStore {
         }
         let status = Arc::new(LogStatus {
             node_id,
+            // Or a server that is started again often enough would never come to a snapshot.
+            appended: inner.bytes_behind(snapshot).into(),
             ..LogStatus::default()
         });
         Ok(Self {
@@ -530,6 +532,15 @@ impl Inner {
         self.purged.map_or(0, |p| p.index + 1)
     }
 
+    /// How much of the files the entries after this one take.
+    fn bytes_behind(&self, entry: Option<LogId>) -> u64 {
+        let from = entry.map_or(0, |entry| entry.index + 1);
+        let behind = self.segments.iter().filter(|segment| segment.next() > from);
+        behind
+            .map(|segment| u64::from(segment.end() - segment.position(from)))
+            .sum()
+    }
+
     fn log_id_at(&self, index: u64) -> io::Result<Option<LogId>> {
         if let Some(purged) = self.purged.filter(|p| index <= p.index) {
             return Ok(Some(purged));
@@ -744,6 +755,20 @@ mod tests {
         let last = log.last();
         drop(log);
         assert_eq!(open(dir.path()).unwrap().last(), last);
+    }
+
+    #[test]
+    fn what_earlier_processes_appended_counts_towards_a_snapshot() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = open(dir.path()).unwrap();
+        append(&log, 0..30);
+        let bytes = |from| (position(&log, 30) - position(&log, from)) as u64;
+        let all = bytes(0);
+        assert_eq!(log.inner.lock().bytes_behind(Some(id(29))), 0);
+        let behind = log.inner.lock().bytes_behind(Some(id(19)));
+        assert_eq!(behind, bytes(20));
+        drop(log);
+        assert_eq!(open(dir.path()).unwrap().status().appended.load(Ordering::Relaxed), all);
     }
 
     #[test]
