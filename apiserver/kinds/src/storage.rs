@@ -6,7 +6,7 @@ use api::At;
 use api::names;
 use serde_json::{Value, json};
 use terms::enums::values;
-use terms::field::{Errors, Field, default, default_zero, ensure, list, same, text};
+use terms::field::{Errors, Field, IMMUTABLE, default, default_zero, ensure, list, same, text};
 use terms::meta;
 use terms::rules::SimpleRules;
 use terms::strategy::remove;
@@ -338,6 +338,11 @@ pub static CAPACITY: SimpleRules = SimpleRules {
     validate_update: |root, old, errors| {
         for name in ["nodeTopology", "storageClassName"] {
             root.get(name).immutable(errors, &old[name]);
+        }
+        // An empty selector is for all nodes, a missing one for none.
+        let (topology, before) = (root.get("nodeTopology"), &old["nodeTopology"]);
+        if same(topology.value, before) && topology.exists() == before.is_null() {
+            topology.invalid(errors, IMMUTABLE);
         }
     },
     columns: &[

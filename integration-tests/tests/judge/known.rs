@@ -100,11 +100,6 @@ const KNOWN: &[(&str, &str, &str)] = &[
         "body.metadata",
         "an answer has the metadata of its question",
     ),
-    (
-        "/nodes",
-        "body.metadata.managedFields[0].fieldsV1.f:spec.f:configSource",
-        "upstream notes fields that it drops",
-    ),
     ("/csinodes", "body.metadata.managedFields", "an empty list is none"),
     ("/version", "body.", "another product in another version"),
     (
@@ -236,6 +231,13 @@ pub fn reason(call: &Call, difference: &Difference) -> Option<&'static str> {
     }
     if sent["metadata"].get("generation").is_some() && difference.path.ends_with("metadata.generation") {
         return Some("a client does not choose the generation");
+    }
+    if ["f:configSource", "f:dataSourceRef"]
+        .iter()
+        .any(|field| difference.path.ends_with(field))
+        && difference.ours.is_null()
+    {
+        return Some("upstream notes fields that it drops");
     }
     let begins = |value: &Value, start: &str| value.as_str().is_some_and(|text| text.starts_with(start));
     if begins(&difference.ours, "RBAC: allowed by") && begins(&difference.theirs, "RBAC: allowed by") {
