@@ -180,13 +180,23 @@ async fn write(node: &Node, batch: Bytes, deadline: Instant) -> Result<Option<Ve
             false => Err(StoreError::Unavailable(e.to_string())),
         };
     }
-    let _writing = node.writing.lock().await;
+    let writing = node.writing.lock().await;
     if node.leader() != Leader::Here {
         // Leadership was handed over while this waited.
         return Ok(None);
     }
     let term = node.server.borrow().vote.leader_id;
-    match tokio::time::timeout_at(deadline, node.raft.client_write(Batch(batch))).await {
+    let written = async {
+        let mut written = std::pin::pin!(node.raft.client_write(Batch(batch)));
+        tokio::select! {
+            biased;
+            answer = &mut written => return answer,
+            // openraft never answers for an entry that a snapshot replaces. That must not hold up this member's next leadership.
+            _ = node.wait_until(|leader| *leader != Leader::Here) => drop(writing),
+        }
+        written.await
+    };
+    match tokio::time::timeout_at(deadline, written).await {
         Err(_) => Err(unknown("no majority answered in time")),
         Ok(Ok(response)) => Ok(Some(response.data.0)),
         Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => {
