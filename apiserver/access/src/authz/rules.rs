@@ -370,7 +370,7 @@ mod tests {
             text,
             [
                 r#"{APIGroups:[""], Resources:["configmaps"], Verbs:["update"]}"#,
-                r#"{APIGroups:[""], Resources:["pods"], Verbs:["delete" "watch"]}"#
+                r#"{APIGroups:[""], Resources:["pods"], Verbs:["watch" "delete"]}"#
             ]
         );
     }
