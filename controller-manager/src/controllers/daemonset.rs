@@ -383,7 +383,11 @@ pub fn start(setup: &mut Setup) {
         };
         let sets = sets.list();
         // What waits for a node that is gone waits for ever.
-        let concerned = sets.iter().filter(|set| is_gone || concerns(node, set, has_pod(set)));
+        // And one that is back before its pod was collected counts again.
+        let is_counted_anew = |set: &DaemonSet| is_gone || event.previous().is_none() && has_pod(set);
+        let concerned = sets
+            .iter()
+            .filter(|set| is_counted_anew(set) || concerns(node, set, has_pod(set)));
         concerned.for_each(|set| waking.add(set.key()));
     });
     let (waking, owners) = (queue.clone(), setup.informers.daemon_sets.late());
