@@ -342,7 +342,7 @@ pub static CAPACITY: SimpleRules = SimpleRules {
         // An empty selector is for all nodes, a missing one for none.
         let (topology, before) = (root.get("nodeTopology"), &old["nodeTopology"]);
         if same(topology.value, before) && topology.exists() == before.is_null() {
-            topology.invalid(errors, IMMUTABLE);
+            topology.invalid_as(errors, topology.value.clone(), IMMUTABLE);
         }
     },
     columns: &[
