@@ -63,6 +63,15 @@ where
     })
 }
 
+/// Waits for a client's first bytes, and a little longer when the gateway closes: they may be on their way.
+pub async fn with_notice<T>(closing: &Shutdown, hearing: impl Future<Output = T>) -> Option<T> {
+    let mut hearing = pin!(hearing);
+    match closing.run_until(&mut hearing).await {
+        None => timeout(NOTICE, hearing).await.ok(),
+        heard => heard,
+    }
+}
+
 /// Has hyper speak. Gives the connection back when it has been quiet, and nothing when it has ended.
 async fn speak<S, F>(
     lent: Box<Lent<S>>,
@@ -169,7 +178,7 @@ struct Lent<S> {
 impl<S: AsyncStream> Lent<S> {
     /// Whether the client says more in time.
     async fn wait(&mut self, closing: &Shutdown, until: Instant) -> io::Result<bool> {
-        let mut more = pin!(poll_fn(|cx| {
+        let more = poll_fn(|cx| {
             if self.unread.is_empty() {
                 let mut room = [0; 1024];
                 let mut first = ReadBuf::new(&mut room);
@@ -177,12 +186,9 @@ impl<S: AsyncStream> Lent<S> {
                 self.unread = Bytes::copy_from_slice(first.filled());
             }
             Poll::Ready(Ok(!self.unread.is_empty()))
-        }));
-        let heard = closing.run_until(timeout_at(until, &mut more)).await;
-        match heard {
-            Some(heard) => heard.unwrap_or(Ok(false)),
-            None => timeout(NOTICE, more).await.unwrap_or(Ok(false)),
-        }
+        });
+        let heard = with_notice(closing, timeout_at(until, more)).await;
+        heard.and_then(Result::ok).unwrap_or(Ok(false))
     }
 }
 

@@ -350,7 +350,10 @@ impl Entrance {
         };
         if !door.is_tls() {
             drop(plan);
-            let Some(Some(speaks)) = self.closing.run_until(http::hear(&stream)).await.transpose()? else {
+            let Some(Some(speaks)) = idle::with_notice(&self.closing, http::hear(&stream))
+                .await
+                .transpose()?
+            else {
                 return Ok(nothing());
             };
             return Ok(http::serve(stream, speaks, visit, None, &self.proxy, &self.closing));
