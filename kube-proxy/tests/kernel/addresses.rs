@@ -139,12 +139,17 @@ fn a_client_finds_the_node_that_answers_and_follows_when_it_changes() {
             std::thread::sleep(Duration::from_millis(50));
         }
     }
-    let heard = one.link.claims();
+    let mut heard = one.link.claims();
     for address in ADDRESSES {
-        assert!(
-            heard.contains_key(&address.parse().unwrap()),
-            "the one before hears of it: {heard:?}"
-        );
+        // The client may have heard it first.
+        while !heard.contains_key(&address.parse().unwrap()) {
+            assert!(
+                begun.elapsed() < Duration::from_secs(30),
+                "the one before hears of it: {heard:?}"
+            );
+            std::thread::sleep(Duration::from_millis(50));
+            heard.extend(one.link.claims());
+        }
     }
 
     one.hold(&[]);
