@@ -217,8 +217,7 @@ fn no_request(text: &str) -> Option<String> {
     let Ok((_, request)) = X509CertificationRequest::from_der(&block.contents) else {
         return Some("asn1: structure error: malformed certificate request".to_owned());
     };
-    request
-        .verify_signature()
+    csr::verify(&request)
         .err()
         .map(|_| "x509: signature verification failed".to_owned())
 }
