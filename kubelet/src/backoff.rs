@@ -1,46 +1,48 @@
 //! Exponential back-off between attempts of one thing: 10 s, doubling to 5 min, forgotten after 10 min of peace. Pure: time comes in by argument.
 
+use daemon::backoff::Pauses;
 use jiff::{SignedDuration, Timestamp};
+use std::time::Duration;
 
-const FIRST: SignedDuration = SignedDuration::from_secs(10);
-const MAX: SignedDuration = SignedDuration::from_secs(300);
+const WAITS: Pauses = Pauses::new(Duration::from_secs(10), Duration::from_secs(300));
+const PEACE: SignedDuration = SignedDuration::from_secs(600);
 
 /// The back-off of one container or image.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Backoff {
-    state: Option<(SignedDuration, Timestamp)>,
+    /// How many failures in a row, and the time of the last.
+    state: Option<(u32, Timestamp)>,
 }
 
 impl Backoff {
     /// Records a failure at `at`: the wait from then is doubled.
     pub fn failed(&mut self, at: Timestamp) {
-        let wait = match self.state {
-            Some((wait, _)) if !self.is_expired(at) => (wait * 2).min(MAX),
-            _ => FIRST,
+        let failures = match self.state {
+            Some((failures, _)) if !self.is_expired(at) => failures.saturating_add(1),
+            _ => 1,
         };
-        self.state = Some((wait, at));
+        self.state = Some((failures, at));
     }
 
     /// How long to wait after a failure, now.
     pub fn wait(&self) -> Option<SignedDuration> {
-        self.state.map(|(wait, _)| wait)
+        WAITS.after(self.state?.0).try_into().ok()
     }
 
     /// Until when to wait after the last recorded failure.
     pub fn until(&self) -> Option<Timestamp> {
-        self.state.and_then(|(wait, at)| at.checked_add(wait).ok())
+        self.state?.1.checked_add(self.wait()?).ok()
     }
 
     /// Until when to wait when the thing ended at `ended` and nothing was recorded since.
     pub fn until_after(&self, ended: Timestamp) -> Option<Timestamp> {
-        self.state
-            .filter(|_| !self.is_expired(ended))
-            .and_then(|(wait, _)| ended.checked_add(wait).ok())
+        let wait = self.wait().filter(|_| !self.is_expired(ended))?;
+        ended.checked_add(wait).ok()
     }
 
     /// Whether there was peace for so long that the next failure counts as the first.
     pub fn is_expired(&self, now: Timestamp) -> bool {
-        self.state.is_none_or(|(_, at)| now.duration_since(at) > MAX * 2)
+        self.state.is_none_or(|(_, at)| now.duration_since(at) > PEACE)
     }
 }
 
@@ -61,6 +63,6 @@ mod tests {
         assert_eq!(waits, [10, 20, 40, 80, 160, 300, 300]);
         assert!(!backoff.is_expired(now));
         backoff.failed(now + SignedDuration::from_secs(601));
-        assert_eq!(backoff.wait(), Some(FIRST));
+        assert_eq!(backoff.wait(), Some(SignedDuration::from_secs(10)));
     }
 }

@@ -13,7 +13,7 @@ use kube_scheduler::cycle::Placer;
 use kube_scheduler::placers::Placers;
 use kube_scheduler::pod::PodInfo;
 use kube_scheduler::profile::Profile;
-use kube_scheduler::queue::{Backoff, Queue, Queued};
+use kube_scheduler::queue::{BACKOFF, Queue, Queued};
 use kube_scheduler::scheduler::{Decision, Input, Scheduler};
 use serde_json::{Value, json};
 
@@ -130,7 +130,7 @@ struct Trial(Scheduler);
 impl Trial {
     fn new(nodes: usize) -> Self {
         let placers = Placers::new(vec![("default-scheduler".into(), Placer::new(Profile::default(), 0))]);
-        let queue = Queue::new(Backoff::default());
+        let queue = Queue::new(BACKOFF);
         let mut trial = Self(Scheduler::new(placers, queue));
         for number in 0..nodes {
             trial.hear(Input::Node(Event::Added(node(number))));

@@ -3,13 +3,13 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use daemon::backoff::Pauses;
 use daemon::cli::{LogOptions, ServingOptions, WithoutEffect};
 use daemon::config::{ConfigError, load_with};
 use serde::Deserialize;
 
 use crate::extender;
 use crate::profile::{self, Settings};
-use crate::queue::Backoff;
 
 /// Of the configuration file, and of the arguments of plugins in it.
 pub const API_VERSION: &str = "kubescheduler.config.k8s.io/v1";
@@ -132,7 +132,7 @@ pub struct Config {
     /// Others that have a say.
     pub extenders: Vec<extender::Settings>,
     /// How long failed pods wait.
-    pub backoff: Backoff,
+    pub backoff: Pauses,
     /// Serving address and certificates.
     pub serving: ServingOptions,
 }
@@ -175,10 +175,10 @@ impl Config {
             lease: elect.then_some((election.resource_namespace, election.resource_name)),
             profiles,
             extenders,
-            backoff: Backoff {
-                initial: Duration::from_secs(file.pod_initial_backoff_seconds),
-                max: Duration::from_secs(file.pod_max_backoff_seconds),
-            },
+            backoff: Pauses::new(
+                Duration::from_secs(file.pod_initial_backoff_seconds),
+                Duration::from_secs(file.pod_max_backoff_seconds),
+            ),
             serving: flags.serving.clone(),
         })
     }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::ObjectKey;
+use daemon::backoff::Pauses;
 use tokio::time::Instant;
 
 use crate::hints::{Hint, Rejecters};
@@ -16,31 +17,8 @@ use crate::pod::PodInfo;
 /// A rejected pod is tried again after this long even if nothing seems to have changed (upstream's value).
 pub const LONGEST_WAIT: Duration = Duration::from_secs(300);
 
-/// How long failed pods wait.
-#[derive(Clone, Copy, Debug)]
-pub struct Backoff {
-    /// After the first failure.
-    pub initial: Duration,
-    /// At most.
-    pub max: Duration,
-}
-
-impl Default for Backoff {
-    fn default() -> Self {
-        Self {
-            initial: Duration::from_secs(1),
-            max: Duration::from_secs(10),
-        }
-    }
-}
-
-impl Backoff {
-    fn after(self, attempts: u32) -> Duration {
-        self.initial
-            .saturating_mul(1 << attempts.saturating_sub(1).min(16))
-            .min(self.max)
-    }
-}
+/// How long failed pods wait unless the configuration says otherwise.
+pub const BACKOFF: Pauses = Pauses::new(Duration::from_secs(1), Duration::from_secs(10));
 
 /// A pod in the queue, or taken out of it to be tried.
 #[derive(Clone, Debug)]
@@ -91,7 +69,7 @@ struct Waiting {
 /// See the module.
 #[derive(Debug)]
 pub struct Queue {
-    backoff: Backoff,
+    backoff: Pauses,
     pods: HashMap<ObjectKey, Waiting>,
     /// By priority, then age.
     active: BTreeMap<(Reverse<i32>, u64), ObjectKey>,
@@ -119,7 +97,7 @@ pub struct Depth {
 
 impl Queue {
     /// An empty queue.
-    pub fn new(backoff: Backoff) -> Self {
+    pub fn new(backoff: Pauses) -> Self {
         Self {
             backoff,
             pods: HashMap::new(),
@@ -358,7 +336,7 @@ mod tests {
     use crate::testing::pod;
 
     fn queue() -> (Queue, Instant) {
-        (Queue::new(Backoff::default()), Instant::now())
+        (Queue::new(BACKOFF), Instant::now())
     }
 
     fn popped(queue: &mut Queue, now: Instant) -> Option<String> {
@@ -435,15 +413,6 @@ mod tests {
             queue.resume();
             assert_eq!(popped(&mut queue, now).as_deref(), expected);
         }
-    }
-
-    #[test]
-    fn backoff_doubles_up_to_its_limit() {
-        let backoff = Backoff::default();
-        let seconds: Vec<u64> = [1, 2, 3, 4, 5, 90]
-            .map(|attempts| backoff.after(attempts).as_secs())
-            .into();
-        assert_eq!(seconds, [1, 2, 4, 8, 10, 10]);
     }
 
     #[test]

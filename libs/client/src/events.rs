@@ -12,6 +12,7 @@ use std::time::Duration;
 use api::core::v1::{Event, EventSource, ObjectReference};
 use api::meta::{MicroTime, ObjectMeta, Time};
 use api::{Metadata, Object};
+use daemon::backoff::Backoff;
 use jiff::Timestamp;
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -170,14 +171,11 @@ impl Writer {
 
     /// An API server that is away for a while does not cost the event; one that refuses does.
     async fn record(&mut self, write: Write, occurrence: &Occurrence) {
-        let mut pause = Duration::from_millis(200);
+        let mut backoff = Backoff::new(Duration::from_millis(200), LONGEST_PAUSE);
         for attempt in 1..=TRIES {
             match self.write(&write, occurrence).await {
                 Ok(()) => return,
-                Err(error) if error.is_transport() && attempt < TRIES => {
-                    tokio::time::sleep(pause).await;
-                    pause = (pause * 2).min(LONGEST_PAUSE);
-                }
+                Err(error) if error.is_transport() && attempt < TRIES => tokio::time::sleep(backoff.pause()).await,
                 Err(error) => {
                     let (Write::Create { name } | Write::Count { name, .. }) = &write;
                     self.correlator.forget(name);

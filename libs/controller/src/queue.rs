@@ -10,6 +10,7 @@ use std::hash::Hash;
 use std::sync::Arc;
 use std::time::Duration;
 
+use daemon::backoff::Pauses;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -202,11 +203,8 @@ impl<K: Clone + Eq + Hash + Ord> State<K> {
 
     fn fail(&mut self, key: &K) -> Duration {
         let failures = self.failures.entry(key.clone()).or_insert(0);
-        let delay = 2u32
-            .checked_pow(*failures)
-            .and_then(|factor| BACK_OFF_BASE.checked_mul(factor));
         *failures = failures.saturating_add(1);
-        delay.unwrap_or(BACK_OFF_LIMIT).min(BACK_OFF_LIMIT)
+        Pauses::new(BACK_OFF_BASE, BACK_OFF_LIMIT).after(*failures)
     }
 
     /// Moves the keys whose time has come; returns how many became dirty.

@@ -3,22 +3,39 @@
 
 use std::time::Duration;
 
-/// Pauses that grow.
-#[derive(Clone, Debug)]
-pub struct Backoff {
+/// The pauses themselves, for whoever counts failures and must wait exactly as long as Kubernetes does.
+#[derive(Clone, Copy, Debug)]
+pub struct Pauses {
     first: Duration,
     last: Duration,
-    next: Duration,
+}
+
+impl Pauses {
+    /// The first pause, and the longest.
+    pub const fn new(first: Duration, last: Duration) -> Self {
+        Self { first, last }
+    }
+
+    /// The pause after so many failures in a row.
+    pub fn after(self, failures: u32) -> Duration {
+        let factor = 2_u32.saturating_pow(failures.saturating_sub(1));
+        self.first.saturating_mul(factor).min(self.last).max(self.first)
+    }
+}
+
+/// Pauses that grow with each failure, scattered.
+#[derive(Clone, Debug)]
+pub struct Backoff {
+    pauses: Pauses,
+    failures: u32,
 }
 
 impl Backoff {
     /// The first pause, and the longest.
     pub fn new(first: Duration, last: Duration) -> Self {
-        let last = last.max(first);
         Self {
-            first,
-            last,
-            next: first,
+            pauses: Pauses::new(first, last),
+            failures: 0,
         }
     }
 
@@ -29,25 +46,31 @@ impl Backoff {
 
     /// `chance` is from 0 to 1: between four fifths and six fifths of the pause.
     fn scattered(&mut self, chance: f64) -> Duration {
-        let pause = self.next;
-        self.next = pause.saturating_mul(2).min(self.last);
-        pause.mul_f64(0.8 + 0.4 * chance)
+        self.failures = self.failures.saturating_add(1);
+        self.pauses.after(self.failures).mul_f64(0.8 + 0.4 * chance)
     }
 
     /// Whether the pauses have stopped growing: nothing has worked for a while.
     pub fn is_at_its_longest(&self) -> bool {
-        self.next == self.last
+        self.pauses.after(self.failures.saturating_add(1)) >= self.pauses.last
     }
 
     /// It went well: the next failure is a first one.
     pub fn reset(&mut self) {
-        self.next = self.first;
+        self.failures = 0;
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn pauses_go_by_the_number_of_failures() {
+        let pauses = Pauses::new(Duration::from_secs(1), Duration::from_secs(10));
+        let seconds = [1, 2, 3, 4, 5, 90, u32::MAX].map(|failures| pauses.after(failures).as_secs());
+        assert_eq!(seconds, [1, 2, 4, 8, 10, 10, 10]);
+    }
 
     #[test]
     fn pauses_double_up_to_the_longest_and_are_scattered() {

@@ -5,12 +5,12 @@ use api::meta::LabelSelector;
 use super::*;
 use crate::cycle::Placer;
 use crate::profile::Profile;
-use crate::queue::Backoff;
+use crate::queue::BACKOFF;
 use crate::testing::{node, pod};
 
 fn scheduler() -> (Scheduler, Instant) {
     let placers = Placers::new(vec![("default-scheduler".into(), Placer::new(Profile::default(), 0))]);
-    (Scheduler::new(placers, Queue::new(Backoff::default())), Instant::now())
+    (Scheduler::new(placers, Queue::new(BACKOFF)), Instant::now())
 }
 
 fn add(name: &str, cpu: &str) -> Input {

@@ -22,7 +22,7 @@ use crate::placers::Placers;
 use crate::pod::{DISRUPTION_TARGET, PREEMPTION, PodInfo};
 use crate::preemption::{self, Budgets, Preemption};
 use crate::profile::Profile;
-use crate::queue::{Backoff, LONGEST_WAIT, Queue};
+use crate::queue::{BACKOFF, LONGEST_WAIT, Queue};
 use crate::testing::{fitting, node, pod};
 
 use server::{Backup, Server};
@@ -61,7 +61,7 @@ struct Simulation {
 
 fn scheduler(now: Instant) -> Scheduler {
     let placers = Placers::new(vec![("default-scheduler".into(), Placer::new(Profile::default(), 0))]);
-    let mut scheduler = Scheduler::new(placers, Queue::new(Backoff::default()));
+    let mut scheduler = Scheduler::new(placers, Queue::new(BACKOFF));
     for input in claims() {
         scheduler.hear(input, now);
     }
