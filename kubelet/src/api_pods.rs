@@ -1,10 +1,11 @@
 //! The pods that the API server has for this node: followed from when the node is known there. While it is silent those go on that were here before.
 
 use crate::gc::Collector;
+use crate::manifests::mirrors::Mirrors;
+use crate::pods::Pods;
 use crate::pods::source::{from_api, is_mirror};
-use crate::pods::{Context, Pods};
 use crate::remembered::Remembered;
-use crate::volumes::folders;
+use crate::volumes::{Volumes, folders};
 use api::Object as _;
 use api::core::v1::{Node, Pod, Service};
 use client::{Cache, Client, Event, Informer, ListParams};
@@ -26,8 +27,12 @@ pub struct ApiPods {
     pub known: watch::Receiver<Arc<Node>>,
     /// All pods.
     pub pods: Arc<Pods>,
-    /// What they share.
-    pub context: Arc<Context>,
+    /// The node's name.
+    pub node: String,
+    /// Shows static pods in the API.
+    pub mirrors: Arc<Mirrors>,
+    /// Knows which of the node's volumes are in use.
+    pub volumes: Arc<Volumes>,
     /// Clears away, once all pods are known.
     pub collector: Arc<Collector>,
     /// Ends it.
@@ -57,17 +62,11 @@ impl ApiPods {
                 return;
             }
         }
-        let (context, stop) = (self.context, self.shutdown.token());
-        let cache = follow_pods(&self.client, &self.pods, &context, &self.remembered, &self.shutdown);
+        let (cache, stop) = (self.follow_pods(), self.shutdown.token());
         if !self.is_ready {
             daemon::notify::ready(&self.shutdown);
         }
-        let looking_after = folders::look_after(
-            self.client.clone(),
-            context.node.name.clone(),
-            context.clone(),
-            self.shutdown.clone(),
-        );
+        let looking_after = folders::look_after(self.client.clone(), self.node, self.volumes, self.shutdown.clone());
         tasks::vital("the node's volumes", looking_after);
         cache.synced().await;
         let is_there = |pod: &Pod| cache.get(&pod.key()).is_some_and(|known| known.uid() == pod.uid());
@@ -75,11 +74,29 @@ impl ApiPods {
             self.pods.gone(pod);
         }
         self.remembered.keep::<Pod>(|key| cache.get(key).is_some());
-        let mirrors = context.mirrors.clone();
         tokio::join!(
-            mirrors.run(self.client, self.known, stop.clone()),
-            self.collector.run(self.pods, context, stop)
+            self.mirrors.run(self.client, self.known, stop.clone()),
+            self.collector.run(stop)
         );
+    }
+
+    fn follow_pods(&self) -> Cache<Pod> {
+        let (pods, mirrors, remembered) = (self.pods.clone(), self.mirrors.clone(), self.remembered.clone());
+        let params = ListParams::default().fields(&format!("spec.nodeName={}", self.node));
+        Informer::<Pod>::new(&self.client, &params)
+            .on_event(move |event| match event {
+                Event::Deleted(pod) if is_mirror(pod) => mirrors.gone(pod),
+                event if is_mirror(event.object()) => mirrors.seen(event.object().clone()),
+                event => {
+                    let pod = event.object();
+                    match event {
+                        Event::Deleted(_) => remembered.forget::<Pod>(&pod.key()),
+                        _ => remembered.note(&pod.key(), Some(pod.as_ref())),
+                    }
+                    hear(&pods, event);
+                }
+            })
+            .start(&self.shutdown)
     }
 }
 
@@ -94,31 +111,6 @@ fn go_on(remembered: &Remembered, pods: &Arc<Pods>) -> Vec<Arc<Pod>> {
     }
     earlier.iter().for_each(|pod| pods.update(from_api(pod)));
     earlier
-}
-
-fn follow_pods(
-    client: &Client,
-    pods: &Arc<Pods>,
-    context: &Context,
-    remembered: &Arc<Remembered>,
-    shutdown: &Shutdown,
-) -> Cache<Pod> {
-    let (pods, mirrors, remembered) = (pods.clone(), context.mirrors.clone(), remembered.clone());
-    let params = ListParams::default().fields(&format!("spec.nodeName={}", context.node.name));
-    Informer::<Pod>::new(client, &params)
-        .on_event(move |event| match event {
-            Event::Deleted(pod) if is_mirror(pod) => mirrors.gone(pod),
-            event if is_mirror(event.object()) => mirrors.seen(event.object().clone()),
-            event => {
-                let pod = event.object();
-                match event {
-                    Event::Deleted(_) => remembered.forget::<Pod>(&pod.key()),
-                    _ => remembered.note(&pod.key(), Some(pod.as_ref())),
-                }
-                hear(&pods, event);
-            }
-        })
-        .start(shutdown)
 }
 
 fn hear(pods: &Arc<Pods>, event: &Event<Pod>) {

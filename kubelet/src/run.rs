@@ -8,16 +8,17 @@ use crate::config::Settings;
 use crate::devices::cdi::Registry;
 use crate::devices::{Devices, monitoring};
 use crate::eviction;
-use crate::figures::disk;
+use crate::figures::Meter;
+use crate::figures::disk::Disks;
 use crate::files::{DnsSettings, ResolvConf};
-use crate::gc::Collector;
+use crate::gc::{Collector, Places};
 use crate::logs::rotate;
 use crate::manifests::{Manifests, mirrors::Mirrors};
 use crate::metrics::Metrics;
 use crate::node::{facts::Machine, lease, report::Reporter};
 use crate::pods::admit::sysctls;
 use crate::pods::statuses::StatusWriter;
-use crate::pods::{Context, EMPTY_FOLDER, NodeFacts, Pods};
+use crate::pods::{Admission, Admitted, EMPTY_FOLDER, Equipment, NodeFacts, Pods, Roster};
 use crate::remembered::Remembered;
 use crate::runtime::cgroups::{Cgroups, Version};
 use crate::runtime::features::Features;
@@ -25,7 +26,8 @@ use crate::runtime::images::Images;
 use crate::runtime::relist::Relist;
 use crate::runtime::security::Seccomp;
 use crate::runtime::{Runtime, driver, events, node_limit, thermal};
-use crate::server::{Server, certificate, health};
+use crate::server::{NodeService, certificate, health};
+use crate::streams::Containers;
 use crate::volumes::Volumes;
 use crate::volumes::csi::{self, drivers};
 use crate::{pause, server};
@@ -153,68 +155,74 @@ async fn serve_until(settings: Settings, listener: std::net::TcpListener, shutdo
         (_, Some(count)) => count,
         (false, None) => PARALLEL_PULLS,
     };
-    let context = Arc::new(Context {
-        images: Images::new(runtime.clone(), pulls, &settings.root),
-        volumes: Arc::new(Volumes::new(&settings.root, cluster.clone(), metrics.clone())),
-        cgroups,
-        devices: devices.clone(),
-        claims: Arc::new(Claims::new(&settings.root)),
-        cdi: Registry::default(),
-        cluster,
-        mirrors: Mirrors::new(statuses.clone()),
-        statuses,
-        metrics: metrics.clone(),
-        node: facts(&settings, &machine),
-        network_ready,
-        features,
-        pressures,
-        ends,
-        disks: Default::default(),
-        rates: Default::default(),
-        admitted: parking_lot::Mutex::default(),
-        weight: Default::default(),
-        pods: Default::default(),
-        stop: stop.clone(),
+    let node = Arc::new(facts(&settings, &machine));
+    let images = Images::new(runtime.clone(), pulls, &settings.root);
+    let volumes = Arc::new(Volumes::new(&settings.root, cluster.clone(), metrics.clone()));
+    let claims = Arc::new(Claims::new(&settings.root));
+    let mirrors = Mirrors::new(statuses.clone());
+    let (roster, admitted) = (Roster::new(metrics.clone()), Admitted::new(cgroups.clone()));
+    let equipment = Equipment {
         runtime: runtime.clone(),
+        images: images.clone(),
+        volumes: volumes.clone(),
+        devices: devices.clone(),
+        claims: claims.clone(),
+        cdi: Registry::default(),
+        cgroups: cgroups.clone(),
+        cluster: cluster.clone(),
+        statuses: statuses.clone(),
+        mirrors: mirrors.clone(),
+        metrics: metrics.clone(),
+        node: node.clone(),
+        network_ready,
+        admission: Admission {
+            admitted: admitted.clone(),
+            roster: roster.clone(),
+            devices: devices.clone(),
+            cluster: cluster.clone(),
+            node: node.clone(),
+            features,
+            pressures,
+            ends,
+        },
+    };
+    let pods = Pods::new(roster.clone(), Arc::new(equipment), stop.clone());
+    let meter = Arc::new(Meter {
+        runtime: runtime.clone(),
+        cgroups: cgroups.clone(),
+        root: settings.root.clone(),
+        admitted: admitted.clone(),
+        disks: Disks::new(volumes.clone(), node.log_root.clone()),
+        rates: Default::default(),
     });
+    let places = Places {
+        runtime: runtime.clone(),
+        volumes: volumes.clone(),
+        devices: devices.clone(),
+        claims: claims.clone(),
+        cgroups,
+        cluster: cluster.clone(),
+        log_root: node.log_root.clone(),
+    };
+    let collector = Collector::new(roster.clone(), places, settings.images(), images, metrics.clone());
+
     tasks::vital("drivers", {
-        let (context, stop) = (context.clone(), stop.clone());
+        let (volumes, cluster, devices, stop) = (volumes.clone(), cluster.clone(), devices.clone(), stop.clone());
         async move {
-            let drivers = &context.volumes.csi().drivers;
+            let drivers = &volumes.csi().drivers;
             drivers
-                .follow(
-                    &registry,
-                    context.cluster.as_ref(),
-                    (&context.claims, &context.devices),
-                    stop,
-                )
+                .follow(&registry, cluster.as_ref(), (&claims, &devices), stop)
                 .await;
         }
     });
-    tasks::vital("device plugins", {
-        let stop = stop.clone();
-        async move {
-            if let Err(error) = devices.serve(stop).await {
-                tracing::error!(%error, "device plugins cannot make themselves known");
-            }
-        }
-    });
-    tasks::vital("figures of devices", {
-        let (context, stop) = (context.clone(), stop.clone());
-        async move {
-            if let Err(error) = monitoring::serve(context, stop).await {
-                tracing::error!(%error, "agents cannot ask who has which devices");
-            }
-        }
-    });
-    let pods = Pods::new(context.clone());
+    serve_devices(&settings.root, &devices, &admitted, &stop);
     tasks::vital(
         "runtime events",
         events::follow(runtime.clone(), relist.wake(), stop.clone()),
     );
     tasks::vital("relist", {
         let (pods, runtime, metrics, relist, stop) = (
-            pods.clone(),
+            roster.clone(),
             runtime.clone(),
             metrics.clone(),
             relist.clone(),
@@ -223,22 +231,25 @@ async fn serve_until(settings: Settings, listener: std::net::TcpListener, shutdo
         async move { relist.run(runtime, metrics, move |uid| pods.wake(uid), stop).await }
     });
     if let Ok(period) = Duration::try_from(settings.file.volume_stats_agg_period) {
-        tasks::vital("sizes of volumes", disk::run(context.clone(), period, stop.clone()));
+        tasks::vital(
+            "sizes of volumes",
+            meter.disks.clone().run(admitted.clone(), period, stop.clone()),
+        );
     }
     let policy = rotate::Policy {
         max_size: settings.log_max_size()?,
         max_files: settings.file.container_log_max_files as usize,
     };
-    tasks::vital("log rotation", rotate::run(runtime, policy, stop.clone()));
-    let collector = Collector::new(settings.images());
-    tasks::vital("images", {
-        let (collector, context, stop) = (collector.clone(), context.clone(), stop.clone());
-        async move { collector.keep_images(context, stop).await }
-    });
+    tasks::vital("log rotation", rotate::run(runtime.clone(), policy, stop.clone()));
+    tasks::vital("images", collector.clone().keep_images(stop.clone()));
     let manager = eviction::Manager {
         policy: settings.eviction.clone(),
-        context: context.clone(),
-        pods: pods.clone(),
+        pods_memory: node.pods_memory,
+        pods: roster.clone(),
+        admitted: admitted.clone(),
+        meter: meter.clone(),
+        cluster,
+        metrics: metrics.clone(),
         collector: collector.clone(),
         pressures: pressure_sender,
     };
@@ -247,8 +258,10 @@ async fn serve_until(settings: Settings, listener: std::net::TcpListener, shutdo
     if !periods.is_empty() {
         let manager = crate::shutdown::Manager {
             periods,
-            pods: pods.clone(),
-            context: context.clone(),
+            pods: roster.clone(),
+            admitted,
+            statuses,
+            metrics: metrics.clone(),
             ends: end_sender,
         };
         tasks::vital("shutdown", manager.run(crate::shutdown::Place::default()));
@@ -257,11 +270,7 @@ async fn serve_until(settings: Settings, listener: std::net::TcpListener, shutdo
         let remote = settings.remote_pods.clone();
         let of_url = remote.as_ref().map(|remote| remote.file.as_path());
         let manifests = Manifests::new(settings.static_pods(), of_url, &settings.node_name);
-        let (pods, mirrors, period) = (
-            pods.clone(),
-            context.mirrors.clone(),
-            settings.file.file_check_frequency,
-        );
+        let (pods, mirrors, period) = (pods.clone(), mirrors.clone(), settings.file.file_check_frequency);
         tasks::vital("static pods", manifests.run(pods, mirrors, period, stop.clone()));
         if let Some(remote) = remote {
             tasks::vital(
@@ -277,8 +286,10 @@ async fn serve_until(settings: Settings, listener: std::net::TcpListener, shutdo
             client: client.clone(),
             services,
             known,
-            pods: pods.clone(),
-            context: context.clone(),
+            pods,
+            node: settings.node_name.clone(),
+            mirrors,
+            volumes: volumes.clone(),
             collector,
             shutdown: shutdown.clone(),
             is_ready: settings.has_own_pods(),
@@ -286,14 +297,42 @@ async fn serve_until(settings: Settings, listener: std::net::TcpListener, shutdo
         };
         api_pods.follow()
     });
-    let server = Server {
+    let service = NodeService {
+        name: settings.node_name.clone(),
+        containers: Containers {
+            pods: roster,
+            runtime,
+            stop,
+        },
+        meter,
+        volumes,
+        metrics,
         admin,
         own_certificate,
-        pods,
-        context,
+        config: settings.file.shown(),
     };
-    server::serve(listener, server, &settings.file, shutdown).await?;
+    server::serve(listener, service, shutdown).await?;
     writer.await.context("write the last statuses")
+}
+
+/// Opens the sockets of device plugins, and of agents that monitor devices.
+fn serve_devices(root: &Path, devices: &Arc<Devices>, admitted: &Admitted, stop: &CancellationToken) {
+    tasks::vital("device plugins", {
+        let (devices, stop) = (devices.clone(), stop.clone());
+        async move {
+            if let Err(error) = devices.serve(stop).await {
+                tracing::error!(%error, "device plugins cannot make themselves known");
+            }
+        }
+    });
+    tasks::vital("figures of devices", {
+        let (root, admitted, devices, stop) = (root.to_owned(), admitted.clone(), devices.clone(), stop.clone());
+        async move {
+            if let Err(error) = monitoring::serve(&root, admitted, devices, stop).await {
+                tracing::error!(%error, "agents cannot ask who has which devices");
+            }
+        }
+    });
 }
 
 /// Makes the node known to the API server, and keeps it known.

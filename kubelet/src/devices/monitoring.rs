@@ -4,7 +4,7 @@
 use super::Devices;
 use super::wire::{Empty, Topology};
 use crate::plugin;
-use crate::pods::Context;
+use crate::pods::Admitted;
 use crate::runtime::resources::is_sidecar;
 use api::core::v1::Pod;
 use http::{Request, Response};
@@ -168,20 +168,23 @@ impl Devices {
 ///
 /// # Errors
 /// When there can be no socket.
-pub async fn serve(context: Arc<Context>, stop: CancellationToken) -> std::io::Result<()> {
-    let path = context.node.root.join(SOCKET);
+pub async fn serve(
+    root: &Path,
+    admitted: Admitted,
+    devices: Arc<Devices>,
+    stop: CancellationToken,
+) -> std::io::Result<()> {
+    let path = root.join(SOCKET);
     std::fs::create_dir_all(path.parent().unwrap_or(Path::new("/")))?;
     let listener = plugin::listen(&path)?;
     let answer = move |request| {
-        let context = context.clone();
-        async move { answer(request, &context).await }
+        let (pods, devices) = (admitted.list(), devices.clone());
+        async move { answer(request, &pods, &devices).await }
     };
     plugin::serve(listener, stop, answer).await
 }
 
-async fn answer(request: Request<Incoming>, context: &Context) -> Response<Body> {
-    let pods: Vec<Arc<Pod>> = context.admitted.lock().values().cloned().collect();
-    let devices = &context.devices;
+async fn answer(request: Request<Incoming>, pods: &[Arc<Pod>], devices: &Devices) -> Response<Body> {
     match request.uri().path() {
         call::LIST => {
             let pods = pods.iter().map(|pod| devices.resources(pod)).collect();
@@ -191,7 +194,7 @@ async fn answer(request: Request<Incoming>, context: &Context) -> Response<Body>
             let devices = devices.allocatable();
             unary(request, |Empty {}| Ok(Allocatable { devices })).await
         }
-        call::GET => unary(request, |asked| one(&pods, devices, &asked)).await,
+        call::GET => unary(request, |asked| one(pods, devices, &asked)).await,
         _ => Status::unimplemented("no such call").into_http(),
     }
 }

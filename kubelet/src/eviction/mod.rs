@@ -6,12 +6,13 @@ pub mod threshold;
 pub mod watch;
 
 use crate::clock::steady;
-use crate::cluster::EventKind;
+use crate::cluster::{Cluster, EventKind};
 use crate::figures::folder::Taken;
-use crate::figures::{self, Detail, Figures, cgroup, disk, machine};
+use crate::figures::{self, Detail, Figures, Meter, cgroup, machine};
 use crate::gc::Collector;
+use crate::metrics::Metrics;
 use crate::node::facts::Disk;
-use crate::pods::{Context, Eviction, Pods};
+use crate::pods::{Admitted, Eviction, Roster};
 use api::core::v1::Pod;
 use daemon::repeated::Repeated;
 use jiff::SignedDuration;
@@ -50,10 +51,18 @@ pub struct Policy {
 pub struct Manager {
     /// When and how.
     pub policy: Policy,
-    /// What pods share.
-    pub context: Arc<Context>,
+    /// What all pods together may have of the memory, if that is limited.
+    pub pods_memory: Option<u64>,
     /// The pods.
-    pub pods: Arc<Pods>,
+    pub pods: Arc<Roster>,
+    /// Those of them that take something.
+    pub admitted: Admitted,
+    /// Says what they take.
+    pub meter: Arc<Meter>,
+    /// Takes events.
+    pub cluster: Arc<dyn Cluster>,
+    /// Counts.
+    pub metrics: Arc<Metrics>,
     /// Clears away.
     pub collector: Arc<Collector>,
     /// Where the node's conditions are told.
@@ -108,18 +117,18 @@ impl Manager {
     }
 
     async fn find_images(&self) -> Option<Images> {
-        let answer = self.context.runtime.image_fs().await.ok()?;
+        let answer = self.meter.runtime.image_fs().await.ok()?;
         let place = PathBuf::from(&answer.image_filesystems.first()?.fs_id.as_ref()?.mountpoint);
         Some(Images {
-            is_dedicated: figures::is_apart(&place, &self.context.node.root),
+            is_dedicated: figures::is_apart(&place, &self.meter.root),
             place,
         })
     }
 
     async fn observe(&self, images: Option<&Images>) -> Observations {
-        let (cgroups, root) = (self.context.cgroups.clone(), self.context.node.root.clone());
+        let (cgroups, root) = (self.meter.cgroups.clone(), self.meter.root.clone());
         let images = images.map(|images| images.place.clone());
-        let pods_memory = self.context.node.pods_memory;
+        let pods_memory = self.pods_memory;
         let look = move || {
             let amount = |amount: u64| i64::try_from(amount).unwrap_or(i64::MAX);
             let observation = |available: u64, capacity: u64| Observation {
@@ -167,8 +176,7 @@ impl Manager {
     ) -> anyhow::Result<bool> {
         let signal = threshold.signal;
         let text = format!("Attempting to reclaim {}", signal.resource());
-        self.context
-            .cluster
+        self.cluster
             .node_event(EventKind::Warning, "EvictionThresholdMet", &text);
         let is_dedicated = images.is_some_and(|images| images.is_dedicated);
         let clears = match signal {
@@ -178,23 +186,23 @@ impl Manager {
         };
         if clears {
             // What cannot be cleared away is no reason to let the node run full.
-            if let Err(error) = self.collector.clear_all(&self.pods, &self.context).await {
+            if let Err(error) = self.collector.clear_all().await {
                 trouble.failed(&format!("{error:#}"));
             }
             if watch::is_resolved(&self.policy.thresholds, &self.observe(images).await) {
                 return Ok(false);
             }
         }
-        let pods: Vec<Arc<Pod>> = self.context.admitted.lock().values().cloned().collect();
+        let pods = self.admitted.list();
         if pods.is_empty() {
             return Ok(false);
         }
         if signal.pressure() == Pressure::Disk {
             for pod in &pods {
-                disk::look(&self.context, pod, SignedDuration::ZERO).await;
+                self.meter.disks.look(pod, SignedDuration::ZERO).await;
             }
         }
-        let figures = figures::look(&self.context, Detail::All).await?;
+        let figures = self.meter.look(Detail::All).await?;
         let uses: Vec<Option<Use>> = pods.iter().map(|pod| used(pod, &figures, is_dedicated)).collect();
         let candidates: Vec<Candidate<'_>> = pods
             .iter()
@@ -226,9 +234,9 @@ impl Manager {
     /// Ends a pod and waits until it has given back what it had.
     async fn evict(&self, pod: &Pod, message: String, threshold: &Threshold) {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-        self.context.cluster.event(pod, EventKind::Warning, "Evicted", &message);
+        self.cluster.event(pod, EventKind::Warning, "Evicted", &message);
         let signal = threshold.signal.as_str();
-        self.context.metrics.evictions.with_label_values(&[signal]).inc();
+        self.metrics.evictions.with_label_values(&[signal]).inc();
         let grace = match (threshold.is_hard(), self.policy.max_grace) {
             (true, _) => Some(AT_ONCE),
             (false, most) => Some(most).filter(|most| *most >= 0),
@@ -240,12 +248,10 @@ impl Manager {
             disrupts: true,
         };
         self.pods.evict(uid, eviction);
-        let gone = async {
-            while self.context.admitted.lock().contains_key(uid) {
-                tokio::time::sleep(POLL).await;
-            }
-        };
-        if tokio::time::timeout(CLEAN_UP, gone).await.is_err() {
+        if tokio::time::timeout(CLEAN_UP, self.admitted.left(&[uid]))
+            .await
+            .is_err()
+        {
             tracing::warn!(uid, "an evicted pod has not ended yet");
         }
     }

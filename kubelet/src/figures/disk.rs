@@ -3,10 +3,10 @@
 use super::folder::{self, Taken};
 use crate::clock::steady;
 use crate::node::facts::Disk as Space;
-use crate::pods::{Context, HOSTS_FILE, LAST_WORDS};
+use crate::pods::{Admitted, HOSTS_FILE, LAST_WORDS};
 use crate::runtime::sandbox::log_folder;
 use crate::volumes::source::Source;
-use crate::volumes::{Places, Usage};
+use crate::volumes::{Places, Usage, Volumes};
 use api::core::v1::Pod;
 use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
@@ -63,73 +63,87 @@ impl OnDisk {
     }
 }
 
-/// By the pod's uid.
-#[derive(Default)]
-pub struct Disks(Mutex<HashMap<String, Arc<OnDisk>>>);
+/// What pods have on disks.
+pub struct Disks {
+    volumes: Arc<Volumes>,
+    log_root: PathBuf,
+    /// By the pod's uid.
+    found: Mutex<HashMap<String, Arc<OnDisk>>>,
+}
 
 impl Disks {
+    /// Nothing is measured yet. `log_root` is the folder of all pods' logs.
+    pub fn new(volumes: Arc<Volumes>, log_root: PathBuf) -> Arc<Self> {
+        let found = Mutex::default();
+        Arc::new(Self {
+            volumes,
+            log_root,
+            found,
+        })
+    }
+
     /// What was last found of a pod.
     pub fn get(&self, uid: &str) -> Option<Arc<OnDisk>> {
-        self.0.lock().get(uid).cloned()
+        self.found.lock().get(uid).cloned()
     }
 
     fn is_due(&self, uid: &str, now: Timestamp) -> bool {
-        self.0.lock().get(uid).is_none_or(|known| known.due <= now)
+        self.found.lock().get(uid).is_none_or(|known| known.due <= now)
     }
-}
 
-/// Measures each pod every `period` until `stop`.
-pub async fn run(context: Arc<Context>, period: Duration, stop: CancellationToken) {
-    let period = SignedDuration::try_from(period).unwrap_or(SignedDuration::MAX);
-    loop {
-        let pods: Vec<Arc<Pod>> = context.admitted.lock().values().cloned().collect();
-        let uids: Vec<&str> = pods.iter().filter_map(|pod| pod.metadata.uid.as_deref()).collect();
-        context.disks.0.lock().retain(|uid, _| uids.contains(&uid.as_str()));
-        for pod in &pods {
-            let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-            if context.disks.is_due(uid, steady()) && !stop.is_cancelled() {
-                look(&context, pod, period).await;
+    /// Measures each pod every `period` until `stop`.
+    pub async fn run(self: Arc<Self>, admitted: Admitted, period: Duration, stop: CancellationToken) {
+        let period = SignedDuration::try_from(period).unwrap_or(SignedDuration::MAX);
+        loop {
+            let pods = admitted.list();
+            let uids: Vec<&str> = pods.iter().filter_map(|pod| pod.metadata.uid.as_deref()).collect();
+            self.found.lock().retain(|uid, _| uids.contains(&uid.as_str()));
+            for pod in &pods {
+                let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+                if self.is_due(uid, steady()) && !stop.is_cancelled() {
+                    self.look(pod, period).await;
+                }
+            }
+            tokio::select! {
+                () = tokio::time::sleep(TICK) => {}
+                () = stop.cancelled() => return,
             }
         }
-        tokio::select! {
-            () = tokio::time::sleep(TICK) => {}
-            () = stop.cancelled() => return,
-        }
     }
-}
 
-/// Measures a pod now.
-pub async fn look(context: &Context, pod: &Arc<Pod>, period: SignedDuration) {
-    let uid = pod.metadata.uid.clone().unwrap_or_default();
-    let (places, log_root) = (context.volumes.places(&uid), context.node.log_root.clone());
-    let measured = pod.clone();
-    let begun = steady();
-    let mut told = Told::new();
-    for (name, place) in &places {
-        match context.volumes.usage(place).await {
-            Usage::Here => {}
-            Usage::Told(space, taken) => drop(told.insert(name.clone(), Some((space, taken)))),
-            Usage::Unknown => drop(told.insert(name.clone(), None)),
+    /// Measures a pod now.
+    pub async fn look(&self, pod: &Arc<Pod>, period: SignedDuration) {
+        let uid = pod.metadata.uid.clone().unwrap_or_default();
+        let (places, log_root) = (self.volumes.places(&uid), self.log_root.clone());
+        let measured = pod.clone();
+        let begun = steady();
+        let mut told = Told::new();
+        for (name, place) in &places {
+            match self.volumes.usage(place).await {
+                Usage::Here => {}
+                Usage::Told(space, taken) => drop(told.insert(name.clone(), Some((space, taken)))),
+                Usage::Unknown => drop(told.insert(name.clone(), None)),
+            }
         }
+        let given = [HOSTS_FILE, LAST_WORDS].map(|name| self.volumes.pod_folder(&uid).join(name));
+        let found = tokio::task::spawn_blocking(move || {
+            let (volumes, logs) = measure(&measured, &places, &told, &log_root);
+            (volumes, logs, given.iter().map(|path| folder::measure(path)).sum())
+        });
+        let Ok((volumes, logs, given)) = found.await else {
+            return;
+        };
+        let now = steady();
+        let pause = period.max(now.duration_since(begun).saturating_mul(REST));
+        let found = OnDisk {
+            at: Timestamp::now(),
+            due: now.checked_add(pause).unwrap_or(Timestamp::MAX),
+            volumes,
+            logs,
+            given,
+        };
+        self.found.lock().insert(uid, Arc::new(found));
     }
-    let given = [HOSTS_FILE, LAST_WORDS].map(|name| context.volumes.pod_folder(&uid).join(name));
-    let found = tokio::task::spawn_blocking(move || {
-        let (volumes, logs) = measure(&measured, &places, &told, &log_root);
-        (volumes, logs, given.iter().map(|path| folder::measure(path)).sum())
-    });
-    let Ok((volumes, logs, given)) = found.await else {
-        return;
-    };
-    let now = steady();
-    let pause = period.max(now.duration_since(begun).saturating_mul(REST));
-    let found = OnDisk {
-        at: Timestamp::now(),
-        due: now.checked_add(pause).unwrap_or(Timestamp::MAX),
-        volumes,
-        logs,
-        given,
-    };
-    context.disks.0.lock().insert(uid, Arc::new(found));
 }
 
 /// What others say of their volumes, by the volume's name in the pod; nothing of those that cannot be looked at now.

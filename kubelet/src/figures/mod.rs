@@ -11,14 +11,14 @@ mod runtime;
 mod system;
 
 use crate::node::facts::Disk as Space;
-use crate::pods::Context;
-use crate::runtime::RuntimeError;
+use crate::pods::Admitted;
 use crate::runtime::cgroups::Cgroups;
 use crate::runtime::labels;
 use crate::runtime::model::State;
 use crate::runtime::resources::all_containers;
+use crate::runtime::{Runtime, RuntimeError};
 use cgroup::Usage;
-use disk::OnDisk;
+use disk::{Disks, OnDisk};
 use folder::Taken;
 use jiff::{SignedDuration, Timestamp};
 use machine::Machine;
@@ -146,46 +146,62 @@ pub struct ImageStore {
     pub is_dedicated: bool,
 }
 
-/// Looks at everything.
-///
-/// # Errors
-/// When the runtime does not say what runs.
-pub async fn look(context: &Context, detail: Detail) -> Result<Figures, RuntimeError> {
-    let (sandboxes, containers) = tokio::try_join!(
-        context.runtime.list_sandboxes(None),
-        context.runtime.list_containers(None)
-    )?;
-    let (cgroups, socket) = (context.cgroups.clone(), context.runtime.socket().to_owned());
-    let read = move || {
-        let mut figures = Figures {
-            at: Timestamp::now(),
-            machine: Machine::read(&cgroups),
-            ..Default::default()
+/// Takes the figures.
+pub struct Meter {
+    /// Says what runs.
+    pub runtime: Runtime,
+    /// Say what it uses.
+    pub cgroups: Cgroups,
+    /// The kubelet's folder.
+    pub root: PathBuf,
+    /// The pods.
+    pub admitted: Admitted,
+    /// What they have on disks.
+    pub disks: Arc<Disks>,
+    /// How much of the processors is in use.
+    pub rates: rates::Rates,
+}
+
+impl Meter {
+    /// Looks at everything.
+    ///
+    /// # Errors
+    /// When the runtime does not say what runs.
+    pub async fn look(&self, detail: Detail) -> Result<Figures, RuntimeError> {
+        let (sandboxes, containers) =
+            tokio::try_join!(self.runtime.list_sandboxes(None), self.runtime.list_containers(None))?;
+        let (cgroups, socket) = (self.cgroups.clone(), self.runtime.socket().to_owned());
+        let read = move || {
+            let mut figures = Figures {
+                at: Timestamp::now(),
+                machine: Machine::read(&cgroups),
+                ..Default::default()
+            };
+            figures.system = system::services(&cgroups, &socket, figures.machine.booted);
+            figures.pods = pods(&cgroups, &sandboxes, &containers, detail);
+            figures
         };
-        figures.system = system::services(&cgroups, &socket, figures.machine.booted);
-        figures.pods = pods(&cgroups, &sandboxes, &containers, detail);
-        figures
-    };
-    let mut figures = match tokio::task::spawn_blocking(read).await {
-        Ok(figures) => figures,
-        // Only a panic or the kubelet's end come here.
-        Err(error) => std::panic::resume_unwind(Box::new(error.to_string())),
-    };
-    let is_seen = |container: &Container| container.group.usage.cpu.is_some();
-    let all_seen = figures.pods.iter().flat_map(|pod| &pod.containers).all(is_seen);
-    if detail == Detail::All || !all_seen {
-        let stats = context.runtime.container_stats(None).await?;
-        runtime::complete(&mut figures.pods, &stats);
-    }
-    name_images(context, &mut figures.pods);
-    if detail == Detail::All {
-        figures.images = runtime::image_store(context, &figures.pods).await;
-        for pod in &mut figures.pods {
-            pod.on_disk = context.disks.get(&pod.uid);
+        let mut figures = match tokio::task::spawn_blocking(read).await {
+            Ok(figures) => figures,
+            // Only a panic or the kubelet's end come here.
+            Err(error) => std::panic::resume_unwind(Box::new(error.to_string())),
+        };
+        let is_seen = |container: &Container| container.group.usage.cpu.is_some();
+        let all_seen = figures.pods.iter().flat_map(|pod| &pod.containers).all(is_seen);
+        if detail == Detail::All || !all_seen {
+            let stats = self.runtime.container_stats(None).await?;
+            runtime::complete(&mut figures.pods, &stats);
         }
+        name_images(&self.admitted, &mut figures.pods);
+        if detail == Detail::All {
+            figures.images = runtime::image_store(&self.runtime, &self.root, &figures.pods).await;
+            for pod in &mut figures.pods {
+                pod.on_disk = self.disks.get(&pod.uid);
+            }
+        }
+        figures.note_rates(&self.rates);
+        Ok(figures)
     }
-    figures.note_rates(&context.rates);
-    Ok(figures)
 }
 
 impl Figures {
@@ -284,12 +300,11 @@ fn pods(cgroups: &Cgroups, sandboxes: &[cri::PodSandbox], containers: &[cri::Con
 }
 
 /// Calls images as pods do: of what runs the runtime may know no more than a hash.
-fn name_images(context: &Context, pods: &mut [Pod]) {
-    let admitted = context.admitted.lock();
+fn name_images(admitted: &Admitted, pods: &mut [Pod]) {
     for pod in pods {
         let Some(object) = admitted.get(&pod.uid) else { continue };
         for container in &mut pod.containers {
-            let named = all_containers(object).find(|named| named.name == container.name);
+            let named = all_containers(&object).find(|named| named.name == container.name);
             if let Some(image) = named.and_then(|named| named.image.clone()) {
                 container.image = image;
             }

@@ -4,7 +4,7 @@
 use super::cgroup::{Cpu, Memory};
 use super::folder::Taken;
 use super::{ImageStore, Pod, Space};
-use crate::pods::Context;
+use crate::runtime::Runtime;
 use proto::cri;
 use std::collections::HashMap;
 use std::os::unix::fs::MetadataExt as _;
@@ -51,8 +51,8 @@ pub(crate) fn is_apart(one: &Path, other: &Path) -> bool {
 }
 
 /// Where images are; nothing when the runtime or the file system does not say.
-pub(super) async fn image_store(context: &Context, pods: &[Pod]) -> Option<ImageStore> {
-    let answer = context.runtime.image_fs().await.ok()?;
+pub(super) async fn image_store(runtime: &Runtime, root: &Path, pods: &[Pod]) -> Option<ImageStore> {
+    let answer = runtime.image_fs().await.ok()?;
     let images = answer.image_filesystems.first()?;
     let place = Path::new(&images.fs_id.as_ref()?.mountpoint);
     Some(ImageStore {
@@ -66,7 +66,7 @@ pub(super) async fn image_store(context: &Context, pods: &[Pod]) -> Option<Image
             .flat_map(|pod| &pod.containers)
             .filter_map(|container| container.layer)
             .sum(),
-        is_dedicated: is_apart(place, &context.node.root),
+        is_dedicated: is_apart(place, root),
     })
 }
 

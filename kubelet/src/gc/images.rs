@@ -2,13 +2,16 @@
 
 use super::failures::Failures;
 use crate::clock::steady;
+use crate::metrics::Metrics;
 use crate::node::facts::Disk;
-use crate::pods::Context;
+use crate::runtime::Runtime;
+use crate::runtime::images::Images as Puller;
 use anyhow::Context as _;
 use jiff::{SignedDuration, Timestamp};
 use proto::cri;
 use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
+use std::sync::Arc;
 
 /// When images are removed.
 #[derive(Clone, Copy, Debug)]
@@ -76,6 +79,14 @@ struct Record {
     unused_since: Option<Timestamp>,
 }
 
+/// Where images are.
+pub(super) struct Store {
+    pub(super) runtime: Runtime,
+    /// Knows who may use which.
+    pub(super) puller: Arc<Puller>,
+    pub(super) metrics: Arc<Metrics>,
+}
+
 /// Remembers since when images are there, and since when they are not used.
 pub(super) struct Images {
     policy: Policy,
@@ -91,19 +102,19 @@ impl Images {
     }
 
     /// Notes which images there are.
-    pub(super) async fn note_all(&mut self, context: &Context) -> anyhow::Result<()> {
-        self.look(context).await.map(drop)
+    pub(super) async fn note_all(&mut self, store: &Store) -> anyhow::Result<()> {
+        self.look(store).await.map(drop)
     }
 
     /// Removes what the policy says.
-    pub(super) async fn clear(&mut self, context: &Context) -> anyhow::Result<()> {
-        let unused = self.look(context).await?;
-        let answer = context.runtime.image_fs().await?;
+    pub(super) async fn clear(&mut self, store: &Store) -> anyhow::Result<()> {
+        let unused = self.look(store).await?;
+        let answer = store.runtime.image_fs().await?;
         let Some(place) = answer.image_filesystems.first().and_then(|fs| fs.fs_id.as_ref()) else {
             return Ok(());
         };
         let excess = excess(Disk::read(Path::new(&place.mountpoint))?, &self.policy);
-        let freed = self.remove(context, unused, excess).await?;
+        let freed = self.remove(store, unused, excess).await?;
         // Upstream leaves it at an event, too: what is left are images in use.
         if freed < excess {
             anyhow::bail!("what is left is in use, or too young to go");
@@ -112,13 +123,13 @@ impl Images {
     }
 
     /// Removes all that is not used, but what has just come.
-    pub(super) async fn clear_all(&mut self, context: &Context) -> anyhow::Result<()> {
-        let unused = self.look(context).await?;
-        self.remove(context, unused, u64::MAX).await.map(drop)
+    pub(super) async fn clear_all(&mut self, store: &Store) -> anyhow::Result<()> {
+        let unused = self.look(store).await?;
+        self.remove(store, unused, u64::MAX).await.map(drop)
     }
 
     /// Removes images until so many bytes are freed; how many were. For one that cannot be removed others go.
-    async fn remove(&self, context: &Context, mut unused: Vec<Unused>, excess: u64) -> anyhow::Result<u64> {
+    async fn remove(&self, store: &Store, mut unused: Vec<Unused>, excess: u64) -> anyhow::Result<u64> {
         let (mut freed, mut failures) = (0_u64, Failures::default());
         let now = steady();
         while let Some((image, reason)) = take(&mut unused, excess.saturating_sub(freed), &self.policy, now) {
@@ -128,7 +139,7 @@ impl Images {
                 ?reason,
                 "removing an unused image"
             );
-            let outcome = context.runtime.remove_image(&image.id).await;
+            let outcome = store.runtime.remove_image(&image.id).await;
             if !failures.note(outcome.with_context(|| format!("remove image {}", image.id))) {
                 continue;
             }
@@ -137,17 +148,16 @@ impl Images {
                 Reason::Space => "space",
                 Reason::Age => "age",
             };
-            context.metrics.images_removed.with_label_values(&[reason]).inc();
+            store.metrics.images_removed.with_label_values(&[reason]).inc();
         }
         failures.outcome().map(|()| freed)
     }
 
-    async fn look(&mut self, context: &Context) -> anyhow::Result<Vec<Unused>> {
-        let known = context.images.pulled().known();
-        let (images, containers) =
-            tokio::try_join!(context.runtime.list_images(), context.runtime.list_containers(None))?;
+    async fn look(&mut self, store: &Store) -> anyhow::Result<Vec<Unused>> {
+        let known = store.puller.pulled().known();
+        let (images, containers) = tokio::try_join!(store.runtime.list_images(), store.runtime.list_containers(None))?;
         let there = images.iter().map(|image| image.id.as_str()).collect();
-        context.images.pulled().keep(known, &there)?;
+        store.puller.pulled().keep(known, &there)?;
         Ok(self.note(images, &containers, steady()))
     }
 

@@ -3,19 +3,27 @@
 mod failures;
 mod images;
 
+use crate::claims::Claims;
+use crate::cluster::Cluster;
+use crate::devices::Devices;
 use crate::logs::links;
-use crate::pods::{Context, Pods};
-use crate::runtime::RuntimeError;
+use crate::metrics::Metrics;
+use crate::pods::Roster;
+use crate::runtime::cgroups::Cgroups;
+use crate::runtime::images::Images as Puller;
 use crate::runtime::labels;
 use crate::runtime::model::State;
+use crate::runtime::{Runtime, RuntimeError};
+use crate::volumes::Volumes;
 use api::core::v1::Pod;
 use daemon::repeated::Repeated;
 use failures::Failures;
-use images::Images;
 pub use images::Policy;
+use images::{Images, Store};
 use jiff::Timestamp;
 use proto::cri;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
@@ -29,23 +37,58 @@ const KEEP: usize = 1;
 /// A pod with so little of a past is somebody else's still on its way in.
 const ORPHAN_GRACE: i64 = 1_000_000_000;
 
+/// Where pods leave something behind.
+pub struct Places {
+    /// Containers, sandboxes and images.
+    pub runtime: Runtime,
+    /// Volumes.
+    pub volumes: Arc<Volumes>,
+    /// Devices of plugins.
+    pub devices: Arc<Devices>,
+    /// Devices by claims.
+    pub claims: Arc<Claims>,
+    /// Cgroups.
+    pub cgroups: Cgroups,
+    /// What is remembered of the API server's objects.
+    pub cluster: Arc<dyn Cluster>,
+    /// The folder of all pods' logs.
+    pub log_root: PathBuf,
+}
+
 /// Clears away.
 pub struct Collector {
+    pods: Arc<Roster>,
+    places: Places,
+    store: Store,
     images: Mutex<Images>,
 }
 
 impl Collector {
-    /// One that removes images by this policy.
-    pub fn new(policy: Policy) -> Arc<Self> {
+    /// One that leaves alone what belongs to `pods`, and removes images by this policy.
+    pub fn new(
+        pods: Arc<Roster>,
+        places: Places,
+        policy: Policy,
+        puller: Arc<Puller>,
+        metrics: Arc<Metrics>,
+    ) -> Arc<Self> {
+        let runtime = places.runtime.clone();
         Arc::new(Self {
+            pods,
+            places,
+            store: Store {
+                runtime,
+                puller,
+                metrics,
+            },
             images: Mutex::new(Images::new(policy)),
         })
     }
 
     /// Removes unused images until `stop`. How long one has been there counts from the first look, which does not wait for the API server.
-    pub async fn keep_images(&self, context: Arc<Context>, stop: CancellationToken) {
+    pub async fn keep_images(self: Arc<Self>, stop: CancellationToken) {
         let trouble = Repeated::new("remove unused images", "make room on the file system of images");
-        let mut outcome = self.images.lock().await.note_all(&context).await;
+        let mut outcome = self.images.lock().await.note_all(&self.store).await;
         loop {
             match outcome {
                 Ok(()) => trouble.succeeded(),
@@ -55,15 +98,15 @@ impl Collector {
             if stop.run_until_cancelled(pause).await.is_none() {
                 return;
             }
-            outcome = self.images.lock().await.clear(&context).await;
+            outcome = self.images.lock().await.clear(&self.store).await;
         }
     }
 
     /// Clears away pods and containers until `stop`; first what was left by pods that went while there was no kubelet. Starts when all pods are known.
-    pub async fn run(&self, pods: Arc<Pods>, context: Arc<Context>, stop: CancellationToken) {
+    pub async fn run(&self, stop: CancellationToken) {
         let trouble = Repeated::new("clear away what is not used", "see that the container runtime runs");
         loop {
-            match clear_pods(&pods, &context).await {
+            match clear_pods(&self.pods, &self.places).await {
                 Ok(()) => trouble.succeeded(),
                 Err(error) => trouble.failed(&format!("{error:#}")),
             }
@@ -75,37 +118,37 @@ impl Collector {
     }
 
     /// Removes all that can be spared, since there is a lack: dead containers and images that nobody uses.
-    pub async fn clear_all(&self, pods: &Pods, context: &Context) -> anyhow::Result<()> {
-        let containers = context.runtime.list_containers(None).await?;
-        let over = pods.list().into_iter().filter(|pod| is_over(pod));
+    pub async fn clear_all(&self) -> anyhow::Result<()> {
+        let containers = self.places.runtime.list_containers(None).await?;
+        let over = self.pods.list().into_iter().filter(|pod| is_over(pod));
         let over: BTreeSet<String> = over.filter_map(|pod| pod.metadata.uid.clone()).collect();
         let mut failures = Failures::default();
         for container in dispensable_containers(&containers, &over) {
-            failures.note(remove_container(container, context).await);
+            failures.note(remove_container(container, &self.places).await);
         }
-        failures.note(self.images.lock().await.clear_all(context).await);
+        failures.note(self.images.lock().await.clear_all(&self.store).await);
         failures.outcome()
     }
 }
 
-async fn clear_pods(pods: &Pods, context: &Context) -> anyhow::Result<()> {
+async fn clear_pods(pods: &Roster, places: &Places) -> anyhow::Result<()> {
     let (sandboxes, containers) = tokio::try_join!(
-        context.runtime.list_sandboxes(None),
-        context.runtime.list_containers(None)
+        places.runtime.list_sandboxes(None),
+        places.runtime.list_containers(None)
     )?;
-    let folders = context.volumes.pods();
-    let cgroups = context.cgroups.pods();
+    let folders = places.volumes.pods();
+    let cgroups = places.cgroups.pods();
     // Asked after the listings: a pod that came in between is known then.
     let known = pods.uids();
-    context.cluster.keep(&pods.list());
+    places.cluster.keep(&pods.list());
     let mut failures = Failures::default();
     for container in surplus_containers(&containers) {
-        failures.note(remove_container(container, context).await);
+        failures.note(remove_container(container, places).await);
     }
     for id in surplus_sandboxes(&sandboxes, &containers) {
-        failures.note(context.runtime.remove_sandbox(&id).await);
+        failures.note(places.runtime.remove_sandbox(&id).await);
     }
-    links::clear(&context.node.log_root);
+    links::clear(&places.log_root);
     let now = i64::try_from(Timestamp::now().as_nanosecond()).unwrap_or(i64::MAX);
     for sandbox in &sandboxes {
         let Some(uid) = sandbox.labels.get(labels::POD_UID) else {
@@ -119,19 +162,19 @@ async fn clear_pods(pods: &Pods, context: &Context) -> anyhow::Result<()> {
             sandbox = sandbox.id,
             "a pod's object is gone: stopping what is left of it"
         );
-        failures.note(clear_orphan(sandbox, &containers, context).await);
+        failures.note(clear_orphan(sandbox, &containers, places).await);
     }
     let in_use: BTreeSet<&String> = sandboxes
         .iter()
         .filter_map(|sandbox| sandbox.labels.get(labels::POD_UID))
         .collect();
-    context
+    places
         .devices
         .keep(|uid| known.contains(uid) || in_use.iter().any(|used| used.as_str() == uid));
-    for uid in context.claims.pods() {
+    for uid in places.claims.pods() {
         if !known.contains(&uid) && !in_use.contains(&uid) {
             // Its driver may be gone; the next round asks again.
-            if let Err(error) = context.claims.release(&uid).await {
+            if let Err(error) = places.claims.release(&uid).await {
                 tracing::debug!(%error, uid, "a pod is gone and still has devices");
             }
         }
@@ -140,41 +183,41 @@ async fn clear_pods(pods: &Pods, context: &Context) -> anyhow::Result<()> {
         .iter()
         .filter(|uid| !known.contains(*uid) && !in_use.contains(uid))
     {
-        failures.note(context.volumes.tear_down(uid).await);
+        failures.note(places.volumes.tear_down(uid).await);
     }
     for (uid, path) in cgroups
         .iter()
         .filter(|(uid, _)| !known.contains(uid) && !in_use.contains(uid))
     {
         tracing::info!(uid, "removing the cgroup of a pod that is gone");
-        let (cgroups, path) = (context.cgroups.clone(), path.clone());
+        let (cgroups, path) = (places.cgroups.clone(), path.clone());
         failures.note(tokio::task::spawn_blocking(move || cgroups.remove(&path)).await?);
     }
     failures.outcome()
 }
 
 /// Removes a dead container, and its log first: nobody finds that afterwards.
-async fn remove_container(container: &cri::Container, context: &Context) -> anyhow::Result<()> {
-    links::remove(&context.node.log_root, container)?;
-    Ok(context.runtime.remove_container(&container.id).await?)
+async fn remove_container(container: &cri::Container, places: &Places) -> anyhow::Result<()> {
+    links::remove(&places.log_root, container)?;
+    Ok(places.runtime.remove_container(&container.id).await?)
 }
 
 /// Ends a sandbox that belongs to no pod any more, with its containers.
 async fn clear_orphan(
     sandbox: &cri::PodSandbox,
     containers: &[cri::Container],
-    context: &Context,
+    places: &Places,
 ) -> Result<(), RuntimeError> {
     for container in containers
         .iter()
         .filter(|container| container.pod_sandbox_id == sandbox.id)
     {
         if State::from_cri(container.state) == State::Running {
-            context.runtime.stop_container(&container.id, 30).await?;
+            places.runtime.stop_container(&container.id, 30).await?;
         }
     }
-    context.runtime.stop_sandbox(&sandbox.id).await?;
-    context.runtime.remove_sandbox(&sandbox.id).await
+    places.runtime.stop_sandbox(&sandbox.id).await?;
+    places.runtime.remove_sandbox(&sandbox.id).await
 }
 
 /// Dead containers that are too many: of each pod and name the newest and `KEEP` before it stay.

@@ -18,7 +18,7 @@ impl Worker {
     pub(super) async fn resize(&mut self) {
         self.note_adopted();
         if resize::differs(&self.wanted, &self.pod) {
-            match self.context.regrant(&self.wanted) {
+            match self.equipment.admission.regrant(&self.wanted) {
                 Ok(()) => {
                     self.resizing.pending = None;
                     let before = self.pod.clone();
@@ -94,18 +94,18 @@ impl Worker {
         let Some(container) = self.container_named(name).cloned() else {
             return Ok(());
         };
-        let linux = container_resources(&self.pod, &container, self.context.node.memory);
+        let linux = container_resources(&self.pod, &container, self.equipment.node.memory);
         let failed = |error: &dyn std::fmt::Display| {
             self.hindered("resize", error);
             format!("failed to resize container \"{name}\": {error}")
         };
-        let cgroups = &self.context.cgroups;
+        let cgroups = &self.equipment.cgroups;
         if linux.memory_limit_in_bytes > 0 {
             let own = cgroups.container_path(&cgroups.pod_path(&self.pod), id);
             let checked = cgroups.check_memory(&own, linux.memory_limit_in_bytes);
             checked.map_err(|_| failed(&"it uses more memory than its new limit"))?;
         }
-        let updated = self.context.runtime.update_container_resources(id, linux).await;
+        let updated = self.equipment.runtime.update_container_resources(id, linux).await;
         updated.map_err(|error| failed(&error))?;
         self.in_force
             .insert(id.to_owned(), container.resources.unwrap_or_default());
@@ -114,8 +114,8 @@ impl Worker {
 
     /// Sets the limits of the pod's own cgroup; none of them below those in `before`, while its containers still have these.
     async fn size_pod(&self, before: Option<&Arc<Pod>>) {
-        let (cgroups, pod, before) = (self.context.cgroups.clone(), self.pod.clone(), before.cloned());
-        let limit = self.context.node.pod_pids_limit;
+        let (cgroups, pod, before) = (self.equipment.cgroups.clone(), self.pod.clone(), before.cloned());
+        let limit = self.equipment.node.pod_pids_limit;
         let sized = tokio::task::spawn_blocking(move || cgroups.size_pod(&pod, before.as_deref(), limit)).await;
         match sized {
             Ok(Ok(_)) => {}

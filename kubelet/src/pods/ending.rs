@@ -1,6 +1,6 @@
 //! Ends a pod: stops what runs, clears away, reports for the last time, deletes the object.
 
-use super::Update;
+use super::roster::Update;
 use super::stage::{Event, Stage};
 use super::voice::with_status;
 use super::worker::{Next, Worker};
@@ -88,19 +88,22 @@ impl Worker {
         if let Some(keeper) = self.keeper.take() {
             keeper.end().await;
         }
-        self.context.volumes.release(&uid).await?;
-        let (cgroups, path) = (self.context.cgroups.clone(), self.context.cgroups.pod_path(&self.pod));
+        self.equipment.volumes.release(&uid).await?;
+        let (cgroups, path) = (
+            self.equipment.cgroups.clone(),
+            self.equipment.cgroups.pod_path(&self.pod),
+        );
         let timer = self
-            .context
+            .equipment
             .metrics
             .cgroups
             .with_label_values(&["destroy"])
             .start_timer();
         tokio::task::spawn_blocking(move || cgroups.remove(&path)).await??;
         timer.observe_duration();
-        users::take_back(&self.context.node.root.join("pods"), &uid)?;
-        self.context.claims.release(&uid).await?;
-        self.context.release(&uid);
+        users::take_back(&self.equipment.node.root.join("pods"), &uid)?;
+        self.equipment.claims.release(&uid).await?;
+        self.equipment.admission.release(&uid);
         Ok(())
     }
 
@@ -108,7 +111,7 @@ impl Worker {
     async fn delete_object(&self) -> Result<(), ClusterError> {
         if let Some(status) = self.voice.last() {
             // An API server that does not take the status must not keep the object for ever.
-            let written = self.context.statuses.set_and_wait(with_status(&self.pod, status));
+            let written = self.equipment.statuses.set_and_wait(with_status(&self.pod, status));
             if tokio::time::timeout(LAST_STATUS, written).await.is_err() {
                 tracing::warn!(pod = pod_text(&self.pod), "the last status was not written");
             }
@@ -118,7 +121,7 @@ impl Worker {
             meta.name.as_deref().unwrap_or_default(),
             meta.namespace.as_deref().unwrap_or_default(),
         );
-        match self.context.cluster.delete_pod(namespace, name, &self.uid()).await {
+        match self.equipment.cluster.delete_pod(namespace, name, &self.uid()).await {
             Err(ClusterError::NotFound(_) | ClusterError::Conflict(_)) => Ok(()),
             other => other,
         }
@@ -127,7 +130,7 @@ impl Worker {
     /// The object is gone: so are the containers' remains, the logs and the folder.
     async fn forget(&mut self) -> Next {
         for sandbox in &self.observed.sandboxes {
-            if let Err(error) = self.context.runtime.remove_sandbox(&sandbox.id).await {
+            if let Err(error) = self.equipment.runtime.remove_sandbox(&sandbox.id).await {
                 self.hindered("remove sandbox", &error);
                 return Next::Wait(Timestamp::now().checked_add(RETRY).ok());
             }
@@ -138,13 +141,13 @@ impl Worker {
             meta.namespace.as_deref().unwrap_or_default(),
         );
         let uid = self.uid();
-        let logs = log_folder(&self.context.node.log_root, namespace, name, &uid);
+        let logs = log_folder(&self.equipment.node.log_root, namespace, name, &uid);
         if let Err(error) = tokio::fs::remove_dir_all(&logs).await
             && error.kind() != std::io::ErrorKind::NotFound
         {
             tracing::warn!(%error, folder = %logs.display(), "remove logs");
         }
-        if let Err(error) = self.context.volumes.tear_down(&uid).await {
+        if let Err(error) = self.equipment.volumes.tear_down(&uid).await {
             self.hindered("remove the pod's folder", &error);
             return Next::Wait(Timestamp::now().checked_add(RETRY).ok());
         }

@@ -25,7 +25,7 @@ impl Worker {
         places: &Places,
     ) -> anyhow::Result<Vec<cri::Mount>> {
         let uid = self.uid();
-        self.context.volumes.release_sub_paths(&uid, &container.name).await?;
+        self.equipment.volumes.release_sub_paths(&uid, &container.name).await?;
         let mut mounts = Vec::new();
         let can_recurse = self.can_recurse(container).await;
         for (index, mount) in container.volume_mounts.iter().flatten().enumerate() {
@@ -34,7 +34,7 @@ impl Worker {
                 Some(expression) if !expression.is_empty() => Some(expand(expression, lookup)),
                 _ => mount.sub_path.clone(),
             };
-            let volumes = &self.context.volumes;
+            let volumes = &self.equipment.volumes;
             let own = places.get(&mount.name).is_some_and(|place| volumes.is_own(&uid, place));
             let source = volumes
                 .mount_source(&self.pod, &container.name, index, mount, places, sub_path)
@@ -60,15 +60,15 @@ impl Worker {
         let spec = self.pod.spec.as_ref();
         let is_own_kernel = spec.is_some_and(|spec| spec.runtime_class_name.is_none());
         if let Some(folders) = self
-            .context
+            .equipment
             .node
             .thermal
             .filter(|_| is_own_kernel && security::is_masked(container))
         {
-            let empty = self.context.node.root.join(EMPTY_FOLDER);
+            let empty = self.equipment.node.root.join(EMPTY_FOLDER);
             mounts.extend(thermal::masks(&folders(), &empty));
         }
-        let folder = self.context.volumes.pod_folder(&uid);
+        let folder = self.equipment.volumes.pod_folder(&uid);
         if !mounts.iter().any(|mount| mount.container_path == "/etc/hosts") {
             let path = self.write_hosts(&folder, ips).await?;
             mounts.push(bind("/etc/hosts", &path));
@@ -89,7 +89,7 @@ impl Worker {
             let host = tokio::fs::read("/etc/hosts").await.unwrap_or_default();
             files::host_etc_hosts(&host, aliases)
         } else {
-            let (name, domain) = files::hostname(&self.pod, &self.context.node.dns.domain);
+            let (name, domain) = files::hostname(&self.pod, &self.equipment.node.dns.domain);
             files::etc_hosts(ips, &name, &domain, aliases).into_bytes()
         };
         tokio::fs::create_dir_all(folder).await?;
@@ -107,7 +107,11 @@ impl Worker {
             return false;
         }
         let handler = self.runtime_handler().await.unwrap_or_default();
-        self.context.features().handler(&handler).recursive_read_only
+        self.equipment
+            .admission
+            .features()
+            .handler(&handler)
+            .recursive_read_only
     }
 }
 

@@ -42,7 +42,7 @@ impl Worker {
             observed: &self.observed,
             readiness: &readiness,
             waiting: &self.waiting,
-            host_ips: &self.context.host_ips(),
+            host_ips: &self.equipment.host_ips(),
             started: self.first_seen,
             failed: self.stage.why().and_then(|why| why.failure()),
             over,

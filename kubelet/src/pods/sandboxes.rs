@@ -49,9 +49,9 @@ impl Worker {
             )
         };
         let handler = self.runtime_handler().await.map_err(|error| failed(&error))?;
-        refuse(&self.pod, &handler, &self.context.features())?;
-        let cluster = self.context.cluster.clone();
-        let prepared = self.context.claims.prepare(cluster.as_ref(), &self.pod).await;
+        refuse(&self.pod, &handler, &self.equipment.admission.features())?;
+        let cluster = self.equipment.cluster.clone();
+        let prepared = self.equipment.claims.prepare(cluster.as_ref(), &self.pod).await;
         prepared.map_err(|error| {
             let message = format!("Failed to prepare dynamic resources: prepare dynamic resources: {error}");
             ("FailedPrepareDynamicResources", message)
@@ -62,12 +62,12 @@ impl Worker {
             users::in_sandbox(&mut config, &users);
         }
         let (cgroups, pod, limit) = (
-            self.context.cgroups.clone(),
+            self.equipment.cgroups.clone(),
             self.pod.clone(),
-            self.context.node.pod_pids_limit,
+            self.equipment.node.pod_pids_limit,
         );
         let timer = self
-            .context
+            .equipment
             .metrics
             .cgroups
             .with_label_values(&["create"])
@@ -86,14 +86,14 @@ impl Worker {
         tokio::fs::create_dir_all(&config.log_directory)
             .await
             .map_err(|error| failed(&error))?;
-        match self.context.runtime.run_sandbox(config, &handler).await {
+        match self.equipment.runtime.run_sandbox(config, &handler).await {
             Ok(id) => {
-                self.context.metrics.started_pods.inc();
+                self.equipment.metrics.started_pods.inc();
                 tracing::debug!(pod = pod_text(&self.pod), id, "sandbox started");
                 Ok(())
             }
             Err(error) => {
-                self.context.metrics.started_pods_errors.inc();
+                self.equipment.metrics.started_pods_errors.inc();
                 Err(failed(&error))
             }
         }
@@ -104,8 +104,8 @@ impl Worker {
         if !security::has_own_users(&self.pod) {
             return Ok(None);
         }
-        let (pods, uid) = (self.context.node.root.join("pods"), self.uid());
-        let most = units(Some(&self.context.node.allocatable), "pods");
+        let (pods, uid) = (self.equipment.node.root.join("pods"), self.uid());
+        let most = units(Some(&self.equipment.node.allocatable), "pods");
         let most = most.and_then(|most| u32::try_from(most).ok()).unwrap_or(0);
         let given = tokio::task::spawn_blocking(move || users::give(&pods, &uid, most)).await;
         let given = given.map_err(|error| error.to_string())?;
@@ -125,7 +125,7 @@ impl Worker {
         if class.is_empty() {
             return Ok(String::new());
         }
-        match self.context.cluster.runtime_handler(class).await {
+        match self.equipment.cluster.runtime_handler(class).await {
             Ok(Some(handler)) => Ok(handler),
             Ok(None) => Err(format!(
                 "failed to get sandbox runtime: RuntimeClass \"{class}\" not found"
@@ -136,7 +136,7 @@ impl Worker {
 
     /// The sandbox's configuration, which containers in it are made with, too.
     pub(super) fn sandbox_config(&self, attempt: u32) -> cri::PodSandboxConfig {
-        let node = &self.context.node;
+        let node = &self.equipment.node;
         let hostname = files::sandbox_hostname(&self.pod, &node.dns.domain);
         config(
             &self.pod,
@@ -145,7 +145,12 @@ impl Worker {
                 hostname: &hostname,
                 dns: Some(files::dns(&self.pod, &node.dns)),
                 log_root: &node.log_root,
-                cgroup_parent: self.context.cgroups.pod_path(&self.pod).to_string_lossy().into_owned(),
+                cgroup_parent: self
+                    .equipment
+                    .cgroups
+                    .pod_path(&self.pod)
+                    .to_string_lossy()
+                    .into_owned(),
             },
         )
     }

@@ -41,7 +41,11 @@ impl Worker {
             Role::Main => "container",
             Role::Ephemeral => "ephemeral_container",
         };
-        self.context.metrics.started_containers.with_label_values(&[kind]).inc();
+        self.equipment
+            .metrics
+            .started_containers
+            .with_label_values(&[kind])
+            .inc();
         let last = self.observed.container(&start.name);
         let ended = last
             .filter(|seen| seen.state == State::Exited)
@@ -59,7 +63,7 @@ impl Worker {
                 self.retry_at.remove(&start.name);
             }
             Err(NotStarted(reason, message)) => {
-                self.context
+                self.equipment
                     .metrics
                     .started_containers_errors
                     .with_label_values(&[kind, reason])
@@ -105,9 +109,9 @@ impl Worker {
             users::in_sandbox(&mut sandbox_config, users);
         }
         let image = self.image(container, &sandbox_config).await?;
-        let facts = self.context.facts(&self.pod, &sandbox.ips);
+        let facts = self.equipment.facts(&self.pod, &sandbox.ips);
         let places = self.places(container).await.map_err(|error| config_error(&error))?;
-        let cluster = self.context.cluster.clone();
+        let cluster = self.equipment.cluster.clone();
         let env = match env::resolve(cluster.as_ref(), &self.pod, container, &facts, &places).await {
             Ok(env) => env,
             Err(error) => {
@@ -123,10 +127,15 @@ impl Worker {
                 config_error(&error)
             })?;
         let devices = mounts::devices(&self.pod, container, &places).map_err(|error| config_error(&error))?;
-        let given = self.context.devices.give(&self.pod, container).await.map_err(|error| {
-            self.warn_of(&container.name, "Failed", &format!("Error: {error}"));
-            config_error(&error)
-        })?;
+        let given = self
+            .equipment
+            .devices
+            .give(&self.pod, container)
+            .await
+            .map_err(|error| {
+                self.warn_of(&container.name, "Failed", &format!("Error: {error}"));
+                config_error(&error)
+            })?;
         let given = self.named(container, given).map_err(|error| {
             self.warn_of(&container.name, "Failed", &format!("Error: {error}"));
             config_error(&error)
@@ -139,12 +148,12 @@ impl Worker {
             env,
             mounts,
             devices,
-            node_memory: self.context.node.memory,
+            node_memory: self.equipment.node.memory,
             unified: self
-                .context
+                .equipment
                 .cgroups
-                .of_containers(self.context.node.single_process_oom_kill),
-            seccomp: &self.context.node.seccomp,
+                .of_containers(self.equipment.node.single_process_oom_kill),
+            seccomp: &self.equipment.node.seccomp,
             target_id,
         };
         let mut config = container::config(&self.pod, container, inputs).map_err(|error| {
@@ -161,11 +170,13 @@ impl Worker {
 
     /// What the container gets of plugins and by claims, with what the names among that stand for.
     fn named(&self, container: &Container, mut given: Vec<Needs>) -> Result<Vec<Needs>, CdiError> {
-        given.push(self.context.claims.needs(&self.pod, container));
-        let node = self.context.cluster.node();
+        given.push(self.equipment.claims.needs(&self.pod, container));
+        let node = self.equipment.cluster.node();
         let info = node.status.as_ref().and_then(|status| status.node_info.as_ref());
         let runtime = info.map_or("", |info| info.container_runtime_version.as_str());
-        let resolved = given.into_iter().map(|needs| self.context.cdi.resolve(needs, runtime));
+        let resolved = given
+            .into_iter()
+            .map(|needs| self.equipment.cdi.resolve(needs, runtime));
         resolved.collect()
     }
 
@@ -177,7 +188,7 @@ impl Worker {
         sandbox_config: cri::PodSandboxConfig,
     ) -> Result<(), NotStarted> {
         let name = &container.name;
-        let runtime = self.context.runtime.clone();
+        let runtime = self.equipment.runtime.clone();
         let log = Path::new(&sandbox_config.log_directory).join(&config.log_path);
         let created = runtime.create_container(sandbox, config, sandbox_config).await;
         let id = created.map_err(|error| {
@@ -196,7 +207,7 @@ impl Worker {
             container: name,
             id: &id,
         };
-        if let Err(error) = links::make(&self.context.node.log_root, &owner, &log) {
+        if let Err(error) = links::make(&self.equipment.node.log_root, &owner, &log) {
             tracing::warn!(%error, pod = pod_text(&self.pod), container = name, "link the log for those who collect logs");
         }
         let hook = container
@@ -245,7 +256,7 @@ impl Worker {
             }
         };
         let outcome = self
-            .context
+            .equipment
             .images
             .ensure(&self.uid(), image, policy, &credentials, sandbox, report)
             .await;
@@ -278,7 +289,7 @@ impl Worker {
             .iter()
             .flat_map(|spec| spec.image_pull_secrets.iter().flatten())
         {
-            match self.context.cluster.secret(namespace, &reference.name).await {
+            match self.equipment.cluster.secret(namespace, &reference.name).await {
                 Ok(Some(secret)) => {
                     let data = secret.data.as_ref();
                     let file = data.and_then(|data| data.get(".dockerconfigjson").or_else(|| data.get(".dockercfg")));
@@ -297,7 +308,7 @@ impl Worker {
             }
         }
         // The node's own are for all of its pods.
-        let own = tokio::fs::read(self.context.node.root.join(NODE_CREDENTIALS)).await;
+        let own = tokio::fs::read(self.equipment.node.root.join(NODE_CREDENTIALS)).await;
         let own = own.map(|file| credentials::for_image(image, &file)).unwrap_or_default();
         found.extend(own.into_iter().map(|auth| Credentials::new("", auth)));
         found

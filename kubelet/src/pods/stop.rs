@@ -66,7 +66,7 @@ impl Worker {
     }
 
     async fn stop_sandbox(&self, id: &str) {
-        match self.context.runtime.stop_sandbox(id).await {
+        match self.equipment.runtime.stop_sandbox(id).await {
             Ok(()) => drop(self.stopped.lock().insert(id.to_owned(), Timestamp::MAX)),
             Err(error) => {
                 self.hindered("stop sandbox", &error);
@@ -94,7 +94,7 @@ impl Worker {
                 true => None,
                 false => RELEASES.acquire().await.ok(),
             };
-            let again = match self.context.runtime.stop_sandbox(&sandbox.id).await {
+            let again = match self.equipment.runtime.stop_sandbox(&sandbox.id).await {
                 Ok(()) => Timestamp::MAX,
                 Err(error) if error.is_not_found() => Timestamp::MAX,
                 Err(error) => {
@@ -158,7 +158,7 @@ impl Worker {
         } else {
             (grace - used).max(MIN_GRACE.min(grace))
         };
-        if let Err(error) = self.context.runtime.stop_container(&seen.id, left).await {
+        if let Err(error) = self.equipment.runtime.stop_container(&seen.id, left).await {
             self.hindered(&format!("stop container {}", seen.name), &error);
             self.warn_of(
                 &seen.name,
@@ -206,10 +206,10 @@ impl Worker {
     pub(super) fn target(&self, id: &str, container: &Container) -> Target {
         let sandbox_ip = self.observed.sandbox().and_then(|sandbox| sandbox.ips.first());
         let ip = sandbox_ip
-            .or(Some(&self.context.node.ip))
+            .or(Some(&self.equipment.node.ip))
             .and_then(|ip| ip.parse().ok());
         Target {
-            runtime: self.context.runtime.clone(),
+            runtime: self.equipment.runtime.clone(),
             id: id.to_owned(),
             ip,
             container: Arc::new(container.clone()),

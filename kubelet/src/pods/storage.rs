@@ -125,8 +125,8 @@ impl Worker {
         let Some((limit, message)) = excess(&self.pod, &usage) else {
             return false;
         };
-        self.context.metrics.evictions.with_label_values(&[limit]).inc();
-        self.context
+        self.equipment.metrics.evictions.with_label_values(&[limit]).inc();
+        self.equipment
             .cluster
             .event(&self.pod, EventKind::Warning, "Evicted", &message);
         self.pass(Event::Evicted(Arc::new(Eviction {
@@ -140,7 +140,7 @@ impl Worker {
 
     async fn storage_usage(&self) -> anyhow::Result<Usage> {
         let mut folders: Vec<(String, PathBuf)> = Vec::new();
-        let places = self.context.volumes.places(&self.uid());
+        let places = self.equipment.volumes.places(&self.uid());
         let volumes = self.pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
         for volume in volumes.filter(|volume| {
             let medium = volume.empty_dir.as_ref().map(|source| source.medium.as_deref());
@@ -155,12 +155,12 @@ impl Worker {
         let meta = &self.pod.metadata;
         let text = |text: &Option<String>| text.clone().unwrap_or_default();
         let logs = log_folder(
-            &self.context.node.log_root,
+            &self.equipment.node.log_root,
             &text(&meta.namespace),
             &text(&meta.name),
             &text(&meta.uid),
         );
-        let own = self.context.volumes.pod_folder(&self.uid());
+        let own = self.equipment.volumes.pod_folder(&self.uid());
         let names: Vec<String> = self.observed.running().map(|seen| seen.name.clone()).collect();
         let mut usage = tokio::task::spawn_blocking(move || Usage {
             volumes: folders
@@ -177,7 +177,7 @@ impl Worker {
             hosts: size(&own.join(HOSTS_FILE)),
         })
         .await?;
-        for stats in self.context.runtime.container_stats(Some(&self.uid())).await? {
+        for stats in self.equipment.runtime.container_stats(Some(&self.uid())).await? {
             let id = stats
                 .attributes
                 .as_ref()

@@ -1,11 +1,12 @@
 //! What was last told of a pod. Its worker tells the whole status, its probes which containers are ready: traffic follows them, whatever the worker is
 //! busy with.
 
-use super::Context;
 use super::conditions;
 use super::own_status::is_shown;
 use super::probes::Board;
 use super::source;
+use super::statuses::StatusWriter;
+use crate::manifests::mirrors::Mirrors;
 use crate::runtime::resources::is_sidecar;
 use api::core::v1::{Pod, PodStatus};
 use jiff::Timestamp;
@@ -20,16 +21,18 @@ struct Last {
 
 /// Tells of one pod.
 pub(super) struct Voice {
-    context: Arc<Context>,
+    statuses: Arc<StatusWriter>,
+    mirrors: Arc<Mirrors>,
     /// Where the probes' verdicts are.
     pub(super) board: Board,
     last: Mutex<Option<Last>>,
 }
 
 impl Voice {
-    pub(super) fn new(context: Arc<Context>) -> Self {
+    pub(super) fn new(statuses: Arc<StatusWriter>, mirrors: Arc<Mirrors>) -> Self {
         Self {
-            context,
+            statuses,
+            mirrors,
             board: Board::default(),
             last: Mutex::default(),
         }
@@ -78,8 +81,8 @@ impl Voice {
     fn hand_over(&self, pod: &Pod, status: PodStatus) {
         let pod = with_status(pod, status);
         match source::is_static(&pod) {
-            true => self.context.mirrors.report(pod),
-            false => self.context.statuses.set(pod),
+            true => self.mirrors.report(pod),
+            false => self.statuses.set(pod),
         }
     }
 }

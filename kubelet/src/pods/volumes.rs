@@ -11,8 +11,8 @@ impl Worker {
         if self.keeper.is_some() || volumes::used(&self.pod).is_empty() {
             return;
         }
-        let facts = self.context.facts(&self.pod, &[]);
-        let keeper = Keeper::new(&self.context.volumes, self.pod.clone(), facts, self.changed.clone());
+        let facts = self.equipment.facts(&self.pod, &[]);
+        let keeper = Keeper::new(&self.equipment.volumes, self.pod.clone(), facts, self.changed.clone());
         self.keeper = Some(keeper);
     }
 
@@ -28,7 +28,7 @@ impl Worker {
     pub(super) async fn places(&self, container: &Container) -> Result<Places, String> {
         // After a restart of the kubelet they may be on their way.
         self.has_volumes().await;
-        let places = self.context.volumes.places(&self.uid());
+        let places = self.equipment.volumes.places(&self.uid());
         let missing = volumes::used_by(container).find(|name| !places.contains_key(*name));
         match missing {
             Some(name) => Err(format!("volume \"{name}\" is not there yet: see the pod's events")),

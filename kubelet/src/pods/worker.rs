@@ -1,18 +1,19 @@
 //! One pod's worker: observe, decide, do, report; then wait for news. How far the pod is says its `stage`; what is done is in `sandboxes`, `start`, `change`,
 //! `stop` and `ending`, what is told in `publish`. Volumes have a task of their own.
 
+use super::Equipment;
 use super::admit::Refusal;
 use super::decide::{self, Plan, Situation};
 use super::dialog;
 use super::probes::Probes;
 use super::resize;
+use super::roster::Update;
 use super::sandboxes;
 use super::source;
 use super::stage::{Event, Stage};
 use super::status::Waiting;
 use super::storage;
 use super::voice::Voice;
-use super::{Context, Update};
 use crate::backoff::Backoff;
 use crate::clock::Clock;
 use crate::cluster::{ClusterError, EventKind};
@@ -44,7 +45,7 @@ pub(super) enum Next {
 
 /// One pod.
 pub(super) struct Worker {
-    pub(super) context: Arc<Context>,
+    pub(super) equipment: Arc<Equipment>,
     /// The pod's object with the resources that were granted, which are not always those that it asks for by now.
     pub(super) pod: Arc<Pod>,
     /// The pod's object.
@@ -85,21 +86,21 @@ pub(super) struct Worker {
 }
 
 impl Worker {
-    pub(super) fn new(context: Arc<Context>, updates: watch::Receiver<Update>, changed: Arc<Notify>) -> Self {
+    pub(super) fn new(equipment: Arc<Equipment>, updates: watch::Receiver<Update>, changed: Arc<Notify>) -> Self {
         let pod = updates.borrow().pod.clone();
-        let voice = Arc::new(Voice::new(context.clone()));
+        let voice = Arc::new(Voice::new(equipment.statuses.clone(), equipment.mirrors.clone()));
         let probes = Probes::new(
             voice.clone(),
-            context.runtime.clone(),
-            context.cluster.clone(),
-            context.metrics.clone(),
+            equipment.runtime.clone(),
+            equipment.cluster.clone(),
+            equipment.metrics.clone(),
             changed.clone(),
-            context.node.ip.parse().ok(),
+            equipment.node.ip.parse().ok(),
         );
         let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
         let stage = Stage::first(phase);
         Self {
-            context,
+            equipment,
             wanted: pod.clone(),
             pod,
             granted: None,
@@ -157,7 +158,7 @@ impl Worker {
             trouble.succeeded();
             self.release_dead_sandboxes().await;
             let timer = self
-                .context
+                .equipment
                 .metrics
                 .pod_worker
                 .with_label_values(&["sync"])
@@ -186,7 +187,7 @@ impl Worker {
     fn begins_anew(&self) -> bool {
         let reason = self.stage.why().and_then(|why| Some(why.failure()?.0));
         let by_shutdown = matches!(reason, Some(shutdown::REASON | shutdown::REFUSAL));
-        by_shutdown && source::is_static(&self.pod) && !*self.context.ends.borrow()
+        by_shutdown && source::is_static(&self.pod) && !*self.equipment.admission.ends.borrow()
     }
 
     /// Whatever waits for a time of the machine's clock would wait for too long, or not at all: it is tried again now.
@@ -218,7 +219,7 @@ impl Worker {
     }
 
     async fn observe(&mut self) -> Result<(), crate::runtime::RuntimeError> {
-        self.observed = self.context.runtime.observe(&self.uid(), &self.observed).await?;
+        self.observed = self.equipment.runtime.observe(&self.uid(), &self.observed).await?;
         Ok(())
     }
 
@@ -227,7 +228,7 @@ impl Worker {
             Duration::try_from(until.duration_since(Timestamp::now())).unwrap_or(Duration::ZERO)
         });
         let changed = self.changed.clone();
-        let mut network = self.context.network_ready.clone();
+        let mut network = self.equipment.network_ready.clone();
         network.mark_unchanged();
         tokio::select! {
             () = changed.notified() => {}
@@ -270,7 +271,7 @@ impl Worker {
         let deadline = self.deadline();
         if deadline.is_some_and(|deadline| deadline <= now) {
             let message = "Pod was active on the node longer than the specified deadline";
-            self.context
+            self.equipment
                 .cluster
                 .event(&self.pod, EventKind::Normal, "DeadlineExceeded", message);
             self.pass(Event::Overdue(("DeadlineExceeded".into(), message.into())));
@@ -335,26 +336,29 @@ impl Worker {
             // It ran before the kubelet was restarted, so it was let in then, with the resources that its status shows.
             self.has_started = true;
             let granted = Arc::new(resize::as_reported(&self.wanted));
-            self.context.admitted.lock().insert(self.uid(), granted.clone());
+            self.equipment.admission.admitted.insert(&granted);
             self.grant(granted);
             // It goes on, but nothing new is made for it: its owner has to know.
-            if let Err((reason, message)) = sandboxes::refuse(&self.pod, "", &self.context.features()) {
+            if let Err((reason, message)) = sandboxes::refuse(&self.pod, "", &self.equipment.admission.features()) {
                 self.warn(reason, &message);
             }
             return Ok(Ok(()));
         }
-        let mut outcome = self.context.admit(&self.wanted, &self.context.cluster.node());
+        let mut outcome = self
+            .equipment
+            .admission
+            .admit(&self.wanted, &self.equipment.cluster.node());
         if outcome.as_ref().is_err_and(Refusal::is_by_placement) {
             // The scheduler may have seen a label that is newer than what is known here.
-            let node = self.context.cluster.fresh_node().await?;
-            outcome = self.context.admit(&self.wanted, &node);
+            let node = self.equipment.cluster.fresh_node().await?;
+            outcome = self.equipment.admission.admit(&self.wanted, &node);
         }
         let lack = outcome.as_ref().err().and_then(Refusal::lack).map(str::to_owned);
         if let Some(lack) = lack.filter(|_| is_critical(&self.wanted)) {
-            let node = self.context.cluster.node();
-            if self.context.make_room(&self.wanted, &node).await {
-                self.context.metrics.preemptions.with_label_values(&[&lack]).inc();
-                outcome = self.context.admit(&self.wanted, &node);
+            let node = self.equipment.cluster.node();
+            if self.equipment.admission.make_room(&self.wanted, &node).await {
+                self.equipment.metrics.preemptions.with_label_values(&[&lack]).inc();
+                outcome = self.equipment.admission.admit(&self.wanted, &node);
             }
         }
         if outcome.is_ok() {
@@ -393,7 +397,7 @@ impl Worker {
             return true;
         }
         let host_network = self.pod.spec.as_ref().and_then(|spec| spec.host_network) == Some(true);
-        let network = host_network || *self.context.network_ready.borrow();
+        let network = host_network || *self.equipment.network_ready.borrow();
         network && self.retry_at.get("").is_none_or(|at| *at <= now)
     }
 
@@ -422,7 +426,7 @@ impl Worker {
         if !self.has_started && all.clone().count() > 0 && all.clone().all(|container| running(&container.name)) {
             self.has_started = true;
             let took = Timestamp::now().duration_since(self.first_seen);
-            self.context.metrics.pod_start.observe(took.as_secs_f64());
+            self.equipment.metrics.pod_start.observe(took.as_secs_f64());
         }
     }
 
@@ -476,20 +480,20 @@ impl Worker {
     }
 
     pub(super) fn warn(&self, reason: &str, message: &str) {
-        self.context
+        self.equipment
             .cluster
             .event(&self.pod, EventKind::Warning, reason, message);
     }
 
     /// Bad news of a container.
     pub(super) fn warn_of(&self, container: &str, reason: &str, message: &str) {
-        let cluster = &self.context.cluster;
+        let cluster = &self.equipment.cluster;
         cluster.container_event(&self.pod, container, EventKind::Warning, reason, message);
     }
 
     /// Good news of a container.
     pub(super) fn tell_of(&self, container: &str, reason: &str, message: &str) {
-        let cluster = &self.context.cluster;
+        let cluster = &self.equipment.cluster;
         cluster.container_event(&self.pod, container, EventKind::Normal, reason, message);
     }
 }

@@ -3,8 +3,8 @@
 use crate::logs::line::Stream as Output;
 use crate::logs::read::{Options, read};
 use crate::pods::source::is_meant;
-use crate::pods::{Context, Pods};
 use crate::runtime::model::{Container as Seen, State};
+use crate::streams::Containers;
 use api::core::v1::Pod;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
@@ -12,7 +12,6 @@ use futures_util::stream::BoxStream;
 use jiff::{SignedDuration, Timestamp};
 use proto::node;
 use std::path::PathBuf;
-use std::sync::Arc;
 use tokio::sync::mpsc;
 use tonic::Status;
 
@@ -21,12 +20,12 @@ const BUFFERED: usize = 16;
 
 /// Finds the log and starts to stream it.
 pub(super) async fn serve(
-    pods: &Pods,
-    context: &Arc<Context>,
+    containers: &Containers,
     request: node::LogsRequest,
 ) -> Result<BoxStream<'static, Result<node::LogsReply, Status>>, Status> {
     let container = request.container.clone().unwrap_or_default();
-    let pod = pods
+    let pod = containers
+        .pods
         .find(&container.namespace, &container.pod)
         .ok_or_else(|| Status::not_found(format!("pod {} does not exist", container.pod)))?;
     let uid = pod.metadata.uid.clone().unwrap_or_default();
@@ -46,13 +45,13 @@ pub(super) async fn serve(
             container.pod
         )));
     }
-    let observed = context.runtime.observe(&uid, &Default::default()).await;
+    let observed = containers.runtime.observe(&uid, &Default::default()).await;
     let observed = observed.map_err(|error| Status::unavailable(error.to_string()))?;
     let mut all = observed.containers.into_iter().filter(|seen| seen.name == name);
     let newest = all.next();
     let chosen = if request.previous { all.next() } else { newest };
     let seen = chosen.ok_or_else(|| missing(&request, name, &pod))?;
-    stream(context.clone(), seen, options(&request)?).await
+    stream(containers.clone(), seen, options(&request)?).await
 }
 
 fn missing(request: &node::LogsRequest, name: &str, pod: &Pod) -> Status {
@@ -111,7 +110,7 @@ fn options(request: &node::LogsRequest) -> Result<Options, Status> {
 }
 
 async fn stream(
-    context: Arc<Context>,
+    containers: Containers,
     seen: Seen,
     options: Options,
 ) -> Result<BoxStream<'static, Result<node::LogsReply, Status>>, Status> {
@@ -125,7 +124,7 @@ async fn stream(
     }
     let (pieces, received) = mpsc::channel::<Bytes>(BUFFERED);
     daemon::spawn(async move {
-        let runtime = context.runtime.clone();
+        let runtime = containers.runtime.clone();
         let id = seen.id.clone();
         let is_running = move || {
             let (runtime, id) = (runtime.clone(), id.clone());
@@ -140,7 +139,7 @@ async fn stream(
                     tracing::warn!(%error, log = %path.display(), "read log");
                 }
             }
-            () = context.stop.cancelled() => {}
+            () = containers.stop.cancelled() => {}
         }
     });
     let replies = tokio_stream::wrappers::ReceiverStream::new(received).map(|data| Ok(node::LogsReply { data }));

@@ -10,15 +10,13 @@ pub mod health;
 mod pages;
 mod service;
 
-use crate::config::{Authentication, Authorization, AuthorizationMode, KubeletConfiguration};
-use crate::pods::{Context, Pods};
+use crate::config::{Authentication, Authorization, AuthorizationMode};
 use bytes::Bytes;
 use client::Client;
 use client::reviews::ApiReviewer;
 use daemon::Shutdown;
 use daemon::access::{API_SERVERS, Access, Lives, Remembering, Target};
 use daemon::http::{Admin, Limits, Peer};
-use daemon::tls::ClientTls;
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
@@ -29,18 +27,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tonic::body::Body;
 use tower::ServiceExt as _;
-
-/// The kubelet's server before it serves.
-pub struct Server {
-    /// Health, metrics and certificates.
-    pub admin: Admin,
-    /// What the API server is called with.
-    pub own_certificate: Arc<ClientTls>,
-    /// This node's pods.
-    pub pods: Arc<Pods>,
-    /// What their workers share.
-    pub context: Arc<Context>,
-}
 
 /// Who may read the kubelet's pages, as its configuration says. `node` is its own.
 pub fn door(client: &Client, node: &str, authentication: &Authentication, authorization: &Authorization) -> Access {
@@ -58,27 +44,10 @@ pub fn door(client: &Client, node: &str, authentication: &Authentication, author
 }
 
 /// Serves until shutdown.
-pub async fn serve(
-    listener: std::net::TcpListener,
-    server: Server,
-    file: &KubeletConfiguration,
-    shutdown: Shutdown,
-) -> anyhow::Result<()> {
-    let Server {
-        admin,
-        own_certificate,
-        pods,
-        context,
-    } = server;
+pub async fn serve(listener: std::net::TcpListener, node: NodeService, shutdown: Shutdown) -> anyhow::Result<()> {
+    let (admin, node) = (node.admin.clone(), Arc::new(node));
     let config = admin.tls.config(&["h2", "http/1.1"])?;
     admin.tls.reload_on_change(shutdown.clone());
-    let node = Arc::new(NodeService {
-        pods,
-        context,
-        admin: admin.clone(),
-        own_certificate,
-        config: file.shown(),
-    });
     let limits = Limits {
         connections: 1024,
         drain: Duration::from_secs(2),

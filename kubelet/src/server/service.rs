@@ -1,10 +1,11 @@
 //! The gRPC Node service: logs, figures, and the kubelet's own pages for the node proxy. Exec, attach and port-forward are in `streams`.
 
 use super::{container_logs, pages};
-use crate::figures::{self, Detail, Figures};
+use crate::figures::{Detail, Figures, Meter};
+use crate::metrics::Metrics;
 use crate::node::facts::{Disk, system_info};
-use crate::pods::{Context, Pods};
-use crate::streams;
+use crate::streams::{self, Containers};
+use crate::volumes::Volumes;
 use daemon::http::Admin;
 use daemon::tls::ClientTls;
 use futures_util::stream::BoxStream;
@@ -16,10 +17,16 @@ use tonic::{Request, Response, Status, Streaming};
 
 /// Serves kube-apiserver.
 pub struct NodeService {
-    /// This node's pods.
-    pub pods: Arc<Pods>,
-    /// What their workers share.
-    pub context: Arc<Context>,
+    /// The node's name.
+    pub name: String,
+    /// Its containers.
+    pub containers: Containers,
+    /// Says what they use.
+    pub meter: Arc<Meter>,
+    /// Their volumes.
+    pub volumes: Arc<Volumes>,
+    /// What the kubelet counts.
+    pub metrics: Arc<Metrics>,
     /// Health and metrics.
     pub admin: Admin,
     /// What the API server is called with.
@@ -35,7 +42,7 @@ impl Node for NodeService {
     type LogsStream = Stream<node::LogsReply>;
 
     async fn logs(&self, request: Request<node::LogsRequest>) -> Result<Response<Self::LogsStream>, Status> {
-        container_logs::serve(&self.pods, &self.context, request.into_inner())
+        container_logs::serve(&self.containers, request.into_inner())
             .await
             .map(Response::new)
     }
@@ -43,7 +50,7 @@ impl Node for NodeService {
     type ExecStream = Stream<node::ExecOutput>;
 
     async fn exec(&self, request: Request<Streaming<node::ExecInput>>) -> Result<Response<Self::ExecStream>, Status> {
-        streams::exec(&self.pods, &self.context, request.into_inner())
+        streams::exec(&self.containers, request.into_inner())
             .await
             .map(Response::new)
     }
@@ -54,7 +61,7 @@ impl Node for NodeService {
         &self,
         request: Request<Streaming<node::ExecInput>>,
     ) -> Result<Response<Self::AttachStream>, Status> {
-        streams::attach(&self.pods, &self.context, request.into_inner())
+        streams::attach(&self.containers, request.into_inner())
             .await
             .map(Response::new)
     }
@@ -65,7 +72,7 @@ impl Node for NodeService {
         &self,
         request: Request<Streaming<node::PortForwardInput>>,
     ) -> Result<Response<Self::PortForwardStream>, Status> {
-        streams::port_forward(&self.pods, &self.context, request.into_inner())
+        streams::port_forward(&self.containers, request.into_inner())
             .await
             .map(Response::new)
     }
@@ -93,7 +100,7 @@ impl Node for NodeService {
 
 impl NodeService {
     async fn figures(&self, detail: Detail) -> Result<Figures, Status> {
-        let figures = figures::look(&self.context, detail).await;
+        let figures = self.meter.look(detail).await;
         figures.map_err(|error| Status::unavailable(error.to_string()))
     }
 
@@ -101,15 +108,14 @@ impl NodeService {
     fn note_certificates(&self) {
         let now = jiff::Timestamp::now().as_second();
         let left = |end: Option<i64>| end.map_or(f64::INFINITY, |end| (end - now) as f64);
-        let metrics = &self.context.metrics;
+        let metrics = &self.metrics;
         metrics.client_certificate.set(left(self.own_certificate.valid_until()));
         metrics.server_certificate.set(left(self.admin.tls.valid_until()));
     }
 
     async fn summary(&self, detail: Detail) -> Result<serde_json::Value, Status> {
-        let node = &self.context.node;
-        let root = Disk::read(&node.root).map_err(|error| Status::unavailable(error.to_string()))?;
-        Ok(pages::summary(&self.figures(detail).await?, &node.name, root, detail))
+        let root = Disk::read(&self.meter.root).map_err(|error| Status::unavailable(error.to_string()))?;
+        Ok(pages::summary(&self.figures(detail).await?, &self.name, root, detail))
     }
 
     /// One of the kubelet's own pages: status, content type, body. The caller was let in already.
@@ -124,16 +130,17 @@ impl NodeService {
             "/metrics" => {
                 self.note_certificates();
                 let mut text = daemon::metrics::render(&self.admin.metrics);
-                text.extend_from_slice(pages::volumes(&self.context).as_bytes());
+                let volumes = pages::volumes(&self.meter.admitted.list(), &self.volumes, &self.meter.disks);
+                text.extend_from_slice(volumes.as_bytes());
                 return Ok((200, prometheus(), text));
             }
             daemon::http::TASKS => return Ok((200, plain(), daemon::tasks::page().into_bytes())),
             "/metrics/probes" => {
-                let text = daemon::metrics::render(&self.context.metrics.probes.registry);
+                let text = daemon::metrics::render(&self.metrics.probes.registry);
                 return Ok((200, prometheus(), text));
             }
             "/metrics/slis" => {
-                let text = self.context.metrics.slis.render(&self.admin.health);
+                let text = self.metrics.slis.render(&self.admin.health);
                 return Ok((200, prometheus(), text));
             }
             "/metrics/resource" => {
@@ -157,6 +164,7 @@ impl NodeService {
             }
             "/pods" | "/pods/" => {
                 let items: Vec<_> = self
+                    .containers
                     .pods
                     .list()
                     .iter()

@@ -3,8 +3,9 @@
 mod logind;
 pub mod plan;
 
-use crate::pods::{Context, Eviction, Pods};
-use api::core::v1::Pod;
+use crate::metrics::Metrics;
+use crate::pods::statuses::StatusWriter;
+use crate::pods::{Admitted, Eviction, Roster};
 use jiff::Timestamp;
 use logind::News;
 pub use logind::Place;
@@ -27,9 +28,13 @@ pub struct Manager {
     /// How long pods have.
     pub periods: Periods,
     /// The pods.
-    pub pods: Arc<Pods>,
-    /// What they share.
-    pub context: Arc<Context>,
+    pub pods: Arc<Roster>,
+    /// Those of them that are not over.
+    pub admitted: Admitted,
+    /// Tells the API server of their end.
+    pub statuses: Arc<StatusWriter>,
+    /// Counts.
+    pub metrics: Arc<Metrics>,
     /// Where it is told that the machine is to go off.
     pub ends: watch::Sender<bool>,
 }
@@ -67,15 +72,15 @@ impl Manager {
 
     /// Ends all pods within what logind grants.
     async fn end_all(&self, most: Duration) {
-        let metrics = &self.context.metrics;
+        let metrics = &self.metrics;
         let now = || Timestamp::now().as_millisecond() as f64 / 1e3;
         metrics.shutdown_start.set(now());
-        let pods: Vec<Arc<Pod>> = self.context.admitted.lock().values().cloned().collect();
+        let pods = self.admitted.list();
         for group in plan::plan(&plan::fitted(&self.periods, most.as_secs()), &pods) {
             self.end(&group).await;
         }
         let told = async {
-            while self.context.statuses.pending() > 0 {
+            while self.statuses.pending() > 0 {
                 tokio::time::sleep(POLL).await;
             }
         };
@@ -100,11 +105,7 @@ impl Manager {
             };
             self.pods.evict(uid, eviction);
         }
-        let ended = async {
-            while uids.iter().any(|uid| self.context.admitted.lock().contains_key(*uid)) {
-                tokio::time::sleep(POLL).await;
-            }
-        };
+        let ended = self.admitted.left(&uids);
         if tokio::time::timeout(Duration::from_secs(group.period), ended)
             .await
             .is_err()

@@ -1,7 +1,5 @@
 //! Exec and attach.
 
-use std::sync::Arc;
-
 use api::core::v1::Container;
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
@@ -16,8 +14,9 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
+use super::Containers;
 use super::{QUEUE, chain, earlier, first, refused, running_container, spawn};
-use crate::pods::{Context, Pods};
+use crate::pods::Roster;
 
 type Replies = BoxStream<'static, Result<node::ExecOutput, Status>>;
 
@@ -25,13 +24,9 @@ type Replies = BoxStream<'static, Result<node::ExecOutput, Status>>;
 ///
 /// # Errors
 /// When the container does not run, or the runtime refuses.
-pub async fn exec(
-    pods: &Arc<Pods>,
-    context: &Arc<Context>,
-    mut input: Streaming<ExecInput>,
-) -> Result<Replies, Status> {
+pub async fn exec(containers: &Containers, mut input: Streaming<ExecInput>) -> Result<Replies, Status> {
     let (open, options) = opening(&mut input).await?;
-    let running = running_container(pods, context, &open.container.unwrap_or_default()).await?;
+    let running = running_container(containers, &open.container.unwrap_or_default()).await?;
     let request = cri::ExecRequest {
         container_id: running.id,
         cmd: open.command,
@@ -40,23 +35,19 @@ pub async fn exec(
         stdout: options.stdout,
         stderr: options.stderr,
     };
-    let url = context.runtime.exec_url(request).await.map_err(refused)?;
-    stream(context, &url, options, Vec::new(), input).await
+    let url = containers.runtime.exec_url(request).await.map_err(refused)?;
+    stream(containers, &url, options, Vec::new(), input).await
 }
 
 /// Joins a container's first process.
 ///
 /// # Errors
 /// When the container does not run, or the runtime refuses.
-pub async fn attach(
-    pods: &Arc<Pods>,
-    context: &Arc<Context>,
-    mut input: Streaming<ExecInput>,
-) -> Result<Replies, Status> {
+pub async fn attach(containers: &Containers, mut input: Streaming<ExecInput>) -> Result<Replies, Status> {
     let (open, asked) = opening(&mut input).await?;
     let container: ContainerRef = open.container.unwrap_or_default();
-    let running = running_container(pods, context, &container).await?;
-    let definition = definition(pods, &container);
+    let running = running_container(containers, &container).await?;
+    let definition = definition(&containers.pods, &container);
     // The container has a terminal or not, whatever the caller believes.
     let tty = definition.as_ref().is_some_and(|container| container.tty == Some(true));
     let options = Options {
@@ -75,11 +66,11 @@ pub async fn attach(
         Some(definition) => earlier::read(&definition, &running, &options, Timestamp::now()).await,
         None => Vec::new(),
     };
-    let url = context.runtime.attach_url(request).await.map_err(refused)?;
-    stream(context, &url, options, earlier, input).await
+    let url = containers.runtime.attach_url(request).await.map_err(refused)?;
+    stream(containers, &url, options, earlier, input).await
 }
 
-fn definition(pods: &Pods, wanted: &ContainerRef) -> Option<Container> {
+fn definition(pods: &Roster, wanted: &ContainerRef) -> Option<Container> {
     let pod = pods.find(&wanted.namespace, &wanted.pod)?;
     let spec = pod.spec.as_ref()?;
     let mut containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
@@ -103,7 +94,7 @@ async fn opening(input: &mut Streaming<ExecInput>) -> Result<(ExecOpen, Options)
 }
 
 async fn stream(
-    context: &Arc<Context>,
+    containers: &Containers,
     url: &str,
     options: Options,
     earlier: Vec<ToServer>,
@@ -115,7 +106,7 @@ async fn stream(
         .await
         .map_err(|error| Status::internal(error.to_string()))?;
     let (replies, received) = mpsc::channel(QUEUE);
-    spawn(context, bridge(called, earlier, input, replies));
+    spawn(containers, bridge(called, earlier, input, replies));
     Ok(ReceiverStream::new(received)
         .map(|output| Ok(ExecOutput { output: Some(output) }))
         .boxed())

@@ -11,12 +11,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use proto::node;
+use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
+use crate::pods::Roster;
 use crate::pods::source::is_meant;
-use crate::pods::{Context, Pods};
-use crate::runtime::RuntimeError;
 use crate::runtime::model::{Container, Observed, State};
+use crate::runtime::{Runtime, RuntimeError};
 
 pub use command::{attach, exec};
 pub use ports::port_forward;
@@ -26,6 +27,17 @@ const QUEUE: usize = 16;
 /// Time for the caller's first message.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The containers that streams lead to.
+#[derive(Clone)]
+pub struct Containers {
+    /// Their pods.
+    pub pods: Arc<Roster>,
+    /// Runs them.
+    pub runtime: Runtime,
+    /// Ends all streams.
+    pub stop: CancellationToken,
+}
+
 /// The first message of a call.
 async fn first<T>(input: &mut Streaming<T>) -> Result<T, Status> {
     let first = tokio::time::timeout(OPEN_TIMEOUT, input.message()).await;
@@ -34,15 +46,16 @@ async fn first<T>(input: &mut Streaming<T>) -> Result<T, Status> {
 }
 
 /// What runs of a pod of this node.
-async fn observe(pods: &Pods, context: &Context, namespace: &str, name: &str, uid: &str) -> Result<Observed, Status> {
-    let pod = pods
+async fn observe(containers: &Containers, namespace: &str, name: &str, uid: &str) -> Result<Observed, Status> {
+    let pod = containers
+        .pods
         .find(namespace, name)
         .ok_or_else(|| Status::not_found(format!("pod does not exist: {namespace}/{name}")))?;
     let found = pod.metadata.uid.clone().unwrap_or_default();
     if !is_meant(&pod, uid) {
         return Err(Status::not_found(format!("pod {namespace}/{name} has another uid")));
     }
-    context
+    containers
         .runtime
         .observe(&found, &Observed::default())
         .await
@@ -50,8 +63,8 @@ async fn observe(pods: &Pods, context: &Context, namespace: &str, name: &str, ui
 }
 
 /// A running container.
-async fn running_container(pods: &Pods, context: &Context, wanted: &node::ContainerRef) -> Result<Container, Status> {
-    let observed = observe(pods, context, &wanted.namespace, &wanted.pod, &wanted.pod_uid).await?;
+async fn running_container(containers: &Containers, wanted: &node::ContainerRef) -> Result<Container, Status> {
+    let observed = observe(containers, &wanted.namespace, &wanted.pod, &wanted.pod_uid).await?;
     let container = observed
         .container(&wanted.container)
         .filter(|container| container.state == State::Running);
@@ -76,7 +89,7 @@ fn chain(error: &dyn std::error::Error) -> String {
 }
 
 /// Runs a task that ends with the kubelet.
-fn spawn(context: &Arc<Context>, task: impl Future<Output = ()> + Send + 'static) {
-    let stop = context.stop.clone();
+fn spawn(containers: &Containers, task: impl Future<Output = ()> + Send + 'static) {
+    let stop = containers.stop.clone();
     daemon::spawn(async move { stop.run_until_cancelled(task).await });
 }

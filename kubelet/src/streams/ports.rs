@@ -1,7 +1,5 @@
 //! Port-forward.
 
-use std::sync::Arc;
-
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
 use proto::cri;
@@ -14,16 +12,15 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
+use super::Containers;
 use super::{QUEUE, chain, first, observe, refused, spawn};
-use crate::pods::{Context, Pods};
 
 /// Carries one connection to a port of a pod.
 ///
 /// # Errors
 /// When the pod does not run here, or the runtime refuses.
 pub async fn port_forward(
-    pods: &Arc<Pods>,
-    context: &Arc<Context>,
+    containers: &Containers,
     mut input: Streaming<PortForwardInput>,
 ) -> Result<BoxStream<'static, Result<PortForwardOutput, Status>>, Status> {
     let PortForwardInput {
@@ -40,7 +37,7 @@ pub async fn port_forward(
     } = open;
     let port = u16::try_from(port).ok().filter(|port| *port > 0);
     let port = port.ok_or_else(|| Status::invalid_argument("port: expected a number from 1 to 65535"))?;
-    let observed = observe(pods, context, &namespace, &pod, &pod_uid).await?;
+    let observed = observe(containers, &namespace, &pod, &pod_uid).await?;
     let sandbox = observed.sandbox().filter(|sandbox| sandbox.ready);
     let sandbox =
         sandbox.ok_or_else(|| Status::failed_precondition(format!("pod {namespace}/{pod} has no sandbox")))?;
@@ -48,14 +45,14 @@ pub async fn port_forward(
         pod_sandbox_id: sandbox.id.clone(),
         port: vec![port.into()],
     };
-    let url = context.runtime.port_forward_url(request).await.map_err(refused)?;
+    let url = containers.runtime.port_forward_url(request).await.map_err(refused)?;
     let connection = connect_spdy(&url, streams::SPDY_PROTOCOLS[0]).await;
     let connection = connection.map_err(|error| Status::internal(chain(&error)))?;
     let connected = streams::call(connection, port)
         .await
         .map_err(|error| Status::internal(error.to_string()))?;
     let (replies, received) = mpsc::channel(QUEUE);
-    spawn(context, bridge(connected, input, replies));
+    spawn(containers, bridge(connected, input, replies));
     Ok(ReceiverStream::new(received)
         .map(|output| Ok(PortForwardOutput { output: Some(output) }))
         .boxed())

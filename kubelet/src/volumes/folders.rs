@@ -16,8 +16,7 @@ use api::core::v1::PersistentVolume;
 use client::{Cache, Client, DeleteParams, Event, Informer, ListParams};
 use daemon::Shutdown;
 
-use super::{loops, quota};
-use crate::pods::Context;
+use super::{Volumes, loops, quota};
 use crate::walk;
 use daemon::repeated::Repeated;
 
@@ -141,7 +140,7 @@ fn left_over(event: &Event<PersistentVolume>) -> Option<Own> {
 }
 
 /// Gives volumes their size, and removes released ones, until shutdown.
-pub async fn look_after(client: Client, node: String, context: Arc<Context>, shutdown: Shutdown) {
+pub async fn look_after(client: Client, node: String, mounted: Arc<Volumes>, shutdown: Shutdown) {
     let of_node = ListParams::default().labels(&format!("{NODE}={node}"));
     let (gone, mut left) = tokio::sync::mpsc::unbounded_channel();
     let volumes = Informer::<PersistentVolume>::new(&client, &of_node)
@@ -158,9 +157,7 @@ pub async fn look_after(client: Client, node: String, context: Arc<Context>, shu
             waiting.push(own);
         }
         // A pod may have come to a claim while that was being deleted.
-        let (used, unused) = waiting
-            .into_iter()
-            .partition(|own: &Own| context.volumes.is_used(&own.path));
+        let (used, unused) = waiting.into_iter().partition(|own: &Own| mounted.is_used(&own.path));
         waiting = used;
         for own in unused {
             if clear(&own).await {
@@ -171,7 +168,7 @@ pub async fn look_after(client: Client, node: String, context: Arc<Context>, shu
             let Some(own) = Own::of(&volume) else { continue };
             if !is_to_go(&volume) {
                 sizes.give(own).await;
-            } else if !context.volumes.is_used(&own.path) {
+            } else if !mounted.is_used(&own.path) {
                 remove(&client, &of_node, &volumes, &volume, own).await;
             }
         }

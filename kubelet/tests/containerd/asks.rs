@@ -60,7 +60,7 @@ async fn refuses_users_of_its_own(node: &Node) -> anyhow::Result<()> {
             "Failed to create pod sandbox: can't set `spec.hostUsers: false`, runtime does not support user namespaces"
         )
     );
-    let observed = node.context.runtime.observe("uid-users", &Default::default()).await?;
+    let observed = node.equipment.runtime.observe("uid-users", &Default::default()).await?;
     assert_eq!(observed, Default::default(), "nothing of it was made");
     node.delete("uid-users", 1).await
 }
@@ -81,7 +81,7 @@ async fn lets_go_on_what_has_the_hosts_users(node: &Node) -> anyhow::Result<()> 
     node.apply(heir);
     node.eventually("refusal", || node.told("heir", "FailedCreatePodSandBox").is_some())
         .await?;
-    let observed = node.context.runtime.observe("uid-heir", &Default::default()).await?;
+    let observed = node.equipment.runtime.observe("uid-heir", &Default::default()).await?;
     assert_eq!(observed.running().count(), 1);
     node.delete("uid-heir", 1).await
 }
@@ -124,7 +124,7 @@ async fn hides_what_tells_of_others(node: &Node) -> anyhow::Result<()> {
 }
 
 async fn has_a_seccomp_profile_of_the_node(node: &Node) -> anyhow::Result<()> {
-    let folder = node.context.node.root.join("seccomp/profiles");
+    let folder = node.equipment.node.root.join("seccomp/profiles");
     std::fs::create_dir_all(&folder)?;
     let denied = json!({"names": ["mkdir", "mkdirat"], "action": "SCMP_ACT_ERRNO"});
     let profile = json!({"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [denied]});

@@ -105,12 +105,12 @@ fn serve(socket: &Path, calls: &Calls) -> anyhow::Result<()> {
 
 /// Has the kubelet look for drivers.
 fn follow(node: &Node) {
-    let (context, memory, stop) = (node.context.clone(), node.memory.clone(), node.token());
-    let folder = context.node.root.join(drivers::FOLDER);
+    let (equipment, memory, stop) = (node.equipment.clone(), node.memory.clone(), node.token());
+    let folder = equipment.node.root.join(drivers::FOLDER);
     tokio::spawn(async move {
-        let drivers = &context.volumes.csi().drivers;
+        let drivers = &equipment.volumes.csi().drivers;
         drivers
-            .follow(&folder, memory.as_ref(), (&context.claims, &context.devices), stop)
+            .follow(&folder, memory.as_ref(), (&equipment.claims, &equipment.devices), stop)
             .await;
     });
 }
@@ -129,7 +129,7 @@ async fn pods_have_the_devices_of_their_claims() -> anyhow::Result<()> {
         return Ok(());
     }
     let (_containerd, node) = kubelet().await?;
-    let root = node.context.node.root.clone();
+    let root = node.equipment.node.root.clone();
     let calls = Calls::default();
     let has = |what: &str| calls.lock().iter().filter(|call| *call == what).count();
     let device = |name: &str| {

@@ -9,7 +9,6 @@ use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use kubelet::figures::disk;
 use kubelet::volumes::csi::drivers;
 use kubelet::volumes::csi::wire::{
     Capabilities, Capability, Empty, ExpandRequest, NodeInfo, PluginInfo, PublishRequest, RegistrationStatus, Rpc,
@@ -259,12 +258,12 @@ async fn a_drivers_volumes_come_and_go_with_their_pods() -> anyhow::Result<()> {
         return Ok(());
     }
     let (_containerd, node) = kubelet().await?;
-    let root = node.context.node.root.clone();
+    let root = node.equipment.node.root.clone();
     let driver = Arc::new(Mutex::new(Driver::default()));
     let endpoint = root.join("plugins/example/csi.sock");
     serve(&endpoint, &endpoint, &driver)?;
     serve(&root.join("plugins_registry/example-reg.sock"), &endpoint, &driver)?;
-    let (volumes, memory, stop) = (node.context.clone(), node.memory.clone(), node.token());
+    let (volumes, memory, stop) = (node.equipment.clone(), node.memory.clone(), node.token());
     let folder = root.join(drivers::FOLDER);
     let following = tokio::spawn(async move {
         let csi = volumes.volumes.csi();
@@ -330,8 +329,8 @@ async fn a_drivers_volumes_come_and_go_with_their_pods() -> anyhow::Result<()> {
     }
     assert_eq!(calls("NodeStageVolume") - before, 1, "once for both");
     let measured = Arc::new(node.memory.pod("uid-d"));
-    disk::look(&node.context, &measured, jiff::SignedDuration::ZERO).await;
-    let found = node.context.disks.get("uid-d");
+    node.meter.disks.look(&measured, jiff::SignedDuration::ZERO).await;
+    let found = node.meter.disks.get("uid-d");
     let used = found.and_then(|found| {
         found
             .volumes
@@ -385,7 +384,7 @@ async fn hangs_for_itself(node: &Node, driver: &Mutex<Driver>) -> anyhow::Result
     node.eventually("silent driver", || driver.lock().calls.contains(&"hangs"))
         .await?;
     let read = || {
-        let place = node.context.volumes.places("uid-g").remove("settings")?;
+        let place = node.equipment.volumes.places("uid-g").remove("settings")?;
         std::fs::read_to_string(place.join("key")).ok()
     };
     node.eventually("new content", || read().as_deref() == Some("new"))

@@ -85,10 +85,10 @@ fn serve(socket: &Path) -> anyhow::Result<()> {
 
 /// Registers as a plugin does when it sees the kubelet's socket.
 async fn register(node: &Node) -> anyhow::Result<()> {
-    let folder = node.context.node.root.join("device-plugins");
+    let folder = node.equipment.node.root.join("device-plugins");
     let socket = folder.join("kubelet.sock");
     let _ = std::fs::remove_file(&socket);
-    let (devices, stop) = (node.context.devices.clone(), node.token());
+    let (devices, stop) = (node.equipment.devices.clone(), node.token());
     tokio::spawn(async move { devices.serve(stop).await });
     node.eventually("socket", || socket.exists()).await?;
     let plugin = folder.join("toy.sock");
@@ -104,7 +104,7 @@ async fn register(node: &Node) -> anyhow::Result<()> {
     let _: Empty = Socket::new(&socket)?.call(call::REGISTER, asked).await?;
     let count = |amounts: &kubelet::runtime::resources::Amounts| amounts.get(RESOURCE).map(|amount| amount.0.clone());
     node.eventually("devices", || {
-        let (capacity, allocatable) = node.context.devices.amounts();
+        let (capacity, allocatable) = node.equipment.devices.amounts();
         (count(&capacity).as_deref(), count(&allocatable).as_deref()) == (Some("3"), Some("2"))
     })
     .await
@@ -118,8 +118,11 @@ fn player(name: &str, command: &str) -> anyhow::Result<Pod> {
 
 /// Agents learn who has which device.
 async fn tell_agents(node: &Node) -> anyhow::Result<()> {
-    tokio::spawn(monitoring::serve(node.context.clone(), node.token()));
-    let path = node.context.node.root.join("pod-resources/kubelet.sock");
+    let (equipment, admitted, stop) = (node.equipment.clone(), node.meter.admitted.clone(), node.token());
+    tokio::spawn(
+        async move { monitoring::serve(&equipment.node.root, admitted, equipment.devices.clone(), stop).await },
+    );
+    let path = node.equipment.node.root.join("pod-resources/kubelet.sock");
     node.eventually("socket", || path.exists()).await?;
     let socket = Socket::new(&path)?;
     let ids = |devices: &[Named]| {
@@ -187,8 +190,8 @@ async fn containers_have_the_devices_that_they_request() -> anyhow::Result<()> {
         node.delete(uid, 1).await?;
     }
     // Others make themselves known where drivers do.
-    let socket = Socket::new(&node.context.node.root.join("device-plugins/toy.sock"))?;
-    let (devices, stop) = (&node.context.devices, node.token());
+    let socket = Socket::new(&node.equipment.node.root.join("device-plugins/toy.sock"))?;
+    let (devices, stop) = (&node.equipment.devices, node.token());
     let refused = devices
         .meet("example.com/late", socket.clone(), &["v1".into()], &stop)
         .await?;

@@ -16,7 +16,7 @@ async fn hooks_run_at_once_and_probes_are_heard_to_the_end() -> anyhow::Result<(
         return Ok(());
     }
     let (_containerd, node) = kubelet().await?;
-    let host = node.context.node.root.join("host");
+    let host = node.equipment.node.root.join("host");
     // The container proper ends once the sidecar's hook ran, and the test has heard that it is not ready any more.
     let main = "trap 'until [ -e /host/hook -a -e /host/heard ]; do sleep 0.1; done; touch /host/seen; exit 0' TERM; \
         while :; do sleep 0.1; done";
@@ -30,7 +30,7 @@ async fn hooks_run_at_once_and_probes_are_heard_to_the_end() -> anyhow::Result<(
             "volumeMounts": [{"name": "host", "mountPath": "/host"}]}]});
     node.apply(pod("served", spec)?);
     node.until("uid-served", "readiness", ready).await?;
-    let links = node.context.node.root.join("containers");
+    let links = node.equipment.node.root.join("containers");
     let names = std::fs::read_dir(links)?.flatten().map(|entry| entry.file_name());
     let mut names = names.map(|name| name.to_string_lossy().into_owned());
     assert!(
@@ -85,7 +85,7 @@ async fn a_volume_without_its_object_does_not_stop_the_others() -> anyhow::Resul
     node.apply(pod("reads", spec)?);
     let running = node.until("uid-reads", "readiness", ready).await?;
     let read = |volume: &str| {
-        let places = node.context.volumes.places("uid-reads");
+        let places = node.equipment.volumes.places("uid-reads");
         places
             .get(volume)
             .and_then(|place| std::fs::read_to_string(place.join("key")).ok())

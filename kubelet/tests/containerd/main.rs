@@ -180,19 +180,19 @@ async fn serves_until_deleted(containerd: &Containerd, node: &Node, root: &std::
     let second = Node::start(containerd, node.memory.clone(), root).await?;
     second.apply(node.memory.pod("uid-web"));
     tokio::time::timeout(std::time::Duration::from_secs(10), async {
-        while second.context.admitted.lock().is_empty() {
+        while second.equipment.admission.admitted.list().is_empty() {
             tokio::task::yield_now().await;
         }
     })
     .await?;
     let after = second.until("uid-web", "readiness", ready).await?;
     assert_eq!(id(&before), id(&after));
-    let observed = second.context.runtime.observe("uid-web", &Default::default()).await?;
+    let observed = second.equipment.runtime.observe("uid-web", &Default::default()).await?;
     assert_eq!((observed.containers.len(), observed.sandboxes.len()), (1, 1));
 
     second.delete("uid-web", 10).await?;
     assert_eq!(std::fs::read_to_string(root.join("host/pre-stop"))?, "stopping\n");
-    let observed = second.context.runtime.observe("uid-web", &Default::default()).await?;
+    let observed = second.equipment.runtime.observe("uid-web", &Default::default()).await?;
     assert_eq!(observed, Default::default());
     assert!(!root.join("pods/uid-web").exists());
     Ok(())
@@ -249,6 +249,6 @@ async fn waits_for_a_missing_image(node: &Node) -> anyhow::Result<()> {
 
 /// Another kubelet over the same runtime and API.
 async fn kubelet_again(node: &Node) -> anyhow::Result<Node> {
-    let socket = node.context.runtime.socket().to_owned();
-    Node::over(&socket, node.memory.clone(), &node.context.node.root).await
+    let socket = node.equipment.runtime.socket().to_owned();
+    Node::over(&socket, node.memory.clone(), &node.equipment.node.root).await
 }

@@ -5,7 +5,7 @@ use super::{kubelet, phase, pod, ready};
 use jiff::SignedDuration;
 use kubelet::eviction::threshold::{Amount, Pressure, Signal, Threshold};
 use kubelet::eviction::{Manager, Policy};
-use kubelet::figures::{self, Detail};
+use kubelet::figures::Detail;
 use kubelet::gc::{self, Collector};
 use serde_json::json;
 use std::sync::Arc;
@@ -13,13 +13,30 @@ use std::time::Duration;
 
 const MEBIBYTE: u64 = 1 << 20;
 
-fn collector() -> Arc<Collector> {
-    Collector::new(gc::Policy {
+fn collector(node: &Node) -> Arc<Collector> {
+    let equipment = &node.equipment;
+    let places = gc::Places {
+        runtime: equipment.runtime.clone(),
+        volumes: equipment.volumes.clone(),
+        devices: equipment.devices.clone(),
+        claims: equipment.claims.clone(),
+        cgroups: equipment.cgroups.clone(),
+        cluster: equipment.cluster.clone(),
+        log_root: equipment.node.log_root.clone(),
+    };
+    let policy = gc::Policy {
         high: 100,
         low: 80,
         min_age: SignedDuration::ZERO,
         max_age: SignedDuration::ZERO,
-    })
+    };
+    Collector::new(
+        node.roster.clone(),
+        places,
+        policy,
+        equipment.images.clone(),
+        equipment.metrics.clone(),
+    )
 }
 
 fn manager(node: &Node, threshold: Threshold) -> Manager {
@@ -29,9 +46,13 @@ fn manager(node: &Node, threshold: Threshold) -> Manager {
             transition: SignedDuration::ZERO,
             max_grace: 0,
         },
-        context: node.context.clone(),
-        pods: node.pods.clone(),
-        collector: collector(),
+        pods_memory: node.equipment.node.pods_memory,
+        pods: node.roster.clone(),
+        admitted: node.meter.admitted.clone(),
+        meter: node.meter.clone(),
+        cluster: node.equipment.cluster.clone(),
+        metrics: node.equipment.metrics.clone(),
+        collector: collector(node),
         pressures: node.pressures.clone(),
     }
 }
@@ -53,7 +74,7 @@ async fn the_pod_that_takes_too_much_memory_goes() -> anyhow::Result<()> {
     node.until("uid-greedy", "readiness", ready).await?;
     node.until("uid-modest", "readiness", ready).await?;
 
-    let figures = figures::look(&node.context, Detail::All).await?;
+    let figures = node.meter.look(Detail::All).await?;
     let seen = figures.pod("uid-greedy").cloned().unwrap_or_default();
     let memory = seen.group.usage.memory.unwrap_or_default();
     assert!(memory.working_set > 60 * MEBIBYTE, "{memory:?}");
@@ -144,7 +165,7 @@ async fn what_nobody_uses_goes_before_any_pod() -> anyhow::Result<()> {
     }
     let (containerd, node) = kubelet().await?;
     a_critical_pod_takes_the_place_of_others(&node).await?;
-    let runtime = &node.context.runtime;
+    let runtime = &node.equipment.runtime;
     let over = json!({"restartPolicy": "Never", "containers": [{"name": "main", "command": ["true"]}]});
     let first = json!({"restartPolicy": "Never", "containers": [{"name": "first", "command": ["true"]},
         {"name": "second", "command": ["sleep", "1000"]}], "terminationGracePeriodSeconds": 1});
@@ -162,11 +183,11 @@ async fn what_nobody_uses_goes_before_any_pod() -> anyhow::Result<()> {
             == 1
     };
     node.until("uid-half", "end of one container", ended).await?;
-    node.eventually("release", || !node.context.admitted.lock().contains_key("uid-over"))
+    node.eventually("release", || node.meter.admitted.get("uid-over").is_none())
         .await?;
 
     node.apply(node.memory.pod("uid-over"));
-    collector().clear_all(&node.pods, &node.context).await?;
+    collector(&node).clear_all().await?;
     assert!(runtime.list_containers(Some("uid-over")).await?.is_empty());
     let left = runtime.list_containers(Some("uid-half")).await?;
     assert_eq!(left.len(), 2, "what has ended tells the pod not to start it again");
@@ -175,7 +196,7 @@ async fn what_nobody_uses_goes_before_any_pod() -> anyhow::Result<()> {
 
     node.delete("uid-half", 1).await?;
     node.delete("uid-over", 1).await?;
-    collector().clear_all(&node.pods, &node.context).await?;
+    collector(&node).clear_all().await?;
     assert!(
         runtime.image(super::IMAGE).await?.is_some(),
         "nobody could get it again"
@@ -189,7 +210,7 @@ async fn what_nobody_uses_goes_before_any_pod() -> anyhow::Result<()> {
     while runtime.image(&from_registry).await?.is_none() {
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     }
-    collector().clear_all(&node.pods, &node.context).await?;
+    collector(&node).clear_all().await?;
     assert!(runtime.image(super::IMAGE).await?.is_none());
     assert!(
         runtime.image(kubelet::pause::IMAGE).await?.is_some(),

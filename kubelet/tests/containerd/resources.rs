@@ -10,7 +10,7 @@ use std::path::Path;
 
 /// A limit in a cgroup below the pod's; "" is the pod's own.
 fn limit(node: &Node, pod: &Pod, below: &str, resource: &str) -> Option<i64> {
-    let cgroups = &node.context.cgroups;
+    let cgroups = &node.equipment.cgroups;
     let (controller, file) = match (cgroups.version(), resource) {
         (Version::V1, "cpu") => ("cpu", "cpu.cfs_quota_us"),
         (Version::V1, _) => ("memory", "memory.limit_in_bytes"),

@@ -36,7 +36,7 @@ async fn dead_sandboxes_keep_no_address() -> anyhow::Result<()> {
         node.apply(pod(name, spec)?);
         let uid = format!("uid-{name}");
         node.until(&uid, "readiness", ready).await?;
-        let observed = node.context.runtime.observe(&uid, &Default::default()).await?;
+        let observed = node.equipment.runtime.observe(&uid, &Default::default()).await?;
         let ids = observed.containers.iter().map(|container| &container.id);
         for id in ids.chain(observed.sandboxes.iter().map(|sandbox| &sandbox.id)) {
             kill_task(&containerd, id)?;

@@ -19,10 +19,10 @@ fn manifest(command: &str) -> String {
 async fn running(node: &Node, before: &str) -> anyhow::Result<String> {
     let search = async {
         loop {
-            let pod = node.pods.find("default", "own-node-1");
+            let pod = node.roster.find("default", "own-node-1");
             let uid = pod.and_then(|pod| pod.metadata.uid.clone()).unwrap_or_default();
             if !uid.is_empty() && uid != before {
-                let observed = node.context.runtime.observe(&uid, &Observed::default()).await?;
+                let observed = node.equipment.runtime.observe(&uid, &Observed::default()).await?;
                 if observed.running().next().is_some() {
                     return anyhow::Ok(uid);
                 }
@@ -36,7 +36,7 @@ async fn running(node: &Node, before: &str) -> anyhow::Result<String> {
 /// A pod that ended for a shutdown which was called off: its file is as it was, and so is its uid.
 async fn begins_anew_when_the_machine_goes_on(node: &Node, uid: &str) -> anyhow::Result<()> {
     let container = async || {
-        let observed = node.context.runtime.observe(uid, &Observed::default()).await?;
+        let observed = node.equipment.runtime.observe(uid, &Observed::default()).await?;
         anyhow::Ok(observed.running().next().map(|seen| seen.id.clone()))
     };
     let before = container().await?;
@@ -44,7 +44,7 @@ async fn begins_anew_when_the_machine_goes_on(node: &Node, uid: &str) -> anyhow:
         reason: shutdown::REASON.into(),
         ..Default::default()
     };
-    node.pods.evict(uid, eviction);
+    node.roster.evict(uid, eviction);
     let again = async {
         while container().await?.is_none_or(|now| Some(&now) == before.as_ref()) {
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -63,7 +63,7 @@ async fn a_file_is_a_pod_as_long_as_it_is_there() -> anyhow::Result<()> {
     let folder = tempfile::tempdir()?;
     let file = folder.path().join("own.yaml");
     std::fs::write(&file, manifest("1000"))?;
-    let (pods, mirrors) = (node.pods.clone(), node.context.mirrors.clone());
+    let (pods, mirrors) = (node.pods.clone(), node.equipment.mirrors.clone());
     let manifests = Manifests::new(Some(folder.path()), None, "node-1");
     let watching = tokio::spawn(manifests.run(pods, mirrors, Duration::from_millis(100), node.token()));
     let first = running(&node, "").await?;
@@ -71,13 +71,13 @@ async fn a_file_is_a_pod_as_long_as_it_is_there() -> anyhow::Result<()> {
     std::fs::write(&file, manifest("2000 "))?;
     let second = running(&node, &first).await?;
     assert_eq!(
-        node.context.runtime.observe(&first, &Observed::default()).await?,
+        node.equipment.runtime.observe(&first, &Observed::default()).await?,
         Observed::default()
     );
     std::fs::remove_file(&file)?;
     node.eventually("end", || !node.pods.uids().contains(&second)).await?;
     assert_eq!(
-        node.context.runtime.observe(&second, &Observed::default()).await?,
+        node.equipment.runtime.observe(&second, &Observed::default()).await?,
         Observed::default()
     );
     node.stop();

@@ -9,9 +9,10 @@ use api::storage::v1::{CSIDriver, CSINodeDriver, VolumeAttachment};
 use async_trait::async_trait;
 use kubelet::cluster::{Cluster, ClusterError, EventKind};
 use kubelet::eviction::threshold::Pressure;
+use kubelet::figures::{Meter, disk::Disks};
 use kubelet::manifests::mirrors::Mirrors;
 use kubelet::metrics::Metrics;
-use kubelet::pods::{Context, NodeFacts, Pods, statuses::StatusWriter};
+use kubelet::pods::{Admission, Admitted, Equipment, NodeFacts, Pods, Roster, statuses::StatusWriter};
 use kubelet::runtime::cgroups::Cgroups;
 use kubelet::runtime::features::Features;
 use kubelet::runtime::images::Images;
@@ -408,7 +409,9 @@ impl Cluster for Memory {
 
 /// A kubelet's pod machinery over a real runtime and the API in memory.
 pub struct Node {
-    pub context: Arc<Context>,
+    pub equipment: Arc<Equipment>,
+    pub roster: Arc<Roster>,
+    pub meter: Arc<Meter>,
     pub pods: Arc<Pods>,
     pub memory: Arc<Memory>,
     /// Where the node's conditions are told.
@@ -464,39 +467,52 @@ impl Node {
         let (_, features) = watch::channel(Some(Features::of(&runtime.status().await?)));
         std::fs::create_dir_all(root.join(kubelet::pods::EMPTY_FOLDER))?;
         let pressures = watch::Sender::default();
-        let context = Arc::new(Context {
+        let (node, devices) = (Arc::new(node), Arc::new(kubelet::devices::Devices::new(root)));
+        let (roster, admitted) = (Roster::new(metrics.clone()), Admitted::new(cgroups.clone()));
+        let equipment = Arc::new(Equipment {
             images: Images::new(runtime.clone(), 2, root),
             volumes: Arc::new(Volumes::new(root, cluster.clone(), metrics.clone())),
-            cgroups,
-            devices: Arc::new(kubelet::devices::Devices::new(root)),
+            cgroups: cgroups.clone(),
+            devices: devices.clone(),
             claims: Arc::new(kubelet::claims::Claims::new(root)),
             cdi: kubelet::devices::cdi::Registry::new(vec![root.join("cdi")]),
             cluster: cluster.clone(),
             mirrors: Mirrors::new(statuses.clone()),
             statuses: statuses.clone(),
             metrics: metrics.clone(),
-            node,
+            node: node.clone(),
             network_ready,
-            features,
-            pressures: pressures.subscribe(),
-            ends: watch::channel(false).1,
-            disks: Default::default(),
-            rates: Default::default(),
-            admitted: Mutex::default(),
-            weight: Default::default(),
-            pods: Default::default(),
-            stop: stop.clone(),
             runtime: runtime.clone(),
+            admission: Admission {
+                admitted: admitted.clone(),
+                roster: roster.clone(),
+                devices,
+                cluster: cluster.clone(),
+                node,
+                features,
+                pressures: pressures.subscribe(),
+                ends: watch::channel(false).1,
+            },
         });
-        let pods = Pods::new(context.clone());
+        let meter = Arc::new(Meter {
+            runtime: runtime.clone(),
+            cgroups,
+            root: root.to_owned(),
+            admitted,
+            disks: Disks::new(equipment.volumes.clone(), root.join("logs")),
+            rates: Default::default(),
+        });
+        let pods = Pods::new(roster.clone(), equipment.clone(), stop.clone());
         let relist = Relist::default();
         tokio::spawn(events::follow(runtime.clone(), relist.wake(), stop.clone()));
-        let (woken, stopped) = (pods.clone(), stop.clone());
+        let (woken, stopped) = (roster.clone(), stop.clone());
         tokio::spawn(async move { relist.run(runtime, metrics, move |uid| woken.wake(uid), stopped).await });
         let stopped = stop.clone();
         tokio::spawn(async move { statuses.run(cluster, stopped).await });
         Ok(Self {
-            context,
+            equipment,
+            roster,
+            meter,
             pods,
             memory,
             pressures,
@@ -602,8 +618,8 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         self.stop.cancel();
-        let root = self.context.cgroups.kubepods();
+        let root = self.equipment.cgroups.kubepods();
         let parent = root.parent().unwrap_or(&root).to_path_buf();
-        let _ = self.context.cgroups.remove(&parent);
+        let _ = self.equipment.cgroups.remove(&parent);
     }
 }

@@ -48,7 +48,7 @@ async fn a_file_is_a_device_while_pods_have_it() -> anyhow::Result<()> {
         return Ok(());
     }
     let (_containerd, node) = kubelet().await?;
-    let file = node.context.node.root.join("volumes/pvc-disk");
+    let file = node.equipment.node.root.join("volumes/pvc-disk");
     let spec = |size: &str| {
         json!({"capacity": {"storage": size}, "volumeMode": "Block", "local": {"path": file},
             "persistentVolumeReclaimPolicy": "Delete"})
@@ -67,7 +67,7 @@ async fn a_file_is_a_device_while_pods_have_it() -> anyhow::Result<()> {
     let over = node.until("uid-reads", "end", is_over).await?;
     assert_eq!(message(&over).as_deref(), Some("kept"), "{:#?}", over.status);
     node.delete("uid-reads", 1).await?;
-    assert!(node.context.volumes.is_used(&file));
+    assert!(node.equipment.volumes.is_used(&file));
     assert_eq!(devices(&file), [4 << 20], "the other pod has it still");
 
     let grown = bind(&node.memory, "disk", "pvc-disk", spec("8Mi"))?;
@@ -77,7 +77,7 @@ async fn a_file_is_a_device_while_pods_have_it() -> anyhow::Result<()> {
 
     node.apply(node.memory.pod("uid-writes"));
     node.delete("uid-writes", 1).await?;
-    assert!(!node.context.volumes.is_used(&file) && devices(&file).is_empty());
+    assert!(!node.equipment.volumes.is_used(&file) && devices(&file).is_empty());
     own.remove()?;
     assert!(!file.exists());
     Ok(())
@@ -140,11 +140,11 @@ async fn an_export_is_mounted_for_its_pod_alone() -> anyhow::Result<()> {
     node.delete("uid-waits", 1).await?;
 
     // What an earlier kubelet mounted is used, and unmounted with the pod.
-    let data = node.context.node.root.join("data");
+    let data = node.equipment.node.root.join("data");
     std::fs::create_dir(&data)?;
     std::fs::write(data.join("file"), "kept")?;
     let place = |uid: &str| {
-        let pod = node.context.volumes.pod_folder(uid);
+        let pod = node.equipment.volumes.pod_folder(uid);
         pod.join("volumes/kubernetes.io~nfs/share")
     };
     let first = place("uid-reads");
@@ -160,7 +160,7 @@ async fn an_export_is_mounted_for_its_pod_alone() -> anyhow::Result<()> {
     let late = place("uid-late");
     std::fs::create_dir_all(&late)?;
     mount(Some(&data), &late, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
-    node.context.volumes.tear_down("uid-late").await?;
+    node.equipment.volumes.tear_down("uid-late").await?;
     assert!(!late.exists() && data.join("file").exists());
     // Nothing is mounted there any more.
     assert!(umount2(&first, MntFlags::MNT_DETACH).is_err());

@@ -1,9 +1,9 @@
 //! What `/metrics` says beside the kubelet's own metrics: how full claimed volumes are, and what logs take.
 
 use super::exposition::{Kind, Labelled, Metric, Read, labels, write};
-use crate::figures::disk::VolumeUse;
+use crate::figures::disk::{Disks, VolumeUse};
 use crate::figures::folder::Taken;
-use crate::pods::Context;
+use crate::volumes::Volumes;
 use crate::volumes::source::Source;
 use api::core::v1::Pod;
 use std::collections::BTreeMap;
@@ -59,10 +59,10 @@ const COUNTS: Metric<usize> = gauge(
 );
 
 /// Volumes by state and plugin.
-fn counts(context: &Context, pods: &[Arc<Pod>]) -> BTreeMap<(&'static str, &'static str), usize> {
+fn counts(mounted: &Volumes, pods: &[Arc<Pod>]) -> BTreeMap<(&'static str, &'static str), usize> {
     let mut counts = BTreeMap::new();
     for pod in pods {
-        let places = context.volumes.places(pod.metadata.uid.as_deref().unwrap_or_default());
+        let places = mounted.places(pod.metadata.uid.as_deref().unwrap_or_default());
         for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
             let place = places.get(&volume.name);
             let plugin = Source::of(pod, volume).plugin(place.map(PathBuf::as_path));
@@ -74,13 +74,12 @@ fn counts(context: &Context, pods: &[Arc<Pod>]) -> BTreeMap<(&'static str, &'sta
 }
 
 /// The samples.
-pub(crate) fn text(context: &Context) -> String {
-    let pods: Vec<_> = context.admitted.lock().values().cloned().collect();
+pub(crate) fn text(pods: &[Arc<Pod>], mounted: &Volumes, disks: &Disks) -> String {
     let known = pods.iter().filter_map(|pod| {
         let meta = &pod.metadata;
         let text = |text: &Option<String>| text.clone().unwrap_or_default();
         let uid = text(&meta.uid);
-        let on_disk = context.disks.get(&uid)?;
+        let on_disk = disks.get(&uid)?;
         Some(([text(&meta.namespace), text(&meta.name), uid], on_disk))
     });
     let known: Vec<_> = known.collect();
@@ -110,7 +109,7 @@ pub(crate) fn text(context: &Context) -> String {
     let mut out = String::new();
     VOLUMES.iter().for_each(|metric| write(&mut out, metric, &volumes));
     write(&mut out, &LOGS, &logs);
-    let counts = counts(context, &pods);
+    let counts = counts(mounted, pods);
     let counts = counts.iter().map(|((state, plugin), count)| Labelled {
         labels: labels(&[("plugin_name", plugin), ("state", state)]),
         of: count,

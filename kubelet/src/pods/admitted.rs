@@ -1,0 +1,93 @@
+//! The pods that were let in and are not over: what counts against the node's resources.
+
+use super::weight::Weight;
+use crate::runtime::cgroups::Cgroups;
+use crate::runtime::resources::{Qos, pod_totals, qos};
+use api::Object as _;
+use api::core::v1::Pod;
+use std::collections::HashMap;
+use std::sync::Arc;
+use tokio::sync::watch;
+
+/// By uid.
+type Counted = HashMap<String, Arc<Pod>>;
+
+/// The admitted pods, each with the resources that it was granted. Clones share them.
+#[derive(Clone)]
+pub struct Admitted {
+    pods: watch::Sender<Counted>,
+    weight: Weight,
+    cgroups: Cgroups,
+}
+
+impl Admitted {
+    /// None yet. The burstable ones among them give their cgroup its weight.
+    pub fn new(cgroups: Cgroups) -> Self {
+        Self {
+            pods: watch::Sender::default(),
+            weight: Weight::default(),
+            cgroups,
+        }
+    }
+
+    /// All of them, in no order.
+    pub fn list(&self) -> Vec<Arc<Pod>> {
+        self.pods.borrow().values().cloned().collect()
+    }
+
+    /// One of them.
+    pub fn get(&self, uid: &str) -> Option<Arc<Pod>> {
+        self.pods.borrow().get(uid).cloned()
+    }
+
+    /// Completes once all these pods have given back what they had.
+    pub async fn left(&self, uids: &[&str]) {
+        let have_left = |pods: &Counted| !uids.iter().any(|uid| pods.contains_key(*uid));
+        // The sender is ours.
+        let _ = self.pods.subscribe().wait_for(have_left).await;
+    }
+
+    /// Counts a pod as it is from now on, unless `judge` refuses it beside the others. Nobody else comes or goes meanwhile.
+    pub(super) fn unless_refused<E>(
+        &self,
+        pod: &Arc<Pod>,
+        judge: impl FnOnce(Vec<&Pod>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let mut outcome = Ok(());
+        self.change(|pods| {
+            let others = pods.values().filter(|other| other.uid() != pod.uid());
+            outcome = judge(others.map(AsRef::as_ref).collect());
+            if outcome.is_ok() {
+                pods.insert(pod.uid().to_owned(), pod.clone());
+            }
+            outcome.is_ok()
+        });
+        outcome
+    }
+
+    /// Counts a pod without asking.
+    pub(super) fn insert(&self, pod: &Arc<Pod>) {
+        self.change(|pods| {
+            pods.insert(pod.uid().to_owned(), pod.clone());
+            true
+        });
+    }
+
+    /// Counts a pod no longer.
+    pub(super) fn remove(&self, uid: &str) {
+        self.change(|pods| pods.remove(uid).is_some());
+    }
+
+    /// `change` answers whether it changed something.
+    fn change(&self, change: impl FnOnce(&mut Counted) -> bool) {
+        self.pods.send_if_modified(|pods| {
+            let has_changed = change(pods);
+            if has_changed {
+                let burstable = pods.values().filter(|pod| qos(pod) == Qos::Burstable);
+                let requests = burstable.map(|pod| pod_totals(pod).cpu_milli);
+                self.weight.set(&self.cgroups, requests.fold(0, i64::saturating_add));
+            }
+            has_changed
+        });
+    }
+}
