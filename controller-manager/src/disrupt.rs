@@ -1,11 +1,13 @@
 //! Deletes a pod on behalf of the cluster, saying why in its status first.
 
 use api::Object;
-use api::core::v1::Pod;
+use api::core::v1::{Node, Pod};
 use client::{Client, DeleteParams, Patch};
 use controller::Error;
 use jiff::Timestamp;
 use serde_json::json;
+
+use crate::cached_pod::CachedPod;
 
 /// The content of condition `DisruptionTarget`.
 #[derive(Clone, Copy, Debug)]
@@ -18,8 +20,22 @@ pub struct Disruption {
     pub ended: bool,
 }
 
+/// A node as the API server has it now, if it does. What a late cache shows of it is no reason to take anything from it.
+pub async fn node_now(client: &Client, name: &str) -> Result<Option<Node>, Error> {
+    match client.api::<Node>().get("", name).await {
+        Ok(node) => Ok(Some(node)),
+        Err(error) if error.is_object_not_found() => Ok(None),
+        Err(error) => Err(Error::client(format!("read node {name}"))(error)),
+    }
+}
+
 /// Deletes the pod, if it is still the one that was seen. That it is gone already is fine.
-pub async fn delete(client: &Client, pod: &Pod, why: Option<Disruption>, how: &DeleteParams) -> Result<(), Error> {
+pub async fn delete(
+    client: &Client,
+    pod: &CachedPod,
+    why: Option<Disruption>,
+    how: &DeleteParams,
+) -> Result<(), Error> {
     let api = client.api::<Pod>();
     let (namespace, name) = (pod.namespace(), pod.name());
     if let Some(why) = why {
@@ -37,7 +53,7 @@ pub async fn delete(client: &Client, pod: &Pod, why: Option<Disruption>, how: &D
     }
 }
 
-fn patch(pod: &Pod, why: Disruption, now: Timestamp) -> serde_json::Value {
+fn patch(pod: &CachedPod, why: Disruption, now: Timestamp) -> serde_json::Value {
     let mut status = json!({"conditions": [{
         "type": "DisruptionTarget", "status": "True", "reason": why.reason, "message": why.message,
         "lastTransitionTime": format!("{now:.0}"), "observedGeneration": pod.metadata.generation,

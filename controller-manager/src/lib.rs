@@ -2,6 +2,7 @@
 //!
 //! It speaks to kube-apiserver only, over gRPC. Nothing is stored here: after a restart every loop reads the world again.
 
+pub mod cached_pod;
 pub mod config;
 pub mod controllers;
 mod custom_resources;
@@ -14,7 +15,6 @@ mod pod_control;
 pub mod pods;
 mod semantic;
 pub mod setup;
-mod slim;
 
 use std::net::TcpListener;
 use std::sync::Arc;

@@ -9,6 +9,7 @@ use client::{Cache, Client, DeleteParams, EventRecorder, EventType};
 use controller::{Error, Writes, slow_start};
 use futures_util::future::join_all;
 
+use crate::cached_pod::CachedPod;
 use crate::setup::OWNER;
 use crate::{ownership, pods};
 
@@ -16,13 +17,13 @@ use crate::{ownership, pods};
 pub struct PodControl {
     client: Client,
     events: EventRecorder,
-    pods: Cache<Pod>,
+    pods: Cache<CachedPod>,
     writes: Writes<ObjectKey>,
 }
 
 impl PodControl {
     /// Over the cache of all pods.
-    pub fn new(client: Client, events: EventRecorder, pods: Cache<Pod>) -> PodControl {
+    pub fn new(client: Client, events: EventRecorder, pods: Cache<CachedPod>) -> PodControl {
         PodControl {
             client,
             events,
@@ -36,8 +37,8 @@ impl PodControl {
     pub async fn owned<K: Object>(
         &self,
         owner: &K,
-        matches: impl Fn(&Pod) -> bool,
-    ) -> Result<Option<Vec<Arc<Pod>>>, Error> {
+        matches: impl Fn(&CachedPod) -> bool,
+    ) -> Result<Option<Vec<Arc<CachedPod>>>, Error> {
         // Read before the pods: what they show is at least this.
         let revision = self.pods.revision();
         let mut candidates = self.pods.by_index(OWNER, owner.uid());
@@ -67,20 +68,20 @@ impl PodControl {
         if let Some(error) = &error
             && !error.is_namespace_terminating()
         {
-            let message = told_failure(owner, "create", "creating", &pods[created.len()], error);
+            let message = told_failure(owner, "create", "creating", pods[created.len()].name(), error);
             self.events.event(owner, EventType::Warning, "FailedCreate", message);
         }
         error
     }
 
     /// Deletes pods at once. Returns the first error.
-    pub async fn delete<K: Object>(&self, owner: &K, pods: &[Arc<Pod>]) -> Option<client::Error> {
+    pub async fn delete<K: Object>(&self, owner: &K, pods: &[Arc<CachedPod>]) -> Option<client::Error> {
         let api = self.client.api::<Pod>();
         let deletions = pods.iter().map(async |pod| {
             let only = DeleteParams::default().uid(pod.uid());
             match api.delete(pod.namespace(), pod.name(), &only).await {
                 Err(error) if !error.is_not_found() => {
-                    let message = told_failure(owner, "delete", "deleting", pod, &error);
+                    let message = told_failure(owner, "delete", "deleting", pod.name(), &error);
                     self.events.event(owner, EventType::Warning, "FailedDelete", message);
                     Some(error)
                 }
@@ -105,10 +106,10 @@ fn told<K: Object>(owner: &K, doing: &str, done: &str, pod: &str) -> String {
 }
 
 /// The same of one that was not.
-fn told_failure<K: Object>(owner: &K, doing: &str, failing: &str, pod: &Pod, error: &client::Error) -> String {
+fn told_failure<K: Object>(owner: &K, doing: &str, failing: &str, pod: &str, error: &client::Error) -> String {
     match K::KIND {
         StatefulSet::KIND => {
-            let (pod, set) = (pod.name(), owner.name());
+            let set = owner.name();
             format!("{doing} Pod {pod} in StatefulSet {set} failed error: {error}")
         }
         _ => format!("Error {failing}: {error}"),

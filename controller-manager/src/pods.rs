@@ -3,49 +3,35 @@
 use std::time::Duration;
 
 use api::Object;
-use api::core::v1::{Pod, PodCondition, PodTemplateSpec};
+use api::core::v1::{Pod, PodTemplateSpec};
 use api::meta::{ObjectMeta, OwnerReference};
 use jiff::Timestamp;
 
+use crate::cached_pod::CachedPod;
+
 /// `status.phase`, empty when the pod has none yet.
-pub fn phase(pod: &Pod) -> &str {
-    pod.status
-        .as_ref()
-        .and_then(|status| status.phase.as_deref())
-        .unwrap_or("")
+pub fn phase(pod: &CachedPod) -> &str {
+    &pod.phase
 }
 
 /// Whether all containers have ended for good.
-pub fn is_terminated(pod: &Pod) -> bool {
+pub fn is_terminated(pod: &CachedPod) -> bool {
     matches!(phase(pod), "Succeeded" | "Failed")
 }
 
 /// Whether the pod runs or will: neither ended nor being deleted.
-pub fn is_active(pod: &Pod) -> bool {
+pub fn is_active(pod: &CachedPod) -> bool {
     !is_terminated(pod) && !pod.is_deleting()
 }
 
-/// The condition of this type.
-pub fn condition<'a>(pod: &'a Pod, kind: &str) -> Option<&'a PodCondition> {
-    pod.status
-        .as_ref()?
-        .conditions
-        .as_ref()?
-        .iter()
-        .find(|condition| condition.type_ == kind)
-}
-
 /// Whether condition `Ready` is true.
-pub fn is_ready(pod: &Pod) -> bool {
-    condition(pod, "Ready").is_some_and(|ready| ready.status == "True")
+pub fn is_ready(pod: &CachedPod) -> bool {
+    pod.ready.as_ref().is_some_and(|ready| ready.status == "True")
 }
 
 /// The node the pod is bound to, empty if none.
-pub fn node(pod: &Pod) -> &str {
-    pod.spec
-        .as_ref()
-        .and_then(|spec| spec.node_name.as_deref())
-        .unwrap_or("")
+pub fn node(pod: &CachedPod) -> &str {
+    &pod.node
 }
 
 /// Whether a pod has been ready long enough.
@@ -60,8 +46,8 @@ pub enum Availability {
 }
 
 /// Availability after `min_ready_seconds` of readiness.
-pub fn availability(pod: &Pod, min_ready_seconds: i32, now: Timestamp) -> Availability {
-    let Some(ready) = condition(pod, "Ready").filter(|ready| ready.status == "True") else {
+pub fn availability(pod: &CachedPod, min_ready_seconds: i32, now: Timestamp) -> Availability {
+    let Some(ready) = pod.ready.as_ref().filter(|ready| ready.status == "True") else {
         return Availability::Unready;
     };
     if min_ready_seconds <= 0 {
@@ -80,15 +66,6 @@ pub fn availability(pod: &Pod, min_ready_seconds: i32, now: Timestamp) -> Availa
 /// The time from `since` to `now`, zero when the clocks disagree.
 pub fn elapsed(since: Timestamp, now: Timestamp) -> Duration {
     Duration::try_from(now.duration_since(since)).unwrap_or_default()
-}
-
-/// The greatest restart count of the pod's containers.
-pub fn max_restarts(pod: &Pod) -> i32 {
-    let containers = pod
-        .status
-        .iter()
-        .flat_map(|status| status.container_statuses.iter().flatten());
-    containers.map(|container| container.restart_count).max().unwrap_or(0)
 }
 
 /// A pod made from a template for its controller: the template's labels, annotations and finalizers, a generated name.
@@ -119,7 +96,7 @@ fn generate_name(owner: &str) -> String {
 pub mod testing {
     //! Pods for table tests.
 
-    use api::core::v1::{PodSpec, PodStatus};
+    use api::core::v1::{PodCondition, PodSpec, PodStatus};
     use api::meta::Time;
 
     use super::*;
@@ -151,6 +128,11 @@ pub mod testing {
                 ..Default::default()
             }),
         }
+    }
+
+    /// The pod as controllers get it.
+    pub fn cached(pod: &Pod) -> std::sync::Arc<CachedPod> {
+        std::sync::Arc::new(pod.clone().into())
     }
 
     /// The pod on a node.
@@ -204,7 +186,11 @@ pub mod testing {
             (with_ready(pod("a", "Running"), true, 10), 10, Availability::Available),
         ];
         for (pod, min_ready, expected) in cases {
-            assert_eq!(availability(&pod, min_ready, now()), expected, "{min_ready} {pod:?}");
+            assert_eq!(
+                availability(&cached(&pod), min_ready, now()),
+                expected,
+                "{min_ready} {pod:?}"
+            );
         }
     }
 

@@ -14,7 +14,7 @@ use api::batch::v1::{CronJob, Job};
 use api::certificates::v1::CertificateSigningRequest;
 use api::coordination::v1::Lease;
 use api::core::v1::{
-    ConfigMap, Endpoints, Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, ReplicationController,
+    ConfigMap, Endpoints, Namespace, Node, PersistentVolume, PersistentVolumeClaim, ReplicationController,
     ResourceQuota, Secret, Service, ServiceAccount,
 };
 use api::discovery::v1::EndpointSlice;
@@ -30,10 +30,11 @@ use daemon::Shutdown;
 use futures_util::future::BoxFuture;
 use tokio::task::JoinSet;
 
+use crate::cached_pod::CachedPod;
 use crate::config::Config;
 use crate::controllers::attach_detach;
 use crate::controllers::entrances::Entrances;
-use crate::{ownership, pods, slim};
+use crate::{ownership, pods};
 
 /// The index by [`ownership::index`].
 pub const OWNER: &str = "owner";
@@ -92,11 +93,6 @@ impl<K: Object> Shared<K> {
 
     fn index(mut self, name: &'static str, values: impl Fn(&K) -> Vec<String> + Send + Sync + 'static) -> Self {
         self.informer = self.informer.index(name, values);
-        self
-    }
-
-    fn keep(mut self, keep: fn(K) -> K) -> Self {
-        self.informer = self.informer.keep(keep);
         self
     }
 
@@ -180,8 +176,8 @@ macro_rules! informers {
 
 informers! {
     /// Every pod, by node and by owner.
-    pods: Pod = |shared: Shared<Pod>, _: &Client| {
-        shared.keep(slim::pod).by_owner().by_namespace().index(NODE, |pod| vec![pods::node(pod).to_owned()])
+    pods: CachedPod = |shared: Shared<CachedPod>, _: &Client| {
+        shared.by_owner().by_namespace().index(NODE, |pod| vec![pods::node(pod).to_owned()])
     };
     /// Every node.
     nodes: Node = |shared: Shared<Node>, _: &Client| shared;

@@ -3,6 +3,7 @@
 //! The pods are bound by the scheduler; an affinity to the name of their node leaves it no choice. Updates go node by node within
 //! `maxUnavailable`, or only when a pod is deleted.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -20,6 +21,7 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 
 use super::daemonset_failures::Failures;
+use crate::cached_pod::CachedPod;
 use crate::history::{self, REVISION_HASH};
 use crate::intstr::{Round, scaled};
 use crate::ownership::wake_owners;
@@ -48,7 +50,7 @@ pub struct Observed<'a> {
     /// The nodes.
     pub nodes: &'a [Arc<Node>],
     /// Its pods, in any state.
-    pub pods: &'a [Arc<Pod>],
+    pub pods: &'a [Arc<CachedPod>],
     /// The hash of the present template's revision.
     pub hash: &'a str,
     /// What failed before.
@@ -61,9 +63,9 @@ pub struct Plan {
     /// The nodes that get a pod.
     pub create: Vec<String>,
     /// The pods that go.
-    pub delete: Vec<Arc<Pod>>,
+    pub delete: Vec<Arc<CachedPod>>,
     /// Those of them that ended by themselves.
-    pub ended: Vec<Arc<Pod>>,
+    pub ended: Vec<Arc<CachedPod>>,
     /// The status that follows from what is seen.
     pub status: DaemonSetStatus,
     /// When a ready pod becomes available, or a failed one may go.
@@ -114,20 +116,18 @@ fn tolerations(spec: &PodSpec) -> Vec<Toleration> {
 }
 
 /// The node a daemon pod is for: the one it is bound to, or the one its affinity names.
-fn target(pod: &Pod) -> Option<&str> {
+fn target(pod: &CachedPod) -> Option<Cow<'_, str>> {
     if !pods::node(pod).is_empty() {
-        return Some(pods::node(pod));
+        return Some(pods::node(pod).into());
     }
-    let affinity = pod.spec.as_ref()?.affinity.as_ref()?.node_affinity.as_ref()?;
-    let terms = &affinity
-        .required_during_scheduling_ignored_during_execution
-        .as_ref()?
-        .node_selector_terms;
-    let fields = terms.iter().flat_map(|term| term.match_fields.iter().flatten());
+    let affinity = pod.whole().spec?.affinity?.node_affinity?;
+    let required = affinity.required_during_scheduling_ignored_during_execution?;
+    let terms = required.node_selector_terms.into_iter();
+    let fields = terms.flat_map(|term| term.match_fields.into_iter().flatten());
     let named = fields.filter(|it| it.key == "metadata.name" && it.operator == "In");
     named
-        .flat_map(|it| it.values.iter().flatten())
-        .map(String::as_str)
+        .flat_map(|it| it.values.into_iter().flatten())
+        .map(Cow::Owned)
         .next()
 }
 
@@ -168,16 +168,16 @@ pub fn plan(observed: &Observed<'_>, now: Timestamp) -> Plan {
     let spec = observed.set.spec.clone().unwrap_or_default();
     let pod_spec = spec.template.spec.clone().unwrap_or_default();
     let minimum = spec.min_ready_seconds.unwrap_or(0);
-    let mut by_node: BTreeMap<&str, Vec<&Arc<Pod>>> = BTreeMap::new();
+    let mut by_node: BTreeMap<Cow<'_, str>, Vec<&Arc<CachedPod>>> = BTreeMap::new();
     for pod in observed.pods {
-        by_node.entry(target(pod).unwrap_or("")).or_default().push(pod);
+        by_node.entry(target(pod).unwrap_or_default()).or_default().push(pod);
     }
     let mut plan = Plan::default();
     let status = &mut plan.status;
     status.observed_generation = observed.set.metadata.generation;
     status.collision_count = observed.set.status.as_ref().and_then(|status| status.collision_count);
     let (mut ready, mut updated, mut available) = (0, 0, 0);
-    let mut current: Vec<(&Arc<Pod>, bool)> = Vec::new();
+    let mut current: Vec<(&Arc<CachedPod>, bool)> = Vec::new();
     let surges = surge(&spec, 1) > 0;
     // The nodes with an earlier pod only, and whether that serves; and how many have a new one beside it that does not yet.
     let (mut waiting, mut surging) = (Vec::new(), 0);
@@ -204,7 +204,7 @@ pub fn plan(observed: &Observed<'_>, now: Timestamp) -> Plan {
                 None => plan.ended.push((*pod).clone()),
             }
         }
-        let serves = |pod: &Pod| pods::availability(pod, minimum, now) == Availability::Available;
+        let serves = |pod: &CachedPod| pods::availability(pod, minimum, now) == Availability::Available;
         let pair = Pair::of(&live, observed.hash);
         plan.delete.extend(match surges {
             true => pair.surplus(&live, serves),
@@ -276,13 +276,13 @@ fn surge(spec: &DaemonSetSpec, nodes: i32) -> i32 {
 
 /// The oldest pod of the present template on a node, and the oldest of earlier ones.
 struct Pair<'a> {
-    new: Option<&'a Arc<Pod>>,
-    old: Option<&'a Arc<Pod>>,
+    new: Option<&'a Arc<CachedPod>>,
+    old: Option<&'a Arc<CachedPod>>,
 }
 
 impl<'a> Pair<'a> {
     /// Of pods in the order of their age.
-    fn of(live: &[&'a Arc<Pod>], hash: &str) -> Pair<'a> {
+    fn of(live: &[&'a Arc<CachedPod>], hash: &str) -> Pair<'a> {
         let first = |updated: bool| live.iter().find(|pod| is_updated(pod, hash) == updated).copied();
         Pair {
             new: first(true),
@@ -291,13 +291,13 @@ impl<'a> Pair<'a> {
     }
 
     /// The pods that a node has too many while an update may have two: the earlier one stays for as long as it serves and the new one does not.
-    fn surplus(&self, live: &[&Arc<Pod>], available: impl Fn(&Pod) -> bool) -> Vec<Arc<Pod>> {
+    fn surplus(&self, live: &[&Arc<CachedPod>], available: impl Fn(&CachedPod) -> bool) -> Vec<Arc<CachedPod>> {
         let is_over = match (self.new, self.old) {
             (Some(new), Some(old)) => !pods::is_ready(old) || available(new),
             _ => false,
         };
-        let is = |pod: &Arc<Pod>, one: Option<&Arc<Pod>>| one.is_some_and(|one| one.uid() == pod.uid());
-        let stays = |pod: &Arc<Pod>| is(pod, self.new) || (is(pod, self.old) && !is_over);
+        let is = |pod: &Arc<CachedPod>, one: Option<&Arc<CachedPod>>| one.is_some_and(|one| one.uid() == pod.uid());
+        let stays = |pod: &Arc<CachedPod>| is(pod, self.new) || (is(pod, self.old) && !is_over);
         live.iter()
             .filter(|pod| !stays(pod))
             .map(|pod| (*pod).clone())
@@ -305,16 +305,16 @@ impl<'a> Pair<'a> {
     }
 }
 
-fn has_failed(pod: &Pod) -> bool {
+fn has_failed(pod: &CachedPod) -> bool {
     pods::phase(pod) == "Failed"
 }
 
-fn is_updated(pod: &Pod, hash: &str) -> bool {
+fn is_updated(pod: &CachedPod, hash: &str) -> bool {
     pod.labels().get(REVISION_HASH).is_some_and(|label| label == hash)
 }
 
 /// The pods of earlier templates that may go now: those that serve nobody, and as many others as may be unavailable.
-fn outdated(observed: &Observed<'_>, desired: i32, current: &[(&Arc<Pod>, bool)]) -> Vec<Arc<Pod>> {
+fn outdated(observed: &Observed<'_>, desired: i32, current: &[(&Arc<CachedPod>, bool)]) -> Vec<Arc<CachedPod>> {
     let strategy = observed
         .set
         .spec
@@ -501,7 +501,7 @@ mod tests {
     use api::core::v1::{NodeSpec, PodTemplateSpec};
 
     use super::*;
-    use crate::pods::testing::{ago, deleting, now, on_node, pod, with_ready};
+    use crate::pods::testing::{ago, cached, deleting, now, on_node, pod, with_ready};
 
     fn set() -> DaemonSet {
         let template = PodTemplateSpec {
@@ -543,7 +543,7 @@ mod tests {
     }
 
     fn planned(set: &DaemonSet, nodes: &[Arc<Node>], pods: &[Pod]) -> Plan {
-        let pods: Vec<_> = pods.iter().cloned().map(Arc::new).collect();
+        let pods: Vec<_> = pods.iter().map(cached).collect();
         plan(
             &Observed {
                 set,
@@ -556,7 +556,7 @@ mod tests {
         )
     }
 
-    fn names(pods: &[Arc<Pod>]) -> Vec<&str> {
+    fn names(pods: &[Arc<CachedPod>]) -> Vec<&str> {
         pods.iter().map(|pod| pod.name()).collect()
     }
 
@@ -644,7 +644,7 @@ mod tests {
         let observed = Observed {
             set: &set,
             nodes: &nodes,
-            pods: &pods.map(|(name, phase, node)| Arc::new(on_node(pod(name, phase), node))),
+            pods: &pods.map(|(name, phase, node)| cached(&on_node(pod(name, phase), node))),
             hash: "new",
             failures: &failures,
         };
@@ -663,7 +663,7 @@ mod tests {
 
     #[test]
     fn a_pod_names_its_node_before_it_is_bound() {
-        assert_eq!(target(&daemon_for("n7")), Some("n7"));
+        assert_eq!(target(&cached(&daemon_for("n7"))).as_deref(), Some("n7"));
         let plan = planned(&set(), &[node("n7", &[])], &[daemon_for("n7")]);
         assert_eq!(plan.create, [""; 0]);
         let leaving = planned(&set(), &[node("n7", &[])], &[deleting(running("a", "n7", "new", true))]);

@@ -7,11 +7,10 @@ use std::time::Duration;
 
 use api::Object;
 use api::apps::v1::DaemonSet;
+use daemon::backoff::Pauses;
 use jiff::Timestamp;
 
-/// The first wait; it doubles with each further failure.
-const FIRST: Duration = Duration::from_secs(1);
-const LONGEST: Duration = Duration::from_secs(15 * 60);
+const WAITS: Pauses = Pauses::new(Duration::from_secs(1), Duration::from_secs(15 * 60));
 /// A node without failures for so long begins anew.
 const FORGOTTEN: Duration = Duration::from_secs(30 * 60);
 
@@ -22,10 +21,10 @@ type Place = (String, Option<i64>, String);
 #[derive(Debug, Default)]
 pub struct Failures(HashMap<Place, Replaced>);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Replaced {
     at: Timestamp,
-    wait: Duration,
+    times: u32,
 }
 
 impl Replaced {
@@ -42,17 +41,16 @@ impl Failures {
     /// How much longer a failed pod stays on this node, if it does.
     pub fn left(&self, set: &DaemonSet, node: &str, now: Timestamp) -> Option<Duration> {
         let last = self.0.get(&place(set, node))?;
-        let left = last.wait.saturating_sub(last.since(now));
+        let left = WAITS.after(last.times).saturating_sub(last.since(now));
         (!left.is_zero()).then_some(left)
     }
 
     /// Failed pods of these nodes are replaced now.
-    pub fn replaced<'a>(&mut self, set: &DaemonSet, nodes: impl Iterator<Item = &'a str>, now: Timestamp) {
+    pub fn replaced(&mut self, set: &DaemonSet, nodes: impl Iterator<Item = impl AsRef<str>>, now: Timestamp) {
         self.0.retain(|_, last| last.since(now) < FORGOTTEN);
         for node in nodes {
-            let again = |last: &mut Replaced| last.wait = (last.wait * 2).min(LONGEST);
-            let last = self.0.entry(place(set, node)).and_modify(again);
-            last.or_insert(Replaced { at: now, wait: FIRST }).at = now;
+            let last = self.0.entry(place(set, node.as_ref())).or_default();
+            (last.at, last.times) = (now, last.times.saturating_add(1));
         }
     }
 }
@@ -74,7 +72,7 @@ mod tests {
             assert_eq!(failures.left(&set, "n", now), None, "{seconds}");
         }
         failures.replaced(&set, ["n"].into_iter(), now + FORGOTTEN);
-        assert_eq!(failures.left(&set, "n", now + FORGOTTEN), Some(FIRST));
+        assert_eq!(failures.left(&set, "n", now + FORGOTTEN), Some(Duration::from_secs(1)));
     }
 
     #[test]

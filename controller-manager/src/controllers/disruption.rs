@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
-use api::core::v1::{Pod, ReplicationController};
+use api::core::v1::ReplicationController;
 use api::labels::Selector;
 use api::meta::{Condition, OwnerReference, Time};
 use api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatus};
@@ -15,6 +15,7 @@ use controller::{Action, Error, Queue};
 use jiff::Timestamp;
 
 use super::horizontal_pod_autoscaler::kinds;
+use crate::cached_pod::CachedPod;
 use crate::intstr::{Round, scaled};
 use crate::pods::{self, elapsed};
 use crate::semantic;
@@ -39,7 +40,7 @@ pub enum BudgetChange {
 /// The status that the budget must have. `wanted` is asked for relative budgets only.
 pub fn plan(
     budget: &PodDisruptionBudget,
-    pods: &[Arc<Pod>],
+    pods: &[Arc<CachedPod>],
     wanted: impl FnOnce() -> Expected,
     now: Timestamp,
 ) -> Vec<BudgetChange> {
@@ -97,7 +98,7 @@ pub fn plan(
 /// How many pods there should be, and how many of them must be healthy.
 fn numbers(
     budget: &PodDisruptionBudget,
-    pods: &[Arc<Pod>],
+    pods: &[Arc<CachedPod>],
     wanted: impl FnOnce() -> Expected,
 ) -> Result<(i32, i32), String> {
     let spec = budget.spec.clone().unwrap_or_default();
@@ -128,7 +129,7 @@ fn is_relative(budget: &PodDisruptionBudget) -> bool {
 }
 
 /// What people should hear of a budget that does not do what they may think.
-fn doubts(budget: &PodDisruptionBudget, pods: &[Arc<Pod>]) -> Option<(EventType, &'static str, &'static str)> {
+fn doubts(budget: &PodDisruptionBudget, pods: &[Arc<CachedPod>]) -> Option<(EventType, &'static str, &'static str)> {
     if pods.is_empty() {
         return Some((EventType::Normal, "NoPods", "No matching pods found"));
     }
@@ -141,7 +142,7 @@ fn doubts(budget: &PodDisruptionBudget, pods: &[Arc<Pod>]) -> Option<(EventType,
 /// The evictions that are not deletions yet, and when the first of them is given up.
 fn still_disrupted(
     before: &PodDisruptionBudgetStatus,
-    pods: &[Arc<Pod>],
+    pods: &[Arc<CachedPod>],
     now: Timestamp,
 ) -> (BTreeMap<String, Time>, Option<Duration>) {
     let mut wait: Option<Duration> = None;
@@ -213,7 +214,7 @@ fn selector(budget: &PodDisruptionBudget) -> Option<Selector> {
     Selector::from_label_selector(budget.spec.as_ref()?.selector.as_ref()?).ok()
 }
 
-fn wake(event: &Event<Pod>, budgets: &Late<PodDisruptionBudget>, queue: &Queue<ObjectKey>) {
+fn wake(event: &Event<CachedPod>, budgets: &Late<PodDisruptionBudget>, queue: &Queue<ObjectKey>) {
     let pod = event.object();
     for budget in budgets.by_index(NAMESPACE, pod.namespace()) {
         let Some(selector) = selector(&budget) else { continue };
@@ -279,7 +280,7 @@ impl Budgets {
     }
 
     /// What the controllers of the pods want, each counted once. Pods without a controller count for nothing.
-    async fn wanted(&self, pods: &[Arc<Pod>]) -> Result<Expected, Error> {
+    async fn wanted(&self, pods: &[Arc<CachedPod>]) -> Result<Expected, Error> {
         let (mut seen, mut total) = (HashSet::new(), 0i32);
         for pod in pods {
             let Some(owner) = pod.controller() else { continue };
@@ -372,7 +373,7 @@ mod tests {
     use api::policy::v1::PodDisruptionBudgetSpec;
 
     use super::*;
-    use crate::pods::testing::{ago, deleting, now, pod, with_ready};
+    use crate::pods::testing::{ago, cached, deleting, now, pod, with_ready};
 
     fn budget(min: Option<IntOrString>, max: Option<IntOrString>) -> PodDisruptionBudget {
         PodDisruptionBudget {
@@ -385,10 +386,10 @@ mod tests {
         }
     }
 
-    fn pods(ready: usize, unready: usize) -> Vec<Arc<Pod>> {
+    fn pods(ready: usize, unready: usize) -> Vec<Arc<CachedPod>> {
         let ready = (0..ready).map(|n| with_ready(pod(&format!("ready-{n}"), "Running"), true, 9));
         let unready = (0..unready).map(|n| with_ready(pod(&format!("unready-{n}"), "Running"), false, 9));
-        ready.chain(unready).map(Arc::new).collect()
+        ready.chain(unready).map(|pod| cached(&pod)).collect()
     }
 
     fn status(changes: &[BudgetChange]) -> &PodDisruptionBudgetStatus {
@@ -445,7 +446,7 @@ mod tests {
             controller: Some(true),
             ..Default::default()
         }]);
-        let (bare, controlled) = (vec![Arc::new(pod("bare", "Running"))], vec![Arc::new(controlled)]);
+        let (bare, controlled) = (vec![cached(&pod("bare", "Running"))], vec![cached(&controlled)]);
         for (budget, pods, expected) in [
             (&number, &vec![], Some("NoPods")),
             (&number, &bare, None),
@@ -469,7 +470,7 @@ mod tests {
             ..Default::default()
         });
         let mut pods = pods(3, 0);
-        pods.push(Arc::new(deleting(with_ready(pod("leaving", "Running"), true, 9))));
+        pods.push(cached(&deleting(with_ready(pod("leaving", "Running"), true, 9))));
         let changes = plan(&budget, &pods, || Ok(0), now());
         assert_eq!(
             status(&changes).current_healthy,

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
-use api::core::v1::{EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Pod, Service};
+use api::core::v1::{EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Service};
 use api::meta::ObjectMeta;
 use api::{Object, ObjectKey};
 use client::{Cache, Client, DeleteParams, Event};
@@ -13,6 +13,7 @@ use controller::{Action, Error};
 use parking_lot::Mutex;
 
 use super::service_pods::{self, HEADLESS, TRIGGER_TIME};
+use crate::cached_pod::CachedPod;
 use crate::setup::{Setup, enqueue};
 use crate::{pods, semantic};
 
@@ -31,7 +32,7 @@ pub struct Observed<'a> {
     /// It was seen to go.
     pub deleted: bool,
     /// The pods it selects.
-    pub pods: &'a [Arc<Pod>],
+    pub pods: &'a [Arc<CachedPod>],
     /// The object of its name.
     pub endpoints: Option<&'a Endpoints>,
 }
@@ -113,7 +114,7 @@ struct Port {
 }
 
 /// Addresses with the same ports in one subset; a pod stands once in each subset, among the ready or the not ready.
-fn subsets(service: &Service, pods: &[Arc<Pod>]) -> (Vec<EndpointSubset>, bool) {
+fn subsets(service: &Service, pods: &[Arc<CachedPod>]) -> (Vec<EndpointSubset>, bool) {
     let spec = service.spec.clone().unwrap_or_default();
     let ipv6 = spec
         .ip_families
@@ -217,7 +218,7 @@ pub fn start(setup: &mut Setup) {
 struct Controller {
     client: Client,
     services: Cache<Service>,
-    pods: Cache<Pod>,
+    pods: Cache<CachedPod>,
     endpoints: Cache<Endpoints>,
     /// Services that went, until nothing is left of them.
     deleted: Arc<Mutex<HashSet<ObjectKey>>>,
@@ -245,7 +246,11 @@ impl Controller {
             }
             Some(EndpointsChange::Create(object)) => api.create(&object).await.map(drop),
             Some(EndpointsChange::Update(object)) => api.update(&object).await.map(drop),
-            Some(EndpointsChange::Delete) => api.delete(&key.namespace, &key.name, &DeleteParams::default()).await,
+            Some(EndpointsChange::Delete) => {
+                // Somebody may have written it for a new service of this name.
+                let how = endpoints.as_deref().map(DeleteParams::unchanged).unwrap_or_default();
+                api.delete(&key.namespace, &key.name, &how).await
+            }
         };
         match outcome {
             Ok(()) => Ok(Action::Done),
@@ -262,10 +267,11 @@ impl Controller {
 mod tests {
     use super::super::service_pods::testing::{backend, service};
     use super::*;
-    use crate::pods::testing::deleting;
+    use crate::pods::testing::{cached, deleting};
+    use api::core::v1::Pod;
 
     fn planned(service: &Service, pods: &[Pod], endpoints: Option<&Endpoints>) -> Option<EndpointsChange> {
-        let pods: Vec<_> = pods.iter().cloned().map(Arc::new).collect();
+        let pods: Vec<_> = pods.iter().map(cached).collect();
         plan(&Observed {
             service: Some(service),
             deleted: false,

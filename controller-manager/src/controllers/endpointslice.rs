@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use api::core::v1::{Node, Pod, Service};
+use api::core::v1::{Node, Service};
 use api::discovery::v1::{Endpoint, EndpointConditions, EndpointHints, EndpointPort, EndpointSlice, ForNode, ForZone};
 use api::meta::ObjectMeta;
 use api::{Object, ObjectKey};
@@ -14,6 +14,7 @@ use client::{Cache, Client, DeleteParams, Event};
 use controller::{Action, Error, Writes};
 
 use super::service_pods::{self, HEADLESS, TRIGGER_TIME};
+use crate::cached_pod::CachedPod;
 use crate::setup::{NODE, OWNER, Setup};
 use crate::{pods, semantic};
 
@@ -30,7 +31,7 @@ pub struct Observed<'a> {
     /// The service; it has a selector.
     pub service: &'a Service,
     /// The pods it selects.
-    pub pods: &'a [Arc<Pod>],
+    pub pods: &'a [Arc<CachedPod>],
     /// The nodes of those pods, by name.
     pub nodes: &'a HashMap<String, Arc<Node>>,
     /// The slices of the service that this controller manages.
@@ -128,7 +129,7 @@ fn desired(observed: &Observed<'_>, family: &str) -> Vec<(Ports, BTreeMap<Vec<St
     groups
 }
 
-fn ports(service: &Service, pod: &Pod) -> Ports {
+fn ports(service: &Service, pod: &CachedPod) -> Ports {
     let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
     let resolved = ports.filter_map(|port| {
         Some(EndpointPort {
@@ -141,7 +142,7 @@ fn ports(service: &Service, pod: &Pod) -> Ports {
     resolved.collect()
 }
 
-fn endpoint(service: &Service, pod: &Pod, node: &Node, addresses: Vec<String>) -> Endpoint {
+fn endpoint(service: &Service, pod: &CachedPod, node: &Node, addresses: Vec<String>) -> Endpoint {
     let (serving, terminating) = (pods::is_ready(pod), pod.is_deleting());
     let ready = service_pods::publishes_not_ready(service) || (serving && !terminating);
     Endpoint {
@@ -346,7 +347,7 @@ fn is_managed(slice: &EndpointSlice) -> bool {
 struct Slices {
     client: Client,
     services: Cache<Service>,
-    pods: Cache<Pod>,
+    pods: Cache<CachedPod>,
     nodes: Cache<Node>,
     slices: Cache<EndpointSlice>,
     /// The server names slices, so a repeated create would not be noticed.
@@ -422,17 +423,18 @@ impl Slices {
 #[cfg(test)]
 mod tests {
     use super::super::service_pods::testing::{backend, service};
+    use api::core::v1::Pod;
     use serde_json::json;
 
     use super::*;
-    use crate::pods::testing::deleting;
+    use crate::pods::testing::{cached, deleting};
 
     fn planned(service: &Service, pods: &[Pod], slices: &[EndpointSlice]) -> Vec<SliceChange> {
         let mut node = Node::default();
         node.metadata.name = Some("n1".into());
         node.metadata.labels = Some([(ZONE.to_owned(), "a".to_owned())].into());
         let nodes = HashMap::from([("n1".to_owned(), Arc::new(node))]);
-        let pods: Vec<_> = pods.iter().cloned().map(Arc::new).collect();
+        let pods: Vec<_> = pods.iter().map(cached).collect();
         let slices: Vec<_> = slices.iter().cloned().map(Arc::new).collect();
         plan(&Observed {
             service,

@@ -2,17 +2,18 @@
 
 use std::sync::Arc;
 
-use api::core::v1::{PersistentVolumeClaim, Pod, Volume};
+use api::core::v1::{PersistentVolumeClaim, Volume};
 use api::meta::ObjectMeta;
 use api::{Object, ObjectKey};
 use client::{Cache, Client, EventRecorder, EventType};
 use controller::{Action, Error};
 
+use crate::cached_pod::CachedPod;
 use crate::pods;
 use crate::setup::{Setup, enqueue};
 
 /// The claim that a volume of the pod needs.
-fn claim(pod: &Pod, volume: &Volume) -> Option<PersistentVolumeClaim> {
+fn claim(pod: &CachedPod, volume: &Volume) -> Option<PersistentVolumeClaim> {
     let template = volume.ephemeral.as_ref()?.volume_claim_template.as_ref()?;
     let metadata = template.metadata.clone().unwrap_or_default();
     Some(PersistentVolumeClaim {
@@ -29,18 +30,23 @@ fn claim(pod: &Pod, volume: &Volume) -> Option<PersistentVolumeClaim> {
     })
 }
 
+fn has_ephemeral(pod: &CachedPod) -> bool {
+    pod.claims.iter().any(|claim| claim.is_ephemeral)
+}
+
 /// The claims that are missing.
 ///
 /// # Errors
 /// The name of a claim that is there and is not the pod's.
 pub fn plan(
-    pod: &Pod,
+    pod: &CachedPod,
     find: impl Fn(&ObjectKey) -> Option<Arc<PersistentVolumeClaim>>,
 ) -> Result<Vec<PersistentVolumeClaim>, String> {
-    if pod.is_deleting() || pods::is_terminated(pod) {
+    if pod.is_deleting() || pods::is_terminated(pod) || !has_ephemeral(pod) {
         return Ok(Vec::new());
     }
-    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    let spec = pod.whole().spec;
+    let volumes = spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     let mut missing = Vec::new();
     for claim in volumes.filter_map(|volume| claim(pod, volume)) {
         match find(&claim.key()) {
@@ -55,7 +61,12 @@ pub fn plan(
 /// Adds the controller.
 pub fn start(setup: &mut Setup) {
     let queue = setup.queue("ephemeral_volume");
-    setup.informers.pods.on_event(enqueue(&queue));
+    let wake = enqueue(&queue);
+    setup.informers.pods.on_event(move |event| {
+        if has_ephemeral(event.object()) {
+            wake(event);
+        }
+    });
     let (client, events) = (setup.client.clone(), setup.events("ephemeral-volume-controller"));
     setup.run("ephemeral_volume", queue, 2, move |caches| {
         let maker = Arc::new(Maker {
@@ -74,7 +85,7 @@ pub fn start(setup: &mut Setup) {
 struct Maker {
     client: Client,
     events: EventRecorder,
-    pods: Cache<Pod>,
+    pods: Cache<CachedPod>,
     claims: Cache<PersistentVolumeClaim>,
 }
 
@@ -114,7 +125,7 @@ mod tests {
     use api::core::v1::{EphemeralVolumeSource, PersistentVolumeClaimTemplate};
 
     use super::*;
-    use crate::pods::testing::pod;
+    use crate::pods::testing::{cached, pod};
 
     #[test]
     fn each_volume_gets_a_claim_of_its_pod() {
@@ -126,20 +137,20 @@ mod tests {
             }),
             ..Default::default()
         }]);
-        let made = plan(&pod, |_| None).unwrap();
+        let made = plan(&cached(&pod), |_| None).unwrap();
         let [claim] = &made[..] else { panic!("{made:?}") };
         assert_eq!(
             (claim.name(), claim.controller().unwrap().uid.as_str()),
             ("web-scratch", pod.uid())
         );
-        assert_eq!(plan(&pod, |_| Some(Arc::new(claim.clone()))), Ok(vec![]));
+        assert_eq!(plan(&cached(&pod), |_| Some(Arc::new(claim.clone()))), Ok(vec![]));
         let mut foreign = claim.clone();
         foreign.metadata.owner_references = None;
         assert_eq!(
-            plan(&pod, |_| Some(Arc::new(foreign.clone()))),
+            plan(&cached(&pod), |_| Some(Arc::new(foreign.clone()))),
             Err("web-scratch".into())
         );
         pod.metadata.deletion_timestamp = Some(crate::pods::testing::ago(1));
-        assert_eq!(plan(&pod, |_| None), Ok(vec![]));
+        assert_eq!(plan(&cached(&pod), |_| None), Ok(vec![]));
     }
 }

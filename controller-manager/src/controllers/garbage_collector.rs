@@ -38,7 +38,6 @@ use super::garbage_collector_plan::{
 use crate::custom_resources::resource;
 use crate::foreign::{Discovery, Foreign};
 use crate::setup::{OWNER, Setup};
-use crate::slim;
 
 /// How long an answer of the API server stands for all objects of one owner: thousands of them are no reason to ask as often.
 const ASKED: Duration = Duration::from_secs(10);
@@ -225,7 +224,7 @@ impl Watched {
         let dynamic = self.client.dynamic(&resource);
         let (queue, kinds, of) = (self.queue.clone(), self.kinds.clone(), info.clone());
         let informer = Informer::partial(&dynamic, &ListParams::default())
-            .keep(slim::metadata)
+            .keep(without_pairs)
             .index(OWNER, |object: &PartialObject| {
                 owners(&object.metadata).map(|owner| owner.uid.clone()).collect()
             })
@@ -241,6 +240,13 @@ impl Watched {
         let key = (kind.info.group.clone(), kind.info.resource.clone());
         self.kinds.by_resource.write().insert(key, Arc::new(kind));
     }
+}
+
+/// Metadata without what only people and selectors read.
+fn without_pairs(mut object: PartialObject) -> PartialObject {
+    object.metadata.annotations = None;
+    object.metadata.labels = None;
+    object
 }
 
 fn owners(meta: &ObjectMeta) -> impl Iterator<Item = &OwnerReference> {

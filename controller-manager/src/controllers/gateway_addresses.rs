@@ -399,7 +399,10 @@ impl Assigner {
         };
         let Some(wanted) = wanted else {
             // Nothing but what was made here has this mark.
-            if let Some(service) = before.filter(|service| service.annotations().contains_key(GATEWAY)) {
+            let made = before.filter(|service| service.annotations().contains_key(GATEWAY));
+            // That a cache lacks the Gateway proves nothing, and the address would be lost: the garbage collector asks.
+            let is_known = self.own.entrances.gateways.get(gateway).is_some();
+            if let Some(service) = made.filter(|service| is_known || service.controller().is_none()) {
                 let params = DeleteParams {
                     uid: service.metadata.uid.clone().unwrap_or_default(),
                     ..DeleteParams::default()

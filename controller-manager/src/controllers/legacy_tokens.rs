@@ -3,20 +3,21 @@
 //!
 //! Only those go that their account names, for people make the others. The API server writes down when a token is used, and since when it does.
 
+use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use api::Object;
 use api::ObjectKey;
 use api::core::v1::{ConfigMap, Pod, Secret, ServiceAccount};
-use client::{Cache, Client, DeleteParams, Patch};
+use client::{Cache, Client, DeleteParams, ListParams, Patch};
 use controller::Error;
 use jiff::civil::Date;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp, ToSpan};
 use serde_json::{Value, json};
 
-use crate::setup::{NAMESPACE, Setup};
+use crate::setup::Setup;
 
 /// How often to look.
 const PERIOD: Duration = Duration::from_secs(24 * 3600);
@@ -75,6 +76,15 @@ fn is_tracked(since: &str, period: Duration, now: Timestamp) -> bool {
     })
 }
 
+/// The names of all Secrets that these pods use.
+fn used_by(pods: &[Pod]) -> HashSet<String> {
+    let mut names = HashSet::new();
+    for pod in pods {
+        secrets_of(&pod.to_value()["spec"], &mut names);
+    }
+    names
+}
+
 /// The names of all Secrets that a pod's spec has anywhere.
 fn secrets_of(value: &Value, names: &mut HashSet<String>) {
     const REFERENCES: [&str; 5] = [
@@ -115,7 +125,6 @@ pub fn start(setup: &mut Setup) {
             client,
             secrets: caches.token_secrets,
             accounts: caches.service_accounts,
-            pods: caches.pods,
             period,
         };
         loop {
@@ -134,7 +143,6 @@ struct Cleaner {
     client: Client,
     secrets: Cache<Secret>,
     accounts: Cache<ServiceAccount>,
-    pods: Cache<Pod>,
     period: Duration,
 }
 
@@ -153,22 +161,23 @@ impl Cleaner {
             let Some(end) = plan(&secret, account.as_deref(), self.period, now) else {
                 continue;
             };
-            let used = mounted
-                .entry(secret.namespace().to_owned())
-                .or_insert_with(|| self.mounted(secret.namespace()));
+            let used = match mounted.entry(secret.namespace().to_owned()) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(unknown) => {
+                    let pods = self
+                        .client
+                        .api::<Pod>()
+                        .list(&ListParams::namespace(unknown.key()))
+                        .await;
+                    let pods = pods.map_err(Error::client(format!("list the pods of {}", unknown.key())))?;
+                    unknown.insert(used_by(&pods.items))
+                }
+            };
             if !used.contains(secret.name()) {
                 self.apply(&secret, end, now).await?;
             }
         }
         Ok(())
-    }
-
-    fn mounted(&self, namespace: &str) -> HashSet<String> {
-        let mut names = HashSet::new();
-        for pod in self.pods.by_index(NAMESPACE, namespace) {
-            secrets_of(&pod.to_value()["spec"], &mut names);
-        }
-        names
     }
 
     async fn apply(&self, secret: &Secret, end: End, now: Timestamp) -> Result<(), Error> {
@@ -182,10 +191,7 @@ impl Cleaner {
             }
             End::Delete => {
                 // Not if it was used a moment ago.
-                let unchanged = DeleteParams {
-                    resource_version: secret.resource_version().to_owned(),
-                    ..DeleteParams::default()
-                };
+                let unchanged = DeleteParams::unchanged(secret);
                 api.delete(&key.namespace, &key.name, &unchanged).await
             }
         };
@@ -256,9 +262,8 @@ mod tests {
             "containers": [{"envFrom": [{"secretRef": {"name": "b"}}], "env": [{"name": "x", "valueFrom": {"secretKeyRef": {"name": "c", "key": "k"}}}]}],
             "volumes": [{"name": "v", "secret": {"secretName": "d"}}, {"name": "w", "projected": {"sources": [{"secret": {"name": "e"}}]}}],
         });
-        let mut names = HashSet::new();
-        secrets_of(&spec, &mut names);
-        let mut names = Vec::from_iter(names);
+        let pod = Pod::from_value(json!({"spec": spec})).unwrap();
+        let mut names = Vec::from_iter(used_by(&[pod]));
         names.sort();
         assert_eq!(names, ["a", "b", "c", "d", "e"]);
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::apiextensions::v1::CustomResourceDefinition;
-use api::core::v1::{Namespace, NamespaceCondition, Pod};
+use api::core::v1::{Namespace, NamespaceCondition};
 use api::meta::Time;
 use api::resources::ResourceInfo;
 use api::{GroupVersionResource, Object, ObjectKey};
@@ -16,6 +16,7 @@ use controller::{Action, Error};
 use futures_util::future::join_all;
 use jiff::Timestamp;
 
+use crate::cached_pod::CachedPod;
 use crate::custom_resources::resource;
 use crate::foreign::{Discovery, Foreign};
 use crate::setup::{NAMESPACE, Setup, enqueue};
@@ -248,7 +249,7 @@ pub fn start(setup: &mut Setup) {
 struct Controller {
     client: Client,
     namespaces: Cache<Namespace>,
-    pods: Cache<Pod>,
+    pods: Cache<CachedPod>,
     definitions: Cache<CustomResourceDefinition>,
     discovery: Discovery,
 }

@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 use serde_json::json;
 
 use super::node_zones::{Pace, Zones};
+use crate::cached_pod::CachedPod;
 use crate::pods::{self, elapsed};
 use crate::setup::{Late, NODE, Setup};
 
@@ -111,11 +112,11 @@ pub fn is_ready(node: &Node) -> bool {
 }
 
 /// The pod as not ready, or nothing if it is so already.
-pub fn not_ready(pod: &Pod, now: Timestamp) -> Option<Pod> {
+pub fn not_ready(pod: &CachedPod, now: Timestamp) -> Option<Pod> {
     if !pods::is_ready(pod) {
         return None;
     }
-    let mut pod = pod.clone();
+    let mut pod = pod.whole();
     let conditions = pod.status.get_or_insert_default().conditions.get_or_insert_default();
     let ready: &mut PodCondition = conditions.iter_mut().find(|condition| condition.type_ == "Ready")?;
     ready.status = "False".into();
@@ -365,7 +366,7 @@ struct Lifecycle {
     client: Client,
     events: EventRecorder,
     nodes: Cache<Node>,
-    pods: Cache<Pod>,
+    pods: Cache<CachedPod>,
     heartbeats: Arc<Heartbeats>,
     grace: Duration,
     /// Nodes whose pods were marked since they stopped being ready.
@@ -488,7 +489,7 @@ mod tests {
     use api::core::v1::{NodeSpec, NodeStatus};
 
     use super::*;
-    use crate::pods::testing::{ago, now, pod, with_ready};
+    use crate::pods::testing::{ago, cached, now, pod, with_ready};
 
     fn node(ready: &str) -> Node {
         let mut node = Node::default();
@@ -698,7 +699,8 @@ mod tests {
 
     #[test]
     fn a_ready_pod_becomes_unready_once() {
-        let pod = not_ready(&with_ready(pod("a", "Running"), true, 50), now()).unwrap();
+        let pod = not_ready(&cached(&with_ready(pod("a", "Running"), true, 50)), now()).unwrap();
+        let pod = cached(&pod);
         assert!(!pods::is_ready(&pod));
         assert_eq!(not_ready(&pod, now()), None);
     }

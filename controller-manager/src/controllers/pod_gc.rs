@@ -7,13 +7,14 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::core::v1::{Node, Pod};
+use api::core::v1::Node;
 use api::{Object, ObjectKey};
 use client::{Cache, Client, DeleteParams};
 use controller::Error;
 use jiff::Timestamp;
 
 use super::node_lifecycle;
+use crate::cached_pod::CachedPod;
 use crate::disrupt::{self, Disruption};
 use crate::pods::{self, elapsed};
 use crate::setup::Setup;
@@ -41,14 +42,14 @@ pub enum Reason {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Departure {
     /// Which.
-    pub pod: Arc<Pod>,
+    pub pod: Arc<CachedPod>,
     /// Why.
     pub reason: Reason,
 }
 
 /// The pods to remove. `missing` are the names of nodes known not to exist; at most `threshold` ended pods stay, all if it is 0.
 pub fn plan(
-    pods: &[Arc<Pod>],
+    pods: &[Arc<CachedPod>],
     nodes: &HashMap<String, Arc<Node>>,
     missing: &HashSet<String>,
     threshold: usize,
@@ -115,7 +116,7 @@ pub fn start(setup: &mut Setup) {
 
 struct Collector {
     client: Client,
-    pods: Cache<Pod>,
+    pods: Cache<CachedPod>,
     nodes: Cache<Node>,
     threshold: usize,
     /// Nodes that pods name and the cache lacks, each since when.
@@ -143,7 +144,7 @@ impl Collector {
     }
 
     /// The nodes that have been missing for long enough and are not there when the API server is asked.
-    async fn missing(&mut self, pods: &[Arc<Pod>], now: Timestamp) -> HashSet<String> {
+    async fn missing(&mut self, pods: &[Arc<CachedPod>], now: Timestamp) -> HashSet<String> {
         let named = pods.iter().map(|pod| pods::node(pod)).filter(|node| !node.is_empty());
         let absent: HashSet<&str> = named
             .filter(|node| self.nodes.get(&ObjectKey::new("", *node)).is_none())
@@ -170,6 +171,12 @@ impl Collector {
     }
 
     async fn remove(&self, change: &Departure) -> Result<(), Error> {
+        if change.reason == Reason::OutOfService {
+            let node = disrupt::node_now(&self.client, pods::node(&change.pod)).await?;
+            if !node.is_some_and(|node| is_out_of_service(&node)) {
+                return Ok(());
+            }
+        }
         let message = match change.reason {
             Reason::Terminated | Reason::Unscheduled => None,
             Reason::Orphaned => Some("PodGC: node no longer exists"),
@@ -188,10 +195,11 @@ impl Collector {
 
 #[cfg(test)]
 mod tests {
+    use api::core::v1::Pod;
     use api::core::v1::{NodeSpec, Taint};
 
     use super::*;
-    use crate::pods::testing::{ago, deleting, on_node, pod};
+    use crate::pods::testing::{ago, cached, deleting, on_node, pod};
 
     fn removed(pods: Vec<Pod>, threshold: usize) -> Vec<(String, Reason)> {
         let mut broken = Node::default();
@@ -208,7 +216,7 @@ mod tests {
             ("broken".to_owned(), Arc::new(broken)),
             ("n1".to_owned(), Arc::default()),
         ]);
-        let pods: Vec<_> = pods.into_iter().map(Arc::new).collect();
+        let pods: Vec<_> = pods.iter().map(cached).collect();
         let changes = plan(&pods, &nodes, &HashSet::from(["gone".to_owned()]), threshold);
         changes
             .into_iter()

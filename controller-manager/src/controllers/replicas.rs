@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::Object;
-use api::core::v1::Pod;
 use jiff::Timestamp;
 
+use crate::cached_pod::CachedPod;
 use crate::pods::{self, Availability};
 
 /// The most pods created or deleted in one pass.
@@ -69,7 +69,7 @@ pub enum ReplicaChange {
     /// Create this many pods from the template.
     Create(usize),
     /// Delete these pods.
-    Delete(Vec<Arc<Pod>>),
+    Delete(Vec<Arc<CachedPod>>),
     /// Write this status, with the outcome of the changes before it as its failure.
     Status(Status),
     /// Look again: a ready pod becomes available then.
@@ -78,7 +78,7 @@ pub enum ReplicaChange {
 
 /// Brings the pods owned by one object to its count. `owned` are its pods in any state; `related` are those of its siblings and itself
 /// (the old and new ReplicaSets of one Deployment): a node with many of them gives one up first.
-pub fn plan(view: &View, owned: &[Arc<Pod>], related: &[Arc<Pod>], now: Timestamp) -> Vec<ReplicaChange> {
+pub fn plan(view: &View, owned: &[Arc<CachedPod>], related: &[Arc<CachedPod>], now: Timestamp) -> Vec<ReplicaChange> {
     let active: Vec<_> = owned.iter().filter(|pod| pods::is_active(pod)).cloned().collect();
     let mut changes = Vec::new();
     if !view.deleting {
@@ -98,7 +98,12 @@ pub fn plan(view: &View, owned: &[Arc<Pod>], related: &[Arc<Pod>], now: Timestam
     changes
 }
 
-fn status(view: &View, owned: &[Arc<Pod>], active: &[Arc<Pod>], now: Timestamp) -> (Status, Option<Duration>) {
+fn status(
+    view: &View,
+    owned: &[Arc<CachedPod>],
+    active: &[Arc<CachedPod>],
+    now: Timestamp,
+) -> (Status, Option<Duration>) {
     let mut wait: Option<Duration> = None;
     let mut status = Status {
         replicas: count(active.len()),
@@ -152,8 +157,8 @@ struct Worth {
 }
 
 impl Worth {
-    fn of(pod: &Pod, crowd: &HashMap<&str, usize>, now: Timestamp) -> Worth {
-        let ready = pods::condition(pod, "Ready").filter(|ready| ready.status == "True");
+    fn of(pod: &CachedPod, crowd: &HashMap<&str, usize>, now: Timestamp) -> Worth {
+        let ready = pod.ready.as_ref().filter(|ready| ready.status == "True");
         let since = ready
             .and_then(|ready| ready.last_transition_time.as_ref())
             .map(|time| time.0);
@@ -168,7 +173,7 @@ impl Worth {
             deletion_cost: deletion_cost(pod),
             crowd: Reverse(crowd.get(pods::node(pod)).copied().unwrap_or(0)),
             ready_for: since.map_or(0, |since| magnitude(since, now)),
-            restarts: Reverse(pods::max_restarts(pod)),
+            restarts: Reverse(pod.most_restarts),
             age: pod
                 .metadata
                 .creation_timestamp
@@ -180,7 +185,7 @@ impl Worth {
 }
 
 /// Annotation `controller.kubernetes.io/pod-deletion-cost`, 0 when absent or no number.
-fn deletion_cost(pod: &Pod) -> i32 {
+fn deletion_cost(pod: &CachedPod) -> i32 {
     let cost = pod.annotations().get("controller.kubernetes.io/pod-deletion-cost");
     cost.and_then(|cost| cost.parse().ok()).unwrap_or(0)
 }
@@ -193,7 +198,12 @@ fn magnitude(since: Timestamp, now: Timestamp) -> u32 {
         .map_or(0, |log| log + 1)
 }
 
-fn first_to_go(active: &[Arc<Pod>], related: &[Arc<Pod>], surplus: usize, now: Timestamp) -> Vec<Arc<Pod>> {
+fn first_to_go(
+    active: &[Arc<CachedPod>],
+    related: &[Arc<CachedPod>],
+    surplus: usize,
+    now: Timestamp,
+) -> Vec<Arc<CachedPod>> {
     let mut crowd: HashMap<&str, usize> = HashMap::new();
     for pod in related.iter().filter(|pod| pods::is_active(pod)) {
         *crowd.entry(pods::node(pod)).or_default() += 1;
@@ -207,7 +217,8 @@ fn first_to_go(active: &[Arc<Pod>], related: &[Arc<Pod>], surplus: usize, now: T
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pods::testing::{ago, deleting, now, on_node, pod, with_ready};
+    use crate::pods::testing::{ago, cached, deleting, now, on_node, pod, with_ready};
+    use api::core::v1::Pod;
 
     fn view(desired: i32) -> View {
         View {
@@ -219,7 +230,7 @@ mod tests {
     }
 
     fn planned(view: &View, pods: Vec<Pod>) -> Vec<ReplicaChange> {
-        let pods: Vec<_> = pods.into_iter().map(Arc::new).collect();
+        let pods: Vec<_> = pods.iter().map(cached).collect();
         plan(view, &pods, &pods, now())
     }
 
@@ -347,7 +358,7 @@ mod tests {
 
     #[test]
     fn a_crowded_node_gives_up_a_pod() {
-        let ready = |name: &str, node: &str| Arc::new(on_node(with_ready(pod(name, "Running"), true, 500), node));
+        let ready = |name: &str, node: &str| cached(&on_node(with_ready(pod(name, "Running"), true, 500), node));
         let owned = [ready("a", "n1"), ready("b", "n2")];
         let related = [owned[0].clone(), owned[1].clone(), ready("sibling", "n2")];
         assert_eq!(names(&plan(&view(1), &owned, &related, now())), ["b"]);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use api::apps::v1::{ReplicaSet, ReplicaSetCondition, ReplicaSetStatus};
 use api::core::v1::{
-    Pod, PodTemplateSpec, ReplicationController, ReplicationControllerCondition, ReplicationControllerStatus,
+    PodTemplateSpec, ReplicationController, ReplicationControllerCondition, ReplicationControllerStatus,
 };
 use api::labels::Selector;
 use api::meta::Time;
@@ -15,6 +15,7 @@ use controller::{Action, Error};
 use jiff::Timestamp;
 
 use super::replicas::{Failure, ReplicaChange, Status, View, plan};
+use crate::cached_pod::CachedPod;
 use crate::ownership::wake_owners;
 use crate::pod_control::{PodControl, settled};
 use crate::setup::{Caches, Informers, OWNER, Setup, Shared, enqueue};
@@ -187,7 +188,7 @@ struct Replicas<K> {
     client: Client,
     control: PodControl,
     objects: Cache<K>,
-    pods: Cache<Pod>,
+    pods: Cache<CachedPod>,
 }
 
 impl<K: Replicated> Replicas<K> {

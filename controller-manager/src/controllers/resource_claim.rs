@@ -12,6 +12,7 @@ use controller::{Action, Error, Writes};
 use fit::claim::{self, FINALIZER, Named};
 use serde_json::json;
 
+use crate::cached_pod::CachedPod;
 use crate::pods;
 use crate::setup::{NAMESPACE, OWNER, Setup, enqueue, enqueue_owner};
 
@@ -36,7 +37,7 @@ pub struct PodPlan {
 /// # Errors
 /// Which entry cannot be had, and why.
 pub fn plan_pod(
-    pod: &Pod,
+    pod: &CachedPod,
     own: &[Arc<ResourceClaim>],
     claim: impl Fn(&str) -> Option<Arc<ResourceClaim>>,
     template: impl Fn(&str) -> Option<Arc<ResourceClaimTemplate>>,
@@ -45,8 +46,9 @@ pub fn plan_pod(
     if pod.is_deleting() {
         return Ok(plan);
     }
-    for entry in claim::entries(pod) {
-        let named = Named::of(pod, entry);
+    let whole = pod.whole();
+    for entry in claim::entries(&whole) {
+        let named = Named::of(&whole, entry);
         let known = named.name().and_then(&claim);
         let is_usable =
             |known: &ResourceClaim| !matches!(named, Named::Made(_)) || claim::is_made_for(known, pod.uid());
@@ -86,7 +88,7 @@ pub fn plan_pod(
     Ok(plan)
 }
 
-fn made(pod: &Pod, entry: &PodResourceClaim, template: &ResourceClaimTemplate) -> ResourceClaim {
+fn made(pod: &CachedPod, entry: &PodResourceClaim, template: &ResourceClaimTemplate) -> ResourceClaim {
     let metadata = template.spec.metadata.clone().unwrap_or_default();
     let mut annotations = metadata.annotations.unwrap_or_default();
     annotations.insert(ENTRY.to_owned(), entry.name.clone());
@@ -114,7 +116,7 @@ fn prefix(pod: &str, entry: &str) -> String {
     format!("{}-{}", cut(pod), cut(entry))
 }
 
-fn reserved(claim: &ResourceClaim, pod: &Pod) -> ResourceClaim {
+fn reserved(claim: &ResourceClaim, pod: &CachedPod) -> ResourceClaim {
     let mut claim = claim.clone();
     let consumers = &mut claim.status.get_or_insert_default().reserved_for;
     consumers.get_or_insert_default().push(ResourceClaimConsumerReference {
@@ -193,7 +195,7 @@ fn start_pods(setup: &mut Setup) {
     let waking = queue.clone();
     setup.informers.pods.on_event(move |event| {
         let pod = event.object();
-        if claim::entries(pod).next().is_some() {
+        if pod.claims_devices {
             waking.add(pod.key());
         }
     });
@@ -203,13 +205,14 @@ fn start_pods(setup: &mut Setup) {
     let (waking, pods) = (queue.clone(), setup.informers.pods.late());
     setup.informers.resource_claim_templates.on_event(move |event| {
         let template = event.object();
-        let waits = |pod: &Arc<Pod>| {
-            let mut entries = claim::entries(pod);
+        let waits = |pod: &Arc<CachedPod>| {
+            let whole = pod.whole();
+            let mut entries = claim::entries(&whole);
             entries.any(|entry| entry.resource_claim_template_name.as_deref() == Some(template.name()))
         };
         let pods = pods.by_index(NAMESPACE, template.namespace());
         pods.iter()
-            .filter(|pod| waits(pod))
+            .filter(|pod| pod.claims_devices && waits(pod))
             .for_each(|pod| waking.add(pod.key()));
     });
     let (client, events) = (setup.client.clone(), setup.events("resource_claim"));
@@ -232,7 +235,7 @@ fn start_pods(setup: &mut Setup) {
 struct Maker {
     client: Client,
     events: EventRecorder,
-    pods: Cache<Pod>,
+    pods: Cache<CachedPod>,
     claims: Cache<ResourceClaim>,
     templates: Cache<ResourceClaimTemplate>,
     writes: Writes<ObjectKey>,
@@ -314,7 +317,8 @@ fn start_claims(setup: &mut Setup) {
     let waking = queue.clone();
     setup.informers.pods.on_event(move |event| {
         let pod = event.object();
-        if matches!(event, client::Event::Deleted(_)) || is_done(pod) {
+        if pod.claims_devices && (matches!(event, client::Event::Deleted(_)) || is_done(pod)) {
+            let pod = &pod.whole();
             let named = claim::entries(pod).map(|entry| Named::of(pod, entry));
             named
                 .filter_map(|named| Some(ObjectKey::new(pod.namespace(), named.name()?)))
@@ -343,13 +347,13 @@ fn unprotected(claim: &ResourceClaim) -> ResourceClaim {
 }
 
 /// Whether no container of the pod runs or ever will.
-fn is_done(pod: &Pod) -> bool {
+fn is_done(pod: &CachedPod) -> bool {
     pods::is_terminated(pod) || (pod.is_deleting() && pods::node(pod).is_empty())
 }
 
 struct Keeper {
     client: Client,
-    pods: Cache<Pod>,
+    pods: Cache<CachedPod>,
     claims: Cache<ResourceClaim>,
 }
 
@@ -410,11 +414,10 @@ impl Keeper {
             return Ok(User::Alive);
         }
         let key = ObjectKey::new(namespace, consumer.name.as_str());
-        if let Some(pod) = self.pods.get(&key) {
-            let is_over = pod.uid() != consumer.uid || is_done(&pod);
-            return Ok(if is_over { User::Done } else { User::Alive });
+        if let Some(pod) = self.pods.get(&key).filter(|pod| pod.uid() == consumer.uid) {
+            return Ok(if is_done(&pod) { User::Done } else { User::Alive });
         }
-        // The cache may be behind, and the scheduler may be binding the pod right now.
+        // The cache may be behind, with an earlier pod of this name or none, and the scheduler may be binding the pod right now.
         match self.client.api::<Pod>().get(namespace, &consumer.name).await {
             Ok(pod) if pod.uid() == consumer.uid => Ok(User::Alive),
             Ok(_) => Ok(User::Done),
@@ -429,7 +432,7 @@ mod tests {
     use api::resource::v1::AllocationResult;
 
     use super::*;
-    use crate::pods::testing::pod;
+    use crate::pods::testing::{cached, pod};
 
     fn pod_with(entries: serde_json::Value, made: serde_json::Value) -> Pod {
         let mut pod = pod("web", "Pending");
@@ -447,7 +450,7 @@ mod tests {
         .unwrap();
         let template = Arc::new(template);
         let pod = pod_with(json!([{"name": "gpu", "resourceClaimTemplateName": "gpu"}]), json!([]));
-        let plan = plan_pod(&pod, &[], |_| None, |_| Some(template.clone())).unwrap();
+        let plan = plan_pod(&cached(&pod), &[], |_| None, |_| Some(template.clone())).unwrap();
         let [(entry, claim)] = &plan.missing[..] else {
             panic!("{plan:?}")
         };
@@ -461,17 +464,22 @@ mod tests {
         let mut claim = claim.clone();
         claim.metadata.name = Some("web-gpu-x".into());
         let claim = Arc::new(claim);
-        let plan = plan_pod(&pod, std::slice::from_ref(&claim), |_| None, |_| None).unwrap();
+        let plan = plan_pod(&cached(&pod), std::slice::from_ref(&claim), |_| None, |_| None).unwrap();
         assert_eq!(plan.found, BTreeMap::from([("gpu".to_owned(), "web-gpu-x".to_owned())]));
 
         let told = pod_with(
             json!([{"name": "gpu", "resourceClaimTemplateName": "gpu"}]),
             json!([{"name": "gpu", "resourceClaimName": "web-gpu-x"}]),
         );
-        let plan = plan_pod(&told, std::slice::from_ref(&claim), |_| Some(claim.clone()), |_| None);
+        let plan = plan_pod(
+            &cached(&told),
+            std::slice::from_ref(&claim),
+            |_| Some(claim.clone()),
+            |_| None,
+        );
         assert_eq!(plan, Ok(PodPlan::default()));
         assert_eq!(
-            plan_pod(&pod, &[], |_| None, |_| None).unwrap_err(),
+            plan_pod(&cached(&pod), &[], |_| None, |_| None).unwrap_err(),
             "PodResourceClaim gpu: resource claim template \"gpu\" not found"
         );
     }

@@ -57,10 +57,16 @@ pub fn start(setup: &mut Setup) {
     let (pods, claims, services) = (queue.clone(), queue.clone(), queue.clone());
     let (late_pods, late_claims, late_services) = (late.clone(), late.clone(), late.clone());
     setup.informers.pods.on_event(move |event| {
+        let pod = event.object();
+        if late_pods.by_index(NAMESPACE, pod.namespace()).is_empty() {
+            return;
+        }
         if gives_back(event, crate::pods::is_terminated)
-            || event.previous().is_some_and(|old| !costs_as(old, event.object()))
+            || event
+                .previous()
+                .is_some_and(|old| !costs_as(&old.whole(), &pod.whole()))
         {
-            wake(&pods, &late_pods, event.object().namespace());
+            wake(&pods, &late_pods, pod.namespace());
         }
     });
     setup.informers.persistent_volume_claims.on_event(move |event| {

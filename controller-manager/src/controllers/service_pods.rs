@@ -3,13 +3,14 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use api::core::v1::{ObjectReference, Pod, Service, ServicePort};
+use api::core::v1::{ObjectReference, Service, ServicePort};
 use api::labels::Selector;
 use api::meta::{IntOrString, Time};
 use api::{Object, ObjectKey};
 use client::{Cache, Event};
 use controller::Queue;
 
+use crate::cached_pod::CachedPod;
 use crate::pods;
 use crate::setup::{Informers, Late, NAMESPACE, enqueue};
 
@@ -46,59 +47,33 @@ pub fn publishes_not_ready(service: &Service) -> bool {
 }
 
 /// The pod's addresses of one family.
-pub fn addresses(pod: &Pod, ipv6: bool) -> Vec<String> {
-    let Some(status) = &pod.status else { return Vec::new() };
-    let all = status.pod_ips.iter().flatten().map(|ip| ip.ip.as_str());
-    // A kubelet that sets only the old field still has one address.
-    let single = status
-        .pod_ips
-        .as_ref()
-        .is_none_or(Vec::is_empty)
-        .then_some(status.pod_ip.as_deref())
-        .flatten();
-    let of_family = |text: &&str| text.parse::<IpAddr>().is_ok_and(|ip| ip.is_ipv6() == ipv6);
-    all.chain(single).filter(of_family).map(str::to_owned).collect()
+pub fn addresses(pod: &CachedPod, ipv6: bool) -> Vec<String> {
+    let of_family = |text: &&String| text.parse::<IpAddr>().is_ok_and(|ip| ip.is_ipv6() == ipv6);
+    pod.ips.iter().filter(of_family).cloned().collect()
 }
 
 /// The port number that a service port means on this pod; nothing if the pod has no port of that name.
-pub fn target_port(pod: &Pod, port: &ServicePort) -> Option<i32> {
+pub fn target_port(pod: &CachedPod, port: &ServicePort) -> Option<i32> {
     match &port.target_port {
         None | Some(IntOrString::Int(0)) => Some(port.port),
         Some(IntOrString::Int(number)) => Some(*number),
         Some(IntOrString::String(name)) if name.is_empty() => Some(port.port),
         Some(IntOrString::String(name)) => {
             let protocol = port.protocol.as_deref().unwrap_or("TCP");
-            let spec = pod.spec.as_ref()?;
-            // A sidecar is an init container that restarts always; only it still serves when the pod runs.
-            let sidecars = spec
-                .init_containers
-                .iter()
-                .flatten()
-                .filter(|init| init.restart_policy.as_deref() == Some("Always"));
-            let mut ports = spec
-                .containers
-                .iter()
-                .chain(sidecars)
-                .flat_map(|container| container.ports.iter().flatten());
-            ports
-                .find(|candidate| {
-                    candidate.name.as_deref() == Some(name)
-                        && candidate.protocol.as_deref().unwrap_or("TCP") == protocol
-                })
-                .map(|found| found.container_port)
+            let found = pod.ports.iter().find(|it| it.name == *name && it.protocol == protocol);
+            found.map(|found| found.number)
         }
     }
 }
 
 /// The name under which DNS knows this pod of the service, if it asks for one.
-pub fn hostname(pod: &Pod, service: &Service) -> Option<String> {
-    let spec = pod.spec.as_ref()?;
-    let named = spec.subdomain.as_deref() == Some(service.name()) && pod.namespace() == service.namespace();
-    spec.hostname.clone().filter(|hostname| named && !hostname.is_empty())
+pub fn hostname(pod: &CachedPod, service: &Service) -> Option<String> {
+    let named = pod.subdomain.as_deref() == Some(service.name()) && pod.namespace() == service.namespace();
+    pod.hostname.clone().filter(|hostname| named && !hostname.is_empty())
 }
 
 /// A reference to the pod.
-pub fn reference(pod: &Pod) -> ObjectReference {
+pub fn reference(pod: &CachedPod) -> ObjectReference {
     ObjectReference {
         kind: Some("Pod".into()),
         namespace: Some(pod.namespace().to_owned()),
@@ -111,10 +86,10 @@ pub fn reference(pod: &Pod) -> ObjectReference {
 /// When the newest of the changes happened that these pods and the service can show: a pod's readiness or the service's creation.
 ///
 /// Upstream remembers what it saw last and takes the oldest change since; with a write for every change the two are the same.
-pub fn trigger_time<'a>(service: &Service, pods: impl IntoIterator<Item = &'a Pod>) -> Option<String> {
+pub fn trigger_time<'a>(service: &Service, pods: impl IntoIterator<Item = &'a CachedPod>) -> Option<String> {
     let readiness = pods
         .into_iter()
-        .filter_map(|pod| pods::condition(pod, "Ready")?.last_transition_time.as_ref());
+        .filter_map(|pod| pod.ready.as_ref()?.last_transition_time.as_ref());
     let newest = readiness
         .chain(service.metadata.creation_timestamp.as_ref())
         .map(|Time(time)| *time)
@@ -131,7 +106,7 @@ pub fn wake(informers: &mut Informers, queue: &Queue<ObjectKey>) {
         .on_event(move |event| wake_services(event, &services, &queue));
 }
 
-fn wake_services(event: &Event<Pod>, services: &Late<Service>, queue: &Queue<ObjectKey>) {
+fn wake_services(event: &Event<CachedPod>, services: &Late<Service>, queue: &Queue<ObjectKey>) {
     if let Event::Updated { old, new } = event
         && !is_relevant_change(old, new)
     {
@@ -147,7 +122,7 @@ fn wake_services(event: &Event<Pod>, services: &Late<Service>, queue: &Queue<Obj
 }
 
 /// The pods that a service selects.
-pub fn selected(pods: &Cache<Pod>, service: &Service) -> Vec<Arc<Pod>> {
+pub fn selected(pods: &Cache<CachedPod>, service: &Service) -> Vec<Arc<CachedPod>> {
     let Some(selector) = selector(service) else {
         return Vec::new();
     };
@@ -157,38 +132,24 @@ pub fn selected(pods: &Cache<Pod>, service: &Service) -> Vec<Arc<Pod>> {
 }
 
 /// Whether a change of a pod can change endpoints. Most updates of a pod, its container statuses above all, cannot.
-pub fn is_relevant_change(old: &Pod, new: &Pod) -> bool {
-    let facts = |pod: &Pod| {
-        let status = pod.status.as_ref();
-        (
-            (
-                pod.is_deleting(),
-                pods::is_terminated(pod),
-                pods::is_ready(pod),
-                pods::node(pod).to_owned(),
-            ),
-            (
-                addresses(pod, false),
-                addresses(pod, true),
-                status.and_then(|status| status.host_ip.clone()),
-            ),
-            pod.spec
-                .as_ref()
-                .map(|spec| (spec.hostname.clone(), spec.subdomain.clone())),
-        )
-    };
-    old.labels() != new.labels() || facts(old) != facts(new)
+pub fn is_relevant_change(old: &CachedPod, new: &CachedPod) -> bool {
+    fn facts(pod: &CachedPod) -> impl PartialEq {
+        let state = (pod.is_deleting(), pods::is_terminated(pod), pods::is_ready(pod));
+        (state, pod.labels(), &pod.node, &pod.ips, &pod.hostname, &pod.subdomain)
+    }
+    facts(old) != facts(new)
 }
 
 #[cfg(test)]
 pub mod testing {
     //! Services and pods with addresses for table tests.
 
+    use api::core::v1::Pod;
     use api::core::v1::{ContainerPort, PodIP, ServiceSpec};
     use api::meta::ObjectMeta;
 
     use super::*;
-    use crate::pods::testing::{on_node, pod, with_ready};
+    use crate::pods::testing::{cached, on_node, pod, with_ready};
 
     /// `default/web` with selector `app=web` and port 80 to `http`.
     pub fn service() -> Service {
@@ -255,7 +216,7 @@ pub mod testing {
             ),
         ];
         for (port, expected) in cases {
-            assert_eq!(target_port(&pod, &port), expected, "{port:?}");
+            assert_eq!(target_port(&cached(&pod), &port), expected, "{port:?}");
         }
     }
 
@@ -264,8 +225,14 @@ pub mod testing {
         let old = backend("a", "10.244.0.2", true);
         let mut restarted = old.clone();
         restarted.status.as_mut().unwrap().message = Some("restarted".into());
-        assert!(!is_relevant_change(&old, &restarted));
-        assert!(is_relevant_change(&old, &backend("a", "10.244.0.2", false)));
-        assert!(is_relevant_change(&old, &backend("a", "10.244.0.3", true)));
+        assert!(!is_relevant_change(&cached(&old), &cached(&restarted)));
+        assert!(is_relevant_change(
+            &cached(&old),
+            &cached(&backend("a", "10.244.0.2", false))
+        ));
+        assert!(is_relevant_change(
+            &cached(&old),
+            &cached(&backend("a", "10.244.0.3", true))
+        ));
     }
 }

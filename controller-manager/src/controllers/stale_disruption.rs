@@ -10,6 +10,7 @@ use controller::{Action, Error};
 use jiff::Timestamp;
 use serde_json::json;
 
+use crate::cached_pod::CachedPod;
 use crate::pods::{self, elapsed};
 use crate::setup::Setup;
 
@@ -20,12 +21,14 @@ const CONDITION: &str = "DisruptionTarget";
 const BY_KUBELET: &str = "TerminationByKubelet";
 
 /// How long the pod's announcement still stands; nothing if it has none that could be taken back.
-pub fn left(pod: &Pod, now: Timestamp) -> Option<Duration> {
+pub fn left(pod: &CachedPod, now: Timestamp) -> Option<Duration> {
     if pod.is_deleting() || pods::is_terminated(pod) {
         return None;
     }
-    let announced =
-        pods::condition(pod, CONDITION).filter(|it| it.status == "True" && it.reason.as_deref() != Some(BY_KUBELET))?;
+    let announced = pod
+        .disruption
+        .as_ref()
+        .filter(|it| it.status == "True" && it.reason.as_deref() != Some(BY_KUBELET))?;
     let since = announced.last_transition_time.as_ref().map_or(now, |time| time.0);
     Some(PATIENCE.saturating_sub(elapsed(since, now)))
 }
@@ -49,7 +52,7 @@ pub fn start(setup: &mut Setup) {
     });
 }
 
-async fn take_back(client: &Client, pods: &Cache<Pod>, key: ObjectKey) -> Result<Action, Error> {
+async fn take_back(client: &Client, pods: &Cache<CachedPod>, key: ObjectKey) -> Result<Action, Error> {
     let now = Timestamp::now();
     let Some((pod, left)) = pods.get(&key).and_then(|pod| left(&pod, now).map(|left| (pod, left))) else {
         return Ok(Action::Done);
@@ -82,7 +85,7 @@ mod tests {
     use api::core::v1::PodCondition;
 
     use super::*;
-    use crate::pods::testing::{ago, deleting, now, pod};
+    use crate::pods::testing::{ago, cached, deleting, now, pod};
 
     fn announced(phase: &str, reason: &str, seconds: i64) -> Pod {
         let mut pod = pod("a", phase);
@@ -111,7 +114,7 @@ mod tests {
                 None,
             ),
         ] {
-            assert_eq!(left(&pod, now()), expected, "{case}");
+            assert_eq!(left(&cached(&pod), now()), expected, "{case}");
         }
     }
 }

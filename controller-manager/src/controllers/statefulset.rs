@@ -16,6 +16,7 @@ use controller::{Action, Error};
 use jiff::Timestamp;
 
 use super::statefulset_claims::{Retention, is_leaving, owners};
+use crate::cached_pod::CachedPod;
 use crate::history::{self, REVISION_HASH};
 use crate::intstr::{Round, scaled};
 use crate::ownership::wake_owners;
@@ -37,7 +38,7 @@ pub struct Observed<'a> {
     /// The set.
     pub set: &'a StatefulSet,
     /// Its pods, in any state.
-    pub pods: &'a [Arc<Pod>],
+    pub pods: &'a [Arc<CachedPod>],
     /// The name of the revision of the present template.
     pub update: &'a str,
     /// The name of the revision that pods below the partition have.
@@ -50,7 +51,7 @@ pub struct Plan {
     /// The ordinals to create a pod for, and whether it is of the present template.
     pub create: Vec<(i32, bool)>,
     /// The pods that go.
-    pub delete: Vec<Arc<Pod>>,
+    pub delete: Vec<Arc<CachedPod>>,
     /// The status.
     pub status: StatefulSetStatus,
     /// When a ready pod becomes available.
@@ -58,11 +59,11 @@ pub struct Plan {
 }
 
 /// The ordinal in a pod's name.
-fn ordinal(set: &StatefulSet, pod: &Pod) -> Option<i32> {
+fn ordinal(set: &StatefulSet, pod: &CachedPod) -> Option<i32> {
     pod.name().strip_prefix(set.name())?.strip_prefix('-')?.parse().ok()
 }
 
-fn revision_of(pod: &Pod) -> &str {
+fn revision_of(pod: &CachedPod) -> &str {
     pod.labels().get(REVISION_HASH).map_or("", String::as_str)
 }
 
@@ -72,7 +73,7 @@ pub fn plan(observed: &Observed<'_>, now: Timestamp) -> Plan {
     let start = spec.ordinals.as_ref().and_then(|ordinals| ordinals.start).unwrap_or(0);
     let wanted = start..start.saturating_add(spec.replicas.unwrap_or(1));
     let minimum = spec.min_ready_seconds.unwrap_or(0);
-    let mut by_ordinal: BTreeMap<i32, &Arc<Pod>> = BTreeMap::new();
+    let mut by_ordinal: BTreeMap<i32, &Arc<CachedPod>> = BTreeMap::new();
     for pod in observed.pods {
         if let Some(ordinal) = ordinal(observed.set, pod) {
             by_ordinal.insert(ordinal, pod);
@@ -90,7 +91,8 @@ pub fn plan(observed: &Observed<'_>, now: Timestamp) -> Plan {
             plan.wait = Some(plan.wait.map_or(left, |wait| wait.min(left)));
         }
     }
-    let healthy = |pod: &Pod| !pod.is_deleting() && pods::availability(pod, minimum, now) == Availability::Available;
+    let healthy =
+        |pod: &CachedPod| !pod.is_deleting() && pods::availability(pod, minimum, now) == Availability::Available;
     let in_order = spec.pod_management_policy.as_deref() != Some("Parallel");
     for ordinal in wanted.clone() {
         match by_ordinal.get(&ordinal) {
@@ -158,10 +160,10 @@ fn most_unavailable(spec: &StatefulSetSpec) -> usize {
 fn outdated(
     observed: &Observed<'_>,
     spec: &StatefulSetSpec,
-    by_ordinal: &BTreeMap<i32, &Arc<Pod>>,
+    by_ordinal: &BTreeMap<i32, &Arc<CachedPod>>,
     start: i32,
-    healthy: impl Fn(&Pod) -> bool,
-) -> Vec<Arc<Pod>> {
+    healthy: impl Fn(&CachedPod) -> bool,
+) -> Vec<Arc<CachedPod>> {
     if spec
         .update_strategy
         .as_ref()
@@ -187,16 +189,16 @@ fn outdated(
 
 fn status(
     observed: &Observed<'_>,
-    by_ordinal: &BTreeMap<i32, &Arc<Pod>>,
+    by_ordinal: &BTreeMap<i32, &Arc<CachedPod>>,
     spec: &StatefulSetSpec,
     now: Timestamp,
 ) -> StatefulSetStatus {
     let before = observed.set.status.clone().unwrap_or_default();
-    let count = |of: &dyn Fn(&Pod) -> bool| {
+    let count = |of: &dyn Fn(&CachedPod) -> bool| {
         i32::try_from(by_ordinal.values().filter(|pod| of(pod)).count()).unwrap_or(i32::MAX)
     };
     let minimum = spec.min_ready_seconds.unwrap_or(0);
-    let live = |pod: &Pod| !pod.is_deleting() && !pods::is_terminated(pod);
+    let live = |pod: &CachedPod| !pod.is_deleting() && !pods::is_terminated(pod);
     let replicas = count(&|_| true);
     let ready = count(&|pod| pods::is_ready(pod));
     let updated = count(&|pod| live(pod) && revision_of(pod) == observed.update);
@@ -320,7 +322,7 @@ impl Sets {
             return Ok(Action::Done);
         };
         // A pod of another name has no place in the order: somebody's own, or one of another set.
-        let is_member = |pod: &Pod| selector.matches(pod.labels()) && ordinal(&set, pod).is_some();
+        let is_member = |pod: &CachedPod| selector.matches(pod.labels()) && ordinal(&set, pod).is_some();
         let Some(pods) = self.control.owned(&*set, is_member).await? else {
             return Ok(Action::Done);
         };
@@ -380,7 +382,7 @@ impl Sets {
 
     /// Gives the claims of the pods the owners that the set's policy wants, before a pod goes that is to take its claims along, and makes those anew that a
     /// pod waits for.
-    async fn keep_claims(&self, set: &StatefulSet, pods: &[Arc<Pod>]) -> Result<(), Error> {
+    async fn keep_claims(&self, set: &StatefulSet, pods: &[Arc<CachedPod>]) -> Result<(), Error> {
         let spec = set.spec.clone().unwrap_or_default();
         if spec.volume_claim_templates.iter().flatten().next().is_none() {
             return Ok(());
@@ -394,7 +396,7 @@ impl Sets {
             for claim in pod_and_claims(set, &spec.template, ordinal, "").1 {
                 let Some(there) = self.claims.get(&claim.key()) else {
                     if pods::phase(pod) == "Pending" && !pod.is_deleting() {
-                        self.create_claim(set, pod, &claim).await?;
+                        self.create_claim(set, pod.name(), &claim).await?;
                     }
                     continue;
                 };
@@ -417,17 +419,17 @@ impl Sets {
         there.any(|claim| is_leaving(&claim, pod.name()))
     }
 
-    async fn create_claim(&self, set: &StatefulSet, pod: &Pod, claim: &PersistentVolumeClaim) -> Result<(), Error> {
+    async fn create_claim(&self, set: &StatefulSet, pod: &str, claim: &PersistentVolumeClaim) -> Result<(), Error> {
         match self.client.api::<PersistentVolumeClaim>().create(claim).await {
             Ok(_) => {
-                let (claim, pod, set_name) = (claim.name(), pod.name(), set.name());
+                let (claim, set_name) = (claim.name(), set.name());
                 let message = format!("create Claim {claim} Pod {pod} in StatefulSet {set_name} success");
                 self.events.event(set, EventType::Normal, "SuccessfulCreate", message);
                 Ok(())
             }
             Err(error) if error.is_already_exists() || error.is_namespace_terminating() => Ok(()),
             Err(error) => {
-                let (claim_name, pod, set_name) = (claim.name(), pod.name(), set.name());
+                let (claim_name, set_name) = (claim.name(), set.name());
                 let message =
                     format!("create Claim {claim_name} for Pod {pod} in StatefulSet {set_name} failed error: {error}");
                 self.events.event(set, EventType::Warning, "FailedCreate", message);
@@ -448,7 +450,7 @@ impl Sets {
     ) -> Result<Option<client::Error>, Error> {
         let (pod, claims) = pod_and_claims(set, template, ordinal, revision);
         for claim in &claims {
-            self.create_claim(set, &pod, claim).await?;
+            self.create_claim(set, pod.name(), claim).await?;
         }
         Ok(self
             .control
@@ -463,7 +465,7 @@ mod tests {
     use api::apps::v1::{RollingUpdateStatefulSetStrategy, StatefulSetUpdateStrategy};
 
     use super::*;
-    use crate::pods::testing::{deleting, now, pod, with_ready};
+    use crate::pods::testing::{cached, deleting, now, pod, with_ready};
 
     fn set(replicas: i32) -> StatefulSet {
         let mut set = StatefulSet::default();
@@ -488,7 +490,7 @@ mod tests {
 
     /// `+0` a creation from the present template, `+0 old` from the former, `-db-1` a deletion.
     fn planned(set: &StatefulSet, pods: &[Pod], current: &str) -> Vec<String> {
-        let pods: Vec<_> = pods.iter().cloned().map(Arc::new).collect();
+        let pods: Vec<_> = pods.iter().map(cached).collect();
         let plan = plan(
             &Observed {
                 set,

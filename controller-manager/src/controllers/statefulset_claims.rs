@@ -3,8 +3,10 @@
 
 use api::Object;
 use api::apps::v1::{StatefulSet, StatefulSetSpec};
-use api::core::v1::{PersistentVolumeClaim, Pod};
+use api::core::v1::PersistentVolumeClaim;
 use api::meta::OwnerReference;
+
+use crate::cached_pod::CachedPod;
 
 /// What the policy says.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -35,7 +37,7 @@ fn is_to(reference: &OwnerReference, kind: &str, name: &str) -> bool {
 pub fn owners(
     set: &StatefulSet,
     claim: &PersistentVolumeClaim,
-    pod: &Pod,
+    pod: &CachedPod,
     is_surplus: bool,
     retention: Retention,
 ) -> Option<Vec<OwnerReference>> {
@@ -69,7 +71,7 @@ pub fn is_leaving(claim: &PersistentVolumeClaim, pod: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pods::testing::pod;
+    use crate::pods::testing::{cached, pod};
 
     #[test]
     fn claims_go_with_whom_the_policy_names() {
@@ -108,7 +110,7 @@ mod tests {
             ),
             (vec![by_other.clone()], true, policy(true, true), None),
         ] {
-            let owners = owners(&set, &claim(&before), &pod, is_surplus, retention);
+            let owners = owners(&set, &claim(&before), &cached(&pod), is_surplus, retention);
             assert_eq!(owners, expected, "{before:?} {is_surplus} {retention:?}");
         }
         assert!(is_leaving(&claim(&[by_former]), "db-1") && !is_leaving(&claim(&[by_set]), "db-1"));

@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
+use api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use api::meta::ObjectMeta;
 use api::{Object, ObjectKey};
 use client::{Cache, Client, ListParams};
 use controller::{Action, Error};
 
+use crate::cached_pod::{CachedPod, Claim};
 use crate::pods;
 use crate::setup::{NAMESPACE, Setup, enqueue};
 
@@ -28,31 +29,19 @@ pub fn plan(metadata: &ObjectMeta, finalizer: &str, in_use: bool) -> Option<Vec<
 }
 
 /// Names of the claims that a pod names, those made for its ephemeral volumes included.
-pub fn claims_of(pod: &Pod) -> Vec<String> {
-    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    volumes
-        .filter_map(|volume| match (&volume.persistent_volume_claim, &volume.ephemeral) {
-            (Some(claim), _) => Some(claim.claim_name.clone()),
-            (None, Some(_)) => Some(format!("{}-{}", pod.name(), volume.name)),
-            (None, None) => None,
-        })
-        .collect()
+pub fn claims_of(pod: &CachedPod) -> Vec<String> {
+    pod.claims.iter().map(|claim| claim.name.clone()).collect()
 }
 
 /// Whether a pod keeps a claim: it is on a node, whatever has become of it there, for the node may still have the volume and somebody may still want what is
 /// in it. A claim made for an ephemeral volume goes with its pod, so it is kept only until the node is done.
-fn uses(pod: &Pod, claim: &str) -> bool {
-    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    let mut uses = volumes.map(|volume| match (&volume.persistent_volume_claim, &volume.ephemeral) {
-        (Some(named), _) => named.claim_name == claim,
-        (None, Some(_)) => !is_shut_down(pod) && format!("{}-{}", pod.name(), volume.name) == claim,
-        (None, None) => false,
-    });
-    !pods::node(pod).is_empty() && uses.any(|uses| uses)
+fn uses(pod: &CachedPod, claim: &str) -> bool {
+    let keeps = |used: &Claim| used.name == claim && !(used.is_ephemeral && is_shut_down(pod));
+    !pods::node(pod).is_empty() && pod.claims.iter().any(keeps)
 }
 
 /// Whether only the object is left of a pod.
-fn is_shut_down(pod: &Pod) -> bool {
+fn is_shut_down(pod: &CachedPod) -> bool {
     pod.is_deleting() && pod.metadata.deletion_grace_period_seconds == Some(0)
 }
 
@@ -86,7 +75,7 @@ pub fn start_claims(setup: &mut Setup) {
 struct Claims {
     client: Client,
     claims: Cache<PersistentVolumeClaim>,
-    pods: Cache<Pod>,
+    pods: Cache<CachedPod>,
 }
 
 impl Claims {
@@ -100,7 +89,7 @@ impl Claims {
             // A pod may have got its node a moment ago.
             let pods = self
                 .client
-                .api::<Pod>()
+                .api::<CachedPod>()
                 .list(&ListParams::namespace(&key.namespace))
                 .await;
             let pods = pods.map_err(Error::client(format!(
@@ -174,7 +163,7 @@ mod tests {
             for (key, value) in patch.as_object().unwrap() {
                 pod[key] = value.clone();
             }
-            Pod::from_value(pod).unwrap()
+            CachedPod::from_value(pod).unwrap()
         };
         assert!(uses(&pod(json!({})), "data") && uses(&pod(json!({})), "p-b") && !uses(&pod(json!({})), "other"));
         let ended = pod(json!({"status": {"phase": "Succeeded"}}));

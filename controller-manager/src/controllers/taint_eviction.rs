@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::core::v1::{Node, Pod, Taint};
+use api::core::v1::{Node, Taint};
 use api::{Object, ObjectKey};
 use client::{Cache, Client, DeleteParams, Event, EventRecorder, EventType};
 use controller::{Action, Error};
@@ -12,6 +12,7 @@ use fit::node::tolerates;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 
+use crate::cached_pod::CachedPod;
 use crate::disrupt::{self, Disruption};
 use crate::pods::{self, elapsed};
 use crate::setup::{NODE, Setup};
@@ -31,14 +32,13 @@ pub enum Verdict {
 ///
 /// A tolerated time runs from when the taint was put on, so that a restart of this process does not begin it anew. A taint that a person put on says no time:
 /// there it runs from when the pod was seen. A pod that came under a taint that was there has all of its time.
-pub fn plan(pod: &Pod, taints: &[Taint], seen: Timestamp, now: Timestamp) -> Verdict {
-    let came = pods::condition(pod, "PodScheduled").and_then(|condition| condition.last_transition_time.as_ref());
+pub fn plan(pod: &CachedPod, taints: &[Taint], seen: Timestamp, now: Timestamp) -> Verdict {
+    let pod = pod.whole();
+    let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    let scheduled = conditions.find(|condition| condition.type_ == "PodScheduled");
+    let came = scheduled.and_then(|condition| condition.last_transition_time.as_ref());
     let came = came.map_or(Timestamp::MIN, |time| time.0);
-    let tolerations: Vec<_> = pod
-        .spec
-        .iter()
-        .flat_map(|spec| spec.tolerations.iter().flatten())
-        .collect();
+    let tolerations = pod.spec.and_then(|spec| spec.tolerations).unwrap_or_default();
     let mut left: Option<Duration> = None;
     for taint in taints.iter().filter(|taint| taint.effect == "NoExecute") {
         let tolerating: Vec<_> = tolerations
@@ -113,14 +113,14 @@ fn evicting(node: &Node) -> Vec<Taint> {
 struct Evictor {
     client: Client,
     events: EventRecorder,
-    pods: Cache<Pod>,
+    pods: Cache<CachedPod>,
     nodes: Cache<Node>,
     /// When pods, by uid, were first seen under a taint that they tolerate for a time.
     seen: Mutex<HashMap<ObjectKey, (String, Timestamp)>>,
 }
 
 impl Evictor {
-    fn verdict(&self, key: &ObjectKey, pod: &Pod, node: &Node) -> Verdict {
+    fn verdict(&self, key: &ObjectKey, pod: &CachedPod, node: &Node) -> Verdict {
         let (mut seen, now) = (self.seen.lock(), Timestamp::now());
         let known = seen
             .get(key)
@@ -136,7 +136,7 @@ impl Evictor {
         verdict
     }
 
-    fn tell(&self, pod: &Pod, message: String) {
+    fn tell(&self, pod: &CachedPod, message: String) {
         self.events
             .event(pod, EventType::Normal, "TaintManagerEviction", message);
     }
@@ -150,7 +150,12 @@ impl Evictor {
             self.seen.lock().remove(&key);
             return Ok(Action::Done);
         };
-        match self.verdict(&key, &pod, &node) {
+        let mut verdict = self.verdict(&key, &pod, &node);
+        if verdict == Verdict::Evict {
+            let node = disrupt::node_now(&self.client, node.name()).await?;
+            verdict = node.map_or(Verdict::Stay, |node| self.verdict(&key, &pod, &node));
+        }
+        match verdict {
             Verdict::Stay => {
                 if self.seen.lock().remove(&key).is_some() {
                     self.tell(&pod, format!("Cancelling deletion of Pod {key}"));
@@ -177,7 +182,7 @@ mod tests {
     use api::core::v1::{PodCondition, Toleration};
 
     use super::*;
-    use crate::pods::testing::{ago, now, pod};
+    use crate::pods::testing::{ago, cached, now, pod};
 
     fn taint(effect: &str, seconds: i64) -> Taint {
         Taint {
@@ -251,7 +256,7 @@ mod tests {
         for (case, tolerations, taints, expected) in cases {
             let mut pod = pod("a", "Running");
             pod.spec.as_mut().unwrap().tolerations = Some(tolerations);
-            assert_eq!(plan(&pod, &taints, now(), now()), expected, "{case}");
+            assert_eq!(plan(&cached(&pod), &taints, now(), now()), expected, "{case}");
         }
     }
 
@@ -264,12 +269,15 @@ mod tests {
             ..taint("NoExecute", 0)
         };
         let after = |seconds| Verdict::After(Duration::from_secs(seconds));
-        assert_eq!(plan(&pod, std::slice::from_ref(&by_hand), now(), now()), after(300));
         assert_eq!(
-            plan(&pod, std::slice::from_ref(&by_hand), ago(100).0, now()),
+            plan(&cached(&pod), std::slice::from_ref(&by_hand), now(), now()),
+            after(300)
+        );
+        assert_eq!(
+            plan(&cached(&pod), std::slice::from_ref(&by_hand), ago(100).0, now()),
             after(200)
         );
-        assert_eq!(plan(&pod, &[by_hand], ago(300).0, now()), Verdict::Evict);
+        assert_eq!(plan(&cached(&pod), &[by_hand], ago(300).0, now()), Verdict::Evict);
 
         pod.status.get_or_insert_default().conditions = Some(vec![PodCondition {
             type_: "PodScheduled".into(),
@@ -278,6 +286,10 @@ mod tests {
             ..Default::default()
         }]);
         let old = [taint("NoExecute", 999)];
-        assert_eq!(plan(&pod, &old, now(), now()), after(290), "it came under an old taint");
+        assert_eq!(
+            plan(&cached(&pod), &old, now(), now()),
+            after(290),
+            "it came under an old taint"
+        );
     }
 }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::ObjectKey;
 use api::core::v1::Secret;
-use api::{Object, ObjectKey};
 use client::{Cache, Client, DeleteParams};
 use controller::{Action, Error};
 use jiff::Timestamp;
@@ -48,7 +48,7 @@ async fn reconcile(client: &Client, secrets: &Cache<Secret>, key: ObjectKey) -> 
         None => Ok(Action::Done),
         Some(left) if !left.is_zero() => Ok(Action::RequeueAfter(left)),
         Some(_) => {
-            let how = DeleteParams::default().uid(secret.uid());
+            let how = DeleteParams::unchanged(&*secret);
             match client.api::<Secret>().delete(&key.namespace, &key.name, &how).await {
                 Err(error) if !error.is_not_found() => Err(Error::client(format!("delete Secret {key}"))(error)),
                 _ => Ok(Action::Done),

@@ -107,7 +107,7 @@ impl Controller {
         let outcome = match plan(&secret, owner.as_deref(), self.ca.as_deref()) {
             None => return Ok(Action::Done),
             Some(TokenChange::Delete) => {
-                let how = DeleteParams::default().uid(secret.uid());
+                let how = DeleteParams::unchanged(&*secret);
                 secrets.delete(&key.namespace, &key.name, &how).await.map(drop)
             }
             Some(TokenChange::Fill(mut filled)) => {

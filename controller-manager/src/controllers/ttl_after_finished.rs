@@ -62,9 +62,7 @@ impl Controller {
                 // The revision guards against a longer life given in this moment.
                 let how = DeleteParams {
                     propagation: Some(Propagation::Foreground),
-                    uid: job.uid().to_owned(),
-                    resource_version: job.resource_version().to_owned(),
-                    grace_period_seconds: None,
+                    ..DeleteParams::unchanged(&*job)
                 };
                 match self.client.api::<Job>().delete(&key.namespace, &key.name, &how).await {
                     Err(error) if !error.is_not_found() => Err(Error::client(format!("delete Job {key}"))(error)),

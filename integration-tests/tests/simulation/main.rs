@@ -6,6 +6,7 @@
 mod chance;
 mod kubelet;
 mod people;
+mod proofs;
 mod rules;
 mod server;
 mod store;
@@ -103,20 +104,7 @@ impl Simulation {
 
     fn start_manager(&mut self) {
         let link = self.link("manager");
-        let arguments = ["kube-controller-manager", &format!("--controllers={CONTROLLERS}")].map(str::to_owned);
-        let flags =
-            <manager::Flags as clap::Parser>::parse_from(arguments.into_iter().chain(files().map(str::to_owned)));
-        let config = manager::Config::load(flags).expect("a configuration");
-        let (names, shutdown) = (config.controllers.clone(), Shutdown::new());
-        let mut setup = Setup::new(
-            link.client(),
-            Arc::new(config),
-            controller::Metrics::new(),
-            shutdown.clone(),
-        );
-        controllers::start(&mut setup, &names);
-        tokio::spawn(setup.start());
-        self.managers.push(Process { link, shutdown });
+        self.managers.push(start_manager(link, CONTROLLERS));
     }
 
     /// Daemons die and are started again; sometimes the old one lives on for a while.
@@ -210,6 +198,22 @@ impl Simulation {
             assert!(wrong.is_empty(), "at rest:\n{}", wrong.join("\n"));
         }
     }
+}
+
+fn start_manager(link: Arc<Link>, names: &str) -> Process {
+    let arguments = ["kube-controller-manager", &format!("--controllers={names}")].map(str::to_owned);
+    let flags = <manager::Flags as clap::Parser>::parse_from(arguments.into_iter().chain(files().map(str::to_owned)));
+    let config = manager::Config::load(flags).expect("a configuration");
+    let (names, shutdown) = (config.controllers.clone(), Shutdown::new());
+    let mut setup = Setup::new(
+        link.client(),
+        Arc::new(config),
+        controller::Metrics::new(),
+        shutdown.clone(),
+    );
+    controllers::start(&mut setup, &names);
+    tokio::spawn(setup.start());
+    Process { link, shutdown }
 }
 
 fn start_scheduler(link: Arc<Link>) -> Process {

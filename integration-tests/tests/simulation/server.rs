@@ -32,6 +32,12 @@ pub struct Weather {
     pub is_windy: AtomicBool,
     /// Calls have an effect and no answer.
     pub is_stormy: AtomicBool,
+    /// Watches tell nothing.
+    pub is_frozen: AtomicBool,
+    /// Writes and questions wait on their way. Lists that fill caches are no questions.
+    pub is_held: AtomicBool,
+    /// Questions fail.
+    pub is_silent: AtomicBool,
 }
 
 /// A daemon's way to the store.
@@ -161,6 +167,20 @@ impl Link {
         }
     }
 
+    async fn held(&self) {
+        while self.weather.is_held.load(Ordering::Relaxed) {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    }
+
+    async fn ask(&self) -> Result<(), Status> {
+        self.held().await;
+        match self.weather.is_silent.load(Ordering::Relaxed) {
+            true => Err(Status::unavailable("the silence")),
+            false => Ok(()),
+        }
+    }
+
     async fn read<T>(&self, read: impl FnOnce(&Store) -> Result<T, Error> + Send) -> Result<T, Status> {
         self.travel(10).await;
         if self.weather.is_windy.load(Ordering::Relaxed) && self.one_in(50) {
@@ -172,6 +192,7 @@ impl Link {
     }
 
     async fn write<T>(&self, write: impl FnOnce(&mut Store) -> Result<T, Error> + Send) -> Result<T, Status> {
+        self.held().await;
         self.travel(30).await;
         if self.weather.is_windy.load(Ordering::Relaxed) && self.one_in(25) {
             return Err(Status::unavailable("the wind"));
@@ -198,6 +219,9 @@ impl Link {
         revision: u64,
         to: mpsc::Sender<Result<pb::WatchReply, Status>>,
     ) {
+        if self.weather.is_frozen.load(Ordering::Relaxed) {
+            return to.closed().await;
+        }
         let mut news = self.store.lock().follow(selection.resource);
         let mut seen = self.store.lock().changes[selection.resource].partition_point(|it| it.revision <= revision);
         loop {
@@ -275,6 +299,7 @@ impl Cluster for Server {
     async fn get(&self, request: Request<pb::GetRequest>) -> Answer<pb::ObjectReply> {
         let request = request.into_inner();
         let place = place(request.resource, request.namespace, request.name)?;
+        self.0.ask().await?;
         self.0.read(|store| store.get(&place)).await.map(object)
     }
 
@@ -292,6 +317,9 @@ impl Cluster for Server {
                 ..Default::default()
             })
         };
+        if selection.namespace == "default" {
+            self.0.ask().await?;
+        }
         let listed = self.0.read(list).await?;
         Ok(Response::new(Box::pin(tokio_stream::once(Ok(listed)))))
     }

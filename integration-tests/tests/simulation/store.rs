@@ -183,7 +183,10 @@ impl Store {
             return Err(Error::already_exists(&resource(info), &place.name));
         }
         let metadata = &mut value["metadata"];
-        (metadata["uid"], metadata["creationTimestamp"]) = (uid.clone().into(), now().into());
+        // Written cases name objects that are not there yet, and some that are old.
+        if !text(metadata, "/uid").starts_with("fixed-") {
+            (metadata["uid"], metadata["creationTimestamp"]) = (uid.clone().into(), now().into());
+        }
         metadata["generation"] = 1.into();
         if info.namespaced {
             metadata["namespace"] = namespace.into();

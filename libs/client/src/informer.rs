@@ -71,15 +71,24 @@ impl<K: Object> Informer<K> {
     }
 }
 
+impl<T: AsRef<ObjectMeta> + Send + Sync + 'static> Informer<T> {
+    /// Follows the objects of a kind and keeps what is made of each, for whoever needs little of very many. Name, namespace, uid and version must stay.
+    pub fn digested<K: Object + Into<T>>(client: &Client, params: &ListParams) -> Self {
+        let reading = Reading {
+            decode: |bytes| K::decode(bytes).map(Into::into),
+            meta: T::as_ref,
+            revision: revision_of_message,
+            keep: None,
+        };
+        Self::over(Source::new(client, resource_of::<K>(), params), reading)
+    }
+}
+
 impl Informer<PartialObject> {
     /// Follows the metadata of any resource's objects.
     pub fn partial(dynamic: &Dynamic, params: &ListParams) -> Self {
         let reading = Reading {
-            decode: |bytes| {
-                let mut object = PartialObject::decode(bytes)?;
-                object.metadata.managed_fields = None;
-                Ok(object)
-            },
+            decode: |bytes| codec::plain_meta(bytes).map(|metadata| PartialObject { metadata }),
             meta: |object: &PartialObject| &object.metadata,
             revision: revision_of_message,
             keep: None,

@@ -116,6 +116,15 @@ impl DeleteParams {
         }
     }
 
+    /// Only if the object is still as it was seen.
+    pub fn unchanged(object: &impl Object) -> Self {
+        Self {
+            uid: object.uid().to_owned(),
+            resource_version: object.resource_version().to_owned(),
+            ..Self::default()
+        }
+    }
+
     /// Only the incarnation with this uid.
     pub fn uid(mut self, uid: &str) -> Self {
         self.uid = uid.to_owned();

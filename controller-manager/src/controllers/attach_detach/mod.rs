@@ -10,7 +10,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use api::core::v1::{Node, NodeStatus, PersistentVolume, PersistentVolumeClaim, Pod};
+use api::core::v1::{Node, NodeStatus, PersistentVolume, PersistentVolumeClaim};
 use api::storage::v1::{CSIDriver, VolumeAttachment};
 use api::{Object, ObjectKey};
 use client::{Cache, Client, DeleteParams, Event, EventRecorder, EventType, Patch};
@@ -20,8 +20,9 @@ use serde_json::json;
 
 use self::begun::Begun;
 use self::plan::{Seen, Storage, Wanted, volume_of};
-use crate::pods;
+use crate::cached_pod::CachedPod;
 use crate::setup::{NODE, Setup};
+use crate::{disrupt, pods};
 
 /// The index of attachments by volume.
 pub const VOLUME: &str = "volume";
@@ -31,8 +32,8 @@ const TAKEN: Duration = Duration::from_secs(1);
 /// Adds the controller. Keys are names of nodes.
 pub fn start(setup: &mut Setup) {
     let queue = setup.queue::<ObjectKey>("attach_detach");
-    wake(&queue, &mut setup.informers.pods, |pod: &Pod| {
-        match pod.spec.as_ref().is_some_and(|spec| spec.volumes.is_some()) {
+    wake(&queue, &mut setup.informers.pods, |pod: &CachedPod| {
+        match !pod.claims.is_empty() {
             true => pods::node(pod).to_owned(),
             false => String::new(),
         }
@@ -109,7 +110,7 @@ impl Storage for Known {
 struct Attacher {
     client: Client,
     events: EventRecorder,
-    pods: Cache<Pod>,
+    pods: Cache<CachedPod>,
     nodes: Cache<Node>,
     attachments: Cache<VolumeAttachment>,
     known: Known,
@@ -175,6 +176,13 @@ impl Attacher {
                     }
                     return Err(Error::client(format!("attach a volume to node {name}"))(error));
                 }
+            }
+        }
+        if !plan.detach.is_empty() {
+            // The node may have taken a volume into use, or have come back.
+            let now = disrupt::node_now(&self.client, name).await?;
+            if now.as_ref().map(Node::resource_version) != node.as_deref().map(Node::resource_version) {
+                return Ok(Action::RequeueAfter(TAKEN));
             }
         }
         for attachment in &plan.detach {

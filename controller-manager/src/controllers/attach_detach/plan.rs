@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::Object;
-use api::core::v1::{AttachedVolume, Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use api::core::v1::{AttachedVolume, Node, PersistentVolume, PersistentVolumeClaim};
 use api::meta::ObjectMeta;
 use api::storage::v1::{CSIDriver, VolumeAttachment, VolumeAttachmentSource, VolumeAttachmentSpec};
 use fit::attachment;
 
+use crate::cached_pod::CachedPod;
 use crate::controllers::pod_gc::is_declared_off;
 use crate::controllers::storage_protection::claims_of;
 use crate::pods;
@@ -23,7 +24,7 @@ pub struct Wanted {
     /// The volume.
     pub volume: Arc<PersistentVolume>,
     /// Who wants it.
-    pub pods: Vec<Arc<Pod>>,
+    pub pods: Vec<Arc<CachedPod>>,
 }
 
 /// Where a volume and its driver are looked up.
@@ -37,7 +38,7 @@ pub trait Storage {
 }
 
 /// The volumes that pods of one node need attached, by name.
-pub fn wanted(pods: &[Arc<Pod>], storage: &impl Storage) -> BTreeMap<String, Wanted> {
+pub fn wanted(pods: &[Arc<CachedPod>], storage: &impl Storage) -> BTreeMap<String, Wanted> {
     let mut wanted = BTreeMap::<String, Wanted>::new();
     for pod in pods.iter().filter(|pod| !pods::is_terminated(pod)) {
         for claim in claims_of(pod) {
@@ -214,7 +215,7 @@ mod tests {
     use api::storage::v1::CSIDriverSpec;
 
     use super::*;
-    use crate::pods::testing::pod;
+    use crate::pods::testing::{cached, pod};
 
     const DRIVER: &str = "csi.example.com";
 
@@ -259,7 +260,7 @@ mod tests {
         }
     }
 
-    fn user(phase: &str) -> Vec<Arc<Pod>> {
+    fn user(phase: &str) -> Vec<Arc<CachedPod>> {
         let mut pod = pod("db", phase);
         pod.spec.get_or_insert_default().volumes = Some(vec![Volume {
             name: "data".into(),
@@ -269,7 +270,7 @@ mod tests {
             }),
             ..Default::default()
         }]);
-        vec![Arc::new(pod)]
+        vec![cached(&pod)]
     }
 
     fn node(ready: &str, in_use: bool, taints: Vec<Taint>) -> Node {

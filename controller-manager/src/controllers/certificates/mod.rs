@@ -343,7 +343,7 @@ async fn clean(client: &Client, requests: &Cache<CertificateSigningRequest>, key
     if !left.is_zero() {
         return Ok(Action::RequeueAfter(left));
     }
-    let how = DeleteParams::default().uid(request.uid());
+    let how = DeleteParams::unchanged(&*request);
     match client
         .api::<CertificateSigningRequest>()
         .delete("", &key.name, &how)

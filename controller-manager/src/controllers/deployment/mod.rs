@@ -15,7 +15,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::apps::v1::{Deployment, DeploymentStatus, ReplicaSet};
-use api::core::v1::Pod;
 use api::labels::Selector;
 use api::{Object, ObjectKey, Resource};
 use client::{Cache, Client, DeleteParams, Event, EventRecorder, EventType};
@@ -23,6 +22,7 @@ use controller::{Action, Error, Queue, Writes};
 use jiff::Timestamp;
 
 use self::plan::{DeploymentChange, Observed, plan, size};
+use crate::cached_pod::CachedPod;
 use crate::ownership::wake_owners;
 use crate::setup::{Late, OWNER, Setup, enqueue};
 use crate::{ownership, pods, semantic};
@@ -69,7 +69,7 @@ fn selector(deployment: &Deployment) -> Option<Selector> {
 }
 
 /// Recreation goes on when an old pod has ended; nothing but the pod tells.
-fn wake_at_last_pod(event: &Event<Pod>, sets: &Late<ReplicaSet>, queue: &Queue<ObjectKey>) {
+fn wake_at_last_pod(event: &Event<CachedPod>, sets: &Late<ReplicaSet>, queue: &Queue<ObjectKey>) {
     let pod = event.object();
     if !matches!(event, Event::Deleted(_)) && !pods::is_terminated(pod) {
         return;
@@ -90,7 +90,7 @@ struct Deployments {
     events: EventRecorder,
     deployments: Cache<Deployment>,
     replica_sets: Cache<ReplicaSet>,
-    pods: Cache<Pod>,
+    pods: Cache<CachedPod>,
     /// What was written to ReplicaSets: sizes are decided from what all of them have.
     writes: Writes<ObjectKey>,
 }
@@ -157,7 +157,8 @@ impl Deployments {
                     self.tell_scaled(&deployment, &set, from);
                 }
                 DeploymentChange::Delete(set) => {
-                    let only = DeleteParams::default().uid(set.uid());
+                    // It may have got pods again, by a rollback.
+                    let only = DeleteParams::unchanged(&*set);
                     match sets.delete(set.namespace(), set.name(), &only).await {
                         Err(error) if !error.is_not_found() => {
                             return Err(Error::client(format!("delete ReplicaSet {}", set.key()))(error));

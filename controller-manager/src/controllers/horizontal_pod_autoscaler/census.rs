@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::Object;
-use api::core::v1::{Container, Pod};
+use api::core::v1::Container;
 use api::quantity::Quantity;
 use jiff::Timestamp;
 
 use super::samples::Samples;
+use crate::cached_pod::CachedPod;
 use crate::pods::{self, elapsed};
 
 /// How young a pod may be for its figures to be doubted.
@@ -36,7 +37,13 @@ pub struct Census<'a> {
 
 impl<'a> Census<'a> {
     /// Counts pods. Only CPU figures are doubted for a pod's youth: starting takes more of it than serving.
-    pub fn take(pods: &'a [Arc<Pod>], samples: &Samples, is_cpu: bool, youth: Youth, now: Timestamp) -> Census<'a> {
+    pub fn take(
+        pods: &'a [Arc<CachedPod>],
+        samples: &Samples,
+        is_cpu: bool,
+        youth: Youth,
+        now: Timestamp,
+    ) -> Census<'a> {
         let mut census = Census::default();
         for pod in pods {
             let name = pod.name();
@@ -58,9 +65,9 @@ impl<'a> Census<'a> {
     }
 }
 
-fn is_unready(pod: &Pod, measured: Timestamp, window: Duration, youth: Youth, now: Timestamp) -> bool {
-    let started = pod.status.as_ref().and_then(|status| status.start_time.as_ref());
-    let (Some(ready), Some(started)) = (pods::condition(pod, "Ready"), started) else {
+fn is_unready(pod: &CachedPod, measured: Timestamp, window: Duration, youth: Youth, now: Timestamp) -> bool {
+    let started = pod.whole().status.and_then(|status| status.start_time);
+    let (Some(ready), Some(started)) = (&pod.ready, started) else {
         return true;
     };
     let (is_false, since) = (
@@ -75,19 +82,19 @@ fn is_unready(pod: &Pod, measured: Timestamp, window: Duration, youth: Youth, no
 }
 
 /// How many pods run and are ready.
-pub fn serving(pods: &[Arc<Pod>]) -> Result<usize, String> {
+pub fn serving(pods: &[Arc<CachedPod>]) -> Result<usize, String> {
     if pods.is_empty() {
         return Err(
             "unable to calculate ready pods: no pods returned by selector while calculating replica count".into(),
         );
     }
-    let serves = |pod: &&Arc<Pod>| pods::phase(pod) == "Running" && pods::is_ready(pod);
+    let serves = |pod: &&Arc<CachedPod>| pods::phase(pod) == "Running" && pods::is_ready(pod);
     Ok(pods.iter().filter(serves).count())
 }
 
 /// What each pod asks for, in thousandths: one container, what the pod says as a whole, or all containers that stay.
 pub fn requests<'a>(
-    pods: &'a [Arc<Pod>],
+    pods: &'a [Arc<CachedPod>],
     resource: &str,
     container: Option<&str>,
 ) -> Result<BTreeMap<&'a str, i64>, String> {
@@ -96,8 +103,9 @@ pub fn requests<'a>(
         .collect()
 }
 
-fn request(pod: &Pod, resource: &str, wanted: Option<&str>) -> Result<i64, String> {
-    let spec = pod.spec.as_ref();
+fn request(pod: &CachedPod, resource: &str, wanted: Option<&str>) -> Result<i64, String> {
+    let spec = pod.whole().spec;
+    let spec = spec.as_ref();
     let whole = spec.and_then(|spec| spec.resources.as_ref()?.requests.as_ref());
     let counts = |name: &String| matches!(name.as_str(), "cpu" | "memory") || name.starts_with("hugepages-");
     if wanted.is_none() && whole.is_some_and(|requests| requests.keys().any(counts)) {
@@ -136,11 +144,12 @@ fn request(pod: &Pod, resource: &str, wanted: Option<&str>) -> Result<i64, Strin
 
 #[cfg(test)]
 mod tests {
+    use api::core::v1::Pod;
     use serde_json::{Value, json};
 
     use super::*;
     use crate::controllers::horizontal_pod_autoscaler::samples::Sample;
-    use crate::pods::testing::{ago, deleting, now, pod, with_ready};
+    use crate::pods::testing::{ago, cached, deleting, now, pod, with_ready};
 
     const YOUTH: Youth = Youth {
         cpu_initialization_period: Duration::from_secs(120),
@@ -214,7 +223,7 @@ mod tests {
                 ready,
             ),
         ] {
-            let (pods, samples) = ([Arc::new(pod)], sample.map(|sample| ("a".to_owned(), sample)));
+            let (pods, samples) = ([cached(&pod)], sample.map(|sample| ("a".to_owned(), sample)));
             let samples: Samples = samples.into_iter().collect();
             for (is_cpu, expected) in [(true, cpu), (false, other)] {
                 let census = Census::take(&pods, &samples, is_cpu, YOUTH, now());
@@ -251,7 +260,7 @@ mod tests {
         ];
         for (spec, container, expected) in cases {
             let pod = Pod::from_value(json!({"metadata": {"name": "a"}, "spec": spec})).unwrap();
-            let found = requests(&[Arc::new(pod)], "cpu", container).map(|requests| requests["a"]);
+            let found = requests(&[cached(&pod)], "cpu", container).map(|requests| requests["a"]);
             assert_eq!(found, expected.map_err(str::to_owned), "{spec} {container:?}");
         }
     }

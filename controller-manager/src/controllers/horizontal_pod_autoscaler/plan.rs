@@ -7,7 +7,6 @@ use std::time::Duration;
 use api::Object;
 use api::autoscaling::v1::Scale;
 use api::autoscaling::v2::{HPAScalingRules, HorizontalPodAutoscaler, HorizontalPodAutoscalerSpec, MetricStatus};
-use api::core::v1::Pod;
 use api::quantity::Quantity;
 use jiff::Timestamp;
 
@@ -17,6 +16,7 @@ use super::proposal::{Answer, Fault, Proposal, propose};
 use super::replicas::{Target, Tolerances};
 use super::selection::Refusal;
 use super::status::{About, Report};
+use crate::cached_pod::CachedPod;
 
 /// What the manager's flags say.
 #[derive(Clone, Copy, Debug)]
@@ -106,7 +106,7 @@ pub struct Observed<'a> {
 #[derive(Clone, Debug, Default)]
 pub struct Measurement {
     /// The pods that the target selects.
-    pub pods: Vec<Arc<Pod>>,
+    pub pods: Vec<Arc<CachedPod>>,
     /// One a metric.
     pub answers: Vec<Answer>,
 }

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::controllers::horizontal_pod_autoscaler::samples::{Reading, Sample};
 use crate::controllers::horizontal_pod_autoscaler::selection;
-use crate::pods::testing::{ago, now, pod, with_ready};
+use crate::pods::testing::{ago, cached, now, pod, with_ready};
 
 const SETTINGS: Settings = Settings {
     sync_period: Duration::from_secs(15),
@@ -43,14 +43,14 @@ fn scale(replicas: i32) -> Scale {
 }
 
 /// So many ready pods that ask for a whole CPU.
-fn pods(count: i32) -> Vec<Arc<Pod>> {
+fn pods(count: i32) -> Vec<Arc<CachedPod>> {
     let one = |index| {
         let mut pod = with_ready(pod(&format!("p{index}"), "Running"), true, 590);
         pod.status.get_or_insert_default().start_time = Some(ago(600));
         let spec =
             json!({"spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": "1", "memory": "1Gi"}}}]}});
-        pod.spec = Pod::from_value(spec).unwrap().spec;
-        Arc::new(pod)
+        pod.spec = api::core::v1::Pod::from_value(spec).unwrap().spec;
+        cached(&pod)
     };
     (0..count).map(one).collect()
 }

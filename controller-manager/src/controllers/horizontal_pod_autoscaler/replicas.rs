@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use api::core::v1::Pod;
 use jiff::Timestamp;
 
 use super::census::{Census, Youth, requests, serving};
 use super::samples::Samples;
+use crate::cached_pod::CachedPod;
 
 /// How far a ratio may be from 1 without a change.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -31,7 +31,7 @@ impl Tolerances {
 #[derive(Clone, Copy, Debug)]
 pub struct Target<'a> {
     /// The pods that it selects.
-    pub pods: &'a [Arc<Pod>],
+    pub pods: &'a [Arc<CachedPod>],
     /// The replicas that it shall have.
     pub wanted: i32,
     /// The replicas that it has.

@@ -7,11 +7,11 @@ use serde_json::json;
 
 use super::*;
 use crate::controllers::horizontal_pod_autoscaler::samples::Sample;
-use crate::pods::testing::{ago, deleting, now, pod, with_ready};
+use crate::pods::testing::{ago, cached, deleting, now, pod, with_ready};
 
 /// One pod a letter: `r`eady, `u`nready since its start, `h`ot from its start, `P`ending, `F`ailed, `D`eleting; each asks for that many
 /// thousandths of a CPU.
-fn pods(letters: &str, requests: &[i64]) -> Vec<Arc<Pod>> {
+fn pods(letters: &str, requests: &[i64]) -> Vec<Arc<CachedPod>> {
     let one = |(index, letter): (usize, char)| {
         let name = format!("p{index}");
         let running = |ready, started, since| {
@@ -31,8 +31,8 @@ fn pods(letters: &str, requests: &[i64]) -> Vec<Arc<Pod>> {
         let request = requests.get(index).or(requests.last()).copied().unwrap();
         let spec =
             json!({"spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": format!("{request}m")}}}]}});
-        pod.spec = Pod::from_value(spec).unwrap().spec;
-        Arc::new(pod)
+        pod.spec = api::core::v1::Pod::from_value(spec).unwrap().spec;
+        cached(&pod)
     };
     letters.chars().enumerate().map(one).collect()
 }
@@ -49,7 +49,7 @@ fn samples(values: &[i64]) -> Samples {
     values.iter().enumerate().map(sample).collect()
 }
 
-fn target(pods: &[Arc<Pod>], replicas: i32) -> Target<'_> {
+fn target(pods: &[Arc<CachedPod>], replicas: i32) -> Target<'_> {
     Target {
         pods,
         wanted: replicas,

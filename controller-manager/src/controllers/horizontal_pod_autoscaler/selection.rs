@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use api::core::v1::Pod;
 use api::labels::Selector;
 use api::{Object, ObjectKey};
 
 use super::status::{About, Report};
+use crate::cached_pod::CachedPod;
 
 /// Why pods cannot be told.
 #[derive(Clone, Debug, PartialEq)]
@@ -48,7 +48,7 @@ pub fn parse(selector: &str) -> Result<Selector, Refusal> {
 /// Checks that only one of the autoscalers in a namespace selects any of these pods.
 pub fn sole<'a>(
     selector: &str,
-    pods: &[Arc<Pod>],
+    pods: &[Arc<CachedPod>],
     autoscalers: impl Iterator<Item = (&'a ObjectKey, &'a Selector)>,
 ) -> Result<(), Refusal> {
     let selecting = autoscalers.filter(|(_, selector)| pods.iter().any(|pod| selector.matches(pod.labels())));
@@ -71,12 +71,12 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::pods::testing::pod;
+    use crate::pods::testing::{cached, pod};
 
     #[test]
     fn two_autoscalers_of_one_pod_are_ambiguous() {
         let key = |name: &str| ObjectKey::new("default", name);
-        let pods = [Arc::new(pod("a", "Running"))];
+        let pods = [cached(&pod("a", "Running"))];
         let check = |others: &[(&str, &str)]| {
             let others = others
                 .iter()

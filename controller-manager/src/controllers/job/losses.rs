@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use api::Object;
 use api::batch::v1::Job;
-use api::core::v1::Pod;
 use jiff::Timestamp;
 
 use super::seen::{BACK_OFF_LIMIT, end, has_failed, is_tracked};
+use crate::cached_pod::CachedPod;
 use crate::pods::elapsed;
 
 /// When each pod came to its end, by its uid.
@@ -22,13 +22,13 @@ impl Losses {
     /// Notes what is lost now, and answers all that counts still.
     ///
     /// What the Job itself deletes is released before, so it is never among the lost.
-    pub fn note(&mut self, job: &Job, pods: &[Arc<Pod>], now: Timestamp) -> Lost {
+    pub fn note(&mut self, job: &Job, pods: &[Arc<CachedPod>], now: Timestamp) -> Lost {
         self.0.retain(|_, lost| {
             lost.retain(|_, at| elapsed(*at, now) < BACK_OFF_LIMIT);
             !lost.is_empty()
         });
         let spec = job.spec.clone().unwrap_or_default();
-        let is_lost = |pod: &&Arc<Pod>| is_tracked(pod) && has_failed(pod, &spec);
+        let is_lost = |pod: &&Arc<CachedPod>| is_tracked(pod) && has_failed(pod, &spec);
         let new: Vec<_> = pods.iter().filter(is_lost).collect();
         if !new.is_empty() {
             let lost = self.0.entry(job.uid().to_owned()).or_default();

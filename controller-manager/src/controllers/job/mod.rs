@@ -29,6 +29,7 @@ use serde_json::json;
 use self::losses::{Losses, Lost};
 use self::policy::{Failure, enough, judge};
 use self::seen::{FAILURES, IGNORED_FAILURES, INDEX, Seen, back_off, index_of, is_tracked, restarts};
+use crate::cached_pod::CachedPod;
 use crate::ownership::wake_owners;
 use crate::pod_control::{PodControl, settled};
 use crate::pods::{self, elapsed};
@@ -55,9 +56,9 @@ pub struct NewPod {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Plan {
     /// The pods whose finalizer goes: their end stands in the stored status, or does not count.
-    pub release: Vec<Arc<Pod>>,
+    pub release: Vec<Arc<CachedPod>>,
     /// The pods that go.
-    pub delete: Vec<Arc<Pod>>,
+    pub delete: Vec<Arc<CachedPod>>,
     /// The pods that are created.
     pub create: Vec<NewPod>,
     /// The status.
@@ -67,7 +68,7 @@ pub struct Plan {
 }
 
 /// What the Job needs; `pods` are its pods in any state, `lost` those that were deleted.
-pub fn plan(job: &Job, pods: &[Arc<Pod>], lost: &Lost, now: Timestamp) -> Plan {
+pub fn plan(job: &Job, pods: &[Arc<CachedPod>], lost: &Lost, now: Timestamp) -> Plan {
     let spec = job.spec.clone().unwrap_or_default();
     let mut plan = Plan {
         status: job.status.clone().unwrap_or_default(),
@@ -164,7 +165,7 @@ fn has_uncounted(status: &JobStatus) -> bool {
 }
 
 /// Turns the uids whose pod has no finalizer any more into numbers.
-fn settle(status: &mut JobStatus, pods: &[Arc<Pod>]) {
+fn settle(status: &mut JobStatus, pods: &[Arc<CachedPod>]) {
     let tracked: HashSet<&str> = pods.iter().filter(|pod| is_tracked(pod)).map(|pod| pod.uid()).collect();
     let uncounted = status.uncounted_terminated_pods.get_or_insert_default();
     for (uids, count) in [
@@ -180,7 +181,7 @@ fn settle(status: &mut JobStatus, pods: &[Arc<Pod>]) {
 }
 
 /// Notes every pod that has ended anew, and releases those whose end is noted in the stored status or is of no interest.
-fn note(plan: &mut Plan, spec: &JobSpec, seen: &Seen, pods: &[Arc<Pod>]) {
+fn note(plan: &mut Plan, spec: &JobSpec, seen: &Seen, pods: &[Arc<CachedPod>]) {
     let (failed, met) = (
         has(&plan.status, "FailureTarget"),
         has(&plan.status, "SuccessCriteriaMet"),
@@ -349,7 +350,7 @@ fn finish(status: &mut JobStatus, now: Timestamp) {
 }
 
 /// Deletes pods that nothing is wrong with: they are released first, so that they do not count as failed.
-fn dismiss(plan: &mut Plan, pods: Vec<Arc<Pod>>) {
+fn dismiss(plan: &mut Plan, pods: Vec<Arc<CachedPod>>) {
     plan.release.extend(pods.iter().filter(|pod| is_tracked(pod)).cloned());
     plan.delete = pods;
 }
@@ -485,7 +486,7 @@ pub fn start(setup: &mut Setup) {
 }
 
 /// Takes the finalizer off a pod.
-async fn release(client: &Client, pod: &Pod) -> Result<(), Error> {
+async fn release(client: &Client, pod: &CachedPod) -> Result<(), Error> {
     let patch = json!({"metadata": {"uid": pod.uid(), "$deleteFromPrimitiveList/finalizers": [TRACKING]}});
     let api = client.api::<Pod>();
     let patched = api

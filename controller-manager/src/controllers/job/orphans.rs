@@ -3,17 +3,17 @@
 use std::sync::Arc;
 
 use api::batch::v1::Job;
-use api::core::v1::Pod;
 use api::{Object, ObjectKey, Resource};
 use client::{Cache, Client, Event};
 use controller::{Action, Error};
 
 use super::release;
 use super::seen::is_tracked;
+use crate::cached_pod::CachedPod;
 use crate::setup::{OWNER, Setup};
 
 /// Whether the pod waits for a Job that is not there. `job` is the one of the name that the pod's controller has.
-fn is_orphan(pod: &Pod, job: Option<&Job>) -> bool {
+fn is_orphan(pod: &CachedPod, job: Option<&Job>) -> bool {
     let Some(controller) = pod.controller() else {
         return is_tracked(pod);
     };
@@ -21,7 +21,7 @@ fn is_orphan(pod: &Pod, job: Option<&Job>) -> bool {
     is_tracked(pod) && is_job && job.is_none_or(|job| job.uid() != controller.uid)
 }
 
-fn job_of(pod: &Pod) -> Option<ObjectKey> {
+fn job_of(pod: &CachedPod) -> Option<ObjectKey> {
     Some(ObjectKey::new(pod.namespace(), &*pod.controller()?.name))
 }
 
@@ -60,7 +60,7 @@ pub(super) fn start(setup: &mut Setup) {
 struct Orphans {
     client: Client,
     jobs: Cache<Job>,
-    pods: Cache<Pod>,
+    pods: Cache<CachedPod>,
 }
 
 impl Orphans {
@@ -80,7 +80,7 @@ impl Orphans {
 mod tests {
     use super::super::TRACKING;
     use super::*;
-    use crate::pods::testing::pod;
+    use crate::pods::testing::{cached, pod};
 
     #[test]
     fn only_a_pod_without_its_job_is_freed() {
@@ -106,7 +106,7 @@ mod tests {
             (&adopted, None, false),
             (&counted, None, false),
         ] {
-            assert_eq!(is_orphan(pod, job), expected, "{:?}", pod.metadata);
+            assert_eq!(is_orphan(&cached(pod), job), expected, "{:?}", pod.metadata);
         }
     }
 }

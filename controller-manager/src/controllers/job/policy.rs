@@ -2,9 +2,10 @@
 
 use api::Object;
 use api::batch::v1::{PodFailurePolicy, PodFailurePolicyRule, SuccessPolicy};
-use api::core::v1::{ContainerStatus, Pod};
+use api::core::v1::ContainerStatus;
 
 use super::indexes::Indexes;
+use crate::cached_pod::CachedPod;
 
 /// What the failure of a pod means.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,7 +21,7 @@ pub enum Failure {
 }
 
 /// The first rule that fits decides; without one the failure counts.
-pub fn judge(policy: Option<&PodFailurePolicy>, pod: &Pod) -> Failure {
+pub fn judge(policy: Option<&PodFailurePolicy>, pod: &CachedPod) -> Failure {
     let rules = policy.iter().flat_map(|policy| &policy.rules).enumerate();
     for (index, rule) in rules {
         let Some(why) = fits(rule, pod) else { continue };
@@ -35,8 +36,8 @@ pub fn judge(policy: Option<&PodFailurePolicy>, pod: &Pod) -> Failure {
 }
 
 /// Why a rule fits.
-fn fits(rule: &PodFailurePolicyRule, pod: &Pod) -> Option<String> {
-    let status = pod.status.as_ref()?;
+fn fits(rule: &PodFailurePolicyRule, pod: &CachedPod) -> Option<String> {
+    let status = pod.whole().status?;
     let (namespace, name) = (pod.namespace(), pod.name());
     if let Some(codes) = &rule.on_exit_codes {
         let fits = |container: &&ContainerStatus| {
@@ -85,9 +86,11 @@ pub fn enough(policy: Option<&SuccessPolicy>, done: &Indexes, completions: i32) 
 #[cfg(test)]
 mod tests {
     use api::batch::v1::{Job, JobSpec};
+    use api::core::v1::Pod;
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::pods::testing::cached;
 
     fn spec(spec: Value) -> JobSpec {
         let job = json!({"apiVersion": "batch/v1", "kind": "Job", "spec": spec});
@@ -115,11 +118,11 @@ mod tests {
             (7, Failure::EndsIndex),
             (1, Failure::Counts),
         ] {
-            assert_eq!(judge(policy, &failed(code, json!([]))), expected, "{code}");
+            assert_eq!(judge(policy, &cached(&failed(code, json!([])))), expected, "{code}");
         }
         let evicted = failed(42, json!([{"type": "DisruptionTarget", "status": "True"}]));
-        assert_eq!(judge(policy, &evicted), Failure::Ignored);
-        assert_eq!(judge(None, &evicted), Failure::Counts);
+        assert_eq!(judge(policy, &cached(&evicted)), Failure::Ignored);
+        assert_eq!(judge(None, &cached(&evicted)), Failure::Counts);
     }
 
     #[test]

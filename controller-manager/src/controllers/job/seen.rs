@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use api::Object;
 use api::batch::v1::{JobSpec, JobStatus};
-use api::core::v1::{ContainerStatus, Pod};
+use daemon::backoff::Pauses;
 use jiff::Timestamp;
 
 use super::indexes::Indexes;
 use super::losses::Lost;
 use super::policy::{Failure, judge};
 use super::{TRACKING, is_indexed, waits_for_end};
+use crate::cached_pod::CachedPod;
 use crate::pods::{self, elapsed};
 
 /// The label and annotation with a pod's completion index.
@@ -30,9 +31,9 @@ pub const BACK_OFF_LIMIT: Duration = Duration::from_secs(600);
 #[derive(Default)]
 pub struct Seen {
     /// The pods that run or will.
-    pub active: Vec<Arc<Pod>>,
+    pub active: Vec<Arc<CachedPod>>,
     /// The pods that are being deleted and have not ended.
-    pub terminating: Vec<Arc<Pod>>,
+    pub terminating: Vec<Arc<CachedPod>>,
     /// How many pods, or indexes, have succeeded, counted or not.
     pub succeeded: i32,
     /// How many pods have failed, counted or not, without those that do not count.
@@ -46,14 +47,14 @@ pub struct Seen {
     /// Why the Job fails because of one pod.
     pub fatal: Option<String>,
     /// The last failed pod of each index that is to be tried again and is not yet.
-    pub last_failures: BTreeMap<i32, Arc<Pod>>,
+    pub last_failures: BTreeMap<i32, Arc<CachedPod>>,
     /// How many pods have failed since one succeeded, and when the last did.
     failures: (i32, Option<Timestamp>),
 }
 
 impl Seen {
     /// Sorts the pods; `status` is the one that is stored.
-    pub fn new(spec: &JobSpec, status: &JobStatus, all: &[Arc<Pod>], lost: &Lost) -> Seen {
+    pub fn new(spec: &JobSpec, status: &JobStatus, all: &[Arc<CachedPod>], lost: &Lost) -> Seen {
         let completions = spec.completions.unwrap_or(0);
         let read = |set: &Option<String>| Indexes::parse(set.as_deref().unwrap_or(""), completions);
         let (active, others): (Vec<_>, Vec<_>) = all.iter().cloned().partition(|pod| pods::is_active(pod));
@@ -64,7 +65,7 @@ impl Seen {
             .flatten();
         let noted: HashSet<&str> = noted.map(String::as_str).collect();
         let length = |uids: &Option<Vec<String>>| i32::try_from(uids.iter().flatten().count()).unwrap_or(i32::MAX);
-        let new = |pod: &&Arc<Pod>| {
+        let new = |pod: &&Arc<CachedPod>| {
             let strange = is_indexed(spec) && index_of(pod, spec).is_none();
             is_tracked(pod) && !strange && !noted.contains(pod.uid())
         };
@@ -97,7 +98,7 @@ impl Seen {
             ..Default::default()
         };
         if is_indexed(spec) {
-            let index = |pod: &&Arc<Pod>| index_of(pod, spec);
+            let index = |pod: &&Arc<CachedPod>| index_of(pod, spec);
             seen.stored = read(&status.completed_indexes);
             seen.done = seen.stored.with(succeeded.iter().filter_map(&index));
             seen.succeeded = seen.done.total();
@@ -110,7 +111,7 @@ impl Seen {
         seen
     }
 
-    fn find_last_failures(&mut self, spec: &JobSpec, failed: &[&Arc<Pod>]) {
+    fn find_last_failures(&mut self, spec: &JobSpec, failed: &[&Arc<CachedPod>]) {
         let over = self
             .done
             .union(&self.lost)
@@ -127,7 +128,7 @@ impl Seen {
     }
 
     /// Whether this pod is what the next one of its index learns from.
-    pub fn is_last_failure(&self, index: i32, pod: &Pod) -> bool {
+    pub fn is_last_failure(&self, index: i32, pod: &CachedPod) -> bool {
         self.last_failures
             .get(&index)
             .is_some_and(|last| last.uid() == pod.uid())
@@ -142,9 +143,9 @@ impl Seen {
     }
 
     /// The pods beyond `wanted`, those first that have come least far; and pods whose index is none, or another's.
-    pub fn surplus(&self, spec: &JobSpec, wanted: usize) -> Vec<Arc<Pod>> {
+    pub fn surplus(&self, spec: &JobSpec, wanted: usize) -> Vec<Arc<CachedPod>> {
         let mut order = self.active.clone();
-        let bound = |pod: &Pod| !pods::node(pod).is_empty();
+        let bound = |pod: &CachedPod| !pods::node(pod).is_empty();
         order.sort_by_key(|pod| {
             (
                 pods::is_ready(pod),
@@ -157,7 +158,7 @@ impl Seen {
         if is_indexed(spec) {
             let mut indexes = HashSet::new();
             // From behind: of two with one index the one that has come further stays.
-            let keep = |pod: &Arc<Pod>| index_of(pod, spec).is_some_and(|index| indexes.insert(index));
+            let keep = |pod: &Arc<CachedPod>| index_of(pod, spec).is_some_and(|index| indexes.insert(index));
             let (mut good, bad): (Vec<_>, Vec<_>) = order.into_iter().rev().partition(keep);
             good.reverse();
             (order, surplus) = (good, bad);
@@ -175,14 +176,14 @@ impl Seen {
 }
 
 /// Whether a pod has failed, or never will succeed.
-pub fn has_failed(pod: &Pod, spec: &JobSpec) -> bool {
+pub fn has_failed(pod: &CachedPod, spec: &JobSpec) -> bool {
     let phase = pods::phase(pod);
     phase == "Failed"
         || (pod.is_deleting() && phase != "Succeeded" && (!waits_for_end(spec) || pods::node(pod).is_empty()))
 }
 
 /// Whether a pod has the finalizer of one whose end is not counted.
-pub fn is_tracked(pod: &Pod) -> bool {
+pub fn is_tracked(pod: &CachedPod) -> bool {
     pod.metadata
         .finalizers
         .iter()
@@ -191,25 +192,25 @@ pub fn is_tracked(pod: &Pod) -> bool {
 }
 
 /// The completion index of a pod, if it is one of the Job's.
-pub fn index_of(pod: &Pod, spec: &JobSpec) -> Option<i32> {
+pub fn index_of(pod: &CachedPod, spec: &JobSpec) -> Option<i32> {
     let index = pod.annotations().get(INDEX)?.parse().ok()?;
     let all = 0..spec.completions.unwrap_or(0);
     Some(index).filter(|index| is_indexed(spec) && all.contains(index))
 }
 
 /// A number in an annotation, or 0.
-pub fn counter(pod: &Pod, annotation: &str) -> i32 {
+pub fn counter(pod: &CachedPod, annotation: &str) -> i32 {
     let count = pod.annotations().get(annotation).and_then(|count| count.parse().ok());
     count.unwrap_or(0).max(0)
 }
 
 /// How often the index of a pod had failed before it.
-pub fn failures(pod: &Pod) -> i32 {
+pub fn failures(pod: &CachedPod) -> i32 {
     counter(pod, FAILURES) + counter(pod, IGNORED_FAILURES)
 }
 
 /// How often the index has failed with this pod: what counts, and what does not.
-pub fn failures_with(pod: &Pod, spec: &JobSpec) -> (i32, i32) {
+pub fn failures_with(pod: &CachedPod, spec: &JobSpec) -> (i32, i32) {
     let (counted, ignored) = (counter(pod, FAILURES), counter(pod, IGNORED_FAILURES));
     match judge(spec.pod_failure_policy.as_ref(), pod) {
         Failure::Ignored => (counted, ignored + 1),
@@ -218,7 +219,7 @@ pub fn failures_with(pod: &Pod, spec: &JobSpec) -> (i32, i32) {
 }
 
 /// Whether the index of a failed pod is not tried again.
-fn ends_index(pod: &Pod, spec: &JobSpec) -> bool {
+fn ends_index(pod: &CachedPod, spec: &JobSpec) -> bool {
     match judge(spec.pod_failure_policy.as_ref(), pod) {
         Failure::EndsIndex => true,
         Failure::Ignored => false,
@@ -229,27 +230,14 @@ fn ends_index(pod: &Pod, spec: &JobSpec) -> bool {
 }
 
 /// How often the containers of pods were started again.
-pub fn restarts(pods: &[Arc<Pod>]) -> i32 {
-    let statuses = pods.iter().filter_map(|pod| pod.status.as_ref());
-    let containers = statuses.flat_map(|it| {
-        it.init_container_statuses
-            .iter()
-            .chain(&it.container_statuses)
-            .flatten()
-    });
-    containers.map(|container| container.restart_count).sum()
+pub fn restarts(pods: &[Arc<CachedPod>]) -> i32 {
+    pods.iter().map(|pod| pod.all_restarts).fold(0, i32::saturating_add)
 }
 
 /// When a pod came to its end: its last container did, or it ceased to be ready, or it was deleted.
-pub fn end(pod: &Pod) -> Timestamp {
-    let finished = |container: &ContainerStatus| container.state.as_ref()?.terminated.as_ref()?.finished_at.clone();
-    let statuses = pod.status.iter();
-    let statuses = statuses.flat_map(|status| status.container_statuses.iter().flatten());
-    // While one runs, the pod has not come to its end by itself.
-    let ends: Option<Vec<_>> = statuses.map(finished).collect();
-    let last = ends.and_then(|ends| ends.into_iter().map(|time| time.0).max());
+pub fn end(pod: &CachedPod) -> Timestamp {
     let unready = || {
-        let ready = pods::condition(pod, "Ready").filter(|ready| ready.status == "False")?;
+        let ready = pod.ready.as_ref().filter(|ready| ready.status == "False")?;
         ready.last_transition_time.as_ref().map(|time| time.0)
     };
     let metadata = &pod.metadata;
@@ -259,11 +247,15 @@ pub fn end(pod: &Pod) -> Timestamp {
         metadata.deletion_timestamp.as_ref().map(|time| time.0 - grace)
     };
     let made = || metadata.creation_timestamp.as_ref().map(|time| time.0);
-    last.or_else(unready).or_else(deleted).or_else(made).unwrap_or_default()
+    pod.finished
+        .or_else(unready)
+        .or_else(deleted)
+        .or_else(made)
+        .unwrap_or_default()
 }
 
 /// How many pods have failed since the last success, those included that were deleted, and when the last one did.
-fn recent_failures(pods: &[Arc<Pod>], lost: &Lost) -> (i32, Option<Timestamp>) {
+fn recent_failures(pods: &[Arc<CachedPod>], lost: &Lost) -> (i32, Option<Timestamp>) {
     let ends = |phase: &'static str| pods.iter().filter(move |pod| pods::phase(pod) == phase);
     let success = ends("Succeeded").map(|pod| end(pod)).max();
     let mut failures = lost.clone();
@@ -277,7 +269,6 @@ fn recent_failures(pods: &[Arc<Pod>], lost: &Lost) -> (i32, Option<Timestamp>) {
 
 /// What is left of the wait after a failure at `last`, `before` others having been there.
 pub fn back_off(before: i32, last: Timestamp, now: Timestamp) -> Option<Duration> {
-    let exponent = u32::try_from(before).unwrap_or(0).min(16);
-    let delay = (BACK_OFF_BASE * 2u32.pow(exponent)).min(BACK_OFF_LIMIT);
+    let delay = Pauses::new(BACK_OFF_BASE, BACK_OFF_LIMIT).after(u32::try_from(before).unwrap_or(0) + 1);
     delay.checked_sub(elapsed(last, now)).filter(|left| !left.is_zero())
 }

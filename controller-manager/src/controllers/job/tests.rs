@@ -1,5 +1,5 @@
 use super::*;
-use crate::pods::testing::{ago, now, pod};
+use crate::pods::testing::{ago, cached, now, pod};
 
 fn job(completions: Option<i32>, parallelism: i32) -> Job {
     Job {
@@ -20,7 +20,7 @@ fn tracked(name: &str, phase: &str) -> Pod {
 }
 
 fn planned(job: &Job, pods: &[Pod]) -> Plan {
-    let pods: Vec<_> = pods.iter().cloned().map(Arc::new).collect();
+    let pods: Vec<_> = pods.iter().map(cached).collect();
     let lost = Losses::default().note(job, &pods, now());
     plan(job, &pods, &lost, now())
 }
@@ -267,11 +267,10 @@ fn after_a_pod_that_was_deleted_the_next_one_waits() {
         pod.metadata.deletion_timestamp,
         pod.metadata.deletion_grace_period_seconds,
     ) = (Some(ago(-26)), Some(30));
-    let pod = Arc::new(pod);
-    let (mut losses, mut released) = (Losses::default(), Pod::clone(&pod));
+    let (mut losses, mut released) = (Losses::default(), pod.clone());
     released.metadata.finalizers = None;
     // Counted, released, and gone.
-    for pods in [vec![pod], vec![Arc::new(released)], vec![]] {
+    for pods in [vec![cached(&pod)], vec![cached(&released)], vec![]] {
         let lost = losses.note(&job, &pods, now());
         let plan = plan(&job, &pods, &lost, now());
         assert_eq!(

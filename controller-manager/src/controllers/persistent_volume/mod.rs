@@ -24,6 +24,7 @@ use self::claim::{Notice, Observed, Step};
 use self::folder::reference;
 use self::volume::Reclaim;
 use super::storage_protection::claims_of;
+use crate::cached_pod::CachedPod;
 use crate::pods;
 use crate::setup::{NAMESPACE, Setup, enqueue};
 
@@ -146,7 +147,7 @@ struct Binder {
     volumes: Cache<PersistentVolume>,
     classes: Cache<StorageClass>,
     nodes: Cache<Node>,
-    pods: Cache<Pod>,
+    pods: Cache<CachedPod>,
 }
 
 impl Binder {
@@ -340,7 +341,7 @@ struct Keeper {
     events: EventRecorder,
     claims: Cache<PersistentVolumeClaim>,
     volumes: Cache<PersistentVolume>,
-    pods: Cache<Pod>,
+    pods: Cache<CachedPod>,
 }
 
 impl Keeper {

@@ -8,6 +8,7 @@ use api::core::v1::{PersistentVolume, Pod};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
+use crate::cached_pod::CachedPod;
 use crate::pods;
 
 /// Where the pods run: admission may refuse folders of a node elsewhere.
@@ -51,13 +52,13 @@ pub fn name(volume: &str) -> String {
 }
 
 /// The name of the volume that a pod empties, if it does.
-pub fn volume_of(pod: &Pod) -> Option<&str> {
+pub fn volume_of(pod: &CachedPod) -> Option<&str> {
     let name = pod.name().strip_prefix(PREFIX);
     name.filter(|_| pod.namespace() == NAMESPACE && pod.annotations().contains_key(CLAIM))
 }
 
 /// Decides. `found` is the pod of the volume's name.
-pub fn plan(volume: &PersistentVolume, found: Option<&Pod>, now: Timestamp) -> Step {
+pub fn plan(volume: &PersistentVolume, found: Option<&CachedPod>, now: Timestamp) -> Step {
     let holder = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
     let claim = holder.and_then(|holder| holder.uid.as_deref()).unwrap_or_default();
     let Some(found) = found else {
@@ -77,8 +78,7 @@ pub fn plan(volume: &PersistentVolume, found: Option<&Pod>, now: Timestamp) -> S
             if now.duration_since(created).as_secs() >= RETRY_SECONDS.max(limit(volume)) {
                 return Step::Remove;
             }
-            let status = found.status.as_ref();
-            let message = status.and_then(|status| status.message.clone());
+            let message = found.whole().status.and_then(|status| status.message);
             Step::Failed(message.unwrap_or_else(|| {
                 format!(
                     "pod failed, see the log of pod {} in namespace {NAMESPACE}",
@@ -140,7 +140,7 @@ fn pod(volume: &PersistentVolume, claim: &str) -> Pod {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pods::testing::{ago, now};
+    use crate::pods::testing::{ago, cached, now};
 
     fn volume(source: Value) -> PersistentVolume {
         let mut volume = json!({"metadata": {"name": "pv"}, "spec": {"capacity": {"storage": "1Gi"},
@@ -160,7 +160,7 @@ mod tests {
         let Step::Start(pod) = plan(&folder, None, now()) else {
             panic!("no pod")
         };
-        assert_eq!((pod.name(), volume_of(&pod)), ("recycler-for-pv", Some("pv")));
+        assert_eq!((pod.name(), volume_of(&cached(&pod))), ("recycler-for-pv", Some("pv")));
         let spec = pod.spec.clone().unwrap();
         assert_eq!(spec.active_deadline_seconds, Some(60));
         let volumes = spec.volumes.unwrap();
@@ -205,7 +205,7 @@ mod tests {
             (pod("Failed", "claim", 301), "remove"),
             (crate::pods::testing::deleting(pod("Succeeded", "claim", 1)), "wait"),
         ] {
-            let step = match plan(&volume, Some(&found), now()) {
+            let step = match plan(&volume, Some(&cached(&found)), now()) {
                 Step::Start(_) => "start",
                 Step::Wait => "wait",
                 Step::Done => "done",

@@ -4,9 +4,31 @@ use super::{Error, typed_de};
 use crate::meta::ObjectMeta;
 use crate::schema;
 use values::codec::slots::{self, Slots};
+use values::codec::wire;
+
+/// The number of that field in ObjectMeta.
+const MANAGED_FIELDS: u32 = 17;
 
 /// Decodes only the metadata of an object of any kind.
 pub fn object_meta(message: &[u8]) -> Result<ObjectMeta, Error> {
+    read(message, typed_de::read)
+}
+
+/// The same without `managedFields`, which take most of the time and of the memory.
+pub fn plain_meta(message: &[u8]) -> Result<ObjectMeta, Error> {
+    read(message, |schema, metadata| {
+        let plain = wire::without(metadata, MANAGED_FIELDS).map_err(|reason| Error::Proto {
+            message: "ObjectMeta",
+            reason,
+        })?;
+        typed_de::read(schema, &plain)
+    })
+}
+
+fn read(
+    message: &[u8],
+    decode: fn(&'static schema::Message, &[u8]) -> Result<ObjectMeta, Error>,
+) -> Result<ObjectMeta, Error> {
     let partial = partial_message()?;
     slots::joining(partial, message, |message| {
         let metadata = Slots::read(partial, message)?.single(0)?;
@@ -15,7 +37,7 @@ pub fn object_meta(message: &[u8]) -> Result<ObjectMeta, Error> {
             .first()
             .and_then(|field| field.ty.message())
             .unwrap_or(partial);
-        typed_de::read(schema, metadata)
+        decode(schema, metadata)
     })
 }
 
@@ -33,7 +55,6 @@ mod tests {
     use crate::Object;
     use crate::codec::set_resource_version;
     use crate::core::v1::Pod;
-    use values::codec::wire;
 
     fn pod() -> Pod {
         let mut pod = Pod::default();
@@ -57,6 +78,14 @@ mod tests {
             Pod::decode(&bare).unwrap().metadata.resource_version.as_deref(),
             Some("5")
         );
+    }
+
+    #[test]
+    fn plain_metadata_lacks_only_managed_fields() {
+        let mut managed = pod();
+        managed.metadata.managed_fields = Some(vec![Default::default(); 2]);
+        assert_eq!(object_meta(&managed.encode()), Ok(managed.metadata.clone()));
+        assert_eq!(plain_meta(&managed.encode()), Ok(pod().metadata));
     }
 
     #[test]

@@ -4,7 +4,7 @@ mod metadata;
 pub(crate) mod typed_de;
 pub(crate) mod typed_ser;
 
-pub use metadata::object_meta;
+pub use metadata::{object_meta, plain_meta};
 #[doc(hidden)]
 pub use values::codec::wire;
 pub use values::codec::{

@@ -82,6 +82,18 @@ impl<'a> Reader<'a> {
     }
 }
 
+/// A message without the field of this number, however often it stands there.
+pub fn without(message: &[u8], number: u32) -> Result<Vec<u8>, &'static str> {
+    let (mut reader, mut rest, mut from) = (Reader::new(message), Vec::with_capacity(message.len()), 0);
+    while let Some((tag, _)) = reader.field()? {
+        if tag != number {
+            rest.extend_from_slice(&message[from..reader.at]);
+        }
+        from = reader.at;
+    }
+    Ok(rest)
+}
+
 /// Takes a varint off the front; `None` if there is none.
 #[inline]
 pub fn varint(input: &mut &[u8]) -> Option<u64> {
