@@ -9,10 +9,12 @@
 //! that a policy speaks for.
 
 mod closed;
+mod member;
 mod plan;
 mod render;
 mod run;
 
+pub use member::Member;
 pub use plan::{Around, plan};
 pub use render::{TABLE, first, reload, remove, update};
 pub use run::run;
@@ -87,6 +89,34 @@ pub struct PolicySet {
     pub networks: BTreeSet<IpNet>,
     /// Pods of this node that the plan has seen.
     pub known: BTreeSet<IpAddr>,
+    /// Where it has looked for peers.
+    pub reach: Reach,
+}
+
+/// The pods of other nodes that a plan depends on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Reach {
+    /// Those of these namespaces.
+    Namespaces(BTreeSet<String>),
+    /// Any.
+    All,
+}
+
+impl Default for Reach {
+    fn default() -> Self {
+        Self::Namespaces(BTreeSet::new())
+    }
+}
+
+impl Reach {
+    /// Whether a pod has a part in the plan of `node`.
+    fn has(&self, pod: &Member, node: &str) -> bool {
+        let is_reached = match self {
+            Self::Namespaces(names) => names.contains(pod.namespace()),
+            Self::All => true,
+        };
+        !pod.addresses.is_empty() && (is_reached || pod.node == node)
+    }
 }
 
 #[cfg(test)]

@@ -1,18 +1,19 @@
 //! From policies, pods and namespaces to what each pod of the node is allowed.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use api::Object;
-use api::core::v1::{Container, Namespace, Pod, PodSpec, PodStatus};
+use api::core::v1::Namespace;
 use api::labels::Selector;
-use api::meta::{IntOrString, LabelSelector, ObjectMeta};
+use api::meta::{IntOrString, LabelSelector};
 use api::networking::v1::{IPBlock, NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort};
 use ipnet::IpNet;
 
-use super::{Allowed, Direction, Peers, PolicySet, Ports};
+use super::{Allowed, Direction, Member, Peers, PolicySet, Ports, Reach};
 use crate::rules::Protocol;
 
 /// Where the pods' nodes are.
@@ -29,7 +30,7 @@ pub struct Around {
 /// What the node must enforce. A selector that cannot be read selects nothing: validation refused it long before.
 pub fn plan(
     policies: &[Arc<NetworkPolicy>],
-    pods: &[Arc<Pod>],
+    pods: &[Arc<Member>],
     namespaces: &[Arc<Namespace>],
     around: &Around,
 ) -> PolicySet {
@@ -40,17 +41,18 @@ pub fn plan(
         pods: HashMap::new(),
         namespaces: namespaces.iter().map(AsRef::as_ref).collect(),
         tunnels: &around.tunnels,
+        reach: RefCell::default(),
     };
-    for pod in pods.iter().filter(|pod| has_own_address(pod)) {
+    for pod in pods.iter().filter(|pod| !pod.addresses.is_empty()) {
         view.pods.entry(pod.namespace()).or_default().push(pod);
     }
     let mut set = PolicySet {
         networks: around.networks.clone(),
         ..PolicySet::default()
     };
-    let local = view.all().filter(|pod| node_of(pod) == Some(&around.node));
+    let local = view.pods.values().flatten().filter(|pod| pod.node == around.node);
     for pod in local {
-        set.known.extend(addresses(pod));
+        set.known.extend(&pod.addresses);
         for direction in [Direction::Ingress, Direction::Egress] {
             let mut speaking: Vec<_> = policies
                 .iter()
@@ -70,34 +72,40 @@ pub fn plan(
             let prefix = if direction == Direction::Ingress { "to" } else { "from" };
             let chain = format!("{prefix}-{:016x}", hasher.finish());
             set.isolated
-                .extend(addresses(pod).map(|ip| ((direction, ip), chain.clone())));
+                .extend(pod.addresses.iter().map(|ip| ((direction, *ip), chain.clone())));
             set.chains.entry(chain).or_insert((direction, allowed));
         }
     }
+    set.reach = view.reach.into_inner();
     set
 }
 
 /// The cluster as selectors see it.
 struct View<'a> {
     /// By namespace: a selector looks at few of many.
-    pods: HashMap<&'a str, Vec<&'a Pod>>,
+    pods: HashMap<&'a str, Vec<&'a Member>>,
     namespaces: Vec<&'a Namespace>,
     tunnels: &'a [(IpAddr, Vec<IpAddr>)],
+    reach: RefCell<Reach>,
 }
 
 impl<'a> View<'a> {
-    fn all(&self) -> impl Iterator<Item = &'a Pod> {
+    fn all(&self) -> impl Iterator<Item = &'a Member> {
+        self.reach.replace(Reach::All);
         self.pods.values().flatten().copied()
     }
 
-    fn of_namespace(&self, name: &str) -> impl Iterator<Item = &'a Pod> {
+    fn of_namespace(&self, name: &str) -> impl Iterator<Item = &'a Member> {
+        if let Reach::Namespaces(names) = &mut *self.reach.borrow_mut() {
+            names.insert(name.to_owned());
+        }
         self.pods.get(name).into_iter().flatten().copied()
     }
 
     fn allow(
         &self,
         policy: &NetworkPolicy,
-        pod: &Pod,
+        pod: &Member,
         direction: Direction,
         allowed: &mut Vec<Allowed>,
         sets: &mut BTreeMap<String, BTreeSet<IpAddr>>,
@@ -143,7 +151,7 @@ impl<'a> View<'a> {
                         }
                     }
                     (Wanted::Named(protocol, name), Direction::Ingress) => {
-                        let Some(number) = named_port(pod, *protocol, name) else {
+                        let Some(number) = pod.port(*protocol, name) else {
                             continue;
                         };
                         for peer in self.peers(policy.namespace(), peers, None, sets) {
@@ -151,8 +159,7 @@ impl<'a> View<'a> {
                         }
                     }
                     (Wanted::Named(protocol, name), Direction::Egress) => {
-                        let numbers: BTreeSet<u16> =
-                            self.all().filter_map(|pod| named_port(pod, *protocol, name)).collect();
+                        let numbers: BTreeSet<u16> = self.all().filter_map(|pod| pod.port(*protocol, name)).collect();
                         for number in numbers {
                             let only = Some((*protocol, name.as_str(), number));
                             for peer in self.peers(policy.namespace(), peers, only, sets) {
@@ -246,7 +253,7 @@ impl<'a> View<'a> {
         sets.entry(name.clone()).or_insert_with(|| {
             let pod_selector = peer.pod_selector.as_ref().map(selector);
             let namespace_selector = peer.namespace_selector.as_ref().map(selector);
-            let pods: Vec<&Pod> = match &namespace_selector {
+            let pods: Vec<&Member> = match &namespace_selector {
                 None => self.of_namespace(namespace).collect(),
                 Some(selector) => {
                     let selected = self.namespaces.iter();
@@ -254,13 +261,13 @@ impl<'a> View<'a> {
                     selected.flat_map(|ns| self.of_namespace(ns.name())).collect()
                 }
             };
-            let has_labels = |pod: &Pod| match &pod_selector {
+            let has_labels = |pod: &Member| match &pod_selector {
                 None => true,
-                Some(selector) => selector.as_ref().is_some_and(|s| s.matches(pod.labels())),
+                Some(selector) => selector.as_ref().is_some_and(|s| s.matches(&pod.labels)),
             };
-            let has_port = |pod: &Pod| only.is_none_or(|(p, name, number)| named_port(pod, p, name) == Some(number));
+            let has_port = |pod: &Member| only.is_none_or(|(p, name, number)| pod.port(p, name) == Some(number));
             let members = pods.into_iter().filter(|pod| has_labels(pod) && has_port(pod));
-            members.flat_map(addresses).collect()
+            members.flat_map(|pod| pod.addresses.iter().copied()).collect()
         });
         Peers::Set(name)
     }
@@ -313,7 +320,7 @@ fn selector(selector: &LabelSelector) -> Option<Selector> {
     Selector::from_label_selector(selector).ok()
 }
 
-fn speaks_for(policy: &NetworkPolicy, pod: &Pod, direction: Direction) -> bool {
+fn speaks_for(policy: &NetworkPolicy, pod: &Member, direction: Direction) -> bool {
     let Some(spec) = &policy.spec else { return false };
     let types = spec.policy_types.as_deref().unwrap_or_default();
     let of_direction = match direction {
@@ -321,91 +328,7 @@ fn speaks_for(policy: &NetworkPolicy, pod: &Pod, direction: Direction) -> bool {
         Direction::Egress => types.iter().any(|t| t == "Egress") || (types.is_empty() && spec.egress.is_some()),
     };
     let empty = LabelSelector::default();
-    of_direction
-        && policy.namespace() == pod.namespace()
-        && selector(spec.pod_selector.as_ref().unwrap_or(&empty)).is_some_and(|s| s.matches(pod.labels()))
-}
-
-/// Whether a change of a pod can change what is planned. Most are news of its containers.
-pub(super) fn is_relevant(old: &Pod, new: &Pod) -> bool {
-    let state = |pod: &Pod| {
-        let own = has_own_address(pod).then(|| addresses(pod).collect::<BTreeSet<IpAddr>>());
-        (own, node_of(pod).map(str::to_owned))
-    };
-    old.labels() != new.labels() || state(old) != state(new)
-}
-
-/// A pod with nothing but what plans read. A policy costs each node the memory of every pod of the cluster.
-pub(super) fn light(pod: Pod) -> Pod {
-    let containers = |containers: Vec<Container>| -> Vec<Container> {
-        let with_names = containers.into_iter().filter_map(|container| {
-            let mut ports = container.ports.unwrap_or_default();
-            ports.retain(|port| port.name.is_some());
-            (!ports.is_empty()).then(|| Container {
-                ports: Some(ports),
-                restart_policy: container.restart_policy,
-                ..Container::default()
-            })
-        });
-        with_names.collect()
-    };
-    Pod {
-        metadata: ObjectMeta {
-            annotations: None,
-            owner_references: None,
-            finalizers: None,
-            ..pod.metadata
-        },
-        spec: pod.spec.map(|spec| PodSpec {
-            containers: containers(spec.containers),
-            init_containers: spec.init_containers.map(containers).filter(|some| !some.is_empty()),
-            host_network: spec.host_network,
-            node_name: spec.node_name,
-            ..PodSpec::default()
-        }),
-        status: pod.status.map(|status| PodStatus {
-            phase: status.phase,
-            pod_ip: status.pod_ip,
-            pod_ips: status.pod_ips,
-            ..PodStatus::default()
-        }),
-    }
-}
-
-/// Pods that use the node's address, and those that ended and whose address is another's soon, do not count.
-fn has_own_address(pod: &Pod) -> bool {
-    let host = pod.spec.as_ref().and_then(|s| s.host_network).unwrap_or(false);
-    let ended = pod
-        .status
-        .as_ref()
-        .and_then(|s| s.phase.as_deref())
-        .is_some_and(|p| matches!(p, "Succeeded" | "Failed"));
-    !host && !ended && addresses(pod).next().is_some()
-}
-
-fn node_of(pod: &Pod) -> Option<&str> {
-    pod.spec.as_ref()?.node_name.as_deref()
-}
-
-fn addresses(pod: &Pod) -> impl Iterator<Item = IpAddr> + '_ {
-    let status = pod.status.iter();
-    let ips = status.flat_map(|s| {
-        let more = s.pod_ips.iter().flatten().map(|ip| &ip.ip);
-        s.pod_ip.iter().chain(more)
-    });
-    ips.filter_map(|ip| ip.parse().ok())
-}
-
-fn named_port(pod: &Pod, protocol: Protocol, name: &str) -> Option<u16> {
-    let spec = pod.spec.as_ref()?;
-    let sidecars = spec.init_containers.iter().flatten();
-    let sidecars = sidecars.filter(|container| container.restart_policy.as_deref() == Some("Always"));
-    let ports = spec
-        .containers
-        .iter()
-        .chain(sidecars)
-        .flat_map(|c| c.ports.iter().flatten());
-    let mut named = ports.filter(|p| p.name.as_deref() == Some(name));
-    let port = named.find(|p| Protocol::parse(p.protocol.as_deref()) == Some(protocol))?;
-    u16::try_from(port.container_port).ok()
+    policy.namespace() == pod.namespace()
+        && of_direction
+        && selector(spec.pod_selector.as_ref().unwrap_or(&empty)).is_some_and(|s| s.matches(&pod.labels))
 }

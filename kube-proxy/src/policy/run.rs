@@ -11,12 +11,12 @@ use daemon::Shutdown;
 use daemon::backoff::Backoff;
 use daemon::repeated::Repeated;
 use ipnet::IpNet;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::closed::Closed;
-use super::plan::{is_relevant, light};
-use super::{Around, PolicySet, TABLE, first, plan, reload, update};
+use super::{Around, Member, PolicySet, Reach, TABLE, first, plan, reload, update};
 use crate::cache::{About, Wakes, about};
 use crate::config::{Config, NetworkMode};
 use crate::rules::nft;
@@ -37,9 +37,10 @@ pub async fn run(
     let mut closed = Closed::new(config.state.as_deref());
     closed.load().await;
     let changed = Arc::new(Notify::new());
-    let policies = follow::<NetworkPolicy>(&client, &changed, |old, new| old.spec != new.spec, None, &shutdown);
+    let policies = follow::<NetworkPolicy>(&client, &changed, |old, new| old.spec != new.spec, &shutdown);
     // Every pod of the cluster on every node is a high price: paid only where there is a policy.
-    let mut selected: Option<(Cache<Pod>, Cache<Namespace>)> = None;
+    let mut selected: Option<(Cache<Member>, Cache<Namespace>)> = None;
+    let reach = Arc::new(Mutex::new(Reach::All));
     let mut current: Option<PolicySet> = None;
     let mut loaded = Loaded::new(tables, TABLE, families());
     let mut backoff = Backoff::new(FIRST_RETRY, config.sync_period);
@@ -54,15 +55,12 @@ pub async fn run(
     loop {
         let began = Instant::now();
         if selected.is_none() && !policies.is_empty() {
-            let (pods, namespaces) = (
-                follow(&client, &changed, is_relevant, Some(light), &shutdown),
-                follow(
-                    &client,
-                    &changed,
-                    |old: &Namespace, new| old.labels() != new.labels(),
-                    None,
-                    &shutdown,
-                ),
+            let pods = follow_pods(&client, &changed, &reach, &config.node_name).start(&shutdown);
+            let namespaces = follow(
+                &client,
+                &changed,
+                |old: &Namespace, new| old.labels() != new.labels(),
+                &shutdown,
             );
             let synced = async { tokio::join!(pods.synced(), namespaces.synced()) };
             if shutdown.run_until(synced).await.is_none() {
@@ -71,10 +69,13 @@ pub async fn run(
             selected = Some((pods, namespaces));
         }
         let around = around(&config, &nodes.list());
+        // Until this plan is made, nobody knows which pods it depends on.
+        *reach.lock() = Reach::All;
         let wanted = match &selected {
             Some((pods, namespaces)) => plan(&policies.list(), &pods.list(), &namespaces.list(), &around),
             None => PolicySet::default(),
         };
+        reach.lock().clone_from(&wanted.reach);
         let text = match &current {
             Some(current) => update(current, &wanted, &families()),
             None => reload(&wanted, &families(), &config.network.dns_addresses),
@@ -146,7 +147,6 @@ fn follow<K: Object>(
     client: &Client,
     changed: &Arc<Notify>,
     counts: impl Fn(&K, &K) -> bool + Send + Sync + 'static,
-    keep: Option<fn(K) -> K>,
     shutdown: &Shutdown,
 ) -> Cache<K> {
     let changed = Arc::clone(changed);
@@ -154,10 +154,19 @@ fn follow<K: Object>(
         Event::Updated { old, new } if !counts(old, new) => {}
         _ => changed.notify_one(),
     };
-    let informer = Informer::<K>::new(client, &ListParams::default()).on_event(hear);
-    match keep {
-        Some(keep) => informer.keep(keep),
-        None => informer,
-    }
-    .start(shutdown)
+    Informer::<K>::new(client, &ListParams::default())
+        .on_event(hear)
+        .start(shutdown)
+}
+
+/// Wakes at changes of the pods that the last plan depends on: what happens elsewhere in the cluster costs this node no new plan.
+fn follow_pods(client: &Client, changed: &Arc<Notify>, reach: &Arc<Mutex<Reach>>, node: &str) -> Informer<Member> {
+    let (changed, reach, node) = (changed.clone(), reach.clone(), node.to_owned());
+    Informer::<Member>::digested::<Pod>(client, &ListParams::default()).on_event(move |event| {
+        let is_same = matches!(event, Event::Updated { old, new } if old.is_like(new));
+        let mut versions = event.previous().into_iter().chain([event.object()]);
+        if !is_same && versions.any(|pod| reach.lock().has(pod, &node)) {
+            changed.notify_one();
+        }
+    })
 }

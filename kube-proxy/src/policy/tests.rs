@@ -6,7 +6,6 @@ use api::core::v1::{Namespace, Pod};
 use api::networking::v1::NetworkPolicy;
 use serde_json::{Value, json};
 
-use super::plan::{is_relevant, light};
 use super::*;
 use crate::rules::Family;
 
@@ -27,6 +26,10 @@ fn pods() -> Vec<Arc<Pod>> {
         pod("default", "client", "10.244.2.2", "n2"),
         pod("other", "client", "10.244.2.3", "n2"),
     ]
+}
+
+fn members(pods: &[Arc<Pod>]) -> Vec<Arc<Member>> {
+    pods.iter().map(|pod| Arc::new(Pod::clone(pod).into())).collect()
 }
 
 fn namespaces() -> Vec<Arc<Namespace>> {
@@ -57,14 +60,7 @@ fn around() -> Around {
 }
 
 fn planned(policies: &[Arc<NetworkPolicy>]) -> PolicySet {
-    let planned = plan(policies, &pods(), &namespaces(), &around());
-    let light: Vec<_> = pods().iter().map(|pod| Arc::new(light((**pod).clone()))).collect();
-    assert_eq!(
-        plan(policies, &light, &namespaces(), &around()),
-        planned,
-        "what is kept of pods is enough"
-    );
-    planned
+    plan(policies, &members(&pods()), &namespaces(), &around())
 }
 
 /// What web is allowed in the direction; None if it is not isolated. Sets are written out.
@@ -188,9 +184,9 @@ fn a_port_of_a_sidecar_has_its_name_too() {
     sidecar.restart_policy = Some("Always".into());
     for (container, expected) in [(sidecar, 1), (once, 0)] {
         web.spec.get_or_insert_default().init_containers = Some(vec![container]);
-        all[0] = Arc::new(light(web.clone()));
+        all[0] = Arc::new(web.clone());
         let policy = policy(json!({"ingress": [{"ports": [{"port": "figures"}]}]}));
-        let set = plan(&[policy], &all, &namespaces(), &around());
+        let set = plan(&[policy], &members(&all), &namespaces(), &around());
         assert_eq!(set.chains.values().next().unwrap().1.len(), expected);
     }
 }
@@ -201,7 +197,7 @@ fn news_of_containers_change_no_plan() {
     let changed = |change: fn(&mut Pod)| {
         let mut new = Pod::clone(&old);
         change(&mut new);
-        is_relevant(&old, &new)
+        !Member::from(Pod::clone(&old)).is_like(&new.into())
     };
     assert!(!changed(
         |pod| pod.metadata.annotations = Some([("a".into(), "b".into())].into())
@@ -214,6 +210,31 @@ fn news_of_containers_change_no_plan() {
     ));
     assert!(changed(|pod| pod.metadata.labels = None));
     assert!(changed(|pod| pod.status = None));
+}
+
+#[test]
+fn a_plan_depends_on_the_pods_of_its_node_and_of_the_namespaces_it_looked_at() {
+    let other = json!({"matchLabels": {"kubernetes.io/metadata.name": "other"}});
+    // Whether it depends on: web of this node, the client beside it, the client of the other namespace.
+    for (spec, expected) in [
+        (json!({}), [true, false, false]),
+        (
+            json!({"ingress": [{"from": [{"podSelector": {"matchLabels": {"app": "none"}}}]}]}),
+            [true, true, false],
+        ),
+        (
+            json!({"ingress": [{"from": [{"namespaceSelector": other}]}]}),
+            [true, false, true],
+        ),
+        (
+            json!({"egress": [{"to": [{"podSelector": {}}], "ports": [{"port": "none"}]}]}),
+            [true, true, true],
+        ),
+    ] {
+        let reach = planned(&[policy(spec.clone())]).reach;
+        let found = Vec::from_iter(members(&pods()).iter().map(|pod| reach.has(pod, "n1")));
+        assert_eq!(found, expected, "{spec}");
+    }
 }
 
 #[test]
@@ -263,10 +284,15 @@ fn several_policies_add_up() {
 #[test]
 fn a_pod_that_comes_changes_one_element() {
     let selecting = policy(json!({"ingress": [{"from": [{"podSelector": {"matchLabels": {"app": "client"}}}]}]}));
-    let before = plan(std::slice::from_ref(&selecting), &pods(), &namespaces(), &around());
+    let before = plan(
+        std::slice::from_ref(&selecting),
+        &members(&pods()),
+        &namespaces(),
+        &around(),
+    );
     let mut more = pods();
     more.push(pod("default", "client", "10.244.2.9", "n2"));
-    let after = plan(&[selecting], &more, &namespaces(), &around());
+    let after = plan(&[selecting], &members(&more), &namespaces(), &around());
     let text = update(&before, &after, &Family::ALL);
     let name = before.peers.keys().next().unwrap();
     assert_eq!(

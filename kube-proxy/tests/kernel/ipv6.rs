@@ -157,7 +157,7 @@ fn policies_between_namespaces_hold() {
             json!({"podSelector": {}, "ingress": [{"from": [{"namespaceSelector": {"matchLabels": {"name": from}}}]}]});
         let allow = json!({"metadata": {"namespace": "two", "name": "allow"}, "spec": spec});
         let allow: Arc<NetworkPolicy> = Arc::new(serde_json::from_value(allow).unwrap());
-        let pods = [pod("one", "a", POD_A), pod("two", "b", POD_B)];
+        let pods = [pod("one", "a", POD_A), pod("two", "b", POD_B)].map(|pod| Arc::new(Pod::clone(&pod).into()));
         let wanted = policy::plan(
             &[allow],
             &pods,

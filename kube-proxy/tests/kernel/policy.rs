@@ -49,7 +49,7 @@ impl Net {
     }
 
     fn apply(&mut self, policies: &[Arc<NetworkPolicy>]) {
-        let pods = [pod("a", "10.244.1.2"), pod("b", "10.244.1.3")];
+        let pods = [pod("a", "10.244.1.2"), pod("b", "10.244.1.3")].map(|pod| Arc::new(Pod::clone(&pod).into()));
         let namespace: Namespace = serde_json::from_value(json!({"metadata": {"name": "default"}})).unwrap();
         let around = Around {
             node: "n1".into(),
