@@ -45,12 +45,29 @@ pub struct Decision {
     pub steps: BTreeSet<Step>,
 }
 
+/// The last sign of some nodes, and for how many looks it has not changed.
+type Signs = BTreeMap<String, (Option<String>, u32)>;
+
+/// Notes one more look at these holders, and forgets all others.
+fn count(signs: &mut Signs, holders: &BTreeSet<&String>, leases: &Leases) {
+    signs.retain(|node, _| holders.contains(node));
+    for holder in holders {
+        let sign = leases.signs.get(*holder);
+        match signs.get_mut(*holder) {
+            Some((seen, missed)) if seen.as_ref() == sign => *missed += 1,
+            _ => _ = signs.insert((*holder).clone(), (sign.cloned(), 0)),
+        }
+    }
+}
+
 /// What one node remembers between looks.
 #[derive(Debug)]
 pub struct Contest {
     own: String,
-    /// The last sign of each holder, and for how many beats it has not changed.
-    signs: BTreeMap<String, (Option<String>, u32)>,
+    /// Of each holder, counted in beats.
+    signs: Signs,
+    /// Of the holders that this node would follow, counted in half beats.
+    ahead: Signs,
     /// For how many beats an address could have been taken.
     open: BTreeMap<IpAddr, usize>,
 }
@@ -60,41 +77,46 @@ impl Contest {
     pub fn new(own: &str) -> Self {
         Self {
             own: own.to_owned(),
-            signs: BTreeMap::new(),
+            signs: Signs::new(),
+            ahead: Signs::new(),
             open: BTreeMap::new(),
         }
     }
 
-    /// The holders that have not signed since the last look, where this node is the next in line: it is worth asking whether their machines are there.
-    pub fn suspects<'a>(&self, places: &Places, leases: &'a Leases) -> BTreeSet<&'a String> {
+    /// The holders that have not signed for a beat, where this node is the next in line: it is worth asking whether their machines are there. Call it twice a
+    /// beat while [`Self::is_next`].
+    pub fn suspects<'a>(&mut self, places: &Places, leases: &'a Leases) -> BTreeSet<&'a String> {
         let is_next = |address, holder: &String| {
             let next = places
                 .get(address)
                 .and_then(|places| places.iter().find(|place| place.node != *holder));
             next.is_some_and(|next| next.node == self.own)
         };
-        let is_late = |holder| {
-            self.signs
-                .get(holder)
-                .is_some_and(|(seen, _)| seen.as_ref() == leases.signs.get(holder))
-        };
-        let suspects = leases
+        let ahead = leases
             .holders
             .iter()
-            .filter(|(address, holder)| is_late(*holder) && is_next(*address, holder));
-        suspects.map(|(_, holder)| holder).collect()
+            .filter(|(address, holder)| is_next(*address, holder));
+        let mut ahead: BTreeSet<&String> = ahead.map(|(_, holder)| holder).collect();
+        count(&mut self.ahead, &ahead, leases);
+        ahead.retain(|holder| self.ahead.get(*holder).is_some_and(|(_, looks)| *looks >= 2));
+        ahead
+    }
+
+    /// Whether this node is the next in line for an address.
+    pub fn is_next(&self) -> bool {
+        !self.ahead.is_empty()
     }
 
     /// The machine of a suspect is gone.
     pub fn bury(&mut self, holder: &str) {
-        if let Some((_, missed)) = self.signs.get_mut(holder) {
-            *missed = MISSES;
+        if let Some((sign, _)) = self.ahead.get(holder) {
+            self.signs.insert(holder.to_owned(), (sign.clone(), MISSES));
         }
     }
 
     /// Decides. Call it once a beat.
     pub fn look(&mut self, places: &Places, leases: &Leases) -> Decision {
-        self.count(leases);
+        count(&mut self.signs, &leases.holders.values().collect(), leases);
         let mut decision = Decision::default();
         for (address, holder) in &leases.holders {
             let place = places.get(address).and_then(|places| self.own_place(places));
@@ -128,18 +150,6 @@ impl Contest {
             decision.steps.insert(Step::Rest);
         }
         decision
-    }
-
-    fn count(&mut self, leases: &Leases) {
-        self.signs
-            .retain(|node, _| leases.holders.values().any(|holder| holder == node));
-        for holder in leases.holders.values().collect::<BTreeSet<_>>() {
-            let sign = leases.signs.get(holder);
-            match self.signs.get_mut(holder) {
-                Some((seen, missed)) if seen.as_ref() == sign => *missed += 1,
-                _ => _ = self.signs.insert(holder.clone(), (sign.cloned(), 0)),
-            }
-        }
     }
 
     fn is_silent(&self, holder: &str) -> bool {
@@ -315,12 +325,16 @@ mod tests {
         let places = places("abc", "");
         let [first, next, last] = [0, 1, 2].map(|rank| places[&ADDRESS][rank].node.clone());
         let mut cluster = Cluster::new("abc");
-        let suspects = |cluster: &Cluster, node: &str| cluster.contests[node].suspects(&places, &cluster.leases).len();
+        let suspects = |cluster: &mut Cluster, node: &str| {
+            let contest = cluster.contests.get_mut(node).unwrap();
+            (contest.suspects(&places, &cluster.leases).len(), contest.is_next())
+        };
         cluster.beat("abc", &places);
+        assert_eq!(cluster.beat("abc", &places), Some(first.as_str()));
+        // Its last sign, which only looks between two beats get to see.
         cluster.beat(&first, &places);
-        assert_eq!(suspects(&cluster, &next), 0, "it has signed");
-        assert_eq!(cluster.beat(&"abc".replace(&first, ""), &places), Some(first.as_str()));
-        assert_eq!((suspects(&cluster, &next), suspects(&cluster, &last)), (1, 0));
+        let looks = [(); 3].map(|()| [&next, &last].map(|node| suspects(&mut cluster, node)));
+        assert_eq!(looks, [0, 0, 1].map(|count| [(count, true), (0, false)]));
         cluster.contests.get_mut(&next).unwrap().bury(&first);
         assert_eq!(cluster.beat(&next, &places), Some(next.as_str()));
     }

@@ -76,6 +76,8 @@ pub async fn run(
         settings,
         link: None,
         held: BTreeMap::new(),
+        places: Arc::default(),
+        has_buried: false,
         is_idle: false,
         failed: 0,
         unready: 0,
@@ -93,18 +95,24 @@ pub async fn run(
         ),
         is_disputed: false,
     };
-    let mut beats = tokio::time::interval(BEAT);
-    beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut halves = tokio::time::interval(BEAT / 2);
+    halves.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut is_whole = false;
     loop {
         let link = announcer.link.clone();
         let events = async {
             tokio::select! {
-                _ = beats.tick() => true,
+                _ = halves.tick() => true,
                 () = disputed(link.as_deref()) => false,
             }
         };
         match shutdown.run_until(events).await {
-            Some(true) => announcer.beat().await,
+            Some(true) => {
+                is_whole = !is_whole;
+                if is_whole || announcer.has_lost_holder().await {
+                    announcer.beat().await;
+                }
+            }
             Some(false) => announcer.settle().await,
             None => break,
         }
@@ -133,6 +141,10 @@ struct Announcer {
     link: Option<Arc<Link>>,
     /// The addresses that this node answers for, and for how many beats it has.
     held: BTreeMap<IpAddr, u32>,
+    /// Who may answer for what, as of the last beat.
+    places: Arc<Places>,
+    /// The link was asked a moment ago, and a holder is gone.
+    has_buried: bool,
     /// There are no addresses, and nothing is left of earlier ones: the API need not be asked.
     is_idle: bool,
     /// For how many beats it is not known which addresses this node has.
@@ -151,11 +163,13 @@ type Seen = BTreeMap<String, Lease>;
 
 impl Announcer {
     async fn beat(&mut self) {
-        let places = self.places().await;
+        let places = Arc::new(self.places().await);
+        self.places = places.clone();
         if places.is_empty() && self.is_idle {
             return;
         }
         let done = self.look(&places).await;
+        self.has_buried = false;
         self.failed = if done.is_ok() { 0 } else { self.failed.saturating_add(1) };
         match done {
             Ok(()) => self.trouble.succeeded(),
@@ -186,10 +200,8 @@ impl Announcer {
             }
         };
         let leases = leases(&seen);
-        for suspect in self.contest.suspects(places, &leases) {
-            if self.is_gone(suspect).await == Some(true) {
-                self.contest.bury(suspect);
-            }
+        if !self.has_buried {
+            self.bury_gone(places, &leases).await;
         }
         let decision = self.contest.look(places, &leases);
         let mut held = decision.held;
@@ -217,6 +229,28 @@ impl Announcer {
         }
         self.answer_for(held).await?;
         outcome
+    }
+
+    /// Looks between two beats whether a machine is gone whose addresses this node would take: they move half a second sooner.
+    async fn has_lost_holder(&mut self) -> bool {
+        if self.contest.is_next()
+            && let Ok(Ok(seen)) = timeout(BEAT / 2, self.list()).await
+        {
+            self.has_buried = self.bury_gone(&self.places.clone(), &leases(&seen)).await;
+        }
+        self.has_buried
+    }
+
+    /// Asks the link for holders that are late; whether one is gone.
+    async fn bury_gone(&mut self, places: &Places, leases: &Leases) -> bool {
+        let mut has_buried = false;
+        for suspect in self.contest.suspects(places, leases) {
+            if self.is_gone(suspect).await == Some(true) {
+                self.contest.bury(suspect);
+                has_buried = true;
+            }
+        }
+        has_buried
     }
 
     /// Whether a node's kernel does not answer for its own address, as it does while kube-proxy is busy or starts again. Unknown for one on another link, and over
