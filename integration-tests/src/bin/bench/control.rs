@@ -1,4 +1,4 @@
-//! kube-scheduler and kube-controller-manager as processes beside an API server.
+//! kube-scheduler, kube-controller-manager and kube-proxy as processes beside an API server.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::process::{Child, Command, Stdio};
@@ -40,11 +40,8 @@ impl Daemon {
         let file = |flag: &str, file: &str| format!("--{flag}={}", certificates.own(file).display());
         let mut child = Command::new(program(name))
             .args(flags)
-            .args([
-                "--bind-address=127.0.0.1",
-                "--leader-elect=false",
-                &format!("--secure-port={port}"),
-            ])
+            .args((name != "kube-proxy").then_some("--leader-elect=false"))
+            .args(["--bind-address=127.0.0.1", &format!("--secure-port={port}")])
             .args([
                 file("kubeconfig", &format!("{name}.kubeconfig")),
                 file("tls-cert-file", &format!("{name}.crt")),

@@ -4,6 +4,7 @@
 //! fsynced. CPU is what the kernel counted for the server's process (`/proc/<pid>/stat`): on a machine that others use too it is the figure that
 //! means something, times are not. Names of figures on the command line choose among them.
 
+mod apart;
 mod connection;
 mod control;
 mod daemons;
@@ -47,8 +48,11 @@ fn main() -> ExitCode {
     daemon::files::allow_all();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let outcome = runtime.context("start the runtime").and_then(|runtime| {
-        if let [gateway::INSIDE, figure] = chosen.iter().map(String::as_str).collect::<Vec<_>>()[..] {
-            return gateway::measure(&runtime, figure);
+        if let [apart::INSIDE, figure] = chosen.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+            return match figure {
+                "large-cluster" => runtime.block_on(scale::cluster()),
+                _ => gateway::measure(&runtime, figure),
+            };
         }
         report::heading();
         if wants("apiserver") {
@@ -64,7 +68,7 @@ fn main() -> ExitCode {
             runtime.block_on(scheduling())?;
         }
         if wants("large-cluster") {
-            runtime.block_on(scale::cluster())?;
+            apart::measure("large-cluster")?;
         }
         if wants("large-store") {
             runtime.block_on(scale::store())?;
@@ -76,7 +80,7 @@ fn main() -> ExitCode {
             pods::measure(&runtime)?;
         }
         for figure in gateway::ALL.into_iter().filter(|figure| wants(figure)) {
-            gateway::apart(figure)?;
+            apart::measure(figure)?;
         }
         Ok(())
     });

@@ -60,6 +60,8 @@ pub async fn cluster() -> Result<()> {
     const NODES: usize = 1_000;
     const SETS: usize = 5_000;
     const NAMESPACES: usize = 200;
+    const POLICIES: usize = 1_000;
+    const CHANGES: usize = 100;
     let folder = tempfile::Builder::new().prefix("keelson-bench-").tempdir()?;
     let certificates = Certificates::make(&folder.path().join("pki"))?;
     let credentials = certificates.admin()?;
@@ -142,12 +144,118 @@ pub async fn cluster() -> Result<()> {
             None,
         ));
     }
+    drop(scheduler);
+    let pods = pods(&connection).await?;
+    patch(&server, &connection, pods.len(), 64, |number| {
+        (format!("{}/status", pods[number]), running(number))
+    })
+    .await?;
+    let each = (at_rest(manager.pid()).await? - without) / pods.len() as f64;
+    values.push(Value::new(
+        "manager once they run, with their endpoints, kB/pod",
+        each / 1e3,
+        None,
+    ));
     report::print(&Figure {
         name: "50,000 pods, 5,000 services, 500 definitions",
         method: "ReplicaSets of ten pods with two containers, in 200 namespaces, on 1,000 nodes without kubelets; a pod's memory includes its share of the ReplicaSet".into(),
         values,
     });
+    drop(manager);
+
+    let flags = [
+        "--hostname-override=node-0",
+        "--cni-conf-dir=",
+        "--cluster-cidr=10.0.0.0/8",
+    ];
+    let proxy = start("kube-proxy", &flags).await?;
+    let without = at_rest(proxy.pid()).await?;
+    make(
+        POLICIES,
+        "/apis/networking.k8s.io/v1/namespaces/*/networkpolicies",
+        &|name| {
+            let ingress =
+                json!({"from": [{"podSelector": {"matchLabels": {"app": name}}}], "ports": [{"port": "http"}]});
+            json!({"metadata": {"name": name}, "spec": {"podSelector": {}, "ingress": [ingress]}})
+        },
+    )
+    .await?;
+    let (with, before) = (at_rest(proxy.pid()).await?, process::cpu(proxy.pid())?);
+    for pod in pods.iter().step_by(pods.len() / CHANGES) {
+        patch(&server, &connection, 1, 1, |_| {
+            (pod.clone(), json!({"metadata": {"labels": {"changed": "yes"}}}))
+        })
+        .await?;
+        // Longer than kube-proxy gathers changes.
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+    let each = (process::cpu(proxy.pid())? - before) / u32::try_from(CHANGES)?;
+    report::print(&Figure {
+        name: "kube-proxy of one of these nodes",
+        method: format!(
+            "five policies in each namespace, for all its pods; then {CHANGES} pods all over the cluster get a label, one at a time"
+        ),
+        values: vec![
+            Value::new("without policies, MB", without / 1e6, None),
+            Value::new("with them, MB", with / 1e6, None),
+            Value::new("CPU for a changed pod, ms", millis(each), None),
+        ],
+    });
     Ok(())
+}
+
+/// The paths of all pods.
+async fn pods(connection: &Connection) -> Result<Vec<String>> {
+    let accept = "application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io";
+    let (status, list) = connection.call(Call::get("/api/v1/pods", accept)).await?;
+    ensure!(status.is_success(), "list pods: {status}");
+    let list: Json = serde_json::from_slice(&list)?;
+    let paths = list["items"].as_array().into_iter().flatten().map(|pod| {
+        let [namespace, name] = ["namespace", "name"].map(|field| pod["metadata"][field].as_str());
+        Some(format!("/api/v1/namespaces/{}/pods/{}", namespace?, name?))
+    });
+    paths.collect::<Option<_>>().context("a pod without a name")
+}
+
+async fn patch(
+    server: &Server,
+    connection: &Connection,
+    total: usize,
+    in_flight: usize,
+    make: impl Fn(usize) -> (String, Json) + Sync,
+) -> Result<()> {
+    let plan = Plan {
+        total,
+        in_flight,
+        limit: LIMIT,
+    };
+    let call = |number| {
+        let (path, patch) = make(number);
+        Call {
+            content_type: "application/strategic-merge-patch+json",
+            ..Call::json(Method::PATCH, &path, patch.to_string().into())
+        }
+    };
+    drive(server, connection, plan, call).await.map(drop)
+}
+
+/// What a kubelet says of the `number`th pod.
+fn running(number: usize) -> Json {
+    let (time, ip) = (
+        "2026-01-01T00:00:00Z",
+        format!("10.1.{}.{}", number / 250, number % 250 + 1),
+    );
+    let conditions = ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady"]
+        .map(|kind| json!({"type": kind, "status": "True", "lastTransitionTime": time}));
+    let containers = ["web", "cache"].map(|name| {
+        let image = format!("registry.example.com/shop/{name}");
+        json!({
+            "name": name, "ready": true, "started": true, "restartCount": 0, "state": {"running": {"startedAt": time}},
+            "image": format!("{image}:1.4.2"), "imageID": format!("{image}@sha256:{:064x}", 1), "containerID": format!("containerd://{number:064x}"),
+            "resources": {"requests": {"cpu": "100m", "memory": "64Mi"}, "limits": {"memory": "128Mi"}},
+        })
+    });
+    json!({"status": {"phase": "Running", "startTime": time, "podIP": ip, "podIPs": [{"ip": ip}], "conditions": conditions, "containerStatuses": containers}})
 }
 
 /// 500,000 objects of 4 kB: written, listed, watched, and there again after a crash.

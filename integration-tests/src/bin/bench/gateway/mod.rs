@@ -8,10 +8,9 @@ mod proxies;
 mod traffic;
 
 use std::net::SocketAddr;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use tokio::runtime::Runtime;
 
 use crate::connection::Connection;
@@ -21,8 +20,6 @@ use crate::report::{self, Figure, Value};
 use proxies::{Proxy, find};
 use traffic::{HOST, Load, PAGE, Speaks, User, ask};
 
-/// What the program is told when it starts itself in a network of its own, before the name of a figure.
-pub const INSIDE: &str = "gateway-inside";
 /// The figures.
 pub const ALL: [&str; 3] = ["gateway", "gateway-idle", "gateway-routes"];
 /// Where the service is.
@@ -42,31 +39,6 @@ const ROUTES: usize = 5_000;
 const CERTIFICATES: usize = 1_000;
 /// Changes of a route that are waited for.
 const CHANGES: usize = 20;
-
-/// Starts the program once more for a figure, where it can disturb nobody, and waits for it.
-///
-/// # Errors
-/// When it fails there.
-pub fn apart(figure: &str) -> Result<()> {
-    let script = "ip link set lo up && ip address add 192.0.2.1/32 dev lo && exec \"$0\" \"$@\"";
-    let own = std::env::current_exe()?;
-    let status = Command::new("unshare")
-        .args([
-            "--net",
-            "--map-root-user",
-            "--pid",
-            "--fork",
-            "--kill-child",
-            "--mount-proc",
-        ])
-        .args(["sh", "-ec", script])
-        .args([own.as_os_str(), INSIDE.as_ref(), figure.as_ref()])
-        .status();
-    match status.context("run unshare")?.success() {
-        true => Ok(()),
-        false => anyhow::bail!("the gateway's figures are not complete"),
-    }
-}
 
 /// Prints a figure.
 ///
