@@ -75,6 +75,9 @@ fn fill(object: &mut Value) {
         {
             default(rolling, "maxUnavailable", 1);
             default(rolling, "maxSurge", 0);
+        } else if let Some(rolling) = strategy.get_mut("rollingUpdate") {
+            default(rolling, "maxUnavailable", 0);
+            default(rolling, "maxSurge", 0);
         }
     }
     if let Some(pod) = spec.at_mut("/template/spec") {

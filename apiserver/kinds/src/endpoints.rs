@@ -97,7 +97,15 @@ fn addresses(object: &Value) -> String {
             all.extend(hosts.iter().map(|h| host_port(text(h, "/ip"), number(port, "/port"))));
         }
     }
-    shortened(&all, "<none>")
+    // Addresses that are not ready are not shown, but there are some.
+    shortened(
+        &all,
+        if list(object, "/subsets").is_empty() {
+            "<none>"
+        } else {
+            ""
+        },
+    )
 }
 
 fn host_port(host: &str, port: i64) -> String {
@@ -329,5 +337,9 @@ mod tests {
         let object = json!({"subsets": [{"addresses": [{"ip": "10.0.0.1"}, {"ip": "10.0.0.2"}], "ports": [{"port": 80}, {"port": 443}]}]});
         assert_eq!(addresses(&object), "10.0.0.1:80,10.0.0.2:80,10.0.0.1:443 + 1 more...");
         assert_eq!(addresses(&json!({})), "<none>");
+        assert_eq!(
+            addresses(&json!({"subsets": [{"notReadyAddresses": [{"ip": "10.0.0.1"}]}]})),
+            ""
+        );
     }
 }

@@ -185,11 +185,7 @@ pub static CSI_NODE: SimpleRules = SimpleRules {
 /// Rules of `csidrivers.storage.k8s.io`.
 pub static CSI_DRIVER: SimpleRules = SimpleRules {
     // It has no generation until it changes.
-    prepare_update: |new, old| {
-        if !same(&new["spec"], &old["spec"]) {
-            new["metadata"]["generation"] = json!(meta::generation(old) + 1);
-        }
-    },
+    prepare_update: |new, old| meta::count_generation(new, old, None, &|field| field == "spec"),
     default: |object| {
         let Some(spec) = ensure(object, "spec") else { return };
         for (field, value) in [

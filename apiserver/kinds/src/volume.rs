@@ -108,10 +108,12 @@ pub fn default_phase(object: &mut Value) {
 /// Whoever changes the phase without a word about the time does it now.
 fn date_phase(new: &mut Value, old: &Value) {
     const SINCE: &str = "lastPhaseTransitionTime";
-    if let Some(status) = new.get_mut("status")
-        && text(status, "/phase") != text(old, "/phase")
-        && status.get(SINCE).is_none_or(|since| Some(since) == old.get(SINCE))
-    {
+    let Some(status) = new.get_mut("status") else { return };
+    if text(status, "/phase") == text(old, "/phase") {
+        if let Some(since) = old.get(SINCE) {
+            default(status, SINCE, since.clone());
+        }
+    } else if status.get(SINCE).is_none_or(|since| Some(since) == old.get(SINCE)) {
         set(status, SINCE, meta::time(Timestamp::now()));
     }
 }

@@ -115,6 +115,7 @@ pub fn blur(value: &mut Value) {
                         *value = "<port>".into();
                     }
                     ("cells", Value::Array(_)) => blur_row(value),
+                    ("managedFields", Value::Array(_)) => blur_managers(value),
                     // In any order.
                     ("resourceRules" | "nonResourceRules", Value::Array(rules)) => {
                         let mut rules = rules.clone();
@@ -128,6 +129,20 @@ pub fn blur(value: &mut Value) {
         Value::Array(items) => items.iter_mut().for_each(blur),
         Value::String(text) => *text = blurred(text),
         _ => {}
+    }
+}
+
+/// Managers stand in the order of their times, and upstream notes none of who scales.
+fn blur_managers(managers: &mut Value) {
+    blur(managers);
+    let Some(managers) = managers.as_array_mut() else {
+        return;
+    };
+    managers.sort_by_key(|entry| {
+        ["operation", "manager", "subresource", "apiVersion"].map(|field| entry[field].to_string())
+    });
+    for entry in managers.iter_mut().filter(|entry| entry["subresource"] == "scale") {
+        entry["time"] = "<time>".into();
     }
 }
 

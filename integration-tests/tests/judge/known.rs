@@ -1,7 +1,9 @@
 //! What differs on purpose, and why.
 
+use std::collections::BTreeSet;
+
 use integration_tests::upstream::Call;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::compare::Difference;
 
@@ -14,16 +16,6 @@ const KNOWN: &[(&str, &str, &str)] = &[
         "nobody keeps it, and a dry run does not pretend to",
     ),
     (
-        "/roles",
-        "body.rows[0].object.metadata.managedFields",
-        "an empty list is none",
-    ),
-    (
-        "/leases",
-        "body.rows[0].object.metadata.managedFields",
-        "upstream notes fields that it drops",
-    ),
-    (
         "/horizontalpodautoscalers",
         "body.metadata.annotations",
         "autoscaling/v1 has no annotations in the place of fields",
@@ -32,11 +24,6 @@ const KNOWN: &[(&str, &str, &str)] = &[
         "/horizontalpodautoscalers",
         "body.rows[0].object.metadata.annotations",
         "autoscaling/v1 has no annotations in the place of fields",
-    ),
-    (
-        "/services",
-        "body.metadata.managedFields",
-        "a field that is gone is nobody's",
     ),
     ("=/apis", "body.groups", BETA),
     ("=/apis/", "body.groups", BETA),
@@ -51,39 +38,9 @@ const KNOWN: &[(&str, &str, &str)] = &[
     ("=/api/v1", "body.apiVersion", "every list says its version"),
     ("watch=true&resourceVersion=x", "", "a client's fault is a 400"),
     (
-        "/deployments",
-        "body.metadata.managedFields",
-        "who scales is noted with the time",
-    ),
-    (
-        "/deployments",
-        "body.items[0].metadata.managedFields",
-        "who scales is noted with the time",
-    ),
-    (
-        "/deployments",
-        "body.rows[0].object.metadata.managedFields",
-        "who scales is noted with the time",
-    ),
-    (
-        "/limitranges",
-        "body.rows[0].object.metadata.managedFields",
-        "an empty list is none",
-    ),
-    (
-        "/leases",
-        "body.metadata.managedFields",
-        "upstream notes fields that it drops",
-    ),
-    (
         "/events",
         "body.rows[0].cells[8]",
         "an event that is there has happened once",
-    ),
-    (
-        "/resourceclaim",
-        "body.rows[0].object.metadata.managedFields",
-        "a struct that can be left out is owned itself",
     ),
     (
         "/horizontalpodautoscalers",
@@ -100,7 +57,6 @@ const KNOWN: &[(&str, &str, &str)] = &[
         "body.metadata",
         "an answer has the metadata of its question",
     ),
-    ("/csinodes", "body.metadata.managedFields", "an empty list is none"),
     ("/version", "body.", "another product in another version"),
     (
         "/apis/authorization.k8s.io",
@@ -123,12 +79,6 @@ const KNOWN: &[(&str, &str, &str)] = &[
         "body.rows[0].cells",
         "tokens are in Secrets no more, so nobody counts them",
     ),
-    ("/resourceclaim", "body.spec", "an empty list is none"),
-    (
-        "/resourceclaim",
-        "body.metadata.managedFields",
-        "a struct that can be left out is owned itself",
-    ),
     (
         "/horizontalpodautoscalers",
         "body.metadata.managedFields",
@@ -139,23 +89,66 @@ const KNOWN: &[(&str, &str, &str)] = &[
 const BETA: &str = "mutating admission policies are served, as they were in the first release";
 const COUNTS: &str = "generation counts the changes of every kind that has it";
 
-/// What upstream alone refuses, by the end of the field that it names. The first release took it, and what it means is plain.
-const TAKEN: &[(&str, &str)] = &[
-    ("paramRef.parameterNotFoundAction", "without one it is Deny"),
-    ("].matchLabelExpressions", "an empty term is no duplicate of anything"),
-    ("parameters", "an empty map is none"),
-    ("metadata.generation", "a client does not choose the generation"),
+/// What upstream alone refuses: the end of the field that it names, what else holds of cause and request, and why it is taken. The first release took it.
+const TAKEN: &[(&str, fn(&Value, &str) -> bool, &str)] = &[
+    (
+        "paramRef.parameterNotFoundAction",
+        |cause, _| cause["reason"] == "FieldValueRequired",
+        "without one it is Deny",
+    ),
+    (
+        "].matchLabelExpressions",
+        |cause, _| cause["reason"] == "FieldValueDuplicate",
+        "an empty term is no duplicate of anything",
+    ),
+    (
+        "parameters",
+        |_, sent| !sent.contains(r#""parameters":{""#) && !sent.contains("/parameters/"),
+        "an empty map is none",
+    ),
+    ("spec.metadata.ownerReferences", |_, sent| sent.contains("[]"), EMPTY),
+    ("metadata.generation", |_, _| true, GENERATION),
+    ("metadata", |_, sent| sent.contains(r#""generation":"#), GENERATION),
+    (
+        "spec",
+        |cause, sent| {
+            cause["message"].to_string().contains("for bound claims")
+                && [r#""selector":{}"#, r#"/selector","value":{}"#]
+                    .iter()
+                    .any(|empty| sent.contains(empty))
+        },
+        "a claim's empty selector selects what a missing one does",
+    ),
 ];
+
+const GENERATION: &str = "a client does not choose the generation";
+
+/// Fields that have a manager on one server only: a part of the request's path, the field or one above it, and the reason.
+const MANAGED: &[(&str, &str, &str)] = &[
+    ("/nodes", "configSource", DROPS),
+    ("", "dataSource", DROPS),
+    ("", "dataSourceRef", DROPS),
+    ("/leases", "strategy", DROPS),
+    ("/leases", "preferredHolder", DROPS),
+    ("/services", "internalTrafficPolicy", "a field that is gone is nobody's"),
+    ("roles", "rules", EMPTY),
+    ("/limitranges", "limits", EMPTY),
+    ("/csinodes", "drivers", EMPTY),
+];
+
+const DROPS: &str = "upstream notes fields that it drops";
+const EMPTY: &str = "an empty list is none";
 
 /// Words of what Kubernetes 1.35 has, which ours is like, and 1.34 has not.
 const LATER: &[&str] = &[
-    "maxUnavailable",
     "extendedResourceName",
     "extended resource name",
     "stopSignal",
     "preferredHolder",
     "nodeAllocatableUpdatePeriodSeconds",
     "hostnameOverride",
+    "sharedCounters",
+    "consumesCounters",
     "\"image\":{",
     "].observedGeneration",
 ];
@@ -180,23 +173,97 @@ pub fn is_later(cause: &Value) -> bool {
 
 /// Whether a cause of upstream's refusal is none here.
 pub fn is_taken(call: &Call, cause: &Value) -> bool {
-    let field = cause["field"].as_str().unwrap_or_default();
-    let has_parameters = || {
-        let sent = String::from_utf8_lossy(&call.body);
-        sent.contains(r#""parameters":{""#) || sent.contains("/parameters/")
-    };
-    let sent: Value = serde_json::from_slice(&call.body).unwrap_or_default();
-    if field == "metadata" && sent["metadata"].get("generation").is_some() {
-        return true;
-    }
-    if field == "spec" && call.path.contains("/persistentvolumeclaims/") && sent["spec"]["selector"] == json!({}) {
-        return true;
-    }
-    TAKEN.iter().any(|(end, _)| field.ends_with(end)) && !(field == "parameters" && has_parameters())
+    let (field, sent) = (
+        cause["field"].as_str().unwrap_or_default(),
+        String::from_utf8_lossy(&call.body),
+    );
+    TAKEN
+        .iter()
+        .any(|(end, holds, _)| field.ends_with(end) && holds(cause, &sent))
 }
 
-/// Why this is no fault, if it is none.
-pub fn reason(call: &Call, difference: &Difference) -> Option<&'static str> {
+/// Whether a text about the objects at a path names a field that Kubernetes 1.34 does not have.
+pub fn names_later(path: &str, text: &str) -> bool {
+    LATER.iter().any(|word| text.contains(word)) || path.contains("/statefulsets") && text.contains("maxUnavailable")
+}
+
+/// Notes the fields that a request leaves without content. In a message an empty list is no list, so nobody here manages it.
+pub fn note_hollow(sent: &Value, names: &mut BTreeSet<String>) {
+    fn is_hollow(value: &Value) -> bool {
+        match value {
+            Value::Array(items) => items.is_empty(),
+            Value::Object(fields) => fields.values().all(is_hollow),
+            other => other.is_null(),
+        }
+    }
+    match sent {
+        Value::Array(items) => items.iter().for_each(|item| note_hollow(item, names)),
+        Value::Object(fields) => {
+            if let (true, Some(path)) = (fields.contains_key("op"), sent["path"].as_str()) {
+                // What is removed may be the last of its list.
+                let steps = 1 + usize::from(sent["op"] == "remove");
+                let emptied = path.rsplit('/').take(steps).filter(|_| is_hollow(&sent["value"]));
+                names.extend(emptied.map(str::to_owned));
+            }
+            for (name, value) in fields.iter().filter(|(name, _)| *name != "managedFields") {
+                names.extend(is_hollow(value).then(|| name.clone()));
+                note_hollow(value, names);
+            }
+        }
+        _ => {}
+    }
+}
+
+/// The fields that a part of `managedFields` names, each as the names on the way to it.
+fn managed(way: &[String], part: &Value) -> Vec<Vec<String>> {
+    match part {
+        Value::Array(entries) => entries.iter().flat_map(|entry| managed(way, entry)).collect(),
+        Value::Object(entry) if entry.contains_key("fieldsV1") => managed(way, &entry["fieldsV1"]),
+        Value::Object(fields) if fields.is_empty() => vec![way.to_vec()],
+        Value::Object(fields) => {
+            // A dot is the field above, which is there for what is in it.
+            let below = fields.iter().filter(|(key, _)| *key != "." || fields.len() == 1);
+            let below = below.flat_map(|(key, part)| {
+                let name = key.strip_prefix("f:").map(str::to_owned);
+                managed(&[way, name.as_slice()].concat(), part)
+            });
+            below.collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
+/// Why some fields have a manager on one server only, if each of them has a reason.
+fn unmanaged(call: &Call, difference: &Difference, hollow: &BTreeSet<String>) -> Option<&'static str> {
+    let (_, place) = difference.path.split_once("metadata.managedFields")?;
+    let names = place.split(".f:").skip(1);
+    let way = Vec::from_iter(names.map(|name| {
+        name.split(".k:")
+            .next()
+            .unwrap_or(name)
+            .trim_end_matches('.')
+            .to_owned()
+    }));
+    let [ours, theirs] = [&difference.ours, &difference.theirs].map(|part| BTreeSet::from_iter(managed(&way, part)));
+    let reasons = ours.symmetric_difference(&theirs).map(|field| {
+        let is_named =
+            |(path, name, _): &&(&str, &str, &str)| call.path.contains(path) && field.iter().any(|step| step == name);
+        let is_hollow = theirs.contains(field) && field.last().is_some_and(|name| hollow.contains(name));
+        MANAGED
+            .iter()
+            .find(is_named)
+            .map(|(.., reason)| *reason)
+            .or(is_hollow.then_some(EMPTY))
+    });
+    // Who had nothing to note when the object was made notes nothing later, as upstream where that is so.
+    if place.is_empty() && difference.ours.is_null() {
+        return reasons.flatten().next();
+    }
+    reasons.collect::<Option<Vec<_>>>()?.pop()
+}
+
+/// Why this is no fault, if it is none. `hollow` are the fields that requests about this object have left without content.
+pub fn reason(call: &Call, difference: &Difference, hollow: &BTreeSet<String>) -> Option<&'static str> {
     let is_on = |path: &str| match path.strip_prefix('=') {
         Some(whole) => call.path == whole,
         None => call.path.contains(path),
@@ -211,16 +278,13 @@ pub fn reason(call: &Call, difference: &Difference) -> Option<&'static str> {
     if is_own && WRITTEN_TO.iter().any(|kind| call.path.contains(kind)) {
         return Some("the server writes there by itself");
     }
-    // The field was asked for, and one server does not have it.
     let body = String::from_utf8_lossy(&call.body);
-    let shown = |value: &Value, word: &str| value.to_string().contains(word);
-    let is_later = |word: &&str| {
-        body.contains(*word)
-            || difference.path.contains(*word)
-            || shown(&difference.ours, word)
-            || shown(&difference.theirs, word)
-    };
-    if LATER.iter().any(is_later) {
+    let texts = [
+        &difference.path,
+        &difference.ours.to_string(),
+        &difference.theirs.to_string(),
+    ];
+    if texts.into_iter().any(|text| names_later(&call.path, text)) {
         return Some("Kubernetes 1.35 does so");
     }
     let sent: Value = serde_json::from_slice(&call.body).unwrap_or_default();
@@ -230,14 +294,10 @@ pub fn reason(call: &Call, difference: &Difference) -> Option<&'static str> {
         return Some("a client does not choose the status of what it creates");
     }
     if sent["metadata"].get("generation").is_some() && difference.path.ends_with("metadata.generation") {
-        return Some("a client does not choose the generation");
+        return Some(GENERATION);
     }
-    if ["f:configSource", "f:dataSourceRef"]
-        .iter()
-        .any(|field| difference.path.ends_with(field))
-        && difference.ours.is_null()
-    {
-        return Some("upstream notes fields that it drops");
+    if body.contains(r#""caBundle":"""#) && difference.path.ends_with("metadata.generation") {
+        return Some("no bytes are no change");
     }
     let begins = |value: &Value, start: &str| value.as_str().is_some_and(|text| text.starts_with(start));
     if begins(&difference.ours, "RBAC: allowed by") && begins(&difference.theirs, "RBAC: allowed by") {
@@ -257,14 +317,5 @@ pub fn reason(call: &Call, difference: &Difference) -> Option<&'static str> {
     if difference.path == "body.message" && by_router {
         return Some("the same is said in other words");
     }
-    // An empty list in a message is no list, so nobody owns it.
-    let is_empty = |value: &Value| value.is_null();
-    let has_no_rules = call.path.contains("roles/") && shown(&difference.theirs, r#""f:rules":{}"#);
-    if difference.path.contains("metadata.managedFields")
-        && is_empty(&difference.ours)
-        && (body.contains("[]") || body.contains("{}") || body.contains("remove") || has_no_rules)
-    {
-        return Some("an empty list is none");
-    }
-    None
+    unmanaged(call, difference, hollow)
 }

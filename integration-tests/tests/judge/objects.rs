@@ -6,6 +6,7 @@ use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 
 use crate::compare::Difference;
+use crate::known;
 use crate::pair::{Answers, NAMESPACE, Pair};
 use crate::schema::{Edit, Resource, Schemas, pick};
 
@@ -94,10 +95,13 @@ impl Life {
         let schema = schemas.of(&resource.api_version, &resource.kind);
         let mut edits = |object: &mut Value, most: usize| -> Vec<Edit> {
             let count = dice.random_range(0..=most);
-            let edits = (0..count).map(|_| {
+            let edits = (0..count).filter_map(|_| {
                 let edit = schemas.edit(dice, schema, object);
-                edit.apply(object);
-                edit
+                // One server does not have such a field, so nothing about the request could be compared.
+                let mut alone = json!({});
+                edit.apply(&mut alone);
+                (!known::names_later(&resource.path(NAMESPACE), &alone.to_string())).then(|| edit.apply(object))?;
+                Some(edit)
             });
             edits.collect()
         };
@@ -159,6 +163,15 @@ impl Life {
                 asked(Call::new("POST", &format!("{collection}?fieldManager=judge")).json(&base))?;
             }
             let one = format!("{collection}/{name}");
+            if self.resource.kind == "CustomResourceDefinition" {
+                // Until then its names may change.
+                integration_tests::eventually("a definition is established", || {
+                    let there = pair.ask(&Call::new("GET", &one));
+                    let is_established =
+                        |body: &Value| body["status"]["conditions"].to_string().contains("Established");
+                    !there.are_good() || there.bodies.iter().all(is_established)
+                });
+            }
             let there = pair.ask(&Call::new("GET", &one));
             if !there.are_good() {
                 return Ok(());

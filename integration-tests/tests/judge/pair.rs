@@ -1,6 +1,7 @@
 //! Both API servers, asked the same.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 
 use integration_tests::upstream::{ApiServer, Call, Keys, Rest, Upstream};
 use serde_json::{Value, json};
@@ -16,6 +17,8 @@ pub struct Pair {
     /// Both connections, ours first.
     pub rest: [Rest; 2],
     compared: Cell<usize>,
+    /// What requests have left without content since the last deletion.
+    hollow: RefCell<BTreeSet<String>>,
     _servers: [ApiServer; 2],
 }
 
@@ -63,6 +66,7 @@ impl Pair {
         let pair = Self {
             rest,
             compared: Cell::new(0),
+            hollow: RefCell::default(),
             _servers: servers,
         };
         // There are no controllers that would make them.
@@ -110,7 +114,12 @@ impl Pair {
         {
             differences.clear();
         }
-        differences.retain(|difference| known::reason(calls[0], difference).is_none());
+        let mut hollow = self.hollow.borrow_mut();
+        known::note_hollow(&serde_json::from_slice(&calls[0].body).unwrap_or_default(), &mut hollow);
+        differences.retain(|difference| known::reason(calls[0], difference, &hollow).is_none());
+        if calls[0].method == "DELETE" {
+            hollow.clear();
+        }
         Answers {
             differences,
             bodies: replies.each_ref().map(|reply| reply.json()),

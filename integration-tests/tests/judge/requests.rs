@@ -1,5 +1,7 @@
 //! Requests that people have written down.
 
+use std::collections::BTreeSet;
+
 use integration_tests::upstream::{Call, Rest};
 use serde_json::{Value, json};
 
@@ -63,7 +65,7 @@ pub fn ask(pair: &Pair) -> Vec<String> {
     for (index, path) in WATCHED.iter().enumerate() {
         let [ours, theirs] = [0, 1].map(|server| events(&pair.rest[server], path, &begin[server][index]));
         let mut differences = differences(&ours, &theirs);
-        differences.retain(|difference| known::reason(&Call::new("GET", path), difference).is_none());
+        differences.retain(|difference| known::reason(&Call::new("GET", path), difference, &BTreeSet::new()).is_none());
         if !differences.is_empty() {
             found.push(format!("events of {path}\n{}", told(&differences)));
         }

@@ -44,31 +44,10 @@ pub async fn answer(
         "SelfSubjectAccessReview" => decide(authorizers, user, &asked).await,
         _ => decide(authorizers, &subject(&review), &asked).await,
     };
-    if let Some(why) = passed_over(&review["spec"]["resourceAttributes"]) {
+    if let Some(why) = selectors::ignored(&review["spec"]["resourceAttributes"]) {
         review["status"]["evaluationError"] = why.into();
     }
     Ok(review)
-}
-
-/// What of the question's selectors had no part in the answer.
-fn passed_over(resource: &Value) -> Option<String> {
-    let known: [(&str, fn(&Value) -> String); 2] = [
-        ("fieldSelector", selectors::field_text),
-        ("labelSelector", selectors::label_text),
-    ];
-    let faults = known.into_iter().filter_map(|(name, as_text)| {
-        let all = list(&resource[name], "/requirements");
-        let is_unknown = |one: &&Value| as_text(&json!({"requirements": [one]})).is_empty();
-        let how = match all.iter().filter(is_unknown).count() {
-            0 => return None,
-            count if count == all.len() => "",
-            _ => "partially ",
-        };
-        Some(format!(
-            "spec.resourceAttributes.{name} {how}ignored due to parse error"
-        ))
-    });
-    Some(faults.collect::<Vec<_>>().join("; ")).filter(|text| !text.is_empty())
 }
 
 async fn decide(authorizer: &dyn Authorizer, user: &UserInfo, attributes: &Attributes) -> Value {

@@ -91,6 +91,32 @@ pub fn label_text(selector: &Value) -> String {
     })
 }
 
+/// What of the selectors of an access review has no part in its answer, in upstream's words.
+pub fn ignored(resource: &Value) -> Option<String> {
+    let kinds: [(&str, fn(&Value) -> String, fn(&str) -> bool); 2] = [
+        ("fieldSelector", field_text, |text| {
+            api::fields::Selector::parse(text).is_ok()
+        }),
+        ("labelSelector", label_text, |text| {
+            api::labels::Selector::parse(text).is_ok()
+        }),
+    ];
+    let faults = kinds.into_iter().filter_map(|(name, as_text, is_readable)| {
+        let selector = &resource[name];
+        let all = selector["requirements"].as_array().map_or(&[][..], Vec::as_slice);
+        let is_unknown = |one: &&Value| as_text(&json!({"requirements": [one]})).is_empty();
+        let how = match all.iter().filter(is_unknown).count() {
+            0 if selector["rawSelector"].as_str().is_none_or(is_readable) => return None,
+            count if count == all.len() => "",
+            _ => "partially ",
+        };
+        Some(format!(
+            "spec.resourceAttributes.{name} {how}ignored due to parse error"
+        ))
+    });
+    Some(faults.collect::<Vec<_>>().join("; ")).filter(|text| !text.is_empty())
+}
+
 fn escape(value: &str) -> String {
     value.replace('\\', "\\\\").replace(',', "\\,").replace('=', "\\=")
 }
@@ -112,6 +138,20 @@ fn text(selector: &Value, term: impl Fn(&str, &str, &[&str]) -> Option<String>) 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn what_cannot_be_read_is_named() {
+        let of = |selector: Value| ignored(&json!({"fieldSelector": selector}));
+        let told = |how: &str| {
+            Some(format!(
+                "spec.resourceAttributes.fieldSelector {how}ignored due to parse error"
+            ))
+        };
+        let (known, unknown) = (requirement("a", "In", &["b"]), requirement("a", "Exists", &[]));
+        assert_eq!(of(json!({"rawSelector": "a=b"})), None);
+        assert_eq!(of(json!({"rawSelector": "a/b"})), told(""));
+        assert_eq!(of(json!({"requirements": [known, unknown]})), told("partially "));
+    }
 
     #[test]
     fn there_and_back() {

@@ -152,9 +152,22 @@ fn container(c: &mut Value) {
 
 fn pull_policy(image: &str) -> &'static str {
     match image_tag(image) {
-        Some("latest") => "Always",
+        Some("latest") if is_repository(image) => "Always",
         _ => "IfNotPresent",
     }
+}
+
+/// Whether an image's path is one that a registry could have. Upstream finds no tag in any other.
+fn is_repository(image: &str) -> bool {
+    let name = image.split('@').next().unwrap_or(image);
+    let path = match name.split_once('/') {
+        Some((host, path)) if host.contains(['.', ':']) || host.contains(char::is_uppercase) => path,
+        _ => name,
+    };
+    let is_word = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+    let is_joint = |joint: &str| matches!(joint, "." | "_" | "__") || joint.chars().all(|c| c == '-');
+    let mut parts = path.strip_suffix(":latest").unwrap_or(path).split('/');
+    parts.all(|part| part.starts_with(is_word) && part.ends_with(is_word) && part.split(is_word).all(is_joint))
 }
 
 fn probe(p: &mut Value) {
@@ -290,6 +303,12 @@ mod tests {
             ("busybox:1@sha256:abc", Some("1")),
         ] {
             assert_eq!(image_tag(image), tag, "{image}");
+        }
+        for image in ["web", "Reg.example:5000/a__b/c--d.e:latest", "localhost/web"] {
+            assert_eq!(pull_policy(image), "Always", "{image}");
+        }
+        for image in ["web:1", "", "a..b", "Web", "a/-b", "a b"] {
+            assert_eq!(pull_policy(image), "IfNotPresent", "{image}");
         }
     }
 
