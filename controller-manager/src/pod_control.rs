@@ -58,6 +58,11 @@ impl PodControl {
 
     /// Creates pods, carefully at first. Returns the first error; what came after it was not tried.
     pub async fn create<K: Object>(&self, owner: &K, pods: &[Pod]) -> Option<client::Error> {
+        self.create_counting(owner, pods).await.1
+    }
+
+    /// The same, with the number of those that were made.
+    pub async fn create_counting<K: Object>(&self, owner: &K, pods: &[Pod]) -> (usize, Option<client::Error>) {
         let api = self.client.api::<Pod>();
         let (created, error) = slow_start(pods.len(), |index| api.create(&pods[index])).await;
         for pod in &created {
@@ -71,7 +76,7 @@ impl PodControl {
             let message = told_failure(owner, "create", "creating", pods[created.len()].name(), error);
             self.events.event(owner, EventType::Warning, "FailedCreate", message);
         }
-        error
+        (created.len(), error)
     }
 
     /// Deletes pods at once. Returns the first error.

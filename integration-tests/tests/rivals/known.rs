@@ -1,7 +1,7 @@
 //! Where ours differs on purpose, or by chance.
 
 /// Parts of a difference's line, all of which it has, and why it is so.
-const KNOWN: [(&[&str], &str); 11] = [
+const KNOWN: [(&[&str], &str); 12] = [
     (&["terminatingReplicas"], "upstream has it behind a feature gate"),
     (
         &["endpointslices", ".ports: ours [", "theirs null"],
@@ -27,6 +27,10 @@ const KNOWN: [(&[&str], &str); 11] = [
     (
         &["tells", "Cancelling deletion of Pod"],
         "a pod may come to a node just before its taint goes, or just after",
+    ),
+    (
+        &["daemonsets outliving.status."],
+        "a silent node counts or not, as its taint is written after its pod's condition or before",
     ),
     (&["NoPods"], "a budget may be seen before its first pod"),
     (

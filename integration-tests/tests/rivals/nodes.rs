@@ -60,10 +60,14 @@ pub fn scenarios() -> Vec<Scenario> {
             .then(nodes("silent", 3))
             .then([
                 everywhere("silent", "Deployment", "web", &json!({"replicas": 3})),
-                everywhere("silent", "DaemonSet", "agent", &json!({})),
+                everywhere("silent", "DaemonSet", "outliving", &json!({})),
             ])
             .then([silence("nodes/silent-1", true), ready("nodes/silent-1", "Unknown")])
-            .then([silence("nodes/silent-1", false), ready("nodes/silent-1", "True")]),
+            .then([
+                silence("nodes/silent-1", false),
+                ready("nodes/silent-1", "True"),
+                Await("daemonsets/outliving", json!({"status": {"desiredNumberScheduled": 3, "numberReady": 3}})),
+            ]),
         // Most of a zone is silent, and nobody is moved until most are back.
         Scenario::new("together")
             .then(nodes("together", 5))

@@ -67,6 +67,14 @@ pub struct Plan {
     pub wait: Option<Duration>,
 }
 
+impl Plan {
+    /// So many of the new pods were not made, as under a quota: they are not active.
+    pub fn count_refused(&mut self, refused: usize) {
+        let refused = i32::try_from(refused).unwrap_or(i32::MAX);
+        self.status.active = self.status.active.map(|active| active.saturating_sub(refused));
+    }
+}
+
 /// What the Job needs; `pods` are its pods in any state, `lost` those that were deleted.
 pub fn plan(job: &Job, pods: &[Arc<CachedPod>], lost: &Lost, now: Timestamp) -> Plan {
     let spec = job.spec.clone().unwrap_or_default();
@@ -525,11 +533,13 @@ impl Jobs {
         };
         let now = Timestamp::now();
         let lost = self.losses.lock().note(&job, &pods, now);
-        let plan = plan(&job, &pods, &lost, now);
+        let mut plan = plan(&job, &pods, &lost, now);
         try_join_all(plan.release.iter().map(|pod| release(&self.client, pod))).await?;
         let deleted = self.control.delete(&*job, &plan.delete).await;
         let new: Vec<_> = plan.create.iter().map(|new| new_pod(&job, spec, new)).collect();
-        let failure = self.control.create(&*job, &new).await.or(deleted);
+        let (made, refusal) = self.control.create_counting(&*job, &new).await;
+        plan.count_refused(new.len() - made);
+        let failure = refusal.or(deleted);
         let written = Job {
             status: Some(plan.status),
             ..(*job).clone()

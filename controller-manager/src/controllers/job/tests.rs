@@ -35,6 +35,14 @@ fn conditions(status: &JobStatus) -> Vec<&str> {
 }
 
 #[test]
+fn pods_that_were_refused_are_not_active() {
+    let mut plan = planned(&job(Some(5), 3), &[tracked("p", "Running")]);
+    assert_eq!((plan.create.len(), plan.status.active), (2, Some(3)));
+    plan.count_refused(2);
+    assert_eq!(plan.status.active, Some(1));
+}
+
+#[test]
 fn runs_as_many_at_once_as_it_may_and_needs() {
     let cases = [
         (Some(5), 2, 0, 2),
