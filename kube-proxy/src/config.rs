@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::builder::{OsStringValueParser, TypedValueParser as _};
 use daemon::cli::LogOptions;
 use daemon::config::ConfigError;
 use daemon::tls::TlsFiles;
@@ -57,7 +58,8 @@ pub struct Flags {
     #[arg(long, value_name = "FILE")]
     pub client_ca_file: Option<PathBuf>,
     /// Folder in which the container runtime looks for its network configuration; empty if another program writes it.
-    #[arg(long, value_name = "DIR")]
+    // clap's own reader of paths takes no empty one.
+    #[arg(long, value_name = "DIR", value_parser = OsStringValueParser::new().map(PathBuf::from))]
     pub cni_conf_dir: Option<PathBuf>,
     /// Remove everything that kube-proxy put into the kernel, then exit.
     #[arg(long)]
@@ -467,6 +469,12 @@ mod tests {
         file["clientConnection"]["qqs"] = json!(1);
         let refused = load(&file).unwrap_err().to_string();
         assert!(refused.contains("clientConnection.qqs: unknown key"), "{refused}");
+    }
+
+    #[test]
+    fn a_flag_can_leave_the_network_configuration_to_others() {
+        let config = read(&["--cni-conf-dir="], json!({})).unwrap();
+        assert_eq!(config.network.cni_conf_dir, PathBuf::new());
     }
 
     #[test]
