@@ -16,7 +16,7 @@ use super::{CLUSTER, containerd};
 use crate::configuration::PAUSE_IMAGE;
 use crate::local::Hierarchies;
 use crate::member::Servers;
-use crate::{console, host, runtime};
+use crate::{console, host, pki, runtime};
 
 /// The cgroup that the kubelet makes for pods, or has systemd make.
 const PODS: &str = "kubepods";
@@ -24,6 +24,8 @@ const PODS_SLICE: &str = "kubepods.slice";
 const RUNTIME: &str = "/run/containerd/containerd.sock";
 /// Data of pods, which outlives them and the cluster.
 const VOLUMES: &str = "/var/lib/keelson/volumes";
+/// Is there until all is gone: what a reset that was cut off leaves may look like somebody else's.
+const BEGUN: &str = "/var/lib/keelson/reset";
 /// The daemons that have users of their own.
 const USERS: [&str; 3] = ["kube-apiserver", "kube-scheduler", "kube-controller-manager"];
 
@@ -90,6 +92,8 @@ pub fn reset(arguments: &ResetArguments) -> Result<()> {
     let took_backups = crate::backup::is_daily();
     console::line("stopping the daemons");
     stop()?;
+    // A full disk is no reason to keep what fills it.
+    let _ = pki::write_private(Path::new(BEGUN), b"");
     let mut troubles = Vec::new();
     let mut step = |what: &str, outcome: Result<()>| {
         if let Err(error) = outcome {
@@ -101,13 +105,16 @@ pub fn reset(arguments: &ResetArguments) -> Result<()> {
     for path in own_files(root) {
         step("remove", remove(&path));
     }
+    step("systemd", host::run("systemctl", &["daemon-reload"]).map(drop));
+    step("containerd", restore_runtime(root));
+    step("remove the users", remove_users());
+    if troubles.is_empty() && Path::new(BEGUN).exists() {
+        remove(Path::new(BEGUN))?;
+    }
     for folder in SHARED {
         // One with something in it is somebody's.
         let _ = fs::remove_dir(folder);
     }
-    step("systemd", host::run("systemctl", &["daemon-reload"]).map(drop));
-    step("containerd", restore_runtime(root));
-    step("remove the users", remove_users());
     if fs::read_dir(VOLUMES).is_ok_and(|mut volumes| volumes.next().is_some()) {
         console::line(format_args!("{VOLUMES} holds the data of pods' volumes, and stays"));
     }
@@ -123,7 +130,7 @@ pub fn reset(arguments: &ResetArguments) -> Result<()> {
 
 /// Whether anything here came from this tool. Another Kubernetes has a kubelet and folders of the same names.
 fn has_traces(found: &Found, root: &Path) -> bool {
-    let traces = [CLUSTER, "/etc/sysusers.d/keelson.conf"];
+    let traces = [CLUSTER, BEGUN, "/etc/sysusers.d/keelson.conf"];
     found.machine.is_some()
         || traces
             .iter()

@@ -11,7 +11,7 @@ const PODMAN: &str = r#"{"cniVersion": "0.4.0", "name": "podman", "plugins": [{"
 /// What Docker makes of the filter table.
 const DOCKER: &str = "*filter\n:INPUT ACCEPT [0:0]\n:FORWARD DROP [0:0]\n:OUTPUT ACCEPT [0:0]\n:DOCKER - [0:0]\n:DOCKER-USER - [0:0]\n\
     -A FORWARD -j DOCKER-USER\n-A FORWARD -o docker0 -j DOCKER\n-A FORWARD -i docker0 ! -o docker0 -j ACCEPT\n-A DOCKER-USER -j RETURN\nCOMMIT\n";
-const PODS: &str = r#"---
+pub const PODS: &str = r#"---
 {apiVersion: v1, kind: Pod, metadata: {name: a}, spec: {containers: [{name: c, image: "keelson.dev/pause:1"}]}}
 ---
 {apiVersion: v1, kind: Pod, metadata: {name: b, labels: {app: b}}, spec: {containers: [{name: c, image: "keelson.dev/pause:1", ports: [{containerPort: 80, hostPort: 8081}]}]}}
@@ -21,7 +21,7 @@ const DENY: &str = r#"---
 "#;
 
 /// Whether packets of one pod reach another: where nobody listens, the answer is a refusal, and silence where a firewall drops them.
-fn reaches(machine: &Machine, from: &str, to: &str) -> bool {
+pub fn reaches(machine: &Machine, from: &str, to: &str) -> bool {
     let script = format!(
         "for ns in /run/netns/*; do nsenter --net=$ns ip -4 -o address | grep -q '{from}/' || continue; \
          nsenter --net=$ns timeout 2 bash -c '</dev/tcp/{to}/80'; done"
@@ -30,7 +30,7 @@ fn reaches(machine: &Machine, from: &str, to: &str) -> bool {
     String::from_utf8_lossy(&output.stderr).contains("refused")
 }
 
-fn wait(what: &str, holds: impl FnMut() -> bool) {
+pub fn wait(what: &str, holds: impl FnMut() -> bool) {
     poll(Instant::now() + TIMEOUT, what, holds);
 }
 

@@ -25,7 +25,7 @@ fn wait_for_nodes(machine: &Machine, count: usize) {
 }
 
 /// The commands that `keelson init` printed, without the program: for a node, and for a control plane.
-fn commands(told: &str) -> [String; 2] {
+pub fn commands(told: &str) -> [String; 2] {
     let commands = told
         .lines()
         .filter_map(|line| line.trim().strip_prefix("keelson join "));

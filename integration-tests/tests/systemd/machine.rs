@@ -9,68 +9,108 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
+use tempfile::TempDir;
+
 /// What the machine has beyond the base system. Its folder's name says so: change one with the other.
 const PACKAGES: &str = "systemd,systemd-sysv,dbus,iproute2,nftables,containerd,runc,containernetworking-plugins";
 const FOLDER: &str = "machine-bookworm-1";
+/// The same for a machine that is used for other things too.
+const OTHERS: &str = "docker.io,firewalld,libpam-systemd";
+const CROWDED: &str = "machine-bookworm-crowded-1";
 const BOOT_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub struct Machine {
+/// What a machine is from one boot to the next.
+struct Hardware {
     name: String,
+    /// A script that mounts its disk, where only the machine sees that.
+    mount: String,
+    /// For nspawn.
+    arguments: Vec<String>,
+}
+
+pub struct Machine {
+    hardware: Hardware,
     nspawn: Child,
     /// Process 1 of the machine.
     init: i32,
     cgroups: Vec<PathBuf>,
+    _disk: Option<TempDir>,
 }
 
 impl Machine {
     /// Boots a machine that sees `folders` (of this machine, where in the new one), read-only.
     pub fn boot(label: &str, folders: &[(&Path, &str)]) -> Self {
+        Self::new(label, root(), folders, None)
+    }
+
+    /// The same with Docker and firewalld installed and running.
+    pub fn crowded(label: &str, folders: &[(&Path, &str)]) -> Self {
+        Self::new(
+            label,
+            installed(CROWDED, &format!("{PACKAGES},{OTHERS}")),
+            folders,
+            None,
+        )
+    }
+
+    /// The same with a disk that keeps what is changed, for [`Self::cut_power`].
+    pub fn with_disk(label: &str, folders: &[(&Path, &str)]) -> Self {
+        Self::new(label, root(), folders, Some(tempfile::tempdir().expect("a folder")))
+    }
+
+    fn new(label: &str, system: PathBuf, folders: &[(&Path, &str)], disk: Option<TempDir>) -> Self {
         let name = format!("keelson-{}-{label}", std::process::id());
-        let cgroups = make_cgroups(&name);
-        let mut command = Command::new("sh");
-        // nspawn makes its cgroups below the one it is started in.
-        command.args([
-            "-c",
-            r#"while [ "$1" != -- ]; do echo 0 > "$1/cgroup.procs"; shift; done; shift; exec "$@""#,
-            "sh",
-        ]);
-        command.args(&cgroups).arg("--");
-        command.args([
-            "systemd-nspawn",
-            "--quiet",
-            "--boot",
-            "--register=no",
-            "--keep-unit",
-            "--private-network",
-        ]);
-        command
-            .args([
-                "--volatile=overlay",
-                // For what runc and its containers do.
-                "--system-call-filter=add_key keyctl bpf",
-                "--console=pipe",
-                "--link-journal=no",
-                &format!("--machine={name}"),
-                "-D",
-            ])
-            .arg(root());
-        for (here, there) in folders {
-            command.arg(format!("--bind-ro={}:{there}", here.display()));
+        let folders = folders
+            .iter()
+            .map(|(here, there)| format!("--bind-ro={}:{there}", here.display()));
+        let mut arguments = Vec::from_iter(folders);
+        let mut mount = String::new();
+        match &disk {
+            None => arguments.extend([
+                "--volatile=overlay".to_owned(),
+                format!("--directory={}", system.display()),
+            ]),
+            Some(disk) => {
+                let [changes, work, root] =
+                    ["changes", "work", "root"].map(|name| disk.path().join(name).display().to_string());
+                let layers = format!("lowerdir={},upperdir={changes},workdir={work}", system.display());
+                mount = format!("mkdir -p {changes} {work} {root}; mount -t overlay disk -o {layers} {root}");
+                arguments.push(format!("--directory={root}"));
+            }
         }
-        let nspawn = command
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::inherit())
-            .spawn()
-            .expect("start systemd-nspawn");
+        let hardware = Hardware { name, mount, arguments };
+        let (nspawn, cgroups) = hardware.switch_on();
         let mut machine = Self {
-            name,
+            hardware,
             nspawn,
             init: 0,
             cgroups,
+            _disk: disk,
         };
         machine.wait_for_boot();
         machine
+    }
+
+    /// Ends all processes at once, and boots again. Cables and addresses are gone.
+    pub fn cut_power(&mut self) {
+        self.switch_off();
+        (self.nspawn, self.cgroups) = self.hardware.switch_on();
+        self.init = 0;
+        self.wait_for_boot();
+    }
+
+    fn switch_off(&mut self) {
+        // nspawn ends with its process 1.
+        let victim = if self.init == 0 {
+            self.nspawn.id().to_string()
+        } else {
+            self.init.to_string()
+        };
+        let _ = Command::new("kill").args(["-KILL", &victim]).status();
+        let _ = self.nspawn.wait();
+        let _ = fs::remove_dir_all(format!("/run/systemd/nspawn/propagate/{}", self.hardware.name));
+        let deadline = Instant::now() + Duration::from_secs(10);
+        while self.cgroups.iter().any(|cgroup| !remove_tree(cgroup)) && Instant::now() < deadline {}
     }
 
     fn wait_for_boot(&mut self) {
@@ -152,6 +192,12 @@ impl Machine {
         assert!(child.wait().expect("wait").success(), "write {path}");
     }
 
+    /// Starts a command in the machine.
+    pub fn start(&self, line: &str) -> Child {
+        let mut command = self.command(line.split_whitespace());
+        command.stdout(Stdio::null()).spawn().expect("run nsenter")
+    }
+
     /// Runs a program in the machine, to whatever end.
     pub fn try_run<S: AsRef<OsStr>>(&self, command: impl IntoIterator<Item = S>) -> Output {
         self.command(command).output().expect("run nsenter")
@@ -215,17 +261,40 @@ impl Machine {
 
 impl Drop for Machine {
     fn drop(&mut self) {
-        // nspawn ends with its process 1.
-        let victim = if self.init == 0 {
-            self.nspawn.id().to_string()
-        } else {
-            self.init.to_string()
-        };
-        let _ = Command::new("kill").args(["-KILL", &victim]).status();
-        let _ = self.nspawn.wait();
-        let _ = fs::remove_dir_all(format!("/run/systemd/nspawn/propagate/{}", self.name));
-        let deadline = Instant::now() + Duration::from_secs(10);
-        while self.cgroups.iter().any(|cgroup| !remove_tree(cgroup)) && Instant::now() < deadline {}
+        self.switch_off();
+    }
+}
+
+impl Hardware {
+    fn switch_on(&self) -> (Child, Vec<PathBuf>) {
+        let cgroups = make_cgroups(&self.name);
+        // nspawn makes its cgroups below the one it is started in.
+        let enter = r#"while [ "$1" != -- ]; do echo 0 > "$1/cgroup.procs"; shift; done; shift; exec "$@""#;
+        let nspawn = Command::new("unshare")
+            .args(["--mount", "sh", "-ec", &format!("{}\n{enter}", self.mount), "sh"])
+            .args(&cgroups)
+            .args([
+                "--",
+                "systemd-nspawn",
+                "--quiet",
+                "--boot",
+                "--register=no",
+                "--keep-unit",
+                "--private-network",
+            ])
+            // For what runc and its containers do.
+            .arg("--system-call-filter=add_key keyctl bpf")
+            .args([
+                "--console=pipe",
+                "--link-journal=no",
+                &format!("--machine={}", self.name),
+            ])
+            .args(&self.arguments)
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::inherit())
+            .spawn();
+        (nspawn.expect("start systemd-nspawn"), cgroups)
     }
 }
 
@@ -285,13 +354,17 @@ pub fn cache() -> (PathBuf, fs::File) {
 
 /// The folder of the base system, made now if there is none.
 pub fn root() -> PathBuf {
+    installed(FOLDER, PACKAGES)
+}
+
+fn installed(name: &str, packages: &str) -> PathBuf {
     let (cache, _alone) = cache();
-    let folder = cache.join(FOLDER);
+    let folder = cache.join(name);
     if !folder.exists() {
-        let unfinished = cache.join(format!("{FOLDER}.unfinished"));
+        let unfinished = cache.join(format!("{name}.unfinished"));
         let _ = fs::remove_dir_all(&unfinished);
         let output = Command::new("debootstrap")
-            .args(["--variant=minbase", &format!("--include={PACKAGES}"), "bookworm"])
+            .args(["--variant=minbase", &format!("--include={packages}"), "bookworm"])
             .arg(&unfinished)
             .output()
             .expect("run debootstrap");

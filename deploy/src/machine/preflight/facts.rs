@@ -77,7 +77,11 @@ impl Facts {
         missing_programs.extend(host::cni_plugins().is_none().then_some("containernetworking-plugins"));
         missing_programs.dedup();
         let daemons = || UNITS.iter().map(|(name, _)| *name);
-        let is_running = |unit: &&str| host::run("systemctl", &["is-active", "--quiet", unit]).is_ok();
+        // One that waits for its API server is not active yet, and has its ports.
+        let is_running = |unit: &&str| {
+            let pid = host::run("systemctl", &["show", "--value", "--property=MainPID", unit]);
+            pid.is_ok_and(|pid| !matches!(pid.trim(), "" | "0"))
+        };
         let nftables = host::find_program("nft").and_then(|_| host::run("nft", &["list", "tables"]).err());
         Ok(Self {
             is_root,

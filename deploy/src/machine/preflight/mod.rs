@@ -161,6 +161,8 @@ fn ports(facts: &Facts, control_plane: bool) -> Vec<Finding> {
         )))
     });
     let mut findings: Vec<Finding> = taken.collect();
+    // A daemon may have several ports.
+    findings.dedup();
     let others = facts.listeners.iter().filter(|listener| {
         listener.is_tcp && GATEWAYS_PORTS.contains(&listener.port) && listener.program.as_deref() != Some(GATEWAY)
     });

@@ -1,0 +1,141 @@
+//! The machine goes off in the middle of each command that changes it. Once it has started, the command is typed again, and all is well.
+//!
+//! Where the cut falls follows from `KEELSON_CUTS_SEED`, and from how fast the machine is; `KEELSON_CUTS_ROUNDS` has more of them. What was written and not
+//! synced outlives these cuts.
+
+use std::fs;
+use std::io::Write as _;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use integration_tests::{poll, setting};
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+
+use crate::joining::commands;
+use crate::machine::Machine;
+use crate::{ADDRESS, DAEMONS, copy_kubectl, keelson, kubectl, programs};
+
+const SECOND: &str = "192.0.2.2";
+
+struct Cuts {
+    dice: StdRng,
+    /// The first of the cluster, and one that joins.
+    machines: [Machine; 2],
+}
+
+impl Cuts {
+    fn connect(&self) {
+        Machine::connect([(&self.machines[0], ADDRESS), (&self.machines[1], SECOND)]);
+    }
+
+    /// Types a command, cuts the power within `takes`, and types it again.
+    fn through(&mut self, machine: usize, line: &str, takes: Duration) -> String {
+        let after = takes.mul_f64(self.dice.random());
+        eprintln!("--- {line}, cut off after {after:?}");
+        let mut command = self.machines[machine].start(&format!("/keelson/keelson {line}"));
+        std::thread::sleep(after);
+        self.machines[machine].cut_power();
+        command.wait().expect("it has ended with its machine");
+        // The kernel takes the cable away some time after the machine.
+        poll("the cable to be gone", || {
+            let link = self.machines[1 - machine].try_run(["ip", "link", "show", "host0"]);
+            (!link.status.success()).then_some(()).ok_or("it is there".to_owned())
+        });
+        self.connect();
+        // A person is slower than the daemons, which have just got their network.
+        poll(&format!("{line}, typed again"), || {
+            keelson(&self.machines[machine], line)
+        })
+    }
+
+    /// How long a command takes that nobody disturbs.
+    fn whole(&self, machine: usize, line: &str) -> Duration {
+        let begun = Instant::now();
+        keelson(&self.machines[machine], line).unwrap_or_else(|error| panic!("{line}: {error}"));
+        begun.elapsed()
+    }
+
+    fn all_is_well(&self) {
+        let one = &self.machines[0];
+        poll("a cluster that is well", || {
+            let status = one.try_run(["/keelson/keelson", "status"]);
+            let said = String::from_utf8_lossy(&[status.stdout, status.stderr].concat()).into_owned();
+            status.status.success().then_some(()).ok_or(said)
+        });
+        assert_eq!(kubectl(one, "get secret kept -o jsonpath={.data.a}"), "Yg==");
+    }
+}
+
+/// The programs, small since they are copied time and again, and other ones in `new`.
+fn versions(folder: &Path) {
+    fs::create_dir(folder.join("new")).expect("a folder");
+    for name in DAEMONS.iter().chain(&["keelson"]) {
+        let (old, new) = (folder.join(name), folder.join("new").join(name));
+        let mut strip = std::process::Command::new("strip");
+        assert!(
+            strip
+                .arg(programs().join(name))
+                .arg("-o")
+                .arg(&old)
+                .status()
+                .expect("run strip")
+                .success()
+        );
+        fs::copy(&old, &new).expect("copy a program");
+        let file = fs::OpenOptions::new().append(true).open(new);
+        file.and_then(|mut file| file.write_all(b"new")).expect("mark it");
+    }
+    copy_kubectl(folder);
+}
+
+#[test]
+fn every_command_can_be_typed_again_after_a_power_cut() {
+    let folder = tempfile::tempdir().expect("temporary folder");
+    versions(folder.path());
+    let mut cuts = Cuts {
+        dice: StdRng::seed_from_u64(setting("KEELSON_CUTS_SEED", 1)),
+        machines: ["cut-one", "cut-two"].map(|label| Machine::with_disk(label, &[(folder.path(), "/keelson")])),
+    };
+    cuts.connect();
+    let (init, reset) = (format!("init --name one --address {ADDRESS}"), "reset --yes");
+    let (making, ending) = (cuts.whole(0, &init), cuts.whole(0, reset));
+    for _ in 0..setting("KEELSON_CUTS_ROUNDS", 1) {
+        cuts.through(0, &init, making);
+        kubectl(&cuts.machines[0], "create secret generic kept --from-literal=a=b");
+        cuts.all_is_well();
+        for line in [
+            "pki renew",
+            "pki rotate-ca",
+            "backup --output /root/backup",
+            "restore /root/backup --replace",
+        ] {
+            let takes = cuts.whole(0, line);
+            cuts.through(0, line, takes);
+            cuts.all_is_well();
+        }
+
+        let upgrade = "upgrade /keelson/new";
+        let takes = cuts.whole(0, upgrade);
+        cuts.whole(0, "upgrade --back");
+        cuts.through(0, upgrade, takes);
+        cuts.all_is_well();
+        for daemon in DAEMONS {
+            let program = format!("/proc/{}/exe", cuts.machines[0].property(daemon, "MainPID"));
+            assert_eq!(cuts.machines[0].run(["tail", "--bytes=3", &program]), "new", "{daemon}");
+        }
+
+        let [join, _] = commands(&keelson(&cuts.machines[0], &init).expect("the same cluster"));
+        cuts.through(1, &format!("{join} --name two"), making);
+        cuts.all_is_well();
+        assert!(
+            kubectl(&cuts.machines[0], "wait node/two --for=condition=Ready --timeout=90s").contains("condition met")
+        );
+        for machine in [1, 0] {
+            cuts.through(machine, reset, ending);
+            for left in ["/etc/kubernetes/pki", "/var/lib/kube-apiserver", "/var/lib/kubelet"] {
+                cuts.machines[machine].run(["test", "!", "-e", left]);
+            }
+        }
+    }
+}
