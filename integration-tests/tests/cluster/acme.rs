@@ -11,6 +11,9 @@ use serde_json::{Value, json};
 
 use crate::namespace;
 
+/// The authority makes accounts for its customers only. In base64 for URLs, as authorities show it.
+const CUSTOMER_KEY: &str = "a2VlbHNvbi10ZXN0LWN1c3RvbWVyLWtleS0wMDAwMDA_Pz8-Pj4";
+
 /// A program that ends with the value.
 struct Running(Child);
 
@@ -112,6 +115,7 @@ pub fn certificates(cluster: &Cluster) {
     let text = json!({"pebble": {
         "listenAddress": server, "managementListenAddress": pages,
         "certificate": certificate, "privateKey": key, "httpPort": 80, "tlsPort": 443,
+        "externalAccountBindingRequired": true, "externalAccountMACKeys": {"customer-1": CUSTOMER_KEY},
     }});
     std::fs::write(settings, text.to_string()).expect("write the settings");
     let _authority = Running::start(
@@ -169,6 +173,9 @@ pub fn certificates(cluster: &Cluster) {
              --from-file=ca.crt={certificate}{more}"
         ));
     };
+    kubectl.run(&format!(
+        "-n kube-system create secret generic acme-credentials --from-literal=eab-kid=customer-1 --from-literal=eab-hmac-key={CUSTOMER_KEY}"
+    ));
     map("");
     poll("a page with a certificate of the authority", || {
         ask(
@@ -220,6 +227,6 @@ spec:
     // One account for all of them, and nothing is left of what the authority was shown.
     let answers = kubectl.run("-n kube-system get configmap acme-challenges -o jsonpath={.data}");
     assert!(answers.is_empty() || answers == "{}", "{answers}");
-    kubectl.run("-n kube-system delete configmap acme");
+    kubectl.run("-n kube-system delete configmap/acme secret/acme-credentials");
     kubectl.run(&format!("delete namespace {n} --wait=false"));
 }
