@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::Object;
-use api::core::v1::{PersistentVolumeClaim, Pod, PodCondition};
+use api::core::v1::PersistentVolumeClaim;
 use client::{Binding, Cache, Client, EventRecorder, EventType};
 use daemon::Shutdown;
 use daemon::repeated::Repeated;
@@ -14,7 +14,6 @@ use tokio::time::Instant;
 use crate::device_binding;
 use crate::extender::Consultant;
 use crate::metrics::Metrics;
-use crate::pod::PodInfo;
 use crate::queue::Queued;
 use crate::reserve::Reserved;
 use crate::scheduler::{BindError, Input};
@@ -225,121 +224,4 @@ fn binding(order: &Order) -> Binding {
 /// Whether a write may have taken effect in spite of the error: the store did not tell in time.
 pub fn is_unclear(error: &api::Error) -> bool {
     matches!(error.reason.as_str(), "Timeout" | "ServerTimeout")
-}
-
-/// Why a pod waits.
-#[derive(Debug)]
-pub struct Explanation {
-    /// The pod.
-    pub pod: Arc<PodInfo>,
-    /// For people.
-    pub why: String,
-    /// Whether others make room for it.
-    pub is_promised: bool,
-}
-
-/// Writes into a pod's status why it waits, and records an event. Repeats of the same reason are written once.
-#[derive(Debug)]
-pub struct Explainer {
-    /// Where to write.
-    pub client: Client,
-    /// Tells people.
-    pub events: EventRecorder,
-    /// Whether conditions fail.
-    pub trouble: Repeated,
-}
-
-impl Explainer {
-    /// Writes what it is sent until the channel closes.
-    pub async fn run(self, mut explanations: mpsc::Receiver<Explanation>) {
-        while let Some(explanation) = explanations.recv().await {
-            let (pod, why) = (&explanation.pod, explanation.why.clone());
-            self.events.event(&**pod, EventType::Warning, "FailedScheduling", why);
-            let Some(change) = unscheduled(&explanation, jiff::Timestamp::now()) else {
-                continue;
-            };
-            let patch = client::Patch::Strategic(change);
-            match self
-                .client
-                .api::<Pod>()
-                .patch(pod.namespace(), pod.name(), "status", &patch)
-                .await
-            {
-                Err(error) if !error.is_not_found() && !error.is_conflict() => match self.trouble.is_news(&error) {
-                    true => tracing::warn!(pod = %pod.key, %error, "condition PodScheduled not written"),
-                    false => tracing::debug!(pod = %pod.key, %error, "condition PodScheduled not written"),
-                },
-                _ => self.trouble.succeeded(),
-            }
-        }
-    }
-}
-
-/// The patch that says in a pod's status why it waits, and takes out a node where nobody makes room any more; `None` when it says so already.
-fn unscheduled(explanation: &Explanation, now: jiff::Timestamp) -> Option<serde_json::Value> {
-    let Explanation { pod, why, is_promised } = explanation;
-    let told = pod.wishes.as_ref().map(|wishes| &wishes.told);
-    let mut status = serde_json::Map::new();
-    if !is_promised && told.is_some_and(|told| told.nominated.is_some()) {
-        status.insert("nominatedNodeName".into(), serde_json::Value::Null);
-    }
-    let known = told.and_then(|told| told.condition.as_ref());
-    let says = |field: &Option<String>, value: &str| field.as_deref() == Some(value);
-    let is_known = |c: &PodCondition| c.status == "False" && says(&c.reason, "Unschedulable") && says(&c.message, why);
-    if !known.is_some_and(is_known) {
-        let mut condition = serde_json::json!({
-            "type": "PodScheduled",
-            "status": "False",
-            "reason": "Unschedulable",
-            "message": why,
-            "observedGeneration": pod.generation(),
-        });
-        if known.is_none_or(|condition| condition.status != "False") {
-            condition["lastTransitionTime"] = serde_json::json!(api::meta::Time(now));
-        }
-        status.insert("conditions".into(), serde_json::json!([condition]));
-    }
-    // The uid makes the patch miss a pod that took this one's name.
-    (!status.is_empty()).then(|| serde_json::json!({"metadata": {"uid": pod.uid()}, "status": status}))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::testing::pod;
-
-    #[test]
-    fn a_condition_is_written_once() {
-        let mut pending = pod("p").build();
-        let unscheduled = |pod: &Pod, why: &str, is_promised| {
-            let explanation = Explanation {
-                pod: Arc::new(PodInfo::new(pod)),
-                why: why.into(),
-                is_promised,
-            };
-            unscheduled(&explanation, jiff::Timestamp::UNIX_EPOCH)
-        };
-        let patch = unscheduled(&pending, "0/1", false).unwrap();
-        let condition = &patch["status"]["conditions"][0];
-        assert_eq!(
-            (condition["reason"].as_str(), condition["status"].as_str()),
-            (Some("Unschedulable"), Some("False"))
-        );
-        assert!(condition["lastTransitionTime"].is_string());
-        let condition = serde_json::from_value(condition.clone()).unwrap();
-        pending.status.get_or_insert_default().conditions = Some(vec![condition]);
-        assert_eq!(unscheduled(&pending, "0/1", false), None);
-        let patch = unscheduled(&pending, "0/2", false).unwrap();
-        assert!(
-            patch["status"]["conditions"][0]["lastTransitionTime"].is_null(),
-            "still unschedulable since then"
-        );
-        pending.status.get_or_insert_default().nominated_node_name = Some("n".into());
-        assert_eq!(unscheduled(&pending, "0/1", true), None);
-        assert_eq!(
-            unscheduled(&pending, "0/1", false),
-            Some(serde_json::json!({"metadata": {"uid": "uid-p"}, "status": {"nominatedNodeName": null}})),
-            "nobody makes room there any more"
-        );
-    }
 }

@@ -10,6 +10,7 @@ pub mod counts;
 pub mod cycle;
 mod device_binding;
 pub mod devices;
+mod explainer;
 pub mod extender;
 pub mod framework;
 pub mod hints;
@@ -34,6 +35,7 @@ mod testing;
 mod verdicts;
 mod volume_binding;
 pub mod volumes;
+mod waiting;
 mod work;
 
 pub use fit::resources;

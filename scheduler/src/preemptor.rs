@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use api::Object;
 use api::core::v1::Pod;
 use client::{Client, DeleteParams, EventRecorder, EventType, Patch};
 use daemon::repeated::Repeated;
@@ -12,6 +11,7 @@ use tokio::sync::mpsc;
 use crate::pod::{DISRUPTION_TARGET, PREEMPTION, PodInfo};
 use crate::preemption::Preemption;
 use crate::scheduler::Input;
+use crate::waiting;
 
 /// See the module.
 #[derive(Debug)]
@@ -44,12 +44,10 @@ impl Preemptor {
 
     /// Goes on with the other pods when one cannot be deleted, and answers why that was.
     async fn make_room(&self, pod: &PodInfo, preemption: &Preemption) -> client::Result<()> {
-        let nominated = Patch::Merge(json!({
-            "metadata": {"uid": pod.uid()},
-            "status": {"nominatedNodeName": preemption.node},
-        }));
-        let api = self.client.api::<Pod>();
-        api.patch(pod.namespace(), pod.name(), "status", &nominated).await?;
+        // One that has found room meanwhile needs none.
+        if !waiting::tell(&self.client, pod, &json!({"nominatedNodeName": preemption.node})).await? {
+            return Ok(());
+        }
         let mut outcome = Ok(());
         for victim in &preemption.victims {
             match self.remove(pod, victim).await {

@@ -11,10 +11,11 @@ use daemon::repeated::Repeated;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::bind::{Binder, Explainer, Explanation, Order};
+use crate::bind::{Binder, Order};
 use crate::config::Config;
 use crate::cycle::Placer;
 use crate::device_binding;
+use crate::explainer::{Explainer, Explanation};
 use crate::extender::Consultant;
 use crate::metrics::Metrics;
 use crate::pages::Question;

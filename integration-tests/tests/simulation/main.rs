@@ -5,6 +5,7 @@
 
 mod chance;
 mod kubelet;
+mod overtaking;
 mod people;
 mod proofs;
 mod rules;

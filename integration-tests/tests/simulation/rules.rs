@@ -158,6 +158,13 @@ impl Rules {
             .old
             .as_ref()
             .is_some_and(|old| !text(&old.value, "/spec/nodeName").is_empty());
+        let is_refused = |it: &Value| it["type"] == "PodScheduled" && it["status"] == "False";
+        if !node.is_empty() && items(pod, "/status/conditions").iter().any(is_refused) {
+            self.broken(
+                revision,
+                format!("{} is on {node}, and says that it fits nowhere", change.place.name),
+            );
+        }
         if !node.is_empty() && !was_bound {
             let here = store.all(resource_of::<Pod>()).map(|(_, pod)| &pod.value);
             let used: i64 = here

@@ -326,6 +326,7 @@ impl Store {
         }
         let mut new = pod.value.clone();
         new["spec"]["nodeName"] = node.into();
+        new["status"]["conditions"] = serde_json::json!([{"type": "PodScheduled", "status": "True"}]);
         self.write(place.clone(), new, "bind");
         Ok(())
     }
