@@ -16,6 +16,7 @@ mod world;
 
 use std::collections::VecDeque;
 
+use integration_tests::eventually;
 use integration_tests::upstream::{Keys, Upstream};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -53,6 +54,10 @@ fn play(nodes: &[(&str, &str, Value)], scenarios: Vec<Scenario>, wish: Option<&s
         for (pool, name, fields) in nodes {
             world.node(&format!("{pool}-{name}"), pool, fields);
         }
+    }
+    // Or the first pods go to whichever node is ready first.
+    for world in &worlds {
+        eventually("the nodes take pods", || world.ready_nodes() == nodes.len());
     }
     let (waiting, found) = (Mutex::new(chosen), Mutex::new(Vec::new()));
     std::thread::scope(|scope| {

@@ -273,6 +273,12 @@ impl World {
         assert!(reply.status < 300, "{}", reply.json());
     }
 
+    /// How many nodes have lost the taint that they begin with.
+    pub fn ready_nodes(&self) -> usize {
+        let is_ready = |node: &&Arc<Value>| !node["spec"]["taints"].to_string().contains("not-ready");
+        self.memory.lock().all("nodes").filter(is_ready).count()
+    }
+
     /// What a daemon has logged.
     pub fn logged(&self, daemon: &str) -> String {
         self.server.lock().logged(daemon)

@@ -144,11 +144,13 @@ fn every_daemon_starts_under_systemd_and_restarts() {
 
     eprintln!("--- one that is killed comes back");
     for daemon in DAEMONS {
-        let before = machine.property(daemon, "MainPID");
+        let before = machine.property(daemon, "InvocationID");
         machine.run(["systemctl", "kill", "--signal=KILL", "--kill-whom=main", daemon]);
+        // For a moment the one that was killed is active still.
         poll(Instant::now() + TIMEOUT, daemon, || {
-            machine.property(daemon, "ActiveState") == "active" && machine.property(daemon, "MainPID") != before
+            machine.property(daemon, "InvocationID") != before
         });
+        wait_until_active(&machine, daemon);
     }
 
     eprintln!("--- what the kubelet started outlives its restart");
