@@ -11,7 +11,7 @@ use std::time::Duration;
 use api::coordination::v1::Lease;
 use api::core::v1::{Service, ServicePort, ServiceSpec};
 use api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
-use api::ingress::{CONTROLLER, is_served};
+use api::ingress::{CONTROLLER, is_served, lacks_class};
 use api::meta::{ObjectMeta, OwnerReference};
 use api::{Object, ObjectKey};
 use client::{Cache, Client, Custom, DeleteParams, Event, Informer, ListParams};
@@ -295,6 +295,25 @@ impl Own {
         })
     }
 
+    /// Whether a service is not wanted only because something is missing. A cache proves no such thing, a class may be back in a moment, and the address would
+    /// be lost. Of a Gateway that is gone the garbage collector makes sure.
+    fn is_in_doubt(&self, gateway: &ObjectKey, service: &Service) -> bool {
+        let known = &self.entrances;
+        if gateway.name.is_empty() {
+            let classes = known.ingress_classes.list();
+            return known
+                .ingresses
+                .list()
+                .iter()
+                .any(|ingress| lacks_class(ingress, &classes));
+        }
+        let Some(gateway) = known.gateways.get(gateway) else {
+            return service.controller().is_some();
+        };
+        let class = ObjectKey::new("", gateway.spec.gateway_class_name.clone());
+        gateway.metadata.deletion_timestamp.is_none() && known.classes.get(&class).is_none()
+    }
+
     /// The service that Ingresses need, if there are any.
     fn for_ingresses(&self) -> Option<Wanted> {
         let classes = self.entrances.ingress_classes.list();
@@ -400,9 +419,7 @@ impl Assigner {
         let Some(wanted) = wanted else {
             // Nothing but what was made here has this mark.
             let made = before.filter(|service| service.annotations().contains_key(GATEWAY));
-            // That a cache lacks the Gateway proves nothing, and the address would be lost: the garbage collector asks.
-            let is_known = self.own.entrances.gateways.get(gateway).is_some();
-            if let Some(service) = made.filter(|service| is_known || service.controller().is_none()) {
+            if let Some(service) = made.filter(|service| !self.own.is_in_doubt(gateway, service)) {
                 let params = DeleteParams {
                     uid: service.metadata.uid.clone().unwrap_or_default(),
                     ..DeleteParams::default()

@@ -156,14 +156,7 @@ impl Collector {
         let mut confirmed = HashSet::new();
         for (node, since) in &self.missing {
             let asked = elapsed(*since, now) >= QUARANTINE;
-            if asked
-                && self
-                    .client
-                    .api::<Node>()
-                    .get("", node)
-                    .await
-                    .is_err_and(|error| error.is_not_found())
-            {
+            if asked && matches!(disrupt::node_now(&self.client, node).await, Ok(None)) {
                 confirmed.insert(node.clone());
             }
         }

@@ -180,6 +180,19 @@ pub fn gateway(cluster: &Cluster) {
     ask("http://shop.example.com/x", "301 https://shop.example.com/x");
     let told = cluster.why(&["request", "https://shop.example.com/"]);
     assert!(told.contains("HTTPRoute door/shop"), "{told}");
+
+    // A class that is missing for a while does not cost the address.
+    let service =
+        || k("get service gateway-shop --ignore-not-found -o jsonpath={.metadata.uid}/{.metadata.labels.back}");
+    let before = service();
+    k(r#"patch gateway shop --type=merge -p {"spec":{"gatewayClassName":"missing"}}"#);
+    assert_eq!(service(), before);
+    k(
+        r#"patch gateway shop --type=merge -p {"spec":{"gatewayClassName":"keelson","infrastructure":{"labels":{"back":"yes"}}}}"#,
+    );
+    eventually("the service is looked after again", || service().ends_with("/yes"));
+    assert_eq!(service(), format!("{before}yes"));
+
     kubectl.run(&format!("delete namespace {n} --wait=false"));
     eventually("the address goes with the Gateway", || {
         !kubectl.run("get services -A").contains("gateway-shop")

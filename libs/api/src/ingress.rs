@@ -13,13 +13,21 @@ const IS_DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
 
 /// Whether they serve an Ingress, by its class or as one that names none.
 pub fn is_served(ingress: &Ingress, classes: &[Arc<IngressClass>]) -> bool {
-    let mut ours = classes
-        .iter()
-        .filter(|class| class.spec.as_ref().and_then(|spec| spec.controller.as_deref()) == Some(CONTROLLER));
+    let is_ours =
+        |class: &IngressClass| class.spec.as_ref().and_then(|spec| spec.controller.as_deref()) == Some(CONTROLLER);
+    classes.iter().any(|class| is_ours(class) && is_of(ingress, class))
+}
+
+/// Whether no class says whose an Ingress is.
+pub fn lacks_class(ingress: &Ingress, classes: &[Arc<IngressClass>]) -> bool {
+    !classes.iter().any(|class| is_of(ingress, class))
+}
+
+fn is_of(ingress: &Ingress, class: &IngressClass) -> bool {
     let named = ingress.spec.as_ref().and_then(|spec| spec.ingress_class_name.as_ref());
     match named.or_else(|| ingress.annotations().get(OLD_CLASS)) {
-        Some(name) => ours.any(|class| class.name() == name),
-        None => ours.any(|class| class.annotations().get(IS_DEFAULT).is_some_and(|is| is == "true")),
+        Some(name) => class.name() == name,
+        None => class.annotations().get(IS_DEFAULT).is_some_and(|is| is == "true"),
     }
 }
 
@@ -53,6 +61,7 @@ mod tests {
             (Some("own"), Some("nginx"), true),
         ] {
             assert_eq!(is_served(&ingress(name, old), &classes), expected, "{name:?} {old:?}");
+            assert_eq!(lacks_class(&ingress(name, old), &classes), name == Some("gone"));
         }
         assert!(!is_served(&ingress(None, None), &[class("own", CONTROLLER, "false")]));
     }
