@@ -8,7 +8,7 @@ use access::audit::policy::Level;
 use api::Error;
 use api::codec::Encoding;
 use api::schema::{self, Message};
-use registry::admission::leave_warning;
+use registry::admission::leave_warnings;
 use registry::decode::{self, Expected};
 use registry::patch::{Patch, PatchType};
 use registry::{Access, Registry, Written, scale};
@@ -127,6 +127,7 @@ pub async fn create(
         _ => return Err(Error::no_such_path()),
     };
     let (object, unknown) = body.read(expected, options.field_validation)?;
+    let unknown = leave_warnings(unknown);
     let outcome = match part {
         "eviction" => {
             let evicted = registry.evict_as(access, &object, options.dry_run).await;
@@ -164,11 +165,13 @@ pub async fn update(
 ) -> Result<Outcome, Error> {
     if access.attributes.subresource == "scale" {
         let (wanted, unknown) = body.read(scale::expected()?, options.field_validation)?;
+        let unknown = leave_warnings(unknown);
         let scaled = registry.change_scale(access, |_| Ok(wanted.clone()), options).await;
         return told(scaled.map(Outcome::from), unknown);
     }
     let own = access.kind.api_version();
     let (object, unknown) = body.read(access.kind.expected(&own), options.field_validation)?;
+    let unknown = leave_warnings(unknown);
     let updated = registry.update(access, object, options).await;
     told(updated.map(Outcome::from), unknown)
 }
@@ -229,17 +232,9 @@ fn document(group: &str, api_version: &'static str, kind: &'static str) -> Resul
     })
 }
 
-/// What is strange about the body is told with the outcome, also if that is a refusal.
-fn told(outcome: Result<Outcome, Error>, mut unknown: Vec<String>) -> Result<Outcome, Error> {
-    match outcome {
-        Ok(mut outcome) => {
-            unknown.append(&mut outcome.warnings);
-            outcome.warnings = unknown;
-            Ok(outcome)
-        }
-        Err(error) => {
-            unknown.into_iter().for_each(leave_warning);
-            Err(error)
-        }
-    }
+/// What is strange about the body is told first.
+fn told(outcome: Result<Outcome, Error>, unknown: Vec<String>) -> Result<Outcome, Error> {
+    let mut outcome = outcome?;
+    outcome.warnings.splice(..0, unknown);
+    Ok(outcome)
 }

@@ -140,10 +140,7 @@ impl<'a> AdmissionRequest<'a> {
 
     /// Adds a `Warning` header to the answer, whether the request succeeds or not.
     pub fn warn(&self, text: impl Into<String>) {
-        let text = text.into();
-        if LEFT.try_with(|left| left.lock().push(text.clone())).is_err() {
-            self.warnings.lock().push(text);
-        }
+        self.warnings.lock().extend(leave_warnings([text.into()]));
     }
 
     /// Hands over the warnings that were added, if this is no request over REST.
@@ -186,10 +183,12 @@ tokio::task_local! {
     static LEFT: Mutex<Vec<String>>;
 }
 
-/// Adds a `Warning` header to the answer of the request that runs, also if that fails.
-pub fn leave_warning(text: String) {
-    // Outside of a request over REST nobody would read it.
-    let _ = LEFT.try_with(|left| left.lock().push(text));
+/// Adds `Warning` headers to the answer of the request that runs, also if that fails; people read them in the order in which they are left. Outside of a
+/// request over REST they come back, to be part of the outcome.
+pub fn leave_warnings(texts: impl IntoIterator<Item = String>) -> Vec<String> {
+    let mut texts = Vec::from_iter(texts);
+    let _ = LEFT.try_with(|left| left.lock().append(&mut texts));
+    texts
 }
 
 /// Answers a request, and hands over the warnings that admission gave.

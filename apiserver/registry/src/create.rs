@@ -16,7 +16,7 @@ use terms::strategy::{Extra, WriteContext};
 
 use super::decode::Expected;
 use super::{Access, Kind, Registry, apply, convert};
-use crate::admission::{AdmissionRequest, Operation, Options};
+use crate::admission::{AdmissionRequest, Operation, Options, leave_warnings};
 
 /// How often a generated name that is taken is drawn anew.
 const NAME_ATTEMPTS: usize = 8;
@@ -102,7 +102,7 @@ impl Registry {
         let mut request = access.admission(Operation::Create, None, Options::Write(options));
         request.generate_name = &prefix;
         meta::unborn(&mut object);
-        let mut warnings: Vec<String> = meta::deduplicate_owners(&mut object).into_iter().collect();
+        let mut warnings = leave_warnings(meta::deduplicate_owners(&mut object));
         kind.strategy.default(&mut object);
         // Before anybody else has a say. Components name no manager: their objects cost nothing more, until somebody applies one.
         if !options.applied && !options.manager().is_empty() {
@@ -126,8 +126,8 @@ impl Registry {
         if !faults.is_empty() {
             return Err(Error::invalid(&kind.group_kind(), &access.attributes.name, faults));
         }
+        warnings.extend(leave_warnings(kind.strategy.warnings(&object, None)));
         self.admission.validate(&request, &object).await?;
-        warnings.extend(kind.strategy.warnings(&object, None));
         let entry = self.insert(access, &cx, &request, object, options, now).await?;
         warnings.extend(request.take_warnings());
         let written = Written {

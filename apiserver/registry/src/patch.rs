@@ -4,6 +4,7 @@ use api::{Error, FieldError, GroupKind, codec, go};
 use serde_json::Value;
 use terms::options::{FieldValidation, WriteOptions};
 
+use super::admission::leave_warnings;
 use super::create::Written;
 use super::decode::{self, Expected};
 use super::update::{UpdateRules, check_name};
@@ -190,7 +191,7 @@ impl Registry {
                 )
             };
             let (new, warnings) = patched?;
-            *unknown.lock() = warnings;
+            *unknown.lock() = leave_warnings(warnings);
             check_name(access, &new)?;
             if kind.info.namespaced {
                 super::create::check_namespace(access.namespace(), terms::meta::text(&new, "namespace"))?;

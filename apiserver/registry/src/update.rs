@@ -15,7 +15,7 @@ use terms::strategy::{Extra, WriteContext, restore};
 
 use super::create::{ATTEMPTS, Written, committed, imagined};
 use super::{Access, Registry, apply, convert, decode};
-use crate::admission::{AdmissionRequest, Operation, Options, Reservation};
+use crate::admission::{AdmissionRequest, Operation, Options, Reservation, leave_warnings};
 
 /// Upstream's advice after a lost race.
 const STALE: &str = "the object has been modified; please apply your changes to the latest version and try again";
@@ -217,7 +217,7 @@ impl Registry {
             now: Timestamp::now(),
         };
         meta::carry_over(&mut new, &old);
-        let mut warnings: Vec<String> = meta::deduplicate_owners(&mut new).into_iter().collect();
+        let mut warnings = leave_warnings(meta::deduplicate_owners(&mut new));
         if !rules.trusted
             && let Err(refusal) = self.shape(&attempt, &mut new).await
         {
@@ -225,13 +225,13 @@ impl Registry {
         }
         apply::settle_times(&mut new, &old);
         if !rules.trusted {
-            if let Err(error) = self.admission.validate(&attempt.request, &new).await {
-                return Ok(Step::Denied(error));
-            }
-            warnings.append(&mut attempt.cx.warned.lock());
+            warnings.extend(leave_warnings(attempt.cx.warned.lock().drain(..)));
             // Who reports on an object has no say in what is doubtful about it.
             if access.attributes.subresource != "status" {
-                warnings.extend(kind.strategy.warnings(&new, Some(&old)));
+                warnings.extend(leave_warnings(kind.strategy.warnings(&new, Some(&old))));
+            }
+            if let Err(error) = self.admission.validate(&attempt.request, &new).await {
+                return Ok(Step::Denied(error));
             }
             warnings.extend(attempt.request.take_warnings());
         }

@@ -35,8 +35,10 @@ pub fn shown(reply: &Reply) -> Value {
     }
     let kind = reply.headers.get("content-type").and_then(|value| value.to_str().ok());
     let mut warnings = reply.warnings();
-    // In any order.
-    warnings.sort();
+    // What is said of the kind comes first, then what is strange about the body. Within each part the order is that of Go's maps.
+    let part = |text: &String| (text.contains(" is deprecated in v1."), text.contains(" field \\\""));
+    let parts = warnings.chunk_by_mut(|one, next| part(one) == part(next));
+    parts.for_each(<[String]>::sort);
     let mut warnings = Value::from(warnings);
     blur(&mut warnings);
     json!({"status": reply.status, "type": kind, "warnings": warnings, "body": body})

@@ -44,12 +44,13 @@ fn objects_live_the_same() {
             .or_default();
         *count += 1;
         if *count <= SHOWN {
-            let dissent = life.shrink(&pair, dissent, &name, 60);
+            let (life, dissent) = life.shrink(&pair, dissent, &name, 60);
             eprintln!(
-                "{} {}\n  {}\n{}  again: KEELSON_JUDGE_SEED={seed} KEELSON_JUDGE_LIVES=1 cargo nextest run --workspace -E 'binary(judge) & test(objects_live)'\n",
+                "{} {}\n  {}\n  {}\n{}  again: KEELSON_JUDGE_SEED={seed} KEELSON_JUDGE_LIVES=1 cargo nextest run --workspace -E 'binary(judge) & test(objects_live)'\n",
                 dissent.call.method,
                 dissent.call.path,
                 String::from_utf8_lossy(&dissent.call.body),
+                life.edits(),
                 told(&dissent.differences),
             );
         }

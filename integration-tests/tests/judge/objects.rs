@@ -291,12 +291,29 @@ impl Life {
         found
     }
 
+    /// What is different from the sample, when it is made and afterwards.
+    pub fn edits(&self) -> String {
+        let told = |edits: &[Edit]| {
+            let each = edits
+                .iter()
+                .map(|edit| format!("{}={}", edit.path.join("."), json!(edit.value)));
+            each.collect::<Vec<_>>().join(" ")
+        };
+        format!(
+            "made with [{}], changed by {:?}{} [{}]",
+            told(&self.made),
+            self.way,
+            self.part,
+            told(&self.changed)
+        )
+    }
+
     /// The smallest life that ends with the same dissent; `tries` bounds the search.
-    pub fn shrink(mut self, pair: &Pair, mut dissent: Dissent, name: &str, mut tries: usize) -> Dissent {
+    pub fn shrink(mut self, pair: &Pair, mut dissent: Dissent, name: &str, mut tries: usize) -> (Self, Dissent) {
         'smaller: loop {
             for less in self.smaller() {
                 if tries == 0 {
-                    return dissent;
+                    return (self, dissent);
                 }
                 tries -= 1;
                 if let Some(found) = less
@@ -307,7 +324,7 @@ impl Life {
                     continue 'smaller;
                 }
             }
-            return dissent;
+            return (self, dissent);
         }
     }
 }

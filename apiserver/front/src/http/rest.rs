@@ -11,7 +11,7 @@ use bytes::Bytes;
 use discovery::returns_deleted;
 use http::{HeaderMap, StatusCode, header};
 use hyper::upgrade::OnUpgrade;
-use registry::admission::leave_warning;
+use registry::admission::leave_warnings;
 use registry::decode::{self, Expected};
 use registry::patch::PatchType;
 use registry::{Access, Kind, Registry, Removed, scale};
@@ -112,13 +112,8 @@ pub async fn handle(state: Arc<State>, access: Access, mut request: Request) -> 
     let deprecated = deprecation(&call.access.kind.info).map(str::to_owned);
     let custom = call.access.kind.custom();
     let warning = deprecated.or_else(|| custom.and_then(|custom| custom.version().warning.clone()));
-    match call.run(&state).await {
-        Ok(response) => Ok(with_warnings(response, warning.as_slice())),
-        Err(error) => {
-            warning.into_iter().for_each(leave_warning);
-            Err(error)
-        }
-    }
+    leave_warnings(warning);
+    call.run(&state).await
 }
 
 /// What to tell everyone who still uses a resource.
@@ -317,7 +312,8 @@ impl Call {
             true => StatusCode::CREATED,
             false => StatusCode::OK,
         };
-        Ok(with_warnings(self.answer(&outcome.answer, status)?, &outcome.warnings))
+        leave_warnings(outcome.warnings);
+        self.answer(&outcome.answer, status)
     }
 
     fn encoded(&self) -> Result<Body<'_>, Error> {
@@ -371,7 +367,8 @@ impl Call {
             };
             render::written(self.kind(), &entry, self.format, self.include()?, self.gzip(), status)?
         };
-        Ok(with_warnings(response, &warnings))
+        leave_warnings(warnings);
+        Ok(response)
     }
 
     async fn delete_collection(&self, state: &State) -> Result<Response, Error> {
