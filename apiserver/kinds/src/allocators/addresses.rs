@@ -94,7 +94,9 @@ pub(super) async fn allocate(
 /// Takes the address that a service names.
 async fn claim(store: &dyn Store, service: &Value, ip: IpAddr, all: &[Value], extra: &mut Extra) -> Result<(), Error> {
     let fault = |why: &str| {
-        let detail = format!("failed to allocate IP {ip}: {why}");
+        let mut texts = all.iter().filter_map(Value::as_str);
+        let written = texts.find(|text| ip::parse(text) == Some(ip)).unwrap_or_default();
+        let detail = format!("failed to allocate IP {written}: {why}");
         Err(refuse(
             service,
             FieldError::invalid("spec.clusterIPs", all.to_vec(), detail),

@@ -41,7 +41,7 @@ impl Holdings {
         if has_cluster_ip(spec) && !is_headless(spec) {
             out.ips = list(spec, "/clusterIPs")
                 .iter()
-                .filter_map(|ip| ip.as_str()?.parse().ok())
+                .filter_map(|text| crate::ip::parse(text.as_str()?))
                 .collect();
         }
         if matches!(text(spec, "/type"), "NodePort" | "LoadBalancer") {
