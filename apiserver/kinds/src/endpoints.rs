@@ -39,10 +39,10 @@ pub static ENDPOINT_SLICE: SimpleRules = SimpleRules {
             terms::field::default(port, "name", "");
         }
     },
-    prepare_create: |object| {
-        // It is of an earlier version, which had no zones and nodes.
-        for endpoint in each(object, "endpoints") {
-            terms::strategy::remove(endpoint, "deprecatedTopology");
+    prepare_create: drop_topology,
+    prepare_update: |new, old| {
+        if new["endpoints"] != old["endpoints"] {
+            drop_topology(new);
         }
     },
     validate: validate_slice,
@@ -120,6 +120,13 @@ fn app_protocol(port: &Field<'_>, errors: &mut Errors) {
     let protocol = port.get("appProtocol");
     if protocol.exists() {
         protocol.check(errors, names::qualified_name);
+    }
+}
+
+/// It is of an earlier version, which had no zones and nodes.
+fn drop_topology(slice: &mut Value) {
+    for endpoint in each(slice, "endpoints") {
+        terms::strategy::remove(endpoint, "deprecatedTopology");
     }
 }
 

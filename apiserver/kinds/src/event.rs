@@ -244,16 +244,15 @@ impl<'a> Times<'a> {
                 .unwrap_or_default()
         };
         let first = pick(&["/firstTimestamp", "/eventTime"]);
-        let last = pick(&["/series/lastObservedTime", "/lastTimestamp"]);
+        let last = match event["series"].is_object() {
+            true => text(event, "/series/lastObservedTime"),
+            false => pick(&["/lastTimestamp", "/firstTimestamp", "/eventTime"]),
+        };
         let count = [number(event, "/series/count"), number(event, "/count"), 1]
             .into_iter()
             .find(|n| *n != 0)
             .unwrap_or(1);
-        Times {
-            first,
-            last: if last.is_empty() { first } else { last },
-            count,
-        }
+        Times { first, last, count }
     }
 }
 

@@ -103,6 +103,14 @@ pub static ATTACHMENT: SimpleRules = SimpleRules {
         }
         node.check(errors, names::dns1123_subdomain);
     },
+    validate_create: |root, errors| {
+        let spec = root.get("spec");
+        let source = spec.get("source");
+        let inline = source.get("inlineVolumeSpec");
+        if inline.exists() && !source.get("persistentVolumeName").exists() {
+            super::volume::inline_spec(&inline, errors);
+        }
+    },
     validate_update: |root, old, errors| root.get("spec").immutable(errors, &old["spec"]),
     validate_status: |root, _, errors| attachment_status(&root.get("status"), errors),
     columns: &[

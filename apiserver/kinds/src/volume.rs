@@ -134,13 +134,40 @@ pub fn access_modes(spec: &Field<'_>, errors: &mut Errors) {
 
 fn validate(root: &Field<'_>, errors: &mut Errors) {
     let (metadata, spec) = (root.get("metadata"), root.get("spec"));
+    capacity(&spec.get("capacity"), errors);
     spec_of(&spec, metadata.get("name").str(), errors);
+}
+
+/// A volume of a pod's own, as its attachment has it: only a driver's, and nothing by which claims find one.
+pub fn inline_spec(spec: &Field<'_>, errors: &mut Errors) {
+    const CONTEXT: &str = "be specified in the context of inline volumes";
+    let (claim, affinity) = (spec.get("claimRef"), spec.get("nodeAffinity"));
+    let given = [spec.get("capacity"), spec.get("storageClassName")]
+        .into_iter()
+        .filter(|field| !field.is_empty());
+    for field in given.chain([claim, affinity].into_iter().filter(Field::exists)) {
+        field.forbidden(errors, &format!("may not {CONTEXT}"));
+    }
+    if !spec.get("csi").exists() {
+        spec.get("csi").required(errors, &format!("has to {CONTEXT}"));
+    }
+    let policy = spec.get("persistentVolumeReclaimPolicy");
+    if !matches!(policy.str(), "" | "Retain") {
+        policy.forbidden(errors, "may only be Retain in the context of inline volumes");
+    }
+    let mode = spec.get("volumeMode");
+    if !matches!(mode.str(), "" | "Filesystem") {
+        mode.forbidden(
+            errors,
+            "may not specify volumeMode other than Filesystem in the context of inline volumes",
+        );
+    }
+    spec_of(spec, "", errors);
 }
 
 fn spec_of(spec: &Field<'_>, name: &str, errors: &mut Errors) {
     spec.require(errors, &["accessModes"]);
     access_modes(spec, errors);
-    capacity(&spec.get("capacity"), errors);
     let (policy, affinity) = (spec.get("persistentVolumeReclaimPolicy"), spec.get("nodeAffinity"));
     if !policy.is_empty() {
         policy.one_of(errors, values("PersistentVolumeSpec", "persistentVolumeReclaimPolicy"));

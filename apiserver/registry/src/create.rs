@@ -259,6 +259,8 @@ pub(super) fn put_in_namespace(access: &Access, object: &mut Value) -> Result<()
     if access.kind.info.namespaced {
         check_namespace(wanted, meta::text(object, "namespace"))?;
         meta::of(object).insert("namespace".into(), wanted.as_str().into());
+    } else if let Some(metadata) = object.get_mut("metadata") {
+        terms::strategy::remove(metadata, "namespace");
     }
     Ok(())
 }

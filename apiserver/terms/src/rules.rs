@@ -35,6 +35,8 @@ pub struct SimpleRules {
     pub prepare_update: fn(&mut Value, &Value),
     /// Faults of an object, whenever it is written.
     pub validate: fn(&Field<'_>, &mut Errors),
+    /// Further faults of a new object: what is stored with them has to be able to lose its finalizers.
+    pub validate_create: fn(&Field<'_>, &mut Errors),
     /// Faults of a change against the old object, besides those of `validate`.
     pub validate_update: fn(&Field<'_>, &Value, &mut Errors),
     /// Faults of a change of the status against the old object.
@@ -76,6 +78,7 @@ impl SimpleRules {
         prepare_create: |_| {},
         prepare_update: |_, _| {},
         validate: |_, _| {},
+        validate_create: |_, _| {},
         validate_update: |_, _, _| {},
         validate_status: |_, _, _| {},
         warnings: |_, _| Vec::new(),
@@ -125,7 +128,9 @@ impl Strategy for SimpleRules {
 
     fn validate(&self, _cx: &WriteContext<'_>, object: &Value) -> Vec<FieldError> {
         let mut errors = Errors::new();
-        (self.validate)(&Field::root("", object), &mut errors);
+        let root = Field::root("", object);
+        (self.validate)(&root, &mut errors);
+        (self.validate_create)(&root, &mut errors);
         errors
     }
 
@@ -136,7 +141,8 @@ impl Strategy for SimpleRules {
             (self.validate_status)(&root, old, &mut errors);
             return errors;
         }
-        let mut errors = self.validate(cx, new);
+        let mut errors = Errors::new();
+        (self.validate)(&root, &mut errors);
         (self.validate_update)(&root, old, &mut errors);
         errors
     }

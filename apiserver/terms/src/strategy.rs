@@ -309,7 +309,13 @@ pub fn restore(new: &mut Value, old: &Value, field: &str) {
 
 /// Takes from `old` the fields of the metadata that are named, as `metadata.labels`; `metadata` stands for all that clients set.
 fn keep_metadata(new: &mut Value, old: &Value, paths: &[&str]) {
-    const SET_BY_CLIENTS: &[&str] = &["labels", "annotations", "finalizers", "ownerReferences"];
+    const SET_BY_CLIENTS: &[&str] = &[
+        "labels",
+        "annotations",
+        "finalizers",
+        "ownerReferences",
+        "deletionTimestamp",
+    ];
     let (Some(new), Some(old)) = (new.get_mut("metadata"), old.get("metadata")) else {
         return;
     };

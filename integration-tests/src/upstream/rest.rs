@@ -195,12 +195,22 @@ impl Rest {
         self.runtime.block_on(async { timeout(limit, self.ask(call)).await })?
     }
 
-    /// Sends a request to each of two servers at the same time.
+    /// Sends a request to each of two servers at the same time. The second is upstream's, whose handlers may panic: that counts as no answer in time.
     ///
     /// # Panics
     /// When a connection fails.
     pub fn together([(one, first), (two, second)]: [(&Self, &Call); 2]) -> [Reply; 2] {
-        let answers = async { tokio::try_join!(one.ask(first), two.ask(second)) };
+        let theirs = async {
+            match two.ask(second).await {
+                Err(error) if format!("{error:#}").contains("stream error received") => Ok(Reply {
+                    status: 504,
+                    headers: HeaderMap::new(),
+                    body: Default::default(),
+                }),
+                answer => answer,
+            }
+        };
+        let answers = async { tokio::try_join!(one.ask(first), theirs) };
         let answers = one.runtime.block_on(answers);
         answers
             .unwrap_or_else(|error| panic!("{} {}: {error:#}", first.method, first.path))

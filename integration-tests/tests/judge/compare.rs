@@ -104,6 +104,12 @@ pub fn blur(value: &mut Value) {
             if fields.get("generateName").is_some_and(Value::is_string) {
                 fields.insert("name".into(), "<drawn>".into());
             }
+            // As `managedFields` names that volume.
+            if let Some(key) = fields.keys().find(|key| key.contains("kube-api-access-")).cloned()
+                && let Some(value) = fields.remove(&key)
+            {
+                fields.insert(blurred(&key), value);
+            }
             for (name, value) in fields {
                 match (name.as_str(), &*value) {
                     ("resourceVersion" | "metadata.resourceVersion", Value::String(text))

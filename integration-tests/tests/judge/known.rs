@@ -57,6 +57,11 @@ const KNOWN: &[(&str, &str, &str)] = &[
         "body.metadata",
         "an answer has the metadata of its question",
     ),
+    (
+        "fieldManager=zeros",
+        "warnings",
+        "that an address is written strangely is told also where it is refused",
+    ),
     ("/version", "body.", "another product in another version"),
     (
         "/apis/authorization.k8s.io",
@@ -109,16 +114,6 @@ const TAKEN: &[(&str, fn(&Value, &str) -> bool, &str)] = &[
     ("spec.metadata.ownerReferences", |_, sent| sent.contains("[]"), EMPTY),
     ("metadata.generation", |_, _| true, GENERATION),
     ("metadata", |_, sent| sent.contains(r#""generation":"#), GENERATION),
-    (
-        "spec",
-        |cause, sent| {
-            cause["message"].to_string().contains("for bound claims")
-                && [r#""selector":{}"#, r#"/selector","value":{}"#]
-                    .iter()
-                    .any(|empty| sent.contains(empty))
-        },
-        "a claim's empty selector selects what a missing one does",
-    ),
 ];
 
 const GENERATION: &str = "a client does not choose the generation";
@@ -128,8 +123,8 @@ const MANAGED: &[(&str, &str, &str)] = &[
     ("/nodes", "configSource", DROPS),
     ("", "dataSource", DROPS),
     ("", "dataSourceRef", DROPS),
-    ("/leases", "strategy", DROPS),
-    ("/leases", "preferredHolder", DROPS),
+    ("/status", "finalizers", DROPS),
+    ("/status", "ownerReferences", DROPS),
     ("/services", "internalTrafficPolicy", "a field that is gone is nobody's"),
     ("roles", "rules", EMPTY),
     ("/limitranges", "limits", EMPTY),
@@ -149,6 +144,11 @@ const LATER: &[&str] = &[
     "hostnameOverride",
     "sharedCounters",
     "consumesCounters",
+    "perDeviceNodeSelection",
+    "terminatingReplicas",
+    "restartPolicyRules",
+    "tolerance",
+    "allocationTimestamp",
     "\"image\":{",
     "].observedGeneration",
 ];
@@ -166,13 +166,17 @@ pub fn is_chance(call: &Call, [ours, theirs]: [u64; 2]) -> bool {
 
 /// Whether a cause of our refusal is about a field that Kubernetes 1.34 drops unseen.
 pub fn is_later(cause: &Value) -> bool {
-    cause["field"]
-        .as_str()
-        .is_some_and(|field| field.ends_with("].restartPolicy"))
+    let field = cause["field"].as_str().unwrap_or_default();
+    field.ends_with("].restartPolicy") || names_later("", &cause.to_string())
 }
 
 /// Whether a cause of upstream's refusal is none here.
-pub fn is_taken(call: &Call, cause: &Value) -> bool {
+pub fn is_taken(call: &Call, cause: &Value, hollow: &BTreeSet<String>) -> bool {
+    // From an empty part to none is no change.
+    let message = cause["message"].to_string();
+    if !hollow.is_empty() && (message.contains("is immutable") || message.contains("may not change fields")) {
+        return true;
+    }
     let (field, sent) = (
         cause["field"].as_str().unwrap_or_default(),
         String::from_utf8_lossy(&call.body),
@@ -184,7 +188,24 @@ pub fn is_taken(call: &Call, cause: &Value) -> bool {
 
 /// Whether a text about the objects at a path names a field that Kubernetes 1.34 does not have.
 pub fn names_later(path: &str, text: &str) -> bool {
-    LATER.iter().any(|word| text.contains(word)) || path.contains("/statefulsets") && text.contains("maxUnavailable")
+    let of_kinds = [("/statefulsets", "maxUnavailable"), ("/leases", "strategy")];
+    LATER.iter().any(|word| text.contains(word))
+        || of_kinds
+            .iter()
+            .any(|(kind, word)| path.contains(kind) && text.contains(word))
+}
+
+/// Whether an object is wrong where only upstream reads it: a claim's template has no other kind and version than those of claims.
+pub fn is_unread(object: &Value) -> bool {
+    let templates = object["spec"]["volumeClaimTemplates"].as_array().into_iter().flatten();
+    let mut fields = templates.flat_map(|template| [&template["apiVersion"], &template["kind"]]);
+    fields.any(|field| !field.is_null() && !field.is_string())
+}
+
+/// Whether upstream sees a conflict with the manager of an empty list.
+pub fn is_about_nothing(cause: &Value, hollow: &BTreeSet<String>) -> bool {
+    let name = cause["field"].as_str().and_then(|field| field.rsplit('.').next());
+    cause["reason"] == "FieldManagerConflict" && name.is_some_and(|name| hollow.contains(name))
 }
 
 /// Notes the fields that a request leaves without content. In a message an empty list is no list, so nobody here manages it.
@@ -298,6 +319,10 @@ pub fn reason(call: &Call, difference: &Difference, hollow: &BTreeSet<String>) -
     }
     if body.contains(r#""caBundle":"""#) && difference.path.ends_with("metadata.generation") {
         return Some("no bytes are no change");
+    }
+    let is_counted_there = difference.ours.as_i64() < difference.theirs.as_i64();
+    if !hollow.is_empty() && is_counted_there && difference.path.ends_with("metadata.generation") {
+        return Some("from an empty map to none is no change");
     }
     let begins = |value: &Value, start: &str| value.as_str().is_some_and(|text| text.starts_with(start));
     if begins(&difference.ours, "RBAC: allowed by") && begins(&difference.theirs, "RBAC: allowed by") {

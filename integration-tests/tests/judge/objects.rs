@@ -100,7 +100,10 @@ impl Life {
                 // One server does not have such a field, so nothing about the request could be compared.
                 let mut alone = json!({});
                 edit.apply(&mut alone);
-                (!known::names_later(&resource.path(NAMESPACE), &alone.to_string())).then(|| edit.apply(object))?;
+                let is_later = known::names_later(&resource.path(NAMESPACE), &alone.to_string());
+                let mut edited = object.clone();
+                edit.apply(&mut edited);
+                (!is_later && !known::is_unread(&edited)).then(|| *object = edited)?;
                 Some(edit)
             });
             edits.collect()

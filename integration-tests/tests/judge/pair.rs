@@ -42,9 +42,12 @@ impl Answers {
         ours.0 >= 400 && (ours == theirs || theirs.0 == 500)
     }
 
-    /// Whether one did or counted what the other did not, for a reason that is known.
+    /// Whether one did, counted or took what the other did not, for a reason that is known.
     pub fn are_apart(&self) -> bool {
-        let [ours, theirs] = self.bodies.each_ref().map(|body| &body["metadata"]["generation"]);
+        let [ours, theirs] = self
+            .bodies
+            .each_ref()
+            .map(|body| (&body["metadata"]["generation"], &body["status"]["qosClass"]));
         self.shown[0]["status"] != self.shown[1]["status"] || ours != theirs
     }
 
@@ -104,18 +107,21 @@ impl Pair {
         let shown = replies.each_ref().map(compare::shown);
         let mut differences = compare::differences(&shown[0], &shown[1]);
         let codes = shown.each_ref().map(|shown| shown["status"].as_u64().unwrap_or(0));
-        let refuses_alone = |side: usize, is_known: &dyn Fn(&Value) -> bool| {
+        let mut hollow = self.hollow.borrow_mut();
+        known::note_hollow(&serde_json::from_slice(&calls[0].body).unwrap_or_default(), &mut hollow);
+        let refuses = |side: usize, is_known: &dyn Fn(&Value) -> bool| {
             let causes = shown[side]["body"]["details"]["causes"].as_array();
-            codes[1 - side] < 300 && causes.is_some_and(|causes| causes.iter().all(is_known))
+            causes.is_some_and(|causes| causes.iter().all(is_known))
         };
+        let refuses_alone =
+            |side: usize, is_known: &dyn Fn(&Value) -> bool| codes[1 - side] < 300 && refuses(side, is_known);
         if refuses_alone(0, &known::is_later)
-            || refuses_alone(1, &|cause| known::is_taken(calls[0], cause))
+            || refuses(1, &|cause| known::is_about_nothing(cause, &hollow))
+            || refuses_alone(1, &|cause| known::is_taken(calls[0], cause, &hollow))
             || known::is_chance(calls[0], codes)
         {
             differences.clear();
         }
-        let mut hollow = self.hollow.borrow_mut();
-        known::note_hollow(&serde_json::from_slice(&calls[0].body).unwrap_or_default(), &mut hollow);
         differences.retain(|difference| known::reason(calls[0], difference, &hollow).is_none());
         if calls[0].method == "DELETE" {
             hollow.clear();

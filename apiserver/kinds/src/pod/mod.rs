@@ -64,10 +64,10 @@ impl Strategy for Pod {
     fn prepare_update(&self, cx: &WriteContext<'_>, new: &mut Value, old: &Value) {
         match cx.subresource {
             "status" => {
-                let owners = old.at("/metadata/ownerReferences").cloned();
                 keep_all_but_status(new, old);
-                if let (Some(owners), Some(meta)) = (owners, new.get_mut("metadata")) {
-                    set(meta, "ownerReferences", owners);
+                if let Some(metadata) = new.get_mut("metadata") {
+                    restore(metadata, &old["metadata"], "ownerReferences");
+                    restore(metadata, &old["metadata"], "deletionTimestamp");
                 }
                 if text(new, "/status/qosClass").is_empty()
                     && let Some(status) = ensure(new, "status")
