@@ -51,7 +51,9 @@ pub fn run(arguments: &Arguments) -> Result<()> {
                 let known = servers.members().await?;
                 let gone = choose(&known, name)?;
                 if servers.ask(&gone.address).await.is_ok_and(|reply| reply.node_id == gone.node_id) {
-                    bail!("{name} still runs; there, `systemctl disable --now kube-apiserver` first");
+                    let states = servers.states().await?;
+                    let running = states.iter().filter(|(_, state)| state.is_ok()).count();
+                    bail!("{name} still runs; {}", way_out(running, states.len()));
                 }
                 servers.remove(gone.node_id).await?;
                 console::line(format_args!(
@@ -61,6 +63,14 @@ pub fn run(arguments: &Arguments) -> Result<()> {
             }
         }
     })
+}
+
+/// How a member goes that still runs. Stopping it must leave a majority, or nobody can take it out.
+fn way_out(running: usize, members: usize) -> &'static str {
+    match running.saturating_sub(1) > members / 2 {
+        true => "there, `systemctl disable --now kube-apiserver` first",
+        false => "do not stop it, the others need its vote: `keelson reset` there has it leave in order",
+    }
 }
 
 /// The member that `name` stands for.
@@ -100,6 +110,17 @@ mod tests {
             voters: members.iter().map(|(id, ..)| *id).take(2).collect(),
             leader: 1,
             ..pb::MembersReply::default()
+        }
+    }
+
+    #[test]
+    fn nobody_is_told_to_stop_what_the_majority_needs() {
+        for (running, members, may_stop) in [(2, 2, false), (3, 3, true), (2, 3, false), (4, 5, true), (3, 4, false)] {
+            assert_eq!(
+                way_out(running, members).contains("disable"),
+                may_stop,
+                "{running} of {members}"
+            );
         }
     }
 
