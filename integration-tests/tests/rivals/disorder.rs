@@ -7,7 +7,7 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 
-use crate::scenario::Action::{Delete, Evict, Force, Gone, Make, Restart};
+use crate::scenario::Action::{Change, Delete, Evict, Force, Gone, Make, Restart};
 use crate::scenario::{Action, Scenario};
 use crate::workloads::{condition, image, spec, workload};
 
@@ -121,6 +121,13 @@ pub fn drawn(seed: u64) -> Scenario {
                     let way = ["Background", "Foreground", "Orphan"].choose(&mut dice);
                     actions.push(Delete(path, way.expect("a way")));
                     actions.push(Gone(path));
+                    if kind == "DaemonSet" && way == Some(&"Orphan") {
+                        // By this count upstream takes another set's pods for up to date, whatever their image.
+                        actions.push(Change(
+                            pods,
+                            json!({"metadata": {"labels": {"pod-template-generation": null}}}),
+                        ));
+                    }
                     there[which] = false;
                 }
             }

@@ -1,7 +1,7 @@
 //! Where ours differs on purpose, or by chance.
 
 /// Parts of a difference's line, all of which it has, and why it is so.
-const KNOWN: [(&[&str], &str); 12] = [
+const KNOWN: [(&[&str], &str); 13] = [
     (&["terminatingReplicas"], "upstream has it behind a feature gate"),
     (
         &["endpointslices", ".ports: ours [", "theirs null"],
@@ -31,6 +31,10 @@ const KNOWN: [(&[&str], &str); 12] = [
     (
         &["daemonsets outliving.status."],
         "a silent node counts or not, as its taint is written after its pod's condition or before",
+    ),
+    (
+        &["ours has [], theirs [dark-# Pending deleted"],
+        "of nodes that fall silent together, upstream may empty one onto another that it has yet to find silent",
     ),
     (&["NoPods"], "a budget may be seen before its first pod"),
     (

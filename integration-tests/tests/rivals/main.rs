@@ -70,6 +70,10 @@ fn play(nodes: &[(&str, &str, Value)], scenarios: Vec<Scenario>, wish: Option<&s
                     let begun = std::time::Instant::now();
                     let differences = scenario.lead(worlds.each_ref());
                     eprintln!("{}: {:?}\n{}", scenario.name, begun.elapsed(), differences.join("\n"));
+                    if !differences.is_empty() {
+                        let steps = scenario.steps.iter().enumerate();
+                        steps.for_each(|(number, step)| eprintln!("  step {number}: {step:?}"));
+                    }
                     found.lock().extend(differences);
                 }
             });
