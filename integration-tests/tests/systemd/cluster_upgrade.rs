@@ -28,13 +28,13 @@ fn fetch_ssh(folder: &Path) {
     host(fetch.arg(format!("--option=Dir::Cache::archives={}", folder.display())));
 }
 
-#[test]
-fn one_command_reaches_every_machine() {
+/// Two machines at these addresses that are no cluster yet. They have old and new programs, and the first may come to the second over ssh.
+pub fn two_machines([first, second]: [(&str, &str); 2]) -> (Versions, Machine, Machine) {
     let versions = Versions::of_programs(&["old", "new"]);
     fetch_ssh(&versions.folder.path().join("ssh"));
     let boot = |label| Machine::boot(label, &[(versions.folder.path(), "/keelson")]);
-    let (one, two) = (boot("up1"), boot("up2"));
-    Machine::connect([(&one, ADDRESS), (&two, SECOND)]);
+    let (one, two) = (boot(first.0), boot(second.0));
+    Machine::connect([(&one, first.1), (&two, second.1)]);
     for machine in [&one, &two] {
         machine.run(["sh", "-c", SERVER]);
     }
@@ -44,7 +44,12 @@ fn one_command_reaches_every_machine() {
         "/root/.ssh/authorized_keys",
         one.run(["cat", "/root/.ssh/id_ed25519.pub"]).as_bytes(),
     );
+    (versions, one, two)
+}
 
+#[test]
+fn one_command_reaches_every_machine() {
+    let (_versions, one, two) = two_machines([("up1", ADDRESS), ("up2", SECOND)]);
     let old = "/keelson/old-programs/keelson";
     one.run([old, "init", "--name", "one", "--address", ADDRESS]);
     one.run([
