@@ -1,4 +1,4 @@
-//! A node on a machine as people have them: Debian's kernel, cgroup v2, and a systemd that makes the cgroups.
+//! A node on a machine as people have them: Debian's kernel, swap, cgroup v2, and a systemd that makes the cgroups.
 
 use std::fs;
 use std::process::Command;
@@ -44,7 +44,7 @@ slice=kubepods-burstable-pod$(echo "$uid" | tr - _).slice
 cd /sys/fs/cgroup/kubepods.slice/kubepods-burstable.slice/$slice
 container=$(kubectl get pod web -o 'jsonpath={.status.containerStatuses[0].containerID}')
 scope=cri-containerd-${container#containerd://}.scope
-cat $scope/memory.oom.group
+cat $scope/memory.oom.group $scope/memory.swap.max
 systemctl daemon-reload
 cat memory.max cpu.max $scope/memory.max $scope/cpu.max
 systemctl show --value --property=MemoryMax $slice
@@ -66,7 +66,10 @@ fn a_node_on_cgroup_v2_has_systemd_hold_pods_to_their_limits() {
         .arg(image));
     let mut machine = VirtualMachine::boot(folder.path());
 
-    eprintln!("--- the machine becomes a cluster");
+    eprintln!("--- the machine has swap, and becomes a cluster");
+    machine.run(
+        "fallocate -l 1G /swap && chmod 600 /swap && mkswap /swap && echo '/swap none swap sw 0 0' >> /etc/fstab && swapon -a && grep /swap /proc/swaps",
+    );
     // On processors like these a lease runs out before it can be renewed.
     machine.run(
         "mkdir -p /etc/kubernetes
@@ -92,7 +95,7 @@ fn a_node_on_cgroup_v2_has_systemd_hold_pods_to_their_limits() {
     machine.until("a pod", started);
     let limits = machine.run(LIMITS);
     let memory = (64 << 20).to_string();
-    let expected = ["1", &memory, "50000 100000", &memory, "50000 100000", &memory];
+    let expected = ["1", "0", &memory, "50000 100000", &memory, "50000 100000", &memory];
     assert_eq!(limits.lines().collect::<Vec<_>>(), expected);
     machine.until("what the pod uses", "kubectl top pod web --no-headers | grep Mi");
 
@@ -102,6 +105,8 @@ fn a_node_on_cgroup_v2_has_systemd_hold_pods_to_their_limits() {
     let restarted = "kubectl get pod web -o 'jsonpath={.status.containerStatuses[0].restartCount}' | grep -x 1";
     machine.until("the pod's new start", restarted);
     machine.until("the pod", started);
+    machine.run("grep /swap /proc/swaps");
+    machine.until("all to be well", "keelson status");
     let kept = machine.until("its data", "kubectl exec web -- cat /data/file");
     assert_eq!(kept, "kept");
 
