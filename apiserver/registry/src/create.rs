@@ -242,15 +242,10 @@ fn place(access: &mut Access, object: &mut Value) -> Result<(), Error> {
             "resourceVersion should not be set on objects to be created",
         ));
     }
-    if !access.kind.info.namespaced {
-        // People give one to all that they install together.
-        meta::of(object).remove("namespace");
-        return Ok(());
-    }
     put_in_namespace(access, object)
 }
 
-/// Gives an object the namespace of its request, if that has one.
+/// Gives an object the namespace of its request, and takes it from one of the whole cluster: people give one to all that they install together.
 ///
 /// # Errors
 /// 400 for an object with another one.

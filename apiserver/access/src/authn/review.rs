@@ -47,7 +47,6 @@ pub fn user_of(value: &Value) -> UserInfo {
 /// 400 when there is no token.
 pub async fn token(tokens: &TokenChain, mut review: Value) -> Result<Value, api::Error> {
     terms::meta::unborn(&mut review);
-    terms::meta::of(&mut review).remove("namespace");
     let given = text(&review, "/spec/token").to_owned();
     if given.is_empty() {
         return Err(api::Error::bad_request(

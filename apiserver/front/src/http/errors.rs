@@ -3,16 +3,16 @@
 use std::sync::{Arc, OnceLock};
 
 use api::Error;
-use http::StatusCode;
+use http::{StatusCode, header};
 use registry::admission::collecting_warnings;
 use registry::kinds;
+use terms::values;
 use tower::ServiceExt;
 
 use super::body::{Request, Response, failure_as};
 use super::flow::{self, FlowUids};
 use super::layer::Next;
 use super::negotiate::{Format, Offer};
-use super::rest::with_warnings;
 use super::router::{info, is_grpc};
 use super::{State, paths};
 use crate::grpc;
@@ -79,6 +79,34 @@ fn is_api(path: &str) -> bool {
             .is_none_or(|group| kinds().iter().any(|kind| *kind.info.group == *group)),
         _ => false,
     }
+}
+
+/// `Warning: 299 - "text"` for each, once. Long ones are cut when all of them are long, and those beyond a bound left out, as upstream.
+fn with_warnings(mut response: Response, warnings: &[String]) -> Response {
+    const ALL: usize = 4 << 10;
+    const EACH: usize = 256;
+    let cut = warnings.iter().map(|text| text.chars().count()).sum::<usize>() > ALL;
+    let mut written = 0;
+    for (index, warning) in warnings.iter().enumerate() {
+        if warnings[..index].contains(warning) {
+            continue;
+        }
+        let bound = if cut { EACH } else { usize::MAX };
+        let text: String = warning
+            .chars()
+            .map(|c| if c.is_control() { ' ' } else { c })
+            .take(bound)
+            .collect();
+        written += text.chars().count();
+        if written > ALL {
+            break;
+        }
+        let quoted = text.replace('\\', "\\\\").replace('"', "\\\"");
+        if let Ok(value) = values::value(&format!("299 - \"{quoted}\"")) {
+            response.headers_mut().append(header::WARNING, value);
+        }
+    }
+    response
 }
 
 #[cfg(test)]

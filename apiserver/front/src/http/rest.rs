@@ -483,31 +483,3 @@ fn options_from_query(query: &Query) -> Result<Value, Error> {
 fn dry_run(query: &Query) -> Result<bool, FieldError> {
     options::dry_run(&query.all("dryRun").collect::<Vec<_>>())
 }
-
-/// `Warning: 299 - "text"` for each, once. Long ones are cut when all of them are long, and those beyond a bound left out, as upstream.
-pub(super) fn with_warnings(mut response: Response, warnings: &[String]) -> Response {
-    const ALL: usize = 4 << 10;
-    const EACH: usize = 256;
-    let cut = warnings.iter().map(|text| text.chars().count()).sum::<usize>() > ALL;
-    let mut written = 0;
-    for (index, warning) in warnings.iter().enumerate() {
-        if warnings[..index].contains(warning) {
-            continue;
-        }
-        let bound = if cut { EACH } else { usize::MAX };
-        let text: String = warning
-            .chars()
-            .map(|c| if c.is_control() { ' ' } else { c })
-            .take(bound)
-            .collect();
-        written += text.chars().count();
-        if written > ALL {
-            break;
-        }
-        let quoted = text.replace('\\', "\\\\").replace('"', "\\\"");
-        if let Ok(value) = values::value(&format!("299 - \"{quoted}\"")) {
-            response.headers_mut().append(header::WARNING, value);
-        }
-    }
-    response
-}
