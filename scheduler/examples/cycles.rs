@@ -24,7 +24,7 @@ const RUNNING: usize = 150_000;
 
 /// As the daemon has it.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: allocator::Allocator = allocator::Allocator;
 
 fn main() {
     let mut arguments = std::env::args().skip(1).filter_map(|number| number.parse().ok());

@@ -7,7 +7,7 @@ use gateway::config::{Config, Flags};
 
 /// Requests are many small allocations.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: allocator::Allocator = allocator::Allocator;
 
 fn main() -> ExitCode {
     let flags: Flags = cli::parse();
