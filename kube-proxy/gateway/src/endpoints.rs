@@ -1,15 +1,17 @@
 //! The endpoints behind a port of a service, and which of them takes the next request.
 
 use std::collections::HashMap;
+use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use api::Object as _;
 use api::core::v1::{Service, ServicePort};
 use api::discovery::v1::EndpointSlice;
 use parking_lot::Mutex;
+use sha2::{Digest as _, Sha256};
 
 use crate::front::Told;
 
@@ -44,6 +46,8 @@ pub struct Endpoints {
     /// How they want to hear of the client, where bytes are passed on.
     pub told: Option<Told>,
     next: AtomicUsize,
+    /// By what cookies say of them, once one has asked.
+    marks: OnceLock<HashMap<String, SocketAddr>>,
 }
 
 /// What one endpoint is fit for.
@@ -112,21 +116,40 @@ impl Endpoints {
             is_http2: wanted.app_protocol.as_deref().is_some_and(|name| HTTP2.contains(&name)),
             told: service.annotations().get(TOLD).and_then(|text| Told::read(text)),
             next: AtomicUsize::new(rand::random_range(0..1 << 16)),
+            marks: OnceLock::new(),
         })
     }
 
-    /// In turn, every endpoint once: first those that do not rest.
-    pub fn choose(&self, resting: &Resting) -> Vec<SocketAddr> {
+    /// In turn, so many endpoints at most and none twice: first those that do not rest.
+    pub fn choose(&self, resting: &Resting, most: usize) -> Vec<SocketAddr> {
         let count = self.all.len();
         if count == 0 {
             return Vec::new();
         }
         let first = self.next.fetch_add(1, Ordering::Relaxed) % count;
         let (later, now) = self.all.split_at(first);
-        let mut all: Vec<SocketAddr> = now.iter().chain(later).copied().collect();
-        resting.last(&mut all);
-        all
+        // As many more as may have to stand back.
+        let wanted = most.saturating_add(resting.count.load(Ordering::Relaxed));
+        let mut chosen: Vec<SocketAddr> = now.iter().chain(later).take(wanted).copied().collect();
+        resting.last(&mut chosen);
+        chosen.truncate(most);
+        chosen
     }
+
+    /// The one that a cookie means.
+    pub fn marked(&self, mark: &str) -> Option<SocketAddr> {
+        let all = || self.all.iter().map(|one| (mark_of(*one), *one)).collect();
+        self.marks.get_or_init(all).get(mark).copied()
+    }
+}
+
+/// What a cookie says of an endpoint: enough to find it again, and nothing of the cluster's addresses.
+pub fn mark_of(endpoint: SocketAddr) -> String {
+    let print = Sha256::digest(endpoint.to_string());
+    print.iter().take(8).fold(String::new(), |mut text, byte| {
+        let _ = write!(text, "{byte:02x}");
+        text
+    })
 }
 
 /// The port of a service that a route means.
@@ -258,19 +281,20 @@ mod tests {
     fn each_has_its_turn_and_who_was_not_there_comes_last() {
         let backend = Endpoints::of(&service(), &[slice([json!({}), json!({})])], &Ok(80), &Place::default()).unwrap();
         let resting = Resting::default();
-        let (first, second) = (backend.choose(&resting), backend.choose(&resting));
+        let (first, second) = (backend.choose(&resting, 3), backend.choose(&resting, 3));
         assert_eq!((first[0], first[1]), (second[1], second[0]));
         resting.add(first[0]);
-        assert!((0..4).all(|_| backend.choose(&resting)[1] == first[0]));
+        assert!((0..4).all(|_| backend.choose(&resting, 3)[1] == first[0]));
+        assert!((0..4).all(|_| backend.choose(&resting, 1) == [first[1]]));
         resting.answered(first[0], false);
-        assert!((0..4).any(|_| backend.choose(&resting)[0] == first[0]));
+        assert!((0..4).any(|_| backend.choose(&resting, 3)[0] == first[0]));
         // One error is nobody's fault, a row of them is.
         for number in 1..=ERRORS {
-            let is_last = (0..4).all(|_| backend.choose(&resting)[1] == first[0]);
+            let is_last = (0..4).all(|_| backend.choose(&resting, 3)[1] == first[0]);
             assert!(!is_last, "after {} errors", number - 1);
             resting.answered(first[0], true);
         }
-        assert!((0..4).all(|_| backend.choose(&resting)[1] == first[0]));
+        assert!((0..4).all(|_| backend.choose(&resting, 3)[1] == first[0]));
     }
 
     #[test]

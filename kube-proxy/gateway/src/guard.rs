@@ -279,7 +279,7 @@ impl Judge {
     async fn endpoint(&self) -> Option<(SocketAddr, Arc<Pool>)> {
         match self.seat.as_ref()? {
             Seat::Service(slot) => {
-                let endpoint = slot.endpoints.load().choose(&Resting::default()).into_iter().next()?;
+                let endpoint = slot.endpoints.load().choose(&Resting::default(), 1).pop()?;
                 Some((endpoint, slot.pool.clone()))
             }
             Seat::Host {

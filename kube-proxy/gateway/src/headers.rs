@@ -60,11 +60,28 @@ pub fn client(headers: &HeaderMap, peer: IpAddr, trusted: &[IpNet]) -> IpAddr {
     first.unwrap_or(peer)
 }
 
+/// The other end of a connection.
+#[derive(Clone, Debug)]
+pub struct Peer {
+    /// Of IPv4 where it is one.
+    pub address: IpAddr,
+    /// Written once for all its requests.
+    text: HeaderValue,
+}
+
+impl From<IpAddr> for Peer {
+    fn from(address: IpAddr) -> Self {
+        let address = address.to_canonical();
+        let text = text(address);
+        Self { address, text }
+    }
+}
+
 /// How a request came.
 #[derive(Clone, Copy, Debug)]
 pub struct Way<'a> {
     /// From where.
-    pub peer: IpAddr,
+    pub peer: &'a Peer,
     /// Over TLS.
     pub is_secure: bool,
     /// The port of this gateway.
@@ -95,14 +112,14 @@ pub fn forward(headers: &mut HeaderMap, host: &HeaderValue, way: Way<'_>) {
         headers.insert(header::TE, HeaderValue::from_static("trailers"));
     }
     headers.insert(header::HOST, host.clone());
-    let peer = way.peer.to_canonical();
+    let peer = way.peer.address;
     let is_trusted = way.trusted.iter().any(|network| network.contains(&peer));
-    let own = text(peer);
-    let before = headers
-        .get_all(&FORWARDED_FOR)
-        .iter()
-        .filter_map(|value| value.to_str().ok());
-    let mut before = before.filter(|_| is_trusted).peekable();
+    let own = way.peer.text.clone();
+    let before = is_trusted
+        .then(|| headers.get_all(&FORWARDED_FOR))
+        .into_iter()
+        .flatten();
+    let mut before = before.filter_map(|value| value.to_str().ok()).peekable();
     let (chain, first) = match before.peek() {
         None => (own.clone(), own),
         Some(first) => {
@@ -126,7 +143,12 @@ pub fn forward(headers: &mut HeaderMap, host: &HeaderValue, way: Way<'_>) {
         headers.insert(FORWARDED_HOST, host.clone());
     }
     if !is_trusted || !headers.contains_key(FORWARDED_PORT) {
-        headers.insert(FORWARDED_PORT, HeaderValue::from(way.port));
+        let port = match way.port {
+            80 => HeaderValue::from_static("80"),
+            443 => HeaderValue::from_static("443"),
+            other => other.into(),
+        };
+        headers.insert(FORWARDED_PORT, port);
     }
     if !is_trusted {
         headers.remove(header::FORWARDED);
@@ -185,7 +207,7 @@ mod tests {
                 ("x-own", "1"),
             ]);
             let way = Way {
-                peer: peer.parse().unwrap(),
+                peer: &peer.parse::<IpAddr>().unwrap().into(),
                 is_secure: false,
                 port: 80,
                 trusted: &trusted,
@@ -201,7 +223,7 @@ mod tests {
     #[test]
     fn an_upgrade_and_grpcs_trailers_pass() {
         let way = Way {
-            peer: "192.0.2.1".parse().unwrap(),
+            peer: &IpAddr::from([192, 0, 2, 1]).into(),
             is_secure: true,
             port: 443,
             trusted: &[],

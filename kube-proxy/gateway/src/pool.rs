@@ -1,6 +1,5 @@
 //! Connections to the endpoints of a service: opened when they are needed, kept for the next request, and never trusted to be there still.
 
-use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -8,6 +7,7 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use foldhash::HashMap;
 use http::{Request, Response};
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
@@ -51,7 +51,8 @@ struct Waiting {
 #[derive(Debug)]
 pub struct Pool {
     trust: Option<Trust>,
-    own: Mutex<HashMap<Place, Own>>,
+    /// Of each worker, by its number.
+    own: Mutex<HashMap<SocketAddr, Vec<Own>>>,
     /// One for all requests, where HTTP/2 is spoken.
     shared: Mutex<HashMap<Place, http2::SendRequest<Sent>>>,
 }
@@ -124,7 +125,7 @@ impl Pool {
             let mut taken = match waiting {
                 Some(taken) => taken,
                 None => match Box::pin(self.begin1(to)).await {
-                    Ok(sender) => self.taken((to, workers::own()), sender),
+                    Ok(sender) => self.taken(self.own.lock().entry(to).or_default(), (to, workers::own()), sender),
                     Err(error) => return Err(absent(error, request)),
                 },
             };
@@ -227,45 +228,52 @@ impl Pool {
     /// The connection that was used last: the others get old and go. A worker that has none takes another's, so that few requests need few connections.
     fn take(self: &Arc<Self>, to: SocketAddr) -> Option<Taken> {
         let mut all = self.own.lock();
-        let place = (to, workers::own());
-        let (found, sender) = match all.get_mut(&place) {
-            Some(own) if own.busy > 0 || !own.waiting.is_empty() => (place, own.last()?),
-            _ => {
-                let mut others = all.iter_mut().filter(|(place, _)| place.0 == to);
-                others.find_map(|(place, own)| Some((*place, own.last()?)))?
-            }
+        let (workers, worker) = (all.get_mut(&to)?, workers::own());
+        let (worker, sender) = match workers.get_mut(worker) {
+            Some(own) if own.is_used() => (worker, own.last()?),
+            _ => (workers.iter_mut().enumerate()).find_map(|(worker, own)| Some((worker, own.last()?)))?,
         };
-        drop(all);
-        Some(self.taken(found, sender))
+        Some(self.taken(workers, (to, worker), sender))
     }
 
-    fn taken(self: &Arc<Self>, place: Place, sender: http1::SendRequest<Sent>) -> Taken {
-        self.own.lock().entry(place).or_default().busy += 1;
+    fn taken(self: &Arc<Self>, workers: &mut Vec<Own>, place: Place, sender: http1::SendRequest<Sent>) -> Taken {
+        workers.resize_with(workers.len().max(place.1 + 1), Own::default);
+        workers[place.1].busy += 1;
         let pool = self.clone();
         Taken {
             sender,
-            busy: Busy { pool, place },
+            busy: Busy {
+                pool,
+                place,
+                freed: None,
+            },
         }
     }
 
     /// Closes what waits for endpoints that are not among these.
     pub fn keep(&self, endpoints: &[SocketAddr]) {
-        self.own.lock().retain(|(to, _), _| endpoints.contains(to));
+        self.own.lock().retain(|to, _| endpoints.contains(to));
         self.shared.lock().retain(|(to, _), _| endpoints.contains(to));
     }
 
     /// Closes what has waited long.
     pub fn sweep(&self) {
-        self.own.lock().retain(|_, own| {
-            own.waiting
-                .retain(|one| one.since.elapsed() < IDLE && !one.sender.is_closed());
-            own.busy > 0 || !own.waiting.is_empty()
+        self.own.lock().retain(|_, workers| {
+            for own in workers.iter_mut() {
+                own.waiting
+                    .retain(|one| one.since.elapsed() < IDLE && !one.sender.is_closed());
+            }
+            workers.iter().any(Own::is_used)
         });
         self.shared.lock().retain(|_, sender| !sender.is_closed());
     }
 }
 
 impl Own {
+    fn is_used(&self) -> bool {
+        self.busy > 0 || !self.waiting.is_empty()
+    }
+
     fn last(&mut self) -> Option<http1::SendRequest<Sent>> {
         while let Some(last) = self.waiting.pop() {
             if last.since.elapsed() < IDLE && !last.sender.is_closed() {
@@ -306,27 +314,33 @@ struct Taken {
 struct Busy {
     pool: Arc<Pool>,
     place: Place,
+    /// The connection, once it may have another request.
+    freed: Option<Waiting>,
 }
 
 impl Taken {
     fn give_back(self) {
-        let Self { sender, busy } = self;
-        // Where there is no place any more, the endpoint has gone.
-        if let Some(own) = busy.pool.own.lock().get_mut(&busy.place)
-            && own.waiting.len() < WAITING
-        {
-            own.waiting.push(Waiting {
-                sender,
-                since: Instant::now(),
-            });
-        }
+        let Self { sender, mut busy } = self;
+        let since = Instant::now();
+        busy.freed = Some(Waiting { sender, since });
     }
 }
 
 impl Drop for Busy {
     fn drop(&mut self) {
-        if let Some(own) = self.pool.own.lock().get_mut(&self.place) {
+        let (to, worker) = self.place;
+        // Where there is no place any more, the endpoint has gone.
+        if let Some(own) = self
+            .pool
+            .own
+            .lock()
+            .get_mut(&to)
+            .and_then(|workers| workers.get_mut(worker))
+        {
             own.busy = own.busy.saturating_sub(1);
+            if own.waiting.len() < WAITING {
+                own.waiting.extend(self.freed.take());
+            }
         }
     }
 }

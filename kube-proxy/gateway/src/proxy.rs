@@ -1,8 +1,7 @@
 //! A request on its way: to the rule that has it, to an endpoint of a service, to another one where that is safe, and back.
 
 use std::any::Any;
-use std::fmt::Write as _;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -16,13 +15,12 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full};
 use hyper_util::rt::TokioIo;
 use ipnet::IpNet;
-use sha2::{Digest as _, Sha256};
 
 use crate::actions::{Action, Came, Cors, Filters, Owner, Redirect, draw};
 use crate::body::{Arriving, Holding, Offered, Sent};
-use crate::endpoints::Resting;
+use crate::endpoints::{Resting, mark_of};
 use crate::guard::{Denial, Guard, Pass, Turn};
-use crate::headers::{self, Way};
+use crate::headers::{self, Peer, Way};
 use crate::ingress::manners::cookie as cookie_of;
 use crate::journal::{Entry, Journal};
 use crate::metrics::Metrics;
@@ -43,7 +41,7 @@ pub struct Visit {
     /// Where it came in.
     pub socket: Socket,
     /// Whose it is.
-    pub peer: IpAddr,
+    pub peer: Peer,
     /// The host that the handshake named, or nothing; none without TLS.
     pub server_name: Option<String>,
     /// What lasts as long as the client is there, also when it has left HTTP.
@@ -138,7 +136,7 @@ impl Proxy {
             let headers = request.headers();
             let entry = Entry {
                 at: jiff::Timestamp::now(),
-                client: headers::client(headers, visit.peer, &self.settings.trusted),
+                client: headers::client(headers, visit.peer.address, &self.settings.trusted),
                 method: request.method().clone(),
                 host: headers::host(request.uri(), headers).unwrap_or_default(),
                 target: request
@@ -322,7 +320,7 @@ impl Proxy {
     }
 
     async fn admit(&self, guard: &Guard, ask: Ask<'_>, visit: &Visit, came: Came<'_>) -> Result<Pass, Denial> {
-        let client = headers::client(ask.headers, visit.peer, &self.settings.trusted);
+        let client = headers::client(ask.headers, visit.peer.address, &self.settings.trusted);
         let scheme = if came.is_secure { "https" } else { "http" };
         let mark = if ask.query.is_empty() { "" } else { "?" };
         let url = format!("{scheme}://{}{}{mark}{}", came.host, ask.path, ask.query);
@@ -344,7 +342,7 @@ impl Proxy {
         let named = named.or_else(|| parts.headers.get(header::HOST).cloned());
         let named = named.unwrap_or_else(|| HeaderValue::from_static(""));
         let way = Way {
-            peer: visit.peer,
+            peer: &visit.peer,
             is_secure: came.is_secure,
             port: came.port,
             trusted: &self.settings.trusted,
@@ -393,10 +391,11 @@ impl Proxy {
     ) -> Result<Response<Answered>, Refusal> {
         let endpoints = slot.endpoints.load_full();
         let is_http2 = (endpoints.is_http2 || slot.target.is_http2) && !ready.headers.contains_key(header::UPGRADE);
-        let mut order = endpoints.choose(&self.resting);
-        if let Some(mark) = mark {
-            // Stable: the others keep their turn.
-            order.sort_by_key(|endpoint| mark_of(*endpoint) != mark);
+        let retry = action.retry.as_ref();
+        let mut order = endpoints.choose(&self.resting, retry.map_or(TRIES, |retry| retry.attempts + 1));
+        if let Some(marked) = mark.and_then(|mark| endpoints.marked(mark)) {
+            order.retain(|endpoint| *endpoint != marked);
+            order.insert(0, marked);
         }
         if order.is_empty() {
             return Err(Refusal(
@@ -404,7 +403,6 @@ impl Proxy {
                 "no pod of the service is ready",
             ));
         }
-        let retry = action.retry.as_ref();
         let tries = retry.map_or(TRIES.min(order.len()), |retry| retry.attempts + 1);
         // What only reads may be asked twice, and whatever a route says so of.
         let is_safe = retry.is_some() || matches!(ready.method, Method::GET | Method::HEAD | Method::OPTIONS);
@@ -468,7 +466,7 @@ impl Proxy {
     fn mirror(&self, slot: &Arc<Slot>, ready: &Ready) {
         let endpoints = slot.endpoints.load();
         let is_http2 = endpoints.is_http2 || slot.target.is_http2;
-        let Some(endpoint) = endpoints.choose(&self.resting).into_iter().next() else {
+        let Some(endpoint) = endpoints.choose(&self.resting, 1).pop() else {
             return;
         };
         let request = ready.request(ready.headers.clone(), is_http2, ready.body.copy());
@@ -516,15 +514,6 @@ fn ask_of(request: &Request<Arriving>) -> Ask<'_> {
         query: request.uri().query().unwrap_or(""),
         headers: request.headers(),
     }
-}
-
-/// What a cookie says of an endpoint: enough to find it again, and nothing of the cluster's addresses.
-fn mark_of(endpoint: SocketAddr) -> String {
-    let print = Sha256::digest(endpoint.to_string());
-    print.iter().take(8).fold(String::new(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
 }
 
 /// The headers of a request that was not sent, as they were before it was made.

@@ -4,6 +4,7 @@
 //! component with its watches has, would pay for each event what all the events of a moment cost together. So writes go into a buffer, and the
 //! buffer to the socket after each turn of the connection; and a connection lets the streams that are ready have their say before its turn.
 
+use std::cell::Cell;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -14,8 +15,11 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Writes wait for the socket when this much is gathered, bytes.
 const LIMIT: usize = 64 << 10;
-/// A buffer that has grown beyond this is given back when it is empty, bytes.
-const KEPT: usize = 4 << 10;
+
+thread_local! {
+    /// The largest buffer that a connection has emptied on this thread. The next that writes takes it, so that none grows anew in each turn, and none that waits has one.
+    static SPARE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+}
 
 /// A stream whose flush does nothing: what is written leaves with [`Turns::poll`], or when there is too much of it. Clones are the same stream.
 pub struct Gathered<S>(Arc<Mutex<Inner<S>>>);
@@ -55,17 +59,22 @@ impl<S: AsyncWrite + Unpin> Inner<S> {
             self.sent += written;
         }
         self.sent = 0;
-        self.buffer.clear();
-        self.buffer.shrink_to(KEPT);
+        let mut emptied = std::mem::take(&mut self.buffer);
+        emptied.clear();
+        emptied.shrink_to(2 * LIMIT);
+        SPARE.set(std::cmp::max_by_key(emptied, SPARE.take(), Vec::capacity));
         Pin::new(&mut self.stream).poll_flush(cx)
     }
 
     /// Ready when something more may be gathered.
     fn make_room(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.buffer.len() < LIMIT {
-            return Poll::Ready(Ok(()));
+        if self.buffer.len() >= LIMIT {
+            ready!(self.drain(cx))?;
         }
-        self.drain(cx)
+        if self.buffer.capacity() == 0 {
+            self.buffer = SPARE.take();
+        }
+        Poll::Ready(Ok(()))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use http::header::{self, HeaderMap, HeaderName};
 
-const ALL: [HeaderName; 9] = [
+static ALL: [HeaderName; 9] = [
     header::CONNECTION,
     HeaderName::from_static("keep-alive"),
     HeaderName::from_static("proxy-connection"),
@@ -27,6 +27,10 @@ pub fn wants_upgrade(headers: &HeaderMap) -> bool {
 
 /// Takes these headers away, and those that `Connection` names.
 pub fn strip(headers: &mut HeaderMap) {
+    // Most messages have none, which is seen sooner than each is looked up.
+    if !headers.keys().any(|name| ALL.contains(name)) {
+        return;
+    }
     let named: Vec<HeaderName> = named(headers).filter_map(|name| name.parse().ok()).collect();
     for name in ALL.iter().chain(&named) {
         headers.remove(name);

@@ -72,7 +72,8 @@ where
         visit,
         elsewhere,
         proxy: proxy.clone(),
-        closing: closing.clone(),
+        // Each request looks at it under a lock, which processors would pass to and fro.
+        closing: closing.child(),
     });
     match speaks {
         Speaks::Http1 => serve1(stream, client),
@@ -89,6 +90,7 @@ struct Client {
 }
 
 impl Client {
+    /// Large, and hyper moves what it is given several times: it gets a box.
     async fn answer(&self, request: Request<Incoming>) -> Result<Answer, Infallible> {
         let mut answer = self.proxy.answer(request.map(Arriving::Http), &self.visit).await;
         if let Some(elsewhere) = &self.elsewhere {
@@ -102,14 +104,14 @@ impl Client {
 fn serve1(stream: impl AsyncStream + 'static, client: Arc<Client>) -> Rest {
     idle::serve(stream, client.closing.clone(), move |request| {
         let client = client.clone();
-        async move {
+        Box::pin(async move {
             let Ok(mut answer) = client.answer(request).await;
             if client.closing.is_requested() && answer.status() != StatusCode::SWITCHING_PROTOCOLS {
                 let close = HeaderValue::from_static("close");
                 answer.headers_mut().insert(CONNECTION, close);
             }
             answer
-        }
+        })
     })
 }
 
@@ -117,7 +119,7 @@ async fn serve2(stream: impl AsyncStream + 'static, client: Arc<Client>) -> anyh
     let own = client.clone();
     let service = service_fn(move |request: Request<Incoming>| {
         let client = own.clone();
-        async move { client.answer(request).await }
+        Box::pin(async move { client.answer(request).await })
     });
     let stream = Gathered::new(stream);
     let mut turns = Turns::new(stream.clone());

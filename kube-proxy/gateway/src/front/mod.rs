@@ -344,7 +344,7 @@ impl Entrance {
         }
         let mut visit = Visit {
             socket: self.socket,
-            peer: peer.ip(),
+            peer: peer.ip().into(),
             server_name: None,
             held: held.clone(),
         };
@@ -431,7 +431,7 @@ impl Entrance {
                 return Ok(());
             };
             let endpoints = slot.endpoints.load_full();
-            for endpoint in endpoints.choose(&self.resting) {
+            for endpoint in endpoints.choose(&self.resting, usize::MAX) {
                 match slot.pool.connect(endpoint, is_sealed).await {
                     Ok(mut service) => {
                         if let Some(told) = endpoints.told {

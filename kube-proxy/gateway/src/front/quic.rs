@@ -141,7 +141,7 @@ impl Entrance {
         let name = known.and_then(|data| data.server_name).unwrap_or_default();
         let visit = Arc::new(Visit {
             socket: self.socket,
-            peer: peer.ip().to_canonical(),
+            peer: peer.ip().into(),
             server_name: Some(name.to_ascii_lowercase()),
             held: Arc::new(slot),
         });

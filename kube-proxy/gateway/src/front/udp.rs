@@ -55,7 +55,7 @@ async fn open(door: &Entrance, own: &Arc<UdpSocket>, client: SocketAddr) -> Opti
     let plan = door.proxy.plan();
     let streams = plan.doors.get(&door.socket)?.bytes()?.clone();
     let slot = draw(&streams.choices)?.service.clone()?;
-    let endpoint = slot.endpoints.load().choose(&door.resting).into_iter().next()?;
+    let endpoint = slot.endpoints.load().choose(&door.resting, 1).pop()?;
     let any: SocketAddr = match endpoint {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
