@@ -27,7 +27,10 @@ const SERVICE: &str = "192.0.2.1:8000";
 /// Of ours, of nginx and of Traefik.
 const PORTS: [(u16, u16); 3] = [(8080, 8443), (8081, 8444), (8082, 8445)];
 
-const REQUESTS: usize = 40_000;
+/// The proxies take turns, so that what else the machine does meets them all alike.
+const TURNS: usize = 24;
+/// In each turn.
+const REQUESTS: usize = 5_000;
 /// Before anything is counted.
 const FIRST: usize = 2_000;
 /// Requests a second while times are taken.
@@ -107,18 +110,24 @@ async fn requests(proxies: &[Proxy]) -> Result<()> {
             users,
             pace,
         };
-        let (mut cpu, mut late) = (Vec::new(), Vec::new());
+        let mut before = Vec::new();
         for proxy in proxies {
-            let address = proxy.address(speaks);
-            ask(address, load(FIRST, Duration::ZERO)).await?;
-            let before = proxy.cpu()?;
-            ask(address, load(REQUESTS, Duration::ZERO)).await?;
-            cpu.push((proxy.cpu()? - before).as_secs_f64() * 1e6 / REQUESTS as f64);
-            let times = ask(address, load(REQUESTS / 8, Duration::from_secs(1) / RATE)).await?;
-            late.push(times[times.len() * 99 / 100].as_secs_f64() * 1e3);
+            ask(proxy.address(speaks), load(FIRST, Duration::ZERO)).await?;
+            before.push(proxy.cpu()?);
         }
+        in_turns(proxies, load(REQUESTS, Duration::ZERO)).await?;
+        let mut cpu = Vec::new();
+        for (proxy, before) in proxies.iter().zip(before) {
+            cpu.push((proxy.cpu()? - before).as_secs_f64() * 1e6 / (TURNS * REQUESTS) as f64);
+        }
+        let times = in_turns(proxies, load(REQUESTS / 10, Duration::from_secs(1) / RATE)).await?;
+        let late = Vec::from_iter(
+            times
+                .iter()
+                .map(|times| times[times.len() * 99 / 100].as_secs_f64() * 1e3),
+        );
         let method = format!(
-            "GET of a page of {PAGE} bytes, {REQUESTS} of them, on {} connections that are kept, {} at once on each; user and system time of the proxy",
+            "GET of a page of {PAGE} bytes, in {TURNS} turns of {REQUESTS}, on {} connections that are kept, {} at once on each; user and system time of the proxy",
             users.0, users.1
         );
         print(name, method, "CPU, us", &cpu);
@@ -126,6 +135,18 @@ async fn requests(proxies: &[Proxy]) -> Result<()> {
         print(&format!("{name}, 99 of 100"), method, "ms", &late);
     }
     Ok(())
+}
+
+/// The times of each proxy, sorted.
+async fn in_turns(proxies: &[Proxy], load: Load) -> Result<Vec<Vec<Duration>>> {
+    let mut all = vec![Vec::new(); proxies.len()];
+    for _ in 0..TURNS {
+        for (proxy, times) in proxies.iter().zip(&mut all) {
+            times.extend(ask(proxy.address(load.speaks), load).await?);
+        }
+    }
+    all.iter_mut().for_each(|times| times.sort_unstable());
+    Ok(all)
 }
 
 async fn idle(proxies: &[Proxy]) -> Result<()> {

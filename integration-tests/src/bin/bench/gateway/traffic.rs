@@ -26,6 +26,8 @@ pub const HOST: &str = "shop.test";
 pub const PAGE: usize = 1_000;
 /// How pages end, by which users see that they have one.
 const END: &[u8] = b"</html>\n";
+/// Until the first request is due, where they have a pace.
+const LEAD: Duration = Duration::from_millis(100);
 
 /// What users speak.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -149,13 +151,14 @@ pub struct Load {
     pub pace: Duration,
 }
 
-/// Asks for so many pages. The times until they were there, sorted.
+/// Asks for so many pages. The times until they were there.
 ///
 /// # Errors
 /// When there is anything but pages.
 pub async fn ask(address: SocketAddr, load: Load) -> Result<Vec<Duration>> {
     let next = AtomicUsize::new(0);
-    let begun = Instant::now();
+    // Handshakes are over by then, and are no part of the first requests' times.
+    let begun = Instant::now() + if load.pace.is_zero() { Duration::ZERO } else { LEAD };
     let turn = async || -> Option<Instant> {
         let number = next.fetch_add(1, Ordering::Relaxed);
         let due = begun + load.pace * u32::try_from(number).ok()?;
@@ -194,10 +197,8 @@ pub async fn ask(address: SocketAddr, load: Load) -> Result<Vec<Duration>> {
         Ok(all((0..load.users.1).map(|_| one())).await?.concat())
     };
     let connections = 0..load.users.0;
-    let mut times = match load.speaks {
+    Ok(match load.speaks {
         Speaks::Http2 => all(connections.map(|_| several())).await?.concat(),
         _ => all(connections.map(|_| one())).await?.concat(),
-    };
-    times.sort_unstable();
-    Ok(times)
+    })
 }
