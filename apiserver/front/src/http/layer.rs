@@ -5,14 +5,26 @@ use std::task::{Context, Poll};
 
 use api::Error;
 use futures_util::future::BoxFuture;
-use tower::util::BoxCloneSyncService;
 use tower::{Layer, Service};
 
 use super::State;
 use super::body::{Request, Response};
 
-/// The rest of the stack.
-pub type Next = BoxCloneSyncService<Request, Response, Error>;
+type Answer = BoxFuture<'static, Result<Response, Error>>;
+
+/// The rest of the stack. Clones share it: each layer clones it for each request, and tower's boxes would copy every layer below.
+#[derive(Clone)]
+pub struct Next(Arc<dyn Fn(Request) -> Answer + Send + Sync>);
+
+impl Next {
+    /// Of a function.
+    pub fn new<R>(function: impl Fn(Request) -> R + Send + Sync + 'static) -> Self
+    where
+        R: Future<Output = Result<Response, Error>> + Send + 'static,
+    {
+        Self(Arc::new(move |request| Box::pin(function(request))))
+    }
+}
 
 /// A tower layer from a function.
 #[derive(Clone)]
@@ -32,46 +44,30 @@ where
     }
 }
 
-impl<F, S> Layer<S> for Middleware<F>
+impl<F, R> Layer<Next> for Middleware<F>
 where
-    F: Clone,
-    S: Service<Request, Response = Response, Error = Error> + Clone + Send + Sync + 'static,
-    S::Future: Send + 'static,
+    F: Fn(Arc<State>, Request, Next) -> R + Clone + Send + Sync + 'static,
+    R: Future<Output = Result<Response, Error>> + Send + 'static,
 {
-    type Service = Wrapped<F>;
+    type Service = Next;
 
-    fn layer(&self, inner: S) -> Wrapped<F> {
-        Wrapped {
-            state: self.state.clone(),
-            function: self.function.clone(),
-            inner: Next::new(inner),
-        }
+    fn layer(&self, inner: Next) -> Next {
+        let Self { state, function } = self.clone();
+        Next::new(move |request| function(state.clone(), request, inner.clone()))
     }
 }
 
-/// A service behind a [`Middleware`].
-#[derive(Clone)]
-pub struct Wrapped<F> {
-    state: Arc<State>,
-    function: F,
-    inner: Next,
-}
-
-impl<F, R> Service<Request> for Wrapped<F>
-where
-    F: Fn(Arc<State>, Request, Next) -> R,
-    R: Future<Output = Result<Response, Error>> + Send + 'static,
-{
+impl Service<Request> for Next {
     type Response = Response;
     type Error = Error;
-    type Future = BoxFuture<'static, Result<Response, Error>>;
+    type Future = Answer;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Error>> {
         // Every service of the stack is always ready; load is shed by refusing requests, not by holding them.
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: Request) -> Self::Future {
-        Box::pin((self.function)(self.state.clone(), request, self.inner.clone()))
+    fn call(&mut self, request: Request) -> Answer {
+        (self.0)(request)
     }
 }

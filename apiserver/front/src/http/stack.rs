@@ -5,8 +5,7 @@ use std::sync::Arc;
 
 use http::{Method, StatusCode, Version, header};
 use hyper::body::Incoming;
-use tower::util::BoxCloneSyncService;
-use tower::{ServiceBuilder, ServiceExt, service_fn};
+use tower::{ServiceBuilder, ServiceExt};
 
 use super::body::{Request, Response, Upload, failure, full};
 use super::layer::{Next, layer};
@@ -19,7 +18,7 @@ const HEADERS: usize = 1 << 20;
 /// Builds the chain.
 pub fn stack(state: &Arc<State>) -> Next {
     let routes = state.clone();
-    let chain = ServiceBuilder::new()
+    ServiceBuilder::new()
         // Outermost: whatever happens below, the connection gets an answer.
         .layer(layer(state, guard::catch_panics))
         // Parses the request once and names it, before anything wants to talk about it.
@@ -42,10 +41,7 @@ pub fn stack(state: &Arc<State>) -> Next {
         .layer(layer(state, flow::queue))
         // Whether they may; gRPC calls are authorized in their handlers, where the resource is known.
         .layer(layer(state, authz::authorize))
-        .service(service_fn(move |request: Request| {
-            router::route(routes.clone(), request)
-        }));
-    BoxCloneSyncService::new(chain)
+        .service(Next::new(move |request| router::route(routes.clone(), request)))
 }
 
 /// Bytes of a request's head as HTTP/2 counts them.
