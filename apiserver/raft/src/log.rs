@@ -42,6 +42,8 @@ const SLACK: usize = 64 << 10;
 #[derive(Debug, Clone)]
 pub struct LogStore {
     inner: Arc<Mutex<Inner>>,
+    /// Every write asks for it, and the lock is held while the disk syncs.
+    segment_bytes: u32,
     status: Arc<LogStatus>,
 }
 
@@ -160,6 +162,7 @@ impl LogStore {
         });
         Ok(Self {
             inner: Arc::new(Mutex::new(inner)),
+            segment_bytes,
             status,
         })
     }
@@ -207,7 +210,7 @@ impl LogStore {
 
     /// The largest batch that fits a segment.
     pub(super) fn max_batch(&self) -> usize {
-        self.inner.lock().segment_bytes as usize - SLACK - segment::HEADER as usize - RECORD_OVERHEAD
+        self.segment_bytes as usize - SLACK - segment::HEADER as usize - RECORD_OVERHEAD
     }
 }
 
