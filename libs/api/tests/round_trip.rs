@@ -1,7 +1,7 @@
 //! Every kind goes through every encoding and comes back the same, with `k8s-pb` as the other side: encoded here, decoded and encoded
 //! again there, decoded here.
 
-use api::codec::{proto_to_json, proto_to_value, value_to_proto};
+use api::codec::{normalize, proto_to_json, proto_to_value, value_to_proto};
 use api::schema::{Field, FieldType, Message};
 use api::{Object, Resource};
 use proptest::prelude::*;
@@ -26,6 +26,26 @@ impl Maker {
         (0..1 + self.below(12))
             .map(|_| letters[self.below(letters.len() as u32) as usize])
             .collect()
+    }
+
+    /// Makes some parts of a value empty, unknown, of another type or of another spelling.
+    fn spoil(&mut self, value: &mut Value) {
+        match (self.below(24), value) {
+            (0, value) => *value = Value::Null,
+            (1, Value::Object(members)) => members.clear(),
+            (2, Value::Object(members)) => drop(members.insert("zz".into(), 1.into())),
+            (1 | 2, Value::Array(items)) => items.clear(),
+            (1..4, Value::String(text)) => text.clear(),
+            (4, Value::String(text)) => *text = text.replace('Z', "+01:00").replace("500m", ".500"),
+            (1..6, value @ Value::Number(_)) => *value = 0.into(),
+            (1..6, Value::Bool(value)) => *value = false,
+            (6, value) if self.below(8) == 0 => {
+                *value = json!([[], {}, "", 0, false, 1_u64 << 31, 0.5])[self.below(7) as usize].take();
+            }
+            (_, Value::Object(members)) => members.values_mut().for_each(|member| self.spoil(member)),
+            (_, Value::Array(items)) => items.iter_mut().for_each(|item| self.spoil(item)),
+            _ => {}
+        }
     }
 
     fn members(&mut self, message: &Message, depth: u32) -> Map<String, Value> {
@@ -116,9 +136,19 @@ fn check<K: Resource, Pb: prost::Message + Default>(more: fn(&Case)) {
         ..Config::default()
     };
     let schema = api::schema::for_kind(K::GROUP, K::VERSION, K::KIND).unwrap();
-    let objects = Just(()).prop_perturb(|(), rng| Value::Object(Maker { rng }.members(schema, 0)));
-    let result = TestRunner::new(config).run(&objects, |object| {
+    let objects = Just(()).prop_perturb(|(), rng| {
+        let mut maker = Maker { rng };
+        let object = Value::Object(maker.members(schema, 0));
+        let mut spoilt = object.clone();
+        maker.spoil(&mut spoilt);
+        (object, spoilt)
+    });
+    let result = TestRunner::new(config).run(&objects, |(object, spoilt)| {
         more(&check_one::<K, Pb>(schema, &object));
+        for value in [object, spoilt] {
+            let expected = value_to_proto(schema, &value).and_then(|proto| proto_to_value(schema, &proto));
+            assert_eq!(normalize(schema, value), expected, "in place");
+        }
         Ok(())
     });
     result.unwrap_or_else(|error| panic!("{}: {error}", K::KIND));

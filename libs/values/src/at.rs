@@ -34,11 +34,18 @@ impl At for Value {
 
 fn steps(pointer: &str) -> Option<impl Iterator<Item = &str>> {
     let is_one = pointer.is_empty() || pointer.starts_with('/');
-    is_one.then(|| pointer.split('/').skip(1))
+    // Steps are too short for what `split` and `contains` set up.
+    let mut rest = pointer;
+    is_one.then_some(std::iter::from_fn(move || {
+        let way = rest.strip_prefix('/')?;
+        let step;
+        (step, rest) = way.split_at(way.bytes().position(|byte| byte == b'/').unwrap_or(way.len()));
+        Some(step)
+    }))
 }
 
 fn key(step: &str) -> Cow<'_, str> {
-    match step.contains('~') {
+    match step.bytes().any(|byte| byte == b'~') {
         true => step.replace("~1", "/").replace("~0", "~").into(),
         false => step.into(),
     }

@@ -5,6 +5,7 @@ use super::proto_read::Sink;
 use super::unknown::{content, is_known};
 use crate::schema::{FieldType, Message};
 use serde::de::{DeserializeSeed, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde_json::map::Entry;
 use serde_json::{Map, Number, Value};
 use std::cell::RefCell;
 use std::fmt;
@@ -201,11 +202,17 @@ impl<'de> Visitor<'de> for Strict<'_> {
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Value, A::Error> {
         let mut members = Map::new();
         while let Some(key) = map.next_key::<String>()? {
-            if members.contains_key(&key) {
-                self.note("duplicate", &key);
+            match members.entry(key) {
+                Entry::Vacant(entry) => {
+                    let value = map.next_value_seed(self.below(entry.key()))?;
+                    entry.insert(value);
+                }
+                Entry::Occupied(mut entry) => {
+                    self.note("duplicate", entry.key());
+                    let value = map.next_value_seed(self.below(entry.key()))?;
+                    entry.insert(value);
+                }
             }
-            let value = map.next_value_seed(self.below(&key))?;
-            members.insert(key, value);
         }
         Ok(Value::Object(members))
     }
@@ -234,11 +241,12 @@ impl<'a> JsonSink<'a> {
     fn quoted(&mut self, text: &str) {
         self.out.push(b'"');
         let bytes = text.as_bytes();
+        let is_escaped = |byte: &u8| matches!(byte, b'"' | b'\\' | 0..=0x1f);
+        // A search that does not stop looks at many bytes at once.
+        let has_escapes = bytes.iter().fold(false, |found, byte| found | is_escaped(byte));
+        let searched = if has_escapes { bytes } else { &[] };
         let mut clean = 0;
-        for (at, byte) in bytes.iter().enumerate() {
-            if !matches!(byte, b'"' | b'\\' | 0..=0x1f) {
-                continue;
-            }
+        for (at, byte) in searched.iter().enumerate().filter(|(_, byte)| is_escaped(byte)) {
             self.out.extend_from_slice(&bytes[clean..at]);
             clean = at + 1;
             match byte {

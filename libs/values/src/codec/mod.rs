@@ -7,6 +7,7 @@
 mod envelope;
 mod error;
 mod json;
+mod normal;
 mod numbers;
 mod proto_read;
 mod proto_write;
@@ -24,6 +25,7 @@ mod yaml;
 pub use envelope::{set_resource_version, unwrap, wrap};
 pub use error::Error;
 pub use json::{parse_json, parse_json_checked, parse_json_strict};
+pub use normal::normalize;
 pub use numbers::whole_numbers;
 pub use proto_read::{proto_to_json, proto_to_value};
 pub use proto_write::value_to_proto;

@@ -84,6 +84,7 @@ fn members(message: &'static Message, bytes: &[u8], sink: &mut impl Sink, depth:
     for (index, field) in message.fields.iter().enumerate() {
         match field.ty {
             FieldType::Message(inner) if field.inlined => members(inner, slots.single(index)?, sink, depth)?,
+            _ if !slots.has(index) && field.absent == Absent::Skip => {}
             _ if !slots.has(index) => absent(field, sink)?,
             FieldType::Message(inner) if !field.repeated => {
                 let content = slots.single(index)?;
@@ -97,18 +98,25 @@ fn members(message: &'static Message, bytes: &[u8], sink: &mut impl Sink, depth:
 }
 
 fn absent(field: &Field, sink: &mut impl Sink) -> Result<(), Error> {
+    if field.absent == Absent::Skip {
+        return Ok(());
+    }
+    sink.key(field.json);
+    instead(field, sink)
+}
+
+/// What JSON shows of a field that the message does not have, if it shows anything.
+pub(super) fn absent_value(field: &Field) -> Result<Value, Error> {
+    let mut sink = ValueSink::default();
+    instead(field, &mut sink)?;
+    Ok(sink.finish())
+}
+
+fn instead(field: &Field, sink: &mut impl Sink) -> Result<(), Error> {
     match field.absent {
-        Absent::Skip => return Ok(()),
-        Absent::Zero => {
-            sink.key(field.json);
-            zero(field.ty, sink)?;
-        }
-        Absent::Null => {
-            sink.key(field.json);
-            sink.null();
-        }
+        Absent::Zero => zero(field.ty, sink)?,
+        Absent::Skip | Absent::Null => sink.null(),
         Absent::Empty => {
-            sink.key(field.json);
             sink.begin_array();
             sink.end_array();
         }

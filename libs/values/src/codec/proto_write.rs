@@ -3,6 +3,7 @@
 
 use super::Error;
 use super::scalar::{self, IntOrStr};
+use super::slots::MOST_FIELDS;
 use super::time;
 use super::wire;
 use crate::quantity::Quantity;
@@ -68,11 +69,15 @@ impl Writer {
         members: &Map<String, Value>,
         out: &mut Vec<u8>,
     ) -> Result<(), Error> {
-        // Most objects have few of their fields, and those that come first.
-        let mut left = members.len();
-        for field in message.fields {
+        // Most objects have few of their fields, so it is these that are looked for among the others.
+        let mut given = [None; MOST_FIELDS];
+        for (key, value) in members.iter().filter(|(_, value)| !value.is_null()) {
+            if let Some(index) = message.fields.iter().position(|field| field.json == key) {
+                given[index] = Some(value);
+            }
+        }
+        for (field, given) in message.fields.iter().zip(&given) {
             match field.ty {
-                _ if left == 0 => break,
                 FieldType::Message(inner) if field.inlined => {
                     let before = out.len();
                     let start = wire::begin_nested(out, field.tag);
@@ -84,8 +89,7 @@ impl Writer {
                     }
                 }
                 _ => {
-                    if let Some(value) = members.get(field.json).filter(|value| !value.is_null()) {
-                        left -= 1;
+                    if let Some(value) = given {
                         self.path.push(field.json);
                         self.field(field, value, out)?;
                         self.path.pop();
@@ -149,6 +153,18 @@ impl Writer {
                 let bytes = BASE64.decode(without_line_ends(text).as_bytes());
                 let fault = |_| Error::Value(format!("illegal base64 data at input byte {}", base64_fault(text)));
                 wire::put_bytes(out, tag, &bytes.map_err(fault)?);
+            }
+            // To Go's reader, bytes are a list of small numbers too.
+            (FieldType::Bytes, Value::Array(items)) => {
+                let bytes = items.iter().map(|item| match item {
+                    Value::Null => Ok(0),
+                    Value::Number(number) => {
+                        let byte = number.as_u64().and_then(|byte| u8::try_from(byte).ok());
+                        byte.ok_or_else(|| self.mismatch(format!("number {number}"), "uint8".into()))
+                    }
+                    other => Err(self.mismatch(json_type(other), "uint8".into())),
+                });
+                wire::put_bytes(out, tag, &bytes.collect::<Result<Vec<_>, _>>()?);
             }
             (FieldType::Quantity, Value::String(_) | Value::Number(_)) => {
                 scalar::put_text(out, tag, &self.quantity(value)?);

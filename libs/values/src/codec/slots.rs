@@ -6,7 +6,7 @@ use super::wire::{self, Payload, Reader};
 use crate::schema::{Field, FieldType, Message};
 
 /// The most fields a message has; the schema's generator refuses more.
-const MOST_FIELDS: usize = 64;
+pub(super) const MOST_FIELDS: usize = 64;
 /// The deepest nesting read; upstream's JSON decoder stops at 10000, protobuf's at 100.
 pub const DEEPEST: usize = 100;
 
