@@ -186,16 +186,15 @@ fn managed_fields_fault(object: &Value) -> Option<String> {
 
 fn deduplicate(object: &mut Value, when: &str) -> Option<String> {
     let references = object.at_mut("/metadata/ownerReferences")?.as_array_mut()?;
-    let mut kept: Vec<Value> = Vec::with_capacity(references.len());
-    let mut dropped = Vec::new();
-    for reference in references.drain(..) {
-        if kept.contains(&reference) {
-            dropped.push(reference.get("uid").and_then(Value::as_str).unwrap_or("").to_owned());
-        } else {
-            kept.push(reference);
-        }
+    if references.len() < 2 {
+        return None;
     }
-    *references = kept;
+    let (mut seen, mut dropped) = (std::collections::HashSet::new(), Vec::new());
+    references.retain(|reference| {
+        let is_new = seen.insert(reference.clone());
+        dropped.extend((!is_new).then(|| reference["uid"].as_str().unwrap_or("").to_owned()));
+        is_new
+    });
     (!dropped.is_empty()).then(|| {
         format!(
             ".metadata.ownerReferences contains duplicate entries{when}; API server dedups owner references in 1.20+, and may reject such requests as early as 1.24; please fix your requests; duplicate UID(s) observed: {}",

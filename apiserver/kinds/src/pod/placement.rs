@@ -1,11 +1,11 @@
 //! Where a pod may run: node and pod affinity, spreading, tolerations.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use api::names;
 use serde_json::Value;
 use terms::enums::values;
-use terms::field::{Errors, Field};
+use terms::field::{Errors, Field, list, text};
 
 use crate::common::label_selector;
 
@@ -159,6 +159,9 @@ fn label_keys(term: &Field<'_>, selector: &Field<'_>, errors: &mut Errors) {
 
 /// Topology spread constraints.
 pub fn spread(constraints: &Field<'_>, is_pod: bool, errors: &mut Errors) {
+    let all = list(constraints.value, "").iter();
+    let pairs = all.map(|one| (text(one, "/topologyKey"), text(one, "/whenUnsatisfiable")));
+    let last: BTreeMap<_, usize> = pairs.zip(0..).collect();
     for (index, constraint) in constraints.items().enumerate() {
         let (skew, key, when) = (
             constraint.get("maxSkew"),
@@ -172,17 +175,7 @@ pub fn spread(constraints: &Field<'_>, is_pod: bool, errors: &mut Errors) {
             key.required(errors, "can not be empty");
         }
         when.one_of(errors, values("TopologySpreadConstraint", "whenUnsatisfiable"));
-        let pair = |c: &Field<'_>| {
-            (
-                c.get("topologyKey").str().to_owned(),
-                c.get("whenUnsatisfiable").str().to_owned(),
-            )
-        };
-        if constraints
-            .items()
-            .skip(index + 1)
-            .any(|other| pair(&other) == pair(&constraint))
-        {
+        if last.get(&(key.str(), when.str())).is_some_and(|last| *last > index) {
             let shown = format!("{{{}, {}}}", key.str(), when.str());
             constraint
                 .get("{topologyKey, whenUnsatisfiable}")

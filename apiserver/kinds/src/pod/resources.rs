@@ -245,7 +245,7 @@ pub fn pod_level(spec: &Field<'_>, errors: &mut Errors) {
 
 /// One of a container's two maps, read.
 pub fn amounts(container: &Value, which: &str) -> Amounts {
-    let map = container.at(&format!("/resources/{which}")).and_then(Value::as_object);
+    let map = container["resources"][which].as_object();
     map.into_iter()
         .flatten()
         .filter_map(|(name, amount)| Some((name.clone(), parse_quantity(amount)?)))

@@ -1,5 +1,7 @@
 //! What may change of a pod that exists: by a write of the pod, of its ephemeral containers, of its resources.
 
+use std::collections::HashSet;
+
 use api::FieldError;
 use serde_json::{Value, json};
 use terms::field::{Errors, Field, each, list, same, set};
@@ -84,7 +86,7 @@ fn tolerations(new: &Field<'_>, old: &[Value], errors: &mut Errors) {
         }
         bare
     };
-    let now: Vec<Value> = list(new.value, "").iter().map(bare).collect();
+    let now: HashSet<Value> = list(new.value, "").iter().map(bare).collect();
     if !old.iter().all(|t| now.contains(&bare(t))) {
         return new.forbidden(
             errors,
@@ -97,9 +99,10 @@ fn tolerations(new: &Field<'_>, old: &[Value], errors: &mut Errors) {
 }
 
 fn gates(new: &Field<'_>, old: &[Value], errors: &mut Errors) {
+    let old: HashSet<&Value> = old.iter().filter_map(|gate| gate.get("name")).collect();
     for gate in new.items() {
         let name = gate.get("name");
-        if !old.iter().any(|was| was.get("name") == Some(name.value)) {
+        if !old.contains(name.value) {
             let detail = format!(
                 "only deletion is allowed, but found new scheduling gate '{}'",
                 name.str()

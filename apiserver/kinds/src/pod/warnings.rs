@@ -14,6 +14,9 @@ use crate::{claim, ip};
 
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
+/// Files and ports are compared each with each, so only with this many before them; and no more is said than could be shown.
+const COMPARED: usize = 100;
+const MOST: usize = 100;
 const ANNOTATIONS: [(&str, &str); 3] = [
     (
         "scheduler.alpha.kubernetes.io/critical-pod",
@@ -111,11 +114,11 @@ pub fn warnings(holder: &Field<'_>, is_template: bool) -> Vec<String> {
     let pod_profile = context.get("appArmorProfile").exists();
     each(&spec, &mut |c| {
         let own = c.get("securityContext");
-        let key = format!("{SECCOMP_CONTAINER}{}", c.get("name").str());
+        let key = [SECCOMP_CONTAINER, c.get("name").str()].concat();
         if notes.key(&key).exists() && !own.get("seccompProfile").exists() {
             seccomp(&notes, &key, &mut warnings);
         }
-        let key = format!("{APP_ARMOR}{}", c.get("name").str());
+        let key = [APP_ARMOR, c.get("name").str()].concat();
         // A pod's annotation has become the field by now.
         if notes.key(&key).exists() && (!is_template || (!pod_profile && !own.get("appArmorProfile").exists())) {
             warnings.push(format!(
@@ -217,24 +220,35 @@ fn volumes(volumes: &Field<'_>, warnings: &mut Vec<String>) {
 /// A file and where it comes from.
 struct File<'a> {
     path: &'a str,
-    source: String,
+    source: Source<'a>,
+}
+
+/// The kind of a source, and its name where it has one.
+#[derive(Clone, Copy)]
+struct Source<'a>(&'a str, Option<&'a str>);
+
+impl fmt::Display for Source<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.0)?;
+        self.1.map_or(Ok(()), |name| write!(f, " {name:?}"))
+    }
 }
 
 impl fmt::Display for File<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}", self.path)?;
-        match self.source.as_str() {
-            "" => Ok(()),
+        match self.source {
+            Source("", _) => Ok(()),
             source => write!(f, " ({source})"),
         }
     }
 }
 
 /// The files that a source names, if it names some.
-fn files<'a>(source: &'a Value, from: &str) -> Vec<File<'a>> {
+fn files<'a>(source: &'a Value, from: Source<'a>) -> Vec<File<'a>> {
     let file = |item: &'a Value| File {
         path: text(item, "/path").trim_end_matches('/'),
-        source: from.to_owned(),
+        source: from,
     };
     list(source, "/items").iter().map(file).collect()
 }
@@ -243,42 +257,46 @@ fn files<'a>(source: &'a Value, from: &str) -> Vec<File<'a>> {
 fn overlapping_files(volume: &Field<'_>, warnings: &mut Vec<String>) {
     let value = volume.value;
     let name = text(value, "/name");
-    let named = |kind: &str, source: &Value, field: &str| format!("{kind} {:?}", text(source, field));
+    let named = |kind, source, field| Source(kind, Some(text(source, field)));
+    let (own, fields) = (Source("", None), Source("DownwardAPI", None));
     let (map, secret, downward) = (&value["configMap"], &value["secret"], &value["downwardAPI"]);
-    warn_overlaps(name, &named("ConfigMap", map, "/name"), files(map, ""), warnings);
+    warn_overlaps(name, named("ConfigMap", map, "/name"), files(map, own), warnings);
     warn_overlaps(
         name,
-        &named("Secret", secret, "/secretName"),
-        files(secret, ""),
+        named("Secret", secret, "/secretName"),
+        files(secret, own),
         warnings,
     );
-    warn_overlaps(name, "DownwardAPI", files(downward, ""), warnings);
+    warn_overlaps(name, fields, files(downward, own), warnings);
     let mut all = Vec::new();
     for source in list(value, "/projected/sources") {
         if is_unset(source) {
             warnings.push(format!("volume {name:?} (Projected) has no sources provided"));
         }
         let (map, secret) = (&source["configMap"], &source["secret"]);
-        all.extend(files(map, &named("ConfigMap", map, "/name")));
-        all.extend(files(secret, &named("Secret", secret, "/name")));
-        all.extend(files(&source["downwardAPI"], "DownwardAPI"));
+        all.extend(files(map, named("ConfigMap", map, "/name")));
+        all.extend(files(secret, named("Secret", secret, "/name")));
+        all.extend(files(&source["downwardAPI"], fields));
         if let Some(token) = source.get("serviceAccountToken") {
-            let source = "ServiceAccountToken".to_owned();
+            let source = Source("ServiceAccountToken", None);
             let path = text(token, "/path").trim_end_matches('/');
             all.push(File { path, source });
         }
     }
-    warn_overlaps(name, "Projected", all, warnings);
+    warn_overlaps(name, Source("Projected", None), all, warnings);
 }
 
-fn warn_overlaps(volume: &str, what: &str, files: Vec<File<'_>>, warnings: &mut Vec<String>) {
+fn warn_overlaps(volume: &str, what: Source<'_>, files: Vec<File<'_>>, warnings: &mut Vec<String>) {
     let within = |one: &str, other: &str| {
         one.strip_prefix(other)
             .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     };
     for (index, file) in files.iter().enumerate().filter(|(_, file)| !file.path.is_empty()) {
-        for other in files.iter().take(index).filter(|other| !other.path.is_empty()) {
-            if within(file.path, other.path) || within(other.path, file.path) {
+        for other in files[index.saturating_sub(COMPARED)..index]
+            .iter()
+            .filter(|other| !other.path.is_empty())
+        {
+            if warnings.len() < MOST && (within(file.path, other.path) || within(other.path, file.path)) {
                 warnings.push(format!(
                     "volume {volume:?} ({what}): overlapping paths: {file} with {other}"
                 ));
@@ -365,7 +383,8 @@ fn ports(spec: &Field<'_>, warnings: &mut Vec<String>) {
                 port.get("protocol").str().to_owned(),
             );
             let others = all.entry(key).or_default();
-            warnings.extend(others.iter().filter_map(|other| overlap(&place, other)));
+            let overlaps = others.iter().take(COMPARED).filter_map(|other| overlap(&place, other));
+            warnings.extend(overlaps.take(MOST.saturating_sub(warnings.len())));
             others.push(place);
         }
     });

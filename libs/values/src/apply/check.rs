@@ -19,7 +19,6 @@ pub fn faults(schema: Schema<'_>, config: &Value) -> Vec<String> {
         Schema::Message(message) => found.message(message, config, ""),
         Schema::Shape(shape) => found.shape(shape, config, ""),
     }
-    found.0.truncate(MOST);
     found.0
 }
 
@@ -28,6 +27,9 @@ struct Faults(Vec<String>);
 
 impl Faults {
     fn add(&mut self, path: &str, why: impl std::fmt::Display) {
+        if self.0.len() == MOST {
+            return;
+        }
         self.0.push(if path.is_empty() {
             why.to_string()
         } else {

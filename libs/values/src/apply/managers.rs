@@ -48,12 +48,12 @@ pub(super) fn read(object: &Value) -> Option<Managers> {
     let list = object.at("/metadata/managedFields")?.as_array()?;
     let mut entries: Vec<Entry> = Vec::with_capacity(list.len());
     for entry in list {
-        let entry = Entry::read(entry)?;
-        match entries.iter_mut().find(|known| known.identity() == entry.identity()) {
-            Some(known) => *known = entry,
-            None => entries.push(entry),
-        }
+        entries.push(Entry::read(entry)?);
     }
+    // They are sorted when they are written, so their order says nothing.
+    entries.reverse();
+    entries.sort_by(|one, other| one.identity().cmp(&other.identity()));
+    entries.dedup_by(|one, other| one.identity() == other.identity());
     Some(Managers { entries })
 }
 

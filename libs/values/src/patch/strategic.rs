@@ -5,11 +5,15 @@ use super::Error;
 use crate::go;
 use crate::schema::{Field, FieldType, Message};
 use serde_json::{Map, Value};
+use std::collections::{HashMap, HashSet};
 
 const DIRECTIVE: &str = "$patch";
 const RETAIN_KEYS: &str = "$retainKeys";
 const DELETE_FROM_LIST: &str = "$deleteFromPrimitiveList/";
 const SET_ORDER: &str = "$setElementOrder/";
+
+/// How often a list of a patch may name one item. Each time, all that is in the item is gone through.
+const MOST_CHANGES: usize = 16;
 
 type Members = Map<String, Value>;
 
@@ -77,7 +81,8 @@ fn retain_keys(original: &mut Members, patch: &mut Members) -> Result<(), Error>
     };
     let malformed = || Error::Malformed("invalid patch format of retainKeys".into());
     let keys = keys.as_array().ok_or_else(malformed)?;
-    let names = |key: &str| keys.iter().any(|name| name == key);
+    let keys: HashSet<&str> = keys.iter().filter_map(Value::as_str).collect();
+    let names = |key: &str| keys.contains(key);
     let is_directive = |key: &str| key.starts_with(DELETE_FROM_LIST) || key.starts_with(SET_ORDER);
     if patch
         .iter()
@@ -157,10 +162,19 @@ fn check_order(changes: &[Value], order: &[Value], merge_key: Option<&str>) -> R
 }
 
 fn same_item(a: &Value, b: &Value, merge_key: Option<&str>) -> bool {
-    match merge_key {
-        Some(key) => a.get(key).is_some_and(|value| Some(value) == b.get(key)),
-        None => a == b,
-    }
+    identity(a, merge_key).is_some_and(|value| Some(value) == identity(b, merge_key))
+}
+
+/// What tells an item from the others.
+fn identity<'v>(item: &'v Value, merge_key: Option<&str>) -> Option<&'v Value> {
+    merge_key.map_or(Some(item), |key| item.get(key))
+}
+
+/// Where in a list each item stands first.
+fn places<'v>(list: &'v [Value], merge_key: Option<&str>) -> HashMap<&'v Value, usize> {
+    let all = list.iter().enumerate().rev();
+    all.filter_map(|(place, item)| Some((identity(item, merge_key)?, place)))
+        .collect()
 }
 
 fn delete_from_list(original: &mut Members, key: &str, deleted: Value) -> Result<(), Error> {
@@ -168,6 +182,7 @@ fn delete_from_list(original: &mut Members, key: &str, deleted: Value) -> Result
         return Err(Error::Malformed("invalid patch format of primitive list".into()));
     };
     if let Some(Value::Array(items)) = original.get_mut(key) {
+        let deleted: HashSet<Value> = deleted.into_iter().collect();
         items.retain(|item| !deleted.contains(item));
     }
     Ok(())
@@ -184,14 +199,9 @@ fn merge_list(field: Option<&'static Field>, original: Vec<Value>, patch: Vec<Va
             message.short_name()
         ))),
         _ => {
-            let server_order = original.clone();
-            let mut merged: Vec<Value> = Vec::with_capacity(original.len() + patch.len());
-            for item in original.into_iter().chain(patch.iter().cloned()) {
-                if !merged.contains(&item) {
-                    merged.push(item);
-                }
-            }
-            in_order(merged, &patch, &server_order, None)
+            let mut seen = HashSet::new();
+            let merged = original.iter().chain(&patch).filter(|item| seen.insert(*item));
+            in_order(merged.cloned().collect(), &patch, &original, None)
         }
     }
 }
@@ -202,14 +212,14 @@ fn merge_list_of_objects(
     mut original: Vec<Value>,
     patch: Vec<Value>,
 ) -> Result<Vec<Value>, Error> {
-    let mut replaced = false;
+    let (mut replaced, mut deleted) = (false, HashSet::new());
     let mut changes = Vec::with_capacity(patch.len());
     for item in patch {
         match item.get(DIRECTIVE).cloned() {
             None => changes.push(item),
             Some(Value::String(directive)) if directive == "delete" => {
                 let value = item.get(key).ok_or_else(|| no_merge_key(&item, key))?;
-                original.retain(|other| other.get(key) != Some(value));
+                deleted.insert(value.clone());
             }
             Some(Value::String(directive)) if directive == "replace" => replaced = true,
             Some(Value::String(directive)) if directive == "merge" => {
@@ -228,14 +238,26 @@ fn merge_list_of_objects(
     if replaced {
         return Ok(clean_list(changes));
     }
+    original.retain(|item| item.get(key).is_none_or(|value| !deleted.contains(value)));
     let mut merged = original.clone();
+    let (mut places, mut counts) = (places(&original, Some(key)), HashMap::new());
     for change in &changes {
         let value = change.get(key).ok_or_else(|| no_merge_key(change, key))?;
-        match (merged.iter_mut().find(|item| item.get(key) == Some(value)), change) {
+        if *counts.entry(value).and_modify(|count| *count += 1).or_insert(1) > MOST_CHANGES {
+            let why = format!("the patch names the item with {key} {value} more than {MOST_CHANGES} times");
+            return Err(Error::Malformed(why));
+        }
+        let place = *places.entry(value).or_insert(merged.len());
+        match (merged.get_mut(place), change) {
             (Some(Value::Object(item)), Value::Object(change)) => {
                 *item = merge_object(Some(message), std::mem::take(item), change.clone())?;
             }
-            _ => merged.push(clean(change.clone())),
+            _ => {
+                let mut added = clean(change.clone());
+                // A null is a key too, which validation refuses.
+                added[key] = value.clone();
+                merged.push(added);
+            }
         }
     }
     in_order(merged, &changes, &original, Some(key))
@@ -254,11 +276,12 @@ fn in_order(
     {
         return Err(no_merge_key(item, key));
     }
-    let place = |order: &[Value], item: &Value| order.iter().position(|other| same_item(other, item, merge_key));
+    let (patch_order, server_order) = (&places(patch_order, merge_key), &places(server_order, merge_key));
+    let place = |order: &HashMap<&Value, usize>, item: &Value| order.get(identity(item, merge_key)?).copied();
     let (mut named, mut others): (Vec<Value>, Vec<Value>) =
         merged.into_iter().partition(|item| place(patch_order, item).is_some());
-    named.sort_by_key(|item| place(patch_order, item));
-    others.sort_by_key(|item| place(server_order, item));
+    named.sort_by_cached_key(|item| place(patch_order, item));
+    others.sort_by_cached_key(|item| place(server_order, item));
     let mut ordered = Vec::with_capacity(named.len() + others.len());
     let (mut named, mut others) = (named.into_iter().peekable(), others.into_iter().peekable());
     loop {
