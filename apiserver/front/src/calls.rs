@@ -11,7 +11,7 @@ use api::schema::{self, Message};
 use registry::admission::leave_warnings;
 use registry::decode::{self, Expected};
 use registry::patch::{Patch, PatchType};
-use registry::{Access, Registry, Written, scale};
+use registry::{Access, Registry, Written, large, scale};
 use serde_json::Value;
 use store::Entry;
 use terms::options::{FieldValidation, WriteOptions};
@@ -26,14 +26,18 @@ pub enum Body<'a> {
 }
 
 impl Body<'_> {
+    fn size(self) -> usize {
+        let (Self::Encoded(_, body) | Self::Message(body)) = self;
+        body.len()
+    }
+
     /// The object, and what its writer is to be warned of.
     fn read(self, expected: Expected<'_>, validation: FieldValidation) -> Result<(Value, Vec<String>), Error> {
         match self {
-            Self::Encoded(encoding, body) => {
-                decode::aside(body.len(), || decode::decode(expected, encoding, body, validation))
-            }
+            Self::Encoded(encoding, body) => decode::decode(expected, encoding, body, validation),
             Self::Message(body) => {
-                let object = decode::aside(body.len(), || decode::from_message(expected, body))?;
+                let object = decode::from_message(expected, body)?;
+                large::check_paths(&object)?;
                 if audit::level() > Level::None {
                     audit::request_object(object.clone());
                 }
@@ -116,6 +120,15 @@ pub async fn create(
     body: Body<'_>,
     options: &WriteOptions,
 ) -> Result<Outcome, Error> {
+    large::all_aside(body.size(), creating(registry, access, body, options)).await
+}
+
+async fn creating(
+    registry: &Registry,
+    access: &Access,
+    body: Body<'_>,
+    options: &WriteOptions,
+) -> Result<Outcome, Error> {
     let (kind, part) = (&access.kind, access.attributes.subresource.as_str());
     let own = kind.api_version();
     let expected = match part {
@@ -163,6 +176,15 @@ pub async fn update(
     body: Body<'_>,
     options: &WriteOptions,
 ) -> Result<Outcome, Error> {
+    large::all_aside(body.size(), updating(registry, access, body, options)).await
+}
+
+async fn updating(
+    registry: &Registry,
+    access: &Access,
+    body: Body<'_>,
+    options: &WriteOptions,
+) -> Result<Outcome, Error> {
     if access.attributes.subresource == "scale" {
         let (wanted, unknown) = body.read(scale::expected()?, options.field_validation)?;
         let unknown = leave_warnings(unknown);
@@ -194,6 +216,19 @@ pub enum Change<'a> {
 /// # Errors
 /// 400 for what is no such patch; otherwise as [`Registry::patch`] and [`Registry::apply`].
 pub async fn patch(
+    registry: &Registry,
+    access: &Access,
+    change: Change<'_>,
+    options: &WriteOptions,
+) -> Result<Outcome, Error> {
+    let (Change::Patch(_, body)
+    | Change::Apply {
+        configuration: body, ..
+    }) = change;
+    large::all_aside(body.len(), patching(registry, access, change, options)).await
+}
+
+async fn patching(
     registry: &Registry,
     access: &Access,
     change: Change<'_>,

@@ -14,7 +14,7 @@ use super::conversions::{self, Conversions};
 use super::create::Written;
 use super::decode::{self, Expected};
 use super::update::{UpdateRules, check_identity};
-use super::{Access, Kind, Registry, convert, scale};
+use super::{Access, Kind, Registry, convert, large, scale};
 
 /// Notes in `new` what a create or update changed. An object whose managers nobody tracked stays so until its first apply.
 pub(super) async fn track(
@@ -161,8 +161,7 @@ impl Registry {
         force: bool,
         options: &WriteOptions,
     ) -> Result<Written, Error> {
-        let (config, doubled) = decode::aside(body.len(), || (configuration(body), duplicates(body, options)));
-        let config = config?;
+        let (config, doubled) = (configuration(body)?, duplicates(body, options));
         let api_version = access.kind.api_version();
         check(&config, access.kind.expected(&api_version))?;
         self.apply_object(access, &config, doubled, force, options).await
@@ -216,7 +215,7 @@ impl Registry {
             // What was merged without a version that it needs is not to be written.
             conversions.check()?;
             let expected = kind.expected(&api_version);
-            let merged = decode::normalized(expected, &merged?).map_err(|error| {
+            let merged = decode::normalized(expected, merged?).map_err(|error| {
                 let (object, kind) = (named(config, expected), type_name(expected.api_version, expected.kind));
                 Error::unforeseen(format!(
                     "failed to convert new object ({object}) to proper version: unable to convert unstructured object to {kind}: {error}"
@@ -280,6 +279,7 @@ fn configuration(body: &[u8]) -> Result<Value, Error> {
     let unreadable = |why: String| Error::bad_request(format!("error decoding YAML: {why}"));
     let config =
         codec::parse_yaml(body).map_err(|error| unreadable(format!("error converting YAML to JSON: {error}")))?;
+    large::check_paths(&config)?;
     match config {
         Value::Object(_) => Ok(config),
         Value::Null => Ok(json!({})),

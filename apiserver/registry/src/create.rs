@@ -72,9 +72,13 @@ impl Registry {
         if !access.attributes.name.is_empty() || meta::text(&object, "generateName").is_empty() {
             return self.create_once(&access, object, options).await;
         }
+        // Hardly ever needed, and text is the cheapest copy.
+        let spare = serde_json::to_vec(&object).map_err(Error::internal)?;
         for _ in 1..NAME_ATTEMPTS {
-            match self.create_once(&access, object.clone(), options).await {
-                Err(error) if error.is_already_exists() => {}
+            match self.create_once(&access, object, options).await {
+                Err(error) if error.is_already_exists() => {
+                    object = api::codec::parse_json(&spare).map_err(Error::internal)?;
+                }
                 outcome => return outcome,
             }
         }
@@ -144,19 +148,21 @@ impl Registry {
         access: &Access,
         cx: &WriteContext<'_>,
         request: &AdmissionRequest<'_>,
-        object: Value,
+        mut wanted: Value,
         options: &WriteOptions,
         now: Timestamp,
     ) -> Result<Arc<Entry>, Error> {
         let (kind, key) = (&access.kind, access.key());
+        let is_generated = !meta::text(&wanted, "generateName").is_empty();
         for attempt in 0..ATTEMPTS {
-            let mut object = Cow::Borrowed(&object);
+            let mut object = Cow::Borrowed(&wanted);
             let Extra { conditions, ops } = kind.strategy.before_create(cx, &mut object).await?;
             let reserved = self.admission.reserve(request, &object, attempt > 0).await?;
             let value = self.fitting_form(kind, &object, options).await?;
+            drop(object);
             if cx.dry_run {
                 return match self.store.get(&key, store::ReadAt::Latest).await.map_err(store_error)? {
-                    Some(current) => Err(self.taken(access, &object, Some(&current))),
+                    Some(current) => Err(self.taken(access, is_generated, Some(&current))),
                     None => Ok(imagined(key, value, None)),
                 };
             }
@@ -176,10 +182,14 @@ impl Registry {
                 .collect(),
                 ops: [put].into_iter().chain(ops).chain(reserved.extra.ops).collect(),
             };
+            if txn.conditions.len() == 1 {
+                // There is no other attempt. Its memory is still in the processor's cache for the next request, as it would not be after the disk.
+                wanted = Value::Null;
+            }
             match self.store.transact(txn).await.map_err(store_error)? {
                 TxnOutcome::Committed { entries, .. } => return committed(entries),
                 TxnOutcome::Conflict { condition: 0, current } => {
-                    return Err(self.taken(access, &object, current.as_deref()));
+                    return Err(self.taken(access, is_generated, current.as_deref()));
                 }
                 TxnOutcome::Conflict { .. } => {}
             }
@@ -188,9 +198,9 @@ impl Registry {
     }
 
     /// 409, and a hint if the object in the way is on its way out.
-    fn taken(&self, access: &Access, object: &Value, current: Option<&Entry>) -> Error {
+    fn taken(&self, access: &Access, is_generated: bool, current: Option<&Entry>) -> Error {
         let (resource, name) = (access.kind.group_resource(), &access.attributes.name);
-        if !meta::text(object, "generateName").is_empty() {
+        if is_generated {
             return Error::no_free_name(&resource, name);
         }
         let mut error = Error::already_exists(&resource, name);

@@ -7,22 +7,8 @@ use extensions::custom::Custom;
 use serde_json::Value;
 use terms::meta;
 use terms::options::FieldValidation;
-use tokio::runtime::{Handle, RuntimeFlavor};
 
-/// From this size on, in bytes, reading a body takes long enough for others to wait for it.
-const LARGE: usize = 64 << 10;
-
-/// Does the work that a body of this size takes. The requests that share its thread go on elsewhere meanwhile: a few large bodies must not keep small requests, and the
-/// Leases by which the suite's daemons live, from being answered.
-pub fn aside<T>(size: usize, work: impl FnOnce() -> T) -> T {
-    let has_others =
-        || Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() != RuntimeFlavor::CurrentThread);
-    if size >= LARGE && has_others() {
-        tokio::task::block_in_place(work)
-    } else {
-        work()
-    }
-}
+use crate::large;
 
 /// What a body must be.
 #[derive(Clone, Copy)]
@@ -57,22 +43,13 @@ pub fn decode(
     }
     let strict = validation != FieldValidation::Ignore;
     let read = match encoding {
-        Encoding::Yaml => codec::parse_yaml(body).map(|value| {
-            let faults = if strict {
-                yaml_faults(expected, body, &value)
-            } else {
-                Vec::new()
-            };
-            (value, faults)
-        }),
-        _ if strict && expected.custom.is_some() => codec::parse_json_strict(body).map(|(value, mut faults)| {
-            faults.extend(unknown_fields(expected, &value));
-            (value, faults)
-        }),
+        Encoding::Yaml if strict => codec::parse_yaml(body).map(|value| (value, codec::yaml_duplicates(body))),
+        Encoding::Yaml => codec::parse_yaml(body).map(|value| (value, Vec::new())),
+        _ if strict && expected.custom.is_some() => codec::parse_json_strict(body),
         _ if strict => codec::parse_json_checked(expected.message, body),
         _ => codec::parse_json(body).map(|value| (value, Vec::new())),
     };
-    let (value, faults) = read.map_err(|error| match encoding {
+    let (value, mut faults) = read.map_err(|error| match encoding {
         Encoding::Yaml => unrecognized(expected, format!("error converting YAML to JSON: {error}"), body),
         _ => unrecognized(
             expected,
@@ -80,6 +57,10 @@ pub fn decode(
             body,
         ),
     })?;
+    large::check_paths(&value)?;
+    if strict && (encoding == Encoding::Yaml || expected.custom.is_some()) {
+        faults.extend(unknown_fields(expected, &value));
+    }
     if expected.custom.is_none() && !value.is_object() && !value.is_null() {
         const HEAD: &str =
             r#"struct { APIVersion string "json:\"apiVersion,omitempty\""; Kind string "json:\"kind,omitempty\"" }"#;
@@ -94,17 +75,11 @@ pub fn decode(
         Some(custom) => check_custom_type(expected, custom, &value)?,
         None => check_type(expected, text("apiVersion"), text("kind"))?,
     }
-    let object = normalize(expected, &value)?;
+    let object = normalize(expected, value)?;
     if validation == FieldValidation::Strict && !faults.is_empty() {
         return Err(unreadable(expected, strict_error(&faults, encoding == Encoding::Yaml)));
     }
     Ok((object, faults))
-}
-
-fn yaml_faults(expected: Expected<'_>, body: &[u8], value: &Value) -> Vec<String> {
-    let mut faults = codec::yaml_duplicates(body);
-    faults.extend(unknown_fields(expected, value));
-    faults
 }
 
 /// The fields that the schema does not know: `unknown field "spec.foo"`.
@@ -161,7 +136,7 @@ pub fn yaml_error(lines: &[String]) -> String {
 ///
 /// # Errors
 /// 400 naming the field.
-pub fn normalize(expected: Expected<'_>, value: &Value) -> Result<Value, Error> {
+pub fn normalize(expected: Expected<'_>, value: Value) -> Result<Value, Error> {
     normalized(expected, value).map_err(|error| unreadable(expected, error))
 }
 
@@ -169,21 +144,20 @@ pub fn normalize(expected: Expected<'_>, value: &Value) -> Result<Value, Error> 
 ///
 /// # Errors
 /// What does not fit the schema.
-pub fn normalized(expected: Expected<'_>, value: &Value) -> Result<Value, codec::Error> {
-    let mut object = match expected.custom {
-        Some(custom) => {
-            let mut object = value.clone();
-            codec::whole_numbers(&mut object);
-            custom.normalize(&mut object)?;
-            set_type(expected, &mut object);
-            object
-        }
-        None => typed(expected, &codec::value_to_proto(expected.message, value)?)?,
-    };
+pub fn normalized(expected: Expected<'_>, mut object: Value) -> Result<Value, codec::Error> {
     // An empty list of managers asks to forget them; the message has no empty lists.
     const MANAGERS: &str = "managedFields";
-    let given = value.get("metadata").and_then(|metadata| metadata.get(MANAGERS));
-    if given.and_then(Value::as_array).is_some_and(Vec::is_empty) {
+    let given = object.get("metadata").and_then(|metadata| metadata.get(MANAGERS));
+    let forgets = given.and_then(Value::as_array).is_some_and(Vec::is_empty);
+    match expected.custom {
+        Some(custom) => {
+            codec::whole_numbers(&mut object);
+            custom.normalize(&mut object)?;
+        }
+        None => object = codec::normalize(expected.message, object)?,
+    }
+    set_type(expected, &mut object);
+    if forgets {
         meta::of(&mut object).insert(MANAGERS.into(), Value::Array(Vec::new()));
     }
     Ok(object)
@@ -197,12 +171,7 @@ pub fn from_message(expected: Expected<'_>, message: &[u8]) -> Result<Value, Err
     if let Some(custom) = expected.custom {
         return custom.value(message);
     }
-    typed(expected, message).map_err(|error| unreadable(expected, error))
-}
-
-/// The object with its type.
-fn typed(expected: Expected<'_>, message: &[u8]) -> Result<Value, codec::Error> {
-    let mut value = codec::proto_to_value(expected.message, message)?;
+    let mut value = codec::proto_to_value(expected.message, message).map_err(|error| unreadable(expected, error))?;
     set_type(expected, &mut value);
     Ok(value)
 }

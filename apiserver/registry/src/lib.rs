@@ -35,6 +35,7 @@ mod delete;
 mod evict;
 pub mod feed;
 mod glimpse;
+pub mod large;
 mod metrics_v1;
 mod partial;
 pub mod patch;

@@ -7,6 +7,7 @@ use terms::options::{FieldValidation, WriteOptions};
 use super::admission::leave_warnings;
 use super::create::Written;
 use super::decode::{self, Expected};
+use super::large;
 use super::update::{UpdateRules, check_name};
 use super::{Access, Registry, convert};
 
@@ -52,7 +53,7 @@ impl Patch {
             PatchType::Strategic => Error::bad_request(why),
             _ => Error::bad_request(format!("error decoding patch: {why}")),
         };
-        let read = decode::aside(body.len(), || codec::parse_json_strict(body));
+        let read = codec::parse_json_strict(body);
         let (mut value, mut faults) = read.map_err(|error| unreadable(error.to_string()))?;
         let (fits, go_type) = match kind {
             PatchType::Json => (value.is_array(), "[]handlers.jsonPatchOp"),
@@ -115,21 +116,21 @@ impl Patch {
         object: &Value,
         validation: FieldValidation,
     ) -> Result<(Value, Vec<String>), Error> {
-        let patched = decode::aside(self.weight(), || self.apply(expected, object))?;
+        let patched = large::aside(self.weight(), || self.apply(expected, object))?;
+        large::check_paths(&patched)?;
         let blame = |why: String| {
             let shown = match &self.form {
                 Form::Strategic(patch) => go::plain(patch),
-                _ => patched.to_string(),
+                _ => self.apply(expected, object).unwrap_or_default().to_string(),
             };
             let fault = FieldError::invalid("patch", shown, why);
             Error::invalid(&GroupKind::new("", ""), "", vec![fault])
         };
-        let normal = decode::normalized(expected, &patched).map_err(|error| blame(error.to_string()))?;
-        if validation == FieldValidation::Ignore {
-            return Ok((normal, Vec::new()));
-        }
-        let mut faults = self.faults.clone();
-        faults.extend(decode::unknown_fields(expected, &patched));
+        let faults = match validation {
+            FieldValidation::Ignore => Vec::new(),
+            _ => [self.faults.clone(), decode::unknown_fields(expected, &patched)].concat(),
+        };
+        let normal = decode::normalized(expected, patched).map_err(|error| blame(error.to_string()))?;
         if validation == FieldValidation::Strict && !faults.is_empty() {
             return Err(blame(decode::strict_error(&faults, false)));
         }

@@ -14,7 +14,7 @@ use terms::options::WriteOptions;
 use terms::strategy::{Extra, WriteContext, restore};
 
 use super::create::{ATTEMPTS, Written, committed, imagined};
-use super::{Access, Registry, apply, convert, decode};
+use super::{Access, Registry, apply, convert, large};
 use crate::admission::{AdmissionRequest, Operation, Options, Reservation, leave_warnings};
 
 /// Upstream's advice after a lost race.
@@ -139,10 +139,8 @@ impl Registry {
             let Some(entry) = current else {
                 return Err(access.not_found());
             };
-            match self
-                .change_once(access, &entry, change, &rules, options, latest)
-                .await?
-            {
+            let attempt = self.change_once(access, &entry, change, &rules, options, latest);
+            match large::all_aside(entry.value.len(), attempt).await? {
                 Step::Done(written) => return self.shown(&access.kind, *written).await,
                 Step::Refused(error) | Step::Denied(error) if latest => return Err(error),
                 Step::Denied(error) => {
@@ -190,7 +188,7 @@ impl Registry {
         let kind = &access.kind;
         let shown = self.present_one(kind, current.clone()).await?;
         let old = kind.stored_value(&shown)?;
-        let mut new = match decode::aside(current.value.len(), || change(&old)) {
+        let mut new = match change(&old) {
             Ok(new) => new,
             Err(error) => return Ok(Step::Refused(error)),
         };
@@ -245,7 +243,16 @@ impl Registry {
                 .await?;
             return Ok(step.showing(last));
         }
-        self.write(&attempt, new, warnings).await
+        let write = match self.prepare(&attempt, new).await? {
+            Prepared::Write(write) => write,
+            Prepared::Shown(entry) => return Ok(Step::done(entry, warnings)),
+            Prepared::Refused(error) => return Ok(Step::Refused(error)),
+        };
+        // Their memory is still in the processor's cache for the next request, as it would not be after the disk.
+        drop(attempt);
+        drop(old);
+        let Extra { conditions, ops } = write.reserved.extra;
+        self.commit(write.expect, write.put, conditions, ops, warnings).await
     }
 
     /// Makes of the caller's wish what admission and the kind's rules agree to; otherwise says how the attempt ends.
@@ -280,31 +287,31 @@ impl Registry {
         Ok(())
     }
 
-    /// Writes what was agreed to, if anything is new.
-    async fn write(&self, attempt: &Attempt<'_>, mut new: Value, warnings: Vec<String>) -> Result<Step, Error> {
+    /// The write of what was agreed to, if anything is new.
+    async fn prepare(&self, attempt: &Attempt<'_>, mut new: Value) -> Result<Prepared, Error> {
         let Attempt { access, current, .. } = *attempt;
         let kind = &access.kind;
         let prepared = kind.strategy.before_update(&attempt.cx, &mut new, attempt.old).await;
         let Extra { conditions, ops } = match prepared {
             Ok(extra) => extra,
-            Err(error) => return Ok(Step::Refused(error)),
+            Err(error) => return Ok(Prepared::Refused(error)),
         };
         if apply::unchanged(&new, attempt.old) {
-            return Ok(Step::done(current.clone(), warnings));
+            return Ok(Prepared::Shown(current.clone()));
         }
         let value = self.fitting_form(kind, &new, attempt.options).await?;
         // Nothing changed but how it was said: nothing is written.
         let stamped = api::codec::set_resource_version(&value, current.revision);
         if stamped == *current.value {
-            return Ok(Step::done(current.clone(), warnings));
+            return Ok(Prepared::Shown(current.clone()));
         }
         let key = access.key();
-        let reserved = match attempt.trusted {
+        let mut reserved = match attempt.trusted {
             true => Reservation::default(),
             false => self.admission.reserve(&attempt.request, &new, attempt.latest).await?,
         };
         if attempt.options.dry_run {
-            return Ok(Step::done(imagined(key, stamped.into(), Some(current)), warnings));
+            return Ok(Prepared::Shown(imagined(key, stamped.into(), Some(current))));
         }
         let expect = Condition {
             key: key.clone(),
@@ -315,9 +322,9 @@ impl Registry {
             value,
             expires_at: self.expiry(kind, attempt.now),
         };
-        let conditions = conditions.into_iter().chain(reserved.extra.conditions).collect();
-        let ops = ops.into_iter().chain(reserved.extra.ops).collect();
-        self.commit(expect, put, conditions, ops, warnings).await
+        reserved.extra.conditions.splice(..0, conditions);
+        reserved.extra.ops.splice(..0, ops);
+        Ok(Prepared::Write(Write { expect, put, reserved }))
     }
 
     /// Commits a change with what its hook added.
@@ -355,6 +362,21 @@ struct Attempt<'a> {
     /// `current` is what the leader has, not only this replica.
     latest: bool,
     now: Timestamp,
+}
+
+/// What is left to do about a change that all have agreed to.
+enum Prepared {
+    Write(Write),
+    /// Nothing is new, or it was a dry run.
+    Shown(Arc<Entry>),
+    Refused(Error),
+}
+
+struct Write {
+    expect: Condition,
+    put: Op,
+    /// With what the kind's hook adds.
+    reserved: Reservation,
 }
 
 /// How one attempt at a change ended.

@@ -18,6 +18,7 @@ mod gateways;
 mod http;
 mod kinds;
 mod kubelet;
+mod large;
 mod lifecycle;
 mod managers;
 mod members;

@@ -172,7 +172,7 @@ impl Form {
     ) -> Result<Value, Error> {
         match self.shape() {
             Shape::Whole => {
-                let normal = decode::normalize(self.kind.expected(&self.kind.api_version()), changed)?;
+                let normal = decode::normalize(self.kind.expected(&self.kind.api_version()), changed.clone())?;
                 let mut new = match asked.kind.custom() {
                     Some(custom) => converted(cx, custom, &normal).await?,
                     None => convert::to_storage(&self.kind, normal),
@@ -204,7 +204,7 @@ impl Form {
             message,
             custom: None,
         };
-        decode::normalize(expected, changed)
+        decode::normalize(expected, changed.clone())
     }
 }
 

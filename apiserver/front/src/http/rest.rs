@@ -438,7 +438,7 @@ impl Call {
                 message,
                 custom: None,
             },
-            &value,
+            value,
         )
     }
 }
