@@ -6,6 +6,7 @@ use integration_tests::upstream::Call;
 use serde_json::Value;
 
 use crate::compare::Difference;
+use crate::past::Past;
 
 /// A part of a request's path, or all of it behind `=`; the start of a place in the answer; and the reason.
 const KNOWN: &[(&str, &str, &str)] = &[
@@ -43,7 +44,7 @@ const KNOWN: &[(&str, &str, &str)] = &[
         "an event that is there has happened once",
     ),
     (
-        "/horizontalpodautoscalers",
+        "autoscaling/v1/",
         "body.rows[0].object.metadata.managedFields",
         "autoscaling/v1 has no annotations in the place of fields",
     ),
@@ -85,7 +86,7 @@ const KNOWN: &[(&str, &str, &str)] = &[
         "tokens are in Secrets no more, so nobody counts them",
     ),
     (
-        "/horizontalpodautoscalers",
+        "autoscaling/v1/",
         "body.metadata.managedFields",
         "autoscaling/v1 has no annotations in the place of fields",
     ),
@@ -110,6 +111,11 @@ const TAKEN: &[(&str, fn(&Value, &str) -> bool, &str)] = &[
         "parameters",
         |_, sent| !sent.contains(r#""parameters":{""#) && !sent.contains("/parameters/"),
         "an empty map is none",
+    ),
+    (
+        "conversion.strategy",
+        |cause, _| cause["reason"] == "FieldValueRequired",
+        "without one it is None",
     ),
     ("spec.metadata.ownerReferences", |_, sent| sent.contains("[]"), EMPTY),
     ("metadata.generation", |_, _| true, GENERATION),
@@ -171,16 +177,15 @@ pub fn is_later(cause: &Value) -> bool {
 }
 
 /// Whether a cause of upstream's refusal is none here.
-pub fn is_taken(call: &Call, cause: &Value, hollow: &BTreeSet<String>) -> bool {
-    // From an empty part to none is no change.
-    let message = cause["message"].to_string();
-    if !hollow.is_empty() && (message.contains("is immutable") || message.contains("may not change fields")) {
-        return true;
-    }
+pub fn is_taken(call: &Call, cause: &Value, past: &Past) -> bool {
     let (field, sent) = (
         cause["field"].as_str().unwrap_or_default(),
         String::from_utf8_lossy(&call.body),
     );
+    let message = cause["message"].to_string();
+    if past.is_same_at(field) && (message.contains("is immutable") || message.contains("may not change fields")) {
+        return true;
+    }
     TAKEN
         .iter()
         .any(|(end, holds, _)| field.ends_with(end) && holds(cause, &sent))
@@ -203,36 +208,9 @@ pub fn is_unread(object: &Value) -> bool {
 }
 
 /// Whether upstream sees a conflict with the manager of an empty list.
-pub fn is_about_nothing(cause: &Value, hollow: &BTreeSet<String>) -> bool {
+pub fn is_about_nothing(cause: &Value, past: &Past) -> bool {
     let name = cause["field"].as_str().and_then(|field| field.rsplit('.').next());
-    cause["reason"] == "FieldManagerConflict" && name.is_some_and(|name| hollow.contains(name))
-}
-
-/// Notes the fields that a request leaves without content. In a message an empty list is no list, so nobody here manages it.
-pub fn note_hollow(sent: &Value, names: &mut BTreeSet<String>) {
-    fn is_hollow(value: &Value) -> bool {
-        match value {
-            Value::Array(items) => items.is_empty(),
-            Value::Object(fields) => fields.values().all(is_hollow),
-            other => other.is_null(),
-        }
-    }
-    match sent {
-        Value::Array(items) => items.iter().for_each(|item| note_hollow(item, names)),
-        Value::Object(fields) => {
-            if let (true, Some(path)) = (fields.contains_key("op"), sent["path"].as_str()) {
-                // What is removed may be the last of its list.
-                let steps = 1 + usize::from(sent["op"] == "remove");
-                let emptied = path.rsplit('/').take(steps).filter(|_| is_hollow(&sent["value"]));
-                names.extend(emptied.map(str::to_owned));
-            }
-            for (name, value) in fields.iter().filter(|(name, _)| *name != "managedFields") {
-                names.extend(is_hollow(value).then(|| name.clone()));
-                note_hollow(value, names);
-            }
-        }
-        _ => {}
-    }
+    cause["reason"] == "FieldManagerConflict" && name.is_some_and(|name| past.is_hollow(name))
 }
 
 /// The fields that a part of `managedFields` names, each as the names on the way to it.
@@ -255,7 +233,7 @@ fn managed(way: &[String], part: &Value) -> Vec<Vec<String>> {
 }
 
 /// Why some fields have a manager on one server only, if each of them has a reason.
-fn unmanaged(call: &Call, difference: &Difference, hollow: &BTreeSet<String>) -> Option<&'static str> {
+fn unmanaged(call: &Call, difference: &Difference, past: &Past) -> Option<&'static str> {
     let (_, place) = difference.path.split_once("metadata.managedFields")?;
     let names = place.split(".f:").skip(1);
     let way = Vec::from_iter(names.map(|name| {
@@ -269,7 +247,7 @@ fn unmanaged(call: &Call, difference: &Difference, hollow: &BTreeSet<String>) ->
     let reasons = ours.symmetric_difference(&theirs).map(|field| {
         let is_named =
             |(path, name, _): &&(&str, &str, &str)| call.path.contains(path) && field.iter().any(|step| step == name);
-        let is_hollow = theirs.contains(field) && field.last().is_some_and(|name| hollow.contains(name));
+        let is_hollow = theirs.contains(field) && field.last().is_some_and(|name| past.is_hollow(name));
         MANAGED
             .iter()
             .find(is_named)
@@ -283,8 +261,8 @@ fn unmanaged(call: &Call, difference: &Difference, hollow: &BTreeSet<String>) ->
     reasons.collect::<Option<Vec<_>>>()?.pop()
 }
 
-/// Why this is no fault, if it is none. `hollow` are the fields that requests about this object have left without content.
-pub fn reason(call: &Call, difference: &Difference, hollow: &BTreeSet<String>) -> Option<&'static str> {
+/// Why this is no fault, if it is none.
+pub fn reason(call: &Call, difference: &Difference, past: &Past) -> Option<&'static str> {
     let is_on = |path: &str| match path.strip_prefix('=') {
         Some(whole) => call.path == whole,
         None => call.path.contains(path),
@@ -321,7 +299,7 @@ pub fn reason(call: &Call, difference: &Difference, hollow: &BTreeSet<String>) -
         return Some("no bytes are no change");
     }
     let is_counted_there = difference.ours.as_i64() < difference.theirs.as_i64();
-    if !hollow.is_empty() && is_counted_there && difference.path.ends_with("metadata.generation") {
+    if past.is_same_generation() && is_counted_there && difference.path.ends_with("metadata.generation") {
         return Some("from an empty map to none is no change");
     }
     let begins = |value: &Value, start: &str| value.as_str().is_some_and(|text| text.starts_with(start));
@@ -342,5 +320,5 @@ pub fn reason(call: &Call, difference: &Difference, hollow: &BTreeSet<String>) -
     if difference.path == "body.message" && by_router {
         return Some("the same is said in other words");
     }
-    unmanaged(call, difference, hollow)
+    unmanaged(call, difference, past)
 }

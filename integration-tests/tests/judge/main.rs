@@ -6,6 +6,7 @@ mod compare;
 mod known;
 mod objects;
 mod pair;
+mod past;
 mod requests;
 mod rights;
 mod schema;

@@ -1,13 +1,13 @@
 //! Both API servers, asked the same.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
 
 use integration_tests::upstream::{ApiServer, Call, Keys, Rest, Upstream};
 use serde_json::{Value, json};
 
 use crate::compare::{self, Difference};
 use crate::known;
+use crate::past::Past;
 
 /// The namespace in which things are compared.
 pub const NAMESPACE: &str = "judge";
@@ -17,8 +17,7 @@ pub struct Pair {
     /// Both connections, ours first.
     pub rest: [Rest; 2],
     compared: Cell<usize>,
-    /// What requests have left without content since the last deletion.
-    hollow: RefCell<BTreeSet<String>>,
+    past: RefCell<Past>,
     _servers: [ApiServer; 2],
 }
 
@@ -69,7 +68,7 @@ impl Pair {
         let pair = Self {
             rest,
             compared: Cell::new(0),
-            hollow: RefCell::default(),
+            past: RefCell::default(),
             _servers: servers,
         };
         // There are no controllers that would make them.
@@ -107,8 +106,9 @@ impl Pair {
         let shown = replies.each_ref().map(compare::shown);
         let mut differences = compare::differences(&shown[0], &shown[1]);
         let codes = shown.each_ref().map(|shown| shown["status"].as_u64().unwrap_or(0));
-        let mut hollow = self.hollow.borrow_mut();
-        known::note_hollow(&serde_json::from_slice(&calls[0].body).unwrap_or_default(), &mut hollow);
+        let bodies = replies.each_ref().map(|reply| reply.json());
+        let mut past = self.past.borrow_mut();
+        past.note(&serde_json::from_slice(&calls[0].body).unwrap_or_default(), &bodies[0]);
         let refuses = |side: usize, is_known: &dyn Fn(&Value) -> bool| {
             let causes = shown[side]["body"]["details"]["causes"].as_array();
             causes.is_some_and(|causes| causes.iter().all(is_known))
@@ -116,19 +116,19 @@ impl Pair {
         let refuses_alone =
             |side: usize, is_known: &dyn Fn(&Value) -> bool| codes[1 - side] < 300 && refuses(side, is_known);
         if refuses_alone(0, &known::is_later)
-            || refuses(1, &|cause| known::is_about_nothing(cause, &hollow))
-            || refuses_alone(1, &|cause| known::is_taken(calls[0], cause, &hollow))
+            || refuses(1, &|cause| known::is_about_nothing(cause, &past))
+            || refuses_alone(1, &|cause| known::is_taken(calls[0], cause, &past))
             || known::is_chance(calls[0], codes)
         {
             differences.clear();
         }
-        differences.retain(|difference| known::reason(calls[0], difference, &hollow).is_none());
+        differences.retain(|difference| known::reason(calls[0], difference, &past).is_none());
         if calls[0].method == "DELETE" {
-            hollow.clear();
+            *past = Past::default();
         }
         Answers {
             differences,
-            bodies: replies.each_ref().map(|reply| reply.json()),
+            bodies,
             shown,
         }
     }

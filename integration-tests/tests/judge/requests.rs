@@ -1,13 +1,12 @@
 //! Requests that people have written down.
 
-use std::collections::BTreeSet;
-
 use integration_tests::upstream::{Call, Rest};
 use serde_json::{Value, json};
 
 use crate::compare::{blur, differences};
 use crate::known;
 use crate::pair::{Pair, told};
+use crate::past::Past;
 
 const REQUESTS: &str = include_str!("requests.txt");
 /// Collections whose events are compared at the end.
@@ -65,7 +64,7 @@ pub fn ask(pair: &Pair) -> Vec<String> {
     for (index, path) in WATCHED.iter().enumerate() {
         let [ours, theirs] = [0, 1].map(|server| events(&pair.rest[server], path, &begin[server][index]));
         let mut differences = differences(&ours, &theirs);
-        differences.retain(|difference| known::reason(&Call::new("GET", path), difference, &BTreeSet::new()).is_none());
+        differences.retain(|difference| known::reason(&Call::new("GET", path), difference, &Past::default()).is_none());
         if !differences.is_empty() {
             found.push(format!("events of {path}\n{}", told(&differences)));
         }
