@@ -159,12 +159,18 @@ impl Registry {
             let Extra { conditions, ops } = kind.strategy.before_create(cx, &mut object).await?;
             let reserved = self.admission.reserve(request, &object, attempt > 0).await?;
             let value = self.fitting_form(kind, &object, options).await?;
+            let is_as_stored = kind.custom().is_none() && matches!(object, Cow::Borrowed(_));
             drop(object);
             if cx.dry_run {
                 return match self.store.get(&key, store::ReadAt::Latest).await.map_err(store_error)? {
                     Some(current) => Err(self.taken(access, is_generated, Some(&current))),
                     None => Ok(imagined(key, value, None)),
                 };
+            }
+            // Its memory is still in the processor's cache for the next request, as it would not be after the disk.
+            let spare = is_as_stored.then(|| value.clone());
+            if is_as_stored {
+                wanted = Value::Null;
             }
             let put = Op::Put {
                 key: key.clone(),
@@ -182,16 +188,15 @@ impl Registry {
                 .collect(),
                 ops: [put].into_iter().chain(ops).chain(reserved.extra.ops).collect(),
             };
-            if txn.conditions.len() == 1 {
-                // There is no other attempt. Its memory is still in the processor's cache for the next request, as it would not be after the disk.
-                wanted = Value::Null;
-            }
             match self.store.transact(txn).await.map_err(store_error)? {
                 TxnOutcome::Committed { entries, .. } => return committed(entries),
                 TxnOutcome::Conflict { condition: 0, current } => {
                     return Err(self.taken(access, is_generated, current.as_deref()));
                 }
                 TxnOutcome::Conflict { .. } => {}
+            }
+            if let Some(spare) = spare {
+                wanted = kind.decode_stored(&spare)?;
             }
         }
         Err(Error::server_timeout(&kind.group_resource(), "create", 1))

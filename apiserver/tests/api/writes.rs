@@ -15,6 +15,25 @@ use crate::{MAPS, Server, map};
 const JSON: &str = "application/json";
 const MERGE: &str = "application/merge-patch+json";
 
+/// A create holds on condition that its namespace is as it was, and begins again from what it had encoded.
+#[tokio::test(flavor = "multi_thread")]
+async fn what_is_made_while_its_namespace_changes_is_whole() {
+    let (server, admin) = Server::start().await;
+    let http = Admin::new(&server);
+    for round in 0..10 {
+        let label = json!({"metadata": {"labels": {"round": round.to_string()}}}).to_string();
+        let change = http.write(Method::PATCH, "/api/v1/namespaces/default", MERGE, label);
+        let wanted = json!({"metadata": {"generateName": "m-", "labels": {"a": "b"}}, "data": {"k": "v"}});
+        let makes = futures_util::future::join_all((0..8).map(|_| admin.create(MAPS, wanted.clone())));
+        let ((code, _), made) = tokio::join!(change, makes);
+        assert_eq!(code, 200);
+        for (code, map) in made {
+            assert_eq!((code.as_u16(), &map["data"]), (201, &wanted["data"]), "{map}");
+            assert_eq!(map["metadata"]["labels"], wanted["metadata"]["labels"]);
+        }
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn an_object_is_the_one_that_its_path_names() {
     let (server, admin) = Server::start().await;
