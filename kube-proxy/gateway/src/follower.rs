@@ -174,6 +174,7 @@ impl Follower {
                 Some(true) => {
                     self.services.sweep();
                     if !is_remembered {
+                        self.metrics.keep(self.plan.load().actions());
                         self.remember(&lasting.read);
                         is_remembered = true;
                     }

@@ -1,13 +1,31 @@
-//! Figures for Prometheus, with one series for each route and class of answers at most.
+//! Figures for Prometheus, with one series for each route in force, service and class of answers at most.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
+use api::ObjectKey;
 use http::StatusCode;
+use prometheus::core::Collector as _;
 use prometheus::{GaugeVec, Histogram, HistogramOpts, IntCounterVec, IntGauge, Opts, Registry};
 
-use crate::actions::Owner;
+use crate::actions::{Action, Owner};
 use crate::certificates::Read;
 use crate::plan::{Plan, Serves};
+
+const LABELS: [&str; 6] = ["kind", "namespace", "name", "service_namespace", "service", "code"];
+
+/// The labels but the last. Those of a request without a route or a service are empty.
+fn labels<'a>(route: Option<&'a Owner>, service: Option<&'a ObjectKey>) -> [&'a str; 5] {
+    let names = |key: Option<&'a ObjectKey>| key.map_or(["", ""], |key| [&*key.namespace, &*key.name]);
+    let ([namespace, name], service) = (names(route.map(|route| &route.key)), names(service));
+    [
+        route.map_or("", |route| route.kind),
+        namespace,
+        name,
+        service[0],
+        service[1],
+    ]
+}
 
 /// The figures. Clones share them.
 #[derive(Clone, Debug)]
@@ -28,8 +46,11 @@ impl Metrics {
     pub fn new(registry: &Registry) -> prometheus::Result<Self> {
         let metrics = Self {
             requests: IntCounterVec::new(
-                Opts::new("gateway_requests_total", "Requests by route and class of the answer."),
-                &["kind", "namespace", "name", "code"],
+                Opts::new(
+                    "gateway_requests_total",
+                    "Requests by route, service and class of the answer.",
+                ),
+                &LABELS,
             )?,
             duration: Histogram::with_opts(
                 HistogramOpts::new("gateway_request_duration_seconds", "Time until the head of the answer.")
@@ -54,10 +75,8 @@ impl Metrics {
     }
 
     /// Counts an answer.
-    pub fn answered(&self, route: Option<&Owner>, status: StatusCode, after: Duration) {
-        let (kind, namespace, name) = route.map_or(("", "", ""), |owner| {
-            (owner.kind, &*owner.key.namespace, &*owner.key.name)
-        });
+    pub fn answered(&self, route: Option<&Owner>, service: Option<&ObjectKey>, status: StatusCode, after: Duration) {
+        let [kind, namespace, name, service_namespace, service] = labels(route, service);
         let class = match status.as_u16() {
             100..200 => "1xx",
             200..300 => "2xx",
@@ -65,8 +84,33 @@ impl Metrics {
             400..500 => "4xx",
             _ => "5xx",
         };
-        self.requests.with_label_values(&[kind, namespace, name, class]).inc();
+        self.requests
+            .with_label_values(&[kind, namespace, name, service_namespace, service, class])
+            .inc();
         self.duration.observe(after.as_secs_f64());
+    }
+
+    /// Forgets the series that none of these can count in: routes come and go for as long as a gateway runs.
+    pub fn keep<'a>(&self, actions: impl Iterator<Item = &'a Action>) {
+        let mut kept = HashSet::from([labels(None, None)]);
+        for action in actions {
+            let canary = action.extras.as_ref().and_then(|extras| extras.canary.as_ref());
+            let choices = action.choices.iter().chain(canary.map(|canary| &canary.choice));
+            let services = choices.map(|choice| Some(&choice.service.as_ref()?.target.port.service));
+            kept.extend(
+                services
+                    .chain([None])
+                    .map(|service| labels(Some(&action.owner), service)),
+            );
+        }
+        for series in self.requests.collect().iter().flat_map(|family| family.get_metric()) {
+            let value = |name| series.get_label().iter().find(|label| label.name() == name);
+            let values = LABELS.map(|name| value(name).map_or("", |label| label.value()));
+            if values.first_chunk().is_some_and(|own| !kept.contains(own)) {
+                // It fails for what is gone already.
+                let _ = self.requests.remove_label_values(&values);
+            }
+        }
     }
 
     /// Shows what is in force.
@@ -87,5 +131,55 @@ impl Metrics {
             #[expect(clippy::cast_precision_loss, reason = "seconds are exact for millions of years")]
             self.certificates.with_label_values(&labels).set(end as f64);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::actions::Choice;
+    use crate::services::{Port, Services, Target};
+
+    #[test]
+    fn series_go_with_their_routes_and_services() {
+        let metrics = Metrics::new(&Registry::new()).unwrap();
+        let key = |name: &str| ObjectKey::new("shop", name);
+        let [stays, goes] = ["stays", "goes"].map(|name| Owner {
+            kind: "HTTPRoute",
+            key: key(name),
+        });
+        for (route, service) in [
+            (None, None),
+            (Some(&stays), None),
+            (Some(&stays), Some("new")),
+            (Some(&stays), Some("old")),
+            (Some(&goes), Some("new")),
+        ] {
+            metrics.answered(route, service.map(key).as_ref(), StatusCode::OK, Duration::ZERO);
+        }
+        let port = Port {
+            service: key("new"),
+            port: Ok(80),
+        };
+        let mut action = Action::of(Arc::new(stays));
+        action.choices.push(Choice {
+            weight: 1,
+            service: Some(Services::default().get(&Target::plain(port))),
+            filters: crate::actions::Filters::default(),
+        });
+        metrics.keep([&action].into_iter());
+        let text = prometheus::TextEncoder::new()
+            .encode_to_string(&metrics.requests.collect())
+            .unwrap();
+        let mut series: Vec<&str> = text.lines().filter_map(|line| Some(line.split_once('{')?.1)).collect();
+        series.sort_unstable();
+        let expected = [
+            r#"code="2xx",kind="",name="",namespace="",service="",service_namespace=""} 1"#,
+            r#"code="2xx",kind="HTTPRoute",name="stays",namespace="shop",service="",service_namespace=""} 1"#,
+            r#"code="2xx",kind="HTTPRoute",name="stays",namespace="shop",service="new",service_namespace="shop"} 1"#,
+        ];
+        assert_eq!(series, expected);
     }
 }

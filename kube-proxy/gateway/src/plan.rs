@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use rustls::ServerConfig;
 
-use crate::actions::{Choice, Owner};
+use crate::actions::{Action, Choice, Owner};
 use crate::challenges::Challenges;
 use crate::hosts::Hosts;
 use crate::ingress::Table;
@@ -65,6 +65,19 @@ pub struct Opening {
 }
 
 impl Plan {
+    /// What becomes of requests over HTTP, some of it more than once.
+    pub fn actions(&self) -> impl Iterator<Item = &Action> {
+        let rules = self.doors.values().flat_map(|door| {
+            let sites = door.listeners.iter().filter_map(|listener| match &listener.serves {
+                Serves::Http(site) | Serves::Https(site, _) => Some(site),
+                _ => None,
+            });
+            let ingresses = door.ingress.iter().flat_map(|(table, _)| table.rules());
+            sites.flat_map(|site| site.iter()).chain(ingresses)
+        });
+        rules.map(|(_, rule)| &*rule.action)
+    }
+
     /// All sockets.
     pub fn openings(&self) -> BTreeSet<Opening> {
         let own = self.doors.iter().flat_map(|(socket, door)| {

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use api::ObjectKey;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use daemon::hops;
@@ -78,8 +79,9 @@ const SILENT: Refusal = Refusal(StatusCode::GATEWAY_TIMEOUT, "the service does n
 
 /// What is known of a request for figures and logs.
 #[derive(Debug, Default)]
-struct Known {
-    route: Option<Arc<Owner>>,
+struct Known<'p> {
+    route: Option<&'p Arc<Owner>>,
+    service: Option<&'p ObjectKey>,
     endpoint: Option<SocketAddr>,
 }
 
@@ -130,6 +132,7 @@ impl Proxy {
     /// Answers a request.
     pub async fn answer(&self, request: Request<Arriving>, visit: &Visit) -> Answer {
         let begun = Instant::now();
+        let plan = self.plan.load_full();
         let mut known = Known::default();
         let is_grpc = headers::is_grpc(request.headers());
         let noted = self.journal.as_ref().map(|journal| {
@@ -154,25 +157,35 @@ impl Proxy {
             };
             (journal, entry)
         });
-        let answer = match self.pass(request, visit, &mut known).await {
+        let answer = match self.pass(&plan, request, visit, &mut known).await {
             Ok(answer) => answer,
             Err(Refusal(status, why)) if is_grpc => refused_call(status, why),
             Err(Refusal(status, why)) => refusal(status, why),
         };
-        self.metrics
-            .answered(known.route.as_deref(), answer.status(), begun.elapsed());
+        self.metrics.answered(
+            known.route.map(Arc::as_ref),
+            known.service,
+            answer.status(),
+            begun.elapsed(),
+        );
         match noted {
             None => answer,
             Some((journal, mut entry)) => {
                 entry.status = answer.status();
-                entry.route = known.route;
+                entry.route = known.route.cloned();
                 entry.endpoint = known.endpoint;
                 answer.map(|body| journal.follow(entry, body).boxed_unsync())
             }
         }
     }
 
-    async fn pass(&self, request: Request<Arriving>, visit: &Visit, known: &mut Known) -> Result<Answer, Refusal> {
+    async fn pass<'p>(
+        &self,
+        plan: &'p Plan,
+        request: Request<Arriving>,
+        visit: &Visit,
+        known: &mut Known<'p>,
+    ) -> Result<Answer, Refusal> {
         let bad = |why| Refusal(StatusCode::BAD_REQUEST, why);
         let host =
             headers::host(request.uri(), request.headers()).map_err(|_| bad("the request has to name one host"))?;
@@ -185,7 +198,6 @@ impl Proxy {
         if headers::is_crooked(request.uri().path()) {
             return Err(bad("the path has . or .. in it"));
         }
-        let plan = self.plan.load_full();
         if let Some(page) = plan.challenges.page(request.uri().path()) {
             let body = Full::from(page.to_owned()).map_err(|never| match never {});
             return Ok(Response::new(body.boxed_unsync()));
@@ -212,7 +224,7 @@ impl Proxy {
             Whose::Nobody => None,
         };
         let rule = rule.ok_or_else(nothing)?;
-        known.route = Some(rule.action.owner.clone());
+        known.route = Some(&rule.action.owner);
         let came = Came {
             is_secure: visit.server_name.is_some(),
             host: &host,
@@ -222,13 +234,13 @@ impl Proxy {
     }
 
     /// Does what a rule says.
-    async fn follow(
+    async fn follow<'p>(
         &self,
-        rule: &Rule,
+        rule: &'p Rule,
         mut request: Request<Arriving>,
         visit: &Visit,
         came: Came<'_>,
-        known: &mut Known,
+        known: &mut Known<'p>,
     ) -> Result<Answer, Refusal> {
         let action = &*rule.action;
         if action.is_secure && !came.is_secure {
@@ -271,6 +283,7 @@ impl Proxy {
             StatusCode::INTERNAL_SERVER_ERROR,
             "the service of the route cannot be used",
         ))?;
+        known.service = Some(&slot.target.port.service);
 
         let client = hops::wants_upgrade(request.headers()).then(|| hyper::upgrade::on(&mut request));
         let asked = cors_of(&filters).map(|cors| (cors, request.headers().clone()));
@@ -387,7 +400,7 @@ impl Proxy {
         mut ready: Ready,
         action: &Action,
         mark: Option<&str>,
-        known: &mut Known,
+        known: &mut Known<'_>,
     ) -> Result<Response<Answered>, Refusal> {
         let endpoints = slot.endpoints.load_full();
         let is_http2 = (endpoints.is_http2 || slot.target.is_http2) && !ready.headers.contains_key(header::UPGRADE);
