@@ -185,7 +185,7 @@ pub fn format_selector(selector: Option<&Value>) -> String {
         };
         parts.push((key.to_owned(), shown));
     }
-    parts.sort();
+    parts.sort_by(|one, other| one.0.cmp(&other.0));
     let shown: Vec<String> = parts.into_iter().map(|(_, s)| s).collect();
     if shown.is_empty() {
         "<none>".to_owned()
@@ -253,6 +253,8 @@ mod tests {
             &json!({"app": "web", "tier": "a", "x": ""})
         ));
         assert_eq!(format_selector(Some(&selector)), "app=web,tier in (a,b),!x");
+        let twice = json!({"matchLabels": {"a": "b"}, "matchExpressions": [{"key": "a", "operator": "Exists"}]});
+        assert_eq!(format_selector(Some(&twice)), "a=b,a");
         assert_eq!(format_selector(Some(&json!({}))), "<none>");
         assert_eq!(format_labels(Some(&json!({"b": "2", "a": "1"}))), "a=1,b=2");
     }

@@ -1,6 +1,6 @@
 //! What may be said of a pod's status.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use api::names;
 use serde_json::Value;
@@ -76,10 +76,13 @@ fn observed(holder: &Field<'_>, errors: &mut Errors) {
 
 /// A container that ended for good does not start again.
 fn transitions(new: &Field<'_>, old: &[Value], spec: &Value, kind: &str, errors: &mut Errors) {
+    // Of two with one name the first counts.
+    let all = list(new.value, "").iter().rev();
+    let by_name: HashMap<&str, &Value> = all.map(|status| (text(status, "/name"), status)).collect();
     for (index, was) in old.iter().enumerate() {
         let ended = &was["state"]["terminated"];
-        let now = new.items().find(|c| c.value.get("name") == was.get("name"));
-        let starts = ended.is_object() && now.is_some_and(|c| !c.value["state"]["terminated"].is_object());
+        let now = by_name.get(text(was, "/name"));
+        let starts = ended.is_object() && now.is_some_and(|now| !now["state"]["terminated"].is_object());
         if starts && !may_restart(spec, kind, text(was, "/name"), number(ended, "/exitCode")) {
             errors.push(api::FieldError::forbidden(
                 format!("{new}[{index}].state"),
