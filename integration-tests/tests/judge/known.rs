@@ -155,6 +155,7 @@ const LATER: &[&str] = &[
     "restartPolicyRules",
     "tolerance",
     "allocationTimestamp",
+    "errorCode",
     "\"image\":{",
     "].observedGeneration",
 ];
@@ -170,10 +171,14 @@ pub fn is_chance(call: &Call, [ours, theirs]: [u64; 2]) -> bool {
     theirs == 504 || of_status || is_on(WRITTEN_TO) && (ours == 409) != (theirs == 409)
 }
 
-/// Whether a cause of our refusal is about a field that Kubernetes 1.34 drops unseen.
-pub fn is_later(cause: &Value) -> bool {
-    let field = cause["field"].as_str().unwrap_or_default();
-    field.ends_with("].restartPolicy") || names_later("", &cause.to_string())
+/// Whether our refusal is about fields that Kubernetes 1.34 drops unseen, and at most about their being new to a pod too.
+pub fn are_later(causes: &[Value]) -> bool {
+    let is_later = |cause: &Value| {
+        let field = cause["field"].as_str().unwrap_or_default();
+        field.ends_with("].restartPolicy") || names_later("", &cause.to_string())
+    };
+    let is_change = |cause: &Value| cause["message"].to_string().contains("may not change fields");
+    causes.iter().any(is_later) && causes.iter().all(|cause| is_later(cause) || is_change(cause))
 }
 
 /// Whether a cause of upstream's refusal is none here.
@@ -183,7 +188,7 @@ pub fn is_taken(call: &Call, cause: &Value, past: &Past) -> bool {
         String::from_utf8_lossy(&call.body),
     );
     let message = cause["message"].to_string();
-    if past.is_same_at(field) && (message.contains("is immutable") || message.contains("may not change fields")) {
+    if past.is_hollow_change(field) && (message.contains("is immutable") || message.contains("may not change fields")) {
         return true;
     }
     TAKEN
@@ -200,11 +205,13 @@ pub fn names_later(path: &str, text: &str) -> bool {
             .any(|(kind, word)| path.contains(kind) && text.contains(word))
 }
 
-/// Whether an object is wrong where only upstream reads it: a claim's template has no other kind and version than those of claims.
+/// Whether an object is wrong where only one server reads it: a claim's template has no other kind and version than those of claims, and managers that upstream
+/// cannot read are none to it.
 pub fn is_unread(object: &Value) -> bool {
     let templates = object["spec"]["volumeClaimTemplates"].as_array().into_iter().flatten();
     let mut fields = templates.flat_map(|template| [&template["apiVersion"], &template["kind"]]);
-    fields.any(|field| !field.is_null() && !field.is_string())
+    let managers = object["metadata"]["managedFields"].as_array();
+    fields.any(|field| !field.is_null() && !field.is_string()) || managers.is_some_and(|all| all.contains(&Value::Null))
 }
 
 /// Whether upstream sees a conflict with the manager of an empty list.

@@ -109,15 +109,13 @@ impl Pair {
         let bodies = replies.each_ref().map(|reply| reply.json());
         let mut past = self.past.borrow_mut();
         past.note(&serde_json::from_slice(&calls[0].body).unwrap_or_default(), &bodies[0]);
-        let refuses = |side: usize, is_known: &dyn Fn(&Value) -> bool| {
-            let causes = shown[side]["body"]["details"]["causes"].as_array();
-            causes.is_some_and(|causes| causes.iter().all(is_known))
-        };
-        let refuses_alone =
-            |side: usize, is_known: &dyn Fn(&Value) -> bool| codes[1 - side] < 300 && refuses(side, is_known);
-        if refuses_alone(0, &known::is_later)
-            || refuses(1, &|cause| known::is_about_nothing(cause, &past))
-            || refuses_alone(1, &|cause| known::is_taken(calls[0], cause, &past))
+        let [ours, theirs] = shown
+            .each_ref()
+            .map(|shown| shown["body"]["details"]["causes"].as_array());
+        let all_theirs = |is_known: &dyn Fn(&Value) -> bool| theirs.is_some_and(|causes| causes.iter().all(is_known));
+        if codes[1] < 300 && ours.is_some_and(|causes| known::are_later(causes))
+            || all_theirs(&|cause| known::is_about_nothing(cause, &past))
+            || codes[0] < 300 && all_theirs(&|cause| known::is_taken(calls[0], cause, &past))
             || known::is_chance(calls[0], codes)
         {
             differences.clear();

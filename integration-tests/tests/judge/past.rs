@@ -29,9 +29,9 @@ impl Past {
         self.hollow.contains(name)
     }
 
-    /// Whether only empty parts have come or gone in a field, as a cause names it.
-    pub fn is_same_at(&self, field: &str) -> bool {
-        self.is_same(|[mut before, mut after]| {
+    /// Whether upstream's seeing a change in a field, as a cause names it, may be for empty parts alone: one has come or gone there, or nothing else has changed.
+    pub fn is_hollow_change(&self, field: &str) -> bool {
+        self.holds(|[mut before, mut after]| {
             let mut steps = field.split('[').next().unwrap_or_default().split('.');
             let first = steps.next().unwrap_or_default();
             (before, after) = (&before[first], &after[first]);
@@ -42,14 +42,15 @@ impl Past {
                 }
                 (before, after) = (&before[step], &after[step]);
             }
-            before == after
+            before == after || differ_in_hollow(before, after)
         })
     }
 
-    /// The same of all that counts for a generation.
+    /// Whether nothing but empty parts has changed of what counts for a generation.
     pub fn is_same_generation(&self) -> bool {
-        self.is_same(|objects| {
-            let [before, after] = objects.map(|object| {
+        self.holds(|objects| {
+            let objects = objects.map(filled);
+            let [before, after] = objects.each_ref().map(|object| {
                 let fields = object.as_object().into_iter().flatten();
                 Vec::from_iter(fields.filter(|(name, _)| !["metadata", "status"].contains(&name.as_str())))
             });
@@ -57,19 +58,42 @@ impl Past {
         })
     }
 
-    fn is_same(&self, holds: impl Fn([&Value; 2]) -> bool) -> bool {
+    fn holds(&self, holds: impl Fn([&Value; 2]) -> bool) -> bool {
         !self.hollow.is_empty() && self.change.as_ref().is_some_and(|change| holds(change.each_ref()))
     }
 }
 
-fn note_hollow(sent: &Value, names: &mut BTreeSet<String>) {
-    fn is_hollow(value: &Value) -> bool {
-        match value {
-            Value::Array(items) => items.is_empty(),
-            Value::Object(fields) => fields.values().all(is_hollow),
-            other => other.is_null(),
-        }
+fn is_hollow(value: &Value) -> bool {
+    match value {
+        Value::Array(items) => items.is_empty(),
+        Value::Object(fields) => fields.values().all(is_hollow),
+        other => other.is_null(),
     }
+}
+
+/// Whether one has an empty part where the other has nothing.
+fn differ_in_hollow(one: &Value, other: &Value) -> bool {
+    match (one, other) {
+        (Value::Array(one), Value::Array(other)) => one.iter().zip(other).any(|(a, b)| differ_in_hollow(a, b)),
+        (Value::Object(a), Value::Object(b)) => {
+            (a.keys().chain(b.keys())).any(|name| differ_in_hollow(&one[name], &other[name]))
+        }
+        _ => one != other && is_hollow(one) && is_hollow(other),
+    }
+}
+
+fn filled(value: &Value) -> Value {
+    match value {
+        Value::Array(items) => items.iter().map(filled).collect(),
+        Value::Object(fields) => {
+            let kept = fields.iter().filter(|(_, part)| !is_hollow(part));
+            kept.map(|(name, part)| (name.clone(), filled(part))).collect()
+        }
+        other => other.clone(),
+    }
+}
+
+fn note_hollow(sent: &Value, names: &mut BTreeSet<String>) {
     match sent {
         Value::Array(items) => items.iter().for_each(|item| note_hollow(item, names)),
         Value::Object(fields) => {
@@ -95,9 +119,10 @@ fn an_empty_part_excuses_no_change_of_another() {
     let mut past = Past::default();
     past.note(&json!({"spec": {"list": []}}), &object(1));
     past.note(&Value::Null, &object(1));
-    assert!(past.is_same_at("spec") && past.is_same_generation());
+    assert!(past.is_hollow_change("spec") && past.is_same_generation());
     past.note(&Value::Null, &object(2));
-    let same = ["spec.list", "spec.class", "spec.size", "spec", "spec.source"].map(|field| past.is_same_at(field));
+    let same =
+        ["spec.list", "spec.class", "spec.size", "spec", "spec.source"].map(|field| past.is_hollow_change(field));
     assert_eq!(same, [true, true, false, false, false]);
     assert!(!past.is_same_generation());
 }
