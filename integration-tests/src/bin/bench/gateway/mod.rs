@@ -179,7 +179,8 @@ async fn many(proxy: &Proxy, connection: &Connection, certificates: &Certificate
     let mut user = User::connect(proxy.address(Speaks::Http), Speaks::Http).await?;
     let host = objects::host(ROUTES - 1);
     let arrives = async |user: &mut User, path: &str, begun: Instant| -> Result<Duration> {
-        while !user.ask(&host, path).await? {
+        // At first the route has every path, so a page alone does not tell that it has changed.
+        while !user.ask(&host, path).await? || path == "/0" && user.ask(&host, "/").await? {
             ensure!(
                 begun.elapsed() < crate::LIMIT,
                 "the route to {path} does not come into force"
@@ -195,7 +196,7 @@ async fn many(proxy: &Proxy, connection: &Connection, certificates: &Certificate
         ensure!(status.is_success(), "PATCH of a route: {status}");
         times.push(arrives(&mut user, &path, begun).await?);
         if number == 0 {
-            // Before it, the route had every path.
+            // It may have waited for the last of the routes.
             times.clear();
             before = proxy.cpu()?;
         }
