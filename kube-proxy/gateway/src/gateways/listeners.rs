@@ -1,6 +1,6 @@
 //! The listeners of a Gateway, its own and those of ListenerSets: which can be, and what is wrong with the others.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use api::ObjectKey;
@@ -53,7 +53,7 @@ pub struct Entry {
     /// Those that it has, by kind and name.
     pub routes: HashSet<(&'static str, ObjectKey)>,
     /// Whose hosts of HTTP are, by the kind of route.
-    pub taken: Vec<(&'static str, Hosts)>,
+    pub taken: BTreeMap<&'static str, Vec<Hosts>>,
     /// Its rules for HTTP.
     pub site: Site,
     /// Its rules for streams.
@@ -484,7 +484,7 @@ impl Entry {
             hosts: Hosts::read(spec.hostname.as_deref().unwrap_or("")),
             kinds,
             routes: HashSet::new(),
-            taken: Vec::new(),
+            taken: BTreeMap::new(),
             site: Site::default(),
             streams: Vec::new(),
             accepted,

@@ -286,7 +286,8 @@ fn join(
             continue;
         }
         // Older routes come first, and a host belongs to one kind of them.
-        let mut others = entry.taken.iter().filter(|(kind, _)| *kind != route.kind());
+        let others = entry.taken.iter().filter(|(kind, _)| **kind != route.kind());
+        let mut others = others.flat_map(|(kind, all)| all.iter().map(move |taken| (kind, taken)));
         if let Some((kind, taken)) = others.find(|(_, taken)| common.iter().any(|own| own.both(taken).is_some())) {
             older = Some(format!(
                 "an older {kind} has {taken} on the listener {}",
@@ -303,10 +304,7 @@ fn join(
             match does {
                 Does::Rules(rules) => {
                     rules.iter().for_each(|rule| entry.site.add(hosts, rule.clone()));
-                    let own = (route.kind(), hosts.clone());
-                    if !entry.taken.contains(&own) {
-                        entry.taken.push(own);
-                    }
+                    entry.taken.entry(route.kind()).or_default().push(hosts.clone());
                 }
                 Does::Streams(streams) => entry.streams.push((hosts.clone(), streams.clone())),
             }
