@@ -43,7 +43,7 @@ pub static CRON_JOB: SimpleRules = SimpleRules {
         }
         let spec = root.get("spec");
         let template = spec.get("jobTemplate");
-        warnings.extend(job::spec_warnings(&template.get("spec"), old));
+        warnings.extend(job::spec_warnings(root, &template.get("spec"), old));
         if spec.get("schedule").str().contains("TZ") {
             warnings.push(
                 "CRON_TZ or TZ used in spec.spec.schedule is not officially supported, see https://kubernetes.io/docs/concepts/workloads/controllers/cron-jobs/ for more details"

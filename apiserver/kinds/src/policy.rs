@@ -198,7 +198,7 @@ pub static POD_TEMPLATE: SimpleRules = SimpleRules {
         }
     },
     validate: |root, errors| super::pod::validate::template(&root.get("template"), errors),
-    warnings: |root, old| super::workload::warn(&root.get("template"), old),
+    warnings: |root, old| super::workload::warn(root, &root.get("template"), old),
     columns: &[
         Column::NAME,
         Column::text("Containers"),

@@ -106,15 +106,13 @@ pub fn named_warnings(root: &Field<'_>, old: Option<&Value>) -> Vec<String> {
 /// The warnings of a kind with a template.
 pub fn template_warnings(root: &Field<'_>, old: Option<&Value>) -> Vec<String> {
     let spec = root.get("spec");
-    warn(&spec.get("template"), old)
+    warn(root, &spec.get("template"), old)
 }
 
-/// What is doubtful in a template, unless it was so before.
-pub fn warn(template: &Field<'_>, old: Option<&Value>) -> Vec<String> {
-    let pointer = format!("/{}", template.to_string().replace('.', "/"));
-    let unchanged = old
-        .and_then(|old| old.at(&pointer))
-        .is_some_and(|before| terms::field::same(before, template.value));
+/// What is doubtful in a template, told once for each generation of its object.
+pub fn warn(root: &Field<'_>, template: &Field<'_>, old: Option<&Value>) -> Vec<String> {
+    const GENERATION: &str = "/metadata/generation";
+    let unchanged = old.is_some_and(|old| old.at(GENERATION) == root.value.at(GENERATION));
     if unchanged || !template.exists() {
         return Vec::new();
     }

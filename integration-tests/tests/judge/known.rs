@@ -63,6 +63,11 @@ const KNOWN: &[(&str, &str, &str)] = &[
         "warnings",
         "that an address is written strangely is told also where it is refused",
     ),
+    (
+        "/replicationcontrollers/",
+        "warnings",
+        "it is the new template that is warned of, not the old one",
+    ),
     ("/version", "body.", "another product in another version"),
     (
         "/apis/authorization.k8s.io",
@@ -117,6 +122,11 @@ const TAKEN: &[(&str, fn(&Value, &str) -> bool, &str)] = &[
         |cause, _| cause["reason"] == "FieldValueRequired",
         "without one it is None",
     ),
+    (
+        "spec.drivers",
+        |_, sent| sent.contains("allocatable"),
+        "in Kubernetes 1.35 a driver's count may change",
+    ),
     ("spec.metadata.ownerReferences", |_, sent| sent.contains("[]"), EMPTY),
     ("metadata.generation", |_, _| true, GENERATION),
     ("metadata", |_, sent| sent.contains(r#""generation":"#), GENERATION),
@@ -127,6 +137,7 @@ const GENERATION: &str = "a client does not choose the generation";
 /// Fields that have a manager on one server only: a part of the request's path, the field or one above it, and the reason.
 const MANAGED: &[(&str, &str, &str)] = &[
     ("/nodes", "configSource", DROPS),
+    ("/nodes", "config", DROPS),
     ("", "dataSource", DROPS),
     ("", "dataSourceRef", DROPS),
     ("/status", "finalizers", DROPS),
@@ -205,19 +216,22 @@ pub fn names_later(path: &str, text: &str) -> bool {
             .any(|(kind, word)| path.contains(kind) && text.contains(word))
 }
 
-/// Whether an object is wrong where only one server reads it: a claim's template has no other kind and version than those of claims, and managers that upstream
-/// cannot read are none to it.
+/// Whether an object is wrong where only one server reads it: a claim's template has no other kind and version than those of claims, managers that upstream
+/// cannot read are none to it, and an empty overhead is none here.
 pub fn is_unread(object: &Value) -> bool {
     let templates = object["spec"]["volumeClaimTemplates"].as_array().into_iter().flatten();
     let mut fields = templates.flat_map(|template| [&template["apiVersion"], &template["kind"]]);
     let managers = object["metadata"]["managedFields"].as_array();
-    fields.any(|field| !field.is_null() && !field.is_string()) || managers.is_some_and(|all| all.contains(&Value::Null))
+    fields.any(|field| !field.is_null() && !field.is_string())
+        || managers.is_some_and(|all| all.contains(&Value::Null))
+        || object["spec"]["overhead"].as_object().is_some_and(|all| all.is_empty())
 }
 
-/// Whether upstream sees a conflict with the manager of an empty list.
+/// Whether upstream sees a conflict with the manager of an empty list, or of a field that it has dropped.
 pub fn is_about_nothing(cause: &Value, past: &Past) -> bool {
     let name = cause["field"].as_str().and_then(|field| field.rsplit('.').next());
-    cause["reason"] == "FieldManagerConflict" && name.is_some_and(|name| past.is_hollow(name))
+    let is_dropped = cause["field"].to_string().contains(".configSource");
+    cause["reason"] == "FieldManagerConflict" && (is_dropped || name.is_some_and(|name| past.is_hollow(name)))
 }
 
 /// The fields that a part of `managedFields` names, each as the names on the way to it.

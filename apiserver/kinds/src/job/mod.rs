@@ -76,7 +76,7 @@ impl Strategy for Job {
         if old.is_none() {
             workload::warn_name(&root, &mut warnings);
         }
-        warnings.extend(spec_warnings(&root.get("spec"), old));
+        warnings.extend(spec_warnings(&root, &root.get("spec"), old));
         warnings
     }
 
@@ -179,7 +179,7 @@ pub fn fill_failure_policy(spec: &mut Value) {
 }
 
 /// What is doubtful in the spec of a job or of a cron job's template.
-pub fn spec_warnings(spec: &Field<'_>, old: Option<&Value>) -> Vec<String> {
+pub fn spec_warnings(root: &Field<'_>, spec: &Field<'_>, old: Option<&Value>) -> Vec<String> {
     const COMPLETIONS: i64 = 100_000;
     const PARALLELISM: i64 = 10_000;
     let mut warnings = Vec::new();
@@ -189,7 +189,7 @@ pub fn spec_warnings(spec: &Field<'_>, old: Option<&Value>) -> Vec<String> {
             "{spec}: In Indexed Jobs with a number of completions higher than 10^5 and a parallelism higher than 10^4, Kubernetes might not be able to track completedIndexes when a big number of indexes fail"
         ));
     }
-    warnings.extend(workload::warn(&spec.get("template"), old));
+    warnings.extend(workload::warn(root, &spec.get("template"), old));
     warnings
 }
 
