@@ -57,7 +57,7 @@ async fn a_long_key_above_a_long_list_is_refused() {
     let http = Admin::new(&server);
     admin.create(MAPS, map("one")).await;
     let mut object = map("one");
-    object["data"] = json!({"k".repeat(100_000): vec![0; 1_000]});
+    object["data"] = json!({"k".repeat(1_000): vec![0; 70_000]});
     let one = format!("{MAPS}/one?fieldManager=m");
     for (method, path, kind) in [
         (Method::POST, MAPS, JSON),
