@@ -264,7 +264,7 @@ pub fn reconciled(existing: &Value, wanted: &Value) -> Option<Value> {
 fn add_rules(out: &mut Value, wanted: &[Value]) {
     let parse = |list: &[Value]| list.iter().map(Rule::from_value).collect::<Vec<_>>();
     let mut rules = out["rules"].as_array().cloned().unwrap_or_default();
-    let missing = compact(uncovered(&parse(&rules), &parse(wanted)));
+    let missing = compact(uncovered(&parse(&rules), &parse(wanted)).unwrap_or_default());
     if !missing.is_empty() {
         rules.extend(missing.iter().map(Rule::to_value));
         out["rules"] = Value::Array(rules);

@@ -164,7 +164,10 @@ async fn binding(
 
 fn refuse(rbac: &Rbac, user: &UserInfo, attributes: &Attributes, name: &str, wanted: &[Rule]) -> Result<(), Error> {
     let (owned, missing_roles) = rbac.rules_for(user, &attributes.namespace);
-    let missing = compact(uncovered(&owned, wanted));
+    let Some(missing) = uncovered(&owned, wanted).map(compact) else {
+        let why = "too many combinations of verbs, API groups, resources and names to compare with the permissions held; split the rules among several roles";
+        return Err(Error::forbidden(&attributes.group_resource(), name, why));
+    };
     if missing.is_empty() {
         return Ok(());
     }

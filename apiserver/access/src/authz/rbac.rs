@@ -12,6 +12,9 @@ use terms::field::{list, text};
 
 use super::rules::{Action, Rule};
 
+/// Somebody's rules have a role once for each of its bindings, as upstream, until they are so many words.
+const MOST_REPEATED: usize = 100_000;
+
 /// Who a binding is for.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Subject {
@@ -46,29 +49,35 @@ struct RoleKey {
     name: String,
 }
 
-/// What a binding gives to one of its subjects.
-#[derive(Clone, Debug)]
+/// A binding, shared by its subjects: its names may be as long as its list of them.
+#[derive(Debug)]
 struct Binding {
     name: String,
-    /// Its namespace, if it has one.
-    scope: String,
     role: RoleKey,
-    /// `ClusterRoleBinding "x" of ClusterRole "y" to Group "z"`
+    /// `ClusterRoleBinding "x" of ClusterRole "y"`
     described: String,
+}
+
+/// What a binding gives to one of its subjects.
+#[derive(Debug)]
+struct Grant {
+    binding: Arc<Binding>,
+    /// `Group "z"`
+    to: String,
 }
 
 /// Bindings of one scope, by subject. A binding that is not for anybody is still known by its name.
 #[derive(Debug, Default)]
 struct Bindings {
-    by_subject: HashMap<Subject, Vec<Arc<Binding>>>,
-    subjects: HashMap<String, Vec<Subject>>,
+    by_subject: HashMap<Subject, Vec<Grant>>,
+    subjects: HashMap<String, HashSet<Subject>>,
 }
 
 impl Bindings {
     fn set(&mut self, name: &str, object: Option<(&Value, &str)>) {
         for subject in self.subjects.remove(name).unwrap_or_default() {
             if let Some(list) = self.by_subject.get_mut(&subject) {
-                list.retain(|b| b.name != name);
+                list.retain(|grant| grant.binding.name != name);
                 if list.is_empty() {
                     self.by_subject.remove(&subject);
                 }
@@ -89,28 +98,25 @@ impl Bindings {
         } else {
             format!("RoleBinding {:?}", format!("{name}/{namespace}"))
         };
-        let shown = format!("{shown} of {} {:?}", text(object, "/roleRef/kind"), role.name);
-        let mut subjects = Vec::new();
+        let binding = Arc::new(Binding {
+            name: name.to_owned(),
+            described: format!("{shown} of {} {:?}", text(object, "/roleRef/kind"), role.name),
+            role,
+        });
+        let mut subjects = HashSet::new();
         for (subject, to) in list(object, "/subjects")
             .iter()
             .filter_map(|s| Subject::read(s, namespace))
         {
-            let binding = Binding {
-                name: name.to_owned(),
-                scope: namespace.to_owned(),
-                role: role.clone(),
-                described: format!("{shown} to {to}"),
-            };
-            self.by_subject
-                .entry(subject.clone())
-                .or_default()
-                .push(Arc::new(binding));
-            subjects.push(subject);
+            if subjects.insert(subject.clone()) {
+                let binding = binding.clone();
+                self.by_subject.entry(subject).or_default().push(Grant { binding, to });
+            }
         }
         self.subjects.insert(name.to_owned(), subjects);
     }
 
-    fn of<'a>(&'a self, user: &'a UserInfo) -> impl Iterator<Item = &'a Arc<Binding>> {
+    fn of<'a>(&'a self, user: &'a UserInfo) -> impl Iterator<Item = &'a Grant> {
         let subjects =
             std::iter::once(Subject::User(user.name.clone())).chain(user.groups.iter().cloned().map(Subject::Group));
         subjects.flat_map(|subject| self.by_subject.get(&subject).map(Vec::as_slice).unwrap_or_default())
@@ -150,16 +156,20 @@ impl Index {
         }
     }
 
-    /// Visits the rules that hold for the user in the namespace (empty: cluster-wide ones only) until `visit` says stop. Answers the roles
+    /// Visits the roles that hold for the user in the namespace (empty: cluster-wide ones only) until `visit` says stop. Answers the roles
     /// that are bound and do not exist.
-    fn visit(&self, user: &UserInfo, namespace: &str, visit: &mut dyn FnMut(&Rule, &Binding) -> bool) -> Vec<String> {
-        let mut missing = Vec::new();
+    fn visit(&self, user: &UserInfo, namespace: &str, visit: &mut dyn FnMut(&[Rule], &Grant) -> bool) -> Vec<String> {
+        let (mut missing, mut seen) = (Vec::new(), HashSet::new());
         let local = self.namespaced.get(namespace).filter(|_| !namespace.is_empty());
-        for binding in self.cluster.of(user).chain(local.into_iter().flat_map(|b| b.of(user))) {
-            match self.roles.get(&binding.role) {
-                Some(rules) if rules.iter().any(|rule| visit(rule, binding)) => return missing,
+        for grant in self.cluster.of(user).chain(local.into_iter().flat_map(|b| b.of(user))) {
+            // One that has both the user and a group of theirs gives its role once.
+            if !seen.insert(Arc::as_ptr(&grant.binding)) {
+                continue;
+            }
+            match self.roles.get(&grant.binding.role) {
+                Some(rules) if visit(rules, grant) => return missing,
                 Some(_) => {}
-                None => missing.push(not_found(&binding.role)),
+                None => missing.push(not_found(&grant.binding.role)),
             }
         }
         missing
@@ -167,12 +177,11 @@ impl Index {
 
     /// All rules that hold for the user in the namespace.
     pub fn rules_for(&self, user: &UserInfo, namespace: &str) -> (Vec<Rule>, Vec<String>) {
-        let (mut out, mut seen) = (Vec::new(), HashSet::new());
-        let missing = self.visit(user, namespace, &mut |rule, binding| {
-            // One that has both the user and a group of theirs gives its role once.
-            let of = (binding.scope.clone(), binding.name.clone());
-            if seen.insert((of, std::ptr::from_ref(rule))) {
-                out.push(rule.clone());
+        let (mut out, mut seen, mut size) = (Vec::new(), HashSet::new(), 0);
+        let missing = self.visit(user, namespace, &mut |rules, _| {
+            if seen.insert(rules.as_ptr()) || size < MOST_REPEATED {
+                size += rules.iter().map(Rule::steps).sum::<usize>();
+                out.extend_from_slice(rules);
             }
             false
         });
@@ -197,10 +206,10 @@ impl Index {
         } else {
             ""
         };
-        let missing = self.visit(user, namespace, &mut |rule, binding| {
-            let allowed = rule.allows(&action);
+        let missing = self.visit(user, namespace, &mut |rules, grant| {
+            let allowed = rules.iter().any(|rule| rule.allows(&action));
             if allowed {
-                by = Some(format!("RBAC: allowed by {}", binding.described));
+                by = Some(format!("RBAC: allowed by {} to {}", grant.binding.described, grant.to));
             }
             allowed
         });
@@ -325,6 +334,31 @@ mod tests {
             namespace: namespace.to_owned(),
             ..Attributes::default()
         }
+    }
+
+    /// Each would be gigabytes, and the first of them again at every start.
+    #[test]
+    fn long_names_and_large_roles_are_not_copied_for_each_subject_and_binding() {
+        let mut index = Index::default();
+        let binding = |role: &str, users: usize| {
+            let subjects: Value = (0..users)
+                .map(|user| json!({"kind": "User", "name": user.to_string()}))
+                .collect();
+            json!({"roleRef": {"kind": "Role", "name": role}, "subjects": subjects})
+        };
+        index.apply(
+            "rolebindings",
+            "dev",
+            "long",
+            Some(&binding(&"x".repeat(700_000), 40_000)),
+        );
+        let rules = vec![json!({"verbs": ["get"], "apiGroups": [""], "resources": ["pods"]}); 20_000];
+        index.apply("roles", "dev", "large", Some(&json!({ "rules": rules })));
+        for name in 0..2_000 {
+            index.apply("rolebindings", "dev", &name.to_string(), Some(&binding("large", 1)));
+        }
+        let (rules, missing) = index.rules_for(&user("0", &[]), "dev");
+        assert_eq!((rules.len(), missing.len()), (40_000, 1));
     }
 
     #[test]

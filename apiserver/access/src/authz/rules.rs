@@ -2,6 +2,15 @@
 
 use serde_json::{Value, json};
 
+/// So many words are compared, at most, to tell whether somebody has what he grants: some hundred thousand permissions with the role `admin`.
+const MOST_STEPS: usize = 200_000_000;
+/// So many bytes of a word are one step, and so many steps is a look at a rule.
+const STEP: usize = 64;
+const LOOK: usize = 8;
+/// So many missing permissions are told, and so many bytes of them.
+const MOST_MISSING: usize = 2_000;
+const MOST_TOLD: usize = 1 << 20;
+
 /// The rule parts of a `PolicyRule`, as the API names them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rule {
@@ -103,55 +112,108 @@ impl Rule {
         }
     }
 
-    /// The rule cut into pieces of one verb, one resource (or path) and one name each.
-    fn atoms(&self) -> Vec<Rule> {
-        let one = |s: &String| vec![s.clone()];
-        let mut out = Vec::new();
-        for verb in &self.verbs {
-            for url in &self.urls {
-                out.push(Rule {
-                    verbs: one(verb),
-                    urls: one(url),
-                    ..Rule::default()
-                });
-            }
-            for group in &self.groups {
-                for resource in &self.resources {
-                    let atom = Rule {
-                        verbs: one(verb),
-                        groups: one(group),
-                        resources: one(resource),
-                        ..Rule::default()
-                    };
-                    match self.names.as_slice() {
-                        [] => out.push(atom),
-                        names => out.extend(names.iter().map(|name| Rule {
-                            names: one(name),
-                            ..atom.clone()
-                        })),
-                    }
-                }
-            }
-        }
-        out
+    /// The rule cut into pieces of one verb, one resource (or path) and one name each. They are as many as the product of its lists' lengths, and made
+    /// one by one.
+    fn atoms(&self) -> impl Iterator<Item = Atom<'_>> {
+        let groups = if self.resources.is_empty() {
+            &[]
+        } else {
+            &self.groups[..]
+        };
+        self.verbs.iter().flat_map(move |verb| {
+            let urls = self.urls.iter().map(move |path| Atom::Url { verb, path });
+            let pairs = groups
+                .iter()
+                .flat_map(|group| std::iter::repeat(group).zip(&self.resources));
+            urls.chain(pairs.flat_map(move |(group, resource)| {
+                let names = self.names.iter().map(|name| Some(name.as_str()));
+                let names = names.chain(self.names.is_empty().then_some(None));
+                names.map(move |name| Atom::Resource {
+                    verb,
+                    group,
+                    resource,
+                    name,
+                })
+            }))
+        })
     }
 
-    /// Whether this rule covers an atom (see `atoms`).
-    fn covers(&self, atom: &Rule) -> bool {
-        let verbs = atom.verbs.iter().all(|v| has(&self.verbs, v));
-        if let Some(url) = atom.urls.first() {
-            return verbs && self.urls.iter().any(|pattern| url_matches(pattern, url));
+    /// Whether this rule covers an atom.
+    fn covers(&self, atom: Atom<'_>) -> bool {
+        match atom {
+            Atom::Url { verb, path } => self.allows(&Action::Url { verb, path }),
+            Atom::Resource {
+                verb,
+                group,
+                resource: wanted,
+                name,
+            } => {
+                let (resource, subresource) = wanted.split_once('/').unwrap_or((wanted, ""));
+                let matches = |pattern: &String| pattern == wanted || resource_matches(pattern, resource, subresource);
+                has(&self.verbs, verb)
+                    && has(&self.groups, group)
+                    && self.resources.iter().any(matches)
+                    && (self.names.is_empty() || self.names.iter().any(|own| Some(own.as_str()) == name))
+            }
         }
-        let groups = atom.groups.iter().all(|g| has(&self.groups, g));
-        let resources = atom.resources.iter().all(|wanted| {
-            let (resource, subresource) = wanted.split_once('/').unwrap_or((wanted, ""));
-            self.resources
-                .iter()
-                .any(|pattern| pattern == wanted || resource_matches(pattern, resource, subresource))
-        });
-        let names =
-            self.names.is_empty() || (!atom.names.is_empty() && atom.names.iter().all(|n| self.names.contains(n)));
-        verbs && groups && resources && names
+    }
+
+    /// What it costs at most to compare something with all of its words.
+    pub(super) fn steps(&self) -> usize {
+        let lists = [&self.verbs, &self.groups, &self.resources, &self.names, &self.urls];
+        lists.into_iter().flatten().map(|word| 1 + word.len() / STEP).sum()
+    }
+}
+
+/// One permission.
+#[derive(Clone, Copy)]
+enum Atom<'a> {
+    Resource {
+        verb: &'a str,
+        group: &'a str,
+        resource: &'a str,
+        name: Option<&'a str>,
+    },
+    Url {
+        verb: &'a str,
+        path: &'a str,
+    },
+}
+
+impl Atom<'_> {
+    fn len(self) -> usize {
+        match self {
+            Atom::Resource {
+                verb,
+                group,
+                resource,
+                name,
+            } => verb.len() + group.len() + resource.len() + name.map_or(0, str::len),
+            Atom::Url { verb, path } => verb.len() + path.len(),
+        }
+    }
+
+    fn rule(self) -> Rule {
+        let one = |word: &str| vec![word.to_owned()];
+        match self {
+            Atom::Resource {
+                verb,
+                group,
+                resource,
+                name,
+            } => Rule {
+                verbs: one(verb),
+                groups: one(group),
+                resources: one(resource),
+                names: name.map(one).unwrap_or_default(),
+                urls: Vec::new(),
+            },
+            Atom::Url { verb, path } => Rule {
+                verbs: one(verb),
+                urls: one(path),
+                ..Rule::default()
+            },
+        }
     }
 }
 
@@ -177,13 +239,29 @@ fn url_matches(pattern: &str, path: &str) -> bool {
     }
 }
 
-/// The atoms of `wanted` that no rule of `owned` covers: empty when granting `wanted` is no escalation.
-pub fn uncovered(owned: &[Rule], wanted: &[Rule]) -> Vec<Rule> {
-    wanted
-        .iter()
-        .flat_map(Rule::atoms)
-        .filter(|atom| !owned.iter().any(|rule| rule.covers(atom)))
-        .collect()
+/// The atoms of `wanted` that no rule of `owned` covers, or the first thousands of them: empty when granting `wanted` is no escalation. `None` when that
+/// would take too long to tell; a role of a few kilobytes can have billions of atoms.
+pub fn uncovered(owned: &[Rule], wanted: &[Rule]) -> Option<Vec<Rule>> {
+    let owned: Vec<(&Rule, usize)> = owned.iter().map(|rule| (rule, rule.steps())).collect();
+    let (mut missing, mut told, mut steps) = (Vec::new(), 0, 0);
+    for atom in wanted.iter().flat_map(Rule::atoms) {
+        let mut covers = |(rule, cost): &(&Rule, usize)| {
+            steps += LOOK + cost + atom.len() / STEP;
+            steps <= MOST_STEPS && rule.covers(atom)
+        };
+        let is_covered = owned.iter().any(&mut covers);
+        if steps > MOST_STEPS {
+            return (!missing.is_empty()).then_some(missing);
+        }
+        if !is_covered {
+            told += atom.len();
+            missing.push(atom.rule());
+            if missing.len() >= MOST_MISSING || told >= MOST_TOLD {
+                break;
+            }
+        }
+    }
+    Some(missing)
 }
 
 /// Joins atoms that differ in their verb only, in a stable order: how upstream prints missing permissions.
@@ -342,6 +420,23 @@ mod tests {
     }
 
     #[test]
+    fn billions_of_permissions_are_not_gone_through() {
+        let words = |count: usize| (0..count).map(|number| number.to_string()).collect::<Vec<_>>();
+        let role = |count| Rule {
+            verbs: words(count),
+            groups: words(count),
+            resources: words(count),
+            names: words(count),
+            urls: Vec::new(),
+        };
+        let missing = |owned, wanted| uncovered(&[role(owned)], &[role(wanted)]).map(|all| all.len());
+        assert_eq!(missing(20, 20), Some(0));
+        assert_eq!(missing(2, 3), Some(81 - 16));
+        assert_eq!(missing(2, 1_000), Some(MOST_MISSING));
+        assert_eq!(missing(1_000, 1_000), None);
+    }
+
+    #[test]
     fn escalation() {
         let owned = [
             rule("get,list", "core", "pods", ""),
@@ -356,15 +451,19 @@ mod tests {
                     rule("delete", "apps", "deployments/scale", "")
                 ]
             )
+            .unwrap()
             .is_empty()
         );
-        let missing = compact(uncovered(
-            &owned,
-            &[
-                rule("watch,get,delete", "core", "pods", ""),
-                rule("update", "core", "configmaps", ""),
-            ],
-        ));
+        let missing = compact(
+            uncovered(
+                &owned,
+                &[
+                    rule("watch,get,delete", "core", "pods", ""),
+                    rule("update", "core", "configmaps", ""),
+                ],
+            )
+            .unwrap(),
+        );
         let text: Vec<String> = missing.iter().map(describe).collect();
         assert_eq!(
             text,
