@@ -15,9 +15,20 @@ const FREE: usize = 1_000;
 /// twice the last one counts, and `3.0` is 3; aliases and depth are bounded.
 pub fn parse_yaml(bytes: &[u8]) -> Result<Value, Error> {
     let text = utf8(bytes)?;
-    let mut value = serde_saphyr::from_str_with_options(text, options(text)).map_err(|error| malformed(&error))?;
+    let mut value = match plain_json(text) {
+        Some(value) => value,
+        None => serde_saphyr::from_str_with_options(text, options(text)).map_err(|error| malformed(&error))?,
+    };
     whole_numbers(&mut value);
     Ok(value)
+}
+
+/// What programs send as YAML is mostly JSON, which is read many times faster. Where a key comes twice, the reader of YAML has the words for it.
+fn plain_json(text: &str) -> Option<Value> {
+    let (value, doubled) = text
+        .starts_with('{')
+        .then(|| super::parse_json_strict(text.as_bytes()).ok())??;
+    doubled.is_empty().then_some(value)
 }
 
 fn options(text: &str) -> Options {
@@ -33,7 +44,9 @@ fn options(text: &str) -> Options {
 /// The keys of a document that come twice, as upstream's strict reader words it: `line 3: key "a" already set in map`. The line is that of the
 /// value.
 pub fn yaml_duplicates(bytes: &[u8]) -> Vec<String> {
-    let Ok(text) = utf8(bytes) else { return Vec::new() };
+    let Some(text) = utf8(bytes).ok().filter(|text| plain_json(text).is_none()) else {
+        return Vec::new();
+    };
     let found: Result<Duplicates, _> = serde_saphyr::from_str_with_options(text, options(text));
     found.map(|found| found.0).unwrap_or_default()
 }
@@ -284,6 +297,26 @@ mod tests {
             parse_yaml(text).unwrap(),
             json!({"a": 420, "b": true, "c": ["x", "y", 3], "d": {"e": null, "f": 1.5}})
         );
+    }
+
+    /// A comment before it leaves the text to the reader of YAML.
+    #[test]
+    fn json_is_read_as_yaml_would() {
+        for text in [
+            r#"{"a":[1,1.0,1.5,1e3,-7,18446744073709551615,true,null,"yes","010","\u00e9\n\/"],"<<":{"b":{}}}"#,
+            r#"{"a":1,"a":2}"#,
+            "{a: 010}",
+        ] {
+            let commented = format!("#\n{text}");
+            assert_eq!(
+                parse_yaml(text.as_bytes()).unwrap(),
+                parse_yaml(commented.as_bytes()).unwrap()
+            );
+            assert_eq!(
+                yaml_duplicates(text.as_bytes()).len(),
+                yaml_duplicates(commented.as_bytes()).len()
+            );
+        }
     }
 
     #[test]
