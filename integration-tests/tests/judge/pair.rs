@@ -12,6 +12,9 @@ use crate::past::Past;
 /// The namespace in which things are compared.
 pub const NAMESPACE: &str = "judge";
 
+/// Fields of devices that upstream drops unless it is told otherwise, and that ours keeps.
+const GATES: &str = "--feature-gates=DRAConsumableCapacity=true,DRADeviceTaints=true,DRADeviceBindingConditions=true";
+
 /// Ours and upstream's.
 pub struct Pair {
     /// Both connections, ours first.
@@ -63,7 +66,10 @@ impl Pair {
     pub fn start() -> Option<Self> {
         let programs = Upstream::find()?;
         let keys = Keys::make();
-        let servers = [ApiServer::ours(&keys, &[]), ApiServer::upstream(&programs, &keys, &[])];
+        let servers = [
+            ApiServer::ours(&keys, &[]),
+            ApiServer::upstream(&programs, &keys, &[GATES]),
+        ];
         let rest = servers.each_ref().map(ApiServer::rest);
         let pair = Self {
             rest,
