@@ -63,10 +63,10 @@ fn has_new_image(request: &AdmissionRequest<'_>, pod: &Value) -> bool {
             .flat_map(|path| list(pod, path))
             .map(|c| text(c, "/image"))
     }
-    match request.old {
-        Some(old) => images(pod).any(|image| !images(old).any(|known| known == image)),
-        None => true,
-    }
+    request.old.is_none_or(|old| {
+        let known: std::collections::HashSet<&str> = images(old).collect();
+        images(pod).any(|image| !known.contains(image))
+    })
 }
 
 #[cfg(test)]

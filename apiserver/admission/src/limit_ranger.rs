@@ -13,6 +13,10 @@ use super::{Context, Plugin, forbidden, is, writes};
 
 /// Says on the pod what it was given.
 const ANNOTATION: &str = "kubernetes.io/limit-ranger";
+/// No pod is stored whose containers name resources with so many bytes.
+const MOST_FILLED: usize = 2 << 20;
+/// No further container is looked at once the faults have so many bytes.
+const MOST_TOLD: usize = 256 << 10;
 
 pub(super) struct LimitRanger;
 
@@ -28,7 +32,7 @@ impl Plugin for LimitRanger {
     async fn mutate(&self, cx: &Context, request: &AdmissionRequest<'_>, object: &mut Value) -> Result<(), Error> {
         if request.operation == Operation::Create && is(request, "", "pods") {
             for range in cx.list("", "limitranges", &request.attributes.namespace).await? {
-                fill(&range, object);
+                fill(&range, object)?;
             }
         }
         Ok(())
@@ -59,7 +63,7 @@ impl Plugin for LimitRanger {
 }
 
 /// `default` and `defaultRequest` of the Container limits, and a note about them on the pod.
-fn fill(range: &Value, pod: &mut Value) {
+fn fill(range: &Value, pod: &mut Value) -> Result<(), Error> {
     let (mut limits, mut requests) = (Map::new(), Map::new());
     for limit in list(range, "/spec/limits")
         .iter()
@@ -70,7 +74,15 @@ fn fill(range: &Value, pod: &mut Value) {
         requests.extend(pairs("defaultRequest"));
     }
     let mut notes = Vec::new();
-    let Some(spec) = pod.get_mut("spec") else { return };
+    let Some(spec) = pod.get_mut("spec") else { return Ok(()) };
+    let count = list(spec, "/containers").len() + list(spec, "/initContainers").len();
+    let names: usize = limits.keys().chain(requests.keys()).map(|name| name.len() + 1).sum();
+    if count * names > MOST_FILLED {
+        let range = text(range, "/metadata/name");
+        return Err(Error::too_large(format!(
+            "the pod with the defaults of LimitRange {range} for each of its {count} containers"
+        )));
+    }
     for (kind, what) in [("containers", "container"), ("initContainers", "init container")] {
         for container in each(spec, kind) {
             let name = format!("{what} {}", text(container, "/name"));
@@ -96,6 +108,7 @@ fn fill(range: &Value, pod: &mut Value) {
             format!("LimitRanger plugin set: {}", notes.join("; ")),
         );
     }
+    Ok(())
 }
 
 /// Gives a container what it lacks; answers the names.
@@ -191,6 +204,9 @@ fn check_pod(limit: &Value, pod: &Value, faults: &mut Vec<String>) {
                 let observe = |field: &str, name: &str| amount(container, field, name);
                 check(limit, "Container", &observe, faults);
                 check_ratio(limit, "Container", &observe, faults);
+                if faults.iter().map(String::len).sum::<usize>() > MOST_TOLD {
+                    break;
+                }
             }
         }
         "Pod" => {
@@ -240,7 +256,7 @@ mod tests {
     fn defaults_and_bounds() {
         let range = json!({"spec": {"limits": [{"type": "Container", "default": {"cpu": "500m"}, "defaultRequest": {"cpu": "100m"}, "max": {"cpu": "1"}, "min": {"memory": "1Mi"}}]}});
         let mut pod = json!({"spec": {"containers": [{"name": "a", "resources": {"requests": {"cpu": "200m"}}}]}});
-        fill(&range, &mut pod);
+        fill(&range, &mut pod).unwrap();
         assert_eq!(
             pod["spec"]["containers"][0]["resources"],
             json!({"requests": {"cpu": "200m"}, "limits": {"cpu": "500m"}})

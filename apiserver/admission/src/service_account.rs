@@ -7,7 +7,7 @@ use api::{At, Error};
 use async_trait::async_trait;
 use registry::admission::{AdmissionRequest, Operation};
 use serde_json::{Value, json};
-use terms::field::{each, ensure, list, set, text};
+use terms::field::{by_name, each, ensure, list, set, text};
 
 use super::{Context, Plugin, creates, forbidden};
 
@@ -127,9 +127,9 @@ fn check_mirror(request: &AdmissionRequest<'_>, pod: &Value) -> Result<(), Error
 
 /// An account that says so lets its pods use only the secrets that it names.
 fn check_secrets(account: &Value, pod: &Value, kinds: &[(&str, &str)]) -> Result<(), String> {
-    let named = |field: &str, name: &str| list(account, field).iter().any(|secret| text(secret, "/name") == name);
+    let [secrets, pull_secrets] = ["/secrets", "/imagePullSecrets"].map(|field| by_name(list(account, field)));
     let of = text(account, "/metadata/name");
-    let check = |what: String, secret: &str| match named("/secrets", secret) {
+    let check = |what: String, secret: &str| match secrets.contains_key(secret) {
         true => Ok(()),
         false => Err(format!(
             "{what} secret.secretName=\"{secret}\" is not allowed because service account {of} does not reference that secret"
@@ -165,7 +165,7 @@ fn check_secrets(account: &Value, pod: &Value, kinds: &[(&str, &str)]) -> Result
         .filter(|_| creates)
     {
         let name = text(secret, "/name");
-        if !named("/imagePullSecrets", name) {
+        if !pull_secrets.contains_key(name) {
             return Err(format!(
                 "imagePullSecrets[{i}].name=\"{name}\" is not allowed because service account {of} does not reference that imagePullSecret"
             ));

@@ -3,9 +3,15 @@
 use serde_json::Value;
 use terms::field::{ensure, list, set, text};
 
+const MOST_COMPARED: usize = 1_000;
+
 /// The tolerations of both lists without those that another one makes redundant.
 pub(super) fn merge(first: &[Value], second: &[Value]) -> Vec<Value> {
     let all: Vec<&Value> = first.iter().chain(second).collect();
+    // Each is compared with each. Those that others cover do no harm.
+    if all.len() > MOST_COMPARED {
+        return all.into_iter().cloned().collect();
+    }
     let mut merged: Vec<Value> = Vec::new();
     for (i, toleration) in all.iter().enumerate() {
         let covered = merged.iter().any(|other| covers(other, toleration));

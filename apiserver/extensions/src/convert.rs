@@ -222,7 +222,7 @@ fn check_map(field: &str, given: &Value) -> Result<(), String> {
         ));
     }
     let faults = meta::validate_maps(&json!({"metadata": {field: given}}));
-    match faults.as_slice() {
+    match &*faults {
         [] => Ok(()),
         [one] => Err(one.to_string()),
         many => Err(format!(

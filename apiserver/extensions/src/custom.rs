@@ -1,12 +1,14 @@
 //! The rules of custom objects: [`Custom`] is the [`Strategy`] that a definition gives to the kind of one of its versions, and the way
 //! between their stored form and the version that is asked for.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use api::{At, Error, FieldError, FieldErrorKind, codec};
 use bytes::Bytes;
 use jiff::Timestamp;
 use serde_json::{Value, json};
+use terms::field::Errors;
 use terms::strategy::{Scale, Strategy, WriteContext, remove, restore};
 use terms::{meta, table};
 
@@ -343,19 +345,20 @@ impl Strategy for Custom {
         }
     }
 
-    fn validate(&self, cx: &WriteContext<'_>, object: &Value) -> Vec<FieldError> {
-        self.faults(cx, object, None)
+    fn validate(&self, cx: &WriteContext<'_>, object: &Value) -> Errors {
+        self.faults(cx, object, None).into_iter().collect()
     }
 
-    fn validate_update(&self, cx: &WriteContext<'_>, new: &Value, old: &Value) -> Vec<FieldError> {
-        match cx.subresource {
+    fn validate_update(&self, cx: &WriteContext<'_>, new: &Value, old: &Value) -> Errors {
+        let faults = match cx.subresource {
             "status" => self.status_faults(cx, new, old),
             _ => self.faults(cx, new, Some(old)),
-        }
+        };
+        faults.into_iter().collect()
     }
 
     fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
-        let before = old.map(meta::finalizers).unwrap_or_default();
+        let before: HashSet<&str> = old.into_iter().flat_map(meta::finalizers).collect();
         let added = meta::finalizers(new)
             .into_iter()
             .filter(|name| !before.contains(name) && !name.contains('/'));

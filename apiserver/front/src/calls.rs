@@ -37,7 +37,6 @@ impl Body<'_> {
             Self::Encoded(encoding, body) => decode::decode(expected, encoding, body, validation),
             Self::Message(body) => {
                 let object = decode::from_message(expected, body)?;
-                large::check_paths(&object)?;
                 if audit::level() > Level::None {
                     audit::request_object(object.clone());
                 }
@@ -120,50 +119,44 @@ pub async fn create(
     body: Body<'_>,
     options: &WriteOptions,
 ) -> Result<Outcome, Error> {
-    large::all_aside(body.size(), creating(registry, access, body, options)).await
-}
-
-async fn creating(
-    registry: &Registry,
-    access: &Access,
-    body: Body<'_>,
-    options: &WriteOptions,
-) -> Result<Outcome, Error> {
-    let (kind, part) = (&access.kind, access.attributes.subresource.as_str());
-    let own = kind.api_version();
-    let expected = match part {
-        "binding" => document("", "v1", "Binding")?,
-        "" if kind.is_bindings() => document("", "v1", "Binding")?,
-        "eviction" => document("policy", "policy/v1", "Eviction")?,
-        "token" => document("authentication.k8s.io", "authentication.k8s.io/v1", "TokenRequest")?,
-        "" => kind.expected(&own),
-        _ => return Err(Error::no_such_path()),
-    };
-    let (object, unknown) = body.read(expected, options.field_validation)?;
-    let unknown = leave_warnings(unknown);
-    let outcome = match part {
-        "eviction" => {
-            let evicted = registry.evict_as(access, &object, options.dry_run).await;
-            evicted.map(|()| Outcome::made(Answer::Done))
-        }
-        "token" => {
-            let issued = registry.issue_token(access, object).await;
-            issued.map(|(token, warnings)| Outcome {
-                warnings,
-                ..Outcome::made(Answer::Document(token, expected.message))
-            })
-        }
-        "" if kind.is_review() => {
-            let answer = registry.review(access, object).await;
-            answer.map(|answer| Outcome::made(Answer::Document(answer, expected.message)))
-        }
-        "" if !kind.is_bindings() => registry.create(access, object, options).await.map(Outcome::from),
-        _ => {
-            let bound = registry.bind_as(access, &object, options.dry_run).await;
-            bound.map(|()| Outcome::made(Answer::Done))
-        }
-    };
-    told(outcome, unknown)
+    large::all_aside(body.size(), async {
+        let (kind, part) = (&access.kind, access.attributes.subresource.as_str());
+        let own = kind.api_version();
+        let expected = match part {
+            "binding" => document("", "v1", "Binding")?,
+            "" if kind.is_bindings() => document("", "v1", "Binding")?,
+            "eviction" => document("policy", "policy/v1", "Eviction")?,
+            "token" => document("authentication.k8s.io", "authentication.k8s.io/v1", "TokenRequest")?,
+            "" => kind.expected(&own),
+            _ => return Err(Error::no_such_path()),
+        };
+        let (object, unknown) = body.read(expected, options.field_validation)?;
+        let unknown = leave_warnings(unknown);
+        let outcome = match part {
+            "eviction" => {
+                let evicted = registry.evict_as(access, &object, options.dry_run).await;
+                evicted.map(|()| Outcome::made(Answer::Done))
+            }
+            "token" => {
+                let issued = registry.issue_token(access, object).await;
+                issued.map(|(token, warnings)| Outcome {
+                    warnings,
+                    ..Outcome::made(Answer::Document(token, expected.message))
+                })
+            }
+            "" if kind.is_review() => {
+                let answer = registry.review(access, object).await;
+                answer.map(|answer| Outcome::made(Answer::Document(answer, expected.message)))
+            }
+            "" if !kind.is_bindings() => registry.create(access, object, options).await.map(Outcome::from),
+            _ => {
+                let bound = registry.bind_as(access, &object, options.dry_run).await;
+                bound.map(|()| Outcome::made(Answer::Done))
+            }
+        };
+        told(outcome, unknown)
+    })
+    .await
 }
 
 /// Replaces an object or a part of it.
@@ -176,26 +169,20 @@ pub async fn update(
     body: Body<'_>,
     options: &WriteOptions,
 ) -> Result<Outcome, Error> {
-    large::all_aside(body.size(), updating(registry, access, body, options)).await
-}
-
-async fn updating(
-    registry: &Registry,
-    access: &Access,
-    body: Body<'_>,
-    options: &WriteOptions,
-) -> Result<Outcome, Error> {
-    if access.attributes.subresource == "scale" {
-        let (wanted, unknown) = body.read(scale::expected()?, options.field_validation)?;
+    large::all_aside(body.size(), async {
+        if access.attributes.subresource == "scale" {
+            let (wanted, unknown) = body.read(scale::expected()?, options.field_validation)?;
+            let unknown = leave_warnings(unknown);
+            let scaled = registry.change_scale(access, |_| Ok(wanted.clone()), options).await;
+            return told(scaled.map(Outcome::from), unknown);
+        }
+        let own = access.kind.api_version();
+        let (object, unknown) = body.read(access.kind.expected(&own), options.field_validation)?;
         let unknown = leave_warnings(unknown);
-        let scaled = registry.change_scale(access, |_| Ok(wanted.clone()), options).await;
-        return told(scaled.map(Outcome::from), unknown);
-    }
-    let own = access.kind.api_version();
-    let (object, unknown) = body.read(access.kind.expected(&own), options.field_validation)?;
-    let unknown = leave_warnings(unknown);
-    let updated = registry.update(access, object, options).await;
-    told(updated.map(Outcome::from), unknown)
+        let updated = registry.update(access, object, options).await;
+        told(updated.map(Outcome::from), unknown)
+    })
+    .await
 }
 
 /// How an object is to be changed.
@@ -225,34 +212,28 @@ pub async fn patch(
     | Change::Apply {
         configuration: body, ..
     }) = change;
-    large::all_aside(body.len(), patching(registry, access, change, options)).await
-}
-
-async fn patching(
-    registry: &Registry,
-    access: &Access,
-    change: Change<'_>,
-    options: &WriteOptions,
-) -> Result<Outcome, Error> {
-    let scales = access.attributes.subresource == "scale";
-    let (kind, body) = match change {
-        Change::Apply { configuration, force } if scales => {
-            let applied = registry.apply_scale(access, configuration, force, options).await;
-            return applied.map(Outcome::from);
+    large::all_aside(body.len(), async {
+        let scales = access.attributes.subresource == "scale";
+        let (kind, body) = match change {
+            Change::Apply { configuration, force } if scales => {
+                let applied = registry.apply_scale(access, configuration, force, options).await;
+                return applied.map(Outcome::from);
+            }
+            Change::Apply { configuration, force } => {
+                let applied = registry.apply(access, configuration, force, options).await;
+                return applied.map(Outcome::from);
+            }
+            Change::Patch(kind, body) => (kind, body),
+        };
+        let patch = Patch::parse(kind, body)?;
+        if !scales {
+            return registry.patch(access, &patch, options).await.map(Outcome::from);
         }
-        Change::Apply { configuration, force } => {
-            let applied = registry.apply(access, configuration, force, options).await;
-            return applied.map(Outcome::from);
-        }
-        Change::Patch(kind, body) => (kind, body),
-    };
-    let patch = Patch::parse(kind, body)?;
-    if !scales {
-        return registry.patch(access, &patch, options).await.map(Outcome::from);
-    }
-    let expected = scale::expected()?;
-    let change = |old: Value| Ok(patch.apply_checked(expected, &old, options.field_validation)?.0);
-    registry.change_scale(access, change, options).await.map(Outcome::from)
+        let expected = scale::expected()?;
+        let change = |old: Value| Ok(patch.apply_checked(expected, &old, options.field_validation)?.0);
+        registry.change_scale(access, change, options).await.map(Outcome::from)
+    })
+    .await
 }
 
 /// A document that is sent to a part of an object.

@@ -44,7 +44,7 @@ impl Strategy for ApiService {
         }
     }
 
-    fn validate(&self, _cx: &WriteContext<'_>, object: &Value) -> Vec<api::FieldError> {
+    fn validate(&self, _cx: &WriteContext<'_>, object: &Value) -> Errors {
         let mut errors = Errors::new();
         validate(&Field::root("", object), &mut errors);
         errors

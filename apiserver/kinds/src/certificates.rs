@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 
-use api::{At, FieldError, names};
+use api::{At, names};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::{Value, json};
@@ -100,13 +100,13 @@ impl Strategy for SigningRequest {
         set(new, "status", status);
     }
 
-    fn validate(&self, _cx: &WriteContext<'_>, object: &Value) -> Vec<FieldError> {
+    fn validate(&self, _cx: &WriteContext<'_>, object: &Value) -> Errors {
         let mut errors = Errors::new();
         all(&Field::root("", object), &Value::Null, &mut errors);
         errors
     }
 
-    fn validate_update(&self, cx: &WriteContext<'_>, new: &Value, old: &Value) -> Vec<FieldError> {
+    fn validate_update(&self, cx: &WriteContext<'_>, new: &Value, old: &Value) -> Errors {
         let mut errors = Errors::new();
         let root = Field::root("", new);
         all(&root, old, &mut errors);
@@ -276,11 +276,11 @@ fn all_conditions(conditions: &Field<'_>, old: &Value, errors: &mut Errors) {
 /// Gives conditions the times that they lack: now, or for a transition that is none the time of the last one.
 fn date(conditions: &mut [Value], old: &Value, now: jiff::Timestamp) {
     let now = json!(now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string());
+    let state = |c: &Value| (text(c, "/type").to_owned(), text(c, "/status").to_owned());
+    let all = list(old, "/status/conditions").iter().rev();
+    let by_state: std::collections::HashMap<_, _> = all.map(|c| (state(c), c)).collect();
     for condition in conditions {
-        let state = |c: &Value| (text(c, "/type").to_owned(), text(c, "/status").to_owned());
-        let before = list(old, "/status/conditions")
-            .iter()
-            .find(|c| state(c) == state(condition));
+        let before = by_state.get(&state(condition));
         let last = before.map_or(&now, |before| &before["lastTransitionTime"]).clone();
         for (field, time) in [("lastUpdateTime", now.clone()), ("lastTransitionTime", last)] {
             if condition.get(field).is_none_or(Value::is_null) {

@@ -1,10 +1,11 @@
 //! CustomResourceDefinition. What a schema must be is in `apiextensions::validation`, what the status says in `apiextensions::status`.
 
-use api::{At, FieldError};
+use api::At;
 use extensions::definition::{list, texts};
 use extensions::{status, validation};
 use jiff::Timestamp;
 use serde_json::{Value, json};
+use terms::field::Errors;
 use terms::field::{default, default_zero, ensure, text};
 use terms::meta;
 use terms::strategy::{Strategy, WriteContext, keep_all_but_status, remove, restore};
@@ -63,11 +64,11 @@ impl Strategy for CustomResourceDefinition {
         }
     }
 
-    fn validate(&self, _cx: &WriteContext<'_>, object: &Value) -> Vec<FieldError> {
+    fn validate(&self, _cx: &WriteContext<'_>, object: &Value) -> Errors {
         validation::validate(object, None)
     }
 
-    fn validate_update(&self, cx: &WriteContext<'_>, new: &Value, old: &Value) -> Vec<FieldError> {
+    fn validate_update(&self, cx: &WriteContext<'_>, new: &Value, old: &Value) -> Errors {
         match cx.subresource {
             "status" => validation::validate_status(new),
             _ => validation::validate(new, Some(old)),

@@ -69,16 +69,17 @@ pub static ENDPOINT_SLICE: SimpleRules = SimpleRules {
         vec![
             table::name(object),
             json!(text(object, "/addressType")),
-            json!(shortened(&ports, "<unset>")),
-            json!(shortened(&hosts, "<unset>")),
+            json!(shortened(&ports, ports.len(), "<unset>")),
+            json!(shortened(&hosts, hosts.len(), "<unset>")),
             table::age(object, now),
         ]
     },
     ..SimpleRules::NONE
 };
 
-fn shortened(items: &[String], none: &str) -> String {
-    match items.len() {
+/// The first of `count` items.
+fn shortened(items: &[String], count: usize, none: &str) -> String {
+    match count {
         0 | 1 if items.iter().all(String::is_empty) => none.to_owned(),
         n if n > SHOWN => format!("{} + {} more...", items[..SHOWN].join(","), n - SHOWN),
         _ => items.join(","),
@@ -86,20 +87,25 @@ fn shortened(items: &[String], none: &str) -> String {
 }
 
 fn addresses(object: &Value) -> String {
-    let mut all = Vec::new();
+    // Each address counts with each port, which may be hundreds of millions.
+    let (mut first, mut count) = (Vec::new(), 0);
     for subset in list(object, "/subsets") {
         let hosts = list(subset, "/addresses");
         let ports = list(subset, "/ports");
-        if ports.is_empty() {
-            all.extend(hosts.iter().map(|h| text(h, "/ip").to_owned()));
-        }
-        for port in ports {
-            all.extend(hosts.iter().map(|h| host_port(text(h, "/ip"), number(port, "/port"))));
-        }
+        count += hosts.len() * ports.len().max(1);
+        let bare = hosts
+            .iter()
+            .filter(|_| ports.is_empty())
+            .map(|h| text(h, "/ip").to_owned());
+        let pairs = ports
+            .iter()
+            .flat_map(|port| hosts.iter().map(|h| host_port(text(h, "/ip"), number(port, "/port"))));
+        first.extend(bare.chain(pairs).take(SHOWN - first.len()));
     }
     // Addresses that are not ready are not shown, but there are some.
     shortened(
-        &all,
+        &first,
+        count,
         if list(object, "/subsets").is_empty() {
             "<none>"
         } else {
@@ -309,6 +315,16 @@ mod tests {
         let mut errors = Errors::new();
         (rules.validate)(&Field::root("", &object), &mut errors);
         errors.iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn addresses_with_ports_are_counted_and_not_listed() {
+        let subset =
+            json!({"addresses": vec![json!({"ip": "10.0.0.1"}); 50_000], "ports": vec![json!({"port": 80}); 50_000]});
+        assert_eq!(
+            addresses(&json!({"subsets": [{"addresses": [{"ip": "::1"}]}, subset]})),
+            "::1,10.0.0.1:80,10.0.0.1:80 + 2499999998 more..."
+        );
     }
 
     #[test]

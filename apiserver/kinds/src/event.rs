@@ -1,6 +1,5 @@
 //! Events, which core/v1 and events.k8s.io share. They disappear by themselves.
 
-use api::FieldError;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use terms::field::{Errors, Field, number, same, text};
@@ -39,7 +38,7 @@ impl Strategy for Event {
         api::names::path_segment(name)
     }
 
-    fn validate(&self, cx: &WriteContext<'_>, event: &Value) -> Vec<FieldError> {
+    fn validate(&self, cx: &WriteContext<'_>, event: &Value) -> Errors {
         let mut errors = Errors::new();
         let root = Field::root("", event);
         whatever_the_version(cx, &root, &mut errors);
@@ -67,7 +66,7 @@ impl Strategy for Event {
         errors
     }
 
-    fn validate_update(&self, cx: &WriteContext<'_>, new: &Value, old: &Value) -> Vec<FieldError> {
+    fn validate_update(&self, cx: &WriteContext<'_>, new: &Value, old: &Value) -> Errors {
         let mut errors = Errors::new();
         let root = Field::root("", new);
         whatever_the_version(cx, &root, &mut errors);

@@ -21,12 +21,20 @@ const VERBS: [&str; 9] = [
 ];
 const MAX_PRECEDENCE: i64 = 10_000;
 const MAX_QUEUES: i64 = 10_000_000;
+/// Here even what a write of another kind's status may change of the metadata, or is refused for.
+const KEPT_BY_STATUS: &[&str] = &[
+    "spec",
+    "metadata",
+    "metadata.generateName",
+    "metadata.deletionGracePeriodSeconds",
+];
+
 /// Bits of the hash that deals hands of queues.
 const HASH_BITS: f64 = 60.0;
 
 /// Rules of `flowschemas.flowcontrol.apiserver.k8s.io`.
 pub static FLOW_SCHEMA: SimpleRules = SimpleRules {
-    kept_by_status: &["spec", "metadata"],
+    kept_by_status: KEPT_BY_STATUS,
     generation: true,
     default: |object| {
         if let Some(spec) = ensure(object, "spec") {
@@ -60,7 +68,7 @@ pub static FLOW_SCHEMA: SimpleRules = SimpleRules {
 
 /// Rules of `prioritylevelconfigurations.flowcontrol.apiserver.k8s.io`.
 pub static PRIORITY_LEVEL: SimpleRules = SimpleRules {
-    kept_by_status: &["spec", "metadata"],
+    kept_by_status: KEPT_BY_STATUS,
     generation: true,
     default: |object| {
         let Some(spec) = object.get_mut("spec") else { return };

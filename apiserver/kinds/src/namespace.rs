@@ -1,6 +1,6 @@
 //! Namespaces.
 
-use api::{At, FieldError};
+use api::At;
 use serde_json::{Value, json};
 use terms::field::{Errors, Field, ensure, list, set, text};
 use terms::strategy::{Strategy, WriteContext, keep_all_but_status, restore};
@@ -47,7 +47,7 @@ impl Strategy for Namespace {
         }
     }
 
-    fn validate(&self, _cx: &WriteContext<'_>, object: &Value) -> Vec<FieldError> {
+    fn validate(&self, _cx: &WriteContext<'_>, object: &Value) -> Errors {
         let mut errors = Errors::new();
         let root = Field::root("spec.finalizers", &object["spec"]["finalizers"]);
         for name in list(object, "/spec/finalizers") {
@@ -56,7 +56,7 @@ impl Strategy for Namespace {
         errors
     }
 
-    fn validate_update(&self, cx: &WriteContext<'_>, new: &Value, old: &Value) -> Vec<FieldError> {
+    fn validate_update(&self, cx: &WriteContext<'_>, new: &Value, old: &Value) -> Errors {
         let mut errors = Errors::new();
         match cx.subresource {
             "finalize" => {

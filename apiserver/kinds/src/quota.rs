@@ -274,12 +274,17 @@ fn applies(scope: &str, resource: &str) -> bool {
     }
 }
 
-/// The scope at fault and the place to report it are the caller's.
-fn misapplied(spec: &Field<'_>, scope: &str) -> usize {
+/// For each scope, how many of the quota's resources its objects do not have.
+fn misapplied(spec: &Field<'_>) -> impl Fn(&str) -> usize + use<> {
     let hard = spec.get("hard");
-    hard.entries()
-        .filter(|(name, _)| resources::is_quota(name) && !applies(scope, name))
-        .count()
+    let names = || {
+        hard.entries()
+            .map(|(name, _)| name)
+            .filter(|name| resources::is_quota(name))
+    };
+    let count = |scope: &&'static str| (*scope, names().filter(|name| !applies(scope, name)).count());
+    let counts: std::collections::HashMap<&str, usize> = SCOPES.iter().map(count).collect();
+    move |scope| counts.get(scope).copied().unwrap_or(0)
 }
 
 fn conflicts<'a>(scopes: impl Iterator<Item = &'a str>) -> usize {
@@ -292,11 +297,15 @@ fn conflicts<'a>(scopes: impl Iterator<Item = &'a str>) -> usize {
 
 fn scopes(spec: &Field<'_>, errors: &mut Errors) {
     let scopes = spec.get("scopes");
+    let misapplied = misapplied(spec);
     for scope in scopes.items() {
+        if errors.is_cut() {
+            return;
+        }
         if !SCOPES.contains(&scope.str()) {
             scopes.invalid(errors, "unsupported scope");
         }
-        for _ in 0..misapplied(spec, scope.str()) {
+        for _ in 0..misapplied(scope.str()) {
             scopes.invalid(errors, "unsupported scope applied to resource");
         }
     }
@@ -310,7 +319,11 @@ fn scope_selector(spec: &Field<'_>, errors: &mut Errors) {
     // Upstream says where in the list nothing is.
     let place = Field::root("spec.scopeSelector.matchExpressions", selector.value);
     let list = selector.get("matchExpressions");
+    let misapplied = misapplied(spec);
     for requirement in list.items() {
+        if errors.is_cut() {
+            return;
+        }
         let scope = text(requirement.value, "/scopeName");
         let operator = text(requirement.value, "/operator");
         let values = &requirement.value["values"];
@@ -318,7 +331,7 @@ fn scope_selector(spec: &Field<'_>, errors: &mut Errors) {
         if !SCOPES.contains(&scope) {
             place.get("scopeName").invalid_as(errors, scope, "unsupported scope");
         }
-        for _ in 0..misapplied(spec, scope) {
+        for _ in 0..misapplied(scope) {
             place.invalid(errors, "unsupported scope applied to resource");
         }
         if PLAIN_SCOPES.contains(&scope) && operator != "Exists" {

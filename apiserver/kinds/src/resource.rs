@@ -560,8 +560,9 @@ pub fn binding_conditions(device: &Field<'_>, errors: &mut Errors) {
     }
     good.unique(errors, "");
     bad.unique(errors, "");
+    let goods: std::collections::HashSet<&str> = good.items().map(|name| name.str()).collect();
     for name in bad.items() {
-        if good.items().any(|other| other.value == name.value) {
+        if goods.contains(name.str()) {
             name.invalid(
                 errors,
                 "bindingFailureConditions must not overlap with bindingConditions",

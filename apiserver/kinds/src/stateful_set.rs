@@ -178,21 +178,17 @@ fn pods(root: &Field<'_>) -> Errors {
     spec.get("serviceName")
         .check_if_set(&mut errors, api::names::dns1123_label);
     let mut volumes: Vec<Value> = Vec::new();
-    let is_new = |volumes: &[Value], name: &Value| volumes.iter().all(|volume| volume["name"] != *name);
+    let mut claims = std::collections::HashSet::new();
     for template in spec.get("volumeClaimTemplates").items() {
         claim::spec(&template.get("spec"), &mut errors);
         let name = &template.value["metadata"]["name"];
         let name = if name.is_null() { json!("") } else { name.clone() };
-        if is_new(&volumes, &name) {
+        if claims.insert(name.clone()) {
             volumes.push(json!({ "name": name, "persistentVolumeClaim": { "claimName": name } }));
         }
     }
     let of_template = list(spec.value, "/template/spec/volumes").iter();
-    let of_template: Vec<Value> = of_template
-        .filter(|volume| is_new(&volumes, &volume["name"]))
-        .cloned()
-        .collect();
-    volumes.extend(of_template);
+    volumes.extend(of_template.filter(|volume| !claims.contains(&volume["name"])).cloned());
     let mut template = spec.get("template").value.clone();
     if let Some(pod) = ensure(&mut template, "spec").filter(|_| !volumes.is_empty()) {
         set(pod, "volumes", volumes);

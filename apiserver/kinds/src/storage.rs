@@ -171,9 +171,10 @@ pub static CSI_NODE: SimpleRules = SimpleRules {
             remove(&mut driver, "allocatable");
             driver
         };
+        let now = terms::field::by_name(list(drivers.value, ""));
         for was in list(old, "/spec/drivers") {
-            for driver in drivers.items().filter(|d| d.get("name").str() == text(was, "/name")) {
-                let now = lasting(driver.value);
+            if let Some(driver) = now.get(text(was, "/name")) {
+                let now = lasting(driver);
                 drivers.showing(&now).immutable(errors, &lasting(was));
             }
         }
@@ -436,7 +437,7 @@ fn parameters(parameters: &Field<'_>, errors: &mut Errors) {
 }
 
 fn topologies(terms: &Field<'_>, errors: &mut Errors) {
-    let mut all: Vec<BTreeMap<String, BTreeSet<String>>> = Vec::new();
+    let mut all: BTreeSet<BTreeMap<String, BTreeSet<String>>> = BTreeSet::new();
     for term in terms.items() {
         let expressions = term.get("matchLabelExpressions");
         let mut shape = BTreeMap::new();
@@ -452,9 +453,8 @@ fn topologies(terms: &Field<'_>, errors: &mut Errors) {
                 key.duplicate(errors);
             }
         }
-        if all.contains(&shape) {
+        if !all.insert(shape) {
             expressions.duplicate_of(errors, "", "");
         }
-        all.push(shape);
     }
 }

@@ -279,7 +279,7 @@ fn configuration(body: &[u8]) -> Result<Value, Error> {
     let unreadable = |why: String| Error::bad_request(format!("error decoding YAML: {why}"));
     let config =
         codec::parse_yaml(body).map_err(|error| unreadable(format!("error converting YAML to JSON: {error}")))?;
-    large::check_paths(&config)?;
+    large::check(&config)?;
     match config {
         Value::Object(_) => Ok(config),
         Value::Null => Ok(json!({})),

@@ -57,7 +57,7 @@ pub fn decode(
             body,
         ),
     })?;
-    large::check_paths(&value)?;
+    large::check(&value)?;
     if strict && (encoding == Encoding::Yaml || expected.custom.is_some()) {
         faults.extend(unknown_fields(expected, &value));
     }
@@ -166,13 +166,19 @@ pub fn normalized(expected: Expected<'_>, mut object: Value) -> Result<Value, co
 /// An object from its message without envelope.
 ///
 /// # Errors
-/// 400 for bytes that are not the message.
+/// 400 for bytes that are not the message, 413 as [`large::check`].
 pub fn from_message(expected: Expected<'_>, message: &[u8]) -> Result<Value, Error> {
-    if let Some(custom) = expected.custom {
-        return custom.value(message);
-    }
-    let mut value = codec::proto_to_value(expected.message, message).map_err(|error| unreadable(expected, error))?;
-    set_type(expected, &mut value);
+    let value = match expected.custom {
+        Some(custom) => custom.value(message)?,
+        None => {
+            large::check_message(expected.message, message)?;
+            let mut value =
+                codec::proto_to_value(expected.message, message).map_err(|error| unreadable(expected, error))?;
+            set_type(expected, &mut value);
+            value
+        }
+    };
+    large::check(&value)?;
     Ok(value)
 }
 

@@ -4,10 +4,16 @@ use std::future::poll_fn;
 use std::pin::pin;
 
 use api::Error;
+use api::codec::wire::{Payload, Reader};
+use api::schema::{FieldType, Message};
 use serde_json::Value;
 use tokio::runtime::{Handle, RuntimeFlavor};
 
-/// The paths of all values of an object together, bytes. The largest definitions have a fiftieth of it.
+/// The objects in all lists of an object. With a field in each, no more fit into a custom resource; a container with its defaults takes kilobytes.
+const ITEMS: usize = 200_000;
+/// Deeper than any message that is read.
+const DEEPEST: usize = 256;
+/// The paths of all values of an object together, bytes: every fault and unknown field is told with its path. The largest definitions have a fiftieth of it.
 const PATHS: usize = 64 << 20;
 /// From this size on, in bytes, work on a body takes long enough for others to wait for it.
 const LARGE: usize = 64 << 10;
@@ -30,22 +36,64 @@ pub async fn all_aside<T>(size: usize, work: impl Future<Output = T>) -> T {
     poll_fn(|cx| aside(size, || work.as_mut().poll(cx))).await
 }
 
-/// Every fault and every unknown field is told with its path, so one long key above a long list would be more than a machine's memory.
+/// Refuses an object that would take far more memory than its text, once it has its defaults and its faults are told.
 ///
 /// # Errors
-/// 413 for an object whose paths are too long together.
-pub fn check_paths(object: &Value) -> Result<(), Error> {
-    fn sum(value: &Value, path: usize) -> usize {
-        path + match value {
-            Value::Array(items) => items.iter().map(|item| sum(item, path + 3)).sum(),
-            Value::Object(members) => members.iter().map(|(key, part)| sum(part, path + 1 + key.len())).sum(),
-            _ => 0,
+/// 413 for one with too many items, or whose paths are too long together.
+pub fn check(object: &Value) -> Result<(), Error> {
+    fn walk(value: &Value, path: usize, paths: &mut usize, items: &mut usize) {
+        *paths += path;
+        match value {
+            Value::Array(all) => {
+                *items += all.iter().filter(|item| item.is_object() || item.is_null()).count();
+                all.iter().for_each(|item| walk(item, path + 3, paths, items));
+            }
+            Value::Object(members) => members
+                .iter()
+                .for_each(|(key, part)| walk(part, path + 1 + key.len(), paths, items)),
+            _ => {}
         }
     }
-    match sum(object, 0) {
-        ..=PATHS => Ok(()),
-        _ => Err(Error::too_large(format!(
+    let (mut paths, mut items) = (0, 0);
+    walk(object, 0, &mut paths, &mut items);
+    if paths > PATHS {
+        return Err(Error::too_large(format!(
             "the paths of all fields together are longer than {PATHS} bytes; use shorter keys"
+        )));
+    }
+    check_items(items)
+}
+
+/// Counts the items of a message before it is read: there two bytes are one, with all the fields that it always has.
+///
+/// # Errors
+/// 413 for too many.
+pub fn check_message(message: &Message, bytes: &[u8]) -> Result<(), Error> {
+    fn items(message: &Message, bytes: &[u8], depth: usize) -> usize {
+        let (mut reader, mut count) = (Reader::new(bytes), 0);
+        // What is malformed or too deep is the reader's to refuse.
+        while depth < DEEPEST
+            && let Ok(Some((tag, payload))) = reader.field()
+        {
+            if let (Some((_, field)), Payload::Bytes(bytes)) = (message.field_by_tag(tag), payload)
+                && let FieldType::Message(inner) = field.ty
+            {
+                count += usize::from(field.repeated) + items(inner, bytes, depth + 1);
+            }
+        }
+        count
+    }
+    match bytes.len() / 2 {
+        ..=ITEMS => Ok(()),
+        _ => check_items(items(message, bytes, 0)),
+    }
+}
+
+fn check_items(items: usize) -> Result<(), Error> {
+    match items {
+        ..=ITEMS => Ok(()),
+        _ => Err(Error::too_large(format!(
+            "all lists together have more than {ITEMS} objects"
         ))),
     }
 }

@@ -117,7 +117,7 @@ impl Patch {
         validation: FieldValidation,
     ) -> Result<(Value, Vec<String>), Error> {
         let patched = large::aside(self.weight(), || self.apply(expected, object))?;
-        large::check_paths(&patched)?;
+        large::check(&patched)?;
         let blame = |why: String| {
             let shown = match &self.form {
                 Form::Strategic(patch) => go::plain(patch),

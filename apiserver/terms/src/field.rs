@@ -1,15 +1,16 @@
 //! A cursor over a JSON object that knows the path it took, so that validation reads declaratively and reports upstream's field paths.
 //! Paths are put together only when there is something to report. Also the few edits that defaulting needs.
 
+use std::collections::HashMap;
 use std::fmt;
 
 use api::{At, FieldError, FieldErrorKind};
 use serde_json::{Map, Value};
 
-static NULL: Value = Value::Null;
+pub use crate::faults::Errors;
 
-/// What validation found.
-pub type Errors = Vec<FieldError>;
+static NULL: Value = Value::Null;
+static NO_TEXT: Value = Value::String(String::new());
 
 #[derive(Clone, Copy, Debug)]
 enum Step<'a> {
@@ -154,11 +155,16 @@ impl<'a> Field<'a> {
         }
     }
 
-    fn report(&self, errors: &mut Errors, kind: FieldErrorKind, bad: Option<Value>, detail: String) {
-        errors.push(FieldError {
+    /// Nothing is shown as empty text.
+    fn shown(&self) -> &'a Value {
+        if self.exists() { self.value } else { &NO_TEXT }
+    }
+
+    fn report(&self, errors: &mut Errors, kind: FieldErrorKind, bad: Option<&Value>, detail: String) {
+        errors.push_with(|| FieldError {
             kind,
             field: self.to_string(),
-            bad_value: bad,
+            bad_value: bad.cloned(),
             detail,
         });
     }
@@ -170,12 +176,7 @@ impl<'a> Field<'a> {
 
     /// `Invalid value: <value>: detail`
     pub fn invalid(&self, errors: &mut Errors, detail: impl Into<String>) {
-        let bad = if self.value.is_null() {
-            Value::String(String::new())
-        } else {
-            self.value.clone()
-        };
-        self.report(errors, FieldErrorKind::Invalid, Some(bad), detail.into());
+        self.report(errors, FieldErrorKind::Invalid, Some(self.shown()), detail.into());
     }
 
     /// One `Invalid value` a message.
@@ -192,17 +193,17 @@ impl<'a> Field<'a> {
 
     /// `Duplicate value: <value>`
     pub fn duplicate(&self, errors: &mut Errors) {
-        self.report(
-            errors,
-            FieldErrorKind::Duplicate,
-            Some(self.value.clone()),
-            String::new(),
-        );
+        self.report(errors, FieldErrorKind::Duplicate, Some(self.value), String::new());
     }
 
     /// `Duplicate value: <value>: detail`, the value being one that stands for the place.
     pub fn duplicate_of(&self, errors: &mut Errors, value: impl Into<Value>, detail: &str) {
-        self.report(errors, FieldErrorKind::Duplicate, Some(value.into()), detail.to_owned());
+        self.report(
+            errors,
+            FieldErrorKind::Duplicate,
+            Some(&value.into()),
+            detail.to_owned(),
+        );
     }
 
     /// The same with a value that is printed already: upstream shows its own types, in the order of their fields.
@@ -218,17 +219,12 @@ impl<'a> Field<'a> {
 
     /// `Invalid value: <value>: detail` with another value than the one here.
     pub fn invalid_as(&self, errors: &mut Errors, value: impl Into<Value>, detail: impl Into<String>) {
-        self.report(errors, FieldErrorKind::Invalid, Some(value.into()), detail.into());
+        self.report(errors, FieldErrorKind::Invalid, Some(&value.into()), detail.into());
     }
 
     /// `Not found: <value>`
     pub fn not_found(&self, errors: &mut Errors) {
-        self.report(
-            errors,
-            FieldErrorKind::NotFound,
-            Some(self.value.clone()),
-            String::new(),
-        );
+        self.report(errors, FieldErrorKind::NotFound, Some(self.value), String::new());
     }
 
     /// `Too long: may not be more than <n> bytes`
@@ -236,7 +232,7 @@ impl<'a> Field<'a> {
         self.report(
             errors,
             FieldErrorKind::TooLong,
-            Some(Value::String(String::new())),
+            Some(&NO_TEXT),
             format!("may not be more than {max} bytes"),
         );
     }
@@ -244,15 +240,10 @@ impl<'a> Field<'a> {
     /// `Unsupported value: <value>: supported values: "A", "B"`
     pub fn not_supported(&self, errors: &mut Errors, supported: &[&str]) {
         let list: Vec<String> = supported.iter().map(|s| format!("{s:?}")).collect();
-        let bad = if self.value.is_null() {
-            Value::String(String::new())
-        } else {
-            self.value.clone()
-        };
         self.report(
             errors,
             FieldErrorKind::NotSupported,
-            Some(bad),
+            Some(self.shown()),
             format!("supported values: {}", list.join(", ")),
         );
     }
@@ -373,10 +364,9 @@ pub const IMMUTABLE: &str = "field is immutable";
 pub fn same(one: &Value, other: &Value) -> bool {
     match (one, other) {
         (Value::Object(a), Value::Object(b)) => {
-            let covered = |a: &Map<String, Value>, b: &Map<String, Value>| {
-                a.iter().all(|(key, value)| same(value, b.get(key).unwrap_or(&NULL)))
-            };
-            covered(a, b) && covered(b, a)
+            // What both have is compared once: twice on each level would be two to the power of the depth.
+            a.iter().all(|(key, value)| same(value, b.get(key).unwrap_or(&NULL)))
+                && b.iter().all(|(key, value)| a.contains_key(key) || is_unset(value))
         }
         (Value::Array(a), Value::Array(b)) => a.len() == b.len() && a.iter().zip(b).all(|(a, b)| same(a, b)),
         (a, b) => a == b || (is_unset(a) && is_unset(b)),
@@ -485,6 +475,11 @@ pub fn number(object: &Value, pointer: &str) -> i64 {
     object.at(pointer).and_then(Value::as_i64).unwrap_or_default()
 }
 
+/// The items of a list by their `name`. Of two with one name the first counts.
+pub fn by_name(items: &[Value]) -> HashMap<&str, &Value> {
+    items.iter().rev().map(|item| (text(item, "/name"), item)).collect()
+}
+
 /// List at a JSON pointer, or none.
 pub fn list<'a>(object: &'a Value, pointer: &str) -> &'a [Value] {
     object
@@ -514,6 +509,15 @@ mod tests {
             "spec.template.spec"
         );
         assert!(!spec.get("missing").get("deeper").exists());
+    }
+
+    #[test]
+    fn deep_values_are_compared_once() {
+        let deep = |inner: Value| (0..100).fold(inner, |inner, _| json!({"a": inner}));
+        let one = deep(json!({"b": 1, "c": []}));
+        assert!(same(&one, &deep(json!({"b": 1, "d": {}}))));
+        assert!(!same(&one, &deep(json!({"b": 1, "d": 0}))));
+        assert!(!same(&one, &deep(json!({}))));
     }
 
     #[test]

@@ -5,6 +5,7 @@ pub mod body;
 pub mod deadline;
 pub mod enums;
 pub mod errors;
+mod faults;
 pub mod field;
 pub mod meta;
 pub mod objects;

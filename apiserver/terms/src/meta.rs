@@ -1,6 +1,6 @@
 //! Metadata: what the server sets, what callers may not change, and whether it is well-formed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
 use api::resources::ResourceInfo;
 use api::{At, FieldError, names};
@@ -8,6 +8,7 @@ use jiff::Timestamp;
 use rand::RngCore;
 use serde_json::{Map, Value};
 
+use super::field::Errors;
 use super::strategy::Strategy;
 
 /// Upstream's limit on all annotations of one object, bytes.
@@ -225,8 +226,8 @@ fn has_other_desires(one: &Value, other: &Value, is_desired: &dyn Fn(&str) -> bo
 }
 
 /// Faults of a new object's metadata.
-pub fn validate(object: &Value, namespaced: bool, strategy: &dyn Strategy) -> Vec<FieldError> {
-    let mut errors = Vec::new();
+pub fn validate(object: &Value, namespaced: bool, strategy: &dyn Strategy) -> Errors {
+    let mut errors = Errors::new();
     let (name, prefix, namespace) = (
         text(object, "name"),
         text(object, "generateName"),
@@ -267,15 +268,15 @@ pub fn validate(object: &Value, namespaced: bool, strategy: &dyn Strategy) -> Ve
     }
     errors.extend(validate_maps(object));
     errors.extend(validate_references(object));
-    errors.extend(validate_finalizers(object));
+    errors.extend(validate_finalizers(object, &HashSet::new()));
     errors
 }
 
 /// Faults of a change of metadata.
-pub fn validate_update(new: &Value, old: &Value) -> Vec<FieldError> {
-    let mut errors = Vec::new();
+pub fn validate_update(new: &Value, old: &Value) -> Errors {
+    let mut errors = Errors::new();
+    let before: HashSet<&str> = finalizers(old).into_iter().collect();
     if is_deleting(old) {
-        let before = finalizers(old);
         let mut added: Vec<&str> = finalizers(new).into_iter().filter(|f| !before.contains(f)).collect();
         added.sort_unstable();
         added.dedup();
@@ -309,18 +310,15 @@ pub fn validate_update(new: &Value, old: &Value) -> Vec<FieldError> {
     errors.extend(validate_maps(new));
     errors.extend(validate_references(new));
     // What is stored with such a fault has to be able to lose it.
-    let known = validate_finalizers(old);
-    errors.extend(
-        validate_finalizers(new)
-            .into_iter()
-            .filter(|fault| !known.contains(fault)),
-    );
+    if finalizers(new) != finalizers(old) {
+        errors.extend(validate_finalizers(new, &before));
+    }
     errors
 }
 
 /// Faults of labels and annotations.
-pub fn validate_maps(object: &Value) -> Vec<FieldError> {
-    let mut errors = Vec::new();
+pub fn validate_maps(object: &Value) -> Errors {
+    let mut errors = Errors::new();
     let entries = |field: &str| {
         let map = object.get("metadata").and_then(|metadata| metadata.get(field));
         map.and_then(Value::as_object).into_iter().flatten()
@@ -344,11 +342,11 @@ pub fn validate_maps(object: &Value) -> Vec<FieldError> {
     errors
 }
 
-fn validate_finalizers(object: &Value) -> Vec<FieldError> {
+fn validate_finalizers(object: &Value, known: &HashSet<&str>) -> Errors {
     const FIELD: &str = "metadata.finalizers";
-    let mut errors = Vec::new();
+    let mut errors = Errors::new();
     let all = finalizers(object);
-    for finalizer in &all {
+    for finalizer in all.iter().filter(|finalizer| !known.contains(*finalizer)) {
         let faults = names::qualified_name(finalizer).into_iter();
         errors.extend(faults.map(|why| FieldError::invalid(FIELD, *finalizer, why)));
     }
@@ -360,7 +358,7 @@ fn validate_finalizers(object: &Value) -> Vec<FieldError> {
 }
 
 /// Built-in kinds, save those of the API server's own extension, take only finalizers that say whose they are, or that Kubernetes knows.
-pub fn unqualified_finalizers(object: &Value, resource: &ResourceInfo) -> Vec<FieldError> {
+pub fn unqualified_finalizers(object: &Value, resource: &ResourceInfo) -> Errors {
     const KNOWN: &[&str] = &["kubernetes", "orphan", "foregroundDeletion"];
     const OTHERS: &[&str] = &[
         "admissionregistration.k8s.io",
@@ -371,7 +369,7 @@ pub fn unqualified_finalizers(object: &Value, resource: &ResourceInfo) -> Vec<Fi
         "policy",
     ];
     if resource.is_custom() || OTHERS.contains(&&*resource.group) || resource.resource == "events" {
-        return Vec::new();
+        return Errors::new();
     }
     let all = finalizers(object).into_iter().enumerate();
     let strange = all.filter(|(_, name)| !name.contains('/') && !KNOWN.contains(name));
@@ -382,12 +380,15 @@ pub fn unqualified_finalizers(object: &Value, resource: &ResourceInfo) -> Vec<Fi
     strange.map(fault).collect()
 }
 
-fn validate_references(object: &Value) -> Vec<FieldError> {
+fn validate_references(object: &Value) -> Errors {
     const FIELD: &str = "metadata.ownerReferences";
-    let mut errors = Vec::new();
+    let mut errors = Errors::new();
     let references = object.at("/metadata/ownerReferences").and_then(Value::as_array);
     let mut controller: Option<String> = None;
     for reference in references.into_iter().flatten() {
+        if errors.is_cut() {
+            break;
+        }
         let text = |field: &str| reference.get(field).and_then(Value::as_str).unwrap_or("");
         // As upstream, the path does not say which one it is.
         for field in ["apiVersion", "kind", "name", "uid"] {

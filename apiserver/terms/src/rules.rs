@@ -1,7 +1,6 @@
 //! [`SimpleRules`]: the strategy of a kind whose rules are a handful of plain functions. Kinds that allocate or keep state implement
 //! [`Strategy`] themselves.
 
-use api::FieldError;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
@@ -126,7 +125,7 @@ impl Strategy for SimpleRules {
         self.kept_by_status
     }
 
-    fn validate(&self, _cx: &WriteContext<'_>, object: &Value) -> Vec<FieldError> {
+    fn validate(&self, _cx: &WriteContext<'_>, object: &Value) -> Errors {
         let mut errors = Errors::new();
         let root = Field::root("", object);
         (self.validate)(&root, &mut errors);
@@ -134,7 +133,7 @@ impl Strategy for SimpleRules {
         errors
     }
 
-    fn validate_update(&self, cx: &WriteContext<'_>, new: &Value, old: &Value) -> Vec<FieldError> {
+    fn validate_update(&self, cx: &WriteContext<'_>, new: &Value, old: &Value) -> Errors {
         let root = Field::root("", new);
         if cx.subresource == "status" {
             let mut errors = Errors::new();

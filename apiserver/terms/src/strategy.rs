@@ -7,7 +7,6 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use api::FieldError;
 use api::apply::Scope;
 use api::resources::ResourceInfo;
 use async_trait::async_trait;
@@ -16,6 +15,7 @@ use serde_json::{Map, Value};
 use store::{Condition, Op, Store};
 
 use super::access::UserInfo;
+use super::field::Errors;
 use super::table::{self, Column};
 
 /// Where and for whom an object is written.
@@ -100,15 +100,15 @@ pub trait Strategy: Send + Sync + 'static {
     }
 
     /// Faults of a new object besides its metadata.
-    fn validate(&self, _cx: &WriteContext<'_>, _object: &Value) -> Vec<FieldError> {
-        Vec::new()
+    fn validate(&self, _cx: &WriteContext<'_>, _object: &Value) -> Errors {
+        Errors::new()
     }
 
     /// Faults of a change, immutable fields above all. The default validates the new object as if it were created, unless only the status
     /// is written.
-    fn validate_update(&self, cx: &WriteContext<'_>, new: &Value, _old: &Value) -> Vec<FieldError> {
+    fn validate_update(&self, cx: &WriteContext<'_>, new: &Value, _old: &Value) -> Errors {
         if cx.subresource == "status" {
-            Vec::new()
+            Errors::new()
         } else {
             self.validate(cx, new)
         }

@@ -32,23 +32,46 @@ async fn long_lists_are_not_compared_item_by_item() {
     let (code, patched) = http.write(Method::PATCH, &path, STRATEGIC, reversed.to_string()).await;
     assert_eq!(code, 200);
     assert!(patched["metadata"]["finalizers"] == reversed["metadata"]["finalizers"]);
+}
 
-    let again = json!({"metadata": {"ownerReferences": vec![json!({"uid": "u"}); 17]}});
-    http.write(
-        Method::PATCH,
-        &path,
-        STRATEGIC,
-        json!({"metadata": {"ownerReferences": [
-        {"uid": "u", "apiVersion": "v1", "kind": "Pod", "name": "p"}]}})
-        .to_string(),
-    )
-    .await;
-    let (code, status) = http.write(Method::PATCH, &path, STRATEGIC, again.to_string()).await;
-    assert_eq!(code, 400);
-    assert_eq!(
-        status["message"],
-        "the patch names the item with uid \"u\" more than 16 times"
+/// Each item is at fault, and each fault shows a whole list.
+#[tokio::test(flavor = "multi_thread")]
+async fn faults_do_not_take_the_square_of_a_request() {
+    const LONG: usize = 20_000;
+    let (server, _) = Server::start().await;
+    let http = Admin::new(&server);
+    let many = |item: &dyn Fn(usize) -> Value| (0..LONG).map(item).collect::<Value>();
+    let owners = many(
+        &|uid| json!({"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": uid.to_string(), "controller": true}),
     );
+    let hard: Value = (0..LONG).map(|number| (format!("hugepages-{number}"), "1")).collect();
+    let spec = json!({
+        "resourceClaims": many(&|number| json!({"name": format!("a{number}"), "resourceClaimName": "c"})),
+        "containers": [{"name": "c", "image": "i", "resources": {"claims": many(&|number| json!({"name": format!("b{number}")}))}}],
+    });
+    for (resource, mut object) in [
+        ("configmaps", json!({"metadata": {"ownerReferences": owners}})),
+        (
+            "resourcequotas",
+            json!({"spec": {"hard": hard, "scopes": vec!["BestEffort"; LONG]}}),
+        ),
+        ("podtemplates", json!({"template": {"spec": spec}})),
+        (
+            "secrets",
+            json!({"metadata": {"finalizers": many(&|number| json!(format!("-{number}")))}}),
+        ),
+    ] {
+        object["metadata"]["name"] = "long".into();
+        let path = format!("/api/v1/namespaces/default/{resource}");
+        let (code, status) = http.write(Method::POST, &path, JSON, object.to_string()).await;
+        assert_eq!(code, 422, "{resource}");
+        let last = status["details"]["causes"].as_array().unwrap().last().unwrap();
+        assert_eq!(
+            last["message"], "Too many: further faults are not shown; mend these first",
+            "{resource}"
+        );
+        assert!(status["message"].as_str().unwrap().len() < 16 << 20, "{resource}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -67,6 +90,36 @@ async fn a_long_key_above_a_long_list_is_refused() {
     ] {
         let (code, status) = http.write(method, path, kind, object.to_string()).await;
         let expected = "Request entity too large: the paths of all fields together are longer than 67108864 bytes; use shorter keys";
+        assert_eq!((code, status["message"].as_str()), (413, Some(expected)), "{kind}");
+    }
+}
+
+/// Two or three bytes are a container, which with its defaults takes a thousand times that.
+#[tokio::test(flavor = "multi_thread")]
+async fn very_many_empty_items_are_refused() {
+    const MANY: usize = 200_001;
+    let (server, _) = Server::start().await;
+    let http = Admin::new(&server);
+    let text = |item: Value| {
+        json!({"spec": {"containers": vec![item; MANY]}})
+            .to_string()
+            .into_bytes()
+    };
+    let mut pod = Vec::new();
+    // `spec` is field 2 of a pod, and `containers` field 2 of that.
+    api::codec::wire::put_bytes(&mut pod, 2, &[0x12, 0].repeat(MANY));
+    for (kind, body) in [
+        (JSON, text(json!({}))),
+        (JSON, text(Value::Null)),
+        (
+            "application/vnd.kubernetes.protobuf",
+            api::codec::wrap("v1", "Pod", &pod),
+        ),
+    ] {
+        let (code, status) = http
+            .write(Method::POST, "/api/v1/namespaces/default/pods", kind, body)
+            .await;
+        let expected = "Request entity too large: all lists together have more than 200000 objects";
         assert_eq!((code, status["message"].as_str()), (413, Some(expected)), "{kind}");
     }
 }

@@ -112,7 +112,8 @@ impl Error {
     }
 
     /// 422: the object's fields do not pass validation.
-    pub fn invalid(kind: &GroupKind, name: &str, errors: Vec<FieldError>) -> Self {
+    pub fn invalid(kind: &GroupKind, name: &str, errors: impl Into<Vec<FieldError>>) -> Self {
+        let errors = errors.into();
         let details = StatusDetails {
             group: text(&kind.group),
             kind: text(&kind.kind),
@@ -423,12 +424,9 @@ fn retry_after(seconds: i32) -> Option<Box<StatusDetails>> {
 
 /// One error alone, several in brackets; the same text twice is said once.
 fn aggregate(errors: &[FieldError]) -> String {
-    let mut texts: Vec<String> = Vec::new();
-    for error in errors.iter().map(ToString::to_string) {
-        if !texts.contains(&error) {
-            texts.push(error);
-        }
-    }
+    let mut seen = std::collections::HashSet::new();
+    let mut texts: Vec<String> = errors.iter().map(ToString::to_string).collect();
+    texts.retain(|text| seen.insert(text.clone()));
     match &*texts {
         [one] => one.clone(),
         many => format!("[{}]", many.join(", ")),

@@ -9,5 +9,7 @@ pub mod go;
 pub mod patch;
 pub mod quantity;
 pub mod schema;
+mod weight;
 
 pub use at::At;
+pub use weight::weight;

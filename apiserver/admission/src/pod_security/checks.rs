@@ -473,7 +473,7 @@ fn seccomp_explicit(pod: Pod<'_>) -> Found {
 fn seccomp_annotations(pod: Pod<'_>) -> Found {
     const POD: &str = "seccomp.security.alpha.kubernetes.io/pod";
     const CONTAINER: &str = "container.seccomp.security.alpha.kubernetes.io/";
-    let names: Vec<&str> = pod.containers().map(|c| text(c, "/name")).collect();
+    let names: BTreeSet<&str> = pod.containers().map(|c| text(c, "/name")).collect();
     let ours = |key: &str| key == POD || key.strip_prefix(CONTAINER).is_some_and(|name| names.contains(&name));
     let valid = |v: &str| matches!(v, "runtime/default" | "docker/default") || v.starts_with("localhost/");
     let bad: BTreeSet<String> = pod

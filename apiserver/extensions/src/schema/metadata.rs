@@ -93,7 +93,7 @@ pub fn validate_embedded(value: &Value, schema: &Schema) -> Vec<FieldError> {
     if !schema.any(&|schema| schema.embedded) {
         return Vec::new();
     }
-    let mut faults = Vec::new();
+    let mut faults = terms::field::Errors::new();
     let mut copy = value.clone();
     let outcome = walk(&mut copy, schema, "", &mut |object, path| {
         faults.extend(validate_type(object, path));
@@ -115,7 +115,7 @@ pub fn validate_embedded(value: &Value, schema: &Schema) -> Vec<FieldError> {
         Ok(())
     });
     debug_assert!(outcome.is_ok());
-    faults
+    faults.into()
 }
 
 /// Visits every embedded object with its path.

@@ -19,7 +19,7 @@ mod structural;
 const MOST_VERSIONS: usize = 100;
 
 /// The faults of a definition; `old` is what it was before an update.
-pub fn validate(crd: &Value, old: Option<&Value>) -> Vec<FieldError> {
+pub fn validate(crd: &Value, old: Option<&Value>) -> Errors {
     let mut errors = Errors::new();
     let root = Field::root("", crd);
     let (spec, metadata) = (root.get("spec"), root.get("metadata"));
@@ -48,7 +48,7 @@ pub fn validate(crd: &Value, old: Option<&Value>) -> Vec<FieldError> {
 }
 
 /// The faults of a definition's status.
-pub fn validate_status(crd: &Value) -> Vec<FieldError> {
+pub fn validate_status(crd: &Value) -> Errors {
     let mut errors = Errors::new();
     let root = Field::root("", crd);
     let status = root.get("status");
@@ -261,17 +261,19 @@ fn check_stored_versions(root: &Field<'_>, errors: &mut Errors) {
             .invalid(errors, "must have at least one stored version");
     }
     let name = |version: &Value| version.get("name").and_then(Value::as_str).unwrap_or("").to_owned();
+    let known: HashSet<String> = versions.iter().map(name).collect();
+    let were_stored: HashSet<&str> = stored.items().map(|version| version.str()).collect();
     for version in versions
         .iter()
         .filter(|version| version.get("storage") == Some(&Value::Bool(true)))
     {
-        if !stored.items().any(|stored| stored.str() == name(version)) {
+        if !were_stored.contains(name(version).as_str()) {
             stored.invalid(errors, format!("must have the storage version {}", name(version)));
         }
     }
     for version in stored.items() {
         let v = version.str();
-        if !versions.iter().any(|known| name(known) == v) {
+        if !known.contains(v) {
             version.invalid(errors, format!("missing from spec.versions; {v} was previously a storage version, and must remain in spec.versions until a storage migration ensures no data remains persisted in {v} and removes {v} from status.storedVersions"));
         }
     }

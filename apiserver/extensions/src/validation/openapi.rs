@@ -1,5 +1,7 @@
 //! What a definition's schema may say of OpenAPI, and its `x-kubernetes-*` extensions.
 
+use std::collections::HashSet;
+
 use serde_json::Value;
 use terms::field::{Errors, Field};
 
@@ -244,7 +246,8 @@ fn map_items(items: &Field<'_>, keys: &Field<'_>, errors: &mut Errors) {
         return ty.invalid(errors, "must be object if parent array's x-kubernetes-list-type is map");
     }
     let (properties, required) = (items.get("properties"), items.get("required"));
-    let mut seen = Vec::new();
+    let required: HashSet<&str> = required.items().map(|name| name.str()).collect();
+    let mut seen = HashSet::new();
     for key in keys.items() {
         let name = key.str();
         let property = properties.key(name);
@@ -254,15 +257,13 @@ fn map_items(items: &Field<'_>, keys: &Field<'_>, errors: &mut Errors) {
             let why = "must be a scalar type if parent array's x-kubernetes-list-type is map";
             property.get("type").showing(ty.value).invalid(errors, why);
         }
-        if seen.contains(&name) {
+        if !seen.insert(name) {
             keys.invalid(errors, "must not contain duplicate entries");
         }
-        seen.push(name);
         if !property.exists() {
             continue;
         }
-        let is_required = required.items().any(|required| required.str() == name);
-        if !is_required && !property.get("default").exists() {
+        if !required.contains(name) && !property.get("default").exists() {
             property.get("default").required(
                 errors,
                 "this property is in x-kubernetes-list-map-keys, so it must have a default or be a required property",

@@ -38,6 +38,7 @@ pub fn faults(schema: &Field<'_>) -> Vec<FieldError> {
     let mut errors = Errors::new();
     invariants(schema, Level::Root, &mut errors);
     complete(schema, schema, &mut errors);
+    let mut errors = Vec::from(errors);
     errors.sort_by_key(ToString::to_string);
     errors
 }
@@ -306,7 +307,7 @@ fn mentioned(schema: &Field<'_>, said: &Field<'_>, errors: &mut Errors) {
 pub fn default_faults(schema: &Field<'_>) -> Vec<FieldError> {
     let mut errors = Errors::new();
     walk_defaults(schema, &Schema::parse(schema.value), &mut errors);
-    errors
+    errors.into()
 }
 
 fn walk_defaults(field: &Field<'_>, schema: &Schema, errors: &mut Errors) {

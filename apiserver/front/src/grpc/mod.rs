@@ -329,13 +329,15 @@ impl ClusterService {
             .access(user, attributes("update", Some(&resource), namespace, name, "status")?)
             .await?;
         let api_version = access.kind.api_version();
-        let value = decode::from_message(access.kind.expected(&api_version), &object)?;
-        // With a resourceVersion the writer has seen the whole object as it is.
-        let written = match text(&value, "/metadata/resourceVersion") {
-            "" => self.registry.update_status(&access, value, options).await,
-            _ => self.registry.update(&access, value, options).await,
+        let write = async {
+            let value = decode::from_message(access.kind.expected(&api_version), &object)?;
+            // With a resourceVersion the writer has seen the whole object as it is.
+            match text(&value, "/metadata/resourceVersion") {
+                "" => self.registry.update_status(&access, value, options).await,
+                _ => self.registry.update(&access, value, options).await,
+            }
         };
-        written.map(drop)
+        registry::large::all_aside(object.len(), write).await.map(drop)
     }
 }
 

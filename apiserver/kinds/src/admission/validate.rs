@@ -243,13 +243,12 @@ fn match_resources(resources: &Field<'_>, errors: &mut Errors) {
     for name in ["resourceRules", "excludeResourceRules"] {
         for rule in resources.get(name).items() {
             let names = rule.get("resourceNames");
-            let mut seen = Vec::new();
+            let mut seen = std::collections::HashSet::new();
             for item in names.items() {
                 item.invalid_all(errors, api::names::path_segment(item.str()));
-                if seen.contains(&item.str()) {
+                if !seen.insert(item.str()) {
                     item.duplicate(errors);
                 }
-                seen.push(item.str());
             }
             rule_with_operations(&rule, errors);
         }

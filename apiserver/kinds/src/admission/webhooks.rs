@@ -1,6 +1,8 @@
 //! MutatingWebhookConfiguration and ValidatingWebhookConfiguration, and the parts of them that other kinds share: rules, the address of a
 //! webhook, match conditions.
 
+use std::collections::HashSet;
+
 use api::At;
 use serde_json::{Value, json};
 use terms::enums::values;
@@ -132,13 +134,12 @@ fn review_versions(versions: &Field<'_>, errors: &mut Errors) {
     if versions.is_empty() {
         return versions.required(errors, &format!("must specify one of {known}"));
     }
-    let mut seen = Vec::new();
+    let mut seen = HashSet::new();
     for version in versions.items() {
-        if seen.contains(&version.str()) {
+        if !seen.insert(version.str()) {
             version.invalid(errors, "duplicate version");
             continue;
         }
-        seen.push(version.str());
         version.invalid_all(errors, api::names::dns1035_label(version.str()));
     }
     if !seen.iter().any(|version| REVIEW_VERSIONS.contains(version)) {
@@ -185,7 +186,7 @@ fn resources(field: &Field<'_>, errors: &mut Errors) {
     if field.is_empty() {
         field.required(errors, "");
     }
-    let (mut whole, mut of_all) = (Vec::new(), Vec::new());
+    let (mut whole, mut of_all) = (HashSet::new(), HashSet::new());
     let (mut everything, mut all, mut plain) = (false, false, false);
     for item in field.items() {
         let name = item.str();
@@ -206,10 +207,10 @@ fn resources(field: &Field<'_>, errors: &mut Errors) {
             item.invalid(errors, format!("if '*/{sub}' is present, must not specify {name}"));
         }
         if sub == "*" {
-            whole.push(resource);
+            whole.insert(resource);
         }
         if resource == "*" {
-            of_all.push(sub);
+            of_all.insert(sub);
         }
     }
     if field.len() > 1 && everything {

@@ -167,7 +167,7 @@ mod tests {
             warned: parking_lot::Mutex::default(),
         };
         let faults = crate::service::families::complete(object, old, &families(store).await?);
-        assert_eq!(faults, Vec::new(), "{object}");
+        assert_eq!(*faults, [], "{object}");
         let extra = service(&cx, object, old).await?;
         let txn = store::Txn {
             conditions: extra.conditions,

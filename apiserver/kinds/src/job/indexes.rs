@@ -25,8 +25,18 @@ pub fn count(intervals: &[(i64, i64)]) -> i64 {
 pub fn overlap(one: &str, other: &str, completions: i64) -> Option<i64> {
     let read =
         |text: &str| -> Vec<(i64, i64)> { text.split(',').filter_map(|f| interval(f, completions).ok()).collect() };
-    let others = read(other);
-    let common = |(a, b): (i64, i64)| others.iter().find(|(c, d)| a <= *d && *c <= b).map(|(c, _)| a.max(*c));
+    let mut others = read(other);
+    others.sort_unstable();
+    // Each ends where the farthest one up to it does, so that both ends are in order.
+    let mut farthest = i64::MIN;
+    for (_, last) in &mut others {
+        farthest = farthest.max(*last);
+        *last = farthest;
+    }
+    let common = |(first, last): (i64, i64)| {
+        let (begin, _) = others.get(others.partition_point(|(_, end)| *end < first))?;
+        (*begin <= last).then_some(first.max(*begin))
+    };
     read(one).into_iter().find_map(common)
 }
 
@@ -80,5 +90,7 @@ mod tests {
         }
         assert_eq!(overlap("1,3-4", "2,4", 5), Some(4));
         assert_eq!(overlap("1", "2", 5), None);
+        assert_eq!(overlap("0,7", "9,2-3,1-8", 10), Some(7));
+        assert_eq!(overlap("2-3,6-9", "1,4-5,8", 10), Some(8));
     }
 }

@@ -60,13 +60,13 @@ impl Strategy for Job {
         with_selector(object);
     }
 
-    fn validate(&self, _cx: &WriteContext<'_>, object: &Value) -> Vec<api::FieldError> {
+    fn validate(&self, _cx: &WriteContext<'_>, object: &Value) -> Errors {
         let mut errors = Errors::new();
         validate::create(&Field::root("", object), &mut errors);
         errors
     }
 
-    fn validate_update(&self, cx: &WriteContext<'_>, new: &Value, old: &Value) -> Vec<api::FieldError> {
+    fn validate_update(&self, cx: &WriteContext<'_>, new: &Value, old: &Value) -> Errors {
         RULES.validate_update(cx, new, old)
     }
 

@@ -1,5 +1,8 @@
 //! Annotations that are rules for a pod: mirror pods, deletion cost, and the older forms of seccomp and AppArmor profiles.
 
+use std::cell::LazyCell;
+use std::collections::HashSet;
+
 use api::{At, FieldError};
 use serde_json::{Value, json};
 use terms::field::{self, Errors, Field, text};
@@ -46,12 +49,19 @@ pub fn pod(annotations: &Field<'_>, spec: &Field<'_>, errors: &mut Errors) {
     if cost.exists() && !is_cost(cost.str()) {
         cost.invalid(errors, "must be a 32bit integer");
     }
+    let containers = LazyCell::new(|| {
+        let mut names = HashSet::new();
+        each(spec, &mut |c| {
+            names.insert(c.get("name").str().to_owned());
+        });
+        names
+    });
     for (key, profile) in annotations.entries() {
         if key == SECCOMP_POD || key.starts_with(SECCOMP_CONTAINER) {
             seccomp(&format!("{annotations}.{key}"), profile.str(), errors);
         }
         if let Some(container) = key.strip_prefix(APP_ARMOR) {
-            app_armor(&profile, container, spec, errors);
+            app_armor(&profile, container, &containers, errors);
         }
     }
 }
@@ -76,10 +86,8 @@ fn seccomp(path: &str, profile: &str, errors: &mut Errors) {
     }
 }
 
-fn app_armor(profile: &Field<'_>, container: &str, spec: &Field<'_>, errors: &mut Errors) {
-    let mut found = false;
-    each(spec, &mut |c| found |= c.get("name").str() == container);
-    if !found {
+fn app_armor(profile: &Field<'_>, container: &str, containers: &HashSet<String>, errors: &mut Errors) {
+    if !containers.contains(container) {
         profile.invalid_as(errors, container, "container not found");
     }
     let known = matches!(profile.str(), "" | "runtime/default" | "unconfined");

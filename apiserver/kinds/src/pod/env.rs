@@ -2,7 +2,7 @@
 
 use api::names;
 use serde_json::Value;
-use terms::field::{Errors, Field, list, text};
+use terms::field::{Errors, Field, by_name, list};
 
 use crate::common::parse_quantity;
 
@@ -87,15 +87,13 @@ fn file_ref(reference: &Field<'_>, errors: &mut Errors) {
 
 /// Variables that are read from files have them in a volume that the pod's own containers fill.
 pub fn files(spec: &Field<'_>, errors: &mut Errors) {
+    let volumes = by_name(list(spec.value, "/volumes"));
     super::containers::each(spec, &mut |container| {
         for variable in container.get("env").items() {
             let from = variable.get("valueFrom");
             let reference = from.get("fileKeyRef");
             let name = reference.get("volumeName");
-            let volume = list(spec.value, "/volumes")
-                .iter()
-                .find(|v| text(v, "/name") == name.str());
-            match volume {
+            match volumes.get(name.str()) {
                 _ if !reference.exists() => {}
                 None => name.showing(&Value::from(name.str())).not_found(errors),
                 Some(volume) if volume.get("emptyDir").is_none() => {

@@ -22,14 +22,17 @@ pub mod warnings;
 
 use std::collections::BTreeMap;
 
+use api::At;
 use api::apply::Scope;
 use api::quantity::Quantity;
 use api::resources::ResourceInfo;
-use api::{At, FieldError};
 use serde_json::{Value, json};
-use terms::field::{Errors, Field, each, ensure, list, same, set, text};
+use terms::field::{Errors, Field, by_name, each, ensure, list, same, set, text};
 use terms::strategy::{Strategy, WriteContext, keep_all_but_status, restore};
 use terms::table::Column;
+
+/// Four times the longest value that a label may have.
+const LONGEST_COPIED: usize = 252;
 
 /// Rules of `pods`.
 pub struct Pod;
@@ -99,13 +102,13 @@ impl Strategy for Pod {
         }
     }
 
-    fn validate(&self, _cx: &WriteContext<'_>, pod: &Value) -> Vec<FieldError> {
+    fn validate(&self, _cx: &WriteContext<'_>, pod: &Value) -> Errors {
         let mut errors = Errors::new();
         validate::pod_create(&Field::root("", pod), &mut errors);
         errors
     }
 
-    fn validate_update(&self, cx: &WriteContext<'_>, new: &Value, old: &Value) -> Vec<FieldError> {
+    fn validate_update(&self, cx: &WriteContext<'_>, new: &Value, old: &Value) -> Errors {
         let mut errors = Errors::new();
         let root = Field::root("", new);
         match cx.subresource {
@@ -215,10 +218,9 @@ fn keep_all_but_ephemeral(new: &mut Value, old: &Value) {
 fn keep_resources(new: &mut Value, old: &Value) {
     let mut spec = old.get("spec").cloned().unwrap_or_default();
     for kind in ["containers", "initContainers"] {
+        let wanted = by_name(list(new, &format!("/spec/{kind}")));
         for container in each(&mut spec, kind) {
-            let name = text(container, "/name").to_owned();
-            let mut wanted = list(new, &format!("/spec/{kind}")).iter();
-            if let Some(wanted) = wanted.find(|c| text(c, "/name") == name) {
+            if let Some(wanted) = wanted.get(text(container, "/name")) {
                 restore(container, wanted, "resources");
                 restore(container, wanted, "resizePolicy");
             }
@@ -255,6 +257,8 @@ fn merge_keys(term: &mut Value, labels: &Value) {
     for (field, operator) in [("matchLabelKeys", "In"), ("mismatchLabelKeys", "NotIn")] {
         let keys = list(term, &format!("/{field}")).iter().filter_map(Value::as_str);
         let own = keys.filter_map(|key| Some((key, labels.get(key)?)));
+        // Validation refuses a label that is too long; until then it is not copied for every key.
+        let own = own.filter(|(_, value)| value.as_str().is_some_and(|value| value.len() <= LONGEST_COPIED));
         added.extend(own.map(|(key, value)| json!({"key": key, "operator": operator, "values": [value]})));
     }
     let Some(selector) = term.get_mut("labelSelector").filter(|s| s.is_object()) else {

@@ -22,6 +22,7 @@ fn paths<'a>(list: &Field<'a>, field: &str) -> BTreeMap<&'a str, &'a str> {
 pub fn mounts(container: &Field<'_>, around: &Surroundings<'_>, errors: &mut Errors) {
     let list = container.get("volumeMounts");
     let devices = paths(&container.get("volumeDevices"), "devicePath");
+    let taken: HashSet<&str> = devices.values().copied().collect();
     let mut seen = HashSet::new();
     for mount in list.items() {
         let (name, path) = (mount.get("name"), mount.get("mountPath"));
@@ -40,7 +41,7 @@ pub fn mounts(container: &Field<'_>, around: &Surroundings<'_>, errors: &mut Err
         if devices.contains_key(name.str()) {
             name.invalid_as(errors, name.str(), "must not already exist in volumeDevices");
         }
-        if devices.values().any(|device| *device == path.str()) {
+        if taken.contains(path.str()) {
             path.invalid_as(errors, path.str(), "must not already exist as a path in volumeDevices");
         }
         sub_paths(&list, &mount, errors);
@@ -99,6 +100,7 @@ fn read_only(list: &Field<'_>, mount: &Field<'_>, errors: &mut Errors) {
 pub fn devices(container: &Field<'_>, around: &Surroundings<'_>, errors: &mut Errors) {
     let list = container.get("volumeDevices");
     let mounts = paths(&container.get("volumeMounts"), "mountPath");
+    let taken: HashSet<&str> = mounts.values().copied().collect();
     let (mut names, mut seen) = (HashSet::new(), HashSet::new());
     for device in list.items() {
         let (name, path) = (device.get("name"), device.get("devicePath"));
@@ -130,7 +132,7 @@ pub fn devices(container: &Field<'_>, around: &Surroundings<'_>, errors: &mut Er
         if mounts.contains_key(name.str()) {
             name.invalid_as(errors, name.str(), "must not already exist in volumeMounts");
         }
-        if mounts.values().any(|mount| *mount == path.str()) {
+        if taken.contains(path.str()) {
             path.invalid_as(errors, path.str(), "must not already exist as a path in volumeMounts");
         }
         if !name.is_empty() {

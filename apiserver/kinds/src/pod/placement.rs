@@ -142,16 +142,20 @@ fn label_keys(term: &Field<'_>, selector: &Field<'_>, errors: &mut Errors) {
     let plain = selector.get("matchLabels");
     let mut seen: BTreeSet<&str> = plain.entries().map(|(key, _)| key).collect();
     let expressions = selector.get("matchExpressions");
+    let mut places = BTreeMap::new();
+    for (index, key) in matched.items().enumerate() {
+        places.entry(key.str()).or_insert(index);
+    }
     for expression in expressions.items() {
         let key = expression.value.get("key").and_then(Value::as_str).unwrap_or_default();
-        let at = matched.items().position(|k| k.str() == key);
-        if let Some(index) = at.filter(|_| seen.contains(key)) {
+        if let Some(index) = places.get(key).filter(|_| seen.contains(key)) {
             errors.push(api::FieldError::invalid(format!("{term}[{index}]"), key, IN_BOTH));
         }
         seen.insert(key);
     }
+    let others: BTreeSet<&str> = mismatched.items().map(|key| key.str()).collect();
     for key in matched.items() {
-        if mismatched.items().any(|other| other.str() == key.str()) {
+        if others.contains(key.str()) {
             key.invalid(errors, "exists in both matchLabelKeys and mismatchLabelKeys");
         }
     }
@@ -217,10 +221,13 @@ fn spread_keys(keys: &Field<'_>, selector: &Field<'_>, is_pod: bool, errors: &mu
         keys.forbidden(errors, NO_SELECTOR);
     }
     let (plain, expressions) = (selector.get("matchLabels"), selector.get("matchExpressions"));
+    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+    for expression in expressions.items() {
+        *counts.entry(text(expression.value, "/key")).or_default() += 1;
+    }
     for key in keys.items() {
         key.check(errors, names::qualified_name);
-        let times = usize::from(plain.key(key.str()).exists())
-            + expressions.items().filter(|e| e.get("key").str() == key.str()).count();
+        let times = usize::from(plain.key(key.str()).exists()) + counts.get(key.str()).unwrap_or(&0);
         if times > usize::from(is_pod) {
             key.invalid(errors, IN_BOTH);
         }

@@ -101,7 +101,7 @@ fn limits(map: &Field<'_>, names: Names, errors: &mut Errors) -> Kinds {
 
 /// The claims that a container uses are the pod's.
 fn claim_names(list: &Field<'_>, known: Option<&BTreeSet<&str>>, errors: &mut Errors) {
-    let mut seen: BTreeSet<String> = BTreeSet::new();
+    let (mut seen, mut used) = (BTreeSet::new(), BTreeSet::new());
     for claim in list.items() {
         let (name, request) = (claim.get("name").str().to_owned(), claim.get("request"));
         if name.is_empty() {
@@ -114,16 +114,16 @@ fn claim_names(list: &Field<'_>, known: Option<&BTreeSet<&str>>, errors: &mut Er
             request.check(errors, names::dns1123_label);
             format!("{name}/{}", request.str())
         };
-        let overlaps = request.is_empty() && seen.iter().any(|s| s.split('/').next() == Some(&name));
+        let overlaps = request.is_empty() && used.contains(&name);
         if seen.contains(&name) || overlaps {
             claim.duplicate_of(errors, name.as_str(), "");
         } else if seen.contains(&key) {
             claim.duplicate_of(errors, key.as_str(), "");
         }
+        used.extend(key.split('/').next().map(str::to_owned));
         seen.insert(key);
-        let known = known.cloned().unwrap_or_default();
-        if !known.contains(name.as_str()) {
-            let all: Vec<&str> = known.into_iter().collect();
+        if !known.is_some_and(|known| known.contains(name.as_str())) && !errors.is_cut() {
+            let all: Vec<&str> = known.into_iter().flatten().copied().collect();
             let rest = if all.is_empty() {
                 " which is empty".to_owned()
             } else {

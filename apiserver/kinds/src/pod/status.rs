@@ -1,10 +1,10 @@
 //! What may be said of a pod's status.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 
 use api::names;
 use serde_json::Value;
-use terms::field::{Errors, Field, list, number, text};
+use terms::field::{Errors, Field, by_name, list, number, text};
 
 use super::annotations;
 use super::security::id;
@@ -76,14 +76,13 @@ fn observed(holder: &Field<'_>, errors: &mut Errors) {
 
 /// A container that ended for good does not start again.
 fn transitions(new: &Field<'_>, old: &[Value], spec: &Value, kind: &str, errors: &mut Errors) {
-    // Of two with one name the first counts.
-    let all = list(new.value, "").iter().rev();
-    let by_name: HashMap<&str, &Value> = all.map(|status| (text(status, "/name"), status)).collect();
+    let (statuses, containers) = (by_name(list(new.value, "")), by_name(list(spec, &format!("/{kind}"))));
     for (index, was) in old.iter().enumerate() {
         let ended = &was["state"]["terminated"];
-        let now = by_name.get(text(was, "/name"));
+        let now = statuses.get(text(was, "/name"));
         let starts = ended.is_object() && now.is_some_and(|now| !now["state"]["terminated"].is_object());
-        if starts && !may_restart(spec, kind, text(was, "/name"), number(ended, "/exitCode")) {
+        let may = |container: &&Value| may_restart(spec, kind, container, number(ended, "/exitCode"));
+        if starts && !containers.get(text(was, "/name")).is_some_and(may) {
             errors.push(api::FieldError::forbidden(
                 format!("{new}[{index}].state"),
                 "may not be transitioned to non-terminated state",
@@ -93,11 +92,7 @@ fn transitions(new: &Field<'_>, old: &[Value], spec: &Value, kind: &str, errors:
 }
 
 /// By the first rule for the exit code, the container's own policy, or the pod's.
-fn may_restart(spec: &Value, kind: &str, name: &str, code: i64) -> bool {
-    let containers = list(spec, &format!("/{kind}")).iter();
-    let Some(container) = containers.into_iter().find(|c| text(c, "/name") == name) else {
-        return false;
-    };
+fn may_restart(spec: &Value, kind: &str, container: &Value, code: i64) -> bool {
     let matches = |rule: &Value| {
         let listed = list(rule, "/exitCodes/values").iter().any(|value| value == code);
         listed == (text(rule, "/exitCodes/operator") == "In")
@@ -113,10 +108,10 @@ fn may_restart(spec: &Value, kind: &str, name: &str, code: i64) -> bool {
 }
 
 fn claims(statuses: &Field<'_>, claims: &[Value], errors: &mut Errors) {
-    let mut seen = HashSet::new();
+    let (claims, mut seen) = (by_name(claims), HashSet::new());
     for status in statuses.items() {
         let name = status.get("name");
-        if !claims.iter().any(|claim| text(claim, "/name") == name.str()) {
+        if !claims.contains_key(name.str()) {
             name.invalid(errors, "must match the name of an entry in `spec.resourceClaims`");
         }
         if !seen.insert(name.str().to_owned()) {

@@ -151,11 +151,9 @@ impl Summary {
 
 /// `Init:...` while init containers have not finished; counts their restarts on the way.
 fn init_status(pod: &Value, all: &mut Restarts, sidecar: &mut Restarts, ready: &mut usize) -> Option<String> {
-    let specs = list(pod, "/spec/initContainers");
+    let specs = terms::field::by_name(list(pod, "/spec/initContainers"));
     for (i, status) in list(pod, "/status/initContainerStatuses").iter().enumerate() {
-        let is_sidecar = specs
-            .iter()
-            .any(|c| text(c, "/name") == text(status, "/name") && restartable(c));
+        let is_sidecar = specs.get(text(status, "/name")).is_some_and(|c| restartable(c));
         all.add(status);
         if is_sidecar {
             sidecar.add(status);

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use api::FieldError;
 use serde_json::{Value, json};
-use terms::field::{Errors, Field, each, list, same, set};
+use terms::field::{Errors, Field, by_name, each, list, same, set};
 use terms::strategy::restore;
 
 use super::annotations::{self, MIRROR};
@@ -192,11 +192,12 @@ pub fn ephemeral(root: &Field<'_>, old: &Value, errors: &mut Errors) {
     notes(root, old, errors);
     let spec = root.get("spec");
     let new = spec.get("ephemeralContainers");
+    let now = by_name(list(new.value, ""));
     for was in list(old, "/spec/ephemeralContainers") {
         let name = was["name"].as_str().unwrap_or_default();
-        let fault = match new.items().find(|c| c.get("name").str() == name) {
+        let fault = match now.get(name) {
             None => "removed",
-            Some(c) if !same(c.value, was) => "changed",
+            Some(c) if !same(c, was) => "changed",
             Some(_) => continue,
         };
         new.forbidden(

@@ -9,7 +9,7 @@ pub mod validate;
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-use api::{At, FieldError, GroupKind, names};
+use api::{At, GroupKind, names};
 use async_trait::async_trait;
 use serde_json::{Value, json};
 use terms::field::{Errors, Field, default, default_zero, each, ensure, list, number, same, set, text};
@@ -69,13 +69,13 @@ impl Strategy for Service {
         }
     }
 
-    fn validate(&self, _cx: &WriteContext<'_>, service: &Value) -> Vec<FieldError> {
+    fn validate(&self, _cx: &WriteContext<'_>, service: &Value) -> Errors {
         let mut errors = Errors::new();
         validate::service(&Field::root("", service), &mut errors);
         errors
     }
 
-    fn validate_update(&self, cx: &WriteContext<'_>, new: &Value, old: &Value) -> Vec<FieldError> {
+    fn validate_update(&self, cx: &WriteContext<'_>, new: &Value, old: &Value) -> Errors {
         let mut errors = Errors::new();
         let root = Field::root("", new);
         if cx.subresource == "status" {

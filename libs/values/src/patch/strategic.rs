@@ -2,8 +2,8 @@
 //! directives: `$patch` (replace, delete), `$retainKeys`, `$deleteFromPrimitiveList/<field>`, `$setElementOrder/<field>`.
 
 use super::Error;
-use crate::go;
 use crate::schema::{Field, FieldType, Message};
+use crate::{go, weight};
 use serde_json::{Map, Value};
 use std::collections::{HashMap, HashSet};
 
@@ -12,8 +12,8 @@ const RETAIN_KEYS: &str = "$retainKeys";
 const DELETE_FROM_LIST: &str = "$deleteFromPrimitiveList/";
 const SET_ORDER: &str = "$setElementOrder/";
 
-/// How often a list of a patch may name one item. Each time, all that is in the item is gone through.
-const MOST_CHANGES: usize = 16;
+/// A list of a patch may name one item again and again, and each time all that is in the item is gone through: so many bytes in all.
+const MOST_REPEATED: usize = 128 << 20;
 
 type Members = Map<String, Value>;
 
@@ -22,14 +22,15 @@ pub fn strategic_merge(message: &'static Message, original: &Value, patch: &Valu
     let (Value::Object(original), Value::Object(patch)) = (original, patch) else {
         return Err(Error::Malformed("a strategic merge patch must be an object".into()));
     };
-    merge_object(Some(message), original.clone(), patch.clone()).map(Value::Object)
+    merge_object(Some(message), original.clone(), patch.clone(), &mut 0).map(Value::Object)
 }
 
-/// `message` is none inside of maps and of JSON without schema.
+/// `message` is none inside of maps and of JSON without schema. `repeated` counts towards [`MOST_REPEATED`].
 fn merge_object(
     message: Option<&'static Message>,
     mut original: Members,
     mut patch: Members,
+    repeated: &mut usize,
 ) -> Result<Members, Error> {
     match patch.get(DIRECTIVE) {
         None => {}
@@ -38,7 +39,7 @@ fn merge_object(
         Some(directive) => return Err(unknown_directive(directive, &patch)),
     }
     retain_keys(&mut original, &mut patch)?;
-    merge_ordered_lists(message, &mut original, &mut patch)?;
+    merge_ordered_lists(message, &mut original, &mut patch, repeated)?;
     for (key, change) in patch {
         if let Some(list) = key.strip_prefix(DELETE_FROM_LIST) {
             delete_from_list(&mut original, list, change)?;
@@ -52,8 +53,11 @@ fn merge_object(
                 field.and_then(|field| field.ty.message()),
                 original,
                 change,
+                repeated,
             )?),
-            (Some(Value::Array(original)), Value::Array(change)) => Value::Array(merge_list(field, original, change)?),
+            (Some(Value::Array(original)), Value::Array(change)) => {
+                Value::Array(merge_list(field, original, change, repeated)?)
+            }
             (_, change) => clean(change),
         };
         original.insert(key, merged);
@@ -102,6 +106,7 @@ fn merge_ordered_lists(
     message: Option<&'static Message>,
     original: &mut Members,
     patch: &mut Members,
+    repeated: &mut usize,
 ) -> Result<(), Error> {
     let directives: Vec<String> = patch.keys().filter(|key| key.starts_with(SET_ORDER)).cloned().collect();
     for directive in directives {
@@ -132,7 +137,7 @@ fn merge_ordered_lists(
             (None, None) => continue,
             (Some(items), None) => items,
             (None, Some(changes)) => clean_list(changes),
-            (Some(items), Some(changes)) => merge_list(field, items, changes)?,
+            (Some(items), Some(changes)) => merge_list(field, items, changes, repeated)?,
         };
         original.insert(
             key.to_string(),
@@ -188,12 +193,17 @@ fn delete_from_list(original: &mut Members, key: &str, deleted: Value) -> Result
     Ok(())
 }
 
-fn merge_list(field: Option<&'static Field>, original: Vec<Value>, patch: Vec<Value>) -> Result<Vec<Value>, Error> {
+fn merge_list(
+    field: Option<&'static Field>,
+    original: Vec<Value>,
+    patch: Vec<Value>,
+    repeated: &mut usize,
+) -> Result<Vec<Value>, Error> {
     let Some(field) = field.filter(|field| field.merge.patch_merge) else {
         return Ok(clean_list(patch));
     };
     match (field.ty, field.merge.patch_merge_key) {
-        (FieldType::Message(message), Some(key)) => merge_list_of_objects(message, key, original, patch),
+        (FieldType::Message(message), Some(key)) => merge_list_of_objects(message, key, original, patch, repeated),
         (FieldType::Message(message), None) => Err(Error::Unforeseen(format!(
             "cannot merge lists without merge key for {}",
             message.short_name()
@@ -211,6 +221,7 @@ fn merge_list_of_objects(
     key: &str,
     mut original: Vec<Value>,
     patch: Vec<Value>,
+    repeated: &mut usize,
 ) -> Result<Vec<Value>, Error> {
     let (mut replaced, mut deleted) = (false, HashSet::new());
     let mut changes = Vec::with_capacity(patch.len());
@@ -240,17 +251,20 @@ fn merge_list_of_objects(
     }
     original.retain(|item| item.get(key).is_none_or(|value| !deleted.contains(value)));
     let mut merged = original.clone();
-    let (mut places, mut counts) = (places(&original, Some(key)), HashMap::new());
+    let (mut places, mut seen) = (places(&original, Some(key)), HashSet::new());
     for change in &changes {
         let value = change.get(key).ok_or_else(|| no_merge_key(change, key))?;
-        if *counts.entry(value).and_modify(|count| *count += 1).or_insert(1) > MOST_CHANGES {
-            let why = format!("the patch names the item with {key} {value} more than {MOST_CHANGES} times");
-            return Err(Error::Malformed(why));
-        }
         let place = *places.entry(value).or_insert(merged.len());
+        if !seen.insert(place) {
+            *repeated += merged.get(place).map_or(0, weight);
+            if *repeated > MOST_REPEATED {
+                let why = format!("the patch names the item with {key} {value} too often for its size; name it once");
+                return Err(Error::Malformed(why));
+            }
+        }
         match (merged.get_mut(place), change) {
             (Some(Value::Object(item)), Value::Object(change)) => {
-                *item = merge_object(Some(message), std::mem::take(item), change.clone())?;
+                *item = merge_object(Some(message), std::mem::take(item), change.clone(), repeated)?;
             }
             _ => {
                 let mut added = clean(change.clone());
@@ -446,6 +460,17 @@ mod tests {
             }
             assert_eq!(found, expected, "{patch}");
         }
+    }
+
+    /// Lists of aliases have one address many times, and `kubectl apply` sends them so.
+    #[test]
+    fn an_item_may_be_named_often_unless_it_is_large() {
+        let aliases = |times| json!({"hostAliases": vec![json!({"ip": "a"}); times]});
+        assert_eq!(pod(aliases(1), aliases(1_000)), Ok(aliases(1)));
+        let large = json!({"hostAliases": [{"ip": "a", "hostnames": ["x".repeat(1 << 20)]}]});
+        assert_eq!(pod(large.clone(), aliases(100)), Ok(large.clone()));
+        let why = "the patch names the item with ip \"a\" too often for its size; name it once";
+        assert_eq!(pod(large, aliases(1_000)), Err(Error::Malformed(why.into())));
     }
 
     #[test]
