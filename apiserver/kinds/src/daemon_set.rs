@@ -2,7 +2,7 @@
 
 use api::At;
 use serde_json::{Value, json};
-use terms::field::{Errors, Field, default, default_zero, ensure, int_or_percent, number, same, set, text};
+use terms::field::{Errors, Field, default, default_zero, ensure, int_or_percent, number, set, text};
 use terms::rules::SimpleRules;
 use terms::table::{self, Column};
 
@@ -17,7 +17,7 @@ pub static DAEMON_SET: SimpleRules = SimpleRules {
     prepare_create: |object| set_template_generation(object, template_generation(object).max(1)),
     prepare_update: |new, old| {
         let before = template_generation(old).max(1);
-        let changed = !same(&new["spec"]["template"], &old["spec"]["template"]);
+        let changed = new["spec"]["template"] != old["spec"]["template"];
         set_template_generation(new, before + i64::from(changed));
     },
     validate,

@@ -137,8 +137,10 @@ impl Versions for Served<'_> {
             let renamed = custom.renamed(object, api_version);
             return renamed.or_else(|| self.1.get(object, api_version)).map(Cow::Owned);
         }
-        let stored = convert::to_storage(self.kind(from)?, object.clone());
-        Some(Cow::Owned(convert::from_storage(self.kind(api_version)?, stored)))
+        // Before the copy: a client may name thousands of versions that there are not.
+        let (from, to) = (self.kind(from)?, self.kind(api_version)?);
+        let stored = convert::to_storage(from, object.clone());
+        Some(Cow::Owned(convert::from_storage(to, stored)))
     }
 }
 

@@ -136,7 +136,6 @@ const GENERATION: &str = "a client does not choose the generation";
 
 /// Fields that have a manager on one server only: a part of the request's path, the field or one above it, and the reason.
 const MANAGED: &[(&str, &str, &str)] = &[
-    ("/nodes", "configSource", DROPS),
     ("/nodes", "config", DROPS),
     ("", "dataSource", DROPS),
     ("", "dataSourceRef", DROPS),
@@ -217,21 +216,21 @@ pub fn names_later(path: &str, text: &str) -> bool {
 }
 
 /// Whether an object is wrong where only one server reads it: a claim's template has no other kind and version than those of claims, managers that upstream
-/// cannot read are none to it, and an empty overhead is none here.
+/// cannot read are none to it, an empty overhead is none here, and a node's `configSource`, which both drop, has a manager there.
 pub fn is_unread(object: &Value) -> bool {
     let templates = object["spec"]["volumeClaimTemplates"].as_array().into_iter().flatten();
     let mut fields = templates.flat_map(|template| [&template["apiVersion"], &template["kind"]]);
     let managers = object["metadata"]["managedFields"].as_array();
     fields.any(|field| !field.is_null() && !field.is_string())
+        || object["spec"].get("configSource").is_some()
         || managers.is_some_and(|all| all.contains(&Value::Null))
         || object["spec"]["overhead"].as_object().is_some_and(|all| all.is_empty())
 }
 
-/// Whether upstream sees a conflict with the manager of an empty list, or of a field that it has dropped.
+/// Whether upstream sees a conflict with the manager of an empty list.
 pub fn is_about_nothing(cause: &Value, past: &Past) -> bool {
     let name = cause["field"].as_str().and_then(|field| field.rsplit('.').next());
-    let is_dropped = cause["field"].to_string().contains(".configSource");
-    cause["reason"] == "FieldManagerConflict" && (is_dropped || name.is_some_and(|name| past.is_hollow(name)))
+    cause["reason"] == "FieldManagerConflict" && name.is_some_and(|name| past.is_hollow(name))
 }
 
 /// The fields that a part of `managedFields` names, each as the names on the way to it.
