@@ -32,10 +32,10 @@ impl Plugin for PodTopologyLabels {
             return Ok(());
         };
         for (name, value) in terms::wire::labels(&entry.value) {
-            if LABELS.contains(&name.as_str())
+            if LABELS.contains(&name)
                 && let Some(labels) = ensure(object, "metadata").and_then(|m| ensure(m, "labels"))
             {
-                default(labels, &name, value);
+                default(labels, name, value);
             }
         }
         Ok(())

@@ -134,7 +134,9 @@ impl Registry {
                     break;
                 }
                 taken += 1;
-                after = Some(entry.key.to_string());
+                if wanted > 0 {
+                    after = Some(entry.key.to_string());
+                }
                 if unfiltered || filter.matches(&entry.value) {
                     page.entries.push(entry);
                 }

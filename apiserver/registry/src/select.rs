@@ -122,7 +122,11 @@ impl Filter {
         self.fields.iter().all(|requirement| self.holds(requirement, object))
             && match &self.pairs {
                 Some(pairs) => has_labels(object, pairs),
-                None => self.labels.is_empty() || self.labels.matches(&wire::labels(object)),
+                None if self.labels.is_empty() => true,
+                None => {
+                    let labels = wire::labels(object);
+                    self.labels.matches_by(&|key| labels.get(key).copied())
+                }
             }
     }
 

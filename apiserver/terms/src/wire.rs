@@ -98,11 +98,11 @@ pub fn node_of(pod: &[u8]) -> &str {
 }
 
 /// The labels in an object's message.
-pub fn labels(object: &[u8]) -> std::collections::BTreeMap<String, String> {
+pub fn labels(object: &[u8]) -> std::collections::BTreeMap<&str, &str> {
     let metadata = bytes(object, METADATA).unwrap_or_default();
     fields(metadata)
         .filter_map(|(tag, raw)| match raw {
-            Raw::Bytes(entry) if tag == LABELS => Some((text(entry, 1).to_owned(), text(entry, 2).to_owned())),
+            Raw::Bytes(entry) if tag == LABELS => Some((text(entry, 1), text(entry, 2))),
             _ => None,
         })
         .collect()
@@ -179,7 +179,7 @@ mod tests {
         let mut object = Vec::new();
         put_bytes(&mut object, METADATA, &metadata);
         assert_eq!(text(bytes(&object, METADATA).unwrap(), NAME), "web");
-        assert_eq!(labels(&object).get("app").map(String::as_str), Some("web"));
+        assert_eq!(labels(&object).get("app"), Some(&"web"));
     }
 
     #[test]

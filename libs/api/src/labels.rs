@@ -104,7 +104,13 @@ impl Selector {
 
     /// Whether an object with these labels is selected.
     pub fn matches(&self, labels: &BTreeMap<String, String>) -> bool {
-        !self.nothing && self.requirements.iter().all(|requirement| requirement.matches(labels))
+        self.matches_by(&|key| labels.get(key).map(String::as_str))
+    }
+
+    /// The same for labels that are kept in another way.
+    pub fn matches_by<'v>(&self, label: &dyn Fn(&str) -> Option<&'v str>) -> bool {
+        let holds = |requirement: &Requirement| requirement.allows(label(&requirement.key));
+        !self.nothing && self.requirements.iter().all(holds)
     }
 
     /// Whether it selects everything.
@@ -173,11 +179,13 @@ impl Requirement {
         })
     }
 
-    fn matches(&self, labels: &BTreeMap<String, String>) -> bool {
-        let value = labels.get(&self.key);
+    fn allows(&self, value: Option<&str>) -> bool {
         let compares = |order: std::cmp::Ordering| {
-            let number = |text: &String| text.parse::<i64>().ok();
-            let (found, bound) = (value.and_then(number), self.values.first().and_then(number));
+            let number = |text: &str| text.parse::<i64>().ok();
+            let (found, bound) = (
+                value.and_then(number),
+                self.values.first().and_then(|bound| number(bound)),
+            );
             found.is_some_and(|found| bound.is_some_and(|bound| found.cmp(&bound) == order))
         };
         match self.operator {
