@@ -25,6 +25,7 @@ const MAX_QUEUES: i64 = 10_000_000;
 const KEPT_BY_STATUS: &[&str] = &[
     "spec",
     "metadata",
+    "metadata.uid",
     "metadata.generateName",
     "metadata.deletionGracePeriodSeconds",
 ];

@@ -71,7 +71,7 @@ fn settle(status: &mut Value) {
 fn without_value(text: &str) -> String {
     // A difference of two specs, and how a parser says what it would have liked better.
     let cut = |text: &str, at: &str| text.split(at).next().unwrap_or_default().to_owned();
-    let text = cut(&cut(text, "\n@@ "), "Syntax error: ").replace(" characters", " bytes");
+    let text = cut(&cut(text, "\n@@ "), "Syntax error: ");
     let Some((head, rest)) = text.split_once("value: ") else {
         return text;
     };

@@ -1,7 +1,5 @@
 //! What differs on purpose, and why.
 
-use std::collections::BTreeSet;
-
 use integration_tests::upstream::Call;
 use serde_json::Value;
 
@@ -123,6 +121,11 @@ const TAKEN: &[(&str, fn(&Value, &str) -> bool, &str)] = &[
         "without one it is None",
     ),
     (
+        "openAPIV3Schema",
+        |cause, _| cause["message"].to_string().contains("'schema' is not supported"),
+        "`$schema` says only in which language a schema is",
+    ),
+    (
         "spec.drivers",
         |_, sent| sent.contains("allocatable"),
         "in Kubernetes 1.35 a driver's count may change",
@@ -206,9 +209,13 @@ pub fn is_taken(call: &Call, cause: &Value, past: &Past) -> bool {
         .any(|(end, holds, _)| field.ends_with(end) && holds(cause, &sent))
 }
 
-/// Whether a text about the objects at a path names a field that Kubernetes 1.34 does not have.
+/// Whether a text about the objects at a path names a field that one of the servers does not have: mostly Kubernetes 1.34, and ours for a claim's share of a device.
 pub fn names_later(path: &str, text: &str) -> bool {
-    let of_kinds = [("/statefulsets", "maxUnavailable"), ("/leases", "strategy")];
+    let of_kinds = [
+        ("/statefulsets", "maxUnavailable"),
+        ("/leases", "strategy"),
+        ("/resourceclaim", "\"capacity\""),
+    ];
     LATER.iter().any(|word| text.contains(word))
         || of_kinds
             .iter()
@@ -263,17 +270,26 @@ fn unmanaged(call: &Call, difference: &Difference, past: &Past) -> Option<&'stat
             .trim_end_matches('.')
             .to_owned()
     }));
-    let [ours, theirs] = [&difference.ours, &difference.theirs].map(|part| BTreeSet::from_iter(managed(&way, part)));
-    let reasons = ours.symmetric_difference(&theirs).map(|field| {
-        let is_named =
-            |(path, name, _): &&(&str, &str, &str)| call.path.contains(path) && field.iter().any(|step| step == name);
-        let is_hollow = theirs.contains(field) && field.last().is_some_and(|name| past.is_hollow(name));
-        MANAGED
-            .iter()
-            .find(is_named)
-            .map(|(.., reason)| *reason)
-            .or(is_hollow.then_some(EMPTY))
-    });
+    let [ours, theirs] = [&difference.ours, &difference.theirs].map(|part| managed(&way, part));
+    // A field may have several managers.
+    let count = |all: &[Vec<String>], field: &Vec<String>| all.iter().filter(|other| *other == field).count();
+    let fields = ours.iter().chain(&theirs);
+    let reasons = fields
+        .filter(|field| count(&ours, field) != count(&theirs, field))
+        .map(|field| {
+            let is_named = |(path, name, _): &&(&str, &str, &str)| {
+                call.path.contains(path) && field.iter().any(|step| step == name)
+            };
+            let is_hollow =
+                count(&theirs, field) > count(&ours, field) && field.last().is_some_and(|name| past.is_hollow(name));
+            // So it gets its default.
+            let is_filled = past.is_hollow("allocatable") && field.iter().any(|step| step == "allocatable");
+            MANAGED
+                .iter()
+                .find(is_named)
+                .map(|(.., reason)| *reason)
+                .or((is_hollow || is_filled).then_some(EMPTY))
+        });
     // Who had nothing to note when the object was made notes nothing later, as upstream where that is so.
     if place.is_empty() && difference.ours.is_null() {
         return reasons.flatten().next();

@@ -236,7 +236,7 @@ pub fn generate_suffix(random: &[u8]) -> String {
 
 fn limited(name: &str, most: usize) -> impl Iterator<Item = String> {
     (name.len() > most)
-        .then(|| format!("must be no more than {most} bytes"))
+        .then(|| format!("must be no more than {most} characters"))
         .into_iter()
 }
 
@@ -340,7 +340,7 @@ mod tests {
             }
         }
         assert_eq!(dns1123_label("a.b"), ["must not contain dots"]);
-        assert_eq!(dns1123_label(&"a".repeat(64)), ["must be no more than 63 bytes"]);
+        assert_eq!(dns1123_label(&"a".repeat(64)), ["must be no more than 63 characters"]);
     }
 
     #[test]
