@@ -253,6 +253,18 @@ mod tests {
     use serde_json::json;
 
     #[test]
+    fn many_limits_are_not_multiplied_with_many_containers() {
+        let amounts: Value = (0..20_000).map(|number| (format!("a.b/{number}"), "1")).collect();
+        let limit = json!({"type": "Container", "default": amounts, "max": amounts});
+        let mut pod = json!({"spec": {"containers": vec![json!({"name": "a"}); 20_000]}});
+        let mut faults = Vec::new();
+        check_pod(&limit, &pod, &mut faults);
+        assert_eq!(faults.len(), 20_000);
+        let refusal = fill(&json!({"spec": {"limits": [limit]}}), &mut pod).unwrap_err();
+        assert_eq!(refusal.code, 413);
+    }
+
+    #[test]
     fn defaults_and_bounds() {
         let range = json!({"spec": {"limits": [{"type": "Container", "default": {"cpu": "500m"}, "defaultRequest": {"cpu": "100m"}, "max": {"cpu": "1"}, "min": {"memory": "1Mi"}}]}});
         let mut pod = json!({"spec": {"containers": [{"name": "a", "resources": {"requests": {"cpu": "200m"}}}]}});
