@@ -230,6 +230,8 @@ pub fn is_unread(object: &Value) -> bool {
     let managers = object["metadata"]["managedFields"].as_array();
     fields.any(|field| !field.is_null() && !field.is_string())
         || object["spec"].get("configSource").is_some()
+        // Both refuse a schema with them, but one of a wrong type at different steps.
+        || object["spec"]["versions"].to_string().contains("\"dependencies\":")
         || managers.is_some_and(|all| all.contains(&Value::Null))
         || object["spec"]["overhead"].as_object().is_some_and(|all| all.is_empty())
 }

@@ -161,13 +161,27 @@ fn pull_policy(image: &str) -> &'static str {
 fn is_repository(image: &str) -> bool {
     let name = image.split('@').next().unwrap_or(image);
     let path = match name.split_once('/') {
-        Some((host, path)) if host.contains(['.', ':']) || host.contains(char::is_uppercase) => path,
+        Some((host, path)) if is_registry(host) => path,
         _ => name,
     };
     let is_word = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     let is_joint = |joint: &str| matches!(joint, "." | "_" | "__") || joint.chars().all(|c| c == '-');
     let mut parts = path.strip_suffix(":latest").unwrap_or(path).split('/');
     parts.all(|part| part.starts_with(is_word) && part.ends_with(is_word) && part.split(is_word).all(is_joint))
+}
+
+/// A name or an address in brackets, and maybe a port.
+fn is_registry(text: &str) -> bool {
+    let is_port = |port: &str| !port.is_empty() && port.bytes().all(|b| b.is_ascii_digit());
+    let with_port = text.rsplit_once(':').filter(|(_, port)| is_port(port));
+    let host = with_port.map_or(text, |(host, _)| host);
+    match host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+        Some(address) => !address.is_empty() && address.bytes().all(|b| b.is_ascii_hexdigit() || b == b':'),
+        None => host.split('.').all(|label| {
+            let is_word = |c: char| c.is_ascii_alphanumeric();
+            label.starts_with(is_word) && label.ends_with(is_word) && label.chars().all(|c| is_word(c) || c == '-')
+        }),
+    }
 }
 
 fn probe(p: &mut Value) {
@@ -307,7 +321,7 @@ mod tests {
         for image in ["web", "Reg.example:5000/a__b/c--d.e:latest", "localhost/web"] {
             assert_eq!(pull_policy(image), "Always", "{image}");
         }
-        for image in ["web:1", "", "a..b", "Web", "a/-b", "a b"] {
+        for image in ["web:1", "", "a..b", "Web", "a/-b", "a b", "../a"] {
             assert_eq!(pull_policy(image), "IfNotPresent", "{image}");
         }
     }
