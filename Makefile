@@ -8,7 +8,6 @@ CONTROL_PLANES ?= 1
 # How `make up` builds; PROFILE=release for a cluster as fast as an installed one.
 PROFILE ?= quick
 KEELSON := $(TARGET)/$(PROFILE)/keelson
-TEST := $(if $(shell command -v cargo-nextest),nextest run,test)
 
 .PHONY: help up down status build packages test test-kernel test-upgrade simulate judge rivals beside chaos verify fix bench
 
@@ -55,7 +54,7 @@ status:
 test:
 	deploy/install-packages test
 	cargo build --workspace --bins --tests --locked
-	cargo $(TEST) --workspace --locked --no-fail-fast
+	cargo nextest run --workspace --locked --no-fail-fast
 
 # Debian's own kernel under software emulation takes up to twenty minutes, so `make test` leaves it out.
 test-kernel:
@@ -98,6 +97,7 @@ chaos:
 verify:
 	cargo fmt --all --check
 	cargo clippy --workspace --all-targets --locked -- -D warnings
+	.ci/lint-scripts
 	cargo test -q --locked -p keelson --test workspace
 
 fix:
