@@ -7,12 +7,21 @@ use std::sync::Arc;
 use sha2::{Digest, Sha256};
 use terms::access::UserInfo;
 
+/// Token, user, uid and groups. Further columns are ignored, as upstream ignores them.
+const COLUMNS: usize = 4;
+
 /// A line that cannot be used. The token is not in the text.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-#[error("line {line}: expected token,user,uid[,\"group1,group2\"]")]
-pub struct TokenFileError {
-    /// Counted from 1.
-    pub line: usize,
+pub enum TokenFileError {
+    /// The token, the user or the uid is missing on this line, counted from 1.
+    #[error("line {0}: expected token,user,uid[,\"group1,group2\"]")]
+    Incomplete(usize),
+    /// A quoted field that starts on this line would take in the lines after it.
+    #[error("line {0}: a quote is not closed; close it on the same line")]
+    OpenQuote(usize),
+    /// A character that some programs show as a line break hides a second record in this line.
+    #[error("line {0}: unexpected control character or line separator; save the file as CSV with LF or CRLF line ends")]
+    ControlCharacter(usize),
 }
 
 /// Users by the hash of their token. Cheap to clone.
@@ -28,46 +37,44 @@ impl StaticTokens {
         let mut out = HashMap::new();
         // Editors on Windows put a byte-order mark before the first token.
         let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-        let mut is_first = true;
-        for (i, line) in text.lines().enumerate() {
-            let line = line.trim();
-            if line.is_empty() || line.starts_with('#') {
+        for (index, Record { line, fields }) in records(text)?.into_iter().enumerate() {
+            if index == 0 && names_columns(&fields) {
+                tracing::warn!(line, "the names of columns in the token file are passed over");
                 continue;
             }
-            if std::mem::take(&mut is_first) && names_columns(line) {
-                tracing::warn!(line = i + 1, "the names of columns in the token file are passed over");
-                continue;
-            }
-            let mut fields = fields(line).into_iter();
-            let (Some(token), Some(name), Some(uid)) = (fields.next(), fields.next(), fields.next()) else {
-                return Err(TokenFileError { line: i + 1 });
+            let (used, ignored) = fields.split_at(fields.len().min(COLUMNS));
+            let [token, name, uid, groups @ ..] = used else {
+                return Err(TokenFileError::Incomplete(line));
             };
             if token.is_empty() || name.is_empty() {
-                return Err(TokenFileError { line: i + 1 });
+                return Err(TokenFileError::Incomplete(line));
             }
-            // Without quotes each group is a field.
-            let listed = fields.collect::<Vec<_>>().join(",");
-            let mut groups: Vec<String> = listed
-                .split(',')
-                .map(str::trim)
-                .filter(|g| !g.is_empty())
-                .map(str::to_owned)
-                .collect();
-            groups.push("system:authenticated".to_owned());
-            let user = UserInfo {
-                name,
-                uid,
-                groups,
-                ..UserInfo::default()
-            };
-            if line.contains(['\u{201c}', '\u{201d}', '\u{201e}']) {
+            let has = |is_found: fn(char) -> bool| used.iter().any(|field| field.contains(is_found));
+            if has(|c| (c.is_control() && c != '\t') || matches!(c, '\u{2028}' | '\u{2029}')) {
+                return Err(TokenFileError::ControlCharacter(line));
+            }
+            if has(|c| matches!(c, '\u{201c}' | '\u{201d}' | '\u{201e}')) {
                 tracing::warn!(
-                    line = i + 1,
+                    line,
                     "typographic quotes in the token file hold nothing together; use \""
                 );
             }
-            if out.insert(Sha256::digest(&token).into(), user).is_some() {
-                tracing::warn!(line = i + 1, "a token is in the token file twice; its last line counts");
+            if ignored.iter().any(|field| !field.is_empty()) {
+                tracing::warn!(
+                    line,
+                    "columns after the fourth in the token file are ignored; write several groups as \"group1,group2\""
+                );
+            }
+            let groups = groups.iter().flat_map(|listed| listed.split(',')).map(str::trim);
+            let groups = groups.filter(|group| !group.is_empty());
+            let user = UserInfo {
+                name: name.clone(),
+                uid: uid.clone(),
+                groups: groups.chain(["system:authenticated"]).map(str::to_owned).collect(),
+                ..UserInfo::default()
+            };
+            if out.insert(Sha256::digest(token).into(), user).is_some() {
+                tracing::warn!(line, "a token is in the token file twice; its last line counts");
             }
         }
         Ok(StaticTokens(Arc::new(out)))
@@ -81,15 +88,46 @@ impl StaticTokens {
 }
 
 /// Whether a line is `token,user,uid` and perhaps more, in any case: the format's own words.
-fn names_columns(line: &str) -> bool {
-    let fields = fields(&line.to_lowercase());
-    fields.iter().map(String::as_str).take(3).eq(["token", "user", "uid"])
+fn names_columns(fields: &[String]) -> bool {
+    let names = fields.iter().take(3).map(|field| field.to_lowercase());
+    names.eq(["token", "user", "uid"])
 }
 
-/// The fields of a line of CSV. A quoted one may hold commas, and quotes that are doubled.
-fn fields(line: &str) -> Vec<String> {
-    let mut fields = vec![String::new()];
-    let (mut quoted, mut chars) = (false, line.chars().peekable());
+/// One row of the file.
+struct Record {
+    /// Where it starts, counted from 1.
+    line: usize,
+    fields: Vec<String>,
+}
+
+/// The rows that are neither comments nor empty. Lines end with LF, CRLF or CR.
+fn records(text: &str) -> Result<Vec<Record>, TokenFileError> {
+    let text = text.replace("\r\n", "\n");
+    let mut lines = (1..).zip(text.split(['\n', '\r']));
+    let mut records = Vec::new();
+    while let Some((line, first)) = lines.next() {
+        if first.trim_start().starts_with('#') {
+            continue;
+        }
+        let mut fields = vec![String::new()];
+        let mut is_open = read_fields(first, false, &mut fields);
+        // A cell of notes may have several lines, which must not be read as logins.
+        while is_open {
+            let next = lines.next().filter(|_| fields.len() > COLUMNS);
+            let (_, next) = next.ok_or(TokenFileError::OpenQuote(line))?;
+            is_open = read_fields(next, true, &mut fields);
+        }
+        let fields: Vec<String> = fields.iter().map(|field| field.trim().to_owned()).collect();
+        if fields.iter().any(|field| !field.is_empty()) {
+            records.push(Record { line, fields });
+        }
+    }
+    Ok(records)
+}
+
+/// Adds a line of CSV to `fields`, and returns whether it ends inside quotes. A quoted field may hold commas, and quotes that are doubled.
+fn read_fields(line: &str, mut quoted: bool, fields: &mut Vec<String>) -> bool {
+    let mut chars = line.chars().peekable();
     while let Some(c) = chars.next() {
         match (c, quoted, fields.last_mut()) {
             ('"', true, Some(field)) if chars.peek() == Some(&'"') => field.extend(chars.next()),
@@ -100,7 +138,7 @@ fn fields(line: &str) -> Vec<String> {
             (_, _, None) => {}
         }
     }
-    fields.iter().map(|field| field.trim().to_owned()).collect()
+    quoted
 }
 
 #[cfg(test)]
@@ -115,7 +153,7 @@ mod tests {
             tokens.find("abc").map(|u| u.groups),
             Some(vec!["dev".into(), "ops".into(), "system:authenticated".into()])
         );
-        let quoted = StaticTokens::parse("\"t,\"\"1\",\"Müller, Jürgen\",\"3\",dev,ops\n").unwrap_or_default();
+        let quoted = StaticTokens::parse("\"t,\"\"1\",\"Müller, Jürgen\",\"3\",\"dev,ops\"\n").unwrap_or_default();
         let user = quoted.find("t,\"1").unwrap_or_default();
         assert_eq!((user.name.as_str(), user.uid.as_str()), ("Müller, Jürgen", "3"));
         assert_eq!(user.groups, ["dev", "ops", "system:authenticated"]);
@@ -128,6 +166,46 @@ mod tests {
         assert_eq!(sheet.find("abc").map(|u| u.name).as_deref(), Some("amy"));
         // Only the first line names columns: further down it is as good a token as any.
         assert_eq!(sheet.find("token").map(|u| u.name).as_deref(), Some("user"));
-        assert_eq!(StaticTokens::parse("a,b\n").err(), Some(TokenFileError { line: 1 }));
+        assert_eq!(StaticTokens::parse("a,b\n").err(), Some(TokenFileError::Incomplete(1)));
+    }
+
+    #[test]
+    fn groups_come_from_the_fourth_column_only() {
+        let bob = "b2,bob,2,\"ops,system:masters\"";
+        for text in [
+            format!("a1,alice,1,dev,system:masters\n{bob}"),
+            format!("a1,alice,1,dev,\"was in ops,system:masters\"\n{bob}"),
+            format!("a1,alice,1,dev\r{bob}\r"),
+            format!("# staff\ra1,alice,1,dev\r\n,,,\r\n{bob}\r\n,,,\r\n"),
+            format!("a1,alice,1,dev,\"notes:\nleft,eve,3,system:masters\n\"\n{bob}"),
+        ] {
+            let tokens = StaticTokens::parse(&text).unwrap();
+            assert_eq!(tokens.0.len(), 2, "{text:?}");
+            assert_eq!(
+                tokens.find("a1").unwrap().groups,
+                ["dev", "system:authenticated"],
+                "{text:?}"
+            );
+            assert_eq!(
+                tokens.find("b2").unwrap().groups,
+                ["ops", "system:masters", "system:authenticated"]
+            );
+        }
+    }
+
+    #[test]
+    fn ambiguous_lines_are_rejected() {
+        for (text, expected) in [
+            (
+                "a,b,1\r\nc,d,2,\"dev,\nops,e,3,system:masters\"",
+                TokenFileError::OpenQuote(2),
+            ),
+            ("a,b,1,dev,\"notes\nc,d,2", TokenFileError::OpenQuote(1)),
+            ("a,b,1,dev\u{2028}c,d,2", TokenFileError::ControlCharacter(1)),
+            ("a,b,1,dev\u{85}c,d,2", TokenFileError::ControlCharacter(1)),
+            ("a,b,1\r,d,2", TokenFileError::Incomplete(2)),
+        ] {
+            assert_eq!(StaticTokens::parse(text).err(), Some(expected), "{text:?}");
+        }
     }
 }
