@@ -19,6 +19,8 @@ pub struct Taken {
     pub servers: Vec<IpAddr>,
     /// The ranges that services get their addresses from.
     pub ranges: Vec<IpNet>,
+    /// The load balancer settings: a certificate for a free address of the pool stays valid when a Service gets that address.
+    pub load_balancing: Settings,
 }
 
 impl Taken {
@@ -34,15 +36,34 @@ impl Taken {
         let services = services.iter().flat_map(|service| outer_addresses(service));
         let ranges = caches.service_cidrs.list();
         let ranges = ranges.iter().filter_map(|range| range.spec.as_ref()?.cidrs.clone());
+        let load_balancing = Settings::of(caches);
         Self {
             nodes: caches.nodes.list().iter().flat_map(|node| addresses(node)).collect(),
             servers: api_servers
                 .chain(services)
                 .filter_map(|ip| ip.parse().ok())
-                .chain(Settings::of(caches).api)
+                .chain(load_balancing.api)
                 .collect(),
             ranges: ranges.flatten().filter_map(|range| range.parse().ok()).collect(),
+            load_balancing,
         }
+    }
+
+    /// Why `node` may not have the address. Go's TLS client treats `::ffff:a.b.c.d` as `a.b.c.d`, so both sides are compared in canonical form.
+    fn owner(&self, written: IpAddr, node: &str) -> Option<String> {
+        let ip = written.to_canonical();
+        let is_same = |address: &IpAddr| address.to_canonical() == ip;
+        let mut others = self.nodes.iter().filter(|(_, name)| name != node);
+        if let Some((_, name)) = others.find(|(address, _)| is_same(address)) {
+            return Some(format!("{ip} is the address of {name}"));
+        }
+        if self.servers.iter().any(is_same) || self.ranges.iter().any(|range| range.contains(&ip)) {
+            return Some(format!("{ip} is the address of an API server or a service"));
+        }
+        if matches!(&self.load_balancing.pool, Some(Ok(pool)) if pool.contains(ip)) {
+            return Some(format!("{ip} is in the LoadBalancer address pool"));
+        }
+        (ip != written).then(|| format!("{written} is an IPv4-mapped address; request {ip} instead"))
     }
 }
 
@@ -71,18 +92,16 @@ pub fn foreign(wanted: &Wanted, taken: &Taken) -> Option<String> {
     // `kubernetes` and `<service>.<namespace>.svc` are names of services to every pod.
     let is_service =
         |name: &str| name.split('.').any(|label| label == "svc") || name.split('.').next() == Some("kubernetes");
+    // Some TLS clients match an address against DNS names, so a node named like an address needs to own that address.
+    let named_addresses = wanted.names.dns.iter().filter_map(|name| name.parse::<IpAddr>().ok());
     let strange = |name: &&String| name.as_str() != "localhost" && (name.as_str() != node || is_service(name));
     if let Some(name) = wanted.names.dns.iter().find(strange) {
         return Some(format!("{name} may be another's name than the node's"));
     }
-    wanted.names.ips.iter().filter(|ip| !ip.is_loopback()).find_map(|ip| {
-        let other = taken.nodes.iter().find(|(address, name)| address == ip && name != node);
-        if let Some((_, name)) = other {
-            return Some(format!("{ip} is the address of {name}"));
-        }
-        let is_service = taken.servers.contains(ip) || taken.ranges.iter().any(|range| range.contains(ip));
-        is_service.then(|| format!("{ip} is the address of an API server or a service"))
-    })
+    let addresses = wanted.names.ips.iter().copied().chain(named_addresses);
+    addresses
+        .filter(|ip| !ip.is_loopback())
+        .find_map(|ip| taken.owner(ip, node))
 }
 
 #[cfg(test)]
@@ -95,9 +114,14 @@ mod tests {
             nodes: vec![
                 ([10, 0, 0, 1].into(), "one".into()),
                 ([10, 0, 0, 2].into(), "two".into()),
+                ("::ffff:10.0.0.4".parse().unwrap(), "four".into()),
             ],
             servers: vec![[10, 0, 0, 100].into()],
             ranges: vec!["10.96.0.0/16".parse().unwrap()],
+            load_balancing: Settings {
+                pool: Some("10.0.0.200-10.0.0.220".parse()),
+                api: None,
+            },
         };
         for (node, dns, ip, complaint) in [
             ("two", "two", "10.0.0.2", None),
@@ -108,6 +132,14 @@ mod tests {
             ("two", "two", "10.0.0.1", Some("10.0.0.1 is the address of one")),
             ("two", "two", "10.0.0.100", Some("an API server")),
             ("two", "two", "10.96.0.1", Some("a service")),
+            ("two", "two", "::ffff:10.96.0.1", Some("a service")),
+            ("two", "two", "::ffff:10.0.0.100", Some("an API server")),
+            ("two", "two", "::ffff:10.0.0.1", Some("10.0.0.1 is the address of one")),
+            ("two", "two", "::ffff:10.0.0.2", Some("IPv4-mapped")),
+            ("two", "two", "10.0.0.4", Some("the address of four")),
+            ("two", "two", "10.0.0.210", Some("LoadBalancer address pool")),
+            ("10.0.0.3", "10.0.0.3", "10.0.0.3", None),
+            ("10.96.0.1", "10.96.0.1", "10.0.0.3", Some("a service")),
             ("kubernetes", "kubernetes", "10.0.0.3", Some("kubernetes may be")),
             (
                 "web.default.svc",
