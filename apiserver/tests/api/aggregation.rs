@@ -23,6 +23,10 @@ fn extension(asked: Asked) -> Said {
             .map(|v| String::from_utf8(v.as_bytes().to_vec()).unwrap())
             .collect()
     };
+    // As `k8s.io/apiserver` does: the front proxy's certificate alone is no user.
+    if header("x-remote-user").is_empty() {
+        return (StatusCode::UNAUTHORIZED, Vec::new(), Bytes::new());
+    }
     if path.ends_with("/moved") {
         let to = vec![("location", "https://elsewhere.test/".into())];
         return (StatusCode::FOUND, to, Bytes::new());

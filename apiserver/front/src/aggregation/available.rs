@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use http::HeaderMap;
+use bytes::Bytes;
 use kinds::api_service_condition::Verdict;
 use outgoing::{CallError, Limits, ResolveError, Resolver, ServiceReference};
 use serde_json::Value;
+use terms::access::UserInfo;
 use terms::field::{list, text};
 
-use super::Remote;
+use super::{Remote, identity_headers};
 
 /// For one question.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -37,7 +38,7 @@ pub async fn check(remote: &Remote, resolver: &Resolver) -> (Verdict, Option<Fou
         let message = format!("failing or missing response from {url}: {why}");
         (Verdict::not("FailedDiscoveryCheck", message), None)
     };
-    let resources = match caller.get(&path, HeaderMap::new(), Limits::within(PATIENCE)).await {
+    let resources = match get(caller, &path).await {
         Ok(body) => serde_json::from_slice(&body).unwrap_or(Value::Null),
         Err(CallError::Status { code, .. }) => return failed(format!("bad status from {url}: {code}")),
         Err(error) => return failed(error.to_string()),
@@ -51,11 +52,20 @@ pub async fn check(remote: &Remote, resolver: &Resolver) -> (Verdict, Option<Fou
     (verdict, Some(Found { resources, openapi }))
 }
 
+/// A request of the aggregator itself, under upstream's identity: servers built on `k8s.io/apiserver` answer 401 to a front proxy that names no user.
+async fn get(caller: &outgoing::Caller, path: &str) -> Result<Bytes, CallError> {
+    let aggregator = UserInfo {
+        name: "system:kube-aggregator".into(),
+        groups: vec!["system:masters".into()],
+        ..UserInfo::default()
+    };
+    // These constants are valid header values.
+    let headers = identity_headers(&aggregator).unwrap_or_default();
+    caller.get(path, headers, Limits::within(PATIENCE)).await
+}
+
 async fn openapi(remote: &Remote, caller: &outgoing::Caller) -> Value {
-    let Ok(body) = caller
-        .get("/openapi/v3", HeaderMap::new(), Limits::within(PATIENCE))
-        .await
-    else {
+    let Ok(body) = get(caller, "/openapi/v3").await else {
         return Value::Null;
     };
     let root: Value = serde_json::from_slice(&body).unwrap_or(Value::Null);
