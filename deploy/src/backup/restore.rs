@@ -20,13 +20,12 @@ use super::archive::{self, Contents, Item};
 use super::command::{Source, taken_at};
 use super::files::{CLUSTER, CONFIGURATION, Kept};
 use super::folder;
-use crate::machine::{self, Register};
+use crate::machine::{self, Register, STORE_PARTS};
 use crate::member::Servers;
 use crate::{console, host, pki};
 
 /// The folder of the store, and what of it is data.
 const STORE: &str = "var/lib/kube-apiserver";
-const DATA: [&str; 3] = ["raft", "snap", "state"];
 /// What kube-apiserver begins with, and the same while it is written.
 const COPY: &str = "restore";
 const UNFINISHED: &str = "restore.part";
@@ -62,7 +61,7 @@ impl Present {
         Self {
             authority: fs::read(root.join(CONFIGURATION).join("pki/ca.crt")).ok(),
             is_first: root.join(CLUSTER).join("machines.json").exists(),
-            has_data: DATA.iter().any(|part| root.join(STORE).join(part).exists()),
+            has_data: STORE_PARTS.iter().any(|part| root.join(STORE).join(part).exists()),
         }
     }
 }
@@ -299,7 +298,11 @@ fn stop() -> Result<()> {
 fn set_aside(store: &Path, name: &str) -> Result<Vec<PathBuf>> {
     let folder = store.join(name);
     let mut moved = Vec::new();
-    for part in DATA.iter().map(|part| store.join(part)).filter(|part| part.exists()) {
+    for part in STORE_PARTS
+        .iter()
+        .map(|part| store.join(part))
+        .filter(|part| part.exists())
+    {
         let put = fs::create_dir_all(&folder)
             .and_then(|()| fs::rename(&part, folder.join(part.file_name().unwrap_or_default())));
         put.with_context(|| format!("move {}", part.display()))?;

@@ -10,6 +10,9 @@ use super::arguments;
 use super::bundle::Machine;
 use crate::kubeconfig;
 
+/// The directories in which kube-apiserver keeps the store.
+pub const STORE_PARTS: [&str; 3] = ["raft", "snap", "state"];
+
 /// What `keelson init` does.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Beginning {

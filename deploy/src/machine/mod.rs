@@ -29,9 +29,10 @@ mod token;
 mod tokens;
 mod units;
 mod virtual_address;
+mod wipe;
 
 pub use command::{InitArguments, JoinArguments, NodeCommand, block_on, init, join, node, renew};
-pub use found::this_machine;
+pub use found::{STORE_PARTS, this_machine};
 pub use install::UNITS;
 pub use preflight::run as preflight;
 pub use register::Register;

@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 use client::kubeconfig;
-use nix::mount::{MntFlags, umount2};
 
 use super::command::block_on;
 use super::found::Found;
 use super::install::{CONFIGURATION, UNITS};
+use super::wipe::wipe;
 use super::{CLUSTER, containerd};
 use crate::configuration::PAUSE_IMAGE;
 use crate::local::Hierarchies;
@@ -103,13 +103,20 @@ pub fn reset(arguments: &ResetArguments) -> Result<()> {
     step("end the pods", end_pods());
     step("take the rules and routes out of the kernel", clean_kernel());
     for path in own_files(root) {
-        step("remove", remove(&path));
+        let kept = wipe(&path, Path::new(VOLUMES));
+        for mount in kept.iter().flatten() {
+            console::line(format_args!(
+                "{} is a mount point: emptied and left mounted",
+                mount.display()
+            ));
+        }
+        step("remove", kept.map(drop));
     }
     step("systemd", host::run("systemctl", &["daemon-reload"]).map(drop));
     step("containerd", restore_runtime(root));
     step("remove the users", remove_users());
     if troubles.is_empty() && Path::new(BEGUN).exists() {
-        remove(Path::new(BEGUN))?;
+        fs::remove_file(BEGUN).context(BEGUN)?;
     }
     for folder in SHARED {
         // One with something in it is somebody's.
@@ -232,21 +239,6 @@ fn clean_kernel() -> Result<()> {
     host::run(&proxy.to_string_lossy(), &["--cleanup", &configuration]).map(drop)
 }
 
-fn remove(path: &Path) -> Result<()> {
-    let removed = match path.is_dir() && !path.is_symlink() {
-        true => {
-            // Volumes of pods may still be mounted there, and what is in them is not ours.
-            for mount in host::mounts_below(path)? {
-                umount2(&mount, MntFlags::MNT_DETACH).with_context(|| format!("unmount {}", mount.display()))?;
-            }
-            ensure!(host::mounts_below(path)?.is_empty(), "{}: in use", path.display());
-            fs::remove_dir_all(path)
-        }
-        false => fs::remove_file(path),
-    };
-    removed.with_context(|| path.display().to_string())
-}
-
 fn restore_runtime(root: &Path) -> Result<()> {
     if containerd::restore(root)? {
         host::run("systemctl", &["restart", "containerd"])?;
@@ -299,7 +291,7 @@ mod tests {
         own.iter().for_each(|path| put(path));
         assert!(has_traces(&Found::read(root.path()), root.path()));
         for path in own_files(root.path()) {
-            remove(&path).expect("removed");
+            wipe(&path, Path::new(VOLUMES)).expect("removed");
         }
         assert_eq!(own_files(root.path()), Vec::<PathBuf>::new());
         for path in own {

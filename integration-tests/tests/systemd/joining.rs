@@ -169,7 +169,11 @@ fn machines_join_with_a_token_and_leave_without_a_trace() {
     assert_eq!(listed.lines().count(), 4, "{listed}");
 
     eprintln!("--- it leaves, the first one goes on alone, and it begins a cluster of its own");
-    keelson(&two, "reset --yes").expect("reset");
+    // As a disk of its own does, this makes the store's directory a mount point.
+    two.run(["mount", "--bind", "/var/lib/kube-apiserver", "/var/lib/kube-apiserver"]);
+    let told = keelson(&two, "reset --yes").expect("reset");
+    assert!(told.contains("/var/lib/kube-apiserver is a mount point"), "{told}");
+    assert_eq!(two.run(["ls", "-A", "/var/lib/kube-apiserver"]), "");
     wait("the first one to write alone", || {
         kubectl(&one, "create configmap alone");
         kubectl(&one, "get configmap alone -o name") == "configmap/alone\n"
