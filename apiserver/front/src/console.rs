@@ -250,7 +250,13 @@ pub fn is_foreign(headers: &HeaderMap, uri: &Uri) -> bool {
     if let Some(site) = header("sec-fetch-site") {
         return !matches!(site, "same-origin" | "none");
     }
-    let Some(origin) = header("origin") else { return false };
+    // Chromium sends no `Sec-Fetch-Site` with a WebSocket, which leaves `Origin`. Many WebSocket libraries send that too, with an arbitrary value, so it counts
+    // only beside a header that browsers send and a page cannot remove. The language gives away a browser that disguises its `User-Agent`.
+    let is_browser = header("user-agent").is_some_and(|agent| agent.starts_with("Mozilla/"))
+        || header("accept-language").is_some_and(|language| language != "*");
+    let Some(origin) = header("origin").filter(|_| is_browser) else {
+        return false;
+    };
     let own = header("host").or_else(|| uri.authority().map(http::uri::Authority::as_str));
     let port = |place: &str| {
         place
@@ -366,14 +372,31 @@ mod tests {
                 false,
             ),
         ] {
-            let given = headers
-                .iter()
-                .map(|(name, value)| (HeaderName::from_static(name), value.parse().unwrap()));
-            assert_eq!(
-                is_foreign(&given.collect(), &Uri::from_static("/api")),
-                expected,
-                "{headers:?}"
-            );
+            for browser in [
+                ("user-agent", "Mozilla/5.0 (X11)"),
+                ("accept-language", "en-US,en;q=0.9"),
+            ] {
+                assert_eq!(is_cross_site(&[headers, &[browser]].concat()), expected, "{headers:?}");
+            }
         }
+    }
+
+    #[test]
+    fn websocket_libraries_may_send_any_origin() {
+        let origin = [("host", "10.0.0.1:6443"), ("origin", "http://localhost")];
+        assert!(!is_cross_site(&origin));
+        for client in [
+            ("user-agent", "OpenAPI-Generator/35.0.0/python"),
+            ("accept-language", "*"),
+        ] {
+            assert!(!is_cross_site(&[&origin[..], &[client]].concat()), "{client:?}");
+        }
+    }
+
+    fn is_cross_site(headers: &[(&'static str, &str)]) -> bool {
+        let given = headers
+            .iter()
+            .map(|(name, value)| (HeaderName::from_static(name), value.parse().unwrap()));
+        is_foreign(&given.collect(), &Uri::from_static("/api"))
     }
 }

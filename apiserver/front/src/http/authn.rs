@@ -17,6 +17,9 @@ use super::layer::Next;
 use super::router::user;
 use crate::console;
 
+const CERTIFICATE_IGNORED: &str =
+    " (the client certificate was ignored because this is a cross-site request from a browser; use a bearer token)";
+
 /// Adds an `Arc<UserInfo>` to the request; 401 for bad credentials.
 pub async fn authenticate(state: Arc<State>, mut request: Request, next: Next) -> Result<Response, Error> {
     if let Some(console::page::Visitor(user)) = request.extensions_mut().remove() {
@@ -25,12 +28,17 @@ pub async fn authenticate(state: Arc<State>, mut request: Request, next: Next) -
         return next.oneshot(request).await;
     }
     let peer = request.extensions().get::<Peer>();
+    let certificates: &[_] = peer.map_or(&[], |peer| &peer.certificates);
+    // A browser shows a certificate whichever page has it ask.
+    let is_ignored = !certificates.is_empty() && console::is_foreign(request.headers(), request.uri());
+    let explain = |mut error: Error| {
+        if is_ignored && matches!(error.code, 401 | 403) {
+            error.message.push_str(CERTIFICATE_IGNORED);
+        }
+        error
+    };
     let credentials = Credentials {
-        // A browser shows a certificate whichever page has it ask.
-        certificates: match console::is_foreign(request.headers(), request.uri()) {
-            true => &[],
-            false => peer.map_or(&[], |peer| &peer.certificates),
-        },
+        certificates: if is_ignored { &[] } else { certificates },
         headers: request.headers(),
         path: request.uri().path(),
     };
@@ -46,7 +54,7 @@ pub async fn authenticate(state: Arc<State>, mut request: Request, next: Next) -
             tracing::info!(peer = ?peer.map(|p| p.address), %error, "credentials refused");
             audit::unauthenticated(&methods(&credentials));
             return Err(if error.is_unauthorized() {
-                Error::unauthorized("Unauthorized")
+                explain(Error::unauthorized("Unauthorized"))
             } else {
                 error
             });
@@ -55,7 +63,7 @@ pub async fn authenticate(state: Arc<State>, mut request: Request, next: Next) -
     audit::received(&user);
     websocket::hide(request.headers_mut());
     request.extensions_mut().insert(Arc::new(user));
-    next.oneshot(request).await
+    next.oneshot(request).await.map_err(explain)
 }
 
 /// Puts the user that the impersonation headers ask for in place of the one who asks; 403 where that is not allowed.
