@@ -2,8 +2,8 @@
 
 import { Refusal, call, findKind, json, may, path } from "./api.js";
 import { ask, button, h, put, tell } from "./dom.js";
+import { confirmAndDelete } from "./deletion.js";
 import { changes } from "./diff.js";
-import { toList } from "./places.js";
 
 const MERGE = "application/merge-patch+json";
 const STRATEGIC = "application/strategic-merge-patch+json";
@@ -112,18 +112,7 @@ export function actionsOf(kind, thing) {
     verb: "delete",
     isDangerous: true,
     line: `kubectl delete ${what}${where}`,
-    async act() {
-      const content = [
-        h("p", null, "What belongs to it goes along, unless you choose otherwise."),
-        h("label", null, h("input", { type: "checkbox", name: "orphan" }), " leave what belongs to it"),
-      ];
-      const typed = await ask(`Delete ${kind.kind} ${name}?`, content, "Delete", { isDangerous: true });
-      if (!typed) return;
-      const options = { apiVersion: "v1", kind: "DeleteOptions", propagationPolicy: typed.get("orphan") ? "Orphan" : "Background", preconditions: { uid: thing.metadata.uid } };
-      await call(path(kind, namespace, name), { method: "DELETE", body: options });
-      location.hash = toList(kind, { ns: namespace });
-      return `${name} is being deleted`;
-    },
+    act: () => confirmAndDelete(kind, thing),
   });
   return actions;
 }
@@ -138,23 +127,29 @@ async function rollBack(kind, thing) {
   /** @type {Thing[]} */
   const own = (list.items ?? []).filter((/** @type {Thing} */ set) => (set.metadata.ownerReferences ?? []).some((/** @type {any} */ owner) => owner.uid === uid));
   own.sort((a, b) => revision(b) - revision(a));
-  const [newest, ...earlier] = own;
+  const earlier = own.slice(1);
   if (!earlier.length) return "There is no earlier version.";
   const templateOf = (/** @type {Thing} */ set) => {
     const template = structuredClone(set.spec.template);
     delete template.metadata?.labels?.["pod-template-hash"];
     return template;
   };
+  const current = (await json(path(kind, namespace, name))).spec.template;
   const shown = h("pre", { class: "diff" });
   const choice = h("select", { name: "revision", onchange: () => compare() }, earlier.map((set) => h("option", { value: revision(set) }, `version ${revision(set)}`)));
   const chosen = () => earlier.find((set) => revision(set) === Number(choice.value)) ?? earlier[0];
   const compare = () => {
-    const text = (/** @type {Thing} */ set) => JSON.stringify(templateOf(set), null, 2);
-    put(shown, changes(text(newest), text(chosen())).map((line) => h("span", { class: line.sign === "+" ? "more" : line.sign === "-" ? "less" : "" }, `${line.sign} ${line.text}\n`)));
+    put(shown, changes(JSON.stringify(current, null, 2), JSON.stringify(templateOf(chosen()), null, 2)).map((line) => h("span", { class: line.sign === "+" ? "more" : line.sign === "-" ? "less" : "" }, `${line.sign} ${line.text}\n`)));
   };
   compare();
   if (!(await ask(`Roll ${name} back`, [h("label", null, "to ", choice), shown], "Roll back"))) return;
-  const operations = [{ op: "replace", path: "/spec/template", value: templateOf(chosen()) }];
+  // Only the template that the diff showed is replaced, not one that was written while the dialog was open.
+  const latest = await json(path(kind, namespace, name));
+  if (JSON.stringify(latest.spec.template) !== JSON.stringify(current)) throw new Error(`The pod template of ${name} has changed. Open Roll back again to see the new diff.`);
+  const operations = [
+    { op: "test", path: "/metadata/generation", value: latest.metadata.generation },
+    { op: "replace", path: "/spec/template", value: templateOf(chosen()) },
+  ];
   await patch(kind, thing, operations, "application/json-patch+json");
   return `${name} goes back to version ${choice.value}`;
 }

@@ -4,10 +4,12 @@ import { Refusal, call, path } from "./api.js";
 import { completion } from "./completion.js";
 import { changes } from "./diff.js";
 import { button, h, put, tell, write } from "./dom.js";
+import { hasConflictMarkers, merge } from "./merge.js";
 import { Schema, problems } from "./schema.js";
 import { read } from "./yaml.js";
 
 const YAML = "application/yaml";
+const STATUS_RETRIES = 3;
 
 /** The text without what only the API server keeps. @param {string} text */
 export function tidy(text) {
@@ -20,6 +22,30 @@ export function tidy(text) {
     if (!isInside) kept.push(line);
   }
   return kept.join("\n");
+}
+
+/** What stands in metadata before its resourceVersion, and that line. */
+const VERSION = /^(metadata:.*\n(?:[ #].*\n|\n)*?) {2}(resourceVersion: .*\n)/m;
+const STATUS = /^status:.*\n(?: .*\n|\n)*/m;
+
+/** @param {string} text */
+const withoutVersion = (text) => text.replace(VERSION, "$1");
+
+/** The text without what controllers change all the time. @param {string} text */
+const withoutStatus = (text) => withoutVersion(text).replace(STATUS, "");
+
+/**
+ * The text with the resourceVersion of the one that it is based on. Without one, the API server would overwrite whatever is stored.
+ * @param {string} text
+ * @param {string} base
+ * @returns {string | undefined} nothing if there is no place for it
+ */
+function withVersion(text, base) {
+  if (/^ +resourceVersion: *["']?\d/m.test(/^metadata:.*\n(?:[ #].*\n?|\n)*/m.exec(text)?.[0] ?? "")) return text;
+  const version = VERSION.exec(base)?.[2];
+  if (!version) return text;
+  const added = text.replace(/^metadata: *\n(?=( +)\w)/m, (line, indent) => `${line}${indent}${version}`);
+  return added === text ? undefined : added;
 }
 
 /** How far to the right the next line begins. @param {string} line */
@@ -47,55 +73,64 @@ export function editorView(kind, thing) {
   /** @param {string} before @param {string} after */
   const difference = (before, after) =>
     h("pre", { class: "diff" }, changes(before, after).map((line) => h("span", { class: line.sign === "+" ? "more" : line.sign === "-" ? "less" : "" }, `${line.sign} ${line.text}\n`)));
-  const send = async (/** @type {boolean} */ isTrial) => {
+  const send = async (/** @type {string} */ body, /** @type {boolean} */ isTrial) => {
     const query = { fieldManager: "keelson-console", fieldValidation: "Strict", dryRun: isTrial ? "All" : "" };
-    return tidy(await (await call(where, { method: "PUT", query, body: text.value, type: YAML, accept: YAML })).text());
+    return tidy(await (await call(where, { method: "PUT", query, body, type: YAML, accept: YAML })).text());
   };
-  const attempt = async () => {
-    if (text.value === original) {
-      put(said, h("p", null, "Nothing is changed."));
-      return;
-    }
+  const complain = (/** @type {string} */ message) => put(said, h("p", { class: "bad" }, message));
+  /**
+   * @param {number} [retries] above 0 when the edit was confirmed already, and only the object's status got in the way
+   * @returns {Promise<void>}
+   */
+  const attempt = async (retries = 0) => {
+    const typed = text.value;
+    const body = withVersion(typed, original);
+    if (typed === original) return put(said, h("p", null, "Nothing is changed."));
+    if (hasConflictMarkers(typed)) return complain("Resolve the conflicts between the <<<<<<< and >>>>>>> markers, remove the markers, then try again.");
+    if (body === undefined) return complain("Write metadata as a block with one key on each line: its resourceVersion protects other people's changes.");
     try {
-      const result = await send(true);
-      const apply = async () => {
+      const result = await send(body, true);
+      const apply = async (left = STATUS_RETRIES) => {
+        // What was typed since has not been previewed.
+        if (text.value !== typed) return attempt();
         try {
-          original = await send(false);
+          original = await send(body, false);
           text.value = original;
           put(said);
           tell(`${kind.kind} ${name} is changed`);
         } catch (error) {
-          refused(error);
+          await refused(error, left);
         }
       };
-      put(said, h("p", null, "The API server takes it. This is what changes:"), difference(original, result), button("Apply", apply, { class: "primary" }));
+      if (retries > 0) return apply(retries - 1);
+      put(said, h("p", null, "The API server takes it. This is what changes:"), difference(original, result), button("Apply", () => apply(), { class: "primary" }));
     } catch (error) {
-      refused(error);
+      await refused(error, Math.max(0, retries - 1));
     }
   };
-  /** @param {unknown} error */
-  const refused = async (error) => {
+  /** @param {unknown} error @param {number} retries */
+  const refused = async (error, retries) => {
     const message = /** @type {Error} */ (error).message;
-    if (!(error instanceof Refusal) || error.code !== 409) {
-      put(said, h("p", { class: "bad" }, message));
-      return;
-    }
+    if (!(error instanceof Refusal) || error.code !== 409) return complain(message);
     const now = tidy(await (await call(where, { accept: YAML })).text());
-    const takeOver = () => {
-      const version = /^ {2}resourceVersion: .*$/m;
-      const fresh = version.exec(now)?.[0];
-      if (fresh) text.value = text.value.replace(version, fresh);
+    // Not a newer version: the text names another uid or resourceVersion.
+    if (now === original) return complain(message);
+    const rebase = (/** @type {number} */ left) => {
+      // A pasted manifest has neither version nor status, which is no conflict.
+      const comparable = STATUS.test(text.value) ? withoutVersion : withoutStatus;
+      text.value = merge(comparable(original), comparable(text.value), comparable(now));
       original = now;
-      put(said, h("p", null, "Your text now builds on the newest version. Look at the difference before you apply it."));
-      attempt();
+      text.dispatchEvent(new Event("input"));
+      return attempt(left);
     };
+    if (withoutStatus(now) === withoutStatus(original)) return rebase(retries);
     put(
       said,
-      h("p", { class: "bad" }, "Somebody has changed it meanwhile. Your text is still here; nothing is written."),
-      h("p", null, "What the others changed:"),
+      h("p", { class: "bad" }, `${kind.kind} ${name} was changed after you opened it. Your edit has not been saved.`),
+      h("p", null, "The other changes:"),
       difference(original, now),
-      button("Put my text on top of it", takeOver),
-      button("Give mine up", () => ((original = now), (text.value = now), put(said))),
+      button("Merge with my changes", () => rebase(0)),
+      button("Discard my changes", () => ((original = now), (text.value = now), put(said))),
     );
   };
   /** @type {Schema | undefined} */
@@ -173,7 +208,7 @@ export function editorView(kind, thing) {
   return h(
     "section",
     { class: "fill" },
-    h("div", { class: "bar" }, button("Try and compare", attempt, { class: "primary", title: "Ctrl+S" }), button("Reload", () => load().then(() => put(said)))),
+    h("div", { class: "bar" }, button("Try and compare", () => attempt(), { class: "primary", title: "Ctrl+S" }), button("Reload", () => load().then(() => put(said)))),
     said,
     h("div", { class: "editor" }, h("div", { class: "writing" }, text, marks, offered.element), h("div", { class: "beside" }, listed, help)),
   );

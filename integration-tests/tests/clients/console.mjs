@@ -428,13 +428,118 @@ const views = {
     await check(page, "yaml");
     kubectl("label deployment web -n console by=another");
     await page.getByRole("button", { name: "Apply" }).click();
-    await page.getByText("Somebody has changed it meanwhile").waitFor();
+    await page.getByText("was changed after you opened it").waitFor();
     await page.getByText("+     by: another").waitFor();
-    await page.getByRole("button", { name: "Put my text on top of it" }).click();
+    await page.getByRole("button", { name: "Merge with my changes" }).click();
     await page.getByText("+   replicas: 1").waitFor();
     await page.getByRole("button", { name: "Apply" }).click();
     await page.getByText("Deployment web is changed").waitFor();
-    assert.equal(kubectl("get deployment web -n console -o jsonpath={.spec.replicas}"), "1");
+    assert.equal(kubectl("get deployment web -n console -o jsonpath={.spec.replicas},{.metadata.labels.by}"), "1,another");
+  },
+
+  async "a rollback replaces only the template that its diff showed"(page) {
+    const version = () => kubectl("get deployment web -n console -o jsonpath={.spec.template.spec.containers[0].env[0].value}");
+    kubectl("set env deployment/web -n console VERSION=1");
+    kubectl("rollout status deployment/web -n console --timeout=90s");
+    const dialog = page.getByRole("dialog");
+    await page.getByRole("button", { name: "Roll back" }).click();
+    await dialog.waitFor();
+    kubectl("set env deployment/web -n console VERSION=2");
+    await dialog.getByRole("button", { name: "Roll back" }).click();
+    await page.getByText("The pod template of web has changed").waitFor();
+    assert.equal(version(), "2");
+    kubectl("rollout status deployment/web -n console --timeout=90s");
+    await page.getByRole("button", { name: "Roll back" }).click();
+    await dialog.getByRole("button", { name: "Roll back" }).click();
+    await page.getByText("web goes back to version").waitFor();
+    assert.equal(version(), "1");
+    kubectl("rollout status deployment/web -n console --timeout=90s");
+  },
+
+  async "concurrent edits are merged, and conflicts are shown"(page) {
+    kubectl("create configmap shared -n console --from-literal=mine=1 --from-literal=theirs=1");
+    await page.goto(`${page.url().split("#")[0]}#/object/core/configmaps/console/shared`);
+    await page.getByRole("heading", { name: /shared/ }).waitFor();
+    await page.getByRole("link", { name: "YAML" }).click();
+    const text = page.locator("textarea.yaml");
+    const holds = (part) => page.waitForFunction((wanted) => document.querySelector("textarea.yaml")?.value.includes(wanted), part);
+    const press = (name) => page.getByRole("button", { name, exact: true }).click();
+    const edit = async (from, to) => {
+      await text.fill((await text.inputValue()).replace(from, to));
+      await press("Try and compare");
+    };
+    const colleague = (data) => kubectl(`patch configmap shared -n console -p ${JSON.stringify({ data })}`);
+    const stored = async () => {
+      await press("Apply");
+      await page.getByRole("button", { name: "Apply" }).waitFor({ state: "detached" });
+      return JSON.parse(kubectl("get configmap shared -n console -o json")).data;
+    };
+    await holds('mine: "1"');
+    colleague({ theirs: "2", added: "x" });
+    await edit('mine: "1"', 'mine: "2"');
+    await press("Merge with my changes");
+    assert.deepEqual(await stored(), { added: "x", mine: "2", theirs: "2" });
+
+    colleague({ theirs: "3" });
+    await text.fill((await text.inputValue()).replace(/ {2}resourceVersion.*\n/, ""));
+    await edit('theirs: "2"', 'theirs: "4"');
+    await press("Merge with my changes");
+    await page.getByText("Resolve the conflicts").waitFor();
+    await holds('theirs: "4"\n=======\n  theirs: "3"');
+    await check(page, "conflict");
+    await edit(/<<<<<<<[^]*?>>>>>>>.*/, '  theirs: "5"');
+    assert.deepEqual(await stored(), { added: "x", mine: "2", theirs: "5" });
+  },
+
+  async "the merge of two edits keeps both or marks a conflict"(page) {
+    const merge = (...texts) => page.evaluate(async (given) => (await import("/console/merge.js")).merge(...given.map((text) => text.replaceAll("|", "\n"))).replaceAll("\n", "|"), texts);
+    for (const [base, mine, theirs, expected] of [
+      ["a: 1|b: 1", "a: 2|b: 1", "a: 1|b: 2", "a: 2|b: 2"],
+      ["a: 1|b: 1", "a: 2|b: 1", "a: 2|b: 1|c: 1", "a: 2|b: 1|c: 1"],
+      ["a: 1|b: 1|c: 1", "b: 1|c: 1", "a: 1|b: 1", "b: 1"],
+      ["a: 1", "a: 2", "a: 3", /<<<<<<<.*\|a: 2\|=======\|a: 3\|>>>>>>>/],
+      ["a: 1|b: 1", "a: 2|b: 1", "b: 1", /<<<<<<</],
+      // The added line belongs to the item that the other side removed, not to the one before it.
+      ["- name: a|- name: b|z: 1", "- name: a|- name: b|  port: 1|z: 1", "- name: a|z: 1", /<<<<<<</],
+    ]) {
+      for (const sides of typeof expected === "string" ? [[mine, theirs], [theirs, mine]] : [[mine, theirs]]) {
+        (typeof expected === "string" ? assert.equal : assert.match)(await merge(base, ...sides), expected);
+      }
+    }
+  },
+
+  async "deleting a namespace lists its contents and asks for its name"(page) {
+    kubectl("create namespace doomed");
+    kubectl("create secret generic kept -n doomed --from-literal=a=b");
+    await page.goto(`${page.url().split("#")[0]}#/object/core/namespaces/-/doomed`);
+    await page.getByRole("heading", { name: /doomed/ }).waitFor();
+    await page.getByRole("button", { name: "Delete" }).click();
+    const dialog = page.getByRole("dialog", { name: "Delete Namespace doomed?" });
+    await dialog.getByText("1 Secret", { exact: true }).waitFor();
+    assert.equal(await dialog.getByRole("checkbox").count(), 0, "nothing in a namespace can be kept");
+    await check(page, "delete-namespace");
+    await dialog.getByRole("textbox").fill("doome");
+    await dialog.getByRole("button", { name: "Delete" }).click();
+    assert.equal(kubectl("get namespace doomed -o jsonpath={.status.phase}"), "Active");
+    await dialog.getByRole("textbox").fill("doomed");
+    await dialog.getByRole("button", { name: "Delete" }).click();
+    await page.getByText("doomed is being deleted").waitFor();
+  },
+
+  async "another site cannot use the browser's client certificate"() {
+    const server = kubectl("config view -o jsonpath={.clusters[0].cluster.server}");
+    const [certPath, keyPath] = ["admin.crt", "admin.key"].map((file) => join(dirname(process.env.KUBECONFIG), file));
+    const context = await browser.newContext({ ignoreHTTPSErrors: true, clientCertificates: [{ origin: server, certPath, keyPath }] });
+    const page = await context.newPage();
+    const watch = (url) => new Promise((resolve) => Object.assign(new WebSocket(url), { onmessage: () => resolve("open"), onerror: () => resolve("refused") }));
+    const url = `${server.replace("https", "wss")}/api/v1/namespaces?watch=true`;
+    await page.goto(`${server}/version`);
+    assert.equal(await page.evaluate(watch, url), "open");
+    await page.goto(`http://${here}:${guest.address().port}/own.css`);
+    assert.equal(await page.evaluate(watch, url), "refused");
+    await page.evaluate((target) => void (location.href = target), `${server}/api/v1/secrets`);
+    await page.getByText("the client certificate was ignored").waitFor();
+    await context.close();
   },
 
   async "the page of a service is shown, and reaches nothing else"(page) {
