@@ -1,6 +1,8 @@
 //! Programs and libraries that people use with Kubernetes, unchanged and from their registries, against a cluster.
+//! `KEELSON_CLIENT=Django` runs only those with that text in their title.
 
 mod kube_rs;
+mod login;
 mod prometheus;
 
 use std::path::{Path, PathBuf};
@@ -8,14 +10,18 @@ use std::process::Command;
 
 use integration_tests::{Cluster, Tools, program};
 
+const PLAYWRIGHT: &str = "playwright-core@1.66.1 axe-core@4.14.1";
+
 type Client = (&'static str, fn(&Cluster, &Tools));
 
 #[test]
 fn clients_work_unchanged() {
     let cluster = Cluster::start(1, 1);
     let tools = Tools::new(env!("CARGO_TARGET_TMPDIR"));
-    let clients: [Client; 9] = [
+    let clients: [Client; 11] = [
+        ("a login to Django behind an Ingress", login::django),
         ("the Python client", python),
+        ("a WebSocket library that sends an Origin", websocket),
         ("the JavaScript client", javascript),
         ("the console in a browser", console),
         ("k9s", k9s),
@@ -25,6 +31,9 @@ fn clients_work_unchanged() {
         ("kube-rs", kube_rs::client),
         ("an operator of kube-rs", kube_rs::operator),
     ];
+    let only = std::env::var("KEELSON_CLIENT").unwrap_or_default();
+    let clients: Vec<Client> = clients.into_iter().filter(|(title, _)| title.contains(&only)).collect();
+    assert!(!clients.is_empty(), "KEELSON_CLIENT={only} is in no client's title");
     let failed: Vec<&str> = clients
         .iter()
         .filter(|(title, client)| {
@@ -39,6 +48,22 @@ fn clients_work_unchanged() {
 fn python(cluster: &Cluster, tools: &Tools) {
     let mut command = Command::new(tools.python("kubernetes==35.0.0"));
     succeed(command.arg(script("python.py")), cluster);
+}
+
+/// Debian 12's version, whose `Origin` begins with `http://`.
+fn websocket(cluster: &Cluster, tools: &Tools) {
+    const WATCH: &str = "import sys, websocket
+tls = {'ca_certs': 'ca.crt', 'certfile': 'admin.crt', 'keyfile': 'admin.key'}
+assert 'ADDED' in websocket.create_connection(sys.argv[1], sslopt=tls, timeout=60).recv()";
+    let server = cluster
+        .kubectl()
+        .run("config view -o jsonpath={.clusters[0].cluster.server}");
+    let url = format!("{}/api/v1/namespaces?watch=true", server.replace("https", "wss"));
+    let mut command = Command::new(tools.python("websocket-client==1.2.3"));
+    succeed(
+        command.args(["-c", WATCH, &url]).current_dir(cluster.dir().join("pki")),
+        cluster,
+    );
 }
 
 fn javascript(cluster: &Cluster, tools: &Tools) {
@@ -64,7 +89,7 @@ fn console(cluster: &Cluster, tools: &Tools) {
         Command::new(types).args(["-p", "../apiserver/console/jsconfig.json"]),
         cluster,
     );
-    let folder = tools.javascript("playwright-core@1.66.1 axe-core@4.14.1");
+    let folder = tools.javascript(PLAYWRIGHT);
     let copy = folder.join("console.mjs");
     std::fs::copy(script("console.mjs"), &copy).expect("copy the script");
     succeed(
