@@ -152,7 +152,8 @@ async fn serve_until(config: Config, listener: std::net::TcpListener, shutdown: 
         }),
         catalog,
     )
-    .keeping_events(config.event_ttl);
+    .keeping_events(config.event_ttl)
+    .with_memory(size::available_memory());
     let registry = Arc::new(registry);
     // Requested after `shutdown`: the server is unready first, then connections are asked to leave.
     let leaving = Shutdown::new();

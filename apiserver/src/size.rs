@@ -20,8 +20,12 @@ const AGAIN: Duration = Duration::from_secs(3600);
 
 /// The quota of a server that has none set.
 pub fn default_quota() -> u64 {
-    let read = |path: &Path| std::fs::read_to_string(path).ok();
-    memory(&read) / SHARE
+    available_memory() / SHARE
+}
+
+/// Bytes of memory that this server may use.
+pub fn available_memory() -> u64 {
+    memory(&|path| std::fs::read_to_string(path).ok())
 }
 
 /// Bytes of memory that this process may use: the machine's, or fewer if a control group says so.

@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 
 use testing::Port;
 
-use crate::{Kubectl, eventually, program};
+use crate::{Kubectl, MemoryLimit, eventually, program};
 
 /// See the module. It is gone with the value.
 pub struct ControlPlane {
@@ -24,6 +24,18 @@ impl ControlPlane {
     /// # Panics
     /// When that fails.
     pub fn start(flags: &[&str]) -> Self {
+        Self::start_with(Command::new(program("kube-apiserver")), flags)
+    }
+
+    /// The same with the API server under a memory limit.
+    ///
+    /// # Panics
+    /// When that fails.
+    pub fn start_limited(limit: &MemoryLimit) -> Self {
+        Self::start_with(limit.command(&program("kube-apiserver")), &[])
+    }
+
+    fn start_with(api_server: Command, flags: &[&str]) -> Self {
         let folder = tempfile::Builder::new().prefix("keelson-test-").tempdir();
         let mut plane = Self {
             folder: folder.expect("a temporary folder"),
@@ -55,7 +67,7 @@ impl ControlPlane {
             format!("--service-account-signing-key-file={}", one("sa.key")),
             format!("--data-dir={}", plane.folder.path().join("data").display()),
         ];
-        plane.spawn("kube-apiserver", &server);
+        plane.spawn_as(api_server, "kube-apiserver", &server);
         let kubectl = plane.kubectl();
         eventually("the API server is ready", || {
             kubectl.call("get --raw /readyz").code == 0
@@ -128,6 +140,10 @@ impl ControlPlane {
     }
 
     fn spawn(&mut self, name: &str, flags: &[String]) {
+        self.spawn_as(Command::new(program(name)), name, flags);
+    }
+
+    fn spawn_as(&mut self, mut command: Command, name: &str, flags: &[String]) {
         let log = std::fs::File::create(self.log(name)).expect("make a log");
         let own = |file: &Path| self.pki().join("one").join(file).display().to_string();
         let serving = [
@@ -135,7 +151,7 @@ impl ControlPlane {
             format!("--tls-private-key-file={}", own(&Path::new(name).with_extension("key"))),
             format!("--client-ca-file={}", own(Path::new("ca.crt"))),
         ];
-        let daemon = Command::new(program(name))
+        let daemon = command
             .args(serving)
             .args(flags)
             .stdin(Stdio::null())
@@ -148,6 +164,18 @@ impl ControlPlane {
     /// kubectl as the administrator.
     pub fn kubectl(&self) -> Kubectl {
         Kubectl::new("kubectl".into(), self.pki().join("admin.kubeconfig"))
+    }
+
+    /// Of the API server.
+    pub fn url(&self) -> String {
+        format!("https://127.0.0.1:{}", self.ports[0].number())
+    }
+
+    /// The arguments with which curl asks as the administrator.
+    pub fn curl_credentials(&self) -> Vec<String> {
+        let files = [("--cacert", "ca.crt"), ("--cert", "admin.crt"), ("--key", "admin.key")];
+        let arguments = files.map(|(flag, file)| [flag.to_owned(), self.pki().join(file).display().to_string()]);
+        arguments.concat()
     }
 
     /// What a daemon has logged so far.

@@ -2,6 +2,7 @@
 //!
 //! Everything runs as programs, started as an operator would start them; nothing reaches into a daemon.
 
+mod cgroup;
 mod cluster;
 mod control_plane;
 mod kubectl;
@@ -11,6 +12,7 @@ mod tools;
 pub mod upstream;
 mod wait;
 
+pub use cgroup::MemoryLimit;
 pub use cluster::{Cluster, is_built, program};
 pub use control_plane::ControlPlane;
 pub use kubectl::{Answer, Kubectl};

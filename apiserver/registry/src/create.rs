@@ -65,6 +65,7 @@ impl Registry {
     /// # Errors
     /// 409 if it exists, 422 with all faults, 403 from admission, 400 where request and object disagree.
     pub async fn create(&self, access: &Access, object: Value, options: &WriteOptions) -> Result<Written, Error> {
+        self.check_growth(access, &object, None)?;
         let mut access = access.clone();
         let mut object = convert::to_storage(&access.kind, object);
         place(&mut access, &mut object)?;

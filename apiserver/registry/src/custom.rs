@@ -158,6 +158,7 @@ impl Registry {
                 user: user.clone(),
                 attributes,
                 kind: kind.clone(),
+                reserved: Arc::default(),
                 _sealed: super::Sealed,
             };
             match self.remove(&access, &DeleteOptions::default(), Cause::Definition).await {

@@ -178,6 +178,7 @@ impl Registry {
             let Some(entry) = current else {
                 return Err(access.not_found());
             };
+            let _memory = self.reserve_for_stored(access, &entry).await?;
             let mut object = kind.stored_value(&*self.present_one(kind, entry.clone()).await?)?;
             check_preconditions(access, options, &object)?;
             if cause == Cause::Eviction {

@@ -57,7 +57,9 @@ impl Registry {
         let mut access = access.clone();
         access.attributes.subresource.clear();
         for _ in 0..ATTEMPTS {
-            let pod = access.kind.stored_value(&*self.get(&access, "").await?)?;
+            let entry = self.get(&access, "").await?;
+            let _memory = self.reserve_for_stored(&access, &entry).await?;
+            let pod = access.kind.stored_value(&entry)?;
             let phase = pod.at("/status/phase").and_then(Value::as_str).unwrap_or("");
             let over = matches!(phase, "Succeeded" | "Failed") || meta::is_deleting(&pod);
             let waits = !over && phase == "Pending";
@@ -96,6 +98,7 @@ impl Registry {
             user: access.user.clone(),
             attributes,
             kind: kind.clone(),
+            reserved: access.reserved.clone(),
             _sealed: super::Sealed,
         };
         let labels = meta::labels(pod);

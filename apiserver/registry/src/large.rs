@@ -12,7 +12,7 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 /// The objects in all lists of an object. With a field in each, no more fit into a custom resource; a container with its defaults takes kilobytes.
 const ITEMS: usize = 200_000;
 /// Deeper than any message that is read.
-const DEEPEST: usize = 256;
+pub(crate) const DEEPEST: usize = 256;
 /// The paths of all values of an object together, bytes: every fault and unknown field is told with its path. The largest definitions have a fiftieth of it.
 const PATHS: usize = 64 << 20;
 /// From this size on, in bytes, work on a body takes long enough for others to wait for it.

@@ -4,6 +4,7 @@
 
 use std::collections::HashMap;
 use std::ops::Deref;
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -36,6 +37,7 @@ mod evict;
 pub mod feed;
 mod glimpse;
 pub mod large;
+pub mod memory;
 mod metrics_v1;
 mod partial;
 pub mod patch;
@@ -65,6 +67,7 @@ pub struct Registry {
     catalog: Arc<Catalog>,
     /// Seconds that an event stays after its last write.
     event_ttl: i64,
+    budget: memory::Budget,
 }
 
 /// Proof that the authorizer allowed one request on one resource, and that there is such a request. Only [`Registry::authorize`] makes it and
@@ -77,6 +80,8 @@ pub struct Access {
     pub attributes: Attributes,
     /// The resource.
     pub kind: Arc<Kind>,
+    /// Bytes of the memory budget that the request holds.
+    reserved: Arc<AtomicUsize>,
     _sealed: Sealed,
 }
 
@@ -148,6 +153,7 @@ impl Registry {
             reviewer,
             catalog,
             event_ttl: 3600,
+            budget: memory::Budget::new(u64::MAX),
         }
     }
 
@@ -203,6 +209,7 @@ impl Registry {
             user,
             attributes,
             kind,
+            reserved: Arc::default(),
             _sealed: Sealed,
         })
     }

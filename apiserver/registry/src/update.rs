@@ -139,6 +139,7 @@ impl Registry {
             let Some(entry) = current else {
                 return Err(access.not_found());
             };
+            let _memory = self.reserve_for_stored(access, &entry).await?;
             let attempt = self.change_once(access, &entry, change, &rules, options, latest);
             match large::all_aside(entry.value.len(), attempt).await? {
                 Step::Done(written) => return self.shown(&access.kind, *written).await,
@@ -192,7 +193,8 @@ impl Registry {
             Ok(new) => new,
             Err(error) => return Ok(Step::Refused(error)),
         };
-        if let Err(error) = check_preconditions(access, &new, &old, rules) {
+        let checked = check_preconditions(access, &new, &old, rules);
+        if let Err(error) = checked.and_then(|()| self.check_growth(access, &new, Some(&old))) {
             return Ok(Step::Refused(error));
         }
         let attempt = Attempt {

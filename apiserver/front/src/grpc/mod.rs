@@ -12,6 +12,7 @@ use http_body_util::BodyExt;
 use proto::cluster::cluster_server::{Cluster, ClusterServer};
 use proto::cluster::*;
 use registry::decode;
+use registry::memory::{Estimate, Reservation};
 use registry::patch::PatchType;
 use registry::pods::Target;
 use registry::{Access, Registry, scale, served};
@@ -22,6 +23,7 @@ use terms::options::{DeleteOptions, FieldValidation, ListOptions, WatchOptions, 
 use tonic::{Code, Request, Response, Status};
 
 pub mod backup;
+pub(crate) mod receive;
 mod services;
 mod watch;
 
@@ -132,12 +134,18 @@ impl ClusterService {
         }
     }
 
+    async fn reserve_for_message(&self, access: &Access, message: &[u8]) -> Result<Option<Reservation>, Error> {
+        let estimate = Estimate::of_message(access.kind.info.message, message);
+        self.registry.reserve_for_body(access, estimate).await
+    }
+
     async fn do_create(&self, user: Arc<UserInfo>, r: CreateRequest) -> Result<ObjectReply, Error> {
         // An object's own name is what it says itself, and nobody is allowed to create by a name that is not the object's.
         let parent = if r.subresource.is_empty() { "" } else { &r.name };
         let asked = attributes("create", r.resource.as_ref(), &r.namespace, parent, &r.subresource)?;
         let access = self.access(user, asked).await?;
         let options = write_options(r.dry_run, r.field_manager);
+        let _memory = self.reserve_for_message(&access, &r.object).await?;
         let outcome = calls::create(&self.registry, &access, Body::Message(&r.object), &options).await?;
         reply(&access, outcome.answer, outcome.warnings)
     }
@@ -146,6 +154,7 @@ impl ClusterService {
         let asked = attributes("update", r.resource.as_ref(), &r.namespace, &r.name, &r.subresource)?;
         let access = self.access(user, asked).await?;
         let options = write_options(r.dry_run, r.field_manager);
+        let _memory = self.reserve_for_message(&access, &r.object).await?;
         let outcome = calls::update(&self.registry, &access, Body::Message(&r.object), &options).await?;
         reply(&access, outcome.answer, outcome.warnings)
     }
@@ -166,6 +175,12 @@ impl ClusterService {
             }
         };
         let options = write_options(r.dry_run, r.field_manager.clone());
+        let estimate = match change {
+            Change::Patch(PatchType::Json, patch) => Estimate::of_json_patch(patch),
+            Change::Patch(_, patch) => Estimate::of_json(patch),
+            Change::Apply { configuration, .. } => Estimate::of_yaml(configuration),
+        };
+        let _memory = self.registry.reserve_for_body(&access, estimate).await?;
         let outcome = calls::patch(&self.registry, &access, change, &options).await?;
         reply(&access, outcome.answer, outcome.warnings)
     }
@@ -329,6 +344,7 @@ impl ClusterService {
             .access(user, attributes("update", Some(&resource), namespace, name, "status")?)
             .await?;
         let api_version = access.kind.api_version();
+        let _memory = self.reserve_for_message(&access, &object).await?;
         let write = async {
             let value = decode::from_message(access.kind.expected(&api_version), &object)?;
             // With a resourceVersion the writer has seen the whole object as it is.

@@ -10,8 +10,9 @@ use api::{Error, schema};
 use bytes::Bytes;
 use futures_util::{Stream, TryStreamExt};
 use http::{HeaderValue, StatusCode, header};
-use http_body_util::{BodyExt, Limited, StreamBody};
+use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Frame, Incoming, SizeHint};
+use registry::memory::Meter;
 use serde_json::Value;
 pub use terms::body::{Body, BodyError, full};
 use terms::text;
@@ -155,15 +156,28 @@ pub fn failure_as(error: &Error, format: Format) -> Response {
 /// Reads a request's body. Text with a byte-order mark, as PowerShell saves it, comes back in UTF-8 without one.
 ///
 /// # Errors
-/// 413 beyond [`LIMIT`], 400 when the client breaks off or what is marked as UTF-16 is none.
-pub async fn read(body: Upload) -> Result<Bytes, Error> {
-    match Limited::new(body, LIMIT).collect().await {
-        Ok(collected) => unmarked(collected.to_bytes()),
-        Err(error) if error.is::<http_body_util::LengthLimitError>() => {
-            Err(Error::too_large(format!("limit is {LIMIT}")))
+/// As [`collect`] with [`LIMIT`]; 400 when what is marked as UTF-16 is none.
+pub async fn read(body: Upload, meter: &mut Meter) -> Result<Bytes, Error> {
+    unmarked(collect(body, LIMIT, meter).await?)
+}
+
+/// Reads a body into memory, which counts against the server's budget as long as `meter` lives.
+///
+/// # Errors
+/// 413 beyond `limit`, 429 when the budget has no room, 400 when the client breaks off.
+pub async fn collect(mut body: Upload, limit: usize, meter: &mut Meter) -> Result<Bytes, Error> {
+    // Copied at once: a tiny frame keeps the connection's whole read buffer alive.
+    let mut received = Vec::new();
+    while let Some(frame) = body.frame().await {
+        let frame = frame.map_err(|error| Error::bad_request(format!("error reading the request body: {error}")))?;
+        let Some(data) = frame.data_ref() else { continue };
+        if received.len() + data.len() > limit {
+            return Err(Error::too_large(format!("limit is {limit}")));
         }
-        Err(error) => Err(Error::bad_request(format!("error reading the request body: {error}"))),
+        meter.add(data.len())?;
+        received.extend_from_slice(data);
     }
+    Ok(received.into())
 }
 
 /// Protobuf and most text have no mark and stay as they are.

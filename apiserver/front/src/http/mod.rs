@@ -17,6 +17,7 @@ pub mod authn;
 pub mod authz;
 pub mod body;
 pub mod errors;
+mod estimate;
 mod flow;
 pub mod guard;
 pub mod layer;

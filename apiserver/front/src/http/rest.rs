@@ -26,7 +26,7 @@ use super::negotiate::{self, APPLY, Format, Offer};
 use super::query::Query;
 use super::request_info::{RequestInfo, named_by_selector};
 use super::router::info;
-use super::{State, list, logs, render, stock, watch};
+use super::{State, estimate, list, logs, render, stock, watch};
 use crate::calls::{self, Answer, Body, Change};
 use crate::proxy::{self, targets};
 use crate::streams;
@@ -91,7 +91,14 @@ pub async fn handle(state: Arc<State>, access: Access, mut request: Request) -> 
     )?;
     let (mut parts, body) = request.into_parts();
     let reads = matches!(access.attributes.verb.as_str(), "get" | "list" | "watch");
-    let body = if reads { Bytes::new() } else { read(body).await? };
+    let mut meter = state.registry.uploads().meter(access.user.clone());
+    let body = if reads {
+        Bytes::new()
+    } else {
+        read(body, &mut meter).await?
+    };
+    let needed = estimate::of_body(&access.kind, &parts.headers, &body);
+    let _memory = state.registry.reserve_for_body(&access, needed).await?;
     if !body.is_empty()
         && audit::level() >= Level::Metadata
         && let Some(object) = super::audit::object(negotiate::media_type(&parts.headers), &body)

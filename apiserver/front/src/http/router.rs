@@ -11,7 +11,7 @@ use terms::access::UserInfo;
 use super::body::{BodyError, Request, Response};
 use super::request_info::RequestInfo;
 use super::{State, paths, rest};
-use crate::{aggregation, usage};
+use crate::{aggregation, grpc, usage};
 
 /// The parsed form of a request.
 pub fn info(request: &Request) -> Arc<RequestInfo> {
@@ -42,7 +42,7 @@ pub fn is_grpc(request: &Request) -> bool {
 /// Hands the request to gRPC, the resource handlers or the path handlers.
 pub async fn route(state: Arc<State>, mut request: Request) -> Result<Response, Error> {
     if is_grpc(&request) {
-        let response = state.grpc.call(request).await;
+        let response = grpc::receive::call(&state, request).await?;
         return Ok(response.map(|body| body.map_err(BodyError::from).boxed_unsync()));
     }
     match request.extensions_mut().remove::<Access>() {

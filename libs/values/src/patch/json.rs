@@ -1,6 +1,6 @@
 //! JSON patch.
 
-use super::{Error, MOST_COPIED, MOST_OPERATIONS};
+use super::{Error, MOST_COPIED, MOST_COPIED_OBJECTS, MOST_OPERATIONS};
 use crate::codec;
 use serde_json::{Map, Value};
 
@@ -15,7 +15,7 @@ pub fn json_patch(document: &Value, patch: &[u8]) -> Result<Value, Error> {
     }
     let operations = operations.iter().map(Operation::read).collect::<Result<Vec<_>, _>>()?;
     let mut result = document.clone();
-    let mut copied = 0;
+    let mut copied = Copied::default();
     for operation in operations {
         let fault = match operation {
             Operation::Test { .. } => Error::TestFailed,
@@ -24,6 +24,40 @@ pub fn json_patch(document: &Value, patch: &[u8]) -> Result<Value, Error> {
         operation.apply(&mut result, &mut copied).map_err(fault)?;
     }
     Ok(result)
+}
+
+/// What the `copy` operations of a patch have added so far.
+#[derive(Default)]
+struct Copied {
+    bytes: usize,
+    objects: usize,
+}
+
+impl Copied {
+    fn add(&mut self, value: &Value) -> Result<(), String> {
+        self.bytes += length(value);
+        self.objects += objects(value);
+        if self.bytes > MOST_COPIED {
+            return Err(format!(
+                "Unable to complete the copy, the accumulated size increase of copy is {}, exceeding the limit {MOST_COPIED}",
+                self.bytes
+            ));
+        }
+        if self.objects > MOST_COPIED_OBJECTS {
+            return Err(format!(
+                "Unable to complete the copy, more than {MOST_COPIED_OBJECTS} objects are copied"
+            ));
+        }
+        Ok(())
+    }
+}
+
+fn objects(value: &Value) -> usize {
+    match value {
+        Value::Array(items) => items.iter().map(objects).sum(),
+        Value::Object(members) => 1 + members.values().map(objects).sum::<usize>(),
+        _ => 0,
+    }
 }
 
 enum Operation<'a> {
@@ -80,7 +114,7 @@ impl<'a> Operation<'a> {
         })
     }
 
-    fn apply(self, document: &mut Value, copied: &mut usize) -> Result<(), String> {
+    fn apply(self, document: &mut Value, copied: &mut Copied) -> Result<(), String> {
         match self {
             Operation::Add { path, value } => add(document, &path, value.clone(), "add"),
             Operation::Remove { path } => remove(document, &path, "remove").map(drop),
@@ -109,13 +143,7 @@ impl<'a> Operation<'a> {
             }
             Operation::Copy { from, path } => {
                 let value = find(document, &from).ok_or_else(|| missing("copy", &from))?;
-                *copied += length(value);
-                if *copied > MOST_COPIED {
-                    return Err(format!(
-                        "Unable to complete the copy, the accumulated size increase of copy is {copied}, exceeding the \
-                         limit {MOST_COPIED}"
-                    ));
-                }
+                copied.add(value)?;
                 let value = value.clone();
                 add(document, &path, value, "copy")
             }

@@ -12,6 +12,8 @@ use serde_json::Value;
 pub const MOST_OPERATIONS: usize = 10_000;
 /// `copy` operations may add so many bytes of JSON text in all.
 pub const MOST_COPIED: usize = 3 << 20;
+/// And so many objects: five bytes of text are an object that takes 640 bytes of memory.
+pub const MOST_COPIED_OBJECTS: usize = 100_000;
 
 /// Why a patch cannot be applied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -1,0 +1,65 @@
+//! Reads a call of the `Cluster` service within the server's memory budget. tonic decodes a request before its handler can authorize it.
+
+use api::Error;
+use api::codec::wire::Reader;
+use http_body_util::Full;
+use proto::cluster::cluster_server::SERVICE_NAME;
+
+use super::REQUEST_LIMIT;
+use crate::http::State;
+use crate::http::body::{Request, collect};
+use crate::http::router::user;
+
+/// The flag and the length before each message, bytes.
+const PREFIX: usize = 5;
+/// The most bindings or statuses in one call. An empty one takes two bytes on the wire, and several hundred with its outcome.
+const ITEMS: usize = 16_384;
+
+/// Passes a call on to its service.
+///
+/// # Errors
+/// As [`collect`], and 413 for a batch with too many items.
+pub async fn call(state: &State, request: Request) -> Result<http::Response<tonic::body::Body>, Error> {
+    // The other services stream, and are for API servers and backups, which must not be turned away.
+    if request.uri().path().split('/').nth(1) != Some(SERVICE_NAME) {
+        return Ok(state.grpc.call(request).await);
+    }
+    let mut meter = state.registry.uploads().meter(user(&request));
+    let (parts, body) = request.into_parts();
+    let body = collect(body, PREFIX + REQUEST_LIMIT, &mut meter).await?;
+    check(&body)?;
+    Ok(state.grpc.call(http::Request::from_parts(parts, Full::new(body))).await)
+}
+
+/// What is malformed in other ways is tonic's to reject.
+fn check(body: &[u8]) -> Result<(), Error> {
+    let Some(([_, length @ ..], message)) = body.split_first_chunk::<PREFIX>() else {
+        return Ok(());
+    };
+    if message.len() > u32::from_be_bytes(*length) as usize {
+        return Err(Error::bad_request("a call has one request message"));
+    }
+    let mut reader = Reader::new(message);
+    match std::iter::from_fn(|| reader.field().ok()?).nth(ITEMS) {
+        Some(_) => Err(Error::too_large(format!("a call has at most {ITEMS} items"))),
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_call_has_one_message_with_a_limited_batch() {
+        let batch = |items: usize| [&[0], &(2 * items as u32).to_be_bytes()[..], &[0x0a, 0].repeat(items)].concat();
+        for (body, expected) in [
+            (Vec::new(), Ok(())),
+            (batch(ITEMS), Ok(())),
+            (batch(ITEMS + 1), Err(413)),
+            ([batch(0), batch(1)].concat(), Err(400)),
+        ] {
+            assert_eq!(check(&body).map_err(|error| error.code), expected);
+        }
+    }
+}

@@ -1,0 +1,26 @@
+//! What a REST request needs of the [memory budget](registry::memory).
+
+use api::codec::{self, Encoding};
+use api::schema;
+use http::HeaderMap;
+use registry::Kind;
+use registry::memory::Estimate;
+
+use super::negotiate;
+
+/// What a REST request's body takes once it is decoded, by the handler or for the audit log.
+pub fn of_body(kind: &Kind, headers: &HeaderMap, body: &[u8]) -> Estimate {
+    match (negotiate::media_type(headers), negotiate::body_encoding(headers)) {
+        ("application/json-patch+json", _) => Estimate::of_json_patch(body),
+        (negotiate::APPLY, _) | (_, Ok(Encoding::Yaml)) => Estimate::of_yaml(body),
+        (_, Ok(Encoding::Protobuf)) => match codec::unwrap(body) {
+            Ok((api_version, name, message)) => {
+                let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
+                let named = schema::for_kind(group, version, name);
+                Estimate::of_message(named.unwrap_or(kind.info.message), message)
+            }
+            Err(_) => Estimate::of_json(body),
+        },
+        _ => Estimate::of_json(body),
+    }
+}

@@ -1,0 +1,295 @@
+//! An upper estimate of the memory that a write takes, from a scan of the encoded object that allocates nothing.
+//!
+//! The size of the text says little: `{},` is three bytes, and as a container with its defaults nearly two thousand. The weights cover all copies that a
+//! write makes: the old and the new object, defaults, managed fields and what admission is shown.
+
+use api::codec::wire::{Payload, Reader};
+use api::schema::{FieldType, Message};
+use serde::de::IgnoredAny;
+use serde_json::Value;
+
+use crate::large::DEEPEST;
+
+/// An object that has members, or may get defaults as an item of a list.
+const OBJECT: usize = 3 << 10;
+/// Any value.
+const VALUE: usize = 512;
+/// A byte of text.
+const BYTE: usize = 8;
+
+/// Bytes of memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Estimate {
+    /// For the values that were counted.
+    pub counted: usize,
+    /// For what they can expand to. It may be far too high, so it is no reason to reject a request.
+    pub at_most: usize,
+}
+
+impl Estimate {
+    fn exact(bytes: usize) -> Self {
+        Self {
+            counted: bytes,
+            at_most: bytes,
+        }
+    }
+
+    /// Of a JSON object or merge patch.
+    pub fn of_json(text: &[u8]) -> Self {
+        Self::exact(text.len() * BYTE + json(text))
+    }
+
+    /// Of a JSON patch, whose `copy` operations can double the object each.
+    pub fn of_json_patch(text: &[u8]) -> Self {
+        // The second and third spell a letter of the word as an escape.
+        let is_copy = |part: &[u8]| matches!(part, b"\"copy" | b"\\u006" | b"\\u007");
+        let mut estimate = Self::of_json(text);
+        if text.windows(5).any(is_copy) {
+            estimate.at_most = usize::MAX;
+        }
+        estimate
+    }
+
+    /// Of YAML, which is not counted before it is parsed; its parser limits the number of nodes.
+    pub fn of_yaml(text: &[u8]) -> Self {
+        let mut estimate = Self::exact(text.len() * BYTE);
+        // Such a text is tried with the JSON parser first.
+        if text.starts_with(b"{") {
+            estimate = Self::of_json(text);
+            if serde_json::from_slice::<IgnoredAny>(text).is_ok() {
+                return estimate;
+            }
+        }
+        // No node begins without one of these.
+        let indicators = text.iter().filter(|byte| b"{[:?,-".contains(byte)).count();
+        estimate.at_most += indicators * (OBJECT + VALUE);
+        if text.contains(&b'&') && text.contains(&b'*') {
+            // Aliases may repeat ten parser events for each byte, and each event may be a long scalar.
+            let repeated = text.len().saturating_mul(4 * OBJECT + 10 * text.len());
+            estimate.at_most = estimate.at_most.saturating_add(repeated);
+        }
+        estimate
+    }
+
+    /// Of a protobuf message without its envelope, as gRPC carries it and the store keeps it.
+    pub fn of_message(schema: &'static Message, bytes: &[u8]) -> Self {
+        Self::exact(bytes.len() * BYTE + payload(FieldType::Message(schema), bytes, 0))
+    }
+}
+
+/// The same for a parsed object.
+pub(super) fn of_value(value: &Value) -> usize {
+    let item = |item: &Value| match item {
+        Value::Object(members) if members.is_empty() => OBJECT + VALUE,
+        item => of_value(item),
+    };
+    VALUE
+        + match value {
+            Value::String(text) => text.len() * BYTE,
+            Value::Array(items) => items.iter().map(item).sum(),
+            Value::Object(members) if !members.is_empty() => {
+                let members = members.iter().map(|(key, value)| key.len() * BYTE + of_value(value));
+                OBJECT + members.sum::<usize>()
+            }
+            _ => 0,
+        }
+}
+
+/// The values of JSON text. Malformed text is the parser's to reject, and is counted at least as far as the parser gets.
+fn json(text: &[u8]) -> usize {
+    let (mut total, mut previous, mut bytes) = (VALUE, b' ', text.iter());
+    // Whether the object that was opened last has its weight already.
+    let mut is_weighed = false;
+    while let Some(&byte) = bytes.next() {
+        let is_item = matches!(previous, b'[' | b',');
+        if previous == b'[' && byte != b']' && !byte.is_ascii_whitespace() {
+            total += VALUE;
+        }
+        match byte {
+            b' ' | b'\t' | b'\n' | b'\r' => continue,
+            b',' => total += VALUE,
+            b'{' => {
+                is_weighed = is_item;
+                total += if is_item { OBJECT } else { 0 };
+            }
+            // `null` in a list of objects becomes an empty object.
+            b'n' if is_item => total += OBJECT,
+            b'"' => {
+                if previous == b'{' {
+                    total += if is_weighed { VALUE } else { VALUE + OBJECT };
+                }
+                while let Some(&inner) = bytes.next().filter(|inner| **inner != b'"') {
+                    if inner == b'\\' {
+                        bytes.next();
+                    }
+                }
+            }
+            _ => {}
+        }
+        previous = byte;
+    }
+    total
+}
+
+/// The values of a length-delimited protobuf field.
+fn payload(ty: FieldType, bytes: &[u8], depth: usize) -> usize {
+    // A schema stands in one of the first two fields of its wrapper, a map's value in the second field of its entry.
+    let type_of = |tag: u32| match ty {
+        FieldType::Message(schema) => schema.field_by_tag(tag).map(|(_, field)| field.ty),
+        FieldType::SchemaOrBool(schema) | FieldType::SchemaOrArray(schema) => Some(FieldType::Message(schema)),
+        FieldType::SchemaOrStrings(schema) if tag == 1 => Some(FieldType::Message(schema)),
+        FieldType::Map(value) if tag == 2 => Some(*value),
+        FieldType::RawJson => None,
+        _ => Some(FieldType::String),
+    };
+    let own = match ty {
+        FieldType::Message(_) => OBJECT + VALUE,
+        FieldType::SchemaOrBool(_) | FieldType::SchemaOrArray(_) | FieldType::SchemaOrStrings(_) => 0,
+        FieldType::StringList | FieldType::Map(_) | FieldType::RawJson => 0,
+        // Packed numbers take a byte each.
+        FieldType::Bool | FieldType::Int32 | FieldType::Int64 | FieldType::Double => return bytes.len() * VALUE,
+        _ => return VALUE,
+    };
+    let (mut reader, mut total) = (Reader::new(bytes), own);
+    while depth < DEEPEST
+        && let Ok(Some((tag, field))) = reader.field()
+    {
+        total += match field {
+            // A map's key is part of its value's weight.
+            Payload::Bytes(_) if tag == 1 && matches!(ty, FieldType::Map(_)) => 0,
+            // A field without a type holds JSON: that of a `RawExtension`, or the body of a custom object.
+            Payload::Bytes(inner) => type_of(tag).map_or_else(|| json(inner), |ty| payload(ty, inner, depth + 1)),
+            _ => VALUE,
+        };
+    }
+    total.max(VALUE)
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::rngs::StdRng;
+    use rand::{Rng, SeedableRng};
+    use serde_json::json;
+
+    use super::*;
+
+    fn random(rng: &mut StdRng, depth: usize) -> Value {
+        let text = |rng: &mut StdRng| -> String {
+            (0..rng.random_range(0..5))
+                .map(|_| ['{', '"', '\\', ',', '[', 'n', 'ü'][rng.random_range(0..7)])
+                .collect()
+        };
+        match rng.random_range(0..if depth == 0 { 3 } else { 6 }) {
+            0 => json!(1),
+            1 => json!(true),
+            2 => json!(text(rng)),
+            3 => (0..rng.random_range(0..4)).map(|_| random(rng, depth - 1)).collect(),
+            _ => (0..rng.random_range(0..4))
+                .map(|_| (text(rng), random(rng, depth - 1)))
+                .collect(),
+        }
+    }
+
+    fn text_bytes(value: &Value) -> usize {
+        match value {
+            Value::String(text) => text.len(),
+            Value::Array(items) => items.iter().map(text_bytes).sum(),
+            Value::Object(members) => members.iter().map(|(key, value)| key.len() + text_bytes(value)).sum(),
+            _ => 0,
+        }
+    }
+
+    #[test]
+    fn the_scan_of_json_counts_what_the_parser_builds() {
+        let mut rng = StdRng::seed_from_u64(1);
+        for _ in 0..2_000 {
+            let value = random(&mut rng, 4);
+            for text in [value.to_string(), format!("{value:#}")] {
+                assert_eq!(
+                    json(text.as_bytes()) + text_bytes(&value) * BYTE,
+                    of_value(&value),
+                    "{text}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn random_bytes_are_scanned_without_a_panic() {
+        let mut rng = StdRng::seed_from_u64(2);
+        let pod = api::schema::for_kind("", "v1", "Pod").unwrap();
+        for _ in 0..5_000 {
+            let bytes: Vec<u8> = (0..rng.random_range(0..40))
+                .map(|_| b"\x0a\x12\x01\x02\x00{\"\\[,n"[rng.random_range(0..11)])
+                .collect();
+            for estimate in [
+                Estimate::of_message(pod, &bytes),
+                Estimate::of_yaml(&bytes),
+                Estimate::of_json_patch(&bytes),
+            ] {
+                assert!(estimate.at_most >= estimate.counted && estimate.counted >= bytes.len());
+            }
+        }
+    }
+
+    #[test]
+    fn every_encoding_shows_the_objects_in_it() {
+        const MANY: usize = 1_000;
+        let many = |item: Value| Value::from(vec![item; MANY]);
+        let message = |group: &str, kind: &str, object: Value| {
+            let schema = api::schema::for_kind(group, "v1", kind).unwrap();
+            Estimate::of_message(schema, &api::codec::value_to_proto(schema, &object).unwrap())
+        };
+        let properties: Value = (0..MANY).map(|n| (n.to_string(), json!({"type": "string"}))).collect();
+        let schema = json!({"openAPIV3Schema": {"items": {"additionalProperties": {"properties": properties}}}});
+        for (name, estimate) in [
+            (
+                "null items",
+                Estimate::of_json(many(Value::Null).to_string().as_bytes()),
+            ),
+            (
+                "JSON as YAML",
+                Estimate::of_yaml(json!({"a": many(json!({}))}).to_string().as_bytes()),
+            ),
+            (
+                "containers",
+                message("", "Pod", json!({"spec": {"containers": many(json!({}))}})),
+            ),
+            (
+                "raw JSON",
+                message(
+                    "apps",
+                    "ControllerRevision",
+                    json!({"data": {"a": many(json!({"b": 1}))}}),
+                ),
+            ),
+            (
+                "schemas",
+                message(
+                    "apiextensions.k8s.io",
+                    "CustomResourceDefinition",
+                    json!({"spec": {"versions": [{"schema": schema}]}}),
+                ),
+            ),
+        ] {
+            assert!(
+                (MANY * OBJECT..4 * MANY * OBJECT).contains(&estimate.counted),
+                "{name}: {estimate:?}"
+            );
+        }
+        assert!(Estimate::of_yaml("- a:\n".repeat(MANY).as_bytes()).at_most > MANY * OBJECT);
+        for (operation, expands) in [
+            ("add", false),
+            ("copy", true),
+            ("\\u0063opy", true),
+            ("cop\\u0079", true),
+        ] {
+            let patch = format!(r#"[{{"op": "{operation}"}}]"#);
+            assert_eq!(
+                Estimate::of_json_patch(patch.as_bytes()).at_most == usize::MAX,
+                expands,
+                "{operation}"
+            );
+        }
+    }
+}

@@ -1,0 +1,177 @@
+//! The memory budget that large writes share. Priority and fairness counts requests; this counts bytes.
+//!
+//! A write reserves its [`Estimate`] before its body or the stored object is decoded. It waits only while it holds nothing, so writes cannot deadlock.
+
+mod estimate;
+mod pool;
+mod uploads;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use api::Error;
+use serde_json::Value;
+use store::{Entry, ReadAt};
+use terms::access::UserInfo;
+use terms::errors::store_error;
+use tokio::sync::OwnedSemaphorePermit;
+
+use crate::{Access, Registry};
+pub use estimate::Estimate;
+use pool::Pool;
+pub use uploads::{Meter, Uploads};
+
+/// Writes up to this estimate reserve nothing: Leases, Events and ordinary pods.
+const FREE: usize = 1 << 20;
+/// Writes up to this estimate have a pool of their own, so that a Node's status does not wait for a tenant's largest objects.
+const MEDIUM: usize = 8 << 20;
+
+/// What one write may add to an object that is over the limit already: a label or a condition.
+const SLACK: usize = 16 << 10;
+
+/// The pools of one server.
+pub struct Budget {
+    medium: Pool,
+    large: Pool,
+    uploads: Uploads,
+    /// For one object. Half of the large pool, because managed fields double an object once it is stored.
+    object_limit: usize,
+}
+
+impl Budget {
+    /// For a server that may use so many bytes. The minimums let the smallest server take the largest real objects and gRPC messages.
+    pub fn new(memory: u64) -> Self {
+        let memory = usize::try_from(memory).unwrap_or(usize::MAX);
+        Self {
+            medium: Pool::new((memory / 16).max(4 * MEDIUM)),
+            large: Pool::new((memory / 4).max(128 << 20)),
+            uploads: Uploads::new((memory / 16).max(40 << 20)),
+            object_limit: (memory / 8).max(64 << 20),
+        }
+    }
+
+    async fn reserve(&self, access: &Access, bytes: usize) -> Result<Option<Reservation>, Error> {
+        let (bytes, held) = (
+            bytes.min(self.large.capacity()),
+            access.reserved.load(Ordering::Relaxed),
+        );
+        if bytes <= held.max(FREE) {
+            return Ok(None);
+        }
+        let pool = if bytes <= MEDIUM { &self.medium } else { &self.large };
+        let permit = match held {
+            0 => pool.take(tenant(&access.user), bytes).await,
+            _ => pool.try_take(bytes - held),
+        };
+        let permit = permit.ok_or_else(busy)?;
+        access.reserved.fetch_add(bytes - held, Ordering::Relaxed);
+        Ok(Some(Reservation {
+            _permit: permit,
+            bytes: bytes - held,
+            total: access.reserved.clone(),
+        }))
+    }
+
+    fn check(&self, bytes: usize) -> Result<(), Error> {
+        let limit = self.object_limit;
+        if bytes <= limit {
+            return Ok(());
+        }
+        Err(Error::too_large(format!(
+            "the object has so many fields and list items that it would take about {} MiB of memory, and this server allows {} MiB; split it up, or give \
+             kube-apiserver more memory",
+            bytes.div_ceil(1 << 20),
+            limit >> 20
+        )))
+    }
+}
+
+/// Memory that is reserved until this is dropped.
+pub struct Reservation {
+    _permit: OwnedSemaphorePermit,
+    bytes: usize,
+    total: Arc<AtomicUsize>,
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+impl Registry {
+    /// Sizes the budget for a server that may use so many bytes.
+    pub fn with_memory(mut self, memory: u64) -> Self {
+        self.budget = Budget::new(memory);
+        self
+    }
+
+    /// Counts request bodies.
+    pub fn uploads(&self) -> &Uploads {
+        &self.budget.uploads
+    }
+
+    /// Waits for the memory to handle a request's body. The caller keeps the result until the response is encoded.
+    ///
+    /// # Errors
+    /// 413 for more than one object may take.
+    pub async fn reserve_for_body(&self, access: &Access, body: Estimate) -> Result<Option<Reservation>, Error> {
+        if body.at_most <= FREE {
+            return Ok(None);
+        }
+        // The stored object is included now, because a request that holds memory cannot wait for more.
+        let stored = match access.attributes.name.as_str() {
+            "" => None,
+            _ => self.store.get(&access.key(), ReadAt::Any).await.map_err(store_error)?,
+        };
+        let stored = stored.map_or(0, |entry| of_entry(access, &entry));
+        // What is stored can be written back; estimates of two encodings differ a little.
+        if body.counted > stored + stored / 4 {
+            self.budget.check(body.counted)?;
+        }
+        self.budget.reserve(access, body.at_most.saturating_add(stored)).await
+    }
+
+    /// Waits for the memory to decode and change a stored object, however large: it must remain possible to shrink or delete it.
+    ///
+    /// # Errors
+    /// 429 if the request holds too little and cannot get more at once.
+    pub(crate) async fn reserve_for_stored(
+        &self,
+        access: &Access,
+        entry: &Entry,
+    ) -> Result<Option<Reservation>, Error> {
+        self.budget.reserve(access, of_entry(access, entry)).await
+    }
+
+    /// Rejects an object that YAML or a series of patches has made too large for the budget, before it gets its defaults.
+    ///
+    /// # Errors
+    /// 413, unless it is hardly larger than it was.
+    pub(crate) fn check_growth(&self, access: &Access, new: &Value, old: Option<&Value>) -> Result<(), Error> {
+        if access.reserved.load(Ordering::Relaxed) <= MEDIUM {
+            return Ok(());
+        }
+        let bytes = estimate::of_value(new);
+        let has_grown = || old.is_none_or(|old| bytes > estimate::of_value(old) + SLACK);
+        self.budget
+            .check(bytes)
+            .or_else(|error| if has_grown() { Err(error) } else { Ok(()) })
+    }
+}
+
+fn of_entry(access: &Access, entry: &Entry) -> usize {
+    Estimate::of_message(access.kind.message(), &entry.value).counted
+}
+
+/// Whose share a request counts against. The service accounts of a namespace share one, since a tenant can create any number of them.
+fn tenant(user: &UserInfo) -> &str {
+    match user.name.rsplit_once(':') {
+        Some((namespace, _)) if namespace.starts_with("system:serviceaccount:") => namespace,
+        _ => &user.name,
+    }
+}
+
+fn busy() -> Error {
+    Error::too_many_requests("the server's memory for large requests is in use; try again later", 1)
+}

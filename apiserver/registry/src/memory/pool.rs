@@ -1,0 +1,90 @@
+//! Bytes that requests wait for, tenant by tenant.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// Bytes of one permit.
+const UNIT: usize = 4 << 10;
+
+/// A pool of bytes. Each tenant has one request at a time in its queue, so that a tenant with many delays the others by one.
+pub(super) struct Pool {
+    capacity: usize,
+    free: Arc<Semaphore>,
+    turns: Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>,
+}
+
+impl Pool {
+    pub(super) fn new(capacity: usize) -> Self {
+        Self {
+            capacity,
+            free: Arc::new(Semaphore::new(permits(capacity) as usize)),
+            turns: Mutex::default(),
+        }
+    }
+
+    pub(super) fn capacity(&self) -> usize {
+        self.capacity
+    }
+
+    /// The bytes, if they are free and no request waits.
+    pub(super) fn try_take(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        let wanted = permits(bytes.min(self.capacity));
+        self.free.clone().try_acquire_many_owned(wanted).ok()
+    }
+
+    /// Waits for the bytes, or for the whole pool if they are more.
+    pub(super) async fn take(&self, tenant: &str, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        if let Some(taken) = self.try_take(bytes) {
+            return Some(taken);
+        }
+        let turn = self.turn(tenant);
+        let _first = turn.lock().await;
+        let wanted = permits(bytes.min(self.capacity));
+        self.free.clone().acquire_many_owned(wanted).await.ok()
+    }
+
+    fn turn(&self, tenant: &str) -> Arc<tokio::sync::Mutex<()>> {
+        let mut turns = self.turns.lock();
+        turns.retain(|_, turn| turn.strong_count() > 0);
+        turns.get(tenant).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let turn = Arc::default();
+            turns.insert(tenant.to_owned(), Arc::downgrade(&turn));
+            turn
+        })
+    }
+}
+
+fn permits(bytes: usize) -> u32 {
+    u32::try_from(bytes.div_ceil(UNIT)).unwrap_or(u32::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn tenants_take_turns() {
+        let pool = Arc::new(Pool::new(UNIT));
+        let held = pool.try_take(usize::MAX);
+        let order = Arc::new(Mutex::new(Vec::new()));
+        let mut requests = Vec::new();
+        for tenant in ["busy", "busy", "busy", "other"] {
+            let (pool, order) = (pool.clone(), order.clone());
+            requests.push(tokio::spawn(async move {
+                let _taken = pool.take(tenant, UNIT).await.unwrap();
+                order.lock().push(tenant);
+                tokio::task::yield_now().await;
+            }));
+            tokio::task::yield_now().await;
+        }
+        assert!(order.lock().is_empty());
+        drop(held);
+        for request in requests {
+            request.await.unwrap();
+        }
+        assert_eq!(*order.lock(), ["busy", "other", "busy", "busy"]);
+    }
+}

@@ -1,0 +1,113 @@
+//! The memory that request bodies take as they arrive and wait.
+//!
+//! An upload that finds no room is rejected, not paused: unread data would use up the flow-control window that it shares with the other streams of its
+//! HTTP/2 connection, including those that hold the room.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use api::Error;
+use parking_lot::Mutex;
+use terms::access::UserInfo;
+
+use super::{busy, tenant};
+
+/// This much of each body is not counted, so small requests are never rejected.
+const FREE: usize = 64 << 10;
+
+/// The bodies of all requests.
+pub struct Uploads(Arc<Mutex<Usage>>);
+
+struct Usage {
+    free: usize,
+    by_tenant: HashMap<String, usize>,
+}
+
+impl Uploads {
+    pub(super) fn new(capacity: usize) -> Self {
+        Self(Arc::new(Mutex::new(Usage {
+            free: capacity,
+            by_tenant: HashMap::new(),
+        })))
+    }
+
+    /// Starts to count one body.
+    pub fn meter(&self, user: Arc<UserInfo>) -> Meter {
+        Meter {
+            usage: self.0.clone(),
+            user,
+            counted: 0,
+            received: 0,
+        }
+    }
+}
+
+/// One body, counted until this is dropped.
+pub struct Meter {
+    usage: Arc<Mutex<Usage>>,
+    user: Arc<UserInfo>,
+    received: usize,
+    counted: usize,
+}
+
+impl Meter {
+    /// Counts more of the body. A tenant may hold as much as it leaves free, so that several together still leave room for another.
+    ///
+    /// # Errors
+    /// 429 when there is no room.
+    pub fn add(&mut self, bytes: usize) -> Result<(), Error> {
+        self.received += bytes;
+        let more = self.received.saturating_sub(FREE + self.counted);
+        if more == 0 {
+            return Ok(());
+        }
+        let (mut usage, tenant) = (self.usage.lock(), tenant(&self.user));
+        let held = usage.by_tenant.get(tenant).copied().unwrap_or(0) + more;
+        usage.free = usage
+            .free
+            .checked_sub(more)
+            .filter(|left| held <= *left)
+            .ok_or_else(busy)?;
+        usage.by_tenant.insert(tenant.to_owned(), held);
+        self.counted += more;
+        Ok(())
+    }
+}
+
+impl Drop for Meter {
+    fn drop(&mut self) {
+        if self.counted == 0 {
+            return;
+        }
+        let (mut usage, tenant) = (self.usage.lock(), tenant(&self.user));
+        usage.free += self.counted;
+        match usage.by_tenant.get_mut(tenant) {
+            Some(held) if *held > self.counted => *held -= self.counted,
+            _ => drop(usage.by_tenant.remove(tenant)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_tenant_leaves_room_for_others() {
+        let uploads = Uploads::new(8 << 20);
+        let upload = |name: &str, bytes: usize| {
+            let mut meter = uploads.meter(Arc::new(UserInfo {
+                name: name.into(),
+                ..UserInfo::default()
+            }));
+            meter.add(FREE + bytes).map(|()| meter).map_err(|error| error.code)
+        };
+        let first = upload("system:serviceaccount:shop:a", 4 << 20).unwrap();
+        assert_eq!(upload("system:serviceaccount:shop:b", 1).err(), Some(429));
+        assert!(upload("system:serviceaccount:shop:b", 0).is_ok());
+        assert!(upload("system:serviceaccount:blog:a", 2 << 20).is_ok());
+        drop(first);
+        let usage = uploads.0.lock();
+        assert_eq!((usage.free, usage.by_tenant.len()), (8 << 20, 0));
+    }
+}
