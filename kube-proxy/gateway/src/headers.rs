@@ -43,6 +43,22 @@ pub fn is_crooked(path: &str) -> bool {
     })
 }
 
+/// Joins the `Cookie` fields of a request into one.
+///
+/// Browsers send one field per cookie over HTTP/2 and HTTP/3, and HTTP/1.1 servers expect a single line (RFC 9113 8.2.3).
+pub fn join_cookies(headers: &mut HeaderMap) {
+    let fields = headers.get_all(header::COOKIE);
+    if fields.iter().nth(1).is_none() {
+        return;
+    }
+    let cookies = fields.iter().map(HeaderValue::as_bytes);
+    let cookies: Vec<&[u8]> = cookies.filter(|cookie| !cookie.is_empty()).collect();
+    if let Ok(mut joined) = HeaderValue::from_bytes(&cookies.join(&b"; "[..])) {
+        joined.set_sensitive(fields.iter().any(HeaderValue::is_sensitive));
+        headers.insert(header::COOKIE, joined);
+    }
+}
+
 /// Whether a request is a gRPC call.
 pub fn is_grpc(headers: &HeaderMap) -> bool {
     let kind = headers.get(header::CONTENT_TYPE);
@@ -179,6 +195,20 @@ mod tests {
             ("/", &[], None),
         ] {
             assert_eq!(host(uri, pairs).as_deref(), expected, "{uri} {pairs:?}");
+        }
+    }
+
+    #[test]
+    fn cookie_fields_are_joined() {
+        for (fields, expected) in [
+            (&[][..], &[][..]),
+            (&["a=1; b=2"], &["a=1; b=2"]),
+            (&["a=1", "b=2,3", "", "c=4"], &["a=1; b=2,3; c=4"]),
+        ] {
+            let mut all = headers(&fields.iter().map(|field| ("cookie", *field)).collect::<Vec<_>>());
+            join_cookies(&mut all);
+            let joined: Vec<_> = all.get_all("cookie").iter().collect();
+            assert_eq!(joined, expected);
         }
     }
 

@@ -130,8 +130,10 @@ impl Proxy {
     }
 
     /// Answers a request.
-    pub async fn answer(&self, request: Request<Arriving>, visit: &Visit) -> Answer {
+    pub async fn answer(&self, mut request: Request<Arriving>, visit: &Visit) -> Answer {
         let begun = Instant::now();
+        // First of all, so that header matches, `auth-url`, mirrors and the backend see the same value.
+        headers::join_cookies(request.headers_mut());
         let plan = self.plan.load_full();
         let mut known = Known::default();
         let is_grpc = headers::is_grpc(request.headers());
