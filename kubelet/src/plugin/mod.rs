@@ -1,6 +1,8 @@
 //! gRPC over sockets of this node: those of storage drivers and device plugins, and the kubelet's own for them. Their few messages are written by hand, and
 //! one call is there for all of them.
 
+mod authority;
+
 use http::uri::PathAndQuery;
 use http::{Request as HttpRequest, Response};
 use hyper::body::Incoming;
@@ -101,8 +103,16 @@ where
             let answer = answer(request);
             async { Ok::<_, Infallible>(answer.await) }
         });
-        let connection = Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(stream), service);
-        daemon::spawn(async move { stop.run_until_cancelled(connection).await });
+        let (reader, writer) = stream.into_split();
+        let stream = TokioIo::new(tokio::io::join(authority::rewritten(reader), writer));
+        let connection = Builder::new(TokioExecutor::new())
+            .max_frame_size(authority::MAX_FRAME)
+            .serve_connection(stream, service);
+        daemon::spawn(async move {
+            if let Some(Err(error)) = stop.run_until_cancelled(connection).await {
+                tracing::debug!(?error, "a connection to a Unix socket of the kubelet failed");
+            }
+        });
     }
     Ok(())
 }
