@@ -4,6 +4,7 @@ use crate::answers::Answers;
 use crate::cluster::{Cluster, ClusterError, EventKind};
 use crate::references::References;
 use crate::remembered::Remembered;
+use crate::volumes::creation;
 use api::authentication::v1::TokenRequest;
 use api::core::v1::{ConfigMap, Node, PersistentVolume, PersistentVolumeClaim, Pod, Secret, Service, ServiceAccount};
 use api::meta::{ObjectMeta, Quantity};
@@ -130,14 +131,7 @@ async fn found<K: Object>(client: &Client, name: &str) -> Result<Option<K>, Clus
 }
 
 fn told(error: &client::Error) -> ClusterError {
-    let text = error.to_string();
-    if error.is_not_found() {
-        ClusterError::NotFound(text)
-    } else if error.is_conflict() {
-        ClusterError::Conflict(text)
-    } else {
-        ClusterError::Failed(text)
-    }
+    error.into()
 }
 
 #[async_trait]
@@ -312,23 +306,52 @@ impl Cluster for ApiCluster {
         written.map(drop).map_err(|error| told(&error))
     }
 
+    async fn record_volume_created(&self, claim: &PersistentVolumeClaim) -> Result<(), ClusterError> {
+        let condition = serde_json::json!({
+            "type": creation::CONDITION,
+            "status": "True",
+            "reason": "Created",
+            "message": format!("The volume was created on node {}.", self.node().name()),
+            "lastTransitionTime": format!("{:.0}", jiff::Timestamp::now()),
+        });
+        let patch = serde_json::json!({"metadata": {"uid": claim.uid()}, "status": {"conditions": [condition]}});
+        let (claims, patch) = (self.client.api::<PersistentVolumeClaim>(), Patch::Strategic(patch));
+        let patched = claims.patch(claim.namespace(), claim.name(), "status", &patch).await;
+        patched.map(drop).map_err(|error| told(&error))
+    }
+
+    async fn current_pod(&self, pod: &Pod) -> Result<Pod, ClusterError> {
+        let api = self.client.api::<Pod>();
+        let found = match api.get(pod.namespace(), pod.name()).await {
+            // A node may not get a pod that is gone, but it may list its own.
+            Err(error) if error.is_forbidden() => {
+                let own = format!("spec.nodeName={},metadata.name={}", self.node().name(), pod.name());
+                let listed = api.list(&ListParams::namespace(pod.namespace()).fields(&own)).await;
+                listed.map(|list| list.items.into_iter().next())
+            }
+            found => found.map(Some),
+        };
+        let found = found
+            .map_err(|error| told(&error))?
+            .filter(|found| found.uid() == pod.uid());
+        found.ok_or_else(|| ClusterError::NotFound(format!("pod {} is gone", pod.key())))
+    }
+
     async fn update_statuses(&self, pods: Vec<Pod>) -> Vec<Result<(), ClusterError>> {
         let count = pods.len();
-        let pods: Vec<Pod> = pods
-            .into_iter()
-            .map(|mut pod| {
-                // Our view may be older than the object: the uid is the precondition that matters.
-                pod.metadata.resource_version = None;
-                pod.metadata.managed_fields = None;
-                pod
-            })
-            .collect();
         match self.client.api::<Pod>().update_statuses(&pods).await {
             Ok(answers) => answers
                 .into_iter()
                 .map(|answer| answer.map_err(|error| told(&error.into())))
                 .collect(),
             Err(error) => (0..count).map(|_| Err(told(&error))).collect(),
+        }
+    }
+
+    async fn create_pod(&self, pod: &Pod) -> Result<Option<Pod>, ClusterError> {
+        match self.client.api::<Pod>().create(pod).await {
+            Err(error) if error.is_already_exists() => Ok(None),
+            created => created.map(Some).map_err(|error| told(&error)),
         }
     }
 

@@ -1,9 +1,12 @@
 //! The pods that the API server has for this node: followed from when the node is known there. While it is silent those go on that were here before.
 
+use crate::cluster::Cluster;
 use crate::gc::Collector;
 use crate::manifests::mirrors::Mirrors;
+use crate::metrics::Metrics;
 use crate::pods::Pods;
 use crate::pods::source::{from_api, is_mirror};
+use crate::pods::statuses::StatusWriter;
 use crate::remembered::Remembered;
 use crate::volumes::{Volumes, folders};
 use api::Object as _;
@@ -31,6 +34,12 @@ pub struct ApiPods {
     pub node: String,
     /// Shows static pods in the API.
     pub mirrors: Arc<Mirrors>,
+    /// Writes the statuses of pods.
+    pub statuses: Arc<StatusWriter>,
+    /// Takes events.
+    pub cluster: Arc<dyn Cluster>,
+    /// The kubelet's metrics.
+    pub metrics: Arc<Metrics>,
     /// Knows which of the node's volumes are in use.
     pub volumes: Arc<Volumes>,
     /// Clears away, once all pods are known.
@@ -75,7 +84,7 @@ impl ApiPods {
         }
         self.remembered.keep::<Pod>(|key| cache.get(key).is_some());
         tokio::join!(
-            self.mirrors.run(self.client, self.known, stop.clone()),
+            self.mirrors.run(self.cluster.as_ref(), &self.metrics, stop.clone()),
             self.collector.run(stop)
         );
     }
@@ -83,8 +92,9 @@ impl ApiPods {
     fn follow_pods(&self) -> Cache<Pod> {
         let (pods, mirrors, remembered) = (self.pods.clone(), self.mirrors.clone(), self.remembered.clone());
         let params = ListParams::default().fields(&format!("spec.nodeName={}", self.node));
+        let statuses = self.statuses.clone();
         Informer::<Pod>::new(&self.client, &params)
-            .on_event(move |event| match event {
+            .on_event(move |event| match track(&statuses, event) {
                 Event::Deleted(pod) if is_mirror(pod) => mirrors.gone(pod),
                 event if is_mirror(event.object()) => mirrors.seen(event.object().clone()),
                 event => {
@@ -111,6 +121,19 @@ fn go_on(remembered: &Remembered, pods: &Arc<Pods>) -> Vec<Arc<Pod>> {
     }
     earlier.iter().for_each(|pod| pods.update(from_api(pod)));
     earlier
+}
+
+/// Shows the status writer an event before anyone reacts to it, and passes it on.
+fn track<'a>(statuses: &StatusWriter, event: &'a Event<Pod>) -> &'a Event<Pod> {
+    match event {
+        Event::Deleted(pod) => statuses.forget(pod),
+        Event::Updated { old, new } if old.uid() != new.uid() => {
+            statuses.forget(old);
+            statuses.observe(new);
+        }
+        event => statuses.observe(event.object()),
+    }
+    event
 }
 
 fn hear(pods: &Arc<Pods>, event: &Event<Pod>) {

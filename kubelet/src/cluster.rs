@@ -18,9 +18,28 @@ pub enum ClusterError {
     /// Somebody else changed the object.
     #[error("{0}")]
     Conflict(String),
+    /// Admission, authorization or validation rejected the request: an immediate retry would be rejected too.
+    #[error("{0}")]
+    Refused(String),
+    /// The request reached no API server.
+    #[error("{0}")]
+    Unreachable(String),
     /// Anything else.
     #[error("{0}")]
     Failed(String),
+}
+
+impl From<&client::Error> for ClusterError {
+    fn from(error: &client::Error) -> Self {
+        let text = error.to_string();
+        match () {
+            () if error.is_not_found() => Self::NotFound(text),
+            () if error.is_conflict() => Self::Conflict(text),
+            () if controller::budget::is_refusal(error) => Self::Refused(text),
+            () if error.is_transport() => Self::Unreachable(text),
+            () => Self::Failed(text),
+        }
+    }
 }
 
 /// How an event is shown.
@@ -80,8 +99,17 @@ pub trait Cluster: Send + Sync + 'static {
     /// Notes that a claim's file system has the size of its volume.
     async fn claim_has_grown(&self, claim: &PersistentVolumeClaim, size: &Quantity) -> Result<(), ClusterError>;
 
-    /// Writes the statuses of many pods; an answer each.
+    /// Records in a claim's status that its volume was created on this node.
+    async fn record_volume_created(&self, claim: &PersistentVolumeClaim) -> Result<(), ClusterError>;
+
+    /// The stored object of a pod; [`ClusterError::NotFound`] also if another pod has taken its name.
+    async fn current_pod(&self, pod: &Pod) -> Result<Pod, ClusterError>;
+
+    /// Writes the statuses of many pods, each if its resourceVersion is still the stored one; an answer each.
     async fn update_statuses(&self, pods: Vec<Pod>) -> Vec<Result<(), ClusterError>>;
+
+    /// Creates a mirror pod; nothing if a pod of that name exists already.
+    async fn create_pod(&self, pod: &Pod) -> Result<Option<Pod>, ClusterError>;
 
     /// Deletes a pod for good, if it is still the one with that uid.
     async fn delete_pod(&self, namespace: &str, name: &str, uid: &str) -> Result<(), ClusterError>;

@@ -63,6 +63,8 @@ pub struct Metrics {
     pub client_certificate: Gauge,
     /// `kubelet_certificate_manager_server_ttl_seconds`.
     pub server_certificate: Gauge,
+    /// `kubelet_write_budget_exhausted_total{resource}`.
+    pub budgets_exhausted: IntCounterVec,
     /// `rest_client_*`.
     pub client: ClientMetrics,
     /// Those of `/metrics/slis`.
@@ -213,6 +215,11 @@ impl Metrics {
             server_certificate: fractions(
                 "kubelet_certificate_manager_server_ttl_seconds",
                 "Seconds until the certificate ends that the kubelet serves with.",
+            )?,
+            budgets_exhausted: counters(
+                "kubelet_write_budget_exhausted_total",
+                "Number of times that the kubelet used up its write budget for an object.",
+                &["resource"],
             )?,
             client: ClientMetrics {
                 requests: counters(

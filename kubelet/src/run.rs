@@ -113,6 +113,7 @@ async fn serve_until(settings: Settings, listener: std::net::TcpListener, shutdo
         features: features_sender,
         known: known_sender,
         recorder: recorder.clone(),
+        metrics: metrics.clone(),
         devices: devices.clone(),
         address: Repeated::new(
             "look for the node's address on the machine",
@@ -134,7 +135,8 @@ async fn serve_until(settings: Settings, listener: std::net::TcpListener, shutdo
     let statuses = Arc::new(StatusWriter::default());
     let writer = tasks::vital("statuses", {
         let (statuses, cluster, stop) = (statuses.clone(), cluster.clone(), stop.clone());
-        async move { statuses.run(cluster, stop).await }
+        let metrics = metrics.clone();
+        async move { statuses.run(cluster, metrics, stop).await }
     });
     // What the runtime can do has to be known before the first pod is judged, and who makes cgroups before the first one is made.
     let runs = async {
@@ -248,7 +250,7 @@ async fn serve_until(settings: Settings, listener: std::net::TcpListener, shutdo
         pods: roster.clone(),
         admitted: admitted.clone(),
         meter: meter.clone(),
-        cluster,
+        cluster: cluster.clone(),
         metrics: metrics.clone(),
         collector: collector.clone(),
         pressures: pressure_sender,
@@ -260,7 +262,7 @@ async fn serve_until(settings: Settings, listener: std::net::TcpListener, shutdo
             periods,
             pods: roster.clone(),
             admitted,
-            statuses,
+            statuses: statuses.clone(),
             metrics: metrics.clone(),
             ends: end_sender,
         };
@@ -289,6 +291,9 @@ async fn serve_until(settings: Settings, listener: std::net::TcpListener, shutdo
             pods,
             node: settings.node_name.clone(),
             mirrors,
+            statuses,
+            cluster,
+            metrics: metrics.clone(),
             volumes: volumes.clone(),
             collector,
             shutdown: shutdown.clone(),

@@ -1,5 +1,6 @@
 //! Goes through folders that containers can write to, also while they do: by descriptors, so that no link is ever followed and nothing is too deep.
 
+use crate::mount_table;
 use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag, OpenHow, ResolveFlag, open, openat, openat2};
 use nix::sys::stat::{FileStat, Mode, SFlag, fstat, fstatat};
@@ -141,9 +142,17 @@ fn enter(parent: &OwnedFd, name: &OsStr, mounts: Mounts) -> nix::Result<OwnedFd>
     }
     let how = OpenHow::new().flags(FOLDER).resolve(ResolveFlag::RESOLVE_NO_XDEV);
     match openat2(parent, name, how) {
-        // Linux before 5.6 cannot tell.
-        Err(Errno::ENOSYS) => openat(parent, name, FOLDER, Mode::empty()),
+        Err(Errno::ENOSYS) => enter_same_mount(parent, name),
         inner => inner,
+    }
+}
+
+/// `RESOLVE_NO_XDEV` for Linux before 5.6. A persistent volume may be mounted there, so doubt counts as a mount.
+fn enter_same_mount(parent: &OwnedFd, name: &OsStr) -> nix::Result<OwnedFd> {
+    let inner = openat(parent, name, FOLDER, Mode::empty())?;
+    match (mount_table::id_of(parent), mount_table::id_of(&inner)) {
+        (Ok(outer), Ok(own)) if outer == own => Ok(inner),
+        _ => Err(Errno::EXDEV),
     }
 }
 
@@ -204,6 +213,14 @@ mod tests {
         );
         assert!(seen.contains(&("link".into(), false)));
         assert!(super::top(&path.join("a/link")).is_err());
+        Ok(())
+    }
+
+    #[test]
+    fn mounts_are_detected_without_openat2() -> io::Result<()> {
+        let root = top(Path::new("/"))?;
+        assert_eq!(enter_same_mount(&root, OsStr::new("proc")).err(), Some(Errno::EXDEV));
+        assert!(enter_same_mount(&root, OsStr::new(".")).is_ok());
         Ok(())
     }
 

@@ -115,6 +115,15 @@ pub fn devices(cluster: &Cluster) {
         }
     });
     k("delete pod raw");
+
+    // The record that the volume existed is in the cluster, not on the node's disk.
+    let condition = k("get pvc disk -o jsonpath={.status.conditions[*].type}");
+    assert_eq!(condition, "keelson.dev/VolumeCreated");
+    let volume = k("get pvc disk -o jsonpath={.spec.volumeName}");
+    has(
+        &k(&format!("get pv {volume} -o yaml")),
+        &["keelson.dev/tracks-volume-creation"],
+    );
     k("delete pvc disk");
 
     let folder = cluster.dir().join("again");
@@ -184,6 +193,19 @@ pub fn claims(cluster: &Cluster) {
     let volume = k("get pvc data-db-0 -o jsonpath={.spec.volumeName}");
     let folder = kubectl.run(&format!("get pv {volume} -o jsonpath={{.spec.local.path}}"));
     assert!(std::path::Path::new(&folder).join("file").exists(), "{folder}");
+    // A lost directory is not replaced by an empty one.
+    let aside = format!("{folder}.aside");
+    std::fs::rename(&folder, &aside).expect("move the directory");
+    k("delete pod db-0");
+    poll("the pod reports its missing data", || {
+        let events = k("get events --field-selector reason=FailedMount");
+        let is_reported = events.contains(&format!("{folder} does not exist"));
+        if is_reported { Ok(()) } else { Err(events) }
+    });
+    std::fs::rename(&aside, &folder).expect("move the directory back");
+    k("wait --for=condition=Ready pod/db-0 --timeout=90s");
+    assert_eq!(k("exec db-0 -- cat /data/file"), "kept\n");
+
     k("delete statefulset db");
     k("delete pvc --all");
     poll("the volumes and their data are gone", || {

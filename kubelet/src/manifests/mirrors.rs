@@ -1,25 +1,26 @@
 //! Shows static pods in the API: a pod there for each, which others can read and not change. What has to be written is decided by a pure function.
 
+use crate::cluster::{Cluster, ClusterError, EventKind};
+use crate::metrics::Metrics;
 use crate::node::report::API_REMEDY;
+use crate::pacing::{self, Pacer};
 use crate::pods::own_status::is_shown;
 use crate::pods::source;
 use crate::pods::statuses::StatusWriter;
 use api::Object as _;
 use api::core::v1::{Node, Pod, PodStatus};
 use api::meta::ObjectMeta;
-use client::{Client, DeleteParams};
 use daemon::repeated::Repeated;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// Looked at again even when nothing was heard.
 const PERIOD: Duration = Duration::from_secs(30);
-/// After a failure.
-const RETRY: Duration = Duration::from_secs(1);
 
 /// `kubectl delete` looks at a pod twice before it waits for its end. A successor that comes between the two is what it would wait for.
 const SETTLE: Duration = Duration::from_millis(250);
@@ -62,7 +63,7 @@ impl Mirrors {
     }
 
     /// From now on these static pods are to be seen.
-    pub(super) fn show(&self, own: BTreeMap<Key, Arc<Pod>>) {
+    pub fn show(&self, own: BTreeMap<Key, Arc<Pod>>) {
         let mut state = self.state.lock();
         if state.own != own {
             state.statuses.retain(|key, _| own.contains_key(key));
@@ -117,49 +118,68 @@ impl Mirrors {
     }
 
     /// Writes what is missing until `stop`. Starts when the API's pods are known.
-    pub async fn run(&self, client: Client, node: watch::Receiver<Arc<Node>>, stop: CancellationToken) {
-        let api = client.api::<Pod>();
+    pub async fn run(&self, cluster: &dyn Cluster, metrics: &Metrics, stop: CancellationToken) {
         let trouble = Repeated::new("show the node's static pods in the API", API_REMEDY);
+        // By name: a mirror pod that is deleted and created again and again has a new uid each time.
+        let mut pacers: BTreeMap<Key, Pacer> = BTreeMap::new();
         while !stop.is_cancelled() {
             let changes = {
                 let state = self.state.lock();
                 plan(&state.own, &state.shown)
             };
-            let mut failed = false;
+            let mut pause = PERIOD;
+            // Those with a change left over. A successor must wait for the deletion of its predecessor.
+            let mut held = BTreeSet::new();
             for change in changes {
-                let outcome = match change {
-                    Change::Create(pod) => {
-                        let owner = node.borrow().clone();
-                        match api.create(&mirror(&pod, &owner)).await {
-                            // It is there, and will be heard of.
-                            Err(error) if error.is_already_exists() => Ok(()),
-                            other => other.map(|made| self.seen(Arc::new(made))),
-                        }
+                let (Change::Create(pod) | Change::Delete(pod)) = &change;
+                let pacer = pacers.entry(key(pod)).or_default();
+                if !held.contains(&key(pod)) && pacer.wait(Instant::now()).is_none() {
+                    let outcome = self.apply(cluster, &change).await;
+                    let mut is_exhausted = pacer.record(outcome.as_ref().copied(), Instant::now());
+                    if outcome.is_ok() && matches!(change, Change::Create(_)) {
+                        // The status of the new object.
+                        is_exhausted |= pacer.record(Ok(()), Instant::now());
                     }
-                    Change::Delete(mirror) => {
-                        let how = DeleteParams::now().uid(mirror.uid());
-                        match api.delete(mirror.namespace(), mirror.name(), &how).await {
-                            Err(error) if error.is_not_found() || error.is_conflict() => Ok(()),
-                            other => other,
-                        }
-                        .map(|()| self.gone(&mirror))
+                    if is_exhausted {
+                        metrics.budgets_exhausted.with_label_values(&["pods"]).inc();
+                        let message = format!("Mirror pod {}: {}", pod.key(), pacing::EXHAUSTED_MESSAGE);
+                        cluster.node_event(EventKind::Warning, pacing::EXHAUSTED, &message);
                     }
-                };
-                if let Err(error) = outcome {
-                    trouble.failed(&error);
-                    failed = true;
+                    let Err(error) = outcome else { continue };
+                    trouble.failed(&format!("{}: {error}", pod.key()));
                 }
+                held.insert(key(pod));
+                pause = pause.min(pacer.wait(Instant::now()).unwrap_or(SETTLE));
             }
-            if !failed {
+            if held.is_empty() {
                 trouble.succeeded();
             }
-            let pause = if failed { RETRY } else { PERIOD };
+            pacers.retain(|_, pacer| !pacer.is_idle(Instant::now()));
             tokio::select! {
-                () = self.changed.notified(), if !failed => tokio::time::sleep(SETTLE).await,
+                () = self.changed.notified() => tokio::time::sleep(SETTLE).await,
                 () = tokio::time::sleep(pause) => {}
                 () = stop.cancelled() => return,
             }
         }
+    }
+
+    async fn apply(&self, cluster: &dyn Cluster, change: &Change) -> Result<(), ClusterError> {
+        match change {
+            Change::Create(pod) => {
+                // One that exists already will be heard of.
+                if let Some(made) = cluster.create_pod(&mirror(pod, &cluster.node())).await? {
+                    self.seen(Arc::new(made));
+                }
+            }
+            Change::Delete(mirror) => match cluster
+                .delete_pod(mirror.namespace(), mirror.name(), mirror.uid())
+                .await
+            {
+                Ok(()) | Err(ClusterError::NotFound(_) | ClusterError::Conflict(_)) => self.gone(mirror),
+                Err(error) => return Err(error),
+            },
+        }
+        Ok(())
     }
 }
 

@@ -1,6 +1,7 @@
 //! The node's Lease: the heartbeat that tells node lifecycle that this kubelet lives.
 
 use super::report::API_REMEDY;
+use crate::pacing::Pacer;
 use api::Object as _;
 use api::coordination::v1::{Lease, LeaseSpec};
 use api::core::v1::Node;
@@ -9,6 +10,7 @@ use client::Client;
 use daemon::repeated::Repeated;
 use jiff::Timestamp;
 use std::time::Duration;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// Namespace of all node leases.
@@ -23,6 +25,7 @@ pub async fn run(client: Client, node: Node, duration_seconds: i32, stop: Cancel
     let name = node.name().to_owned();
     let mut known: Option<Lease> = None;
     let trouble = Repeated::new("renew the node's lease", API_REMEDY);
+    let mut pacer = Pacer::default();
     loop {
         let outcome = match known.take() {
             Some(lease) => api.update(&renewed(lease, &node, duration_seconds)).await,
@@ -35,12 +38,14 @@ pub async fn run(client: Client, node: Node, duration_seconds: i32, stop: Cancel
         let pause = match outcome {
             Ok(lease) => {
                 trouble.succeeded();
+                pacer.reset_backoff();
                 known = Some(lease);
                 period
             }
             Err(error) => {
                 trouble.failed(&error);
-                RETRY
+                pacer.record(Err(&(&error).into()), Instant::now());
+                pacer.wait(Instant::now()).unwrap_or(RETRY)
             }
         };
         tokio::select! {

@@ -3,12 +3,16 @@
 use super::address;
 use super::conditions::{self, Signals};
 use super::facts::{Machine, architecture, system_info};
+use crate::cluster::ClusterError;
 use crate::config::Settings;
 use crate::devices::Devices;
 use crate::eviction::threshold::Pressure;
+use crate::metrics::Metrics;
+use crate::pacing::{self, Pacer};
 use crate::runtime::Runtime;
 use crate::runtime::features::Features;
 use crate::runtime::relist::Relist;
+use crate::volumes::{creation, folders};
 use api::Object as _;
 use api::core::v1::{ContainerImage, DaemonEndpoint, Node, NodeAddress, NodeDaemonEndpoints, NodeStatus};
 use api::meta::ObjectMeta;
@@ -60,6 +64,8 @@ pub struct Reporter {
     pub known: watch::Sender<Arc<Node>>,
     /// Tells what happens to the node.
     pub recorder: EventRecorder,
+    /// The kubelet's metrics.
+    pub metrics: Arc<Metrics>,
     /// Devices of plugins.
     pub devices: Arc<Devices>,
     /// Whether the machine has the node's address.
@@ -104,9 +110,14 @@ impl Reporter {
     pub async fn register(&self, stop: &CancellationToken) -> Option<Node> {
         let api = self.client.api::<Node>();
         let trouble = Repeated::new("register the node", API_REMEDY);
+        let mut pacer = Pacer::default();
         while !stop.is_cancelled() {
             let state = self.runtime_state().await;
             self.publish(&state);
+            if pacer.wait(Instant::now().into()).is_some() {
+                tokio::time::sleep(RETRY).await;
+                continue;
+            }
             let wanted = self.object(&state).await;
             // Static pods are judged by it before the API server knows the node.
             self.known.send_replace(Arc::new(wanted.clone()));
@@ -120,7 +131,12 @@ impl Reporter {
                     self.known.send_replace(Arc::new(node.clone()));
                     return Some(node);
                 }
-                Err(error) => trouble.failed(&error),
+                // A new cluster waits for its first node, so an API server that is still starting is asked often.
+                Err(error) if error.is_transport() || error.is_not_served() => trouble.failed(&error),
+                Err(error) => {
+                    trouble.failed(&error);
+                    pacer.record(Err(&ClusterError::from(&error)), Instant::now().into());
+                }
             }
             tokio::time::sleep(RETRY).await;
         }
@@ -177,7 +193,7 @@ impl Reporter {
             }
             let pause = match (ready, due.last.is_some()) {
                 (false, _) => NETWORK_POLL,
-                (true, false) => WRITE_RETRY,
+                (true, false) => due.pacer.wait(Instant::now().into()).unwrap_or(WRITE_RETRY),
                 (true, true) => due.look,
             };
             tokio::select! {
@@ -197,8 +213,27 @@ impl Reporter {
         if !due.is_now(&status) {
             return;
         }
-        let forced = due.is_report();
-        match self.report(status.clone(), forced).await {
+        if due.pacer.wait(Instant::now().into()).is_some() {
+            due.last = None;
+            return;
+        }
+        let outcome = self.report(status.clone(), due.is_report()).await;
+        let is_exhausted = match &outcome {
+            Ok(false) => false,
+            Ok(true) => due.pacer.record(Ok(()), Instant::now().into()),
+            Err(error) => due.pacer.record(Err(&error.into()), Instant::now().into()),
+        };
+        if is_exhausted {
+            self.metrics.budgets_exhausted.with_label_values(&["nodes"]).inc();
+            let node = self.known.borrow().clone();
+            self.recorder.event(
+                node.as_ref(),
+                EventType::Warning,
+                pacing::EXHAUSTED,
+                pacing::EXHAUSTED_MESSAGE,
+            );
+        }
+        match outcome {
             Ok(written) => {
                 trouble.succeeded();
                 due.done(status, written);
@@ -322,7 +357,13 @@ impl Reporter {
         let metadata = ObjectMeta {
             name: Some(name.clone()),
             labels: Some(labels),
-            annotations: Some([crate::volumes::folders::announcement(&self.settings.root)].into()),
+            annotations: Some(
+                [
+                    folders::announcement(&self.settings.root),
+                    (creation::TRACKED.to_owned(), "true".to_owned()),
+                ]
+                .into(),
+            ),
             ..Default::default()
         };
         Node {
@@ -418,6 +459,7 @@ struct Due {
     last: Option<(NodeStatus, Instant)>,
     written: Option<Instant>,
     failed: Option<Instant>,
+    pacer: Pacer,
 }
 
 impl Due {

@@ -209,6 +209,8 @@ fn initialized(spec: &PodSpec, status: &PodStatus, phase: &str) -> Verdict {
 pub fn note_eviction(status: &mut PodStatus, message: &str, now: Timestamp) {
     const KIND: &str = "DisruptionTarget";
     let conditions = status.conditions.get_or_insert_default();
+    // The control plane sets it to False after a disruption that did not happen.
+    conditions.retain(|condition| condition.type_ != KIND || condition.status == "True");
     if !conditions.iter().any(|condition| condition.type_ == KIND) {
         let verdict = Verdict {
             reason: Some("TerminationByKubelet"),

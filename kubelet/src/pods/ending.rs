@@ -9,6 +9,7 @@ use crate::runtime::sandbox::{log_folder, pod_text};
 use crate::runtime::users;
 use jiff::Timestamp;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// After a failure to clean up.
 const RETRY: Duration = Duration::from_secs(1);
@@ -36,9 +37,19 @@ impl Worker {
             return self.forget().await;
         }
         if self.is_deleted() && matches!(self.stage, Stage::Cleared(_)) {
+            if self.deletion.is_none() {
+                self.write_last_status().await;
+            }
+            // Any event of the pod wakes the worker, so the pause is checked here.
+            if let Some(pause) = self.deletion.get_or_insert_default().wait(Instant::now()) {
+                return Next::Wait(Timestamp::now().checked_add(pause).ok());
+            }
             if let Err(error) = self.delete_object().await {
                 self.hindered("delete the pod's object", &error);
-                return Next::Wait(Timestamp::now().checked_add(RETRY).ok());
+                self.deletion
+                    .get_or_insert_default()
+                    .record(Err(&error), Instant::now());
+                return Next::Again;
             }
             self.pass(Event::Forgotten);
             return Next::Again;
@@ -108,7 +119,7 @@ impl Worker {
     }
 
     /// The object goes only after its last status was written.
-    async fn delete_object(&self) -> Result<(), ClusterError> {
+    async fn write_last_status(&self) {
         if let Some(status) = self.voice.last() {
             // An API server that does not take the status must not keep the object for ever.
             let written = self.equipment.statuses.set_and_wait(with_status(&self.pod, status));
@@ -116,6 +127,9 @@ impl Worker {
                 tracing::warn!(pod = pod_text(&self.pod), "the last status was not written");
             }
         }
+    }
+
+    async fn delete_object(&self) -> Result<(), ClusterError> {
         let meta = &self.pod.metadata;
         let (name, namespace) = (
             meta.name.as_deref().unwrap_or_default(),

@@ -1,8 +1,9 @@
 //! Which part of a pod's status is the kubelet's to say, and what is everybody else's: pure.
 
 use super::resize;
+use super::voice::with_status;
 use api::Object as _;
-use api::core::v1::{Pod, PodStatus};
+use api::core::v1::{Pod, PodCondition, PodStatus};
 
 /// The conditions that are the kubelet's to write, besides those of a resize.
 const OWN_CONDITIONS: [&str; 4] = ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady"];
@@ -21,6 +22,34 @@ pub(super) fn merged(ours: &PodStatus, theirs: PodStatus) -> PodStatus {
         extended_resource_claim_status: theirs.extended_resource_claim_status,
         ..ours.clone()
     }
+}
+
+/// The stored pod with the kubelet's part of `ours.status`, or nothing if it has that already.
+pub(super) fn to_write(ours: &Pod, stored: &Pod) -> Option<Pod> {
+    let (ours, theirs) = (ours.status.as_ref()?, stored.status.clone().unwrap_or_default());
+    let mut status = merged(ours, theirs.clone());
+    let conditions = status.conditions.get_or_insert_default();
+    // The kubelet shares these two with the control plane, and sets them only where nobody else has.
+    for own in ours.conditions.iter().flatten() {
+        let present = conditions.iter().position(|condition| condition.type_ == own.type_);
+        match present {
+            None if own.type_ == "PodScheduled" || is_own_eviction(own) => conditions.push(own.clone()),
+            Some(at) if is_own_eviction(own) && conditions[at].status != "True" => conditions[at] = own.clone(),
+            _ => {}
+        }
+    }
+    if written(status.clone()) == written(theirs) {
+        return None;
+    }
+    let mut pod = with_status(stored, status);
+    pod.metadata.managed_fields = None;
+    Some(pod)
+}
+
+fn is_own_eviction(condition: &PodCondition) -> bool {
+    condition.type_ == "DisruptionTarget"
+        && condition.status == "True"
+        && condition.reason.as_deref() == Some("TerminationByKubelet")
 }
 
 /// Whether a status of the API has our word, as far as it is ours.
@@ -42,7 +71,6 @@ fn written(mut status: PodStatus) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use api::core::v1::PodCondition;
     use api::meta::Time;
     use jiff::Timestamp;
 
@@ -103,6 +131,31 @@ mod tests {
         ] {
             assert_eq!(is_shown(&ours, &theirs), expected, "{what}");
         }
+    }
+
+    #[test]
+    fn eviction_by_the_kubelet_yields_only_to_another_active_disruption() {
+        let pod = |value: Option<&str>, reason: &str| {
+            let mut status = status(value.map(|value| ("DisruptionTarget", value)).as_slice());
+            let conditions = status.conditions.iter_mut().flatten();
+            conditions.for_each(|condition| condition.reason = Some(reason.into()));
+            with_status(&Pod::default(), status)
+        };
+        let ours = pod(Some("True"), "TerminationByKubelet");
+        for (stored, is_written) in [(None, true), (Some("False"), true), (Some("True"), false)] {
+            let expected = is_written.then(|| ours.clone());
+            assert_eq!(
+                to_write(&ours, &pod(stored, "EvictionByEvictionAPI")),
+                expected,
+                "{stored:?}"
+            );
+        }
+        let stale = pod(Some("True"), "EvictionByEvictionAPI");
+        assert_eq!(
+            to_write(&stale, &pod(None, "")),
+            None,
+            "a removed condition stays removed"
+        );
     }
 
     #[test]

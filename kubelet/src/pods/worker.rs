@@ -18,6 +18,7 @@ use crate::backoff::Backoff;
 use crate::clock::Clock;
 use crate::cluster::{ClusterError, EventKind};
 use crate::eviction::rank::is_critical;
+use crate::pacing::Pacer;
 use crate::runtime::model::Observed;
 use crate::runtime::sandbox::pod_text;
 use crate::shutdown;
@@ -81,6 +82,8 @@ pub(super) struct Worker {
     pub(super) stopped: Mutex<BTreeMap<String, Timestamp>>,
     /// When the pod's storage is to be measured next.
     pub(super) measure_at: Timestamp,
+    /// Paces the deletion of the pod's object, from the first attempt on.
+    pub(super) deletion: Option<Pacer>,
     /// Whether the time that its start took was counted.
     has_started: bool,
 }
@@ -124,6 +127,7 @@ impl Worker {
             pre_stopped: Mutex::default(),
             stopped: Mutex::default(),
             measure_at: Timestamp::now().checked_add(storage::PERIOD).unwrap_or(Timestamp::MAX),
+            deletion: None,
             has_started: false,
         }
     }

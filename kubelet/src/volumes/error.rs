@@ -57,6 +57,27 @@ pub enum VolumeError {
     /// A volume of other nodes.
     #[error("persistentvolume \"{0}\" is not for this node: no matching NodeSelectorTerms")]
     Elsewhere(String),
+    /// A volume of the built-in provisioner whose data is missing.
+    #[error(
+        "the data of PersistentVolume {volume} is missing: {} does not exist on this node. Mount its disk or restore it from a backup. To start with an empty volume instead, run `{command} {}` on the node, or delete the PersistentVolumeClaim",
+        .path.display(), .path.display()
+    )]
+    Lost {
+        /// The PersistentVolume.
+        volume: String,
+        /// Where the data should be.
+        path: PathBuf,
+        /// Creates an empty volume, with the path as its last argument.
+        command: &'static str,
+    },
+    /// The claim does not say yet that its volume was created.
+    #[error("cannot record the volume's creation in the status of PersistentVolumeClaim {claim}: {source}")]
+    Unrecorded {
+        /// The claim's name.
+        claim: String,
+        /// Why.
+        source: ClusterError,
+    },
     /// A sub path that leaves its volume.
     #[error("subPath {0:?} leaves its volume")]
     SubPath(String),

@@ -9,12 +9,13 @@ use std::io;
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use api::Object;
 use api::core::v1::PersistentVolume;
+use api::{Object, ObjectKey};
 use client::{Cache, Client, DeleteParams, Event, Informer, ListParams};
 use daemon::Shutdown;
+use daemon::backoff::Backoff;
 
 use super::{Volumes, loops, quota};
 use crate::walk;
@@ -28,6 +29,8 @@ const NODE: &str = "keelson.dev/node";
 const FOLDER: &str = "keelson.dev/volumes";
 /// How often released volumes are looked for.
 const LOOK: Duration = Duration::from_secs(2);
+/// The longest pause between attempts to remove one.
+const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 /// A device ends where one of these does.
 const PAGE: u64 = 4096;
 
@@ -73,7 +76,9 @@ impl Own {
     pub fn make(&self) -> io::Result<()> {
         if self.path.exists() {
             // Whoever made the file may not have come to give it its size.
-            return if self.is_device { self.fit() } else { Ok(()) };
+            // A directory that an administrator created gets its quota here; errors are reported by `look_after`.
+            let fitted = self.fit();
+            return if self.is_device { fitted } else { Ok(()) };
         }
         if let Some(root) = self.path.parent().filter(|root| !root.exists()) {
             std::fs::create_dir_all(root)?;
@@ -82,6 +87,7 @@ impl Own {
         if self.is_device {
             let mut options = std::fs::OpenOptions::new();
             options.write(true).create_new(true).mode(0o600).open(&self.path)?;
+            self.sync_parent()?;
             return self.fit();
         }
         std::fs::create_dir(&self.path)?;
@@ -89,7 +95,12 @@ impl Own {
         std::fs::set_permissions(&self.path, PermissionsExt::from_mode(0o777))?;
         // Whoever looks after volumes tries again, and tells.
         let _ = self.fit();
-        Ok(())
+        self.sync_parent()
+    }
+
+    /// The cluster records that the volume exists, so it must survive a power failure.
+    fn sync_parent(&self) -> io::Result<()> {
+        std::fs::File::open(self.path.parent().unwrap_or(&self.path))?.sync_all()
     }
 
     /// Gives it the size that it has.
@@ -152,6 +163,8 @@ pub async fn look_after(client: Client, node: String, mounted: Arc<Volumes>, shu
     let mut ticks = tokio::time::interval(LOOK);
     let mut waiting = Vec::new();
     let mut sizes = Sizes::new();
+    // A volume stays while a finalizer or a webhook keeps it.
+    let mut removals: HashMap<String, (Backoff, Instant)> = HashMap::new();
     while shutdown.run_until(ticks.tick()).await.is_some() {
         while let Ok(own) = left.try_recv() {
             waiting.push(own);
@@ -169,9 +182,15 @@ pub async fn look_after(client: Client, node: String, mounted: Arc<Volumes>, shu
             if !is_to_go(&volume) {
                 sizes.give(own).await;
             } else if !mounted.is_used(&own.path) {
-                remove(&client, &of_node, &volumes, &volume, own).await;
+                let first = || (Backoff::new(LOOK, LONGEST_PAUSE), Instant::now());
+                let (backoff, due) = removals.entry(volume.name().to_owned()).or_insert_with(first);
+                if *due <= Instant::now() {
+                    remove(&client, &of_node, &volumes, &volume, own).await;
+                    *due = Instant::now() + backoff.pause();
+                }
             }
         }
+        removals.retain(|name, _| volumes.get(&ObjectKey::new("", name.as_str())).is_some());
     }
 }
 

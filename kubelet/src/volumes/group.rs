@@ -20,8 +20,10 @@ use std::path::Path;
 const OF_FOLDER: u32 = 0o2770;
 /// What it gets of anything else.
 const OF_FILE: u32 = 0o660;
-/// The folder of marks, below that of a pod's volumes.
-const MARKS: &str = "keelson.dev~group";
+/// The folder of marks, in a pod's folder. Not below `volumes`: backup agents take `volumes/*/<name>` for the volume.
+pub(super) const MARKS: &str = "volume-groups";
+/// Where earlier releases kept them.
+const OLD_MARKS: &str = "volumes/keelson.dev~group";
 /// Changes when the machine starts, and with it whatever was mounted.
 const BOOT: &str = "/proc/sys/kernel/random/boot_id";
 
@@ -42,23 +44,54 @@ pub(super) fn boot() -> Result<String, VolumeError> {
     std::fs::read_to_string(BOOT).map_err(failed("read", Path::new(BOOT)))
 }
 
-/// Gives a volume to the pod's group, unless that was done. `volumes` is the folder of the pod's volumes, `name` tells this one from the others.
-pub(super) async fn give_once(pod: &Pod, volumes: &Path, name: &str, place: &Path) -> Result<(), VolumeError> {
+/// Gives a volume to the pod's group, unless that was done. `folder` is the pod's, `name` tells this volume from the others.
+pub(super) async fn give_once(pod: &Pod, folder: &Path, name: &str, place: &Path) -> Result<(), VolumeError> {
     let Some(group) = of(pod) else { return Ok(()) };
-    let (mark, place) = (volumes.join(MARKS).join(name), place.to_owned());
+    let (mark, place) = (folder.join(MARKS).join(name), place.to_owned());
     let is_on_mismatch_only = is_on_mismatch_only(pod);
     blocking(move || {
-        let boot = boot()?;
-        if std::fs::read_to_string(&mark).is_ok_and(|marked| marked == boot) {
+        if is_marked(&mark)? {
             return Ok(());
         }
         if !is_on_mismatch_only || !is_given(&place, group)? {
             give(&place, group)?;
         }
-        create_dir(mark.parent().unwrap_or(&mark), 0o750)?;
-        std::fs::write(&mark, boot).map_err(failed("write", &mark))
+        write_mark(&mark)
     })
     .await
+}
+
+/// Leaves a volume as it is for the rest of the pod's life, or until a reboot. Returns whether that is a new decision.
+pub(super) async fn skip(folder: &Path, name: &str) -> Result<bool, VolumeError> {
+    let mark = folder.join(MARKS).join(name);
+    blocking(move || match is_marked(&mark)? {
+        true => Ok(false),
+        false => write_mark(&mark).map(|()| true),
+    })
+    .await
+}
+
+fn is_marked(mark: &Path) -> Result<bool, VolumeError> {
+    let boot = boot()?;
+    Ok(std::fs::read_to_string(mark).is_ok_and(|marked| marked == boot))
+}
+
+fn write_mark(mark: &Path) -> Result<(), VolumeError> {
+    create_dir(mark.parent().unwrap_or(mark), 0o750)?;
+    std::fs::write(mark, boot()?).map_err(failed("write", mark))
+}
+
+/// Takes over the marks of an earlier release, so that an upgrade does not change the files of a running pod.
+pub(super) fn move_old_marks(folder: &Path) -> Result<(), VolumeError> {
+    let (old, new) = (folder.join(OLD_MARKS), folder.join(MARKS));
+    let Ok(marks) = std::fs::read_dir(&old) else {
+        return Ok(());
+    };
+    create_dir(&new, 0o750)?;
+    for mark in marks.flatten() {
+        std::fs::rename(mark.path(), new.join(mark.file_name())).map_err(failed("move", &mark.path()))?;
+    }
+    std::fs::remove_dir(&old).map_err(failed("remove", &old))
 }
 
 /// Gives a volume to a group: everything in it, and what is made in it later. The top comes last: it tells whether all was done.
@@ -154,7 +187,7 @@ mod tests {
     #[tokio::test]
     async fn a_volume_is_given_once() -> anyhow::Result<()> {
         let folder = tempfile::tempdir()?;
-        let (volumes, volume) = (folder.path().join("pod/volumes"), folder.path().join("v"));
+        let (volumes, volume) = (folder.path().join("pod"), folder.path().join("v"));
         std::fs::create_dir(&volume)?;
         let own = i64::from(nix::unistd::getgid().as_raw());
         let pod = serde_json::json!({"spec": {"securityContext": {"fsGroup": own}}});

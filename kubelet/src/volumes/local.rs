@@ -1,12 +1,12 @@
 //! Volumes that are folders of the node: emptyDir, hostPath, and persistent volumes of these kinds.
 
 use super::VolumeError;
-use crate::walk;
+use crate::{mount_table, walk};
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
 use std::io;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt, PermissionsExt as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// What an emptyDir is on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,17 +81,21 @@ fn has_own_file_system(path: &Path) -> Result<bool, VolumeError> {
 
 /// Whether something is mounted exactly at `path`.
 pub(super) fn is_mount_point(path: &Path) -> Result<bool, VolumeError> {
-    let table =
-        std::fs::read_to_string("/proc/self/mountinfo").map_err(failed("read", Path::new("/proc/self/mountinfo")))?;
-    Ok(mount_points(&table).any(|point| Path::new(&point) == path))
+    Ok(!mount_points(path, |point, path| point == path)?.is_empty())
 }
 
-/// The mount points of a `mountinfo` table, in mount order.
-pub(super) fn mount_points(table: &str) -> impl Iterator<Item = String> {
-    table
-        .lines()
-        .filter_map(|line| line.split(' ').nth(4))
-        .map(|text| text.replace("\\040", " ").replace("\\011", "\t"))
+/// The mount points at and below `folder`, in mount order.
+pub(super) fn mount_points_below(folder: &Path) -> Result<Vec<PathBuf>, VolumeError> {
+    mount_points(folder, |point, folder| point.starts_with(folder))
+}
+
+fn mount_points(path: &Path, matches: fn(&Path, &Path) -> bool) -> Result<Vec<PathBuf>, VolumeError> {
+    // The table has no links in it, but the kubelet's root may be one. The path itself may be a mount that hangs.
+    let resolved = || Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?));
+    let path = resolved().unwrap_or_else(|| path.to_owned());
+    let table = mount_table::read().map_err(failed("read", Path::new(mount_table::PATH)))?;
+    let points = table.into_iter().map(|mount| mount.point);
+    Ok(points.filter(|point| matches(point, &path)).collect())
 }
 
 /// Removes a folder with all in it, and never what is mounted there.

@@ -1,9 +1,11 @@
 //! A pod's volumes on the node: set up before its containers, kept up to date while they run, taken down after them.
 //!
-//! Owns `pods/<uid>/volumes`, `volumes.json` beside it and `pods/<uid>/volume-subpaths` under the root folder. `keeper` says when,
+//! Owns `pods/<uid>/volumes`, `volumes.json` and `volume-groups` beside it and `pods/<uid>/volume-subpaths` under the root folder. `keeper` says when,
 //! `source` what a volume is made of, `set_up` how it is made.
 
 pub mod atomic;
+mod bind;
+pub mod creation;
 pub mod csi;
 mod error;
 pub mod folders;
@@ -14,6 +16,7 @@ mod loops;
 mod medium;
 pub mod nested;
 mod nfs;
+mod on_node;
 mod payload;
 mod places;
 mod quota;
@@ -65,6 +68,8 @@ pub struct Volumes {
     /// Where volumes were set up, by the pod's uid.
     places: Mutex<HashMap<String, Places>>,
     silent: nfs::Asked,
+    /// A lock for each local volume that is being set up.
+    turns: Mutex<HashMap<PathBuf, Arc<tokio::sync::Mutex<()>>>>,
     metrics: Arc<Metrics>,
 }
 
@@ -79,6 +84,7 @@ impl Volumes {
             given: Mutex::default(),
             places: Mutex::default(),
             silent: nfs::Asked::default(),
+            turns: Mutex::default(),
             metrics,
         }
     }
@@ -95,12 +101,18 @@ impl Volumes {
 
     /// Whether a pod of this node has the folder or file as a volume.
     pub fn is_used(&self, volume: &Path) -> bool {
-        self.given.lock().iter().any(|(_, path)| path == volume) || loops::is_used(&self.root, volume)
+        // The caller deletes the data of an unused volume, so doubt counts as use.
+        let is_mounted = || match bind::users(&self.root, volume) {
+            Ok(users) => !users.is_empty(),
+            Err(error) => error.kind() != std::io::ErrorKind::NotFound,
+        };
+        let is_given = self.given.lock().iter().any(|(_, path)| path == volume);
+        is_given || loops::is_used(&self.root, volume) || is_mounted()
     }
 
     /// Whether a place belongs to the pod alone, and the kubelet made what is there.
     pub fn is_own(&self, uid: &str, place: &Path) -> bool {
-        place.starts_with(self.pod_folder(uid)) && !nfs::is_place(place)
+        place.starts_with(self.pod_folder(uid)) && !nfs::is_place(place) && !bind::is_place(place)
     }
 
     /// How large and how full a volume is, where another machine or a driver has to be asked; nothing where it does not answer.
@@ -149,7 +161,8 @@ impl Volumes {
             self.given.lock().insert((uid.to_owned(), place.clone()));
             self.note(uid, &name, place);
         }
-        Ok(())
+        let folder = self.pod_folder(uid);
+        blocking(move || group::move_old_marks(&folder)).await
     }
 
     /// The path on the node that a container's mount shows: the volume, or a part of it.
@@ -219,7 +232,7 @@ impl Volumes {
         self.undo(uid).await?;
         let folder = self.pod_folder(uid);
         blocking(move || {
-            let mut parts = ["volumes", SUB_PATHS].into_iter();
+            let mut parts = ["volumes", SUB_PATHS, group::MARKS].into_iter();
             parts.try_for_each(|part| local::remove(&folder.join(part)))
         })
         .await
@@ -290,14 +303,9 @@ pub async fn read_file(volume: PathBuf, path: String) -> Result<Option<String>, 
 }
 
 fn unmount_below(folder: &Path) -> Result<(), VolumeError> {
-    let table = Path::new("/proc/self/mountinfo");
-    let table = std::fs::read_to_string(table).map_err(failed("read", table))?;
-    let points: Vec<String> = local::mount_points(&table)
-        .filter(|point| Path::new(point).starts_with(folder))
-        .collect();
-    for point in points.iter().rev() {
-        umount2(point.as_str(), MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW)
-            .map_err(|errno| failed("unmount", Path::new(point))(errno.into()))?;
+    for point in local::mount_points_below(folder)?.iter().rev() {
+        umount2(point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW)
+            .map_err(|errno| failed("unmount", point)(errno.into()))?;
     }
     Ok(())
 }

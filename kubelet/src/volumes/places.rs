@@ -5,7 +5,7 @@ use super::{Places, VolumeError, group};
 use crate::kept;
 use serde::{Deserialize, Serialize};
 use std::io::ErrorKind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// In a pod's folder.
 const FILE: &str = "volumes.json";
@@ -35,6 +35,17 @@ pub(super) fn read(folder: &Path) -> Result<Places, VolumeError> {
     })
 }
 
+/// The folders of the pods whose containers mount exactly this path. `root` is the kubelet's folder.
+pub(super) fn users(root: &Path, path: &Path) -> Result<Vec<PathBuf>, VolumeError> {
+    let mut users = Vec::new();
+    for pod in std::fs::read_dir(root.join("pods")).into_iter().flatten().flatten() {
+        if read(&pod.path())?.values().any(|place| place == path) {
+            users.push(pod.path());
+        }
+    }
+    Ok(users)
+}
+
 /// Forgets them, before they are taken down.
 pub(super) fn forget(folder: &Path) -> Result<(), VolumeError> {
     let file = folder.join(FILE);
@@ -47,7 +58,6 @@ pub(super) fn forget(folder: &Path) -> Result<(), VolumeError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::path::PathBuf;
 
     #[test]
     fn places_outlive_a_kubelet_and_no_boot() -> anyhow::Result<()> {

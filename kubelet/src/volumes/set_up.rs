@@ -1,11 +1,10 @@
 //! Sets one volume up, or brings it up to date. Doing it again changes only what changed.
 
-use super::folders::Own;
-use super::local::{Medium, failed};
+use super::local::Medium;
 use super::source::{Files, Source};
-use super::{SetUpError, VolumeError, Volumes, atomic, blocking, group, local, loops, medium, nfs, payload};
+use super::{SetUpError, VolumeError, Volumes, atomic, blocking, group, local, medium, nfs, payload};
 use crate::env::field::PodFacts;
-use api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, Volume};
+use api::core::v1::{PersistentVolumeClaim, Pod, Volume};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -109,7 +108,7 @@ impl Volumes {
         }
     }
 
-    fn folder(&self, uid: &str, kind: &str, name: &str) -> PathBuf {
+    pub(super) fn folder(&self, uid: &str, kind: &str, name: &str) -> PathBuf {
         let volumes = self.pod_folder(uid).join("volumes");
         volumes.join(format!("kubernetes.io~{kind}")).join(name)
     }
@@ -188,44 +187,7 @@ impl Volumes {
             let name = volume.metadata.name.as_deref().unwrap_or_default();
             return export.mount(self.nfs_folder(uid, name)).await.map(for_good);
         }
-        self.of_node(pod, volume).await.map(for_good)
-    }
-
-    /// A persistent volume that is a folder, a file or a device of this node.
-    async fn of_node(&self, pod: &Pod, volume: PersistentVolume) -> Result<PathBuf, VolumeError> {
-        let uid = pod.metadata.uid.clone().unwrap_or_default();
-        if let Some(own) = Own::of(&volume) {
-            let pod = self.pod_folder(&uid);
-            let device = blocking(move || {
-                own.make().map_err(failed("make", &own.path))?;
-                own.is_device.then(|| loops::give(&pod, &own.path)).transpose()
-            });
-            if let Some(device) = device.await? {
-                return Ok(device);
-            }
-        }
-        let name = volume.metadata.name.unwrap_or_default();
-        let spec = volume.spec.unwrap_or_default();
-        let is_device = spec.volume_mode.as_deref() == Some("Block");
-        // What a hostPath shows is the node's own, and stays with whom it belongs to.
-        let is_given = spec.host_path.is_none() && !is_device;
-        let (path, kind) = match (spec.host_path, spec.local) {
-            (None, Some(source)) if is_device => (PathBuf::from(source.path), "BlockDevice".to_owned()),
-            (Some(source), _) => (PathBuf::from(source.path), source.type_.unwrap_or_default()),
-            (None, Some(source)) => (PathBuf::from(source.path), "Directory".to_owned()),
-            (None, None) => {
-                return Err(VolumeError::Unsupported(
-                    "a persistent volume that is not hostPath, local, nfs or csi",
-                ));
-            }
-        };
-        let checked = path.clone();
-        blocking(move || local::host_path(&checked, &kind)).await?;
-        if is_given {
-            group::give_once(pod, &self.pod_folder(&uid).join("volumes"), &name, &path).await?;
-        }
-        self.given.lock().insert((uid, path.clone()));
-        Ok(path)
+        self.on_node(pod, &claim, &volume, read_only).await.map(for_good)
     }
 }
 

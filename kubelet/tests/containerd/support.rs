@@ -1,6 +1,7 @@
 //! A containerd of the test's own, and an API server in memory.
 
 use anyhow::{Context as _, bail};
+use api::Object as _;
 use api::authentication::v1::{TokenRequest, TokenRequestStatus};
 use api::core::v1::{ConfigMap, Node as ApiNode, PersistentVolume, PersistentVolumeClaim, Pod, Secret, Service};
 use api::meta::Quantity;
@@ -280,9 +281,35 @@ pub struct Memory {
     /// What the API server has of it, if that is newer.
     pub newer_node: Mutex<Option<ApiNode>>,
     pub changed: watch::Sender<()>,
+    /// Writes that a webhook refuses, as `<verb> <object>`.
+    pub refused: Mutex<BTreeSet<String>>,
+    /// Uids of pods whose status waits for a webhook's timeout.
+    pub slow: Mutex<BTreeSet<String>>,
+    /// When which write was requested.
+    pub requests: Mutex<Vec<(String, tokio::time::Instant)>>,
 }
 
 impl Memory {
+    fn request(&self, verb: &str, object: &str) -> Result<(), ClusterError> {
+        let request = format!("{verb} {object}");
+        let is_refused = self.refused.lock().contains(&request);
+        self.requests.lock().push((request, tokio::time::Instant::now()));
+        match is_refused {
+            true => Err(ClusterError::Refused("denied by a webhook".into())),
+            false => Ok(()),
+        }
+    }
+
+    /// The times of a request.
+    pub fn times(&self, request: &str) -> Vec<tokio::time::Instant> {
+        let requests = self.requests.lock();
+        requests
+            .iter()
+            .filter(|(what, _)| what == request)
+            .map(|(_, at)| *at)
+            .collect()
+    }
+
     pub fn pod(&self, uid: &str) -> Pod {
         self.pods.lock().get(uid).cloned().unwrap_or_default()
     }
@@ -360,19 +387,58 @@ impl Cluster for Memory {
         Ok(None)
     }
 
+    async fn record_volume_created(&self, claim: &PersistentVolumeClaim) -> Result<(), ClusterError> {
+        let name = claim.metadata.name.clone().unwrap_or_default();
+        self.request("record", &name)?;
+        if let Some((claim, _)) = self.claims.lock().get_mut(&name) {
+            let conditions = claim.status.get_or_insert_default().conditions.get_or_insert_default();
+            conditions.push(api::core::v1::PersistentVolumeClaimCondition {
+                type_: kubelet::volumes::creation::CONDITION.into(),
+                status: "True".into(),
+                ..Default::default()
+            });
+        }
+        Ok(())
+    }
+
+    async fn current_pod(&self, pod: &Pod) -> Result<Pod, ClusterError> {
+        let found = self.pods.lock().get(pod.uid()).cloned();
+        found.ok_or_else(|| ClusterError::NotFound("no such pod".into()))
+    }
+
     async fn update_statuses(&self, pods: Vec<Pod>) -> Vec<Result<(), ClusterError>> {
-        let count = pods.len();
-        for pod in pods {
-            let uid = pod.metadata.uid.clone().unwrap_or_default();
-            if let Some(kept) = self.pods.lock().get_mut(&uid) {
+        if pods.iter().any(|pod| self.slow.lock().contains(pod.uid())) {
+            tokio::time::sleep(Duration::from_secs(10)).await;
+        }
+        let update = |pod: Pod| {
+            self.request("status", pod.uid())?;
+            if let Some(kept) = self.pods.lock().get_mut(pod.uid()) {
+                if let Ok(sent) = pod.resource_version().parse::<u64>() {
+                    if kept.resource_version() != pod.resource_version() {
+                        return Err(ClusterError::Conflict("the object has been modified".into()));
+                    }
+                    kept.metadata.resource_version = Some((sent + 1).to_string());
+                }
                 kept.status = pod.status;
             }
-        }
+            Ok(())
+        };
+        let answers = pods.into_iter().map(update).collect();
         self.changed.send_replace(());
-        (0..count).map(|_| Ok(())).collect()
+        answers
+    }
+
+    /// Like a webhook that strips annotations, so that the kubelet never accepts the result as its mirror pod.
+    async fn create_pod(&self, pod: &Pod) -> Result<Option<Pod>, ClusterError> {
+        self.request("create", pod.name())?;
+        let mut created = pod.clone();
+        created.metadata.uid = pod.metadata.name.clone();
+        created.metadata.annotations = None;
+        Ok(Some(created))
     }
 
     async fn delete_pod(&self, _: &str, _: &str, uid: &str) -> Result<(), ClusterError> {
+        self.request("delete", uid)?;
         self.deleted.lock().push(uid.to_owned());
         self.changed.send_replace(());
         Ok(())
@@ -507,8 +573,8 @@ impl Node {
         tokio::spawn(events::follow(runtime.clone(), relist.wake(), stop.clone()));
         let (woken, stopped) = (roster.clone(), stop.clone());
         tokio::spawn(async move { relist.run(runtime, metrics, move |uid| woken.wake(uid), stopped).await });
-        let stopped = stop.clone();
-        tokio::spawn(async move { statuses.run(cluster, stopped).await });
+        let (metrics, stopped) = (equipment.metrics.clone(), stop.clone());
+        tokio::spawn(async move { statuses.run(cluster, metrics, stopped).await });
         Ok(Self {
             equipment,
             roster,

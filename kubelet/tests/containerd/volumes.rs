@@ -4,18 +4,18 @@ use super::support::{Memory, left_out};
 use super::{kubelet, kubelet_again, message, phase, pod, ready};
 use api::Object as _;
 use api::core::v1::{ConfigMap, PersistentVolume, PersistentVolumeClaim, Pod, Secret};
-use kubelet::volumes::folders::Own;
+use kubelet::volumes::{creation, folders::Own};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use serde_json::{Value, json};
 use std::path::Path;
 
 /// A claim that is bound to a volume of this specification.
-fn bind(memory: &Memory, claim: &str, volume: &str, spec: Value) -> anyhow::Result<PersistentVolume> {
+pub fn bind(memory: &Memory, claim: &str, volume: &str, spec: Value) -> anyhow::Result<PersistentVolume> {
     let mut object = json!({"metadata": {"name": volume,
-        "annotations": {"pv.kubernetes.io/provisioned-by": "keelson.dev/node-folder"}}, "spec": {}});
+        "annotations": {"pv.kubernetes.io/provisioned-by": "keelson.dev/node-folder", creation::TRACKED: "true"}}, "spec": {}});
     object["spec"] = spec;
     let object = PersistentVolume::from_value(object)?;
-    let bound = json!({"metadata": {"name": claim}, "spec": {"volumeName": volume}, "status": {"phase": "Bound"}});
+    let bound = json!({"metadata": {"name": claim, "uid": volume.trim_start_matches("pvc-")}, "spec": {"volumeName": volume}, "status": {"phase": "Bound"}});
     let bound = (PersistentVolumeClaim::from_value(bound)?, Some(object.clone()));
     memory.claims.lock().insert(claim.into(), bound);
     Ok(object)

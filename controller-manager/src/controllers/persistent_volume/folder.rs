@@ -26,6 +26,8 @@ const HOSTNAME: &str = "kubernetes.io/hostname";
 const SUITE: &str = "keelson";
 /// The label by which a kubelet finds its volumes.
 const NODE: &str = "keelson.dev/node";
+/// On a node whose kubelet records in the claim that it created a volume. On a volume it tells the kubelet that no such record means no data yet.
+const TRACKED: &str = "keelson.dev/tracks-volume-creation";
 
 /// The volume for a claim, bound to it, on a node.
 ///
@@ -89,11 +91,18 @@ pub fn volume(claim: &PersistentVolumeClaim, class: &StorageClass, node: &Node) 
         match_expressions: Some(vec![here]),
         ..Default::default()
     };
+    let tracked = node
+        .annotations()
+        .get(TRACKED)
+        .map(|value| (TRACKED.to_owned(), value.clone()));
+    let annotations = [(PROVISIONED_BY.to_owned(), PROVISIONER.to_owned())]
+        .into_iter()
+        .chain(tracked);
     Ok(PersistentVolume {
         metadata: ObjectMeta {
             name: Some(name.clone()),
             labels: Some([(NODE.to_owned(), node.name().to_owned())].into()),
-            annotations: Some([(PROVISIONED_BY.to_owned(), PROVISIONER.to_owned())].into()),
+            annotations: Some(annotations.collect()),
             ..Default::default()
         },
         spec: Some(PersistentVolumeSpec {
@@ -102,6 +111,7 @@ pub fn volume(claim: &PersistentVolumeClaim, class: &StorageClass, node: &Node) 
             persistent_volume_reclaim_policy: Some(class.reclaim_policy.clone().unwrap_or_else(|| "Delete".into())),
             storage_class_name: Some(class.name().to_owned()),
             volume_mode: Some(spec.volume_mode.unwrap_or_else(|| "Filesystem".into())),
+            mount_options: class.mount_options.clone(),
             claim_ref: Some(reference(claim)),
             local: Some(LocalVolumeSource {
                 path: format!("{root}/{name}"),
@@ -181,6 +191,25 @@ mod tests {
         assert_eq!(path(device), "/var/lib/keelson/volumes/pvc-7");
         let elsewhere = made(once, "Filesystem", &[("path", "/srv/data/")]).unwrap();
         assert_eq!(path(elsewhere), "/srv/data/pvc-7");
+    }
+
+    #[test]
+    fn volume_inherits_tracking_from_its_node_and_mount_options_from_its_class() {
+        let (claim, mut node) = (PersistentVolumeClaim::default(), Node::default());
+        let class = StorageClass {
+            mount_options: Some(vec!["noexec".into()]),
+            ..Default::default()
+        };
+        let untracked = volume(&claim, &class, &node).unwrap();
+        assert!(!untracked.annotations().contains_key(TRACKED));
+        assert_eq!(untracked.spec.unwrap().mount_options, class.mount_options);
+        node.metadata.annotations = Some([(TRACKED.to_owned(), "true".to_owned())].into());
+        assert!(
+            volume(&claim, &class, &node)
+                .unwrap()
+                .annotations()
+                .contains_key(TRACKED)
+        );
     }
 
     #[test]

@@ -3,8 +3,9 @@
 
 use super::wire::{Capabilities, Empty, NodeInfo, PluginInfo, RegistrationStatus, call};
 use crate::claims::Claims;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, ClusterError};
 use crate::devices::Devices;
+use crate::pacing::Pacer;
 use crate::plugin::Socket;
 use api::storage::v1::{CSINodeDriver, VolumeNodeResources};
 use daemon::repeated::Repeated;
@@ -83,6 +84,7 @@ impl Drivers {
         let trouble = Repeated::new("get to know a CSI driver", "see the log of the driver's pod");
         let (mut met, mut told) = (BTreeMap::new(), None);
         let mut waiting = Vec::new();
+        let (mut withdrawals, mut announcements) = (Pacer::default(), Pacer::default());
         // Drivers from before the kubelet's start have to come back too.
         let (mut of_devices, mut forget_at) = (BTreeSet::new(), Some(Instant::now() + ABSENCE));
         while !stop.is_cancelled() {
@@ -114,23 +116,23 @@ impl Drivers {
             }
             of_devices = here;
             if forget_at.is_some_and(|at| at <= Instant::now()) {
-                match cluster.withdraw_devices(&of_devices).await {
-                    Ok(()) => forget_at = None,
-                    Err(error) => {
-                        failed = true;
-                        trouble.failed(&error);
-                    }
+                match paced(&mut withdrawals, &trouble, cluster.withdraw_devices(&of_devices)).await {
+                    true => forget_at = None,
+                    false => failed = true,
                 }
             }
             // A node that never had a driver says nothing of drivers.
             if told.as_ref().map_or(!all.is_empty(), |told| *told != all) {
                 let labels = self.labels();
-                match cluster.announce_drivers(all.clone(), labels).await {
-                    Ok(()) => told = Some(all),
-                    Err(error) => {
-                        failed = true;
-                        trouble.failed(&error);
-                    }
+                match paced(
+                    &mut announcements,
+                    &trouble,
+                    cluster.announce_drivers(all.clone(), labels),
+                )
+                .await
+                {
+                    true => told = Some(all),
+                    false => failed = true,
                 }
             }
             if !failed {
@@ -218,6 +220,16 @@ impl Drivers {
         let topologies = all.values().filter_map(|driver| driver.info.topology.as_ref());
         topologies.flat_map(|topology| topology.segments.clone()).collect()
     }
+}
+
+/// Sends a write unless it has to wait; whether it succeeded.
+async fn paced(pacer: &mut Pacer, trouble: &Repeated, write: impl Future<Output = Result<(), ClusterError>>) -> bool {
+    if pacer.wait(tokio::time::Instant::now()).is_some() {
+        return false;
+    }
+    let outcome = write.await;
+    pacer.record(outcome.as_ref().copied(), tokio::time::Instant::now());
+    outcome.inspect_err(|error| trouble.failed(error)).is_ok()
 }
 
 /// Tells who introduced a driver that it is known, or why not. It asks again if it does not hear of it.

@@ -152,8 +152,8 @@ impl Csi {
         }
         let _: Empty = driver.socket.call(call::PUBLISH, request).await.map_err(told)?;
         if !driver.can(capability::MOUNT_GROUP) && wanted.is_given(object.as_ref()) {
-            let volumes = self.root.join("pods").join(uid).join("volumes");
-            group::give_once(pod, &volumes, &wanted.name, &target).await?;
+            let pod_folder = self.root.join("pods").join(uid);
+            group::give_once(pod, &pod_folder, &wanted.name, &target).await?;
         }
         let again = object.and_then(|object| object.requires_republish) == Some(true);
         self.published.lock().insert(target.clone(), again);

@@ -2,6 +2,7 @@
 
 use super::drivers::Driver;
 use super::wire::{AccessMode, Empty, MountVolume, VolumeCapability, capability};
+use crate::volumes::bind::Options;
 use api::core::v1::{CSIVolumeSource, PersistentVolume, Pod, SecretReference};
 use api::storage::v1::CSIDriverSpec;
 use fit::attachment::made_up;
@@ -22,6 +23,8 @@ pub(super) struct Wanted {
     /// It lives and dies with the pod.
     pub is_ephemeral: bool,
     pub read_only: bool,
+    /// The PersistentVolume itself is read-only, by `csi.readOnly` or the mount option `ro`.
+    pub is_volume_read_only: bool,
     /// It is a device, without a file system that anybody here knows of.
     pub is_device: bool,
     pub fs_type: String,
@@ -50,6 +53,8 @@ impl Wanted {
             name: volume.metadata.name.clone()?,
             is_ephemeral: false,
             read_only,
+            is_volume_read_only: source.read_only == Some(true)
+                || Options::parse(spec.mount_options.as_deref().unwrap_or_default()).is_read_only(),
             is_device: spec.volume_mode.as_deref() == Some("Block"),
             fs_type: source.fs_type.clone().unwrap_or_default(),
             attributes: source.volume_attributes.clone().unwrap_or_default(),
@@ -102,10 +107,10 @@ impl Wanted {
         let policy = object.and_then(|object| object.fs_group_policy.as_deref());
         let is_once = self.modes.iter().any(|mode| mode == "ReadWriteOnce");
         match policy.unwrap_or("ReadWriteOnceWithFSType") {
-            _ if self.is_device => false,
+            _ if self.is_device || self.read_only || self.is_volume_read_only => false,
             "None" => false,
-            "File" => !self.read_only,
-            _ => !self.read_only && !self.fs_type.is_empty() && is_once,
+            "File" => true,
+            _ => !self.fs_type.is_empty() && is_once,
         }
     }
 
@@ -165,6 +170,26 @@ mod tests {
         ] {
             assert_eq!((mode(name, false), mode(name, true)), (old, new), "{name}");
         }
+    }
+
+    #[test]
+    fn fs_group_is_not_applied_to_read_only_volumes() -> anyhow::Result<()> {
+        for (claim, source, option, expected) in [
+            (false, false, "noatime", true),
+            (true, false, "noatime", false),
+            (false, true, "noatime", false),
+            (false, false, "ro", false),
+        ] {
+            let volume = serde_json::json!({"metadata": {"name": "v"}, "spec": {"accessModes": ["ReadWriteOnce"], "mountOptions": [option],
+                "csi": {"driver": "d", "volumeHandle": "h", "fsType": "ext4", "readOnly": source}}});
+            let wanted = Wanted::persistent(&api::Object::from_value(volume)?, claim);
+            assert_eq!(
+                wanted.map(|wanted| wanted.is_given(None)),
+                Some(expected),
+                "{claim} {source} {option}"
+            );
+        }
+        Ok(())
     }
 
     #[test]

@@ -1,0 +1,201 @@
+//! Sets up a PersistentVolume that is a directory, a file or a device of this node.
+
+use super::folders::Own;
+use super::local::{self, failed};
+use super::source::Source;
+use super::{VolumeError, Volumes, bind, blocking, creation, group, loops, places};
+use crate::cluster::EventKind;
+use api::Object as _;
+use api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
+use jiff::Timestamp;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+impl Volumes {
+    /// Returns the path that containers mount.
+    pub(super) async fn on_node(
+        &self,
+        pod: &Pod,
+        claim: &PersistentVolumeClaim,
+        volume: &PersistentVolume,
+        read_only: bool,
+    ) -> Result<PathBuf, VolumeError> {
+        let spec = volume.spec.clone().unwrap_or_default();
+        let target = self.folder(pod.uid(), "local-volume", volume.name());
+        if let Some(own) = Own::of(volume) {
+            // A running pod keeps its mount, whatever has happened to the path since.
+            let (mounted, source) = (target.clone(), own.path.clone());
+            if !blocking(move || Ok(bind::is_mounted(&mounted)? && !source.exists())).await? {
+                self.create_if_new(pod, claim, volume, &own).await?;
+            }
+            if own.is_device {
+                let folder = self.pod_folder(pod.uid());
+                return blocking(move || loops::give(&folder, &own.path)).await;
+            }
+        }
+        let (path, kind) = match (spec.host_path, spec.local) {
+            (Some(source), _) => (PathBuf::from(source.path), source.type_.unwrap_or_default()),
+            (None, Some(source)) if spec.volume_mode.as_deref() == Some("Block") => {
+                (PathBuf::from(source.path), "BlockDevice".to_owned())
+            }
+            (None, Some(source)) => {
+                let options = bind::Options::parse(&spec.mount_options.unwrap_or_default());
+                self.warn_of_options(pod, volume.name(), &options);
+                let source = PathBuf::from(source.path);
+                self.mount_local(pod, volume.name(), &source, &target, &options, read_only)
+                    .await?;
+                // Mounts made in the pod's bind mount do not reach the volume's own path, where other pods would see them.
+                let is_direct = options.is_empty() && is_bidirectional(pod, claim.name());
+                return Ok(if is_direct { source } else { target });
+            }
+            (None, None) => {
+                return Err(VolumeError::Unsupported(
+                    "a persistent volume that is not hostPath, local, nfs or csi",
+                ));
+            }
+        };
+        let checked = path.clone();
+        blocking(move || local::host_path(&checked, &kind)).await?;
+        self.given.lock().insert((pod.uid().to_owned(), path.clone()));
+        Ok(path)
+    }
+
+    /// Creates a volume of the built-in provisioner on first use, and refuses to replace a lost one with an empty one.
+    async fn create_if_new(
+        &self,
+        pod: &Pod,
+        claim: &PersistentVolumeClaim,
+        volume: &PersistentVolume,
+        own: &Own,
+    ) -> Result<(), VolumeError> {
+        let is_new = creation::is_new(volume, claim, pod, Timestamp::now());
+        let (own, name) = (own.clone(), volume.name().to_owned());
+        blocking(move || {
+            if is_new || own.path.try_exists().map_err(failed("look at", &own.path))? {
+                return own.make().map_err(failed("make", &own.path));
+            }
+            Err(VolumeError::Lost {
+                volume: name,
+                command: if own.is_device {
+                    "install -D -m 0600 /dev/null"
+                } else {
+                    "mkdir -p -m 0777"
+                },
+                path: own.path,
+            })
+        })
+        .await?;
+        if creation::is_recorded(claim) {
+            return Ok(());
+        }
+        match self.cluster.record_volume_created(claim).await {
+            // No data may be written before the record exists.
+            Err(source) if creation::is_tracked(volume) => Err(VolumeError::Unrecorded {
+                claim: claim.name().to_owned(),
+                source,
+            }),
+            // An untracked volume is protected by its age.
+            Err(error) => {
+                tracing::warn!(%error, volume = volume.name(), "cannot record in the claim that its volume exists");
+                Ok(())
+            }
+            Ok(()) => Ok(()),
+        }
+    }
+
+    fn warn_of_options(&self, pod: &Pod, volume: &str, options: &bind::Options) {
+        if !options.unsupported.is_empty() {
+            let message = format!(
+                "PersistentVolume {volume} is a bind mount, so the mountOptions {} have no effect. Set them where the node mounts the disk.",
+                options.unsupported.join(",")
+            );
+            self.cluster
+                .event(pod, EventKind::Warning, "UnsupportedMountOption", &message);
+        }
+    }
+
+    /// Applies `fsGroup` and then mounts: a mount that another pod finds proves that the ownership change is complete.
+    async fn mount_local(
+        &self,
+        pod: &Pod,
+        name: &str,
+        source: &Path,
+        target: &Path,
+        options: &bind::Options,
+        read_only: bool,
+    ) -> Result<(), VolumeError> {
+        let (path, mounted) = (source.to_owned(), target.to_owned());
+        let (resolved, is_mounted) = blocking(move || {
+            let is_mounted = bind::is_mounted(&mounted)?;
+            if is_mounted {
+                return Ok((path.canonicalize().unwrap_or(path), true));
+            }
+            local::host_path(&path, "Directory")?;
+            // The administrator chose this path, so it may be a link. Links below it are never followed.
+            Ok((path.canonicalize().map_err(failed("resolve", &path))?, false))
+        })
+        .await?;
+        self.given.lock().insert((pod.uid().to_owned(), source.to_owned()));
+        let turn = self.turn(&resolved).lock_owned().await;
+        // A pod that has the claim twice, once read-only, may have the mount already.
+        if !read_only && !options.is_read_only() {
+            let current = if is_mounted { target } else { &resolved };
+            self.apply_group(pod, name, source, current).await?;
+        }
+        let (target, options) = (target.to_owned(), options.clone());
+        blocking(move || {
+            let _turn = turn;
+            if !bind::is_mounted(&target)? {
+                bind::attach(&resolved, &target)?;
+            }
+            bind::configure(&target, &options)
+        })
+        .await
+    }
+
+    /// Applies the pod's `fsGroup` to `directory`, unless another pod uses the volume: a running database depends on the modes of its files.
+    async fn apply_group(&self, pod: &Pod, name: &str, source: &Path, directory: &Path) -> Result<(), VolumeError> {
+        let Some(group) = group::of(pod) else { return Ok(()) };
+        let (root, folder) = (self.root.clone(), self.pod_folder(pod.uid()));
+        let (own, source, looked_at) = (folder.clone(), source.to_owned(), directory.to_owned());
+        let shared_with_group = blocking(move || {
+            let mut users = bind::users(&root, &looked_at).map_err(failed("find the users of", &looked_at))?;
+            // Pods that an earlier release started have no bind mount until this kubelet gets to them.
+            users.extend(places::users(&root, &source)?);
+            let metadata = std::fs::metadata(&looked_at).map_err(failed("look at", &looked_at))?;
+            Ok(users.iter().any(|user| *user != own).then(|| metadata.gid()))
+        });
+        let Some(present) = shared_with_group.await? else {
+            return group::give_once(pod, &folder, name, directory).await;
+        };
+        if group::skip(&folder, name).await? && present != group {
+            let message = format!(
+                "fsGroup {group} was not applied to PersistentVolume {name}, because another pod has it mounted. Its group is {present}: add that to supplementalGroups if this pod needs access."
+            );
+            self.cluster
+                .event(pod, EventKind::Warning, "AlreadyMountedVolume", &message);
+        }
+        Ok(())
+    }
+
+    /// Pods set up one directory one at a time, so exactly one of them is its first user.
+    fn turn(&self, directory: &Path) -> Arc<tokio::sync::Mutex<()>> {
+        let mut turns = self.turns.lock();
+        turns.retain(|_, turn| Arc::strong_count(turn) > 1);
+        turns.entry(directory.to_owned()).or_default().clone()
+    }
+}
+
+/// Whether a container mounts the claim with `mountPropagation: Bidirectional`.
+fn is_bidirectional(pod: &Pod, claim: &str) -> bool {
+    let is_claim = |mounted: &str| {
+        let mut volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+        volumes.any(|volume| {
+            volume.name == mounted && matches!(Source::of(pod, volume), Source::Claim { name, .. } if name == claim)
+        })
+    };
+    crate::runtime::resources::all_containers(pod)
+        .flat_map(|container| container.volume_mounts.iter().flatten())
+        .any(|mount| mount.mount_propagation.as_deref() == Some("Bidirectional") && is_claim(&mount.name))
+}

@@ -1,0 +1,77 @@
+//! Real grpc-go clients on every Unix socket that the kubelet serves.
+
+use anyhow::{Context as _, ensure};
+use kubelet::devices::wire::{Registration, VERSION, call};
+use kubelet::devices::{Devices, monitoring};
+use kubelet::pods::Admitted;
+use kubelet::runtime::cgroups::Cgroups;
+use prost::Message as _;
+use std::path::Path;
+use std::sync::Arc;
+use tokio::process::Command;
+use tokio_util::sync::CancellationToken;
+
+/// Enough for the client to evict `:authority` from its HPACK table several times.
+const CALLS: usize = 40;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_that_send_the_socket_path_as_authority_are_served() -> anyhow::Result<()> {
+    let folder = tempfile::tempdir()?;
+    let (root, client) = (folder.path().to_owned(), folder.path().join("client"));
+    let mut build = Command::new("go");
+    build.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/grpc_go"));
+    let built = build
+        .args(["build", "-buildvcs=false", "-o"])
+        .arg(&client)
+        .output()
+        .await;
+    let built = built.context("run go: `deploy/install-packages test` installs it")?;
+    ensure!(
+        built.status.success(),
+        "go build: {}",
+        String::from_utf8_lossy(&built.stderr)
+    );
+
+    let (devices, stop) = (Arc::new(Devices::new(&root)), CancellationToken::new());
+    let _stop = stop.clone().drop_guard();
+    let admitted = Admitted::new(Cgroups::detect(Path::new("/keelson-test-unused"))?);
+    tokio::spawn(devices.clone().serve(stop.clone()));
+    let (served, known) = (root.clone(), devices.clone());
+    tokio::spawn(async move { monitoring::serve(&served, admitted, known, stop).await });
+
+    for authority in ["default", "raw", "scheme"] {
+        let resource = format!("example.com/{authority}");
+        let registration = Registration {
+            version: VERSION.into(),
+            resource: resource.clone(),
+            endpoint: "gpu.sock".into(),
+            options: None,
+        };
+        let registration: String = registration
+            .encode_to_vec()
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect();
+        // Each second call gets another answer, which shows that `:path` is still decoded correctly.
+        for (socket, method, request) in [
+            ("device-plugins/kubelet.sock", call::REGISTER, registration.as_str()),
+            ("pod-resources/kubelet.sock", monitoring::call::LIST, ""),
+        ] {
+            let calls = [method, request, "/v1.Unknown/Call", ""].repeat(CALLS / 2);
+            let output = Command::new(&client)
+                .arg(root.join(socket))
+                .arg(authority)
+                .args(calls)
+                .output()
+                .await?;
+            assert_eq!(
+                String::from_utf8_lossy(&output.stdout),
+                "OK:\nUnimplemented:\n".repeat(CALLS / 2) + "connections:1\n",
+                "{socket}, {authority}: {}",
+                String::from_utf8_lossy(&output.stderr)
+            );
+        }
+        assert!(devices.amounts().0.contains_key(&resource));
+    }
+    Ok(())
+}

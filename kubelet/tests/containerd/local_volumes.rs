@@ -1,0 +1,243 @@
+//! `local` volumes and those of the built-in provisioner: their bind mounts, `fsGroup`, and lost data.
+
+use super::support::{Node, left_out};
+use super::volumes::bind;
+use super::{kubelet, kubelet_again, message, phase, pod, ready};
+use api::core::v1::Pod;
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use serde_json::{Value, json};
+use std::fs;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+const NONE: Option<&str> = None;
+/// The group and mode of a database's file.
+const PRIVATE: (u32, u32) = (999, 0o600);
+
+/// A pod with the claim `data` at `/data`.
+fn user(name: &str, group: u32, read_only: bool, command: &str) -> anyhow::Result<Pod> {
+    let container = json!({"name": "main", "command": ["sh", "-c", command], "volumeMounts": [{"name": "v", "mountPath": "/data"}]});
+    let spec = json!({"restartPolicy": "Never", "terminationGracePeriodSeconds": 1, "securityContext": {"fsGroup": group},
+        "containers": [container], "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "data", "readOnly": read_only}}]});
+    pod(name, spec)
+}
+
+/// Runs a pod to its end, deletes it, and returns its output.
+async fn run(node: &Node, name: &str, group: u32, read_only: bool, command: &str) -> anyhow::Result<String> {
+    node.apply(user(
+        name,
+        group,
+        read_only,
+        &format!("({command}) > /dev/termination-log"),
+    )?);
+    finish(node, name).await
+}
+
+async fn finish(node: &Node, name: &str) -> anyhow::Result<String> {
+    let uid = format!("uid-{name}");
+    let over = node
+        .until(&uid, "end", |pod| matches!(phase(pod), "Succeeded" | "Failed"))
+        .await?;
+    node.delete(&uid, 1).await?;
+    Ok(message(&over).unwrap_or_default())
+}
+
+fn local(path: &Path) -> Value {
+    json!({"capacity": {"storage": "1Mi"}, "local": {"path": path}})
+}
+
+fn ownership(path: &Path) -> anyhow::Result<(u32, u32)> {
+    let metadata = fs::metadata(path)?;
+    Ok((metadata.gid(), metadata.mode() & 0o7777))
+}
+
+fn write_private(file: &Path) -> anyhow::Result<()> {
+    fs::write(file, "kept")?;
+    std::os::unix::fs::chown(file, None, Some(PRIVATE.0))?;
+    Ok(fs::set_permissions(file, fs::Permissions::from_mode(PRIVATE.1))?)
+}
+
+/// What a backup agent finds at `pods/<uid>/volumes/*/<volume>`.
+fn matches(node: &Node, uid: &str, volume: &str) -> Vec<PathBuf> {
+    let kinds = fs::read_dir(node.equipment.volumes.pod_folder(uid).join("volumes"));
+    let paths = kinds
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|kind| kind.path().join(volume));
+    paths.filter(|path| path.exists()).collect()
+}
+
+fn target(node: &Node, uid: &str, volume: &str) -> PathBuf {
+    let pod = node.equipment.volumes.pod_folder(uid);
+    pod.join("volumes/kubernetes.io~local-volume").join(volume)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn fs_group_leaves_shared_and_read_only_volumes_alone() -> anyhow::Result<()> {
+    if left_out() {
+        return Ok(());
+    }
+    let (_containerd, node) = kubelet().await?;
+    let data = node.equipment.node.root.join("data/pvc-db");
+    let file = data.join("file");
+    bind(&node.memory, "data", "pvc-db", local(&data))?;
+    node.apply(user("db", 999, false, "sleep 1000")?);
+    node.until("uid-db", "readiness", ready).await?;
+    assert_eq!(ownership(&data)?, (999, 0o2777));
+    write_private(&file)?;
+    assert_eq!(matches(&node, "uid-db", "pvc-db"), [target(&node, "uid-db", "pvc-db")]);
+    assert_eq!(
+        fs::read_to_string(target(&node, "uid-db", "pvc-db").join("file"))?,
+        "kept"
+    );
+
+    // The new kubelet has not heard of the database yet.
+    node.stop();
+    let node = kubelet_again(&node).await?;
+    assert!(node.equipment.volumes.is_used(&data));
+    assert_eq!(run(&node, "writer", 2000, false, "cat /data/file").await?, "kept");
+    assert_eq!(ownership(&file)?, PRIVATE);
+    assert!(node.told("writer", "AlreadyMountedVolume").is_some());
+
+    node.apply(node.memory.pod("uid-db"));
+    node.delete("uid-db", 1).await?;
+    assert!(!node.equipment.volumes.is_used(&data) && !node.equipment.volumes.pod_folder("uid-db").exists());
+    assert_eq!(run(&node, "backup", 2000, true, "cat /data/file").await?, "kept");
+    assert_eq!(ownership(&file)?, PRIVATE);
+    assert_eq!(run(&node, "successor", 2000, false, "cat /data/file").await?, "kept");
+    assert_eq!(ownership(&file)?, (2000, 0o660));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn upgrade_mounts_the_volume_of_a_running_pod_and_changes_no_file() -> anyhow::Result<()> {
+    if left_out() {
+        return Ok(());
+    }
+    let (_containerd, node) = kubelet().await?;
+    let data = node.equipment.node.root.join("data/pvc-db");
+    bind(&node.memory, "data", "pvc-db", local(&data))?;
+    node.apply(user("db", 999, false, "sleep 1000")?);
+    node.until("uid-db", "readiness", ready).await?;
+    node.stop();
+    write_private(&data.join("file"))?;
+
+    // What the previous release leaves of a running pod.
+    let (folder, mounted) = (
+        node.equipment.volumes.pod_folder("uid-db"),
+        target(&node, "uid-db", "pvc-db"),
+    );
+    umount2(&mounted, MntFlags::MNT_DETACH)?;
+    fs::remove_dir(&mounted)?;
+    fs::rename(folder.join("volume-groups"), folder.join("volumes/keelson.dev~group"))?;
+    let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
+    fs::write(
+        folder.join("volumes.json"),
+        json!({"boot": boot, "places": {"v": data}}).to_string(),
+    )?;
+
+    let node = kubelet_again(&node).await?;
+    assert_eq!(run(&node, "early", 2000, false, "cat /data/file").await?, "kept");
+    node.apply(node.memory.pod("uid-db"));
+    node.eventually("bind mount", || mounted.join("file").exists()).await?;
+    assert_eq!(matches(&node, "uid-db", "pvc-db"), [mounted]);
+    assert_eq!(ownership(&data.join("file"))?, PRIVATE);
+    node.delete("uid-db", 1).await?;
+    assert_eq!(fs::read_to_string(data.join("file"))?, "kept");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn linked_volume_gets_its_options_and_clean_up_spares_data_and_mounts_below_it() -> anyhow::Result<()> {
+    if left_out() {
+        return Ok(());
+    }
+    let (_containerd, node) = kubelet().await?;
+    let root = &node.equipment.node.root;
+    let (disk, link, inner) = (root.join("disk"), root.join("link"), root.join("disk/inner"));
+    fs::create_dir(&disk)?;
+    mount(Some("tmpfs"), &disk, Some("tmpfs"), MsFlags::MS_NOSUID, NONE)?;
+    // As systemd has all mounts.
+    mount(NONE, &disk, NONE, MsFlags::MS_SHARED, NONE)?;
+    fs::create_dir(&inner)?;
+    mount(Some("tmpfs"), &inner, Some("tmpfs"), MsFlags::empty(), NONE)?;
+    fs::write(inner.join("file"), "kept")?;
+    fs::write(disk.join("large"), vec![1; 4 << 20])?;
+    std::os::unix::fs::symlink(&disk, &link)?;
+    let mut spec = local(&link);
+    spec["mountOptions"] = json!(["noexec", "discard"]);
+    bind(&node.memory, "data", "by-hand", spec)?;
+
+    let output = run(
+        &node,
+        "reads",
+        7,
+        false,
+        "cat /data/inner/file; grep ' /data ' /proc/mounts",
+    )
+    .await?;
+    assert!(
+        output.starts_with("kept") && output.contains("nosuid,noexec"),
+        "{output}"
+    );
+    assert_eq!(ownership(&disk.join("large"))?.0, 7);
+    assert!(
+        node.told("reads", "UnsupportedMountOption")
+            .is_some_and(|text| text.contains("discard"))
+    );
+
+    node.apply(user("orphan", 7, false, "sleep 1000")?);
+    let running = std::sync::Arc::new(node.until("uid-orphan", "readiness", ready).await?);
+    node.meter.disks.look(&running, jiff::SignedDuration::ZERO).await;
+    let used = node.meter.disks.get("uid-orphan").map(|disk| disk.ephemeral().bytes);
+    assert!(used.is_some_and(|bytes| bytes < 1 << 20), "{used:?}");
+
+    // The collector of orphans, in a kubelet whose root directory is a link.
+    let alias = root.join("alias");
+    std::os::unix::fs::symlink(root, &alias)?;
+    let volumes = kubelet::volumes::Volumes::new(&alias, node.memory.clone(), node.equipment.metrics.clone());
+    volumes.tear_down("uid-orphan").await?;
+    assert!(!node.equipment.volumes.pod_folder("uid-orphan").exists());
+    assert!(disk.join("large").exists() && inner.join("file").exists());
+    node.delete("uid-orphan", 1).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lost_volume_is_refused_until_it_is_created_on_purpose() -> anyhow::Result<()> {
+    if left_out() {
+        return Ok(());
+    }
+    let (_containerd, node) = kubelet().await?;
+    let disk = node.equipment.node.root.join("data");
+    let data = disk.join("pvc-db");
+    bind(&node.memory, "data", "pvc-db", local(&data))?;
+
+    node.memory.refused.lock().insert("record data".into());
+    node.apply(user("first", 7, false, "echo > /data/file")?);
+    node.eventually("event", || node.told("first", "FailedMount").is_some())
+        .await?;
+    assert!(!data.join("file").exists(), "no data without the record");
+    node.memory.refused.lock().clear();
+    finish(&node, "first").await?;
+    assert!(data.join("file").exists());
+
+    fs::remove_dir_all(&disk)?;
+    node.apply(user(
+        "second",
+        7,
+        false,
+        "echo -n \"[$(ls /data)]\" > /dev/termination-log",
+    )?);
+    node.eventually("event", || node.told("second", "FailedMount").is_some())
+        .await?;
+    let event = node.told("second", "FailedMount").unwrap_or_default();
+    assert!(
+        event.contains(&format!("`mkdir -p -m 0777 {}`", data.display())),
+        "{event}"
+    );
+    assert!(!disk.exists());
+    fs::create_dir_all(&data)?;
+    assert_eq!(finish(&node, "second").await?, "[]");
+    Ok(())
+}
