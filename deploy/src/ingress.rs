@@ -129,10 +129,25 @@ fn report(all: &[Value]) -> (String, usize) {
                 }
             }
         }
-        let (_, faults) = nginx::manners::read(&annotations);
+        let namespace = ingress["metadata"]["namespace"].as_str().unwrap_or_default();
+        let (manners, faults) = nginx::manners::read(&annotations, namespace);
         for fault in faults.iter().filter(|fault| fault.contains(": expected ")) {
             is_refused = true;
             text += &format!("  WRONG      {}\n", fault.trim_start_matches(PREFIX));
+        }
+        for reason in &manners.unenforceable {
+            is_refused = true;
+            text += &format!("  CLOSED     answers 503: {}\n", reason.trim_start_matches(PREFIX));
+        }
+        for pattern in bad_patterns(ingress, &manners) {
+            is_refused = true;
+            let verdict = match manners.restricts_access() {
+                true => "CLOSED     answers 503:",
+                false => "WRONG     ",
+            };
+            text += &format!(
+                "  {verdict} the path {pattern:?} does not compile; write it without look-around and back-references\n"
+            );
         }
         if own.is_empty() {
             text += "  nothing that is ingress-nginx's own\n";
@@ -142,11 +157,31 @@ fn report(all: &[Value]) -> (String, usize) {
     (text, refused)
 }
 
+/// The paths that are regular expressions which the gateway cannot compile.
+fn bad_patterns<'a>(ingress: &'a Value, manners: &nginx::manners::Manners) -> Vec<&'a str> {
+    let has_patterns = manners.is_regex || manners.rewrite.as_ref().is_some_and(|target| target.contains('$'));
+    let rules = ingress["spec"]["rules"].as_array().into_iter().flatten();
+    let paths = rules.filter_map(|rule| rule["http"]["paths"].as_array()).flatten();
+    let patterns = paths.filter(|path| has_patterns && path["pathType"] != "Exact");
+    let patterns = patterns.filter_map(|path| path["path"].as_str());
+    patterns.filter(|pattern| regex::Regex::new(pattern).is_err()).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_restricted_path_that_does_not_compile_is_closed() {
+        let annotations =
+            json!({format!("{PREFIX}use-regex"): "true", format!("{PREFIX}allowlist-source-range"): "10.0.0.0/8"});
+        let rules = json!([{"http": {"paths": [{"path": "/a(?!b)"}, {"path": "/c(.*)"}]}}]);
+        let (text, refused) = report(&[json!({"metadata": {"annotations": annotations}, "spec": {"rules": rules}})]);
+        assert_eq!((text.matches("CLOSED").count(), refused), (1, 1), "{text}");
+        assert!(text.contains("answers 503: the path \"/a(?!b)\""), "{text}");
+    }
 
     #[test]
     fn each_annotation_has_its_line() {
@@ -159,7 +194,7 @@ mod tests {
         };
         let list = json!({"kind": "List", "items": [
             ingress("good", json!({"rewrite-target": "/", "app-root": "/a", "limit-rps": "3"})),
-            ingress("bad", json!({"server-snippet": "x", "use-regex": "maybe"})),
+            ingress("bad", json!({"server-snippet": "x", "use-regex": "maybe", "auth-tls-verify-client": "on"})),
             {"kind": "Service"},
         ]});
         let all = ingresses(list);
@@ -168,6 +203,7 @@ mod tests {
         for expected in [
             "shop/good\n  taken      app-root, rewrite-target\n  otherwise  limit-rps: ",
             "  NOT DONE   server-snippet: ",
+            "  CLOSED     answers 503: auth-tls-verify-client: an Ingress cannot verify client certificates; use a Gateway",
             "  WRONG      use-regex: expected true or false, found \"maybe\"\n",
         ] {
             assert!(text.contains(expected), "{expected}: {text}");

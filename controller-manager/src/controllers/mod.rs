@@ -24,6 +24,7 @@ mod garbage_collector_absent;
 pub mod garbage_collector_plan;
 pub mod gateway_addresses;
 pub mod horizontal_pod_autoscaler;
+mod host_owners;
 pub mod job;
 pub mod legacy_tokens;
 pub mod namespace;
@@ -119,7 +120,7 @@ pub const ALIASES: [(&str, &str); 40] = [
 ];
 
 /// What starts each of them.
-const TABLE: [(&str, fn(&mut Setup)); 43] = [
+const TABLE: [(&str, fn(&mut Setup)); 44] = [
     ("namespace-controller", namespace::start),
     ("serviceaccount-controller", service_account::start),
     ("serviceaccount-token-controller", token_secrets::start),
@@ -154,6 +155,7 @@ const TABLE: [(&str, fn(&mut Setup)); 43] = [
     ("service-cidr-controller", service_cidrs::start),
     ("service-lb-controller", service_lb::start),
     ("gateway-addresses-controller", gateway_addresses::start),
+    ("host-owners-controller", host_owners::start),
     ("acme-controller", acme::start),
     ("persistentvolume-binder-controller", persistent_volume::start),
     ("persistentvolume-attach-detach-controller", attach_detach::start),

@@ -6,7 +6,7 @@ use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::path::PathBuf;
 use std::process::{Child, Command};
 
-use integration_tests::{Cluster, Tools, poll};
+use integration_tests::{Cluster, ControlPlane, Tools, eventually, poll};
 use serde_json::{Value, json};
 
 use crate::namespace;
@@ -229,4 +229,51 @@ spec:
     assert!(answers.is_empty() || answers == "{}", "{answers}");
     kubectl.run("-n kube-system delete configmap/acme secret/acme-credentials");
     kubectl.run(&format!("delete namespace {n} --wait=false"));
+}
+
+#[test]
+fn a_host_keeps_its_owner_and_others_get_no_certificate_for_it() {
+    let mut plane = ControlPlane::start(&[]);
+    let kubectl = plane.kubectl();
+    let class = json!({"apiVersion": "networking.k8s.io/v1", "kind": "IngressClass",
+        "metadata": {"name": "own"}, "spec": {"controller": "keelson.dev/gateway"}});
+    kubectl.run_with("create -f -", &class.to_string());
+    kubectl.run("create namespace shop");
+    kubectl.run("create namespace other");
+    // Nothing listens there: an order that is tried fails, and is noted first.
+    let authority = testing::Port::reserve();
+    kubectl.run(&format!(
+        "-n kube-system create configmap acme --from-literal=server=https://127.0.0.1:{}/dir",
+        authority.number()
+    ));
+    let data = |name: &str, path: &str| {
+        kubectl.run(&format!(
+            "-n kube-system get configmap {name} --ignore-not-found -o jsonpath={{.data{path}}}"
+        ))
+    };
+    let recorded = |expected: &str| {
+        poll(expected, || {
+            let found = data("gateway-host-owners", ".hosts");
+            (found.trim() == expected).then_some(()).ok_or(found)
+        });
+    };
+    kubectl.run("-n other create ingress old --class=own --rule=old.test/*=web:80");
+    kubectl.run("-n shop create ingress web --class=own --rule=shop.test/*=web:80,tls=web");
+    recorded("old.test other\nshop.test shop");
+
+    // The tenant edits the host into its older Ingress.
+    let edit = r#"{"spec":{"rules":[{"host":"shop.test"}],"tls":[{"secretName":"stolen"}]}}"#;
+    kubectl.run(&format!("-n other patch ingress old --type=merge -p {edit}"));
+    plane.restart_controllers();
+    kubectl.run("-n other create ingress new --class=own --rule=new.test/*=web:80,tls=new");
+    recorded("new.test other\nshop.test shop");
+    eventually("the tenant is told, and gets its own host", || {
+        let events = kubectl.run("-n other get events --field-selector=reason=CertificateRefused");
+        events.contains("shop.test belongs to another namespace") && data("acme-orders", "").contains("other.new")
+    });
+    let orders = data("acme-orders", "");
+    assert!(!orders.contains("stolen"), "{orders}");
+
+    kubectl.run("-n kube-system create configmap gateway-hosts --from-literal=domains=shop.test:other");
+    recorded("new.test other\nshop.test other");
 }

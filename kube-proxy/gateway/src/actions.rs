@@ -1,15 +1,17 @@
 //! What becomes of a request: changes of headers and paths, answers that need no service, and the services that share the rest. No I/O.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use api::ObjectKey;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Method, Response, StatusCode, Uri};
 use nginx::manners::Cookie;
+use regex::{Captures, Regex};
 
 use crate::guard::Guard;
 use crate::ingress::manners::Canary;
+use crate::paths::Reading;
 use crate::rules::Paths;
 use crate::services::Slot;
 
@@ -65,6 +67,8 @@ pub struct Retry {
 pub struct Extras {
     /// Who may ask, and how much.
     pub guard: Option<Guard>,
+    /// Access is restricted in a way that cannot be enforced: every request is answered with 503.
+    pub is_closed: bool,
     /// Bytes of a body at most.
     pub body: Option<u64>,
     /// The cookie by which clients stay with their pods.
@@ -86,6 +90,33 @@ impl Action {
             retry: None,
             extras: None,
         }
+    }
+
+    /// Answers 503 in place of a rule whose access control cannot be enforced, so that its requests do not reach a wider rule.
+    pub fn closed(owner: Arc<Owner>) -> Self {
+        let extras = Extras {
+            is_closed: true,
+            ..Extras::default()
+        };
+        Self {
+            extras: Some(Box::new(extras)),
+            ..Self::of(owner)
+        }
+    }
+
+    /// See [`Extras::is_closed`].
+    pub fn is_closed(&self) -> bool {
+        self.extras.as_ref().is_some_and(|extras| extras.is_closed)
+    }
+
+    /// Whether some clients are kept out.
+    pub fn is_restricted(&self) -> bool {
+        let guard = self.extras.as_ref().and_then(|extras| extras.guard.as_ref());
+        self.is_closed()
+            || guard.is_some_and(|guard| {
+                let has_lists = !guard.allowed.is_empty() || !guard.denied.is_empty();
+                has_lists || guard.passwords.is_some() || guard.judge.is_some()
+            })
     }
 }
 
@@ -131,6 +162,10 @@ pub struct Edits {
 impl Edits {
     /// Does them.
     pub fn apply(&self, headers: &mut HeaderMap) {
+        if !self.set.is_empty() || !self.remove.is_empty() {
+            let controlled = self.set.iter().map(|(name, _)| name).chain(&self.remove);
+            crate::headers::remove_lookalikes(headers, controlled);
+        }
         for (name, value) in &self.set {
             headers.insert(name.clone(), value.clone());
         }
@@ -164,47 +199,41 @@ pub enum Path {
 }
 
 impl Path {
-    /// The new path. `paths` are those of the rule.
+    /// The new path. `paths` are those of the rule. What is taken from `path` keeps the client's encoding.
     pub fn of(&self, path: &str, paths: &Paths) -> String {
-        match (self, paths) {
-            (Self::Whole(new), _) => new.clone(),
+        let reading = || Reading::matched(path, |decoded| paths.have(decoded));
+        let made = match (self, paths) {
             (Self::Filled(new), Paths::Like(pattern)) => {
-                let mut made = String::new();
-                if let Some(found) = pattern.captures(path) {
-                    // `$1x` is the first part and an x, not a part called 1x.
-                    found.expand(&braced(new), &mut made);
-                }
-                if made.starts_with('/') {
-                    made
-                } else {
-                    format!("/{made}")
-                }
+                let reading = reading();
+                let found = pattern.captures(&reading.text);
+                let fill = |reference: &Captures<'_>| {
+                    let name = reference[1].trim_matches(['{', '}']);
+                    let part = found.as_ref().and_then(|found| match name.parse() {
+                        Ok(number) => found.get(number),
+                        Err(_) => found.name(name),
+                    });
+                    part.map_or(if name == "$" { "$" } else { "" }, |part| reading.raw(part.range()))
+                };
+                REFERENCE.replace_all(new, fill).into_owned()
             }
-            (Self::Filled(new), _) => new.clone(),
             (Self::Beginning(new), Paths::Below(old)) => {
-                let rest = path.strip_prefix(old.as_str()).unwrap_or("");
-                let made = format!("{}{rest}", new.trim_end_matches('/'));
-                if made.is_empty() { "/".to_owned() } else { made }
+                let reading = reading();
+                let rest = reading.raw(old.len()..reading.text.len());
+                format!("{}{rest}", new.trim_end_matches('/'))
             }
-            (Self::Beginning(new), _) => new.clone(),
+            (Self::Whole(new) | Self::Filled(new) | Self::Beginning(new), _) => return new.clone(),
+        };
+        if made.starts_with('/') {
+            made
+        } else {
+            format!("/{made}")
         }
     }
 }
 
-/// `$1` as `${1}`.
-fn braced(text: &str) -> String {
-    let mut made = String::with_capacity(text.len());
-    let mut signs = text.chars().peekable();
-    while let Some(sign) = signs.next() {
-        made.push(sign);
-        if sign == '$'
-            && let Some(digit) = signs.next_if(char::is_ascii_digit)
-        {
-            made.extend(['{', digit, '}']);
-        }
-    }
-    made
-}
+/// A reference to a group of a pattern. `$1x` is the first group and an x, not a group called 1x.
+static REFERENCE: LazyLock<Regex> =
+    LazyLock::new(|| Regex::new(r"\$(\$|[0-9]|\{[^}]+\}|[0-9A-Za-z_]+)").expect("a constant pattern"));
 
 /// Another host or path for the service.
 #[derive(Clone, Debug)]
@@ -297,6 +326,8 @@ pub struct Mirror {
 pub struct Cors {
     /// As `https://shop.example.com`, `https://*.example.com` or `*`.
     pub origins: Vec<String>,
+    /// Whether answers say `*`, as ingress-nginx's do, instead of echoing the origin.
+    pub answers_with_star: bool,
     /// Methods, or `*`.
     pub methods: Vec<String>,
     /// Headers that a page may send, or `*`.
@@ -374,7 +405,11 @@ impl Cors {
         if !origin.to_str().is_ok_and(|origin| self.is_allowed(origin)) {
             return;
         }
-        answer.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
+        let origin = match self.answers_with_star {
+            true => HeaderValue::from_static("*"),
+            false => origin.clone(),
+        };
+        answer.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
         if self.with_credentials {
             answer.insert(
                 header::ACCESS_CONTROL_ALLOW_CREDENTIALS,
@@ -435,6 +470,7 @@ mod tests {
             ("/foo", "/foo", "", "/"),
             ("/foo/", "/foo", "/", "/"),
             ("/foo", "/foo", "/", "/"),
+            ("//%66oo/a%2Fb//c", "/foo", "/xyz", "/xyz/a%2Fb//c"),
         ] {
             let path = Path::Beginning(new.to_owned());
             assert_eq!(path.of(request, &below(rule)), expected, "{request} {rule} {new:?}");
@@ -448,6 +484,8 @@ mod tests {
             ("/app(/|$)(.*)", "/$2", "/app", "/"),
             ("/v([0-9])/x", "/$1x", "/v2/x", "/2x"),
             ("/a(.*)", "$1", "/ab", "/b"),
+            ("/a/(?<rest>.*)", "/${rest}/$rest$$", "/a/b", "/b/b$"),
+            ("/app(/|$)(.*)", "/$2", "/%61pp/a%2Fb%3F%20", "/a%2Fb%3F%20"),
         ] {
             let paths = Paths::Like(crate::rules::beginning(rule).unwrap());
             assert_eq!(Path::Filled(new.to_owned()).of(request, &paths), expected, "{request}");

@@ -7,11 +7,10 @@ use anyhow::Context as _;
 use api::ObjectKey;
 use api::core::v1::Secret;
 use arc_swap::ArcSwap;
+use hostnames::wildcard;
 use rustls::crypto::ring;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-
-use crate::ingress::wildcard;
 
 /// The certificates in force. Handshakes see each change at once, and connections that are there keep theirs.
 #[derive(Debug)]

@@ -282,6 +282,15 @@ impl<K: Object> Singles<K> {
         followed.cache.get(key)
     }
 
+    /// Follows an object, and completes once it is known whether it exists.
+    pub async fn synced(&self, key: &ObjectKey) {
+        self.get(key);
+        let cache = self.all.lock().get(key).map(|one| one.cache.clone());
+        if let Some(cache) = cache {
+            cache.synced().await;
+        }
+    }
+
     /// Waits a little for those that were asked for the first time; says whether there were any.
     pub async fn settle(&self) -> bool {
         let new: Vec<Cache<K>> = {

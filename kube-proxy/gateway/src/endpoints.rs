@@ -73,7 +73,8 @@ impl Endpoints {
         let wanted = port_of(service, port)?;
         let name = wanted.name.as_deref().unwrap_or("");
         let mut found = Vec::new();
-        for slice in slices {
+        // The API server keeps loopback and link-local addresses out of IPv4 slices, but `127.0.0.1` is a valid FQDN.
+        for slice in slices.iter().filter(|slice| slice.address_type != "FQDN") {
             let ports = slice.ports.iter().flatten();
             let mut ports = ports.filter(|port| port.name.as_deref().unwrap_or("") == name);
             let Some(number) = ports.find_map(|port| u16::try_from(port.port?).ok()) else {
@@ -81,6 +82,9 @@ impl Endpoints {
             };
             found.extend(slice.endpoints.iter().filter_map(|endpoint| {
                 let ip = endpoint.addresses.first()?.parse::<IpAddr>().ok()?;
+                if ip.is_ipv6() && !nginx::destination::is_allowed(ip) {
+                    return None;
+                }
                 let conditions = endpoint.conditions.as_ref();
                 let is_ready = conditions.and_then(|all| all.ready).unwrap_or(true);
                 let hints = endpoint.hints.as_ref();

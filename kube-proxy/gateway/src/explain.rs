@@ -47,26 +47,26 @@ fn at_door(door: &Door, host: &str, url: &Uri, is_secure: bool) -> String {
         query: url.query().unwrap_or(""),
         headers: &headers,
     };
-    let (who, rule) = match door.whose(host) {
+    let whose = door.whose(host);
+    let who = match whose {
         Whose::Nobody => return format!("  answers 404: no listener is for {host}\n"),
-        Whose::Ingress => {
-            let table = door.ingress.as_ref().map(|(table, _)| table);
-            (
-                "the Ingresses".to_owned(),
-                table.and_then(|table| table.find(host, ask)),
-            )
-        }
+        Whose::Ingress => "the Ingresses".to_owned(),
         Whose::Listener(number) => {
             let listener = &door.listeners[number];
-            let rule = match &listener.serves {
-                Serves::Http(site) | Serves::Https(site, _) => site.find(host, ask),
+            match &listener.serves {
+                Serves::Http(_) | Serves::Https(..) => format!("listener {} for {}", listener.name, listener.hosts),
                 Serves::Nothing | Serves::Waits => {
                     return format!("  listener {} cannot serve: see the Gateway's status\n", listener.name);
                 }
                 Serves::Tls(..) | Serves::Bytes(_) => return format!("  listener {} passes bytes on\n", listener.name),
-            };
-            (format!("listener {} for {}", listener.name, listener.hosts), rule)
+            }
         }
+    };
+    if crate::paths::is_unsafe(url.path()) {
+        return format!("  {who}\n  answers 400: the path has ., .. or %00 in it\n");
+    }
+    let Ok(rule) = door.rule(whose, host, ask) else {
+        return format!("  {who}\n  answers 400: the path's %2F, ; or backslash decides which rule applies\n");
     };
     let Some(rule) = rule else {
         return format!(
@@ -96,6 +96,9 @@ fn end(rule: &Rule, is_secure: bool) -> String {
     let action = &rule.action;
     if action.is_secure && !is_secure {
         return "  leads to HTTPS\n".to_owned();
+    }
+    if action.is_closed() {
+        return "  answers 503: its access control cannot be enforced, see its events or status\n".to_owned();
     }
     if let Some(redirect) = &action.filters.redirect {
         return format!("  answers {}: it leads elsewhere\n", redirect.status.as_u16());

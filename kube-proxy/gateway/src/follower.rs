@@ -26,6 +26,7 @@ use crate::ingress::{Problem, table};
 use crate::known::{Known, Seen, by_name};
 use crate::memory::Memory;
 use crate::metrics::Metrics;
+use crate::ownership;
 use crate::plan::{Plan, Socket};
 use crate::services::Services;
 use crate::tls::Configs;
@@ -96,6 +97,7 @@ struct Lasting {
     read: Read,
     configs: Configs,
     counts: Counts,
+    tracker: hostnames::Tracker,
 }
 
 /// All that comes of a look at the cluster.
@@ -213,7 +215,12 @@ impl Follower {
 
     /// Waits until the cluster is known. When that takes long, what was known before counts in the meantime.
     async fn begin(&self, lasting: &mut Lasting, heard: &Listeners) {
-        let mut synced = std::pin::pin!(self.caches.synced());
+        let mut synced = std::pin::pin!(async {
+            let [policy, ledger] = ownership::config_maps();
+            let keys = [policy, ledger, ObjectKey::new(POOL.0, POOL.1)];
+            let maps = futures_util::future::join_all(keys.iter().map(|key| self.maps.synced(key)));
+            tokio::join!(self.caches.synced(), maps);
+        });
         if tokio::time::timeout(PATIENCE, &mut synced).await.is_ok() {
             return;
         }
@@ -267,10 +274,17 @@ impl Follower {
     }
 
     fn look(&self, known: &dyn Known, lasting: &mut Lasting) -> Look {
-        let Lasting { read, configs, counts } = lasting;
+        let Lasting {
+            read,
+            configs,
+            counts,
+            tracker,
+        } = lasting;
         let pool = known.config_map(&ObjectKey::new(POOL.0, POOL.1));
         let has_pool = pool.is_some_and(|map| map.data.as_ref().is_some_and(|data| data.contains_key("services")));
+        let sharing = ownership::decide(tracker, known, has_pool, self.ports);
         let around = Around {
+            sharing: &sharing,
             service: &|key| known.service(key),
             secret: &|key| known.secret(key),
             config_map: &|key| known.config_map(key),
@@ -301,6 +315,7 @@ impl Follower {
             services: &self.services,
             configs,
             counts,
+            owners: &sharing.owners,
             secret: &|key| known.password(key),
             config_map: &|key| known.config_map(key),
         };
@@ -337,7 +352,8 @@ impl Follower {
             }
         }
         if let Some(key) = &self.default_certificate {
-            table.secrets.entry(String::new()).or_insert_with(|| key.clone());
+            // The administrator's choice beats that of a tenant's Ingress without a host.
+            table.secrets.insert(String::new(), key.clone());
         }
         let (certificates, unread) = read.all(&table.secrets, |key| known.secret(key));
         for (secret, error) in unread {

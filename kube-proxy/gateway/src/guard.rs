@@ -68,18 +68,36 @@ impl Denial {
 pub struct Pass {
     /// Headers that the service gets.
     pub request: HeaderMap,
+    /// Headers that the service must not get from the client, whether or not they are in `request`.
+    pub reserved: Vec<HeaderName>,
     /// Headers that the client gets.
     pub answer: HeaderMap,
     /// Held until the answer has gone.
     pub turn: Option<Turn>,
 }
 
+/// A request, as guards see it.
+#[derive(Clone, Copy, Debug)]
+pub struct Subject<'a> {
+    /// The client's address.
+    pub client: IpAddr,
+    /// The method.
+    pub method: &'a Method,
+    /// What the client asked for, whole.
+    pub url: &'a str,
+    /// The path and query of it.
+    pub target: &'a str,
+    /// The headers as a backend would get them.
+    pub headers: &'a HeaderMap,
+}
+
 impl Guard {
-    /// Lets a request pass, or says why not. `url` is what the client asked for, whole.
+    /// Lets a request pass, or says why not.
     ///
     /// # Errors
     /// The answer in the place of the service's.
-    pub async fn admit(&self, client: IpAddr, method: &Method, url: &str, headers: &HeaderMap) -> Result<Pass, Denial> {
+    pub async fn admit(&self, subject: Subject<'_>) -> Result<Pass, Denial> {
+        let Subject { client, headers, .. } = subject;
         let is_among = |all: &[IpNet]| all.iter().any(|network| network.contains(&client));
         if is_among(&self.denied) || !(self.allowed.is_empty() || is_among(&self.allowed)) {
             return Err(Denial::new(StatusCode::FORBIDDEN, "not from this address"));
@@ -92,7 +110,7 @@ impl Guard {
             passwords.check(headers).await?;
         }
         if let Some(judge) = &self.judge {
-            judge.ask(method, url, headers, &mut pass).await?;
+            judge.ask(subject, &mut pass).await?;
         }
         Ok(pass)
     }
@@ -275,12 +293,16 @@ pub struct Judge {
     pub seat: Option<Seat>,
 }
 
+fn silent() -> Denial {
+    Denial::new(StatusCode::INTERNAL_SERVER_ERROR, "nobody says whether this may pass")
+}
+
 impl Judge {
-    async fn endpoint(&self) -> Option<(SocketAddr, Arc<Pool>)> {
-        match self.seat.as_ref()? {
+    async fn endpoint(&self) -> Result<(SocketAddr, Arc<Pool>), Denial> {
+        match self.seat.as_ref().ok_or_else(silent)? {
             Seat::Service(slot) => {
-                let endpoint = slot.endpoints.load().choose(&Resting::default(), 1).pop()?;
-                Some((endpoint, slot.pool.clone()))
+                let endpoint = slot.endpoints.load().choose(&Resting::default(), 1).pop();
+                Ok((endpoint.ok_or_else(silent)?, slot.pool.clone()))
             }
             Seat::Host {
                 name,
@@ -290,18 +312,26 @@ impl Judge {
             } => {
                 let known = *found.lock();
                 if let Some((address, _)) = known.filter(|(_, since)| since.elapsed() < RESOLVED) {
-                    return Some((address, pool.clone()));
+                    return Ok((address, pool.clone()));
                 }
-                let address = tokio::net::lookup_host((name.as_str(), *port)).await.ok()?.next()?;
+                let addresses = tokio::net::lookup_host((name.as_str(), *port)).await;
+                // The address that is checked is the one that is dialled, so a name cannot change in between.
+                let mut addresses = addresses.map_err(|_| silent())?;
+                let address = addresses.find(|address| nginx::destination::is_allowed(address.ip()));
+                let why = "auth-url resolves to a loopback, link-local or metadata address; name a Service instead";
+                let address = address.ok_or_else(|| Denial::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
                 *found.lock() = Some((address, Instant::now()));
-                Some((address, pool.clone()))
+                Ok((address, pool.clone()))
             }
         }
     }
 
-    async fn ask(&self, method: &Method, url: &str, headers: &HeaderMap, pass: &mut Pass) -> Result<(), Denial> {
-        let silent = || Denial::new(StatusCode::INTERNAL_SERVER_ERROR, "nobody says whether this may pass");
-        let (endpoint, pool) = self.endpoint().await.ok_or_else(silent)?;
+    async fn ask(&self, subject: Subject<'_>, pass: &mut Pass) -> Result<(), Denial> {
+        let Subject {
+            method, url, headers, ..
+        } = subject;
+        let (endpoint, pool) = self.endpoint().await?;
+        pass.reserved = self.terms.headers.iter().filter_map(|name| name.parse().ok()).collect();
         let mut request = Request::new(Sent::Empty);
         let own = self.terms.method.as_ref().and_then(|method| method.parse().ok());
         // It hears of the request without its body.
@@ -314,26 +344,31 @@ impl Judge {
             asked.remove(name);
         }
         let redirect = self.terms.redirect.as_deref().unwrap_or(url);
-        for (name, value) in [
+        // Authentication services decide by these, so none may be left as the client wrote it.
+        let original = [
             ("host", self.uri.authority().map_or("", |host| host.as_str())),
             ("x-original-url", url),
+            ("x-original-uri", subject.target),
+            ("x-forwarded-uri", subject.target),
             ("x-original-method", method.as_str()),
+            ("x-forwarded-method", method.as_str()),
             ("x-auth-request-redirect", redirect),
-        ] {
-            if let Ok(value) = HeaderValue::from_str(value) {
-                asked.insert(HeaderName::from_static(name), value);
-            }
+        ];
+        let original = original.map(|(name, value)| (HeaderName::from_static(name), value));
+        let controlled = original.iter().map(|(name, _)| name);
+        crate::headers::remove_lookalikes(&mut asked, controlled);
+        for (name, value) in original {
+            asked.insert(name, HeaderValue::from_str(value).map_err(|_| silent())?);
         }
         *request.headers_mut() = asked;
         let answer = tokio::time::timeout(PATIENCE, pool.send(endpoint, false, request)).await;
         let answer = answer.map_err(|_| silent())?.map_err(|_| silent())?;
         let said = answer.headers();
         if answer.status().is_success() {
-            for name in &self.terms.headers {
-                if let Ok(name) = name.parse::<HeaderName>()
-                    && let Some(value) = said.get(&name)
-                {
-                    pass.request.insert(name, value.clone());
+            for name in &pass.reserved {
+                pass.request.remove(name);
+                for value in said.get_all(name) {
+                    pass.request.append(name.clone(), value.clone());
                 }
             }
             for cookie in said.get_all(header::SET_COOKIE) {
@@ -412,6 +447,25 @@ mod tests {
         assert!((0..3).all(|_| take(one, 9000, true)) && !take(one, 9000, true));
         open.clear();
         assert!(rates.take(one, now + Duration::from_secs(9)).is_ok());
+    }
+
+    #[tokio::test]
+    async fn a_name_that_resolves_to_loopback_is_not_dialled() {
+        let own = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = [(format!("{}auth-url", nginx::PREFIX), "http://auth.test/".to_owned())];
+        for name in ["localhost", "127.1", "::ffff:127.0.0.1"] {
+            let judge = Judge {
+                terms: nginx::manners::read(&url.clone().into(), "shop").0.external.unwrap(),
+                uri: Uri::default(),
+                seat: Some(Seat::Host {
+                    name: name.to_owned(),
+                    port: own.local_addr().unwrap().port(),
+                    pool: Arc::new(Pool::new(None)),
+                    found: Mutex::default(),
+                }),
+            };
+            assert_eq!(judge.endpoint().await.unwrap_err().status, 503, "{name}");
+        }
     }
 
     #[tokio::test]

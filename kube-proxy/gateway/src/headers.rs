@@ -1,7 +1,6 @@
 //! What a request is allowed to say, and what the service hears of who sent it.
 
-use std::fmt::Write as _;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use daemon::hops;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
@@ -13,6 +12,22 @@ const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 const FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
 const REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
+/// What backends believe about the client. Only trusted proxies may send these.
+static FROM_PROXIES: [HeaderName; 13] = [
+    FORWARDED_FOR,
+    FORWARDED_HOST,
+    FORWARDED_PROTO,
+    FORWARDED_PORT,
+    REAL_IP,
+    header::FORWARDED,
+    HeaderName::from_static("x-forwarded-scheme"),
+    HeaderName::from_static("x-forwarded-ssl"),
+    HeaderName::from_static("x-scheme"),
+    HeaderName::from_static("ssl-client-cert"),
+    HeaderName::from_static("ssl-client-issuer-dn"),
+    HeaderName::from_static("ssl-client-subject-dn"),
+    HeaderName::from_static("ssl-client-verify"),
+];
 
 /// The host that a request is for, in lower case and without its port.
 ///
@@ -28,19 +43,6 @@ pub fn host(uri: &Uri, headers: &HeaderMap) -> Result<String, StatusCode> {
     };
     let authority: http::uri::Authority = text.parse().map_err(|_| StatusCode::BAD_REQUEST)?;
     Ok(authority.host().trim_end_matches('.').to_ascii_lowercase())
-}
-
-/// Whether a path leads up and down again: services read such paths in different ways, so that they pass by rules for paths.
-pub fn is_crooked(path: &str) -> bool {
-    let mut beginnings = path.as_bytes().windows(2);
-    if !beginnings.any(|two| matches!(two, b"/." | b"/%")) {
-        return false;
-    }
-    path.split('/').any(|part| {
-        let plain = part.replace("%2e", ".").replace("%2E", ".");
-        // What is behind a semicolon some servers leave out.
-        matches!(plain.split(';').next(), Some("." | ".."))
-    })
 }
 
 /// Joins the `Cookie` fields of a request into one.
@@ -66,14 +68,45 @@ pub fn is_grpc(headers: &HeaderMap) -> bool {
 }
 
 /// Who sent a request, as far as proxies that are known may say so.
+///
+/// Each proxy appends to what its client sent, so `X-Forwarded-For` is read from the right, up to the first address that is not trusted.
 pub fn client(headers: &HeaderMap, peer: IpAddr, trusted: &[IpNet]) -> IpAddr {
-    let peer = peer.to_canonical();
-    if !trusted.iter().any(|network| network.contains(&peer)) {
-        return peer;
+    let is_trusted = |address: IpAddr| trusted.iter().any(|network| network.contains(&address));
+    let mut client = peer.to_canonical();
+    if !is_trusted(client) {
+        return client;
     }
-    let before = headers.get(&FORWARDED_FOR).and_then(|value| value.to_str().ok());
-    let first = before.and_then(|text| text.split(',').next()?.trim().parse().ok());
-    first.unwrap_or(peer)
+    let lines = headers.get_all(&FORWARDED_FOR).iter().rev();
+    let entries = lines.flat_map(|line| line.as_bytes().rsplit(|byte| *byte == b','));
+    for address in entries.map_while(forwarded_address) {
+        client = address;
+        if !is_trusted(client) {
+            break;
+        }
+    }
+    client
+}
+
+/// An entry of `X-Forwarded-For`. Some load balancers add the port.
+fn forwarded_address(entry: &[u8]) -> Option<IpAddr> {
+    let text = std::str::from_utf8(entry).ok()?.trim();
+    let address = text.parse().or_else(|_| text.parse().map(|both: SocketAddr| both.ip()));
+    address.ok().map(|address: IpAddr| address.to_canonical())
+}
+
+/// Removes other spellings of headers that the gateway controls. CGI, PHP and WSGI read `X_Real_IP` as `X-Real-IP`.
+pub fn remove_lookalikes<'a>(headers: &mut HeaderMap, names: impl Iterator<Item = &'a HeaderName> + Clone) {
+    let fold = |byte: u8| if byte.is_ascii_alphanumeric() { byte } else { b'-' };
+    let is_lookalike = |key: &&HeaderName| {
+        names.clone().any(|name| {
+            let (name, key) = (name.as_str(), key.as_str());
+            name.len() == key.len() && name != key && name.bytes().map(fold).eq(key.bytes().map(fold))
+        })
+    };
+    let found: Vec<HeaderName> = headers.keys().filter(is_lookalike).cloned().collect();
+    for name in found {
+        headers.remove(name);
+    }
 }
 
 /// The other end of a connection.
@@ -113,6 +146,7 @@ fn text(addresses: impl ToString) -> HeaderValue {
 
 /// Makes a client's headers those that a service gets.
 pub fn forward(headers: &mut HeaderMap, host: &HeaderValue, way: Way<'_>) {
+    let client = client(headers, way.peer.address, way.trusted);
     let upgrade = headers
         .get(header::UPGRADE)
         .cloned()
@@ -130,44 +164,40 @@ pub fn forward(headers: &mut HeaderMap, host: &HeaderValue, way: Way<'_>) {
     headers.insert(header::HOST, host.clone());
     let peer = way.peer.address;
     let is_trusted = way.trusted.iter().any(|network| network.contains(&peer));
-    let own = way.peer.text.clone();
-    let before = is_trusted
-        .then(|| headers.get_all(&FORWARDED_FOR))
-        .into_iter()
-        .flatten();
-    let mut before = before.filter_map(|value| value.to_str().ok()).peekable();
-    let (chain, first) = match before.peek() {
-        None => (own.clone(), own),
-        Some(first) => {
-            let first = first.split(',').next().unwrap_or("").trim();
-            let first = HeaderValue::from_str(first).unwrap_or(own);
-            let mut chain = before.collect::<Vec<_>>().join(", ");
-            // Writing to a text does not fail.
-            let _ = write!(chain, ", {peer}");
-            (text(chain), first)
-        }
+    // One pass, since most requests have none of these.
+    let is_unusual = |name: &HeaderName| {
+        let mut bytes = name.as_str().bytes();
+        FROM_PROXIES.contains(name) || bytes.any(|byte| !byte.is_ascii_alphanumeric() && byte != b'-')
     };
-    headers.insert(FORWARDED_FOR, chain);
-    headers.insert(REAL_IP, first);
-    if !is_trusted || !headers.contains_key(FORWARDED_PROTO) {
+    if headers.keys().any(is_unusual) {
+        remove_lookalikes(headers, FROM_PROXIES.iter());
+        for name in FROM_PROXIES.iter().filter(|_| !is_trusted) {
+            headers.remove(name);
+        }
+    }
+    let own = &way.peer.text;
+    let chain = headers.contains_key(FORWARDED_FOR).then(|| {
+        let all = headers.get_all(FORWARDED_FOR).iter().chain([own]);
+        HeaderValue::from_bytes(&all.map(HeaderValue::as_bytes).collect::<Vec<_>>().join(&b", "[..])).ok()
+    });
+    headers.insert(FORWARDED_FOR, chain.flatten().unwrap_or_else(|| own.clone()));
+    headers.insert(REAL_IP, if client == peer { own.clone() } else { text(client) });
+    if !headers.contains_key(FORWARDED_PROTO) {
         headers.insert(
             FORWARDED_PROTO,
             HeaderValue::from_static(if way.is_secure { "https" } else { "http" }),
         );
     }
-    if !is_trusted || !headers.contains_key(FORWARDED_HOST) {
+    if !headers.contains_key(FORWARDED_HOST) {
         headers.insert(FORWARDED_HOST, host.clone());
     }
-    if !is_trusted || !headers.contains_key(FORWARDED_PORT) {
+    if !headers.contains_key(FORWARDED_PORT) {
         let port = match way.port {
             80 => HeaderValue::from_static("80"),
             443 => HeaderValue::from_static("443"),
             other => other.into(),
         };
         headers.insert(FORWARDED_PORT, port);
-    }
-    if !is_trusted {
-        headers.remove(header::FORWARDED);
     }
 }
 
@@ -213,16 +243,37 @@ mod tests {
     }
 
     #[test]
-    fn crooked_paths_are_seen() {
-        for (path, expected) in [
-            ("/a/../b", true),
-            ("/a/%2e%2E/b", true),
-            ("/a/..;x=1/b", true),
-            ("/./", true),
-            ("/a/..b/c.d", false),
-            ("/", false),
+    fn the_client_is_the_last_address_that_is_not_a_trusted_proxy() {
+        let trusted = ["10.0.0.0/8".parse().unwrap()];
+        for (peer, lines, expected) in [
+            ("198.51.100.1", &["192.0.2.5"][..], "198.51.100.1"),
+            ("10.0.0.1", &[], "10.0.0.1"),
+            ("10.0.0.1", &["192.0.2.5, 198.51.100.9"], "198.51.100.9"),
+            ("10.0.0.1", &["192.0.2.5", "198.51.100.9, 10.0.0.2"], "198.51.100.9"),
+            (
+                "::ffff:10.0.0.1",
+                &["::ffff:198.51.100.9, ::ffff:10.0.0.2"],
+                "198.51.100.9",
+            ),
+            ("10.0.0.1", &["ü, 198.51.100.9:4711"], "198.51.100.9"),
+            ("10.0.0.1", &["[2001:db8::9]:4711"], "2001:db8::9"),
+            ("10.0.0.1", &["192.0.2.5, unknown"], "10.0.0.1"),
+            ("10.0.0.1", &["10.0.0.3, 10.0.0.2"], "10.0.0.3"),
         ] {
-            assert_eq!(is_crooked(path), expected, "{path}");
+            let mut all = HeaderMap::new();
+            for line in lines {
+                all.append(FORWARDED_FOR, HeaderValue::from_bytes(line.as_bytes()).unwrap());
+            }
+            let peer: IpAddr = peer.parse().unwrap();
+            assert_eq!(client(&all, peer, &trusted).to_string(), expected, "{lines:?}");
+            let way = Way {
+                peer: &peer.into(),
+                is_secure: false,
+                port: 80,
+                trusted: &trusted,
+            };
+            forward(&mut all, &HeaderValue::from_static("a.test"), way);
+            assert_eq!(all[REAL_IP], expected, "{lines:?}");
         }
     }
 

@@ -24,6 +24,8 @@ pub mod journal;
 pub mod known;
 pub mod memory;
 pub mod metrics;
+pub mod ownership;
+pub mod paths;
 pub mod plan;
 pub mod pool;
 pub mod proxy;

@@ -3,13 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use hostnames::Owners;
 use rustls::ServerConfig;
 
 use crate::actions::{Action, Choice, Owner};
 use crate::challenges::Challenges;
 use crate::hosts::Hosts;
 use crate::ingress::Table;
-use crate::rules::Site;
+use crate::paths::{self, Ambiguous};
+use crate::rules::{Ask, Rule, Site};
 
 /// Something to listen on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -117,6 +119,14 @@ pub struct Listener {
     pub serves: Serves,
     /// Whether clients have to show certificates.
     pub is_guarded: bool,
+    /// The namespace of its Gateway or ListenerSet.
+    pub namespace: String,
+    /// The namespace of its Gateway.
+    pub gateway_namespace: String,
+    /// Who owns which host.
+    pub owners: Arc<Owners>,
+    /// Whether it is at the nodes' addresses, where it must leave other namespaces' hosts alone.
+    pub is_shared: bool,
 }
 
 /// What a listener does.
@@ -157,6 +167,22 @@ pub enum Whose {
 }
 
 impl Listener {
+    fn has(&self, host: &str) -> bool {
+        let may_serve = || {
+            let is_gateways = || self.owners.owner(host) == Some(self.gateway_namespace.as_str());
+            self.owners.may_serve(&self.namespace, host) || is_gateways()
+        };
+        self.hosts.has(host) && (!self.is_shared || may_serve())
+    }
+
+    /// Whether the administrator lets a route's namespace use a host.
+    pub fn allows(&self, route: &Owner, host: &str) -> bool {
+        let namespace = &route.key.namespace;
+        // A Gateway's own routes, such as a redirect to HTTPS, are for all the hosts that it was given.
+        let is_delegate = || self.owners.owner(host).is_some() && self.owners.may_serve(namespace, host);
+        self.owners.policy().allows(namespace, host) || is_delegate()
+    }
+
     fn over_quic(&self) -> Option<&Arc<ServerConfig>> {
         match &self.serves {
             Serves::Https(_, config) if !self.is_guarded => Some(config),
@@ -169,13 +195,34 @@ impl Door {
     /// Whose requests for a host are. On a port that Gateways and Ingresses share, an Ingress has the hosts that it names.
     pub fn whose(&self, host: &str) -> Whose {
         let named = self.ingress.as_ref().is_some_and(|(table, _)| table.has(host));
-        let listener = self.listeners.iter().position(|listener| listener.hosts.has(host));
+        let listener = self.listeners.iter().position(|listener| listener.has(host));
         match (listener, &self.ingress) {
             (_, Some(_)) if named => Whose::Ingress,
             (Some(number), _) => Whose::Listener(number),
             (None, Some(_)) => Whose::Ingress,
             (None, None) => Whose::Nobody,
         }
+    }
+
+    /// The rule for a request with a raw path. `whose` is what [`Door::whose`] says of the host.
+    ///
+    /// # Errors
+    /// If backends could read the path as belonging to another rule.
+    pub fn rule(&self, whose: Whose, host: &str, ask: Ask<'_>) -> Result<Option<&Rule>, Ambiguous> {
+        paths::select(ask.path, |path| {
+            let ask = Ask { path, ..ask };
+            match whose {
+                Whose::Listener(number) => {
+                    let listener = &self.listeners[number];
+                    let (Serves::Http(site) | Serves::Https(site, _)) = &listener.serves else {
+                        return None;
+                    };
+                    site.find(host, ask, |rule| listener.allows(&rule.action.owner, host))
+                }
+                Whose::Ingress => self.ingress.as_ref()?.0.find(host, ask),
+                Whose::Nobody => None,
+            }
+        })
     }
 
     /// How handshakes for a host are done over QUIC, if they are.

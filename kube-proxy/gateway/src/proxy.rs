@@ -20,12 +20,13 @@ use ipnet::IpNet;
 use crate::actions::{Action, Came, Cors, Filters, Owner, Redirect, draw};
 use crate::body::{Arriving, Holding, Offered, Sent};
 use crate::endpoints::{Resting, mark_of};
-use crate::guard::{Denial, Guard, Pass, Turn};
+use crate::guard::{Denial, Guard, Pass, Subject, Turn};
 use crate::headers::{self, Peer, Way};
 use crate::ingress::manners::cookie as cookie_of;
 use crate::journal::{Entry, Journal};
 use crate::metrics::Metrics;
-use crate::plan::{Plan, Serves, Socket, Whose};
+use crate::paths;
+use crate::plan::{Plan, Socket};
 use crate::pool::{Answered, Failed};
 use crate::rules::{Ask, Rule};
 use crate::services::Slot;
@@ -75,6 +76,11 @@ pub struct Proxy {
 struct Refusal(StatusCode, &'static str);
 
 const TOO_LARGE: Refusal = Refusal(StatusCode::PAYLOAD_TOO_LARGE, "the body is larger than allowed");
+const UNSAFE_PATH: Refusal = Refusal(StatusCode::BAD_REQUEST, "the path has ., .. or %00 in it");
+const CLOSED: Refusal = Refusal(
+    StatusCode::SERVICE_UNAVAILABLE,
+    "the access control of this route cannot be enforced; see its events or status",
+);
 const SILENT: Refusal = Refusal(StatusCode::GATEWAY_TIMEOUT, "the service does not answer");
 
 /// What is known of a request for figures and logs.
@@ -197,8 +203,8 @@ impl Proxy {
                 "this is no proxy to other hosts",
             ));
         }
-        if headers::is_crooked(request.uri().path()) {
-            return Err(bad("the path has . or .. in it"));
+        if paths::is_unsafe(request.uri().path()) {
+            return Err(UNSAFE_PATH);
         }
         if let Some(page) = plan.challenges.page(request.uri().path()) {
             let body = Full::from(page.to_owned()).map_err(|never| match never {});
@@ -216,15 +222,9 @@ impl Proxy {
                 "this host is served over a connection of its own",
             ));
         }
-        let ask = ask_of(&request);
-        let rule = match whose {
-            Whose::Listener(number) => match &door.listeners[number].serves {
-                Serves::Http(site) | Serves::Https(site, _) => site.find(&host, ask),
-                _ => None,
-            },
-            Whose::Ingress => door.ingress.as_ref().and_then(|(table, _)| table.find(&host, ask)),
-            Whose::Nobody => None,
-        };
+        let rule = door.rule(whose, &host, ask_of(&request));
+        let rule =
+            rule.map_err(|_| bad("the path is ambiguous: its %2F, ; or backslash decides which rule applies"))?;
         let rule = rule.ok_or_else(nothing)?;
         known.route = Some(&rule.action.owner);
         let came = Came {
@@ -253,13 +253,16 @@ impl Proxy {
             };
             return Ok(redirected(&redirect, came, request.uri(), rule));
         }
+        if action.is_closed() {
+            return Err(CLOSED);
+        }
         if let Some(answer) = own_answer(&[&action.filters], &request, came, rule) {
             return Ok(answer);
         }
         let extras = action.extras.as_deref();
         let mut pass = match extras.and_then(|extras| extras.guard.as_ref()) {
             None => Pass::default(),
-            Some(guard) => match Box::pin(self.admit(guard, ask_of(&request), visit, came)).await {
+            Some(guard) => match Box::pin(self.admit(guard, ask_of(&request), request.uri(), visit, came)).await {
                 Ok(pass) => pass,
                 Err(denial) => {
                     let mut answer = refusal(denial.status, denial.why);
@@ -291,7 +294,14 @@ impl Proxy {
         let asked = cors_of(&filters).map(|cors| (cors, request.headers().clone()));
         let cookie = extras.and_then(|extras| extras.cookie.as_ref());
         let own = cookie.and_then(|wanted| cookie_of(request.headers(), &wanted.name));
+        // Before the gateway adds its own headers, which may be among these.
+        for name in &pass.reserved {
+            request.headers_mut().remove(name);
+        }
         let mut ready = self.prepare(request, visit, came, rule, filters)?;
+        if !pass.reserved.is_empty() {
+            headers::remove_lookalikes(&mut ready.headers, pass.reserved.iter());
+        }
         ready.headers.extend(pass.request.clone());
         for mirror in filters.iter().flat_map(|filters| &filters.mirrors) {
             let (part, whole) = mirror.share;
@@ -334,12 +344,45 @@ impl Proxy {
         }))
     }
 
-    async fn admit(&self, guard: &Guard, ask: Ask<'_>, visit: &Visit, came: Came<'_>) -> Result<Pass, Denial> {
-        let client = headers::client(ask.headers, visit.peer.address, &self.settings.trusted);
+    async fn admit(
+        &self,
+        guard: &Guard,
+        ask: Ask<'_>,
+        uri: &Uri,
+        visit: &Visit,
+        came: Came<'_>,
+    ) -> Result<Pass, Denial> {
         let scheme = if came.is_secure { "https" } else { "http" };
         let mark = if ask.query.is_empty() { "" } else { "?" };
-        let url = format!("{scheme}://{}{}{mark}{}", came.host, ask.path, ask.query);
-        guard.admit(client, ask.method, &url, ask.headers).await
+        let target = format!("{}{mark}{}", ask.path, ask.query);
+        let forwarded = guard.judge.is_some().then(|| {
+            let mut all = ask.headers.clone();
+            self.forward(&mut all, uri, visit, came);
+            all
+        });
+        let subject = Subject {
+            client: headers::client(ask.headers, visit.peer.address, &self.settings.trusted),
+            method: ask.method,
+            url: &format!("{scheme}://{}{target}", came.host),
+            target: &target,
+            headers: forwarded.as_ref().unwrap_or(ask.headers),
+        };
+        guard.admit(subject).await
+    }
+
+    /// Makes a client's headers those that a backend gets.
+    fn forward(&self, all: &mut HeaderMap, uri: &Uri, visit: &Visit, came: Came<'_>) {
+        let named = uri.authority();
+        let named = named.and_then(|authority| HeaderValue::from_str(authority.as_str()).ok());
+        let named = named.or_else(|| all.get(header::HOST).cloned());
+        let named = named.unwrap_or_else(|| HeaderValue::from_static(""));
+        let way = Way {
+            peer: &visit.peer,
+            is_secure: came.is_secure,
+            port: came.port,
+            trusted: &self.settings.trusted,
+        };
+        headers::forward(all, &named, way);
     }
 
     /// Makes the request that the service gets.
@@ -352,17 +395,7 @@ impl Proxy {
         filters: [&Filters; 2],
     ) -> Result<Ready, Refusal> {
         let (mut parts, body) = request.into_parts();
-        let named = parts.uri.authority();
-        let named = named.and_then(|authority| HeaderValue::from_str(authority.as_str()).ok());
-        let named = named.or_else(|| parts.headers.get(header::HOST).cloned());
-        let named = named.unwrap_or_else(|| HeaderValue::from_static(""));
-        let way = Way {
-            peer: &visit.peer,
-            is_secure: came.is_secure,
-            port: came.port,
-            trusted: &self.settings.trusted,
-        };
-        headers::forward(&mut parts.headers, &named, way);
+        self.forward(&mut parts.headers, &parts.uri, visit, came);
         let mut target = None;
         for filters in filters {
             filters.request.apply(&mut parts.headers);
@@ -374,7 +407,12 @@ impl Proxy {
                 let query = parts.uri.query().map(|query| format!("?{query}")).unwrap_or_default();
                 let made = path.of(parts.uri.path(), &rule.terms.paths) + &query;
                 let made = made.parse::<PathAndQuery>();
-                target = Some(made.map_err(|_| Refusal(StatusCode::BAD_REQUEST, "the new path is none"))?);
+                let made = made.map_err(|_| Refusal(StatusCode::BAD_REQUEST, "the new path is none"))?;
+                // `/files(.*)` rewritten to `/public/$1` would turn `/files../secret` into a way out of `/public`.
+                if paths::is_unsafe(made.path()) {
+                    return Err(UNSAFE_PATH);
+                }
+                target = Some(made);
             }
         }
         let target = target.or_else(|| parts.uri.into_parts().path_and_query);

@@ -9,6 +9,7 @@ use regex::Regex;
 
 use crate::actions::Action;
 use crate::hosts::Hosts;
+use crate::paths::normalize;
 
 /// The most memory that a compiled pattern may take: people's longest need a tenth.
 const PATTERN: usize = 1 << 20;
@@ -79,10 +80,15 @@ fn compiled(text: &str, whole: &str) -> Result<Regex, String> {
 impl Paths {
     /// A path and all below it.
     pub fn below(path: &str) -> Self {
-        Self::Below(path.trim_end_matches('/').to_owned())
+        Self::Below(normalize(path).trim_end_matches('/').to_owned())
     }
 
-    /// Whether this path is one of them.
+    /// Exactly this path.
+    pub fn exact(path: &str) -> Self {
+        Self::One(normalize(path))
+    }
+
+    /// Whether this decoded path is one of them.
     pub fn have(&self, path: &str) -> bool {
         match self {
             Self::One(one) => one == path,
@@ -215,7 +221,7 @@ pub struct Rule {
 }
 
 /// Puts the rules that fewer requests fit first. What is equal stays as it is: the older one first.
-pub fn sort(rules: &mut [Rule]) {
+fn sort(rules: &mut [Rule]) {
     rules.sort_by_cached_key(|rule| rule.terms.rank());
 }
 
@@ -239,10 +245,15 @@ impl Site {
     }
 
     /// The rule for a request: of those that fit, the one with the narrowest host, then with the narrowest terms.
-    pub fn find(&self, host: &str, ask: Ask<'_>) -> Option<&Rule> {
+    pub fn find(&self, host: &str, ask: Ask<'_>, is_allowed: impl Fn(&Rule) -> bool) -> Option<&Rule> {
         let below = host.match_indices('.').map(|(at, _)| &host[at..]);
         let mut names = std::iter::once(host).chain(below).chain([""]);
-        names.find_map(|name| self.0.get(name)?.iter().find(|rule| rule.terms.fit(ask)))
+        names.find_map(|name| {
+            self.0
+                .get(name)?
+                .iter()
+                .find(|rule| rule.terms.fit(ask) && is_allowed(rule))
+        })
     }
 
     /// How many rules there are.
@@ -300,7 +311,7 @@ mod tests {
             query,
             headers: &headers,
         };
-        site.find(host, ask)
+        site.find(host, ask, |_| true)
             .map(|rule| rule.action.owner.key.name.parse().unwrap())
     }
 

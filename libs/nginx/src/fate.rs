@@ -19,6 +19,7 @@ const SNIPPET: &str = "text for nginx cannot be run here, and was a way into the
 const BUFFERS: &str = "bodies pass through as they come, and nothing is written to disk";
 const CLIENTS: &str = "use a Gateway with `tls.frontend.default.validation`";
 const MODSECURITY: &str = "a web application firewall has to stand in front, or as a service behind `auth-url`";
+const FASTCGI: &str = "FastCGI needs a web server in the pod";
 const TRACES: &str = "the gateway makes no traces; it passes their headers on";
 
 /// All annotations that ingress-nginx 1.14 knows, without their prefix.
@@ -32,6 +33,7 @@ pub const ALL: &[(&str, Fate)] = &[
         "affinity-mode",
         Otherwise("a client stays with its pod as long as that is ready: `persistent`"),
     ),
+    ("allowlist-source-range", Taken),
     ("app-root", Taken),
     ("auth-always-set-cookie", Taken),
     ("auth-cache-duration", Needless("each request is asked about")),
@@ -41,7 +43,7 @@ pub const ALL: &[(&str, Fate)] = &[
     ("auth-keepalive-share-vars", Needless("connections are kept")),
     ("auth-keepalive-timeout", Needless("connections are kept")),
     ("auth-method", Taken),
-    ("auth-proxy-set-headers", Refused("use `custom-headers`")),
+    ("auth-proxy-set-headers", Refused("put its parameters into `auth-url`")),
     ("auth-realm", Taken),
     ("auth-request-redirect", Taken),
     ("auth-response-headers", Taken),
@@ -83,7 +85,7 @@ pub const ALL: &[(&str, Fate)] = &[
     ("cors-allow-methods", Taken),
     (
         "cors-allow-origin",
-        Otherwise("where all origins may ask with credentials, each is named to itself: a browser takes no `*` then"),
+        Otherwise("`https://*.example.com` covers subdomains at any depth"),
     ),
     ("cors-expose-headers", Taken),
     ("cors-max-age", Taken),
@@ -112,8 +114,10 @@ pub const ALL: &[(&str, Fate)] = &[
     ("enable-owasp-core-rules", Refused(MODSECURITY)),
     (
         "enable-rewrite-log",
-        Needless("`keelson why ingress` tells which rule has a request"),
+        Needless("`keelson why request` tells which rule has a request"),
     ),
+    ("fastcgi-index", Refused(FASTCGI)),
+    ("fastcgi-params-configmap", Refused(FASTCGI)),
     ("force-ssl-redirect", Taken),
     ("from-to-www-redirect", Taken),
     ("http2-push-preload", Needless("browsers have given it up")),
@@ -248,6 +252,10 @@ pub const ALL: &[(&str, Fate)] = &[
     ("upstream-hash-by-subset-size", Refused("use `affinity: cookie`")),
     ("upstream-vhost", Taken),
     (
+        "use-port-in-redirects",
+        Needless("redirects name the port unless it is 80 or 443"),
+    ),
+    (
         "use-regex",
         Otherwise(
             "patterns have no look-around and no back-references, and are for this Ingress only, not for all of its host",
@@ -261,6 +269,11 @@ pub const ALL: &[(&str, Fate)] = &[
 pub fn of(name: &str) -> Fate {
     let found = ALL.binary_search_by_key(&name, |(own, _)| own);
     found.map_or(Refused("ingress-nginx has no such annotation"), |place| ALL[place].1)
+}
+
+/// Whether ingress-nginx has this annotation.
+pub(crate) fn is_known(name: &str) -> bool {
+    ALL.binary_search_by_key(&name, |(own, _)| own).is_ok()
 }
 
 #[cfg(test)]

@@ -2,6 +2,8 @@
 //!
 //! [`manners`] reads them for the gateway, [`fate`] says of each whether it is taken, and [`route`] writes Gateway API's objects that do the same.
 
+mod access;
+pub mod destination;
 pub mod fate;
 pub mod manners;
 pub mod route;

@@ -1,11 +1,14 @@
 //! What an Ingress asks for by its annotations, typed.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use ipnet::IpNet;
 
 use crate::PREFIX;
 use crate::fate::{self, Fate};
+
+const NETWORKS: &str = "networks such as 10.0.0.0/8, separated by commas";
 
 /// How services are spoken with.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -64,8 +67,18 @@ pub struct Manners {
     pub prefix: Option<String>,
     /// More hosts.
     pub aliases: Vec<String>,
-    /// A ConfigMap with headers for answers, as `namespace/name`.
+    /// The name of a ConfigMap in the Ingress's namespace with headers for answers.
     pub headers: Option<String>,
+    /// Access restrictions that cannot be enforced, each with its annotation and remedy. While there are any, nobody is let in.
+    pub unenforceable: Vec<String>,
+}
+
+impl Manners {
+    /// Whether some clients are to be kept out.
+    pub fn restricts_access(&self) -> bool {
+        let has_lists = !self.allowed.is_empty() || !self.denied.is_empty();
+        has_lists || self.basic.is_some() || self.external.is_some() || !self.unenforceable.is_empty()
+    }
 }
 
 /// Which requests are for the new version.
@@ -109,7 +122,7 @@ pub struct Cors {
 /// Names and passwords.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Basic {
-    /// The Secret, as `name` or `namespace/name`.
+    /// The name of the Secret, in the Ingress's namespace.
     pub secret: String,
     /// What people are told when they are asked.
     pub realm: String,
@@ -157,15 +170,12 @@ impl Limits {
 }
 
 /// Reads the annotations of ingress-nginx among all that an Ingress has; the others, and those that nothing needs, do not matter. What is wrong or refused is
-/// said, each with its name.
-pub fn read(annotations: &BTreeMap<String, String>) -> (Manners, Vec<String>) {
+/// said, each with its name. `namespace` is the Ingress's, or empty for a manifest that names none.
+pub fn read(annotations: &BTreeMap<String, String>, namespace: &str) -> (Manners, Vec<String>) {
     let own: BTreeMap<&str, &str> = annotations
         .iter()
         .filter_map(|(name, value)| Some((name.strip_prefix(PREFIX)?, value.trim())))
         .collect();
-    if own.is_empty() {
-        return (Manners::default(), Vec::new());
-    }
     let refused = own.keys().filter_map(|name| match fate::of(name) {
         Fate::Refused(instead) => Some(format!("{PREFIX}{name} is not done: {instead}")),
         _ => None,
@@ -173,14 +183,26 @@ pub fn read(annotations: &BTreeMap<String, String>) -> (Manners, Vec<String>) {
     let mut reader = Reader {
         faults: refused.collect(),
         own,
+        namespace,
+        unenforceable: Vec::new(),
     };
-    let manners = reader.all();
+    let mut manners = match reader.own.is_empty() {
+        true => Manners::default(),
+        false => reader.all(),
+    };
+    // A canary has the restrictions of its main Ingress; ingress-nginx ignores its own too.
+    if manners.canary.is_none() {
+        let unsupported = crate::access::unenforceable(annotations, manners.restricts_access());
+        manners.unenforceable = [reader.unenforceable, unsupported].concat();
+    }
     (manners, reader.faults)
 }
 
 struct Reader<'a> {
     own: BTreeMap<&'a str, &'a str>,
+    namespace: &'a str,
     faults: Vec<String>,
+    unenforceable: Vec<String>,
 }
 
 impl Reader<'_> {
@@ -223,30 +245,57 @@ impl Reader<'_> {
         all.map(str::to_owned).collect()
     }
 
-    fn networks(&mut self, name: &str) -> Vec<IpNet> {
-        let network = |text: &str| {
-            let network = text.parse::<IpNet>();
-            network
-                .or_else(|_| text.parse::<std::net::IpAddr>().map(IpNet::from))
-                .ok()
+    fn close(&mut self, name: &str, reason: &str) {
+        self.unenforceable.push(format!("{PREFIX}{name}: {reason}"));
+    }
+
+    /// The networks of an access list. One that cannot be read lets nobody in rather than everybody.
+    fn access_list(&mut self, name: &str, may_be_empty: bool) -> Vec<IpNet> {
+        let Some(text) = self.own.get(name).copied() else {
+            return Vec::new();
         };
-        let all = self.parsed(name, "networks such as 10.0.0.0/8, separated by commas", |text| {
-            let all = text.split(',').map(str::trim).filter(|one| !one.is_empty());
-            all.map(network).collect::<Option<Vec<_>>>()
-        });
-        // A list that cannot be read lets nobody in rather than everybody.
-        let none = || vec![IpNet::from(std::net::IpAddr::from([0, 0, 0, 0]))];
-        match (all, self.own.contains_key(name)) {
-            (Some(all), _) => all,
-            (None, true) if name != "denylist-source-range" && !name.starts_with("limit") => none(),
-            _ => Vec::new(),
+        let all = networks(text).filter(|all| may_be_empty || !all.is_empty());
+        if all.is_none() {
+            self.close(name, &format!("expected {NETWORKS}, found {text:?}"));
         }
+        all.unwrap_or_default()
+    }
+
+    /// The name in a reference such as `name` or `namespace/name`, unless it is to another namespace.
+    fn local(&self, reference: &str) -> Option<String> {
+        let (namespace, name) = reference.split_once('/').unwrap_or((self.namespace, reference));
+        let is_local = namespace == self.namespace || self.namespace.is_empty();
+        (is_local && !name.is_empty()).then(|| name.to_owned())
+    }
+
+    fn custom_headers(&mut self) -> Option<String> {
+        let reference = self.text("custom-headers")?;
+        let name = self.local(&reference);
+        if name.is_none() {
+            self.faults.push(format!(
+                "{PREFIX}custom-headers: expected a ConfigMap in the Ingress's own namespace, found {reference:?}; copy it there"
+            ));
+        }
+        name
+    }
+
+    fn allowed(&mut self) -> Vec<IpNet> {
+        let [old, new] = ["whitelist-source-range", "allowlist-source-range"];
+        match (self.text(old), self.text(new)) {
+            (Some(first), Some(second)) if networks(&first) != networks(&second) => self.faults.push(format!(
+                "{PREFIX}{new}: expected the same networks as in {old}, which takes precedence; remove one of them"
+            )),
+            (None, _) if self.own.contains_key(new) => return self.access_list(new, false),
+            _ => {}
+        }
+        self.access_list(old, false)
     }
 
     fn all(&mut self) -> Manners {
         let forced = self.is("force-ssl-redirect").filter(|forced| *forced);
-        let allowed = self.networks("whitelist-source-range");
-        let exempt = [self.networks("limit-whitelist"), self.networks("limit-allowlist")].concat();
+        let allowed = self.allowed();
+        let exempt = ["limit-whitelist", "limit-allowlist"].map(|name| self.parsed(name, NETWORKS, networks));
+        let exempt = exempt.into_iter().flatten().flatten().collect();
         Manners {
             rewrite: self.text("rewrite-target"),
             app_root: self.text("app-root"),
@@ -265,7 +314,7 @@ impl Reader<'_> {
             basic: self.basic(),
             external: self.external(),
             allowed,
-            denied: self.networks("denylist-source-range"),
+            denied: self.access_list("denylist-source-range", true),
             limits: Limits {
                 per_second: self.number("limit-rps"),
                 per_minute: self.number("limit-rpm"),
@@ -276,7 +325,8 @@ impl Reader<'_> {
             host: self.text("upstream-vhost"),
             prefix: self.text("x-forwarded-prefix"),
             aliases: self.list("server-alias"),
-            headers: self.text("custom-headers"),
+            headers: self.custom_headers(),
+            unenforceable: Vec::new(),
         }
     }
 
@@ -349,33 +399,58 @@ impl Reader<'_> {
         if self.is("enable-cors") != Some(true) {
             return None;
         }
+        let origins = self.origins();
+        // Browsers refuse `*` with credentials. Echoing the origin instead would let every site act in a user's name.
+        let is_public = origins == ["*"];
         let list = |name: &str, usual: &str| match self.list(name) {
             all if all.is_empty() => usual.split(", ").map(str::to_owned).collect(),
             all => all,
         };
         Some(Cors {
-            origins: list("cors-allow-origin", "*"),
+            origins,
             methods: list("cors-allow-methods", "GET, PUT, POST, DELETE, PATCH, OPTIONS"),
             headers: list(
                 "cors-allow-headers",
                 "DNT, Keep-Alive, User-Agent, X-Requested-With, If-Modified-Since, Cache-Control, Content-Type, Range, Authorization",
             ),
             exposed: self.list("cors-expose-headers"),
-            with_credentials: self.is("cors-allow-credentials").unwrap_or(true),
+            with_credentials: self.is("cors-allow-credentials").unwrap_or(true) && !is_public,
             max_age: self.number("cors-max-age").unwrap_or(1_728_000),
         })
     }
 
+    fn origins(&mut self) -> Vec<String> {
+        let all = self.list("cors-allow-origin");
+        if all.is_empty() || all.iter().any(|origin| origin == "*") {
+            return vec!["*".to_owned()];
+        }
+        // `https://*example.com` would match evilexample.com, and `https://*` every site.
+        let is_bounded = |origin: &String| {
+            let parts = origin.split_once('*');
+            parts.is_none_or(|(_, domain)| domain.starts_with('.') && domain.len() > 1)
+        };
+        let (valid, invalid): (Vec<String>, Vec<String>) = all.into_iter().partition(is_bounded);
+        self.faults.extend(invalid.iter().map(|origin| {
+            format!("{PREFIX}cors-allow-origin: expected an origin such as https://*.example.com, found {origin:?}")
+        }));
+        valid
+    }
+
     fn basic(&mut self) -> Option<Basic> {
-        let kind = self.parsed("auth-type", "basic", |text| {
-            text.eq_ignore_ascii_case("basic").then_some(())
-        });
-        if kind.is_none() && !self.own.contains_key("auth-type") {
+        let kind = *self.own.get("auth-type")?;
+        if !kind.is_empty() && !kind.eq_ignore_ascii_case("basic") {
+            self.close("auth-type", &format!("expected basic, found {kind:?}"));
             return None;
         }
-        // Without its Secret nobody gets in.
+        let reference = self.text("auth-secret").unwrap_or_default();
+        let Some(secret) = self.local(&reference) else {
+            let reason =
+                format!("expected a Secret in the Ingress's own namespace, found {reference:?}; copy it there");
+            self.close("auth-secret", &reason);
+            return None;
+        };
         Some(Basic {
-            secret: self.text("auth-secret").unwrap_or_default(),
+            secret,
             realm: self
                 .text("auth-realm")
                 .unwrap_or_else(|| "Authentication Required".to_owned()),
@@ -384,8 +459,20 @@ impl Reader<'_> {
     }
 
     fn external(&mut self) -> Option<External> {
+        let url = self.text("auth-url")?;
+        let problem = match url.split_once("://") {
+            Some((scheme, rest)) if ["http", "https"].contains(&&*scheme.to_ascii_lowercase()) => {
+                crate::destination::problem(rest.split(['/', '?', '#']).next().unwrap_or_default())
+            }
+            _ => Some("is not an http or https URL"),
+        };
+        if let Some(problem) = problem {
+            let reason = format!("{url:?} {problem}; name a Service, as in http://NAME.NAMESPACE.svc/path");
+            self.close("auth-url", &reason);
+            return None;
+        }
         Some(External {
-            url: self.text("auth-url")?,
+            url,
             method: self.text("auth-method"),
             sign_in: self.text("auth-signin"),
             parameter: self
@@ -395,6 +482,20 @@ impl Reader<'_> {
             redirect: self.text("auth-request-redirect"),
         })
     }
+}
+
+/// Networks and addresses separated by commas. Clients' addresses are compared as IPv4, so IPv4-mapped ones become that.
+fn networks(text: &str) -> Option<Vec<IpNet>> {
+    let network = |text: &str| {
+        let network = text.parse::<IpNet>();
+        let network = network.or_else(|_| text.parse::<IpAddr>().map(IpNet::from)).ok()?;
+        match (network, network.addr().to_canonical()) {
+            (IpNet::V6(_), address @ IpAddr::V4(_)) => IpNet::new(address, network.prefix_len().checked_sub(96)?).ok(),
+            _ => Some(network),
+        }
+    };
+    let all = text.split(',').map(str::trim).filter(|one| !one.is_empty());
+    all.map(network).collect()
 }
 
 /// nginx's sizes: `1024`, `8k`, `8m`, `1g`.
@@ -419,7 +520,7 @@ mod tests {
         let all = all
             .iter()
             .map(|(name, value)| (format!("{PREFIX}{name}"), (*value).to_owned()));
-        super::read(&all.chain([("other".to_owned(), "1".to_owned())]).collect())
+        super::read(&all.chain([("other".to_owned(), "1".to_owned())]).collect(), "shop")
     }
 
     #[test]
@@ -444,6 +545,45 @@ mod tests {
     }
 
     #[test]
+    fn ipv4_mapped_networks_match_ipv4_clients() {
+        let (manners, _) = read(&[(
+            "denylist-source-range",
+            "::ffff:192.0.2.0/120, ::ffff:10.0.0.1, fd00::/8",
+        )]);
+        let denied: Vec<String> = manners.denied.iter().map(ToString::to_string).collect();
+        assert_eq!(denied, ["192.0.2.0/24", "10.0.0.1/32", "fd00::/8"]);
+    }
+
+    #[test]
+    fn custom_headers_come_from_the_same_namespace_only() {
+        for (reference, expected) in [("a", Some("a")), ("shop/a", Some("a")), ("other/a", None), ("/a", None)] {
+            let (manners, faults) = read(&[("custom-headers", reference)]);
+            assert_eq!(manners.headers.as_deref(), expected, "{reference}");
+            assert_eq!(faults.len(), usize::from(expected.is_none()));
+        }
+    }
+
+    #[test]
+    fn credentials_are_allowed_for_named_origins_only() {
+        for (origins, expected, with_credentials) in [
+            ("", &["*"][..], false),
+            ("https://a.test, *", &["*"], false),
+            (
+                "https://*.a.test, https://*, https://*a.test",
+                &["https://*.a.test"],
+                true,
+            ),
+        ] {
+            let cors = read(&[("enable-cors", "true"), ("cors-allow-origin", origins)])
+                .0
+                .cors
+                .unwrap();
+            assert_eq!(cors.origins, expected);
+            assert_eq!(cors.with_credentials, with_credentials, "{origins}");
+        }
+    }
+
+    #[test]
     fn what_cannot_be_read_is_said_and_lets_nobody_in() {
         let (manners, faults) = read(&[
             ("whitelist-source-range", "10.0.0.0/8; 192.0.2.1"),
@@ -451,10 +591,8 @@ mod tests {
             ("server-snippet", "return 200;"),
             ("limit-rps", "many"),
         ]);
-        let everybody = "198.51.100.7".parse::<std::net::IpAddr>().unwrap();
-        assert!(!manners.allowed.is_empty() && !manners.allowed.iter().any(|network| network.contains(&everybody)));
-        assert!(manners.basic.is_some());
-        assert_eq!(faults.len(), 4, "{faults:#?}");
+        assert_eq!(manners.unenforceable.len(), 2, "{:#?}", manners.unenforceable);
+        assert_eq!(faults.len(), 2, "{faults:#?}");
         assert!(faults.iter().any(|fault| fault.contains("server-snippet is not done")));
     }
 }

@@ -45,7 +45,12 @@ pub fn write(ingresses: &[Value], gateway: &str) -> Written {
     let mut written = Written::default();
     let read: Vec<(&Value, Manners)> = ingresses
         .iter()
-        .map(|ingress| (ingress, manners::read(&annotations(ingress)).0))
+        .map(|ingress| {
+            (
+                ingress,
+                manners::read(&annotations(ingress), text(&ingress["metadata"]["namespace"])).0,
+            )
+        })
         .collect();
     let mut canaries: BTreeMap<Place, (&Canary, Value)> = BTreeMap::new();
     for (ingress, manners) in &read {
@@ -199,6 +204,10 @@ impl Route<'_> {
             is_set(
                 !manners.allowed.is_empty() || !manners.denied.is_empty(),
                 "lists of addresses",
+            ),
+            is_set(
+                !manners.unenforceable.is_empty(),
+                "access control: see the lines marked CLOSED",
             ),
             is_set(manners.limits.are_set(), "limits of requests"),
             is_set(manners.cookie.is_some(), "affinity by cookie"),

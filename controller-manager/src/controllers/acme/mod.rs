@@ -30,8 +30,8 @@ use self::http::Http;
 use self::order::{Issued, Kept, Proof, Way};
 use self::plan::{Advice, Heard, Held, Id, MARK, Step, Tries};
 use self::settings::{Credentials, Settings};
-use self::wanted::{Doors, Wanted};
-use super::entrances::Known;
+use self::wanted::{Doors, Refusal, Wanted};
+use super::host_owners::{self, Snapshot, Sources};
 use crate::setup::{Caches, Setup};
 
 const NAMESPACE: &str = "kube-system";
@@ -64,9 +64,9 @@ pub fn start(setup: &mut Setup) {
     let (client, shutdown, events) = (setup.client.clone(), setup.shutdown.clone(), setup.events("acme"));
     let by_settings = queue.clone();
     setup.informers.acme.on_event(move |_| by_settings.add(everything()));
-    let (by_entrance, entrances) = (queue.clone(), setup.entrances.known());
+    let by_entrance = queue.clone();
     // Who wants a certificate depends on several objects: every change leads to a look at all.
-    setup.entrances.on_change(move || by_entrance.add(everything()));
+    let entrances = host_owners::watch(setup, move || by_entrance.add(everything()));
     let again = queue.clone();
     setup.run("acme", queue, WORKERS, move |caches| {
         let certifier = Arc::new(Certifier {
@@ -78,6 +78,7 @@ pub fn start(setup: &mut Setup) {
             entrances,
             is_tidy: AtomicBool::new(false),
             wanted: parking_lot::Mutex::default(),
+            ownership: parking_lot::Mutex::default(),
             advice: parking_lot::Mutex::default(),
             account: Mutex::default(),
             trouble: Repeated::new("read the settings of ACME", "correct the ConfigMap kube-system/acme"),
@@ -103,11 +104,13 @@ struct Certifier {
     queue: Queue<ObjectKey>,
     events: EventRecorder,
     shutdown: Shutdown,
-    entrances: Known,
+    entrances: Sources,
     /// Whether it was put away what another leader left half done.
     is_tidy: AtomicBool,
     /// As of the last look, with the settings of then.
     wanted: parking_lot::Mutex<(Option<Settings>, BTreeMap<ObjectKey, Wanted>)>,
+    /// Who owns which host, and the refusals that were reported.
+    ownership: parking_lot::Mutex<(hostnames::Tracker, Vec<Refusal>)>,
     /// What the authority has said of each Secret's certificate. A new leader asks once more.
     advice: parking_lot::Mutex<BTreeMap<ObjectKey, Advice>>,
     account: Mutex<Option<Arc<Opened>>>,
@@ -168,6 +171,9 @@ impl Certifier {
                     return Ok(Action::Done);
                 };
                 let outcome = match outcome {
+                    Ok(_) if !self.is_still_wanted(&key, &wanted) => {
+                        Err("the hosts changed during the order, so the certificate was discarded".to_owned())
+                    }
                     Ok(issued) => self.keep(&key, &settings, secret, issued).await?,
                     Err(why) => Err(why),
                 };
@@ -184,8 +190,9 @@ impl Certifier {
             self.map(CHALLENGES, &json!({"data": null})).await?;
             self.is_tidy.store(true, Ordering::Relaxed);
         }
-        self.entrances.synced().await;
-        let wanted = wanted::wanted(&Doors::of(&self.entrances));
+        let snapshot = Snapshot::take(&self.entrances).await;
+        let mut wanted = wanted::wanted(&Doors::of(&self.entrances.known));
+        self.refuse_foreign_hosts(&snapshot, &mut wanted);
         let (then, before) = std::mem::replace(&mut *self.wanted.lock(), (Some(settings.clone()), wanted.clone()));
         self.advice.lock().retain(|key, _| wanted.contains_key(key));
         let is_same = then.is_some_and(|then| then == settings);
@@ -195,6 +202,23 @@ impl Certifier {
             }
         }
         Ok(Action::Done)
+    }
+
+    /// Gateways answer every challenge, so the CA's validation does not show that a host is the namespace's.
+    fn refuse_foreign_hosts(&self, snapshot: &Snapshot, wanted: &mut BTreeMap<ObjectKey, Wanted>) {
+        let (tracker, reported) = &mut *self.ownership.lock();
+        let refusals = wanted::keep_owned(wanted, &snapshot.owners(tracker));
+        for (about, message) in refusals.iter().filter(|refusal| !reported.contains(refusal)) {
+            self.events
+                .event_about(about.clone(), EventType::Warning, "CertificateRefused", message.clone());
+        }
+        *reported = refusals;
+    }
+
+    /// Whether the namespace has lost none of the hosts while their certificate was ordered.
+    fn is_still_wanted(&self, key: &ObjectKey, ordered: &Wanted) -> bool {
+        let wanted = self.wanted.lock();
+        wanted.1.get(key).is_some_and(|now| ordered.hosts.is_subset(&now.hosts))
     }
 
     async fn ask(&self, settings: &Settings, about: &Id) -> Result<Heard, String> {

@@ -9,6 +9,7 @@ use api::networking::v1::{Ingress, IngressClass};
 use api::{Object, ObjectKey};
 use client::Custom;
 use client::events::reference;
+use hostnames::Owners;
 
 use crate::controllers::entrances::{ClassSpec, DoorSpec, GROUP, Known, is_accepted, parent};
 
@@ -84,6 +85,38 @@ pub fn wanted(doors: &Doors) -> BTreeMap<ObjectKey, Wanted> {
         }
     }
     all
+}
+
+/// An object that asks for a host in vain, and why.
+pub type Refusal = (ObjectReference, String);
+
+/// Leaves out the hosts that a Secret's namespace does not own. The certificate is issued for the others.
+pub fn keep_owned(all: &mut BTreeMap<ObjectKey, Wanted>, owners: &Owners) -> Vec<Refusal> {
+    let mut refusals = Vec::new();
+    all.retain(|secret, wanted| {
+        let mut reasons = Vec::new();
+        wanted.hosts.retain(|host| {
+            let reason = owners.check_certificate(&secret.namespace, host).err();
+            reason.map(|reason| reasons.push(reason)).is_none()
+        });
+        // One event for each object, however many hosts a tenant lists.
+        if let Some(first) = reasons.first() {
+            let message = format!(
+                "{}: no certificate for {} of its hosts: {first}",
+                secret.name,
+                reasons.len()
+            );
+            refusals.extend(wanted.asked_by.iter().map(|about| {
+                let about = ObjectReference {
+                    resource_version: None,
+                    ..about.clone()
+                };
+                (about, message.clone())
+            }));
+        }
+        !wanted.hosts.is_empty()
+    });
+    refusals
 }
 
 fn is_for_us(annotations: &BTreeMap<String, String>) -> bool {
@@ -240,6 +273,39 @@ mod tests {
             .flat_map(|wanted| wanted.asked_by)
             .collect();
         assert_eq!(asked.len(), 3);
+    }
+
+    #[test]
+    fn no_certificate_covers_another_namespaces_host() {
+        let tls = |namespace: &str, name: &str, hosts: &[&str]| {
+            let spec = json!({"ingressClassName": "keelson", "tls": [{"hosts": hosts, "secretName": name}]});
+            let mut made = Arc::unwrap_or_clone(ingress(name, json!({}), spec));
+            made.metadata.namespace = Some(namespace.to_owned());
+            Arc::new(made)
+        };
+        let doors = Doors {
+            ingresses: vec![
+                tls("shop", "own", &["one.acme.test"]),
+                tls("other", "mixed", &["one.acme.test", "other.test"]),
+                tls("other", "wild", &["*.acme.test"]),
+            ],
+            ..doors()
+        };
+        let claims = doors.ingresses.iter();
+        let claims: Vec<_> = claims.flat_map(|one| hostnames::claims::of_ingress(one)).collect();
+        // The wildcard is recorded, as after an upgrade.
+        let recorded = [("one.acme.test", "shop"), ("*.acme.test", "other")];
+        let recorded = recorded.map(|(host, owner)| (host.to_owned(), owner.to_owned())).into();
+        let owners = hostnames::Tracker::default().decide(&claims, hostnames::Policy::default(), Some(&recorded));
+        let mut all = wanted(&doors);
+        let refusals = keep_owned(&mut all, &owners);
+        let left = all.iter().map(|(key, wanted)| format!("{key} {:?}", wanted.hosts));
+        assert_eq!(
+            left.collect::<Vec<_>>(),
+            [r#"other/mixed {"other.test"}"#, r#"shop/own {"one.acme.test"}"#]
+        );
+        let refused: Vec<_> = refusals.iter().filter_map(|(about, _)| about.name.as_deref()).collect();
+        assert_eq!(refused, ["mixed", "wild"]);
     }
 
     #[test]

@@ -78,6 +78,14 @@ enum Memory {
     Forgot,
 }
 
+impl Heard {
+    /// A stream of which these bytes were read already.
+    pub fn replaying(stream: TcpStream, first: Vec<u8>) -> Self {
+        let memory = Memory::Says(first.into());
+        Self { stream, memory }
+    }
+}
+
 impl AsyncRead for Heard {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let Self { stream, memory } = &mut *self;
@@ -91,6 +99,9 @@ impl AsyncRead for Heard {
             Memory::Says(bytes) if !bytes.is_empty() => {
                 let length = bytes.len().min(buf.remaining());
                 buf.put_slice(&bytes.split_to(length));
+                if bytes.is_empty() {
+                    *memory = Memory::Forgot;
+                }
                 Poll::Ready(Ok(()))
             }
             Memory::Says(_) | Memory::Forgot => Pin::new(stream).poll_read(cx, buf),

@@ -13,9 +13,10 @@ use http::{Request, StatusCode};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::net::TcpStream;
 
+use super::hello::Heard;
 use super::{Rest, idle};
 use crate::body::Arriving;
 use crate::pool::AsyncStream;
@@ -35,25 +36,35 @@ pub enum Speaks {
     Http2,
 }
 
-/// Hears what a client speaks that was not asked in a handshake. Nothing for who says nothing.
+/// Hears what a client speaks that was not asked in a handshake, and gives the stream back with all its bytes. Nothing for who says nothing.
 ///
 /// # Errors
 /// When the connection breaks.
-pub async fn hear(stream: &TcpStream) -> std::io::Result<Option<Speaks>> {
+pub async fn hear(mut stream: TcpStream) -> std::io::Result<Option<(Speaks, Heard)>> {
     // No method of HTTP/1 begins like that, but for one that answers of this form only.
-    let mut first = [0; 3];
-    loop {
-        let Ok(length) = tokio::time::timeout(IDLE, stream.peek(&mut first)).await else {
-            return Ok(None);
-        };
-        match length? {
-            0 => return Ok(None),
-            length if !b"PRI".starts_with(&first[..length]) => return Ok(Some(Speaks::Http1)),
-            3 => return Ok(Some(Speaks::Http2)),
-            // The rest is on its way; it does not wake a peek.
-            _ => tokio::time::sleep(Duration::from_millis(1)).await,
+    const PREFACE: &[u8] = b"PRI";
+    let mut first = Vec::new();
+    // Read, not peeked: an unread byte would hide that the client has closed the connection.
+    let reading = async {
+        while first.len() < PREFACE.len() && PREFACE.starts_with(&first) {
+            // A silent connection holds no buffer.
+            stream.readable().await?;
+            first.reserve(1024);
+            if stream.read_buf(&mut first).await? == 0 {
+                return Ok(false);
+            }
         }
+        std::io::Result::Ok(true)
+    };
+    if !tokio::time::timeout(IDLE, reading).await.unwrap_or(Ok(false))? {
+        return Ok(None);
     }
+    let speaks = if first.starts_with(PREFACE) {
+        Speaks::Http2
+    } else {
+        Speaks::Http1
+    };
+    Ok(Some((speaks, Heard::replaying(stream, first))))
 }
 
 /// Answers requests until the client has gone or the gateway closes. `elsewhere` is what clients hear of other ways to here.

@@ -350,9 +350,8 @@ impl Entrance {
         };
         if !door.is_tls() {
             drop(plan);
-            let Some(Some(speaks)) = idle::with_notice(&self.closing, http::hear(&stream))
-                .await
-                .transpose()?
+            let Some(Some((speaks, stream))) =
+                idle::with_notice(&self.closing, http::hear(stream)).await.transpose()?
             else {
                 return Ok(nothing());
             };
@@ -374,7 +373,10 @@ impl Entrance {
             Whose::Listener(number) => match &door.listeners[number].serves {
                 Serves::Https(_, config) => Some(config.clone()),
                 Serves::Tls(routes, config) => {
-                    let route = routes.iter().find(|(hosts, _)| hosts.has(&name));
+                    let is_allowed = |streams: &Streams| door.listeners[number].allows(&streams.owner, &name);
+                    let route = routes
+                        .iter()
+                        .find(|(hosts, streams)| hosts.has(&name) && is_allowed(streams));
                     let Some((_, streams)) = route else {
                         return Ok(nothing());
                     };

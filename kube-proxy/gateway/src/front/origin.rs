@@ -1,7 +1,6 @@
 //! Whose a connection is, when a proxy stands in between: the PROXY protocol, heard from those in front and told to services that want it.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use ppp::{HeaderResult, PartialResult as _, v1, v2};
@@ -115,19 +114,20 @@ fn read(bytes: &[u8]) -> anyhow::Result<Heard> {
 /// When there is none.
 pub async fn hear(stream: &mut TcpStream, peer: SocketAddr) -> anyhow::Result<SocketAddr> {
     let mut bytes = vec![0; LONGEST];
+    let mut taken = 0;
     loop {
-        let length = stream.peek(&mut bytes).await?;
-        if length == 0 {
+        let length = taken + stream.peek(&mut bytes[taken..]).await?;
+        if length == taken {
             bail!("the connection ended before it began");
         }
         match read(&bytes[..length])? {
             Heard::All(length, client) => {
-                stream.read_exact(&mut bytes[..length]).await?;
+                stream.read_exact(&mut bytes[taken.min(length)..length]).await?;
                 return Ok(client.unwrap_or(peer));
             }
             Heard::Part if length == LONGEST => bail!("the header is longer than {LONGEST} bytes"),
-            // The rest is on its way; it does not wake a peek.
-            Heard::Part => tokio::time::sleep(Duration::from_millis(1)).await,
+            // All of it belongs to the header. Left unread, it would hide that the proxy has closed the connection.
+            Heard::Part => taken += stream.read_exact(&mut bytes[taken..length]).await?,
         }
     }
 }
@@ -157,6 +157,23 @@ mod tests {
         let mapped = "[::ffff:10.0.0.9]:1".parse().unwrap();
         let text = Told::V1.header(mapped, "10.0.0.1:443".parse().unwrap()).unwrap();
         assert_eq!(text, b"PROXY TCP4 10.0.0.9 10.0.0.1 1 443\r\n");
+    }
+
+    #[tokio::test]
+    async fn a_header_is_taken_off_and_half_a_header_ends_with_the_connection() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        for rest in ["", "10.0.0.9 10.0.0.1 1 443\r\nGET"] {
+            let mut proxy = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+            let (mut stream, peer) = listener.accept().await.unwrap();
+            proxy.write_all(b"PROXY TCP4 ").await.unwrap();
+            stream.readable().await.unwrap();
+            let finish = async move { proxy.write_all(rest.as_bytes()).await.unwrap() };
+            let (heard, ()) = tokio::join!(hear(&mut stream, peer), finish);
+            assert_eq!(heard.ok(), (!rest.is_empty()).then(|| "10.0.0.9:1".parse().unwrap()));
+            let mut left = String::new();
+            stream.read_to_string(&mut left).await.unwrap();
+            assert_eq!(left, rest.rsplit('\n').next().unwrap());
+        }
     }
 
     #[test]

@@ -20,6 +20,16 @@ const ATTEMPTS: u32 = 10;
 /// The pause before each, where a route names none.
 const PAUSE: Duration = Duration::from_millis(25);
 
+/// The filters that are supported.
+const FILTERS: [&str; 6] = [
+    "RequestHeaderModifier",
+    "ResponseHeaderModifier",
+    "RequestRedirect",
+    "URLRewrite",
+    "RequestMirror",
+    "CORS",
+];
+
 /// The rules of a route, and what is wrong with it.
 pub struct Parsed {
     /// Those that can be.
@@ -65,12 +75,8 @@ pub fn http(spec: &HttpRouteSpec, owner: Owner, finder: &mut Finder<'_>) -> Pars
             [] => Ok(vec![Terms::path(Paths::below("/"))]),
             all => all.iter().map(terms_of).collect(),
         };
-        match terms.and_then(|terms| Ok((terms, parser.action(&common)?))) {
-            Ok((terms, action)) => rules.extend(terms.into_iter().map(|terms| Rule {
-                terms,
-                action: action.clone(),
-            })),
-            Err(error) => dropped.push(format!("rules[{number}]: {error}")),
+        if let Err(error) = terms.and_then(|terms| parser.add(terms, &common, &mut rules)) {
+            dropped.push(format!("rules[{number}]: {error}"));
         }
     }
     Parsed {
@@ -119,12 +125,8 @@ pub fn grpc(spec: &GrpcRouteSpec, owner: Owner, finder: &mut Finder<'_>) -> Pars
             [] => Ok(vec![Terms::path(Paths::below("/"))]),
             all => all.iter().map(call_terms).collect(),
         };
-        match terms.and_then(|terms| Ok((terms, parser.action(&common)?))) {
-            Ok((terms, action)) => rules.extend(terms.into_iter().map(|terms| Rule {
-                terms,
-                action: action.clone(),
-            })),
-            Err(error) => dropped.push(format!("rules[{number}]: {error}")),
+        if let Err(error) = terms.and_then(|terms| parser.add(terms, &common, &mut rules)) {
+            dropped.push(format!("rules[{number}]: {error}"));
         }
     }
     Parsed {
@@ -166,7 +168,7 @@ fn terms_of(wanted: &HttpMatch) -> Result<Terms, String> {
     }
     Ok(Terms {
         paths: match path.r#type.as_deref().unwrap_or("PathPrefix") {
-            "Exact" => Paths::One(value.to_owned()),
+            "Exact" => Paths::exact(value),
             "RegularExpression" => Paths::Like(pattern(value)?),
             _ => Paths::below(value),
         },
@@ -223,6 +225,30 @@ impl<'a, 'b> Parser<'a, 'b> {
                 None
             }
         }
+    }
+
+    /// Adds a rule for each of the terms. A filter that is not supported may be access control, so its requests get 503 and no wider rule.
+    fn add(&mut self, terms: Vec<Terms>, common: &Common<'_>, rules: &mut Vec<Rule>) -> Result<(), String> {
+        let of_backends = common.backends.iter().flat_map(|backend| &backend.filters);
+        let mut kinds = common
+            .filters
+            .iter()
+            .chain(of_backends)
+            .map(|filter| filter.r#type.as_str());
+        let unsupported = kinds.find(|kind| !FILTERS.contains(kind));
+        let action = match unsupported {
+            None => self.action(common)?,
+            Some(_) => Arc::new(Action::closed(self.owner.clone())),
+        };
+        rules.extend(terms.into_iter().map(|terms| Rule {
+            terms,
+            action: action.clone(),
+        }));
+        unsupported.map_or(Ok(()), |kind| {
+            Err(format!(
+                "there is no filter {kind}, so the rule answers 503; remove it, or use an Ingress with auth-url"
+            ))
+        })
     }
 
     fn action(&mut self, common: &Common<'_>) -> Result<Arc<Action>, String> {
@@ -324,6 +350,7 @@ fn redirect(spec: RequestRedirect) -> Redirect {
 fn cors(spec: CorsSpec) -> Arc<Cors> {
     Arc::new(Cors {
         origins: spec.allow_origins,
+        answers_with_star: false,
         methods: spec.allow_methods,
         headers: spec.allow_headers,
         exposed: spec.expose_headers,

@@ -10,7 +10,7 @@ use rustls::sign::CertifiedKey;
 use super::conditions::{Condition, Listening, Report, Status};
 use super::grants::{self, From, To};
 use super::objects::{GROUP, GatewaySpec, Listener as Spec, ListenerSetSpec, Reference};
-use super::places::{Way, obstacle};
+use super::places::{Place, Way, obstacle};
 use super::{Around, Kept, Made, Object, Objects};
 use crate::certificates::Read;
 use crate::hosts::Hosts;
@@ -61,6 +61,8 @@ pub struct Entry {
     accepted: Condition,
     resolved: Condition,
     conflict: Option<&'static str>,
+    /// Why it cannot be at the nodes' addresses.
+    excluded: Option<String>,
     is_overlapping: bool,
     is_guarded: bool,
     tls: Option<Arc<ServerConfig>>,
@@ -297,14 +299,22 @@ impl Front {
         let refused = self.refusal();
         let entries = std::mem::take(&mut self.entries).into_iter();
         let entries: Vec<(Listener, Entry)> = entries
-            .map(|mut entry| (entry.listener(&self.key, refused.is_some()), entry))
+            .map(|mut entry| {
+                let namespace = &entry.set.map_or(&self.key, |set| &self.sets[set].key).namespace;
+                if matches!(place, Place::Nodes(..)) {
+                    entry.excluded = around.sharing.refusal(&entry.spec, namespace, &self.key.namespace);
+                }
+                (entry.listener(&self.key, namespace, refused.is_some(), around), entry)
+            })
             .collect();
+        let own = entries.iter().filter(|(_, entry)| entry.set.is_none());
+        let excluded = own.filter_map(|(_, entry)| entry.excluded.clone()).next();
         // A ListenerSet is somebody else's, and does not move the Gateway.
         let is_displaced = entries.iter().any(|(listener, entry)| {
             let door = made.doors.get(&entry.socket());
             entry.set.is_none()
                 && entry.accepted.status == "True"
-                && door.is_some_and(|door| obstacle(door, listener).is_some())
+                && (entry.excluded.is_some() || door.is_some_and(|door| obstacle(door, listener).is_some()))
         });
         let (way, beside) = place.ways(is_displaced);
         let mut states: Vec<(Option<usize>, Listening)> = Vec::new();
@@ -344,6 +354,10 @@ impl Front {
                 Condition::no("Programmed", "AddressNotAssigned", message)
             }
             None if !is_open => Condition::no("Programmed", "Invalid", "no listener can be used"),
+            None if excluded.is_some() && matches!(way, Way::Own(_)) => Condition {
+                message: format!("this address is inside the cluster: {}", excluded.unwrap_or_default()),
+                ..Condition::yes("Programmed", "Programmed")
+            },
             None if is_displaced && matches!(beside, Some(Way::Nodes(_))) => Condition {
                 message: "an older Gateway has a port of the nodes for the same hosts: this address is inside the cluster, and others come by the node ports \
                           of this Gateway's service. A Gateway has an address for all where the cluster has some for load balancers"
@@ -490,6 +504,7 @@ impl Entry {
             accepted,
             resolved,
             conflict: None,
+            excluded: None,
             is_overlapping: false,
             is_guarded: false,
             tls: None,
@@ -531,13 +546,17 @@ impl Entry {
     }
 
     /// What is to be behind its doors. One that cannot serve is there too, so that its hosts do not fall to another.
-    fn listener(&mut self, gateway: &ObjectKey, is_refused: bool) -> Listener {
+    fn listener(&mut self, gateway: &ObjectKey, namespace: &str, is_refused: bool, around: &Around<'_>) -> Listener {
         let is_good = self.accepted.status == "True" && !is_refused;
         Listener {
             name: format!("{gateway}/{}", self.spec.name),
             hosts: self.hosts.clone(),
             serves: if is_good { self.serves() } else { Serves::Nothing },
             is_guarded: self.is_guarded,
+            namespace: namespace.to_owned(),
+            gateway_namespace: gateway.namespace.clone(),
+            owners: around.sharing.owners.clone(),
+            is_shared: false,
         }
     }
 
@@ -569,7 +588,11 @@ impl Entry {
             _ => Condition::yes("Programmed", "Programmed"),
         };
         if self.conflict.is_none() {
-            if let Err(error) = way.put(&mut made.doors, socket, listener)
+            let mut put = |way: Way<'_>| match (way, &self.excluded) {
+                (Way::Nodes(_), Some(reason)) => Err(reason.clone()),
+                _ => way.put(&mut made.doors, socket, listener),
+            };
+            if let Err(error) = put(way)
                 && self.accepted.status == "True"
             {
                 // By this reason kube-controller-manager knows that the Gateway needs a service.
@@ -578,7 +601,7 @@ impl Entry {
             }
             if let Some(beside) = beside {
                 // Nobody is promised this way.
-                let _ = beside.put(&mut made.doors, socket, listener);
+                let _ = put(beside);
             }
         }
         let conflicted = match self.conflict {

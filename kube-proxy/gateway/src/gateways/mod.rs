@@ -13,6 +13,7 @@ mod places;
 mod policies;
 mod routes;
 mod services;
+mod sharing;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -34,6 +35,7 @@ use objects::{
     ReferenceGrantSpec, Requirement, Selector, StreamRouteSpec,
 };
 pub use places::{Own, Place};
+pub use sharing::Sharing;
 
 /// An object of the API.
 pub type Object<S> = Arc<Custom<S>>;
@@ -62,6 +64,8 @@ pub struct Around<'a> {
     pub config_map: &'a dyn Fn(&ObjectKey) -> Option<Arc<ConfigMap>>,
     pub namespace: &'a dyn Fn(&str) -> Option<Arc<Namespace>>,
     pub place: &'a dyn Fn(&ObjectKey) -> Place,
+    /// Who else is at the nodes' addresses.
+    pub sharing: &'a Sharing,
 }
 
 /// What is kept from one time to the next.

@@ -105,7 +105,10 @@ impl<'a> Way<'a> {
                 socket.port, taken.name, taken.hosts
             ));
         }
-        door.listeners.push(listener.clone());
+        door.listeners.push(Listener {
+            is_shared: matches!(self, Self::Nodes(_)),
+            ..listener.clone()
+        });
         Ok(())
     }
 }

@@ -279,9 +279,22 @@ fn join(
         return Condition::no("Accepted", "NotAllowedByListeners", message);
     }
     let hosts = route.hosts();
-    let (mut is_there, mut older) = (false, None);
+    let (mut is_there, mut older, mut forbidden) = (false, None, None);
+    let owners = &around.sharing.owners;
     for entry in allowed {
-        let common: Vec<Hosts> = hosts.iter().filter_map(|hosts| hosts.both(&entry.hosts)).collect();
+        let mut common: Vec<Hosts> = hosts.iter().filter_map(|hosts| hosts.both(&entry.hosts)).collect();
+        common.retain(|hosts| {
+            let host = if *hosts == Hosts::All {
+                String::new()
+            } else {
+                hosts.to_string()
+            };
+            if owners.policy().allows(&key.namespace, &host) {
+                return true;
+            }
+            let refusal = owners.check(&key.namespace, &host).err();
+            refusal.map(|reason| forbidden = Some(reason)).is_none()
+        });
         if common.is_empty() {
             continue;
         }
@@ -296,8 +309,17 @@ fn join(
             continue;
         }
         is_there = true;
+        if is_bad {
+            // Only rules that answer 503 are left.
+            if let Does::Rules(rules) = does {
+                for hosts in &common {
+                    rules.iter().for_each(|rule| entry.site.add(hosts, rule.clone()));
+                }
+            }
+            continue;
+        }
         // Several of a route's parents may mean the same listener.
-        if is_bad || !entry.routes.insert((route.kind(), key.clone())) {
+        if !entry.routes.insert((route.kind(), key.clone())) {
             continue;
         }
         for hosts in &common {
@@ -313,10 +335,13 @@ fn join(
     match (is_there, older) {
         (true, _) => Condition::yes("Accepted", "Accepted"),
         (false, Some(older)) => Condition::no("Accepted", "Conflicted", older),
-        (false, None) => Condition::no(
-            "Accepted",
-            "NoMatchingListenerHostname",
-            "no listener is for any of the route's hosts",
-        ),
+        (false, None) => match forbidden {
+            Some(reason) => Condition::no("Accepted", "HostnameNotAllowed", reason),
+            None => Condition::no(
+                "Accepted",
+                "NoMatchingListenerHostname",
+                "no listener is for any of the route's hosts",
+            ),
+        },
     }
 }

@@ -26,6 +26,8 @@ pub struct Means<'a> {
     pub configs: &'a Configs,
     /// What counts on from one table to the next.
     pub counts: &'a Counts,
+    /// Who owns which host.
+    pub owners: &'a Arc<hostnames::Owners>,
     /// Finds a Secret, if the gateway may read it.
     pub secret: &'a dyn Fn(&ObjectKey) -> Option<Arc<Secret>>,
     /// Finds a ConfigMap.
@@ -165,6 +167,7 @@ pub fn apply(
     }
     action.filters.cors = manners.cors.clone().map(|cors| {
         Arc::new(Cors {
+            answers_with_star: cors.origins == ["*"],
             origins: cors.origins,
             methods: cors.methods,
             headers: cors.headers,
@@ -175,7 +178,7 @@ pub fn apply(
     });
     action.patience_for_one = manners.patience.map(std::time::Duration::from_secs);
     if let Some(name) = &manners.headers {
-        let key = named(name, ingress);
+        let key = ObjectKey::new(ingress.namespace.clone(), name.clone());
         match (means.config_map)(&key) {
             None => faults.push(format!("custom-headers: there is no ConfigMap {key}")),
             Some(map) => {
@@ -188,12 +191,14 @@ pub fn apply(
             }
         }
     }
+    let mut is_closed = !manners.unenforceable.is_empty();
     let passwords = manners.basic.as_ref().map(|basic| {
-        let key = named(&basic.secret, ingress);
+        let key = ObjectKey::new(ingress.namespace.clone(), basic.secret.clone());
         let secret = (means.secret)(&key);
         if secret.is_none() {
+            is_closed = true;
             faults.push(format!(
-                "auth-secret: the gateways cannot read the Secret {key}; if it is there, let them: \
+                "auth-secret: the gateways cannot read the Secret {key} and answer 503; if it is there, let them: \
                  `kubectl create role keelson-gateway -n {0} --verb=get,list,watch --resource=secrets --resource-name={1}` and \
                  `kubectl create rolebinding keelson-gateway -n {0} --role=keelson-gateway --user=system:keelson-gateway`",
                 key.namespace, key.name
@@ -206,9 +211,11 @@ pub fn apply(
         });
         let text = lines.collect::<Vec<_>>().join("\n");
         let (users, other) = Users::read(&text);
-        if let Some(name) = other.first() {
+        // No names: people who may read events may not read Secrets.
+        if !other.is_empty() {
             faults.push(format!(
-                "auth-secret: the password of {name} is written in a way that is not read; `htpasswd -B` writes a good one"
+                "auth-secret: {} of the passwords in the Secret {key} are in an unsupported format; use `htpasswd -B`",
+                other.len()
             ));
         }
         let own = format!("{key} {} {text}", basic.realm);
@@ -219,7 +226,11 @@ pub fn apply(
     let judge = manners.external.as_ref().map(|external| {
         let judge = judge(external, ingress, means);
         if judge.seat.is_none() {
-            faults.push(format!("auth-url: {:?} leads nowhere", external.url));
+            is_closed = true;
+            faults.push(format!(
+                "auth-url: {:?} is not a valid URL, so the Ingress answers 503; name a Service, as in http://NAME.NAMESPACE.svc/path",
+                external.url
+            ));
         }
         Arc::new(judge)
     });
@@ -239,51 +250,55 @@ pub fn apply(
         judge,
         rates,
     });
-    if guard.is_some() || manners.body.is_some() || manners.cookie.is_some() {
+    if is_closed || guard.is_some() || manners.body.is_some() || manners.cookie.is_some() {
         let extras = action.extras.get_or_insert_with(Box::<Extras>::default);
         extras.guard = guard;
+        extras.is_closed = is_closed;
         extras.body = manners.body;
         extras.cookie.clone_from(&manners.cookie);
     }
     faults
 }
 
-/// An object of the Ingress's namespace, unless another one is named.
-fn named(name: &str, ingress: &ObjectKey) -> ObjectKey {
-    let (namespace, name) = name.split_once('/').unwrap_or((&ingress.namespace, name));
-    ObjectKey::new(namespace, name)
-}
-
 fn judge(external: &External, ingress: &ObjectKey, means: &Means<'_>) -> Judge {
     let uri: Uri = external.url.parse().unwrap_or_default();
     let is_safe = uri.scheme_str() == Some("https");
     let port = uri.port_u16().unwrap_or(if is_safe { 443 } else { 80 });
-    let seat = uri.host().map(|host| {
+    let seat = uri.host().and_then(|host| {
+        let host = host.trim_matches(['[', ']']);
         let parts: Vec<&str> = host.trim_end_matches('.').split('.').collect();
         let service = match parts.as_slice() {
-            [name] => Some(ObjectKey::new(ingress.namespace.clone(), *name)),
+            [name] if !name.contains(':') => Some(ObjectKey::new(ingress.namespace.clone(), *name)),
             [name, namespace, "svc", ..] => Some(ObjectKey::new(*namespace, *name)),
             _ => None,
         };
-        match service {
-            Some(service) => Seat::Service(means.services.get(&Target::plain(Port {
+        if let Some(service) = service {
+            let port = Port {
                 service,
                 port: Ok(i32::from(port)),
-            }))),
-            None => {
-                let trust = is_safe.then(|| means.configs.of_world(host)).and_then(Result::ok);
-                let mut all = means.counts.pools.lock();
-                let pool = all
-                    .entry(format!("{host}:{port}"))
-                    .or_insert_with(|| Arc::new(Pool::new(trust)));
-                Seat::Host {
-                    name: host.to_owned(),
-                    port,
-                    pool: pool.clone(),
-                    found: Mutex::default(),
-                }
-            }
+            };
+            let manners = Manners {
+                protocol: if is_safe { Protocol::Https } else { Protocol::Http },
+                ..Manners::default()
+            };
+            return Some(Seat::Service(means.services.get(&target(
+                port,
+                &manners,
+                means.configs,
+            ))));
         }
+        // Never without TLS for an https URL: not after an error, and not over the connections of another Ingress's http URL.
+        let trust = is_safe.then(|| means.configs.of_world(host)).transpose().ok()?;
+        let mut all = means.counts.pools.lock();
+        let pool = all
+            .entry(format!("{host}:{port} {is_safe}"))
+            .or_insert_with(|| Arc::new(Pool::new(trust)));
+        Some(Seat::Host {
+            name: host.to_owned(),
+            port,
+            pool: pool.clone(),
+            found: Mutex::default(),
+        })
     });
     Judge {
         terms: external.clone(),

@@ -2,11 +2,13 @@
 
 pub mod manners;
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend};
 use api::{Object, ObjectKey};
+use hostnames::{Owners, wildcard};
 use http::StatusCode;
 use nginx::manners::{Canary as Wanted, Manners};
 
@@ -15,18 +17,46 @@ use crate::rules::{self, Ask, Paths, Rule, Terms};
 use crate::services::Port;
 use manners::{Canary, Means, target};
 
-/// Namespaces that may have paths under the hosts of an Ingress, separated by commas; `*` for all.
-pub const SHARED_WITH: &str = "gateway.keelson.dev/shared-with";
-
 fn paths_of(path: &HTTPIngressPath, manners: &Manners) -> Result<Paths, String> {
     let text = path.path.as_deref().unwrap_or("/");
     let is_regex = manners.is_regex || manners.rewrite.as_ref().is_some_and(|rewrite| rewrite.contains('$'));
     Ok(match path.path_type.as_str() {
-        "Exact" => Paths::One(text.to_owned()),
+        "Exact" => Paths::exact(text),
         _ if is_regex => Paths::Like(rules::beginning(text)?),
         // What depends on the implementation is a prefix here.
         _ => Paths::below(text),
     })
+}
+
+/// The paths that a pattern which does not compile may have meant: those that begin like its literal part.
+fn paths_like(pattern: &str) -> Paths {
+    let pattern = pattern.trim_start_matches('^');
+    let end = pattern.find(|char| r"\.+*?()|[]{}^$".contains(char));
+    let (literal, rest) = pattern.split_at(end.unwrap_or(pattern.len()));
+    let mut literal = literal.to_owned();
+    if rest.starts_with(['*', '?', '{']) {
+        literal.pop();
+    }
+    let mut depth = 0;
+    let has_alternative = rest.chars().any(|char| {
+        depth += i32::from(char == '(') - i32::from(char == ')');
+        char == '|' && depth <= 0
+    });
+    let paths = rules::beginning(if has_alternative { "" } else { &literal });
+    paths.map_or_else(|_| Paths::below("/"), Paths::Like)
+}
+
+/// Less for rules that are tried first.
+type Rank = (u8, Reverse<usize>, bool);
+
+/// As in ingress-nginx, patterns and prefixes are ordered together by length, so that `/(.*)` does not hide `/admin`.
+fn rank(paths: &Paths, written: &str) -> Rank {
+    match paths {
+        Paths::One(_) => (1, Reverse(0), false),
+        Paths::Below(path) => (2, Reverse(path.len()), false),
+        Paths::Like(_) => (2, Reverse(written.len()), true),
+        Paths::Rest => (3, Reverse(0), false),
+    }
 }
 
 /// What an Ingress asks for in vain.
@@ -47,28 +77,33 @@ pub struct Table {
     hosts: HashMap<String, Vec<Rule>>,
     /// By host, likewise.
     pub secrets: BTreeMap<String, ObjectKey>,
-}
-
-/// The host behind its first label, as `*.example.com`.
-pub fn wildcard(host: &str) -> Option<String> {
-    host.split_once('.').map(|(_, rest)| format!("*.{rest}"))
+    owners: Arc<Owners>,
 }
 
 impl Table {
-    /// The rule for a request. Those of one host only count: of its own, else of its wildcard, else of those without a host.
+    /// The rule for a request with a decoded path. Those of one host only count: of its own, else of its wildcard, else of those without a host.
     pub fn find(&self, host: &str, ask: Ask<'_>) -> Option<&Rule> {
-        let mut others = self.hosts.get("").into_iter().flatten();
+        let fits = |rule: &&Rule| rule.terms.fit(ask) && self.may_serve(rule, host);
+        let others = self.hosts.get("").into_iter().flatten();
         let Some(own) = self.own(host) else {
-            return others.find(|rule| rule.terms.fit(ask));
+            return others.into_iter().find(fits);
         };
-        let found = own.iter().find(|rule| rule.terms.fit(ask));
         // Of those without a host only what is for all the rest.
-        found.or_else(|| others.find(|rule| matches!(rule.terms.paths, Paths::Rest)))
+        let rest = others.filter(|rule| matches!(rule.terms.paths, Paths::Rest));
+        own.iter().chain(rest).find(fits)
+    }
+
+    /// Wildcards and rules without a host also match other namespaces' hosts.
+    fn may_serve(&self, rule: &Rule, host: &str) -> bool {
+        self.owners.may_serve(&rule.action.owner.key.namespace, host)
     }
 
     fn own(&self, host: &str) -> Option<&Vec<Rule>> {
         let own = self.hosts.get(host).filter(|_| !host.is_empty());
-        own.or_else(|| self.hosts.get(&wildcard(host)?))
+        own.or_else(|| {
+            let rules = self.hosts.get(&wildcard(host)?)?;
+            rules.iter().any(|rule| self.may_serve(rule, host)).then_some(rules)
+        })
     }
 
     /// Whether an Ingress names this host or its wildcard.
@@ -93,11 +128,7 @@ impl Table {
     }
 }
 
-fn annotation<'a>(ingress: &'a Ingress, name: &str) -> Option<&'a str> {
-    ingress.annotations().get(name).map(String::as_str)
-}
-
-/// Makes the table of these Ingresses, and tells what of them cannot be done. Where two want the same, the older one has it.
+/// Makes the table of these Ingresses, and tells what of them cannot be done. Where two may have the same path, the older one has it.
 pub fn table(mut ingresses: Vec<Arc<Ingress>>, means: &Means<'_>) -> (Table, Vec<Problem>) {
     ingresses.sort_by(|a, b| {
         let age = |ingress: &Ingress| ingress.metadata.creation_timestamp.as_ref().map(|time| time.0);
@@ -106,17 +137,25 @@ pub fn table(mut ingresses: Vec<Arc<Ingress>>, means: &Means<'_>) -> (Table, Vec
     let mut making = Making {
         means,
         canaries: HashMap::new(),
-        table: Table::default(),
+        rules: HashMap::new(),
+        secrets: BTreeMap::new(),
         problems: Vec::new(),
-        owners: HashMap::new(),
     };
     let all: Vec<Asked<'_>> = ingresses.iter().map(|ingress| making.read(ingress)).collect();
     all.iter().for_each(|asked| making.note_canary(asked));
     all.iter()
         .filter(|asked| asked.manners.canary.is_none())
         .for_each(|asked| making.add(asked));
-    making.table.hosts.values_mut().for_each(|all| rules::sort(all));
-    (making.table, making.problems)
+    let hosts = making.rules.into_iter().map(|(host, mut rules)| {
+        rules.sort_by_key(|(rank, _)| *rank);
+        (host, rules.into_iter().map(|(_, rule)| rule).collect())
+    });
+    let table = Table {
+        hosts: hosts.collect(),
+        secrets: making.secrets,
+        owners: means.owners.clone(),
+    };
+    (table, making.problems)
 }
 
 /// An Ingress, with what its annotations ask for.
@@ -129,17 +168,19 @@ struct Asked<'a> {
 struct Making<'a> {
     means: &'a Means<'a>,
     /// New versions, by host and path.
-    canaries: HashMap<(String, String), (Wanted, Option<Port>)>,
-    table: Table,
+    canaries: HashMap<(String, String), Vec<(String, Wanted, Option<Port>)>>,
+    rules: HashMap<String, Vec<(Rank, Rule)>>,
+    secrets: BTreeMap<String, ObjectKey>,
     problems: Vec<Problem>,
-    /// Whose each host is, and who else may have paths of it.
-    owners: HashMap<String, (String, Vec<String>)>,
 }
 
 impl Making<'_> {
     fn read<'a>(&mut self, ingress: &'a Ingress) -> Asked<'a> {
         let key = ingress.key();
-        let (manners, faults) = nginx::manners::read(ingress.annotations());
+        let (manners, faults) = nginx::manners::read(ingress.annotations(), &key.namespace);
+        for reason in &manners.unenforceable {
+            self.problem(&key, "AccessControl", format!("the Ingress answers 503: {reason}"));
+        }
         for fault in faults {
             self.problem(&key, "Annotation", fault);
         }
@@ -151,13 +192,15 @@ impl Making<'_> {
         let Some(canary) = &asked.manners.canary else { return };
         let spec = asked.ingress.spec.iter();
         for rule in spec.flat_map(|spec| spec.rules.iter().flatten()) {
+            let host = rule.host.as_deref().unwrap_or("");
+            if !self.may_have(host, asked) {
+                continue;
+            }
             for path in rule.http.iter().flat_map(|http| &http.paths) {
-                let place = (
-                    rule.host.clone().unwrap_or_default(),
-                    path.path.clone().unwrap_or_else(|| "/".to_owned()),
-                );
+                let place = (host.to_owned(), path.path.clone().unwrap_or_else(|| "/".to_owned()));
                 let port = port_of(&path.backend, &asked.key.namespace);
-                self.canaries.insert(place, (canary.clone(), port));
+                let canaries = self.canaries.entry(place).or_default();
+                canaries.push((asked.key.namespace.clone(), canary.clone(), port));
             }
         }
     }
@@ -165,17 +208,38 @@ impl Making<'_> {
     fn add(&mut self, asked: &Asked<'_>) {
         let Some(spec) = &asked.ingress.spec else { return };
         let rules = spec.rules.as_deref().unwrap_or_default();
+        let mut aliases = Vec::new();
+        for alias in &asked.manners.aliases {
+            match hostnames::normalize(alias) {
+                Some(alias) => aliases.push(alias),
+                None => {
+                    let message = format!("server-alias: expected hostnames separated by commas, found {alias:?}");
+                    self.problem(&asked.key, "Annotation", message);
+                }
+            }
+        }
         let mut hosts: Vec<&str> = Vec::new();
         for rule in rules {
-            let aliases = asked.manners.aliases.iter().map(String::as_str);
+            let aliases = aliases.iter().map(String::as_str);
             for host in [rule.host.as_deref().unwrap_or("")].into_iter().chain(aliases) {
                 if !self.may_have(host, asked) {
                     continue;
                 }
                 hosts.push(host);
                 for path in rule.http.iter().flat_map(|http| &http.paths) {
+                    let written = path.path.as_deref().unwrap_or("/");
                     match paths_of(path, &asked.manners) {
-                        Ok(paths) => self.route(host, paths, path.path.as_deref().unwrap_or("/"), &path.backend, asked),
+                        Ok(paths) => self.route(host, paths, written, &path.backend, asked),
+                        Err(error) if asked.manners.restricts_access() => {
+                            let message = format!("{error}. Paths that begin like it answer 503 until it is corrected");
+                            self.problem(&asked.key, "BadPattern", message);
+                            self.push(
+                                host,
+                                paths_like(written),
+                                written,
+                                Action::closed(Arc::new(asked.owner())),
+                            );
+                        }
                         Err(error) => self.problem(&asked.key, "BadPattern", error),
                     }
                 }
@@ -191,7 +255,7 @@ impl Making<'_> {
             {
                 self.route(host, Paths::Rest, "", backend, asked);
             }
-            if rules.is_empty() || hosts.contains(&"") {
+            if hosts.contains(&"") || (rules.is_empty() && self.may_have("", asked)) {
                 self.route("", Paths::Rest, "", backend, asked);
             }
         }
@@ -203,9 +267,14 @@ impl Making<'_> {
             let named: Vec<&str> = tls.hosts.iter().flatten().map(String::as_str).collect();
             let named = if named.is_empty() { hosts.clone() } else { named };
             for host in named {
-                if self.may_have(host, asked) {
-                    let secrets = &mut self.table.secrets;
-                    secrets.entry(host.to_owned()).or_insert_with(|| secret.clone());
+                if !self.may_have(host, asked) {
+                    continue;
+                }
+                // The owner's certificate beats a guest's, however old.
+                let is_owners = |secret: &ObjectKey| self.means.owners.owner(host) == Some(secret.namespace.as_str());
+                let known = self.secrets.get(host);
+                if known.is_none_or(|known| is_owners(&secret) && !is_owners(known)) {
+                    self.secrets.insert(host.to_owned(), secret.clone());
                 }
             }
         }
@@ -213,59 +282,60 @@ impl Making<'_> {
 
     /// Leads those on who ask for `/` alone, or for the host with `www.` before it or without.
     fn greet(&mut self, host: &str, asked: &Asked<'_>) {
-        let leads = |redirect: Redirect, paths: Paths| Rule {
-            terms: Terms::path(paths),
-            action: Arc::new(Action {
-                filters: Filters {
-                    redirect: Some(redirect),
-                    ..Filters::default()
-                },
-                ..Action::of(Arc::new(asked.owner()))
-            }),
+        let leads = |redirect: Redirect| Action {
+            filters: Filters {
+                redirect: Some(redirect),
+                ..Filters::default()
+            },
+            ..Action::of(Arc::new(asked.owner()))
         };
         if let Some(root) = &asked.manners.app_root {
             let redirect = Redirect {
                 path: Some(Path::Whole(root.clone())),
                 ..Redirect::with(StatusCode::FOUND)
             };
-            let rule = leads(redirect, Paths::One("/".to_owned()));
-            self.table.hosts.entry(host.to_owned()).or_default().insert(0, rule);
+            let rule = Rule {
+                terms: Terms::path(Paths::exact("/")),
+                action: Arc::new(leads(redirect)),
+            };
+            let rules = self.rules.entry(host.to_owned()).or_default();
+            rules.insert(0, (Rank::default(), rule));
         }
-        if asked.manners.is_with_www && !host.is_empty() {
-            let other = host
-                .strip_prefix("www.")
-                .map_or_else(|| format!("www.{host}"), str::to_owned);
+        if asked.manners.is_with_www
+            && let Some(other) = hostnames::claims::www_counterpart(host)
+            && self.may_have(&other, asked)
+            && !self.rules.contains_key(&other)
+        {
             let redirect = Redirect {
                 host: Some(host.to_owned()),
                 ..Redirect::with(StatusCode::PERMANENT_REDIRECT)
             };
-            let rules = self.table.hosts.entry(other).or_default();
-            if rules.is_empty() {
-                rules.push(leads(redirect, Paths::Rest));
-            }
+            self.push(&other, Paths::Rest, "", leads(redirect));
         }
     }
 
-    /// A host belongs to the namespace that had it first.
+    fn push(&mut self, host: &str, paths: Paths, written: &str, action: Action) {
+        let rank = rank(&paths, written);
+        let rule = Rule {
+            terms: Terms::path(paths),
+            action: Arc::new(action),
+        };
+        self.rules.entry(host.to_owned()).or_default().push((rank, rule));
+    }
+
+    /// Whether an Ingress may name a host, or none if it is empty. If not, it gets an event.
     fn may_have(&mut self, host: &str, asked: &Asked<'_>) -> bool {
-        let key = &asked.key;
-        if host.is_empty() {
+        let (owners, namespace) = (self.means.owners, &asked.key.namespace);
+        let Err(message) = owners.check(namespace, host) else {
             return true;
-        }
-        let (owner, guests) = self.owners.entry(host.to_owned()).or_insert_with(|| {
-            let guests = annotation(asked.ingress, SHARED_WITH).unwrap_or_default().split(',');
-            let guests = guests.map(|guest| guest.trim().to_owned()).collect();
-            (key.namespace.clone(), guests)
-        });
-        let is_welcome = *owner == key.namespace || guests.iter().any(|guest| *guest == key.namespace || guest == "*");
-        if !is_welcome {
-            let message = format!(
-                "{host} belongs to an older Ingress in another namespace, whose annotation {SHARED_WITH} would have to name {}",
-                key.namespace
-            );
-            self.problem(key, "HostTaken", message);
-        }
-        is_welcome
+        };
+        let reason = if owners.policy().allows(namespace, host) {
+            "HostTaken"
+        } else {
+            "HostNotAllowed"
+        };
+        self.problem(&asked.key, reason, message);
+        false
     }
 
     fn problem(&mut self, key: &ObjectKey, reason: &'static str, message: String) {
@@ -299,19 +369,18 @@ impl Making<'_> {
             choices: vec![choice(port)],
             ..Action::of(Arc::new(asked.owner()))
         };
-        let canary = self.canaries.get(&(host.to_owned(), path.to_owned()));
-        if let Some((terms, port)) = canary {
+        let canaries = self.canaries.get(&(host.to_owned(), path.to_owned()));
+        // Rules without a host have no owner who could have agreed to another namespace's canary.
+        let mut canaries = canaries.into_iter().flatten().rev();
+        let canary = canaries.find(|(namespace, ..)| !host.is_empty() || *namespace == asked.key.namespace);
+        if let Some((_, terms, port)) = canary {
             let canary = Canary::new(terms.clone(), choice(port.clone()));
             action.extras.get_or_insert_default().canary = Some(canary);
         }
         for fault in manners::apply(&mut action, &paths, &asked.manners, &asked.key, self.means) {
             self.problem(&asked.key, "Annotation", fault);
         }
-        let rule = Rule {
-            terms: Terms::path(paths),
-            action: Arc::new(action),
-        };
-        self.table.hosts.entry(host.to_owned()).or_default().push(rule);
+        self.push(host, paths, path, action);
     }
 }
 
@@ -352,6 +421,7 @@ fn port_of(backend: &IngressBackend, namespace: &str) -> Option<Port> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use hostnames::SHARED_WITH;
     use serde_json::{Value, json};
 
     fn ingress(name: &str, spec: Value) -> Arc<Ingress> {
@@ -373,7 +443,13 @@ mod tests {
 
     fn table(ingresses: Vec<Arc<Ingress>>) -> (Table, Vec<Problem>) {
         let (services, configs, counts) = Default::default();
+        let claims: Vec<_> = ingresses
+            .iter()
+            .flat_map(|one| hostnames::claims::of_ingress(one))
+            .collect();
+        let owners = hostnames::Tracker::default().decide(&claims, hostnames::Policy::default(), None);
         let means = Means {
+            owners: &Arc::new(owners),
             services: &services,
             configs: &configs,
             counts: &counts,
@@ -498,6 +574,18 @@ mod tests {
         ]);
         assert_eq!(found(&shared, "h.test", "/b"), "theirs");
         assert_eq!((shared.secrets["h.test"].namespace.as_str(), problems.len()), ("a", 0));
+    }
+
+    #[test]
+    fn a_pattern_that_does_not_compile_covers_its_literal_beginning() {
+        for (pattern, path, expected) in [
+            ("/admin/(?!health|ready)", "/Admin/x", true),
+            ("/admin/(?!health|ready)", "/public", false),
+            ("/admins?(?=/)", "/admin/x", true),
+            ("/a(?=b)|/c", "/c", true),
+        ] {
+            assert_eq!(paths_like(pattern).have(path), expected, "{pattern} {path}");
+        }
     }
 
     #[test]

@@ -33,7 +33,9 @@ async fn ask(
     let driven = tokio::spawn(async move { connection.wait_idle().await });
     let mut answers = Vec::new();
     for (method, url, body) in requests {
-        let request = Request::builder().method(method).uri(*url).body(())?;
+        let request = Request::builder().method(method).uri(*url);
+        // One field for each, as browsers send them.
+        let request = request.header("cookie", "a=1").header("cookie", "b=2").body(())?;
         let mut stream = client.send_request(request).await?;
         if !body.is_empty() {
             stream.send_data(Bytes::from_static(body.as_bytes())).await?;
@@ -112,6 +114,7 @@ spec:
         page.contains("x-forwarded-proto: https\r\n") && !page.contains("transfer-encoding"),
         "{page}"
     );
+    assert!(page.contains("\r\ncookie: a=1; b=2\r\n"), "{page}");
     assert_eq!(answers[1], (200, "good".to_owned()));
     assert_eq!(answers[2].0, 421, "another listener's");
 }

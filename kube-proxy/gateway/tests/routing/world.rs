@@ -17,7 +17,7 @@ use gateway::certificates::Read as Certificates;
 use gateway::endpoints::{Endpoints, Place as Here};
 use gateway::front::{Front, Inherited};
 use gateway::gateways::conditions::Status;
-use gateway::gateways::{Around, Kept, Made, Objects, Own, Place, make};
+use gateway::gateways::{Around, Kept, Made, Objects, Own, Place, Sharing, make};
 use gateway::ingress;
 use gateway::ingress::manners::{Counts, Means};
 use gateway::known::{Seen, by_name};
@@ -45,6 +45,10 @@ pub struct World {
     pub has_pool: bool,
     pub kept: (Services, Configs),
     counts: Counts,
+    /// The reasons of the events that Ingresses are to get, sorted.
+    pub events: Vec<&'static str>,
+    /// Where Ingresses are to be served.
+    pub port: Option<testing::Port>,
 }
 
 fn typed<T: DeserializeOwned>(value: &Value) -> Arc<T> {
@@ -134,9 +138,15 @@ impl World {
         }
     }
 
+    fn sharing(&self) -> Sharing {
+        let ports = [self.port.as_ref().map_or(80, testing::Port::number), 443];
+        gateway::ownership::decide(&mut hostnames::Tracker::default(), &self.seen(), self.has_pool, ports)
+    }
+
     /// Makes what the gateway goes by.
     pub fn make(&self) -> Made {
         let around = Around {
+            sharing: &self.sharing(),
             service: &|key| self.services.get(key).cloned(),
             secret: &|key| self.secrets.get(key).cloned(),
             config_map: &|key| self.maps.get(key).cloned(),
@@ -199,26 +209,31 @@ impl World {
         }
     }
 
-    fn means(&self) -> Means<'_> {
-        Means {
+    /// The rules of the Ingresses, and their events.
+    pub fn table(&self) -> (ingress::Table, Vec<ingress::Problem>) {
+        let means = Means {
             services: &self.kept.0,
             configs: &self.kept.1,
             counts: &self.counts,
-            secret: &|_| None,
-            config_map: &|_| None,
-        }
+            owners: &self.sharing().owners,
+            secret: &|key| self.secrets.get(key).cloned(),
+            config_map: &|key| self.maps.get(key).cloned(),
+        };
+        ingress::table(self.ingresses.clone(), &means)
     }
 
     /// Serves it.
-    pub fn serve(self) -> Gateway {
+    pub fn serve(mut self) -> Gateway {
         let Made { doors, .. } = self.make();
-        let (table, problems) = ingress::table(self.ingresses.clone(), &self.means());
-        assert!(problems.is_empty(), "{problems:?}");
+        let (table, problems) = self.table();
+        let mut reasons: Vec<&str> = problems.iter().map(|problem| problem.reason).collect();
+        reasons.sort_unstable();
+        assert_eq!(reasons, self.events, "{problems:#?}");
         let mut plan = Plan {
             doors,
             ..Plan::default()
         };
-        let port = testing::Port::reserve();
+        let port = self.port.take().unwrap_or_else(testing::Port::reserve);
         if !table.is_empty() {
             let door = plan.doors.entry(Socket::tcp(port.number())).or_default();
             door.port = port.number();

@@ -1,0 +1,107 @@
+//! What Gateways of different namespaces, and Ingresses, may take from one another at the nodes' addresses.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use api::ObjectKey;
+use api::ingress::CONTROLLER;
+use client::Custom;
+use hostnames::claims::{self, GatewayObject, Parent};
+use hostnames::{Claim, NAMESPACE, Owners, POLICY};
+
+use super::Objects;
+use super::objects::{Listener, Reference};
+
+/// Who else is at the nodes' addresses.
+#[derive(Debug, Default)]
+pub struct Sharing {
+    /// Who owns which host.
+    pub owners: Arc<Owners>,
+    /// The ports of HTTP and HTTPS for Ingresses.
+    pub ingress_ports: [u16; 2],
+    /// The namespaces that have Ingresses.
+    pub ingress_namespaces: BTreeSet<String>,
+}
+
+impl Sharing {
+    /// Why a listener cannot be at the nodes' addresses. `namespace` is that of its Gateway or ListenerSet, `gateway` that of its Gateway.
+    pub(super) fn refusal(&self, spec: &Listener, namespace: &str, gateway: &str) -> Option<String> {
+        let host = spec.hostname.as_deref().and_then(hostnames::normalize);
+        let host = host.unwrap_or_default();
+        let owner = self.owners.owner(&host);
+        // A wildcard over other namespaces' hosts is not owned, and serves the remaining ones.
+        let is_remainder = host.starts_with('*') && owner.is_none() && self.owners.may_serve(namespace, &host);
+        if let Err(reason) = self.owners.check(namespace, &host)
+            && !is_remainder
+            && owner != Some(gateway)
+        {
+            return Some(reason);
+        }
+        // Such a listener would get, or break, every connection to the port, whatever its host.
+        let [http, https] = self.ingress_ports;
+        let takes_port = match spec.protocol.as_str() {
+            "TCP" => [http, https].contains(&spec.port),
+            "HTTPS" | "TLS" => spec.port == http,
+            _ => false,
+        };
+        let has_others = self.ingress_namespaces.iter().any(|other| other != namespace);
+        (takes_port && has_others && !self.owners.policy().assigns(namespace, "")).then(|| {
+            format!(
+                "port {} of the nodes serves Ingresses of other namespaces. Use another port, or have an administrator add {namespace} to `without-host` in the ConfigMap {NAMESPACE}/{POLICY}",
+                spec.port
+            )
+        })
+    }
+}
+
+impl Objects {
+    /// The hostnames that Keelson's Gateways, and what attaches to them, ask for.
+    pub fn claims(&self) -> Vec<Claim> {
+        fn hostnames(listeners: &[Listener]) -> Vec<&str> {
+            listeners.iter().filter_map(|one| one.hostname.as_deref()).collect()
+        }
+        fn view<'a, S>(object: &'a Custom<S>, hostnames: Vec<&'a str>, parents: &[Reference]) -> GatewayObject<'a> {
+            let own = object.metadata.namespace.as_deref().unwrap_or_default();
+            let parents = parents.iter().filter_map(|to| {
+                let key = ObjectKey::new(to.namespace.as_deref().unwrap_or(own), to.name.clone());
+                Parent::new(to.group.as_deref(), to.kind.as_deref(), key)
+            });
+            GatewayObject {
+                metadata: &object.metadata,
+                hostnames,
+                parents: parents.collect(),
+            }
+        }
+        fn route<'a, S>(object: &'a Custom<S>, hostnames: &'a [String], parents: &[Reference]) -> GatewayObject<'a> {
+            view(object, hostnames.iter().map(String::as_str).collect(), parents)
+        }
+        let classes = self.classes.iter();
+        let classes = classes.filter(|class| class.spec.controller_name == CONTROLLER);
+        let classes: BTreeSet<&str> = classes.filter_map(|class| class.metadata.name.as_deref()).collect();
+        let gateways = self.gateways.iter();
+        let gateways = gateways
+            .filter(|one| classes.contains(one.spec.gateway_class_name.as_str()))
+            .map(|one| view(one, hostnames(&one.spec.listeners), &[]));
+        let sets = self.sets.iter();
+        let sets = sets.map(|one| {
+            view(
+                one,
+                hostnames(&one.spec.listeners),
+                std::slice::from_ref(&one.spec.parent_ref),
+            )
+        });
+        let http = self
+            .http
+            .iter()
+            .map(|one| route(one, &one.spec.hostnames, &one.spec.parent_refs));
+        let grpc = self
+            .grpc
+            .iter()
+            .map(|one| route(one, &one.spec.hostnames, &one.spec.parent_refs));
+        let tls = self
+            .tls
+            .iter()
+            .map(|one| route(one, &one.spec.hostnames, &one.spec.parent_refs));
+        claims::of_gateway_api(gateways, sets, http.chain(grpc).chain(tls))
+    }
+}

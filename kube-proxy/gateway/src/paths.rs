@@ -1,0 +1,242 @@
+//! Request paths as backends read them. Rules match the decoded path, and the backend still gets the raw one. No I/O.
+//!
+//! Backends disagree about `%2F`, `\` and `;`. A request is refused where that disagreement could lead it past a rule.
+
+use std::borrow::Cow;
+use std::fmt::Write as _;
+use std::ops::Range;
+use std::sync::Arc;
+
+use crate::rules::Rule;
+
+/// When a backend drops `;parameters` from segments.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Parameters {
+    Never,
+    BeforeDecoding,
+    AfterDecoding,
+}
+
+/// How a backend reads paths. All decode percent-encoding and merge slashes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Dialect {
+    keeps_encoded_slash: bool,
+    splits_at_backslash: bool,
+    parameters: Parameters,
+}
+
+/// As nginx reads paths.
+const DECODED: Dialect = Dialect {
+    keeps_encoded_slash: false,
+    splits_at_backslash: false,
+    parameters: Parameters::Never,
+};
+/// As RFC 3986 reads them, for rules that match nothing otherwise.
+const SEGMENTED: Dialect = Dialect {
+    keeps_encoded_slash: true,
+    ..DECODED
+};
+
+fn dialects() -> impl Iterator<Item = Dialect> {
+    let all = [Parameters::Never, Parameters::BeforeDecoding, Parameters::AfterDecoding];
+    all.into_iter().flat_map(|parameters| {
+        [(false, false), (true, false), (false, true), (true, true)].map(|(slash, backslash)| Dialect {
+            keeps_encoded_slash: slash,
+            splits_at_backslash: backslash,
+            parameters,
+        })
+    })
+}
+
+/// Whether all dialects read a path as it is written, as they do most.
+fn is_plain(raw: &str) -> bool {
+    !raw.bytes().any(|byte| matches!(byte, b'%' | b';' | b'\\')) && !raw.contains("//")
+}
+
+/// A path in one dialect.
+pub struct Reading<'a> {
+    /// The decoded path. Control characters and invalid UTF-8 stay encoded, so that `.` in a pattern matches them.
+    pub text: Cow<'a, str>,
+    raw: &'a str,
+    /// For each byte of `text`, where it came from in `raw`. Empty if the two are equal.
+    offsets: Vec<usize>,
+}
+
+impl<'a> Reading<'a> {
+    fn new(raw: &'a str, dialect: Dialect) -> Self {
+        let mut offsets = Vec::new();
+        if is_plain(raw) {
+            let text = raw.into();
+            return Self { text, raw, offsets };
+        }
+        let (mut bytes, mut sources) = (Vec::with_capacity(raw.len()), Vec::with_capacity(raw.len()));
+        let mut is_parameter = false;
+        for (at, byte, is_encoded) in decode(raw) {
+            let is_separator = match byte {
+                b'/' => !(is_encoded && dialect.keeps_encoded_slash),
+                b'\\' => dialect.splits_at_backslash,
+                _ => false,
+            };
+            let is_visible = match dialect.parameters {
+                Parameters::Never => false,
+                Parameters::BeforeDecoding => !is_encoded,
+                Parameters::AfterDecoding => true,
+            };
+            if is_visible && (is_separator || byte == b';') {
+                is_parameter = !is_separator;
+            }
+            if is_parameter || (is_separator && bytes.last() == Some(&b'/')) {
+                continue;
+            }
+            match byte {
+                _ if is_separator => bytes.push(b'/'),
+                byte if byte == b'/' || byte.is_ascii_control() => bytes.extend(format!("%{byte:02X}").bytes()),
+                byte => bytes.push(byte),
+            }
+            sources.resize(bytes.len(), at);
+        }
+        let (mut text, mut sources) = (String::with_capacity(bytes.len()), sources.into_iter());
+        for chunk in bytes.utf8_chunks() {
+            text += chunk.valid();
+            offsets.extend(sources.by_ref().take(chunk.valid().len()));
+            for (byte, at) in chunk.invalid().iter().zip(sources.by_ref()) {
+                // Writing to a string does not fail.
+                let _ = write!(text, "%{byte:02X}");
+                offsets.resize(text.len(), at);
+            }
+        }
+        let text = text.into();
+        Self { text, raw, offsets }
+    }
+
+    /// The reading by which a rule has matched a path.
+    pub fn matched(raw: &'a str, matches: impl Fn(&str) -> bool) -> Self {
+        let decoded = Self::new(raw, DECODED);
+        match decoded.offsets.is_empty() || matches(&decoded.text) {
+            true => decoded,
+            false => Self::new(raw, SEGMENTED),
+        }
+    }
+
+    /// A part of the text as the client wrote it, for rewrites.
+    pub fn raw(&self, part: Range<usize>) -> &'a str {
+        let source = |at: usize| match self.offsets.is_empty() {
+            true => at,
+            false => self.offsets.get(at).copied().unwrap_or(self.raw.len()),
+        };
+        self.raw.get(source(part.start)..source(part.end)).unwrap_or_default()
+    }
+}
+
+/// The bytes of a path, each with its offset and whether it was percent-encoded.
+fn decode(raw: &str) -> impl Iterator<Item = (usize, u8, bool)> {
+    let (raw, mut next) = (raw.as_bytes(), 0);
+    let hex = |at: usize| u8::try_from(char::from(*raw.get(at)?).to_digit(16)?).ok();
+    std::iter::from_fn(move || {
+        let (at, byte) = (next, *raw.get(next)?);
+        let digits = (byte == b'%').then(|| hex(at + 1).zip(hex(at + 2))).flatten();
+        next += if digits.is_some() { 3 } else { 1 };
+        Some(digits.map_or((at, byte, false), |(high, low)| (at, high << 4 | low, true)))
+    })
+}
+
+/// A rule's path in the form in which requests are compared with it.
+pub fn normalize(path: &str) -> String {
+    Reading::new(path, DECODED).text.into_owned()
+}
+
+/// Whether some backend would find a `.` or `..` segment in a path, or end it early at a NUL.
+pub fn is_unsafe(raw: &str) -> bool {
+    let has_dots = |path: &str| path.split('/').any(|segment| matches!(segment, "." | ".."));
+    match is_plain(raw) {
+        true => has_dots(raw),
+        false => raw.contains("%00") || dialects().any(|dialect| has_dots(&Reading::new(raw, dialect).text)),
+    }
+}
+
+/// Backends could read a path as belonging to another rule than the one it matches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Ambiguous;
+
+/// The rule for a raw path. `find` gives the rule for a decoded one.
+///
+/// # Errors
+/// If another reading of the path belongs to a rule that may be there to keep clients out.
+pub fn select<'r>(raw: &str, find: impl Fn(&str) -> Option<&'r Rule>) -> Result<Option<&'r Rule>, Ambiguous> {
+    if is_plain(raw) {
+        return Ok(find(raw));
+    }
+    let mut readings: Vec<Cow<'_, str>> = dialects().map(|dialect| Reading::new(raw, dialect).text).collect();
+    // The first two are DECODED and SEGMENTED.
+    let Some(chosen) = readings.iter().take(2).find_map(|path| find(path)) else {
+        return Ok(None);
+    };
+    readings.sort_unstable();
+    readings.dedup();
+    let is_bypassed = |other: &Rule| match other.action.owner.kind {
+        "Ingress" => other.action.is_restricted() && other.action.owner != chosen.action.owner,
+        // Routes restrict a path by sending it to an authenticating proxy, or nowhere, which looks like any other rule.
+        _ => !Arc::ptr_eq(&other.action, &chosen.action),
+    };
+    match readings.iter().filter_map(|path| find(path)).any(is_bypassed) {
+        true => Err(Ambiguous),
+        false => Ok(Some(chosen)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_are_decoded_once_and_slashes_merged() {
+        for (raw, expected) in [
+            ("//%61dmin%2f/x", "/admin/x"),
+            ("/%2561+%", "/%61+%"),
+            ("/caf%c3%a9/%ff%0a", "/café/%FF%0A"),
+            ("/a;b\\c", "/a;b\\c"),
+        ] {
+            assert_eq!(normalize(raw), expected);
+        }
+    }
+
+    #[test]
+    fn dot_segments_are_found_in_every_spelling() {
+        for (path, expected) in [
+            ("/a/../b", true),
+            ("/a/%2e%2E/b", true),
+            ("/a/..;x=1/b", true),
+            ("/a/..%3Bx/b", true),
+            ("/a/..%2Fb", true),
+            ("/a%2f.%2e", true),
+            ("/a\\..\\b", true),
+            ("/a/..%5cb", true),
+            ("/./", true),
+            ("/a%00", true),
+            ("/a/..b/c.d", false),
+            ("/.well-known/a%2Fb;c=..", false),
+            ("/", false),
+        ] {
+            assert_eq!(is_unsafe(path), expected, "{path}");
+        }
+    }
+
+    #[test]
+    fn every_split_of_a_reading_gives_the_raw_path_back() {
+        use rand::{Rng as _, SeedableRng as _};
+        let parts = ["/", "a", "%2F", "%61", "%", "%c3", "%a9", "é", "%0a", ";", "\\", "."];
+        let mut random = rand::rngs::StdRng::seed_from_u64(1);
+        for _ in 0..2000 {
+            let tail: String = (0..8).map(|_| parts[random.random_range(0..parts.len())]).collect();
+            let raw = format!("/{tail}");
+            for dialect in [DECODED, SEGMENTED] {
+                let reading = Reading::new(&raw, dialect);
+                assert!(!reading.text.contains("//"), "{raw}");
+                for (at, _) in reading.text.char_indices() {
+                    let halves = [reading.raw(0..at), reading.raw(at..reading.text.len())];
+                    assert_eq!(halves.concat(), raw);
+                }
+            }
+        }
+    }
+}

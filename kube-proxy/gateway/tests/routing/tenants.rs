@@ -1,0 +1,245 @@
+//! One namespace gets neither the requests nor the data of another. The tenant's objects come first in each test, so they are the older ones.
+
+use crate::access::{ingress, world};
+use crate::gateways::{CLASS, get, head};
+use crate::world::{World, ask};
+
+const SERVICES: [&str; 2] = ["web", "other/theirs"];
+const DEFAULT_BACKEND: &str = "kind: Ingress
+metadata: {namespace: other, name: rest}
+spec: {defaultBackend: {service: {name: theirs, port: {number: 80}}}}
+---
+";
+
+fn config_map(name: &str, data: &str) -> String {
+    format!("kind: ConfigMap\nmetadata: {{namespace: kube-system, name: {name}}}\ndata: {{{data}}}\n---\n")
+}
+
+fn ledger(lines: &str) -> String {
+    config_map(hostnames::LEDGER, &format!("hosts: {lines:?}"))
+}
+
+/// A Gateway of a namespace with one listener, and a route of the same namespace to its Service.
+fn gateway(namespace: &str, listener: &str, kind: &str, hostnames: &str) -> String {
+    let service = if namespace == "shop" { "web" } else { "theirs" };
+    format!(
+        "kind: Gateway
+metadata: {{namespace: {namespace}, name: front}}
+spec: {{gatewayClassName: keelson, listeners: [{{name: web, {listener}}}]}}
+---
+kind: {kind}
+metadata: {{namespace: {namespace}, name: web}}
+spec: {{parentRefs: [{{name: front}}], hostnames: [{hostnames}], rules: [{{backendRefs: [{{name: {service}, port: 80}}]}}]}}
+---
+"
+    )
+}
+
+/// Who answers each URL, or the status if no Service does. `PORT` in the objects is the port of Ingresses.
+fn answers<const N: usize>(objects: &[String], events: &[&'static str], urls: [&str; N]) -> [String; N] {
+    let port = testing::Port::reserve();
+    let text = format!("{CLASS}{}", objects.concat()).replace("PORT", &port.number().to_string());
+    let mut world = world(&[text], &SERVICES);
+    (world.port, world.events) = (Some(port), events.to_vec());
+    let gateway = world.serve();
+    urls.map(|url| {
+        let (host, path) = url.split_at(url.find('/').unwrap());
+        match head(&ask(gateway.port.number(), &get(host, path, ""))) {
+            (status, "") => status.to_owned(),
+            (_, name) => name.to_owned(),
+        }
+    })
+}
+
+#[test]
+fn an_ingress_gets_no_request_for_another_namespaces_host() {
+    let theirs = |place: &str, annotations: &str| ingress("other/theirs", place, annotations);
+    let taken = &["HostTaken"][..];
+    for (tenant, events) in [
+        (theirs("shop.a.test/", ""), taken),
+        (
+            theirs("shop.a.test/app", "~canary: 'true', ~canary-weight: '100'"),
+            taken,
+        ),
+        (theirs("own.test/", "~server-alias: Shop.a.test"), taken),
+        (theirs("www.shop.a.test/", "~from-to-www-redirect: 'true'"), taken),
+        (theirs("*.a.test/", ""), taken),
+        (theirs("/", ""), &[]),
+        (DEFAULT_BACKEND.to_owned(), &[]),
+    ] {
+        let objects = [
+            tenant,
+            ingress("web", "shop.a.test/app", ""),
+            ledger("shop.a.test shop"),
+        ];
+        let found = answers(&objects, events, ["shop.a.test/app", "shop.a.test/other"]);
+        assert_eq!(found, ["web", "404"], "{}", objects[0]);
+    }
+}
+
+#[test]
+fn a_wildcard_keeps_its_hosts_unless_it_shares_them() {
+    for (annotations, events, expected) in [
+        ("", &["HostTaken"][..], "web"),
+        ("gateway.keelson.dev/shared-with: other", &[], "other/theirs"),
+    ] {
+        let objects = [
+            ingress("other/theirs", "x.a.test/", ""),
+            ingress("web", "*.a.test/", annotations),
+            ledger("*.a.test shop"),
+        ];
+        assert_eq!(answers(&objects, events, ["x.a.test/", "y.a.test/"]), [expected, "web"]);
+    }
+}
+
+#[test]
+fn what_was_served_before_there_was_a_ledger_stays() {
+    let objects = [
+        ingress("other/theirs", "*.a.test/", ""),
+        ingress("web", "shop.a.test/", ""),
+        DEFAULT_BACKEND.to_owned(),
+    ];
+    let found = answers(&objects, &[], ["shop.a.test/", "x.a.test/", "unowned.test/"]);
+    assert_eq!(found, ["web", "other/theirs", "other/theirs"]);
+}
+
+#[test]
+fn a_canary_without_a_host_stays_in_its_namespace() {
+    let canary = ingress("other/theirs", "/", "~canary: 'true', ~canary-weight: '100'");
+    assert_eq!(answers(&[canary, ingress("web", "/", "")], &[], ["a.test/"]), ["web"]);
+}
+
+#[test]
+fn ownership_counts_between_ingresses_and_gateways_at_the_nodes() {
+    let (named, all) = (
+        "port: PORT, protocol: HTTP, hostname: shop.test",
+        "port: PORT, protocol: HTTP",
+    );
+    let their_ingress = || ingress("other/theirs", "shop.test/", "");
+    let theirs = |listener: &str, kind: &str| gateway("other", listener, kind, "");
+    let by_route = || gateway("shop", all, "HTTPRoute", "shop.test");
+    let wildcard = "port: PORT, protocol: HTTP, hostname: '*.test'";
+    let taken = &["HostTaken"][..];
+    for (tenant, owner, events) in [
+        (their_ingress(), gateway("shop", named, "HTTPRoute", ""), taken),
+        (their_ingress(), by_route(), taken),
+        (theirs(named, "HTTPRoute"), gateway("shop", named, "HTTPRoute", ""), &[]),
+        (theirs(named, "GRPCRoute"), by_route(), &[]),
+        (theirs(wildcard, "HTTPRoute"), by_route(), &[]),
+        (
+            theirs("port: PORT, protocol: TCP", "TCPRoute"),
+            ingress("web", "shop.test/", ""),
+            &[],
+        ),
+    ] {
+        let objects = [tenant, owner, ledger("shop.test shop")];
+        assert_eq!(
+            answers(&objects, events, ["shop.test/"]),
+            ["web"],
+            "{}",
+            objects.concat()
+        );
+    }
+}
+
+#[test]
+fn a_listener_for_a_taken_host_says_so_and_one_with_its_own_address_takes_nothing() {
+    let listener = gateway(
+        "other",
+        "port: 80, protocol: HTTP, hostname: shop.test",
+        "HTTPRoute",
+        "",
+    );
+    let objects = [
+        CLASS,
+        &listener,
+        &ingress("web", "shop.test/", ""),
+        &ledger("shop.test other"),
+    ];
+    let mut world = World::read(&objects.concat());
+    world.has_pool = true;
+    assert_eq!(world.table().1, []);
+    world.has_pool = false;
+    world.add(&ledger("shop.test shop"));
+    let told = world.told("gateways", "other/front");
+    assert!(
+        told.contains(&"web: Accepted=False/PortUnavailable".to_owned()),
+        "{told:?}"
+    );
+}
+
+#[test]
+fn the_administrator_assigns_domains_and_rules_without_a_host() {
+    let policy = || config_map(hostnames::POLICY, "domains: 'a.test: shop', without-host: shop");
+    let objects = [
+        ingress("other/theirs", "x.a.test/", ""),
+        DEFAULT_BACKEND.to_owned(),
+        ingress("web", "x.a.test/", ""),
+        ledger("x.a.test other"),
+        policy(),
+    ];
+    let found = answers(&objects, &["HostNotAllowed"; 2], ["x.a.test/", "b.test/"]);
+    assert_eq!(found, ["web", "404"]);
+
+    let listener = "port: PORT, protocol: HTTP, allowedRoutes: {namespaces: {from: All}}";
+    let route = |name: &str, host: &str| {
+        format!(
+            "kind: HTTPRoute
+metadata: {{namespace: other, name: {name}}}
+spec: {{parentRefs: [{{namespace: shop, name: front}}], hostnames: ['{host}'], rules: [{{backendRefs: [{{name: theirs, port: 80}}]}}]}}
+---
+"
+        )
+    };
+    let shared = gateway("shop", listener, "HTTPRoute", "");
+    let objects = [route("one", "x.a.test"), route("all", "*.test"), shared, policy()];
+    assert_eq!(
+        answers(&objects, &[], ["x.a.test/", "b.test/"]),
+        ["web", "other/theirs"]
+    );
+    let world = World::read(&format!("{CLASS}{}", objects.concat()).replace("PORT", "80"));
+    assert_eq!(
+        world.told("httproutes", "other/one")[0],
+        "Accepted=False/HostnameNotAllowed"
+    );
+}
+
+#[test]
+fn annotations_read_nothing_of_another_namespace() {
+    // The Secret holds `anna:plain`.
+    let private = "kind: ConfigMap\nmetadata: {name: settings}\ndata: {database-url: private}\n---
+kind: Secret\nmetadata: {name: users}\ndata: {auth: YW5uYTpwbGFpbg==}\n---\n";
+    let objects = [
+        ingress("other/theirs", "a.test/", "~custom-headers: shop/settings"),
+        ingress("other/theirs", "b.test/", "~auth-type: basic, ~auth-secret: shop/users"),
+        ingress("web", "c.test/", "~custom-headers: shop/settings"),
+        private.to_owned(),
+    ];
+    let mut world = world(&objects, &SERVICES);
+    let problems = format!("{:?}", world.table().1);
+    assert!(!problems.contains("anna"), "{problems}");
+    world.events = vec!["AccessControl", "Annotation"];
+    let gateway = world.serve();
+    let [a, b, c] = ["a.test", "b.test", "c.test"].map(|host| ask(gateway.port.number(), &get(host, "/", "")));
+    assert!(head(&a).0 == "200" && !a.contains("private"), "{a}");
+    assert_eq!(head(&b).0, "503");
+    assert!(c.contains("database-url: private\r\n"), "{c}");
+}
+
+#[test]
+fn an_endpoint_cannot_be_the_nodes_loopback_under_another_address_type() {
+    let service = serde_json::json!({"spec": {"ports": [{"port": 80}]}});
+    let service = serde_json::from_value(service).unwrap();
+    for (kind, address, expected) in [
+        ("FQDN", "127.0.0.1", 0),
+        ("IPv6", "::ffff:127.0.0.1", 0),
+        ("IPv6", "fd00::1", 1),
+    ] {
+        let slice =
+            serde_json::json!({"addressType": kind, "ports": [{"port": 80}], "endpoints": [{"addresses": [address]}]});
+        let slices = [std::sync::Arc::new(serde_json::from_value(slice).unwrap())];
+        let found =
+            gateway::endpoints::Endpoints::of(&service, &slices, &Ok(80), &gateway::endpoints::Place::default());
+        assert_eq!(found.unwrap().all.len(), expected, "{address}");
+    }
+}

@@ -1,0 +1,231 @@
+//! The hostnames that objects ask for.
+
+use std::collections::{HashMap, HashSet};
+
+use api::meta::ObjectMeta;
+use api::networking::v1::Ingress;
+use api::{Object as _, ObjectKey};
+use jiff::Timestamp;
+
+use crate::{SHARED_WITH, list, normalize};
+
+const GATEWAY_API: &str = "gateway.networking.k8s.io";
+
+/// One object's request for one hostname or wildcard.
+#[derive(Clone, Debug, Default)]
+pub struct Claim {
+    pub(crate) host: String,
+    pub(crate) namespace: String,
+    pub(crate) created: Option<Timestamp>,
+    /// The host may have been added after `created`.
+    pub(crate) is_edited: bool,
+    /// Of a canary, a route or a `www.` redirect: these follow a host that something else defines.
+    pub(crate) is_secondary: bool,
+    /// Namespaces that may serve the host too.
+    pub(crate) guests: Vec<String>,
+    /// Namespaces of the Gateways that the object attaches to. They terminate its TLS, so they may also get certificates.
+    pub(crate) delegates: Vec<String>,
+}
+
+impl Claim {
+    /// What all claims of an object have in common.
+    fn of(object: &ObjectMeta) -> Self {
+        let shared = object.annotations.as_ref().and_then(|all| all.get(SHARED_WITH));
+        Self {
+            namespace: object.namespace.clone().unwrap_or_default(),
+            created: object.creation_timestamp.as_ref().map(|time| time.0),
+            is_edited: object.generation.is_some_and(|generation| generation > 1),
+            guests: list(shared.map_or("", String::as_str)).map(str::to_owned).collect(),
+            ..Self::default()
+        }
+    }
+
+    fn for_hosts<'a>(&self, hosts: impl IntoIterator<Item = &'a str>) -> Vec<Self> {
+        let hosts: HashSet<String> = hosts.into_iter().filter_map(normalize).collect();
+        hosts.into_iter().map(|host| Self { host, ..self.clone() }).collect()
+    }
+}
+
+/// The host that `from-to-www-redirect` redirects to this one.
+pub fn www_counterpart(host: &str) -> Option<String> {
+    match host.strip_prefix("www.") {
+        _ if host.is_empty() => None,
+        Some(bare) => normalize(bare),
+        None => normalize(&format!("www.{host}")),
+    }
+}
+
+/// The claims of an Ingress: its rules, `tls.hosts`, `server-alias` and `from-to-www-redirect`.
+pub fn of_ingress(ingress: &Ingress) -> Vec<Claim> {
+    let Some(spec) = &ingress.spec else { return Vec::new() };
+    let (annotations, _) = nginx::manners::read(ingress.annotations(), ingress.namespace());
+    let claim = Claim {
+        is_secondary: annotations.canary.is_some(),
+        ..Claim::of(&ingress.metadata)
+    };
+    let ruled = spec.rules.iter().flatten().filter_map(|rule| rule.host.as_deref());
+    let secured = spec.tls.iter().flatten().flat_map(|tls| tls.hosts.iter().flatten());
+    let mut claims = claim.for_hosts(ruled.clone().chain(secured.map(String::as_str)));
+    // Editing an annotation does not raise the generation.
+    let mut annotated = Claim {
+        is_edited: true,
+        ..claim
+    };
+    let aliases = annotations.aliases.iter().map(String::as_str);
+    claims.extend(annotated.for_hosts(aliases.clone()));
+    if annotations.is_with_www {
+        annotated.is_secondary = true;
+        let hosts = ruled.chain(aliases).filter_map(normalize);
+        let others: Vec<String> = hosts.filter_map(|host| www_counterpart(&host)).collect();
+        claims.extend(annotated.for_hosts(others.iter().map(String::as_str)));
+    }
+    claims
+}
+
+/// What a route or ListenerSet attaches to.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Parent {
+    /// A Gateway.
+    Gateway(ObjectKey),
+    /// A ListenerSet.
+    ListenerSet(ObjectKey),
+}
+
+impl Parent {
+    /// Reads a parent reference. `None` if it is to another kind.
+    pub fn new(group: Option<&str>, kind: Option<&str>, key: ObjectKey) -> Option<Self> {
+        match (group.unwrap_or(GATEWAY_API), kind.unwrap_or("Gateway")) {
+            (GATEWAY_API, "Gateway") => Some(Self::Gateway(key)),
+            (GATEWAY_API, "ListenerSet") => Some(Self::ListenerSet(key)),
+            _ => None,
+        }
+    }
+}
+
+/// A Gateway, ListenerSet or route.
+#[derive(Clone, Debug)]
+pub struct GatewayObject<'a> {
+    /// Its metadata.
+    pub metadata: &'a ObjectMeta,
+    /// Its own hostnames, or those of its listeners.
+    pub hostnames: Vec<&'a str>,
+    /// What it attaches to.
+    pub parents: Vec<Parent>,
+}
+
+impl GatewayObject<'_> {
+    fn key(&self) -> ObjectKey {
+        let text = |text: &Option<String>| text.clone().unwrap_or_default();
+        ObjectKey::new(text(&self.metadata.namespace), text(&self.metadata.name))
+    }
+}
+
+/// The claims of Keelson's Gateways, and of the ListenerSets and routes that name one of them.
+///
+/// Whether the Gateway accepts them is not asked: a tenant could write that status, and could claim the same host with an Ingress.
+pub fn of_gateway_api<'a>(
+    gateways: impl IntoIterator<Item = GatewayObject<'a>>,
+    sets: impl IntoIterator<Item = GatewayObject<'a>>,
+    routes: impl IntoIterator<Item = GatewayObject<'a>>,
+) -> Vec<Claim> {
+    let mut claims = Vec::new();
+    // The namespaces that traffic passes through on its way to whatever attaches to a parent.
+    let mut parents: HashMap<Parent, Vec<String>> = HashMap::new();
+    let attached = |object: &GatewayObject<'_>, parents: &HashMap<Parent, Vec<String>>| {
+        let found = object.parents.iter().filter_map(|parent| parents.get(parent));
+        let delegates: Vec<String> = found.flatten().cloned().collect();
+        (!delegates.is_empty()).then(|| Claim {
+            delegates,
+            ..Claim::of(object.metadata)
+        })
+    };
+    for gateway in gateways {
+        if gateway.metadata.deletion_timestamp.is_none() {
+            let claim = Claim::of(gateway.metadata);
+            parents.insert(Parent::Gateway(gateway.key()), vec![claim.namespace.clone()]);
+            claims.extend(claim.for_hosts(gateway.hostnames));
+        }
+    }
+    for mut set in sets {
+        set.parents.retain(|parent| matches!(parent, Parent::Gateway(_)));
+        let Some(claim) = attached(&set, &parents) else {
+            continue;
+        };
+        let through = claim.delegates.iter().chain([&claim.namespace]).cloned().collect();
+        parents.insert(Parent::ListenerSet(set.key()), through);
+        claims.extend(claim.for_hosts(set.hostnames));
+    }
+    for route in routes {
+        let Some(mut claim) = attached(&route, &parents) else {
+            continue;
+        };
+        claim.is_secondary = true;
+        claims.extend(claim.for_hosts(route.hostnames));
+    }
+    claims
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn an_ingress_claims_every_name_it_answers_for() {
+        let ingress = json!({
+            "metadata": {"namespace": "shop", "annotations": {
+                "nginx.ingress.kubernetes.io/server-alias": "Alias.test., bad name\nx.test other",
+                "nginx.ingress.kubernetes.io/from-to-www-redirect": "true",
+            }},
+            "spec": {"rules": [{"host": "www.a.test"}, {"host": "*.b.test"}, {}], "tls": [{"hosts": ["tls.test"]}]},
+        });
+        let claims = of_ingress(&serde_json::from_value(ingress).unwrap());
+        let mut hosts: Vec<&str> = claims.iter().map(|claim| claim.host.as_str()).collect();
+        hosts.sort_unstable();
+        assert_eq!(
+            hosts,
+            [
+                "*.b.test",
+                "a.test",
+                "alias.test",
+                "tls.test",
+                "www.a.test",
+                "www.alias.test"
+            ]
+        );
+    }
+
+    #[test]
+    fn routes_and_listener_sets_delegate_to_their_parents() {
+        let meta = |namespace: &str| ObjectMeta {
+            namespace: Some(namespace.to_owned()),
+            name: Some("x".to_owned()),
+            ..ObjectMeta::default()
+        };
+        let [infra, team, shop] = ["infra", "team", "shop"].map(meta);
+        let object = |metadata, host, parents: &[Parent]| GatewayObject {
+            metadata,
+            hostnames: vec![host],
+            parents: parents.to_vec(),
+        };
+        let key = |namespace: &str| ObjectKey::new(namespace, "x");
+        let claims = of_gateway_api(
+            [object(&infra, "gateway.test", &[])],
+            [object(&team, "set.test", &[Parent::Gateway(key("infra"))])],
+            [
+                object(&shop, "route.test", &[Parent::ListenerSet(key("team"))]),
+                object(&shop, "foreign.test", &[Parent::Gateway(key("other"))]),
+            ],
+        );
+        let line = |claim: &Claim| format!("{} {} {}", claim.host, claim.namespace, claim.delegates.join(","));
+        assert_eq!(
+            claims.iter().map(line).collect::<Vec<_>>(),
+            [
+                "gateway.test infra ",
+                "set.test team infra",
+                "route.test shop infra,team"
+            ]
+        );
+    }
+}

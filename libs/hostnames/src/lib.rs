@@ -1,0 +1,38 @@
+//! Which namespace owns a hostname. The gateways route by this rule and the ACME controller issues certificates by it. No I/O.
+//!
+//! [`claims`] lists the hostnames that objects ask for, [`Policy`] is what the administrator allows, [`Ledger`] is the record that
+//! kube-controller-manager keeps, and [`Tracker`] turns the three into [`Owners`].
+
+pub mod claims;
+mod ledger;
+mod owners;
+mod policy;
+
+pub use claims::Claim;
+pub use ledger::{LEDGER, Ledger, Record};
+pub use owners::{Owners, Tracker};
+pub use policy::{POLICY, Policy};
+
+/// The namespace of the ConfigMaps [`POLICY`] and [`LEDGER`], where tenants cannot write.
+pub const NAMESPACE: &str = "kube-system";
+/// On an Ingress, Gateway or ListenerSet: other namespaces that may use its hosts, separated by commas; `*` for all.
+pub const SHARED_WITH: &str = "gateway.keelson.dev/shared-with";
+
+/// A hostname or wildcard in lower case and without a trailing dot. `None` if the text is neither.
+pub fn normalize(text: &str) -> Option<String> {
+    let host = text.trim_end_matches('.').to_ascii_lowercase();
+    let name = host.strip_prefix("*.").unwrap_or(&host);
+    // Aliases may be IP addresses.
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._[]:".contains(&byte);
+    (!name.is_empty() && host.len() <= 253 && name.bytes().all(is_allowed)).then_some(host)
+}
+
+/// The wildcard that covers a host. As in certificates, `*` stands for one label.
+pub fn wildcard(host: &str) -> Option<String> {
+    let (first, rest) = host.split_once('.')?;
+    (first != "*").then(|| format!("*.{rest}"))
+}
+
+fn list(text: &str) -> impl Iterator<Item = &str> {
+    text.split(',').map(str::trim).filter(|entry| !entry.is_empty())
+}

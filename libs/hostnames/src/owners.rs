@@ -1,0 +1,301 @@
+//! The rule: a host belongs to the namespace that claimed it first, for as long as that namespace claims it.
+
+use std::collections::{BTreeSet, HashMap};
+
+use crate::{Claim, NAMESPACE, POLICY, Policy, Record, SHARED_WITH, wildcard};
+
+/// Decides who owns what, and remembers its last decision for hosts that are not in the ledger yet.
+#[derive(Debug, Default)]
+pub struct Tracker {
+    previous: Option<Record>,
+}
+
+impl Tracker {
+    /// The owners now. `recorded` is `None` until kube-controller-manager has written a ledger.
+    pub fn decide(&mut self, claims: &[Claim], policy: Policy, recorded: Option<&Record>) -> Owners {
+        let previous = self.previous.as_ref();
+        let recorded = recorded.or(previous);
+        // Without any history, as after an upgrade, what is served stays: the oldest object wins, and wildcards may overlap.
+        let has_history = recorded.is_some();
+        let is_in = |record: Option<&Record>, claim: &Claim| {
+            record.is_some_and(|record| record.get(&claim.host) == Some(&claim.namespace))
+        };
+        let mut shares: HashMap<(&str, &str), Holder> = HashMap::new();
+        for claim in claims {
+            let holder = shares.entry((&claim.host, &claim.namespace)).or_default();
+            holder.namespace.clone_from(&claim.namespace);
+            holder.guests.extend(claim.guests.iter().cloned());
+            holder.delegates.extend(claim.delegates.iter().cloned());
+        }
+        let allowed = claims.iter();
+        let allowed = allowed.filter(|claim| policy.allows(&claim.namespace, &claim.host));
+        let mut ranked: Vec<&Claim> = allowed.collect();
+        // Age comes last: a tenant can edit a host into an old object.
+        ranked.sort_by_cached_key(|claim| {
+            (
+                !is_in(recorded, claim),
+                !is_in(previous, claim),
+                claim.is_secondary,
+                claim.is_edited && has_history,
+                claim.created,
+                (claim.namespace.as_str(), claim.host.as_str()),
+            )
+        });
+        let mut owners = Owners {
+            policy,
+            ..Owners::default()
+        };
+        for claim in ranked {
+            if owners.holders.contains_key(&claim.host) {
+                continue;
+            }
+            let is_new = has_history && !is_in(recorded, claim);
+            if is_new && (!owners.policy.errors.is_empty() || owners.overlaps(&claim.namespace, &claim.host)) {
+                continue;
+            }
+            if let Some(holder) = shares.remove(&(claim.host.as_str(), claim.namespace.as_str())) {
+                owners.add(&claim.host, holder);
+            }
+        }
+        self.previous = Some(owners.record());
+        owners
+    }
+}
+
+#[derive(Debug, Default)]
+struct Holder {
+    namespace: String,
+    guests: BTreeSet<String>,
+    delegates: BTreeSet<String>,
+}
+
+impl Holder {
+    fn trusts(&self, namespace: &str) -> bool {
+        self.namespace == namespace || self.delegates.contains(namespace)
+    }
+
+    fn admits(&self, namespace: &str) -> bool {
+        self.trusts(namespace) || self.guests.contains(namespace) || self.guests.contains("*")
+    }
+}
+
+/// Who owns which host. In the default nobody owns anything.
+#[derive(Debug, Default)]
+pub struct Owners {
+    holders: HashMap<String, Holder>,
+    /// The owned hosts that each wildcard would cover.
+    covered: HashMap<String, Vec<String>>,
+    policy: Policy,
+}
+
+impl Owners {
+    fn add(&mut self, host: &str, holder: Holder) {
+        if let Some(wildcard) = wildcard(host) {
+            self.covered.entry(wildcard).or_default().push(host.to_owned());
+        }
+        self.holders.insert(host.to_owned(), holder);
+    }
+
+    fn holder(&self, host: &str) -> Option<&Holder> {
+        if self.holders.is_empty() {
+            return None;
+        }
+        self.holders.get(host).or_else(|| self.holders.get(&wildcard(host)?))
+    }
+
+    fn below(&self, pattern: &str) -> impl Iterator<Item = &Holder> {
+        let hosts = self.covered.get(pattern).into_iter().flatten();
+        hosts.filter_map(|host| self.holders.get(host))
+    }
+
+    /// Whether a host is under another namespace's wildcard, or a wildcard over another namespace's host, without consent.
+    fn overlaps(&self, namespace: &str, host: &str) -> bool {
+        let mut others = self.holder(host).into_iter().chain(self.below(host));
+        !self.policy.assigns(namespace, host) && others.any(|holder| !holder.admits(namespace))
+    }
+
+    /// The administrator's rules.
+    pub fn policy(&self) -> &Policy {
+        &self.policy
+    }
+
+    /// The namespace that owns a host, by name or through a wildcard.
+    pub fn owner(&self, host: &str) -> Option<&str> {
+        self.holder(host).map(|holder| holder.namespace.as_str())
+    }
+
+    /// What goes into the ledger.
+    pub fn record(&self) -> Record {
+        let all = self.holders.iter();
+        all.map(|(host, holder)| (host.clone(), holder.namespace.clone()))
+            .collect()
+    }
+
+    /// Whether a request for this host may reach a namespace. A host that nobody owns may reach any that the policy allows.
+    pub fn may_serve(&self, namespace: &str, host: &str) -> bool {
+        match self.holder(host) {
+            Some(holder) if holder.delegates.contains(namespace) => true,
+            holder => holder.is_none_or(|holder| holder.admits(namespace)) && self.policy.allows(namespace, host),
+        }
+    }
+
+    /// Checks that an object of a namespace may name a host or wildcard, or no host if `host` is empty.
+    ///
+    /// # Errors
+    /// The reason and the remedy. It never names the owner, which the tenant may not be allowed to see.
+    pub fn check(&self, namespace: &str, host: &str) -> Result<(), String> {
+        let is_owned = self.holder(host).is_some();
+        if (is_owned || host.is_empty()) && self.may_serve(namespace, host) {
+            return Ok(());
+        }
+        let map = format!("the ConfigMap {NAMESPACE}/{POLICY}");
+        Err(if host.is_empty() {
+            format!(
+                "namespace {namespace} may not have rules or listeners without a host. Name a host, or have an administrator add it to `without-host` in {map}"
+            )
+        } else if !self.policy.allows(namespace, host) {
+            format!("namespace {namespace} may not use {host}. An administrator can allow it under `domains` in {map}")
+        } else if is_owned {
+            format!(
+                "{host} belongs to another namespace. Its owner can add {namespace} to the annotation {SHARED_WITH}, or an administrator can add `{host}: {namespace}` to `domains` in {map}"
+            )
+        } else if self.overlaps(namespace, host) {
+            format!(
+                "{host} covers a host of another namespace. An administrator can add `{host}: {namespace}` to `domains` in {map}"
+            )
+        } else {
+            format!("{host} is not assigned until an administrator corrects {map}; its events say what is wrong")
+        })
+    }
+
+    /// Checks that a namespace may get a certificate, and so the private key, for a host or wildcard. Sharing a host is not enough.
+    ///
+    /// # Errors
+    /// The reason and the remedy.
+    pub fn check_certificate(&self, namespace: &str, host: &str) -> Result<(), String> {
+        self.check(namespace, host)?;
+        if !self.holder(host).is_some_and(|holder| holder.trusts(namespace)) {
+            return Err(format!(
+                "{host} belongs to another namespace, which only shares it. Let the owner name the TLS Secret"
+            ));
+        }
+        let covers_others =
+            self.below(host).any(|holder| !holder.trusts(namespace)) || self.policy.reserves_below(namespace, host);
+        if covers_others && !self.policy.assigns(namespace, host) {
+            return Err(format!(
+                "{host} covers a host of another namespace. An administrator can add `{host}: {namespace}` to `domains` in the ConfigMap {NAMESPACE}/{POLICY}"
+            ));
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::policy::tests::policy;
+
+    /// Claims as `namespace host [flag]`, oldest first.
+    fn claims(lines: &[&str]) -> Vec<Claim> {
+        let claim = |(second, line): (i64, &&str)| {
+            let words: Vec<&str> = line.split(' ').collect();
+            let named = |flag: &str| {
+                let values = words.iter().filter_map(|word| word.strip_prefix(flag));
+                values.map(str::to_owned).collect()
+            };
+            Claim {
+                namespace: words[0].to_owned(),
+                host: words[1].to_owned(),
+                created: jiff::Timestamp::from_second(second).ok(),
+                is_edited: words.contains(&"edited"),
+                is_secondary: words.contains(&"secondary"),
+                guests: named("guest="),
+                delegates: named("delegate="),
+            }
+        };
+        (0..).zip(lines).map(claim).collect()
+    }
+
+    fn record(lines: &[&str]) -> Record {
+        let all = claims(lines).into_iter();
+        all.map(|claim| (claim.host, claim.namespace)).collect()
+    }
+
+    fn decide(lines: &[&str], recorded: Option<&[&str]>, domains: &str) -> Owners {
+        let policy = policy(json!({"domains": domains}));
+        Tracker::default().decide(&claims(lines), policy, recorded.map(record).as_ref())
+    }
+
+    #[test]
+    fn the_first_claim_owns_a_host() {
+        type Lines<'a> = &'a [&'a str];
+        #[rustfmt::skip]
+        let cases: &[(&str, Lines, Option<Lines>, &str, Lines)] = &[
+            ("the ledger beats age", &["b h.test", "a h.test"], Some(&["a h.test"]), "", &["a h.test"]),
+            ("released with its last claim", &["b h.test"], Some(&["a h.test"]), "", &["b h.test"]),
+            ("unrecorded: an edit loses", &["b h.test edited", "a h.test"], Some(&[]), "", &["a h.test"]),
+            ("upgrade: the oldest stays", &["a h.test edited", "b h.test"], None, "", &["a h.test"]),
+            ("upgrade: not a canary", &["b h.test secondary", "a h.test"], None, "", &["a h.test"]),
+            ("upgrade: overlaps stay", &["a *.test", "b h.test"], None, "", &["a *.test", "b h.test"]),
+            ("under a wildcard", &["b h.test", "a *.test"], Some(&["a *.test"]), "", &["a *.test"]),
+            ("over a host", &["b *.test", "a h.test"], Some(&["a h.test"]), "", &["a h.test"]),
+            ("one label only", &["a *.test", "b x.h.test"], Some(&[]), "", &["a *.test", "b x.h.test"]),
+            ("a shared wildcard", &["a *.test guest=*", "b h.test"], Some(&[]), "", &["a *.test", "b h.test"]),
+            ("no sharing with oneself", &["a *.test", "b h.test guest=*"], Some(&[]), "", &["a *.test"]),
+            ("an assigned host", &["a *.test", "b h.test"], Some(&[]), "h.test: b", &["a *.test", "b h.test"]),
+            ("an assigned wildcard", &["b h.test", "a *.test"], Some(&[]), "*.test: a", &["a *.test", "b h.test"]),
+            ("the policy beats the ledger", &["a h.test", "b h.test"], Some(&["a h.test"]), "test: b", &["b h.test"]),
+            ("a broken policy", &["a h.test", "b i.test"], Some(&["a h.test"]), "i.test a", &["a h.test"]),
+        ];
+        for (name, lines, recorded, domains, expected) in cases {
+            assert_eq!(decide(lines, *recorded, domains).record(), record(expected), "{name}");
+        }
+    }
+
+    #[test]
+    fn an_unrecorded_host_stays_with_the_namespace_seen_first() {
+        for recorded in [None, Some(&Record::new())] {
+            let mut tracker = Tracker::default();
+            tracker.decide(&claims(&["a h.test edited"]), Policy::default(), recorded);
+            let later = claims(&["b h.test", "b *.test", "a h.test edited"]);
+            let owners = tracker.decide(&later, Policy::default(), recorded);
+            assert_eq!(owners.record(), record(&["a h.test"]));
+        }
+    }
+
+    #[test]
+    fn guests_serve_and_only_owners_and_their_gateways_get_certificates() {
+        let lines = [
+            "a h.one.test guest=guest delegate=infra",
+            "b *.one.test",
+            "b *.two.test",
+            "b x.two.test",
+            "b *.three.test",
+            "a h.four.test",
+            "b *.four.test",
+        ];
+        let owners = decide(&lines, None, "kept.three.test: a\n*.four.test: b");
+        for (namespace, host, expected) in [
+            ("a", "h.one.test", (true, true)),
+            ("infra", "h.one.test", (true, true)),
+            ("guest", "h.one.test", (true, false)),
+            ("b", "h.one.test", (false, false)),
+            ("b", "*.one.test", (true, false)),
+            ("b", "*.two.test", (true, true)),
+            ("a", "y.two.test", (false, false)),
+            ("b", "*.three.test", (true, false)),
+            ("b", "kept.three.test", (false, false)),
+            ("b", "*.four.test", (true, true)),
+            ("a", "unclaimed.test", (true, false)),
+        ] {
+            let is_issued = owners.check_certificate(namespace, host).is_ok();
+            assert_eq!(
+                (owners.may_serve(namespace, host), is_issued),
+                expected,
+                "{namespace} {host}"
+            );
+        }
+    }
+}
