@@ -307,8 +307,8 @@ impl Front {
                 (entry.listener(&self.key, namespace, refused.is_some(), around), entry)
             })
             .collect();
-        let own = entries.iter().filter(|(_, entry)| entry.set.is_none());
-        let excluded = own.filter_map(|(_, entry)| entry.excluded.clone()).next();
+        let mut own = entries.iter().filter(|(_, entry)| entry.set.is_none());
+        let excluded = own.find_map(|(_, entry)| entry.excluded.clone());
         // A ListenerSet is somebody else's, and does not move the Gateway.
         let is_displaced = entries.iter().any(|(listener, entry)| {
             let door = made.doors.get(&entry.socket());

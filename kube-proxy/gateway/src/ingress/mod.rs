@@ -84,9 +84,9 @@ impl Table {
     /// The rule for a request with a decoded path. Those of one host only count: of its own, else of its wildcard, else of those without a host.
     pub fn find(&self, host: &str, ask: Ask<'_>) -> Option<&Rule> {
         let fits = |rule: &&Rule| rule.terms.fit(ask) && self.may_serve(rule, host);
-        let others = self.hosts.get("").into_iter().flatten();
+        let mut others = self.hosts.get("").into_iter().flatten();
         let Some(own) = self.own(host) else {
-            return others.into_iter().find(fits);
+            return others.find(fits);
         };
         // Of those without a host only what is for all the rest.
         let rest = others.filter(|rule| matches!(rule.terms.paths, Paths::Rest));
