@@ -6,22 +6,23 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::core::v1::ConfigMap;
+use api::core::v1::{ConfigMap, Namespace};
 use api::ingress::{CONTROLLER, is_served};
 use api::meta::ObjectMeta;
 use api::{GroupVersionResource, ObjectKey};
-use client::{Cache, Client, Custom, EventRecorder, EventType, Informer, ListParams, Patch};
+use client::{Cache, Client, Custom, Event, EventRecorder, EventType, Informer, ListParams, Patch};
 use controller::{Action, Error};
 use daemon::Shutdown;
 use daemon::repeated::Repeated;
 use hostnames::claims::{self, GatewayObject, Parent};
-use hostnames::{Claim, LEDGER, Ledger, NAMESPACE, Owners, POLICY, Policy, Tracker};
+use hostnames::{Claim, LEDGER, Ledger, NAMESPACE, Owners, POLICY, Policy, Present, Record, Tracker};
+use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::json;
 
 use super::entrances::{DoorSpec, GROUP, Known, Reference, parent};
-use crate::setup::Setup;
+use crate::setup::{Late, Setup};
 
 /// The least time between two writes: every node receives the whole ledger, and gateways do not wait for it.
 const PAUSE: Duration = Duration::from_secs(2);
@@ -58,7 +59,7 @@ pub fn start(setup: &mut Setup) {
 }
 
 /// Of an HTTPRoute, GRPCRoute or TLSRoute, the hosts that it claims and where.
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct RouteSpec {
     parent_refs: Vec<Reference>,
@@ -72,6 +73,7 @@ pub struct Sources {
     routes: [Cache<Custom<RouteSpec>>; 3],
     policy: Cache<ConfigMap>,
     ledger: Cache<ConfigMap>,
+    namespaces: Late<Namespace>,
 }
 
 /// Has `handler` called after each change that may give a host another owner.
@@ -79,19 +81,33 @@ pub fn watch(setup: &mut Setup, handler: impl Fn() + Clone + Send + Sync + 'stat
     let routes = ["httproutes", "grpcroutes", "tlsroutes"].map(|name| {
         let (resource, handler) = (GroupVersionResource::new(GROUP, "v1", name), handler.clone());
         let informer = Informer::custom(&setup.client, &resource, &ListParams::default());
-        informer.on_event(move |_| handler()).start(&setup.shutdown)
+        let on_event = move |event: &Event<Custom<RouteSpec>>| {
+            // Most updates are of the status or the rules, and each look goes through all hosts.
+            let is_same = matches!(event, Event::Updated { old, new }
+                if old.spec == new.spec && old.metadata.annotations == new.metadata.annotations);
+            if !is_same {
+                handler();
+            }
+        };
+        informer.on_event(on_event).start(&setup.shutdown)
     });
     let [policy, ledger] = [POLICY, LEDGER].map(|name| {
         let params = ListParams::namespace(NAMESPACE).fields(&format!("metadata.name={name}"));
         let (informer, handler) = (Informer::<ConfigMap>::new(&setup.client, &params), handler.clone());
         informer.on_event(move |_| handler()).start(&setup.shutdown)
     });
-    setup.entrances.on_change(handler);
+    setup.entrances.on_change(handler.clone());
+    setup.informers.namespaces.on_event(move |event| {
+        if matches!(event, Event::Deleted(_)) || event.object().metadata.deletion_timestamp.is_some() {
+            handler();
+        }
+    });
     Sources {
         known: setup.entrances.known(),
         routes,
         policy,
         ledger,
+        namespaces: setup.informers.namespaces.late(),
     }
 }
 
@@ -102,6 +118,8 @@ pub struct Snapshot {
     ingress_claims: usize,
     policy: Policy,
     ledger: Option<Ledger>,
+    namespaces: Late<Namespace>,
+    now: Timestamp,
 }
 
 impl Snapshot {
@@ -109,6 +127,7 @@ impl Snapshot {
     pub async fn take(sources: &Sources) -> Self {
         let known = &sources.known;
         tokio::join!(known.synced(), sources.policy.synced(), sources.ledger.synced());
+        sources.namespaces.synced().await;
         for routes in &sources.routes {
             routes.synced().await;
         }
@@ -124,13 +143,26 @@ impl Snapshot {
             ingress_claims,
             policy: Policy::read(policy.as_deref()),
             ledger: ledger.as_deref().map(Ledger::read),
+            namespaces: sources.namespaces.clone(),
+            now: Timestamp::now(),
         }
+    }
+
+    fn decide(&self, tracker: &mut Tracker, claims: &[Claim], recorded: Option<&Record>) -> Owners {
+        let present = Present {
+            now: self.now,
+            is_active: &|name| {
+                let namespace = self.namespaces.get(&ObjectKey::new("", name));
+                namespace.is_some_and(|namespace| namespace.metadata.deletion_timestamp.is_none())
+            },
+        };
+        tracker.decide(claims, self.policy.clone(), recorded, present)
     }
 
     /// The owners among Ingresses and Gateways, whatever their addresses.
     pub fn owners(&self, tracker: &mut Tracker) -> Owners {
         let recorded = self.ledger.as_ref().map(|ledger| &ledger.all);
-        tracker.decide(&self.claims, self.policy.clone(), recorded)
+        self.decide(tracker, &self.claims, recorded)
     }
 
     fn next_ledger(&self, [all, ingresses]: &mut [Tracker; 2]) -> Ledger {
@@ -138,7 +170,7 @@ impl Snapshot {
         let claims = &self.claims[..self.ingress_claims];
         Ledger {
             all: self.owners(all).record(),
-            ingresses: ingresses.decide(claims, self.policy.clone(), recorded).record(),
+            ingresses: self.decide(ingresses, claims, recorded).record(),
         }
     }
 }
@@ -203,6 +235,11 @@ impl Recorder {
         };
         self.report(&snapshot.policy);
         let ledger = snapshot.next_ledger(&mut self.state.lock().trackers);
+        let expiry = self.state.lock().trackers.iter().filter_map(Tracker::next_expiry).min();
+        let next = || {
+            let wait = expiry.map(|expiry| Timestamp::now().duration_until(expiry).try_into().unwrap_or_default());
+            wait.map_or(Action::Done, Action::RequeueAfter)
+        };
         let (data, dropped) = ledger.write();
         match dropped {
             0 => self.overflow.succeeded(),
@@ -229,7 +266,7 @@ impl Recorder {
                     .iter()
                     .all(|(key, text)| stored(key).map_or("", String::as_str) == text)
                 {
-                    return Ok(Action::Done);
+                    return Ok(next());
                 }
                 // The version keeps a former leader from overwriting newer decisions.
                 let patch = json!({"metadata": {"resourceVersion": map.metadata.resource_version}, "data": data});
@@ -238,7 +275,7 @@ impl Recorder {
         };
         written.map_err(Error::client(format!("write the ConfigMap {NAMESPACE}/{LEDGER}")))?;
         self.shutdown.run_until(tokio::time::sleep(PAUSE)).await;
-        Ok(Action::Done)
+        Ok(next())
     }
 
     fn report(&self, policy: &Policy) {

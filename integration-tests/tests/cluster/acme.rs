@@ -254,7 +254,9 @@ fn a_host_keeps_its_owner_and_others_get_no_certificate_for_it() {
     let recorded = |expected: &str| {
         poll(expected, || {
             let found = data("gateway-host-owners", ".hosts");
-            (found.trim() == expected).then_some(()).ok_or(found)
+            // Without the time at which a hold ends.
+            let lines: Vec<&str> = found.lines().filter_map(|line| line.split("-until=").next()).collect();
+            (lines.join("\n") == expected).then_some(()).ok_or(found.clone())
         });
     };
     kubectl.run("-n other create ingress old --class=own --rule=old.test/*=web:80");
@@ -266,14 +268,26 @@ fn a_host_keeps_its_owner_and_others_get_no_certificate_for_it() {
     kubectl.run(&format!("-n other patch ingress old --type=merge -p {edit}"));
     plane.restart_controllers();
     kubectl.run("-n other create ingress new --class=own --rule=new.test/*=web:80,tls=new");
-    recorded("new.test other\nshop.test shop");
+    recorded("new.test other\nold.test other held\nshop.test shop");
     eventually("the tenant is told, and gets its own host", || {
         let events = kubectl.run("-n other get events --field-selector=reason=CertificateRefused");
         events.contains("shop.test belongs to another namespace") && data("acme-orders", "").contains("other.new")
+    });
+
+    // The owner deletes its Ingress while the tenant's is waiting.
+    kubectl.run("-n shop delete ingress web");
+    recorded("new.test other\nold.test other held\nshop.test shop held");
+    eventually("the tenant is told of the hold", || {
+        let events = kubectl.run("-n other get events --field-selector=reason=CertificateRefused");
+        events.contains("is held for it until")
     });
     let orders = data("acme-orders", "");
     assert!(!orders.contains("stolen"), "{orders}");
 
     kubectl.run("-n kube-system create configmap gateway-hosts --from-literal=domains=shop.test:other");
-    recorded("new.test other\nshop.test other");
+    recorded("new.test other\nold.test other held\nshop.test other");
+
+    kubectl.run("-n shop create ingress web --class=own --rule=old.test/*=web:80");
+    kubectl.run("delete namespace other --wait=false");
+    recorded("old.test shop");
 }

@@ -175,6 +175,14 @@ impl Follower {
                 Some(false) => {}
                 Some(true) => {
                     self.services.sweep();
+                    // A hold ends even if kube-controller-manager is not there to say so.
+                    if lasting
+                        .tracker
+                        .next_expiry()
+                        .is_some_and(|end| end <= jiff::Timestamp::now())
+                    {
+                        self.news.changed();
+                    }
                     if !is_remembered {
                         self.metrics.keep(self.plan.load().actions());
                         self.remember(&lasting.read);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use api::{Object as _, ObjectKey};
-use hostnames::{LEDGER, Ledger, NAMESPACE, POLICY, Policy, Tracker};
+use hostnames::{LEDGER, Ledger, NAMESPACE, POLICY, Policy, Present, Tracker};
 
 use crate::gateways::Sharing;
 use crate::known::Known;
@@ -24,8 +24,15 @@ pub fn decide(tracker: &mut Tracker, known: &dyn Known, has_pool: bool, ingress_
     }
     let ledger = ledger.as_deref().map(Ledger::read);
     let recorded = ledger.map(|ledger| if has_pool { ledger.ingresses } else { ledger.all });
+    let present = Present {
+        now: jiff::Timestamp::now(),
+        is_active: &|name| {
+            let namespace = known.namespace(name);
+            namespace.is_some_and(|namespace| namespace.metadata.deletion_timestamp.is_none())
+        },
+    };
     Sharing {
-        owners: Arc::new(tracker.decide(&claims, Policy::read(policy.as_deref()), recorded.as_ref())),
+        owners: Arc::new(tracker.decide(&claims, Policy::read(policy.as_deref()), recorded.as_ref(), present)),
         ingress_ports,
         ingress_namespaces: ingresses.iter().map(|one| one.namespace().to_owned()).collect(),
     }

@@ -1,13 +1,14 @@
 //! The hostnames that objects ask for.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
 
 use api::meta::ObjectMeta;
 use api::networking::v1::Ingress;
 use api::{Object as _, ObjectKey};
 use jiff::Timestamp;
 
-use crate::{SHARED_WITH, list, normalize};
+use crate::{SHARED_WITH, is_namespace, list, normalize};
 
 const GATEWAY_API: &str = "gateway.networking.k8s.io";
 
@@ -21,8 +22,8 @@ pub struct Claim {
     pub(crate) is_edited: bool,
     /// Of a canary, a route or a `www.` redirect: these follow a host that something else defines.
     pub(crate) is_secondary: bool,
-    /// Namespaces that may serve the host too.
-    pub(crate) guests: Vec<String>,
+    /// Namespaces that may serve the host too. One list for all hosts of an object: a tenant chooses the length of both.
+    pub(crate) guests: Arc<BTreeSet<String>>,
     /// Namespaces of the Gateways that the object attaches to. They terminate its TLS, so they may also get certificates.
     pub(crate) delegates: Vec<String>,
 }
@@ -31,11 +32,13 @@ impl Claim {
     /// What all claims of an object have in common.
     fn of(object: &ObjectMeta) -> Self {
         let shared = object.annotations.as_ref().and_then(|all| all.get(SHARED_WITH));
+        // The names go into the ledger, where other text could forge a line.
+        let guests = list(shared.map_or("", String::as_str)).filter(|name| is_namespace(name));
         Self {
             namespace: object.namespace.clone().unwrap_or_default(),
             created: object.creation_timestamp.as_ref().map(|time| time.0),
             is_edited: object.generation.is_some_and(|generation| generation > 1),
-            guests: list(shared.map_or("", String::as_str)).map(str::to_owned).collect(),
+            guests: Arc::new(guests.map(str::to_owned).collect()),
             ..Self::default()
         }
     }
@@ -194,6 +197,17 @@ mod tests {
                 "www.alias.test"
             ]
         );
+    }
+
+    #[test]
+    fn only_namespace_names_count_as_guests() {
+        let ingress = json!({
+            "metadata": {"annotations": {SHARED_WITH: "a, b\nshop.test other, c d, *"}},
+            "spec": {"rules": [{"host": "a.test"}, {"host": "b.test"}]},
+        });
+        let claims = of_ingress(&serde_json::from_value(ingress).unwrap());
+        assert_eq!(Vec::from_iter(claims[0].guests.iter()), ["*", "a"]);
+        assert!(Arc::ptr_eq(&claims[0].guests, &claims[1].guests));
     }
 
     #[test]

@@ -4,12 +4,14 @@
 //! kube-controller-manager keeps, and [`Tracker`] turns the three into [`Owners`].
 
 pub mod claims;
+mod holds;
 mod ledger;
 mod owners;
 mod policy;
 
 pub use claims::Claim;
-pub use ledger::{LEDGER, Ledger, Record};
+pub use holds::Present;
+pub use ledger::{Entry, LEDGER, Ledger, Record};
 pub use owners::{Owners, Tracker};
 pub use policy::{POLICY, Policy};
 
@@ -31,6 +33,11 @@ pub fn normalize(text: &str) -> Option<String> {
 pub fn wildcard(host: &str) -> Option<String> {
     let (first, rest) = host.split_once('.')?;
     (first != "*").then(|| format!("*.{rest}"))
+}
+
+/// Whether a text is the name of a namespace, or `*` for all.
+fn is_namespace(name: &str) -> bool {
+    name == "*" || api::names::dns1123_label(name).is_empty()
 }
 
 fn list(text: &str) -> impl Iterator<Item = &str> {

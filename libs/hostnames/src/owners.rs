@@ -1,32 +1,51 @@
-//! The rule: a host belongs to the namespace that claimed it first, for as long as that namespace claims it.
+//! The rule: a host belongs to the namespace that claimed it first, for as long as that namespace claims it and a little longer.
 
 use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
 
-use crate::{Claim, NAMESPACE, POLICY, Policy, Record, SHARED_WITH, wildcard};
+use jiff::Timestamp;
+
+use crate::holds::Holds;
+use crate::{Claim, Entry, NAMESPACE, POLICY, Policy, Present, Record, SHARED_WITH, wildcard};
+
+/// How many guests, and how many delegates, of a host are recorded.
+const RECORDED_GUESTS: usize = 16;
 
 /// Decides who owns what, and remembers its last decision for hosts that are not in the ledger yet.
 #[derive(Debug, Default)]
 pub struct Tracker {
     previous: Option<Record>,
+    holds: Holds,
 }
 
 impl Tracker {
     /// The owners now. `recorded` is `None` until kube-controller-manager has written a ledger.
-    pub fn decide(&mut self, claims: &[Claim], policy: Policy, recorded: Option<&Record>) -> Owners {
+    pub fn decide(
+        &mut self,
+        claims: &[Claim],
+        policy: Policy,
+        recorded: Option<&Record>,
+        present: Present<'_>,
+    ) -> Owners {
         let previous = self.previous.as_ref();
         let recorded = recorded.or(previous);
         // Without any history, as after an upgrade, what is served stays: the oldest object wins, and wildcards may overlap.
         let has_history = recorded.is_some();
         let is_in = |record: Option<&Record>, claim: &Claim| {
-            record.is_some_and(|record| record.get(&claim.host) == Some(&claim.namespace))
+            let entry = record.and_then(|record| record.get(&claim.host));
+            entry.is_some_and(|entry| entry.namespace == claim.namespace)
         };
         let mut shares: HashMap<(&str, &str), Holder> = HashMap::new();
         for claim in claims {
             let holder = shares.entry((&claim.host, &claim.namespace)).or_default();
             holder.namespace.clone_from(&claim.namespace);
-            holder.guests.extend(claim.guests.iter().cloned());
+            holder
+                .guests
+                .extend((!claim.guests.is_empty()).then(|| claim.guests.clone()));
             holder.delegates.extend(claim.delegates.iter().cloned());
         }
+        let is_claimed = |host: &str, namespace: &str| shares.contains_key(&(host, namespace));
+        let held = self.holds.update([recorded, previous], is_claimed, &policy, present);
         let allowed = claims.iter();
         let allowed = allowed.filter(|claim| policy.allows(&claim.namespace, &claim.host));
         let mut ranked: Vec<&Claim> = allowed.collect();
@@ -45,37 +64,83 @@ impl Tracker {
             policy,
             ..Owners::default()
         };
+        for (host, entry) in held {
+            owners.add(&host, Holder::held(entry));
+        }
         for claim in ranked {
-            if owners.holders.contains_key(&claim.host) {
+            // Only a namespace's best claim for a host counts.
+            let Some(holder) = shares.remove(&(claim.host.as_str(), claim.namespace.as_str())) else {
+                continue;
+            };
+            let current = owners.holders.get(&claim.host);
+            if current.is_some_and(|current| !current.yields_to(&claim.namespace)) {
                 continue;
             }
             let is_new = has_history && !is_in(recorded, claim);
             if is_new && (!owners.policy.errors.is_empty() || owners.overlaps(&claim.namespace, &claim.host)) {
                 continue;
             }
-            if let Some(holder) = shares.remove(&(claim.host.as_str(), claim.namespace.as_str())) {
-                owners.add(&claim.host, holder);
-            }
+            owners.add(&claim.host, holder);
         }
         self.previous = Some(owners.record());
         owners
+    }
+
+    /// When the first hold ends, so that the owners have to be decided again although no object has changed.
+    pub fn next_expiry(&self) -> Option<Timestamp> {
+        let entries = self.previous.iter().flat_map(Record::values);
+        entries.filter_map(|entry| entry.held_until).min()
     }
 }
 
 #[derive(Debug, Default)]
 struct Holder {
     namespace: String,
-    guests: BTreeSet<String>,
+    /// The `shared-with` of each of its objects.
+    guests: Vec<Arc<BTreeSet<String>>>,
     delegates: BTreeSet<String>,
+    held_until: Option<Timestamp>,
 }
 
 impl Holder {
+    fn held(entry: Entry) -> Self {
+        Self {
+            namespace: entry.namespace,
+            guests: vec![Arc::new(entry.shared_with.into_iter().collect())],
+            delegates: BTreeSet::new(),
+            held_until: entry.held_until,
+        }
+    }
+
+    fn entry(&self) -> Entry {
+        // A held host's list is already cut to size.
+        let most = self.held_until.map_or(RECORDED_GUESTS, |_| usize::MAX);
+        let guests: BTreeSet<&String> = self.guests.iter().flat_map(|all| all.iter().take(most)).collect();
+        let others = guests.into_iter().take(most).chain(self.delegates.iter().take(most));
+        let others: BTreeSet<&String> = others.filter(|other| **other != self.namespace).collect();
+        Entry {
+            namespace: self.namespace.clone(),
+            shared_with: others.into_iter().cloned().collect(),
+            held_until: self.held_until,
+        }
+    }
+
+    fn has_guest(&self, namespace: &str) -> bool {
+        let mut lists = self.guests.iter();
+        lists.any(|all| all.contains(namespace) || all.contains("*"))
+    }
+
+    /// Whether the host is only held, and not against this namespace.
+    fn yields_to(&self, namespace: &str) -> bool {
+        self.held_until.is_some() && self.has_guest(namespace)
+    }
+
     fn trusts(&self, namespace: &str) -> bool {
-        self.namespace == namespace || self.delegates.contains(namespace)
+        self.namespace == namespace || self.delegates.contains(namespace) || self.yields_to(namespace)
     }
 
     fn admits(&self, namespace: &str) -> bool {
-        self.trusts(namespace) || self.guests.contains(namespace) || self.guests.contains("*")
+        self.trusts(namespace) || self.has_guest(namespace)
     }
 }
 
@@ -127,8 +192,7 @@ impl Owners {
     /// What goes into the ledger.
     pub fn record(&self) -> Record {
         let all = self.holders.iter();
-        all.map(|(host, holder)| (host.clone(), holder.namespace.clone()))
-            .collect()
+        all.map(|(host, holder)| (host.clone(), holder.entry())).collect()
     }
 
     /// Whether a request for this host may reach a namespace. A host that nobody owns may reach any that the policy allows.
@@ -155,6 +219,10 @@ impl Owners {
             )
         } else if !self.policy.allows(namespace, host) {
             format!("namespace {namespace} may not use {host}. An administrator can allow it under `domains` in {map}")
+        } else if let Some(until) = self.holder(host).and_then(|holder| holder.held_until) {
+            format!(
+                "another namespace has released {host}, which is held for it until {until} in case it recreates the object. Wait, or have an administrator add `{host}: {namespace}` to `domains` in {map}"
+            )
         } else if is_owned {
             format!(
                 "{host} belongs to another namespace. Its owner can add {namespace} to the annotation {SHARED_WITH}, or an administrator can add `{host}: {namespace}` to `domains` in {map}"
@@ -211,7 +279,7 @@ mod tests {
                 created: jiff::Timestamp::from_second(second).ok(),
                 is_edited: words.contains(&"edited"),
                 is_secondary: words.contains(&"secondary"),
-                guests: named("guest="),
+                guests: Arc::new(BTreeSet::from_iter::<Vec<String>>(named("guest="))),
                 delegates: named("delegate="),
             }
         };
@@ -220,12 +288,103 @@ mod tests {
 
     fn record(lines: &[&str]) -> Record {
         let all = claims(lines).into_iter();
-        all.map(|claim| (claim.host, claim.namespace)).collect()
+        all.filter_map(|claim| Entry::read(&format!("{} {}", claim.host, claim.namespace)))
+            .collect()
+    }
+
+    /// The owners as `namespace host`, with ` held` for those that have released it.
+    fn listed(owners: &Owners) -> Vec<String> {
+        let line = |(host, entry): (String, Entry)| {
+            format!("{} {host}{}", entry.namespace, entry.held_until.map_or("", |_| " held"))
+        };
+        owners.record().into_iter().map(line).collect()
+    }
+
+    /// All namespaces exist but `deleted`.
+    fn at(minute: i64) -> Present<'static> {
+        Present {
+            now: Timestamp::from_second(minute * 60).unwrap(),
+            is_active: &|namespace| namespace != "deleted",
+        }
     }
 
     fn decide(lines: &[&str], recorded: Option<&[&str]>, domains: &str) -> Owners {
         let policy = policy(json!({"domains": domains}));
-        Tracker::default().decide(&claims(lines), policy, recorded.map(record).as_ref())
+        Tracker::default().decide(&claims(lines), policy, recorded.map(record).as_ref(), at(0))
+    }
+
+    #[test]
+    fn a_released_host_is_held_for_ten_minutes() {
+        type Lines<'a> = &'a [&'a str];
+        let (both, waiting): (Lines, Lines) = (&["b h.test", "a h.test"], &["b h.test"]);
+        #[rustfmt::skip]
+        let steps: &[(i64, Lines, &str, Option<i64>)] = &[
+            (0, &["a h.test"], "a h.test", None),
+            (1, waiting, "a h.test held", Some(11)),
+            (2, both, "a h.test", None),
+            (5, waiting, "a h.test held", Some(15)),
+            (14, waiting, "a h.test held", Some(15)),
+            (15, waiting, "b h.test", None),
+            (16, waiting, "b h.test", None),
+            (17, &["c h.test"], "b h.test held", Some(27)),
+        ];
+        for mode in ["no ledger", "outdated ledger", "restart at each step"] {
+            let mut tracker = Tracker::default();
+            let mut ledger = (mode == "outdated ledger").then(|| record(&["a h.test"]));
+            for (minute, lines, expected, expiry) in steps {
+                let owners = tracker.decide(&claims(lines), Policy::default(), ledger.as_ref(), at(*minute));
+                assert_eq!(listed(&owners), [*expected], "{mode}, minute {minute}");
+                assert_eq!(tracker.next_expiry(), expiry.map(|end| at(end).now), "{mode} {minute}");
+                if mode == "restart at each step" {
+                    (tracker, ledger) = (Tracker::default(), Some(owners.record()));
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_hold_ends_with_consent_or_an_assignment_or_the_namespace() {
+        type Lines<'a> = &'a [&'a str];
+        let waiting: Lines = &["c h.test", "b h.test"];
+        #[rustfmt::skip]
+        let cases: &[(&str, Lines, &str, &str)] = &[
+            ("a h.test", waiting, "", "a h.test held"),
+            ("a h.test", waiting, "test: a, b", "a h.test held"),
+            ("a h.test", waiting, "h.test: b", "b h.test"),
+            ("a h.test guest=b", waiting, "", "b h.test"),
+            ("a h.test guest=*", waiting, "", "c h.test"),
+            ("a h.test guest=d", waiting, "", "a h.test held"),
+            ("a h.test delegate=b", waiting, "", "b h.test"),
+            ("deleted h.test", waiting, "", "c h.test"),
+            ("a *.test", waiting, "", "a *.test held"),
+            ("a h.test", &["b *.test"], "", "a h.test held"),
+        ];
+        for (owner, lines, domains, expected) in cases {
+            let (ledger, policy) = (decide(&[owner], None, "").record(), policy(json!({"domains": domains})));
+            let owners = Tracker::default().decide(&claims(lines), policy, Some(&ledger), at(1));
+            assert_eq!(listed(&owners), [*expected], "{owner} {domains}");
+        }
+    }
+
+    #[test]
+    fn a_held_host_is_refused_with_the_time_and_stays_on_its_gateway() {
+        let mut tracker = Tracker::default();
+        tracker.decide(&claims(&["a h.test delegate=infra"]), Policy::default(), None, at(0));
+        let later = claims(&["b h.test", "infra *.test"]);
+        let owners = tracker.decide(&later, Policy::default(), None, at(1));
+        let refusal = owners.check_certificate("b", "h.test").unwrap_err();
+        assert!(refusal.contains("held for it until 1970-01-01T00:11:00Z"), "{refusal}");
+        assert!(owners.may_serve("infra", "h.test") && !owners.may_serve("b", "h.test"));
+        assert_eq!(owners.check_certificate("infra", "*.test"), Ok(()));
+    }
+
+    #[test]
+    fn one_namespace_holds_a_limited_number_of_hosts() {
+        let many = (0..10_050).map(|number| format!("{number}.test greedy"));
+        let lines = many.chain(["z.test shop".to_owned()]);
+        let ledger: Record = lines.filter_map(|line| Entry::read(&line)).collect();
+        let owners = Tracker::default().decide(&[], Policy::default(), Some(&ledger), at(0));
+        assert_eq!((owners.record().len(), owners.owner("z.test")), (10_001, Some("shop")));
     }
 
     #[test]
@@ -234,7 +393,7 @@ mod tests {
         #[rustfmt::skip]
         let cases: &[(&str, Lines, Option<Lines>, &str, Lines)] = &[
             ("the ledger beats age", &["b h.test", "a h.test"], Some(&["a h.test"]), "", &["a h.test"]),
-            ("released with its last claim", &["b h.test"], Some(&["a h.test"]), "", &["b h.test"]),
+            ("held after its last claim", &["b h.test"], Some(&["a h.test"]), "", &["a h.test held"]),
             ("unrecorded: an edit loses", &["b h.test edited", "a h.test"], Some(&[]), "", &["a h.test"]),
             ("upgrade: the oldest stays", &["a h.test edited", "b h.test"], None, "", &["a h.test"]),
             ("upgrade: not a canary", &["b h.test secondary", "a h.test"], None, "", &["a h.test"]),
@@ -250,7 +409,7 @@ mod tests {
             ("a broken policy", &["a h.test", "b i.test"], Some(&["a h.test"]), "i.test a", &["a h.test"]),
         ];
         for (name, lines, recorded, domains, expected) in cases {
-            assert_eq!(decide(lines, *recorded, domains).record(), record(expected), "{name}");
+            assert_eq!(listed(&decide(lines, *recorded, domains)), *expected, "{name}");
         }
     }
 
@@ -258,9 +417,9 @@ mod tests {
     fn an_unrecorded_host_stays_with_the_namespace_seen_first() {
         for recorded in [None, Some(&Record::new())] {
             let mut tracker = Tracker::default();
-            tracker.decide(&claims(&["a h.test edited"]), Policy::default(), recorded);
+            tracker.decide(&claims(&["a h.test edited"]), Policy::default(), recorded, at(0));
             let later = claims(&["b h.test", "b *.test", "a h.test edited"]);
-            let owners = tracker.decide(&later, Policy::default(), recorded);
+            let owners = tracker.decide(&later, Policy::default(), recorded, at(0));
             assert_eq!(owners.record(), record(&["a h.test"]));
         }
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api::core::v1::ConfigMap;
 
-use crate::{list, normalize, wildcard};
+use crate::{is_namespace, list, normalize, wildcard};
 
 /// The name of the administrator's ConfigMap.
 pub const POLICY: &str = "gateway-hosts";
@@ -68,7 +68,7 @@ impl Policy {
     }
 
     fn read_namespaces(&mut self, text: &str) -> Namespaces {
-        let is_valid = |name: &&str| *name == ANY || api::names::dns1123_label(name).is_empty();
+        let is_valid = |name: &&str| is_namespace(name);
         let (valid, invalid): (Vec<&str>, Vec<&str>) = text.lines().flat_map(list).partition(is_valid);
         let errors = invalid.iter();
         self.errors
@@ -107,7 +107,8 @@ impl Policy {
     /// Whether a host that this wildcard covers is set aside for other namespaces.
     pub(crate) fn reserves_below(&self, namespace: &str, pattern: &str) -> bool {
         let mut lines = self.domains.iter();
-        lines.any(|(domain, all)| !includes(all, namespace) && wildcard(domain).as_deref() == Some(pattern))
+        pattern.starts_with('*')
+            && lines.any(|(domain, all)| !includes(all, namespace) && wildcard(domain).as_deref() == Some(pattern))
     }
 }
 

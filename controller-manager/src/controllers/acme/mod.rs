@@ -9,7 +9,7 @@ mod plan;
 mod settings;
 mod wanted;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -30,7 +30,7 @@ use self::http::Http;
 use self::order::{Issued, Kept, Proof, Way};
 use self::plan::{Advice, Heard, Held, Id, MARK, Step, Tries};
 use self::settings::{Credentials, Settings};
-use self::wanted::{Doors, Refusal, Wanted};
+use self::wanted::{Doors, Wanted};
 use super::host_owners::{self, Snapshot, Sources};
 use crate::setup::{Caches, Setup};
 
@@ -109,8 +109,8 @@ struct Certifier {
     is_tidy: AtomicBool,
     /// As of the last look, with the settings of then.
     wanted: parking_lot::Mutex<(Option<Settings>, BTreeMap<ObjectKey, Wanted>)>,
-    /// Who owns which host, and the refusals that were reported.
-    ownership: parking_lot::Mutex<(hostnames::Tracker, Vec<Refusal>)>,
+    /// Who owns which host, and the refusals that were reported, by the UID of their object.
+    ownership: parking_lot::Mutex<(hostnames::Tracker, BTreeSet<(Option<String>, String)>)>,
     /// What the authority has said of each Secret's certificate. A new leader asks once more.
     advice: parking_lot::Mutex<BTreeMap<ObjectKey, Advice>>,
     account: Mutex<Option<Arc<Opened>>>,
@@ -208,11 +208,15 @@ impl Certifier {
     fn refuse_foreign_hosts(&self, snapshot: &Snapshot, wanted: &mut BTreeMap<ObjectKey, Wanted>) {
         let (tracker, reported) = &mut *self.ownership.lock();
         let refusals = wanted::keep_owned(wanted, &snapshot.owners(tracker));
-        for (about, message) in refusals.iter().filter(|refusal| !reported.contains(refusal)) {
-            self.events
-                .event_about(about.clone(), EventType::Warning, "CertificateRefused", message.clone());
+        let before = std::mem::take(reported);
+        for (about, message) in refusals {
+            let key = (about.uid.clone(), message.clone());
+            if !before.contains(&key) {
+                self.events
+                    .event_about(about, EventType::Warning, "CertificateRefused", message);
+            }
+            reported.insert(key);
         }
-        *reported = refusals;
     }
 
     /// Whether the namespace has lost none of the hosts while their certificate was ordered.

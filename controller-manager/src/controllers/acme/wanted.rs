@@ -294,9 +294,14 @@ mod tests {
         let claims = doors.ingresses.iter();
         let claims: Vec<_> = claims.flat_map(|one| hostnames::claims::of_ingress(one)).collect();
         // The wildcard is recorded, as after an upgrade.
-        let recorded = [("one.acme.test", "shop"), ("*.acme.test", "other")];
-        let recorded = recorded.map(|(host, owner)| (host.to_owned(), owner.to_owned())).into();
-        let owners = hostnames::Tracker::default().decide(&claims, hostnames::Policy::default(), Some(&recorded));
+        let recorded = ["one.acme.test shop", "*.acme.test other"].into_iter();
+        let recorded = recorded.filter_map(hostnames::Entry::read).collect();
+        let present = hostnames::Present {
+            now: jiff::Timestamp::UNIX_EPOCH,
+            is_active: &|_| true,
+        };
+        let owners =
+            hostnames::Tracker::default().decide(&claims, hostnames::Policy::default(), Some(&recorded), present);
         let mut all = wanted(&doors);
         let refusals = keep_owned(&mut all, &owners);
         let left = all.iter().map(|(key, wanted)| format!("{key} {:?}", wanted.hosts));

@@ -140,6 +140,7 @@ pub fn table(mut ingresses: Vec<Arc<Ingress>>, means: &Means<'_>) -> (Table, Vec
         rules: HashMap::new(),
         secrets: BTreeMap::new(),
         problems: Vec::new(),
+        noted: HashSet::new(),
     };
     let all: Vec<Asked<'_>> = ingresses.iter().map(|ingress| making.read(ingress)).collect();
     all.iter().for_each(|asked| making.note_canary(asked));
@@ -172,6 +173,8 @@ struct Making<'a> {
     rules: HashMap<String, Vec<(Rank, Rule)>>,
     secrets: BTreeMap<String, ObjectKey>,
     problems: Vec<Problem>,
+    /// The same as a set: a tenant can have very many.
+    noted: HashSet<Problem>,
 }
 
 impl Making<'_> {
@@ -344,7 +347,7 @@ impl Making<'_> {
             reason,
             message,
         };
-        if !self.problems.contains(&problem) {
+        if self.noted.insert(problem.clone()) {
             self.problems.push(problem);
         }
     }
@@ -447,7 +450,11 @@ mod tests {
             .iter()
             .flat_map(|one| hostnames::claims::of_ingress(one))
             .collect();
-        let owners = hostnames::Tracker::default().decide(&claims, hostnames::Policy::default(), None);
+        let present = hostnames::Present {
+            now: jiff::Timestamp::UNIX_EPOCH,
+            is_active: &|_| true,
+        };
+        let owners = hostnames::Tracker::default().decide(&claims, hostnames::Policy::default(), None, present);
         let means = Means {
             owners: &Arc::new(owners),
             services: &services,

@@ -78,6 +78,35 @@ fn an_ingress_gets_no_request_for_another_namespaces_host() {
 }
 
 #[test]
+fn a_waiting_ingress_does_not_get_a_host_that_is_held() {
+    let (active, deleted) = ("name: shop", "name: shop, deletionTimestamp: '2026-01-01T00:00:00Z'");
+    for (namespace, line, has_pool, is_held) in [
+        (active, "shop.test shop", false, true),
+        (active, "shop.test shop", true, true),
+        (active, "shop.test shop no-ingress", true, false),
+        (active, "shop.test shop held-until=2020-01-01T00:00:00Z", false, false),
+        (active, "shop.test shop shared-with=other", false, false),
+        (deleted, "shop.test shop", false, false),
+    ] {
+        let objects = [
+            format!("kind: Namespace\nmetadata: {{namespace: '', {namespace}}}\n---\n"),
+            ingress("other/theirs", "shop.test/", ""),
+            ledger(line),
+        ];
+        let mut world = World::read(&objects.concat());
+        world.has_pool = has_pool;
+        let (table, events) = world.table();
+        let mut all = events.iter();
+        let is_told = all.any(|event| event.reason == "HostTaken" && event.message.contains("held for it until"));
+        assert_eq!(
+            (table.has("shop.test"), is_told),
+            (!is_held, is_held),
+            "{namespace}: {line}"
+        );
+    }
+}
+
+#[test]
 fn a_wildcard_keeps_its_hosts_unless_it_shares_them() {
     for (annotations, events, expected) in [
         ("", &["HostTaken"][..], "web"),
