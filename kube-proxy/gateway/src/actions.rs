@@ -109,6 +109,21 @@ impl Action {
         self.extras.as_ref().is_some_and(|extras| extras.is_closed)
     }
 
+    /// Whether both send a request unchanged to the same Services, so that neither keeps out a client that the other lets in.
+    pub fn forwards_like(&self, other: &Self) -> bool {
+        let is_plain = |action: &Self| {
+            let of_choices = action.choices.iter().map(|choice| &choice.filters);
+            action.extras.is_none()
+                && of_choices.chain([&action.filters]).all(|filters| {
+                    let Edits { set, add, remove } = &filters.request;
+                    let is_edited = !(set.is_empty() && add.is_empty() && remove.is_empty());
+                    !is_edited && filters.redirect.is_none() && filters.rewrite.is_none()
+                })
+        };
+        let place = |choice: &Choice| (choice.weight, choice.service.as_ref().map(Arc::as_ptr));
+        is_plain(self) && is_plain(other) && self.choices.iter().map(place).eq(other.choices.iter().map(place))
+    }
+
     /// Whether some clients are kept out.
     pub fn is_restricted(&self) -> bool {
         let guard = self.extras.as_ref().and_then(|extras| extras.guard.as_ref());

@@ -41,6 +41,10 @@ pub fn host(uri: &Uri, headers: &HeaderMap) -> Result<String, StatusCode> {
         (None, Some(host), None) => host.to_str().map_err(|_| StatusCode::BAD_REQUEST)?,
         (None, None, None) => return Err(StatusCode::BAD_REQUEST),
     };
+    // Of `a.test:@b.test` the gateway would read b.test, and a backend or `auth-url` a.test (RFC 9110 4.2.4).
+    if text.contains('@') {
+        return Err(StatusCode::BAD_REQUEST);
+    }
     let authority: http::uri::Authority = text.parse().map_err(|_| StatusCode::BAD_REQUEST)?;
     Ok(authority.host().trim_end_matches('.').to_ascii_lowercase())
 }
@@ -222,6 +226,8 @@ mod tests {
             ("/", &[("host", "[::1]:80")], Some("[::1]")),
             ("/", &[("host", "a.test"), ("host", "b.test")], None),
             ("/", &[("host", "a b")], None),
+            ("/", &[("host", "a.test:@b.test")], None),
+            ("http://a.test@b.test/", &[], None),
             ("/", &[], None),
         ] {
             assert_eq!(host(uri, pairs).as_deref(), expected, "{uri} {pairs:?}");

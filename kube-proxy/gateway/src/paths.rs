@@ -5,7 +5,9 @@
 use std::borrow::Cow;
 use std::fmt::Write as _;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
+
+use regex::{Captures, Regex};
 
 use crate::rules::Rule;
 
@@ -37,14 +39,26 @@ const SEGMENTED: Dialect = Dialect {
     ..DECODED
 };
 
-fn dialects() -> impl Iterator<Item = Dialect> {
+/// The dialects that can differ on a path, [`DECODED`] first. For most encoded paths there is only that one.
+fn dialects(raw: &str) -> impl Iterator<Item = Dialect> + use<> {
+    let (mut has_slash, mut has_backslash, mut has_parameters) = (false, false, false);
+    for (_, byte, is_encoded) in decode(raw) {
+        has_slash |= byte == b'/' && is_encoded;
+        has_backslash |= byte == b'\\';
+        has_parameters |= byte == b';';
+    }
     let all = [Parameters::Never, Parameters::BeforeDecoding, Parameters::AfterDecoding];
-    all.into_iter().flat_map(|parameters| {
+    let all = all.into_iter().flat_map(|parameters| {
         [(false, false), (true, false), (false, true), (true, true)].map(|(slash, backslash)| Dialect {
             keeps_encoded_slash: slash,
             splits_at_backslash: backslash,
             parameters,
         })
+    });
+    all.filter(move |dialect| {
+        (has_slash || !dialect.keeps_encoded_slash)
+            && (has_backslash || !dialect.splits_at_backslash)
+            && (has_parameters || dialect.parameters == Parameters::Never)
     })
 }
 
@@ -145,12 +159,20 @@ pub fn normalize(path: &str) -> String {
     Reading::new(path, DECODED).text.into_owned()
 }
 
+/// A rule's pattern for decoded paths. Written with `%20`, it would match nothing, and a wider rule would get its requests.
+pub fn normalize_pattern(pattern: &str) -> Cow<'_, str> {
+    static ENCODED: LazyLock<Regex> = LazyLock::new(|| Regex::new("(%[0-9A-Fa-f]{2})+").expect("a constant pattern"));
+    ENCODED.replace_all(pattern, |run: &Captures<'_>| {
+        regex::escape(&Reading::new(&run[0], SEGMENTED).text)
+    })
+}
+
 /// Whether some backend would find a `.` or `..` segment in a path, or end it early at a NUL.
 pub fn is_unsafe(raw: &str) -> bool {
     let has_dots = |path: &str| path.split('/').any(|segment| matches!(segment, "." | ".."));
     match is_plain(raw) {
         true => has_dots(raw),
-        false => raw.contains("%00") || dialects().any(|dialect| has_dots(&Reading::new(raw, dialect).text)),
+        false => raw.contains("%00") || dialects(raw).any(|dialect| has_dots(&Reading::new(raw, dialect).text)),
     }
 }
 
@@ -166,19 +188,25 @@ pub fn select<'r>(raw: &str, find: impl Fn(&str) -> Option<&'r Rule>) -> Result<
     if is_plain(raw) {
         return Ok(find(raw));
     }
-    let mut readings: Vec<Cow<'_, str>> = dialects().map(|dialect| Reading::new(raw, dialect).text).collect();
-    // The first two are DECODED and SEGMENTED.
-    let Some(chosen) = readings.iter().take(2).find_map(|path| find(path)) else {
+    let mut readings: Vec<(Dialect, Cow<'_, str>)> = Vec::new();
+    for dialect in dialects(raw) {
+        let text = Reading::new(raw, dialect).text;
+        if readings.iter().all(|(_, known)| *known != text) {
+            readings.push((dialect, text));
+        }
+    }
+    let mut rules = readings
+        .iter()
+        .filter_map(|(dialect, path)| Some((*dialect, find(path)?)));
+    let Some((DECODED | SEGMENTED, chosen)) = rules.next() else {
         return Ok(None);
     };
-    readings.sort_unstable();
-    readings.dedup();
     let is_bypassed = |other: &Rule| match other.action.owner.kind {
         "Ingress" => other.action.is_restricted() && other.action.owner != chosen.action.owner,
         // Routes restrict a path by sending it to an authenticating proxy, or nowhere, which looks like any other rule.
-        _ => !Arc::ptr_eq(&other.action, &chosen.action),
+        _ => !Arc::ptr_eq(&other.action, &chosen.action) && !other.action.forwards_like(&chosen.action),
     };
-    match readings.iter().filter_map(|path| find(path)).any(is_bypassed) {
+    match rules.any(|(_, rule)| is_bypassed(rule)) {
         true => Err(Ambiguous),
         false => Ok(Some(chosen)),
     }
@@ -197,6 +225,13 @@ mod tests {
             ("/a;b\\c", "/a;b\\c"),
         ] {
             assert_eq!(normalize(raw), expected);
+        }
+    }
+
+    #[test]
+    fn only_dialects_that_can_differ_are_tried() {
+        for (raw, expected) in [("/a%20b//c", 1), ("/a%2fb", 2), ("/a%3Bb", 3), ("/a%2F;%5c", 12)] {
+            assert_eq!(dialects(raw).count(), expected, "{raw}");
         }
     }
 

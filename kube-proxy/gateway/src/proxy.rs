@@ -203,6 +203,10 @@ impl Proxy {
                 "this is no proxy to other hosts",
             ));
         }
+        // A backend reads such a target as a path from the root, which no rule has matched.
+        if !request.uri().path().starts_with('/') && request.uri().path() != "*" {
+            return Err(bad("the path has to begin with /"));
+        }
         if paths::is_unsafe(request.uri().path()) {
             return Err(UNSAFE_PATH);
         }

@@ -9,7 +9,7 @@ use regex::Regex;
 
 use crate::actions::Action;
 use crate::hosts::Hosts;
-use crate::paths::normalize;
+use crate::paths::{normalize, normalize_pattern};
 
 /// The most memory that a compiled pattern may take: people's longest need a tenth.
 const PATTERN: usize = 1 << 20;
@@ -62,7 +62,15 @@ pub fn pattern(text: &str) -> Result<Regex, String> {
 /// # Errors
 /// What is wrong with it.
 pub fn beginning(text: &str) -> Result<Regex, String> {
-    compiled(text, &format!("(?i)^(?:{text})"))
+    compiled(text, &format!("(?i)^(?:{})", normalize_pattern(text)))
+}
+
+/// Compiles a pattern that has to fit a whole path.
+///
+/// # Errors
+/// What is wrong with it.
+pub fn whole_path(text: &str) -> Result<Regex, String> {
+    compiled(text, &format!("^(?:{})$", normalize_pattern(text)))
 }
 
 fn compiled(text: &str, whole: &str) -> Result<Regex, String> {

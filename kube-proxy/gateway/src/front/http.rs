@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use daemon::Shutdown;
@@ -26,6 +27,8 @@ use crate::proxy::{Answer, Proxy, Visit};
 pub(super) const HEAD: u32 = 64 << 10;
 /// Time until a request's head is there, also of the next one on the same connection.
 pub(super) const IDLE: Duration = Duration::from_secs(75);
+/// How long a connection without any request has to react to GOAWAY.
+const GOAWAY: Duration = Duration::from_secs(10);
 /// Requests at once on one connection.
 pub(super) const STREAMS: u32 = 250;
 
@@ -127,8 +130,20 @@ fn serve1(stream: impl AsyncStream + 'static, client: Arc<Client>) -> Rest {
 }
 
 async fn serve2(stream: impl AsyncStream + 'static, client: Arc<Client>) -> anyhow::Result<()> {
-    let own = client.clone();
+    let (own, is_used) = (client.clone(), Arc::new(AtomicBool::new(false)));
+    let mark = is_used.clone();
+    // Pings begin only after the preface, so nothing else ends a connection that never completes it.
+    let unused_for = |time: Duration| {
+        let is_used = is_used.clone();
+        async move {
+            tokio::time::sleep(time).await;
+            if is_used.load(Ordering::Relaxed) {
+                std::future::pending::<()>().await;
+            }
+        }
+    };
     let service = service_fn(move |request: Request<Incoming>| {
+        mark.store(true, Ordering::Relaxed);
         let client = own.clone();
         Box::pin(async move { client.answer(request).await })
     });
@@ -147,6 +162,41 @@ async fn serve2(stream: impl AsyncStream + 'static, client: Arc<Client>) -> anyh
     tokio::select! {
         outcome = poll_fn(|cx| turns.poll(connection.as_mut(), cx)) => return Ok(outcome?),
         () = client.closing.cancelled() => connection.as_mut().graceful_shutdown(),
+        () = unused_for(IDLE) => connection.as_mut().graceful_shutdown(),
     }
-    Ok(poll_fn(|cx| turns.poll(connection.as_mut(), cx)).await?)
+    tokio::select! {
+        outcome = poll_fn(|cx| turns.poll(connection.as_mut(), cx)) => Ok(outcome?),
+        () = unused_for(GOAWAY) => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncWriteExt as _;
+
+    use super::*;
+    use crate::metrics::Metrics;
+    use crate::plan::Socket;
+    use crate::proxy::Settings;
+
+    #[tokio::test(start_paused = true)]
+    async fn http2_that_stops_in_its_preface_is_closed() {
+        let settings = Settings {
+            trusted: Vec::new(),
+            https_port: 443,
+            timeout: IDLE,
+        };
+        let metrics = Metrics::new(&daemon::metrics::registry()).unwrap();
+        let proxy = Arc::new(Proxy::new(settings, Arc::default(), metrics, None));
+        let visit = Visit {
+            socket: Socket::tcp(80),
+            peer: std::net::IpAddr::from([127, 0, 0, 1]).into(),
+            server_name: None,
+            held: Arc::new(()),
+        };
+        let (mut client, server) = tokio::io::duplex(4096);
+        client.write_all(b"PRI").await.unwrap();
+        let serving = serve(server, Speaks::Http2, visit, None, &proxy, &Shutdown::new());
+        tokio::time::timeout(IDLE * 2, serving).await.unwrap().unwrap();
+    }
 }

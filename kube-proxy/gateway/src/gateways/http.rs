@@ -169,7 +169,7 @@ fn terms_of(wanted: &HttpMatch) -> Result<Terms, String> {
     Ok(Terms {
         paths: match path.r#type.as_deref().unwrap_or("PathPrefix") {
             "Exact" => Paths::exact(value),
-            "RegularExpression" => Paths::Like(pattern(value)?),
+            "RegularExpression" => Paths::Like(crate::rules::whole_path(value)?),
             _ => Paths::below(value),
         },
         method: method.transpose().map_err(|_| "there is no such method".to_owned())?,

@@ -73,6 +73,12 @@ fn a_restricted_path_is_restricted_in_every_spelling() {
         ingress("web", "c.test/(.*)", "~rewrite-target: /$1"),
         ingress("admin", "c.test/admin", ELSEWHERE),
         ingress("web", "d.test/files(.*)", "~rewrite-target: /public/$1"),
+        ingress("web", "e.test/", ""),
+        ingress(
+            "admin",
+            "e.test/my%20caf%C3%A9%2B(/|$)",
+            &format!("~use-regex: 'true', {ELSEWHERE}"),
+        ),
     ];
     let gateway = world(&objects, &["web", "admin"]).serve();
     let port = gateway.port.number();
@@ -93,6 +99,8 @@ fn a_restricted_path_is_restricted_in_every_spelling() {
         ("c.test", "/admin/x", 403),
         ("c.test", "/other", 200),
         ("d.test", "/files../secret", 400),
+        ("e.test", "/my%20caf%C3%A9%2B/x", 403),
+        ("e.test", "/my%20caf%c3%a9+", 403),
     ] {
         let answer = ask(port, &get(host, path, ""));
         assert_eq!(head(&answer).0, expected.to_string(), "{host}{path}: {answer}");
@@ -102,6 +110,8 @@ fn a_restricted_path_is_restricted_in_every_spelling() {
             "{host}{path}"
         );
     }
+    let without_path = ask(port, &get("a.test", "a.test", ""));
+    assert_eq!(head(&without_path).0, "400", "{without_path}");
     // Object stores and GitLab need the path as it was written.
     for (host, path) in [("a.test", "/bucket//a%2Fb;v=1"), ("b.test", "/%70ub/a%2Fb")] {
         let answer = ask(port, &get(host, path, ""));
@@ -125,6 +135,8 @@ spec:
   - filters: [{{type: RequestHeaderModifier, requestHeaderModifier: {{remove: [X-User]}}}}]
     backendRefs: [{{name: web, port: 80}}]
   - {{matches: [{{path: {{value: /admin}}}}, {{path: {{type: Exact, value: /caf%C3%A9}}}}], backendRefs: [{{name: login, port: 80}}]}}
+  - {{matches: [{{path: {{type: Exact, value: /admin/form}}}}], backendRefs: [{{name: login, port: 80}}]}}
+  - {{matches: [{{path: {{type: RegularExpression, value: '/a%20b/.*'}}}}], backendRefs: [{{name: login, port: 80}}]}}
   - {{matches: [{{path: {{value: /one}}}}], backendRefs: [{{name: web, port: 80, filters: [{{type: ExtensionRef}}]}}]}}
 ---
 kind: HTTPRoute
@@ -143,6 +155,8 @@ spec:
         ("/admin;x", ("400", "")),
         ("/admin%2Fx", ("400", "")),
         ("/a%2Fb;c", ("200", "web")),
+        ("/admin/form;jsessionid=1", ("200", "login")),
+        ("/a%20b/c", ("200", "login")),
         ("/one", ("503", "")),
         ("/two", ("503", "")),
     ] {
