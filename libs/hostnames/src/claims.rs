@@ -206,7 +206,7 @@ mod tests {
             "spec": {"rules": [{"host": "a.test"}, {"host": "b.test"}]},
         });
         let claims = of_ingress(&serde_json::from_value(ingress).unwrap());
-        assert_eq!(Vec::from_iter(claims[0].guests.iter()), ["*", "a"]);
+        assert_eq!(claims[0].guests.iter().collect::<Vec<_>>(), ["*", "a"]);
         assert!(Arc::ptr_eq(&claims[0].guests, &claims[1].guests));
     }
 

@@ -271,7 +271,7 @@ mod tests {
             let words: Vec<&str> = line.split(' ').collect();
             let named = |flag: &str| {
                 let values = words.iter().filter_map(|word| word.strip_prefix(flag));
-                values.map(str::to_owned).collect()
+                values.map(str::to_owned).collect::<BTreeSet<_>>()
             };
             Claim {
                 namespace: words[0].to_owned(),
@@ -279,8 +279,8 @@ mod tests {
                 created: jiff::Timestamp::from_second(second).ok(),
                 is_edited: words.contains(&"edited"),
                 is_secondary: words.contains(&"secondary"),
-                guests: Arc::new(BTreeSet::from_iter::<Vec<String>>(named("guest="))),
-                delegates: named("delegate="),
+                guests: Arc::new(named("guest=")),
+                delegates: named("delegate=").into_iter().collect(),
             }
         };
         (0..).zip(lines).map(claim).collect()
