@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use daemon::Shutdown;
@@ -13,9 +14,10 @@ use http::{Request, StatusCode};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::net::TcpStream;
 
+use super::hello::Heard;
 use super::{Rest, idle};
 use crate::body::Arriving;
 use crate::pool::AsyncStream;
@@ -25,6 +27,8 @@ use crate::proxy::{Answer, Proxy, Visit};
 pub(super) const HEAD: u32 = 64 << 10;
 /// Time until a request's head is there, also of the next one on the same connection.
 pub(super) const IDLE: Duration = Duration::from_secs(75);
+/// How long a connection without any request has to react to GOAWAY.
+const GOAWAY: Duration = Duration::from_secs(10);
 /// Requests at once on one connection.
 pub(super) const STREAMS: u32 = 250;
 
@@ -35,25 +39,35 @@ pub enum Speaks {
     Http2,
 }
 
-/// Hears what a client speaks that was not asked in a handshake. Nothing for who says nothing.
+/// Hears what a client speaks that was not asked in a handshake, and gives the stream back with all its bytes. Nothing for who says nothing.
 ///
 /// # Errors
 /// When the connection breaks.
-pub async fn hear(stream: &TcpStream) -> std::io::Result<Option<Speaks>> {
+pub async fn hear(mut stream: TcpStream) -> std::io::Result<Option<(Speaks, Heard)>> {
     // No method of HTTP/1 begins like that, but for one that answers of this form only.
-    let mut first = [0; 3];
-    loop {
-        let Ok(length) = tokio::time::timeout(IDLE, stream.peek(&mut first)).await else {
-            return Ok(None);
-        };
-        match length? {
-            0 => return Ok(None),
-            length if !b"PRI".starts_with(&first[..length]) => return Ok(Some(Speaks::Http1)),
-            3 => return Ok(Some(Speaks::Http2)),
-            // The rest is on its way; it does not wake a peek.
-            _ => tokio::time::sleep(Duration::from_millis(1)).await,
+    const PREFACE: &[u8] = b"PRI";
+    let mut first = Vec::new();
+    // Read, not peeked: an unread byte would hide that the client has closed the connection.
+    let reading = async {
+        while first.len() < PREFACE.len() && PREFACE.starts_with(&first) {
+            // A silent connection holds no buffer.
+            stream.readable().await?;
+            first.reserve(1024);
+            if stream.read_buf(&mut first).await? == 0 {
+                return Ok(false);
+            }
         }
+        std::io::Result::Ok(true)
+    };
+    if !tokio::time::timeout(IDLE, reading).await.unwrap_or(Ok(false))? {
+        return Ok(None);
     }
+    let speaks = if first.starts_with(PREFACE) {
+        Speaks::Http2
+    } else {
+        Speaks::Http1
+    };
+    Ok(Some((speaks, Heard::replaying(stream, first))))
 }
 
 /// Answers requests until the client has gone or the gateway closes. `elsewhere` is what clients hear of other ways to here.
@@ -116,8 +130,20 @@ fn serve1(stream: impl AsyncStream + 'static, client: Arc<Client>) -> Rest {
 }
 
 async fn serve2(stream: impl AsyncStream + 'static, client: Arc<Client>) -> anyhow::Result<()> {
-    let own = client.clone();
+    let (own, is_used) = (client.clone(), Arc::new(AtomicBool::new(false)));
+    let mark = is_used.clone();
+    // Pings begin only after the preface, so nothing else ends a connection that never completes it.
+    let unused_for = |time: Duration| {
+        let is_used = is_used.clone();
+        async move {
+            tokio::time::sleep(time).await;
+            if is_used.load(Ordering::Relaxed) {
+                std::future::pending::<()>().await;
+            }
+        }
+    };
     let service = service_fn(move |request: Request<Incoming>| {
+        mark.store(true, Ordering::Relaxed);
         let client = own.clone();
         Box::pin(async move { client.answer(request).await })
     });
@@ -136,6 +162,41 @@ async fn serve2(stream: impl AsyncStream + 'static, client: Arc<Client>) -> anyh
     tokio::select! {
         outcome = poll_fn(|cx| turns.poll(connection.as_mut(), cx)) => return Ok(outcome?),
         () = client.closing.cancelled() => connection.as_mut().graceful_shutdown(),
+        () = unused_for(IDLE) => connection.as_mut().graceful_shutdown(),
     }
-    Ok(poll_fn(|cx| turns.poll(connection.as_mut(), cx)).await?)
+    tokio::select! {
+        outcome = poll_fn(|cx| turns.poll(connection.as_mut(), cx)) => Ok(outcome?),
+        () = unused_for(GOAWAY) => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncWriteExt as _;
+
+    use super::*;
+    use crate::metrics::Metrics;
+    use crate::plan::Socket;
+    use crate::proxy::Settings;
+
+    #[tokio::test(start_paused = true)]
+    async fn http2_that_stops_in_its_preface_is_closed() {
+        let settings = Settings {
+            trusted: Vec::new(),
+            https_port: 443,
+            timeout: IDLE,
+        };
+        let metrics = Metrics::new(&daemon::metrics::registry()).unwrap();
+        let proxy = Arc::new(Proxy::new(settings, Arc::default(), metrics, None));
+        let visit = Visit {
+            socket: Socket::tcp(80),
+            peer: std::net::IpAddr::from([127, 0, 0, 1]).into(),
+            server_name: None,
+            held: Arc::new(()),
+        };
+        let (mut client, server) = tokio::io::duplex(4096);
+        client.write_all(b"PRI").await.unwrap();
+        let serving = serve(server, Speaks::Http2, visit, None, &proxy, &Shutdown::new());
+        tokio::time::timeout(IDLE * 2, serving).await.unwrap().unwrap();
+    }
 }
