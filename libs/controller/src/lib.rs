@@ -4,6 +4,7 @@
 //! kind, reads no cache and writes nothing; a controller gives it keys and one function. Keys are names: what woke a key is not
 //! handed to the function, so the first reconcile after a restart takes the same path as any other.
 
+pub mod budget;
 mod metrics;
 mod queue;
 mod runner;

@@ -1,0 +1,289 @@
+//! A write budget for one object, and exponential back-off while the API server refuses its writes.
+//!
+//! The types here have no clock and do no I/O: the caller asks [`Budget::wait`] before a write and reports the outcome after it.
+//!
+//! ```text
+//! if let Some(pause) = budgets.wait(&key, now) { /* skip this object and return after `pause` */ }
+//! match write().await {
+//!     Ok(_) => if budgets.written(&key, now) { /* budget used up: log once, record an event */ },
+//!     Err(error) if is_refusal(&error) => if budgets.refused(&key, now).first { /* log once */ },
+//!     Err(_) => { /* not specific to this object: retry as usual */ }
+//! }
+//! ```
+
+use std::collections::HashMap;
+use std::hash::Hash;
+use std::time::Duration;
+
+use daemon::backoff::Pauses;
+use tokio::time::Instant;
+
+/// The size of a budget and of the pauses after refusals.
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    /// Writes that are allowed without a pause.
+    pub burst: u32,
+    /// The time in which the budget regains one write.
+    pub refill: Duration,
+    /// The pause after the first refusal. It doubles with each further one.
+    pub first_pause: Duration,
+    /// The longest pause after a refusal.
+    pub longest_pause: Duration,
+}
+
+impl Limits {
+    /// 30 writes at once, then 6 a minute. A refused write is retried after 1 s, doubling up to 1 min.
+    pub const DEFAULT: Limits = Limits {
+        burst: 30,
+        refill: Duration::from_secs(10),
+        first_pause: Duration::from_secs(1),
+        longest_pause: Duration::from_secs(60),
+    };
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Limits::DEFAULT
+    }
+}
+
+/// Whether the API server rejected this request in a way that an immediate retry cannot fix.
+///
+/// That is any 4xx except 401, 404, 409, 410 and 429, which describe the caller's credentials, stale state or load; and 500, which is the answer when an
+/// admission webhook cannot be called.
+pub fn is_refusal(error: &client::Error) -> bool {
+    matches!(error, client::Error::Api(error) if is_refusal_code(error.code.into()))
+}
+
+/// [`is_refusal`] for an HTTP status code.
+pub fn is_refusal_code(code: i64) -> bool {
+    (400..=500).contains(&code) && ![401, 404, 409, 410, 429].contains(&code)
+}
+
+/// The consequence of a refused write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Refusal {
+    /// How long to wait before the next attempt.
+    pub pause: Duration,
+    /// Whether this is the first refusal in a row: the one to log.
+    pub first: bool,
+}
+
+/// The write budget (a token bucket) and refusal back-off of one object.
+#[derive(Clone, Debug, Default)]
+pub struct Budget {
+    limits: Limits,
+    /// When the bucket is full again.
+    full_at: Option<Instant>,
+    /// Whether the bucket ran empty since it was last full.
+    exhausted: bool,
+    refusals: u32,
+    retry_at: Option<Instant>,
+}
+
+impl Budget {
+    /// A full budget.
+    pub fn new(limits: Limits) -> Budget {
+        Budget {
+            limits,
+            ..Budget::default()
+        }
+    }
+
+    /// How long the next write must wait, or `None` if it may be sent now.
+    pub fn wait(&self, now: Instant) -> Option<Duration> {
+        let wait = self.until_refilled(now).max(left(self.retry_at, now));
+        (!wait.is_zero()).then_some(wait)
+    }
+
+    /// Takes `writes` from the budget, which may go into debt. Returns true if that used it up, and then not again until it has refilled completely.
+    pub fn spend(&mut self, writes: u32, now: Instant) -> bool {
+        let owed = left(self.full_at, now);
+        self.exhausted &= !owed.is_zero();
+        self.full_at = now.checked_add(owed.saturating_add(self.limits.refill.saturating_mul(writes)));
+        let used_up = !self.exhausted && !self.until_refilled(now).is_zero();
+        self.exhausted |= used_up;
+        used_up
+    }
+
+    /// Records an accepted write: ends the back-off and spends one write. Returns what [`Budget::spend`] does.
+    pub fn written(&mut self, now: Instant) -> bool {
+        self.accepted();
+        self.spend(1, now)
+    }
+
+    /// Ends the back-off without spending, for callers that only limit refused writes.
+    pub fn accepted(&mut self) {
+        (self.refusals, self.retry_at) = (0, None);
+    }
+
+    /// Records a refused write and starts or doubles the back-off.
+    pub fn refused(&mut self, now: Instant) -> Refusal {
+        self.refusals = self.refusals.saturating_add(1);
+        let pause = Pauses::new(self.limits.first_pause, self.limits.longest_pause).after(self.refusals);
+        self.retry_at = now.checked_add(pause);
+        Refusal {
+            pause,
+            first: self.refusals == 1,
+        }
+    }
+
+    /// Whether the budget was used up and has not refilled completely since.
+    pub fn is_exhausted(&self, now: Instant) -> bool {
+        self.exhausted && !left(self.full_at, now).is_zero()
+    }
+
+    /// Whether the budget can be dropped: it is full, and a retry is overdue by the longest pause, so the caller has stopped trying.
+    pub fn is_idle(&self, now: Instant) -> bool {
+        let abandoned = |at: Instant| now.saturating_duration_since(at) > self.limits.longest_pause;
+        left(self.full_at, now).is_zero() && self.retry_at.is_none_or(abandoned)
+    }
+
+    /// The time until the bucket holds one write.
+    fn until_refilled(&self, now: Instant) -> Duration {
+        let spare = self.limits.refill.saturating_mul(self.limits.burst.saturating_sub(1));
+        left(self.full_at, now).saturating_sub(spare)
+    }
+}
+
+fn left(until: Option<Instant>, now: Instant) -> Duration {
+    until.map_or(Duration::ZERO, |until| until.saturating_duration_since(now))
+}
+
+/// A [`Budget`] for each key. Idle budgets are dropped as the map grows, so deleted objects need no clean-up.
+#[derive(Debug)]
+pub struct Budgets<K> {
+    limits: Limits,
+    budgets: HashMap<K, Budget>,
+    /// The size at which idle budgets are dropped next.
+    prune_at: usize,
+}
+
+impl<K: Clone + Eq + Hash> Budgets<K> {
+    /// Every key starts with a full budget of this size.
+    pub fn new(limits: Limits) -> Self {
+        Budgets {
+            limits,
+            budgets: HashMap::new(),
+            prune_at: 0,
+        }
+    }
+
+    /// See [`Budget::wait`].
+    pub fn wait(&self, key: &K, now: Instant) -> Option<Duration> {
+        self.budgets.get(key)?.wait(now)
+    }
+
+    /// See [`Budget::spend`].
+    pub fn spend(&mut self, key: &K, writes: u32, now: Instant) -> bool {
+        self.entry(key, now).spend(writes, now)
+    }
+
+    /// See [`Budget::written`].
+    pub fn written(&mut self, key: &K, now: Instant) -> bool {
+        self.entry(key, now).written(now)
+    }
+
+    /// See [`Budget::accepted`].
+    pub fn accepted(&mut self, key: &K) {
+        if let Some(budget) = self.budgets.get_mut(key) {
+            budget.accepted();
+        }
+    }
+
+    /// See [`Budget::refused`].
+    pub fn refused(&mut self, key: &K, now: Instant) -> Refusal {
+        self.entry(key, now).refused(now)
+    }
+
+    /// Restores a key's full budget: its spec changed, or the object is gone.
+    pub fn reset(&mut self, key: &K) {
+        self.budgets.remove(key);
+    }
+
+    /// How many keys have used up their budget; see [`Budget::is_exhausted`].
+    pub fn exhausted(&self, now: Instant) -> usize {
+        self.budgets.values().filter(|budget| budget.is_exhausted(now)).count()
+    }
+
+    fn entry(&mut self, key: &K, now: Instant) -> &mut Budget {
+        if self.budgets.len() >= self.prune_at {
+            self.budgets.retain(|_, budget| !budget.is_idle(now));
+            self.prune_at = (self.budgets.len() * 2).max(64);
+        }
+        let limits = self.limits;
+        self.budgets.entry(key.clone()).or_insert_with(|| Budget::new(limits))
+    }
+}
+
+impl<K: Clone + Eq + Hash> Default for Budgets<K> {
+    fn default() -> Self {
+        Budgets::new(Limits::DEFAULT)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    #[test]
+    fn burst_is_free_then_writes_follow_the_refill_rate() {
+        let (mut budget, mut now) = (Budget::default(), Instant::now());
+        for write in 1..=30 {
+            assert_eq!(budget.wait(now), None);
+            assert_eq!(budget.written(now), write == 30);
+        }
+        for _ in 0..100 {
+            assert_eq!(budget.wait(now), Some(10 * SECOND));
+            now += 10 * SECOND;
+            assert_eq!(budget.wait(now), None);
+            assert!(!budget.written(now), "exhaustion is reported once");
+        }
+        assert!(budget.is_exhausted(now));
+        now += 300 * SECOND;
+        assert!(budget.is_idle(now) && !budget.is_exhausted(now));
+        assert!(budget.spend(32, now), "and again after a full refill");
+        assert_eq!(budget.wait(now), Some(30 * SECOND));
+    }
+
+    #[test]
+    fn refusals_back_off_until_a_write_is_accepted() {
+        let (mut budget, mut now) = (Budget::default(), Instant::now());
+        for seconds in [1, 2, 4, 8, 16, 32, 60, 60] {
+            let (pause, first) = (seconds * SECOND, seconds == 1);
+            assert_eq!(budget.refused(now), Refusal { pause, first });
+            assert_eq!(budget.wait(now), Some(pause));
+            now += pause;
+            assert_eq!(budget.wait(now), None);
+            assert!(!budget.is_idle(now));
+        }
+        budget.written(now);
+        assert_eq!(budget.refused(now).pause, SECOND);
+    }
+
+    #[test]
+    fn keys_are_independent_and_idle_ones_are_dropped() {
+        let (mut budgets, now) = (Budgets::default(), Instant::now());
+        budgets.refused(&0, now);
+        assert_eq!((budgets.wait(&0, now), budgets.wait(&1, now)), (Some(SECOND), None));
+        budgets.reset(&0);
+        assert_eq!(budgets.wait(&0, now), None);
+        for key in 0..10_000 {
+            budgets.written(&key, now + key * SECOND);
+        }
+        assert!(budgets.budgets.len() <= 64);
+    }
+
+    #[test]
+    fn stale_state_and_overload_are_not_refusals() {
+        assert!([400, 403, 413, 422, 500].into_iter().all(is_refusal_code));
+        assert!(
+            ![200, 401, 404, 409, 410, 429, 503, 504]
+                .into_iter()
+                .any(is_refusal_code)
+        );
+        assert!(!is_refusal(&client::Error::Transport("connection reset".into())));
+    }
+}
