@@ -9,7 +9,7 @@ use proto::cluster as pb;
 use proto::cluster::cluster_client::ClusterClient;
 use tonic::Streaming;
 
-use crate::{Channel, Error, Result};
+use crate::{Channel, Error, Result, write_log};
 
 /// The longest wait for an answer, or for the beginning of a stream. The API server gives up after a minute and says so; this ends what it never got, or never
 /// answered.
@@ -44,11 +44,35 @@ calls! {
     get(pb::GetRequest) -> pb::ObjectReply;
     list(pb::ListRequest) -> Streaming<pb::ListReply>;
     watch(pb::WatchRequest) -> Streaming<pb::WatchReply>;
+    update_statuses(pb::UpdateStatusesRequest) -> pb::UpdateStatusesReply;
+    bind(pb::BindRequest) -> pb::BindReply;
+}
+
+/// The same for the calls that [`write_log`] records.
+macro_rules! logged_calls {
+    ($($method:ident($request:ty) -> $reply:ty;)*) => {
+        impl Calls {
+            $(
+                pub(crate) fn $method(mut self, request: $request) -> Answer<$reply> {
+                    Box::pin(async move {
+                        let logged = write_log::begin(&request);
+                        let outcome = match tokio::time::timeout(PATIENCE, self.0.$method(request)).await {
+                            Ok(answer) => answer.map(tonic::Response::into_inner).map_err(Error::from),
+                            Err(_) => Err(silence()),
+                        };
+                        write_log::end(logged, &outcome);
+                        outcome
+                    })
+                }
+            )*
+        }
+    };
+}
+
+logged_calls! {
     create(pb::CreateRequest) -> pb::ObjectReply;
     update(pb::UpdateRequest) -> pb::ObjectReply;
-    update_statuses(pb::UpdateStatusesRequest) -> pb::UpdateStatusesReply;
     patch(pb::PatchRequest) -> pb::ObjectReply;
     delete(pb::DeleteRequest) -> pb::DeleteReply;
     delete_collection(pb::DeleteCollectionRequest) -> pb::DeleteCollectionReply;
-    bind(pb::BindRequest) -> pb::BindReply;
 }

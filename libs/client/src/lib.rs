@@ -18,6 +18,7 @@ pub mod reviews;
 mod store;
 mod typed;
 mod watch;
+pub mod write_log;
 
 pub use connection::{Client, Config};
 pub use custom::Custom;

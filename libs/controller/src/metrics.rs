@@ -20,6 +20,7 @@ pub struct Metrics {
     depth: IntGaugeVec,
     adds: IntCounterVec,
     retries: IntCounterVec,
+    pauses: IntCounterVec,
     queue_duration: HistogramVec,
     work_duration: HistogramVec,
     unfinished: UnfinishedWork,
@@ -35,6 +36,7 @@ pub(crate) struct QueueMetrics {
     pub(crate) depth: IntGauge,
     pub(crate) adds: IntCounter,
     pub(crate) retries: IntCounter,
+    pub(crate) pauses: IntCounter,
     pub(crate) queue_duration: Histogram,
     pub(crate) work_duration: Histogram,
 }
@@ -61,6 +63,14 @@ impl Metrics {
                 .expect("literal metric name"),
             retries: IntCounterVec::new(opts("retries_total", "Keys put back after a failure"), &["name"])
                 .expect("literal metric name"),
+            pauses: IntCounterVec::new(
+                Opts::new(
+                    "workqueue_write_budget_pauses_total",
+                    "Times a key was paused because its write budget was used up",
+                ),
+                &["name"],
+            )
+            .expect("literal metric name"),
             queue_duration: histogram("queue_duration_seconds", "Time a key waits before a worker takes it"),
             work_duration: histogram("work_duration_seconds", "Time a worker needs for a key"),
             unfinished: UnfinishedWork::new(
@@ -86,6 +96,7 @@ impl Metrics {
         registry.register(Box::new(self.depth.clone()))?;
         registry.register(Box::new(self.adds.clone()))?;
         registry.register(Box::new(self.retries.clone()))?;
+        registry.register(Box::new(self.pauses.clone()))?;
         registry.register(Box::new(self.queue_duration.clone()))?;
         registry.register(Box::new(self.work_duration.clone()))?;
         registry.register(Box::new(self.unfinished.clone()))
@@ -96,6 +107,7 @@ impl Metrics {
             depth: self.depth.with_label_values(&[name]),
             adds: self.adds.with_label_values(&[name]),
             retries: self.retries.with_label_values(&[name]),
+            pauses: self.pauses.with_label_values(&[name]),
             queue_duration: self.queue_duration.with_label_values(&[name]),
             work_duration: self.work_duration.with_label_values(&[name]),
         }

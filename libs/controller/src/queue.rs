@@ -3,24 +3,33 @@
 //! Three sets carry the rules. A key is *dirty* from `add` until a worker takes it; it is *running* from then until `done`. A key that
 //! becomes dirty while running waits for `done` before it is ready again, so two workers never hold the same key. Beside them stand
 //! the keys that wait for a time, each with its earliest one, and the count of failures in a row that sets the back-off.
+//!
+//! A key that has used up its write budget is *paused*: `add` then only sets a timer for the end of the pause.
 
 use std::cmp::Reverse;
-use std::collections::{BinaryHeap, HashMap, VecDeque};
+use std::collections::{BinaryHeap, HashMap, HashSet, VecDeque};
+use std::fmt::Display;
 use std::hash::Hash;
 use std::sync::Arc;
 use std::time::Duration;
 
+use client::write_log::Write;
+use client::{EventRecorder, EventType};
 use daemon::backoff::Pauses;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::metrics::{Metrics, QueueMetrics, Unfinished};
+use crate::report::{self, WRITE_BUDGET_EXHAUSTED};
+use crate::throttle::{LIMITS, Throttle};
 
 /// The first wait after a failure; it doubles with each further one.
 const BACK_OFF_BASE: Duration = Duration::from_millis(5);
 /// The longest wait between two tries.
 const BACK_OFF_LIMIT: Duration = Duration::from_secs(1000);
+/// How often the budgets of keys that no longer write are dropped.
+const PRUNE_PERIOD: Duration = Duration::from_secs(60);
 
 /// A handle on the queue; clones share it.
 pub struct Queue<K>(Arc<Shared<K>>);
@@ -35,32 +44,60 @@ struct Shared<K> {
     state: Mutex<State<K>>,
     wake: Notify,
     metrics: QueueMetrics,
+    events: Option<EventRecorder>,
 }
 
 impl<K: Clone + Eq + Hash + Ord + Send + Sync + 'static> Queue<K> {
     /// An empty queue whose metrics carry `name`.
     pub fn new(name: &str, metrics: &Metrics) -> Queue<K> {
+        Queue::build(name, metrics, None)
+    }
+
+    /// The same, with a recorder for the Warning event when a key uses up its write budget.
+    pub fn with_events(name: &str, metrics: &Metrics, events: EventRecorder) -> Queue<K> {
+        Queue::build(name, metrics, Some(events))
+    }
+
+    fn build(name: &str, metrics: &Metrics, events: Option<EventRecorder>) -> Queue<K> {
         let shared = Arc::new(Shared {
             state: Mutex::new(State::default()),
             wake: Notify::new(),
             metrics: metrics.queue(name),
+            events,
         });
         metrics.watch(name, Arc::downgrade(&(shared.clone() as Arc<dyn Unfinished>)));
         Queue(shared)
     }
 
-    /// Marks a key for work as soon as a worker is free.
+    /// Marks a key for work as soon as a worker is free and the key's write budget allows.
     pub fn add(&self, key: K) {
-        let ready = {
+        self.add_with(key, false);
+    }
+
+    fn add_with(&self, key: K, is_urgent: bool) {
+        let (ready, paused) = {
             let mut state = self.0.state.lock();
+            if is_urgent {
+                state.resume(&key);
+            }
+            let paused = state.paused.contains_key(&key);
             let added = state.add(key, Instant::now());
             self.0.metrics.depth.set(state.ready.len() as i64);
-            added
+            (added, paused)
         };
         if ready {
             self.0.metrics.adds.inc();
+        }
+        if ready || paused {
             self.0.wake.notify_one();
         }
+    }
+
+    /// Marks a key for work even if it has used up its write budget, and does not charge that reconcile.
+    ///
+    /// Only for changes that the controller's own writes cannot cause, such as a new spec: anything else would bring the loop back.
+    pub fn add_urgent(&self, key: K) {
+        self.add_with(key, true);
     }
 
     /// Marks a key for work after `delay`. An earlier time already set for the key stays.
@@ -77,9 +114,54 @@ impl<K: Clone + Eq + Hash + Ord + Send + Sync + 'static> Queue<K> {
 
     /// Marks a key for another try after a failure: 5 ms, then twice as long each time, up to 1000 s.
     pub fn retry(&self, key: K) {
-        let delay = self.0.state.lock().fail(&key);
+        self.retry_refused(key, 0);
+    }
+
+    /// The same after a reconcile in which this many writes were refused. Nothing wakes the key when a webhook or a policy is fixed, so the delay stops
+    /// growing at a minute, or at what the write budget allows for that many writes.
+    pub(crate) fn retry_refused(&self, key: K, refused: usize) {
+        let mut delay = self.0.state.lock().fail(&key);
+        if refused > 0 {
+            let affordable = LIMITS.refill.saturating_mul(u32::try_from(refused).unwrap_or(u32::MAX));
+            delay = delay.min(affordable.max(LIMITS.longest_pause));
+        }
         self.0.metrics.retries.inc();
         self.add_after(key, delay);
+    }
+
+    /// How many reconciles of a key have failed in a row.
+    pub(crate) fn failures(&self, key: &K) -> u32 {
+        self.0.state.lock().failures.get(key).copied().unwrap_or(0)
+    }
+
+    /// Accounts for the writes of a running key's reconcile, and pauses the key if that uses up its budget.
+    pub(crate) fn charge(&self, controller: &str, key: &K, writes: &[Write])
+    where
+        K: Display,
+    {
+        if writes.is_empty() {
+            return;
+        }
+        let now = Instant::now();
+        // Taken out so that the writes are decoded without the lock; no other worker has this key.
+        let (mut throttle, is_urgent) = {
+            let mut state = self.0.state.lock();
+            (state.take_throttle(key, now), state.running_urgently.contains(key))
+        };
+        let pause = throttle.charge(writes, is_urgent, now);
+        self.0.state.lock().throttles.insert(key.clone(), throttle);
+        let Some(pause) = pause else { return };
+        self.0.state.lock().pause(key, now + pause.length);
+        self.0.metrics.pauses.inc();
+        // A worker may be asleep without the timer that the pause has set.
+        self.0.wake.notify_one();
+        if let Some(write) = pause.report {
+            let (about, message) = report::describe(controller, &key.to_string(), write);
+            tracing::warn!("write budget exhausted: {message}");
+            if let Some(events) = &self.0.events {
+                events.event_about(about, EventType::Warning, WRITE_BUDGET_EXHAUSTED, message);
+            }
+        }
     }
 
     /// Forgets a key's failures: the next one waits the shortest time again.
@@ -165,6 +247,13 @@ struct State<K> {
     timers: BinaryHeap<Reverse<(Instant, K)>>,
     timed: HashMap<K, Instant>,
     failures: HashMap<K, u32>,
+    throttles: HashMap<K, Throttle>,
+    pruned_at: Option<Instant>,
+    /// Until when each paused key waits.
+    paused: HashMap<K, Instant>,
+    /// Dirty keys that were added urgently. A reconcile in progress has not seen that change, so it must not pause them.
+    urgent: HashSet<K>,
+    running_urgently: HashSet<K>,
 }
 
 impl<K: Ord> Default for State<K> {
@@ -176,6 +265,11 @@ impl<K: Ord> Default for State<K> {
             timers: BinaryHeap::new(),
             timed: HashMap::new(),
             failures: HashMap::new(),
+            throttles: HashMap::new(),
+            pruned_at: None,
+            paused: HashMap::new(),
+            urgent: HashSet::new(),
+            running_urgently: HashSet::new(),
         }
     }
 }
@@ -185,6 +279,13 @@ impl<K: Clone + Eq + Hash + Ord> State<K> {
     fn add(&mut self, key: K, now: Instant) -> bool {
         if self.dirty.contains_key(&key) {
             return false;
+        }
+        if let Some(until) = self.paused.get(&key).copied() {
+            if until > now {
+                self.add_at(key, until);
+                return false;
+            }
+            self.paused.remove(&key);
         }
         self.dirty.insert(key.clone(), now);
         if !self.running.contains_key(&key) {
@@ -199,6 +300,31 @@ impl<K: Clone + Eq + Hash + Ord> State<K> {
         }
         self.timed.insert(key.clone(), at);
         self.timers.push(Reverse((at, key)));
+    }
+
+    /// Pauses a running key.
+    fn pause(&mut self, key: &K, until: Instant) {
+        if self.urgent.contains(key) {
+            return;
+        }
+        self.paused.insert(key.clone(), until);
+        if self.dirty.remove(key).is_some() {
+            self.add_at(key.clone(), until);
+        }
+    }
+
+    fn resume(&mut self, key: &K) {
+        self.paused.remove(key);
+        self.urgent.insert(key.clone());
+    }
+
+    fn take_throttle(&mut self, key: &K, now: Instant) -> Throttle {
+        if self.pruned_at.is_none_or(|at| now >= at + PRUNE_PERIOD) {
+            self.pruned_at = Some(now);
+            self.throttles.retain(|_, throttle| !throttle.is_idle(now));
+            self.paused.retain(|_, until| *until > now);
+        }
+        self.throttles.remove(key).unwrap_or_else(|| Throttle::new(now))
     }
 
     fn fail(&mut self, key: &K) -> Duration {
@@ -227,6 +353,7 @@ impl<K: Clone + Eq + Hash + Ord> State<K> {
         let key = self.ready.pop_front()?;
         let since = self.dirty.remove(&key).unwrap_or(now);
         self.running.insert(key.clone(), now);
+        self.running_urgently.extend(self.urgent.take(&key));
         Some((key, now.saturating_duration_since(since)))
     }
 
@@ -236,6 +363,7 @@ impl<K: Clone + Eq + Hash + Ord> State<K> {
             .running
             .remove(key)
             .map_or(Duration::ZERO, |since| now.saturating_duration_since(since));
+        self.running_urgently.remove(key);
         let again = self.dirty.contains_key(key);
         if again {
             self.ready.push_back(key.clone());
@@ -301,6 +429,25 @@ mod tests {
         assert_eq!(taken(&mut state, at(5)), Some("a"));
         state.done(&"a", at(5));
         assert_eq!(state.promote(at(60)), 0, "the later time was replaced");
+    }
+
+    #[test]
+    fn a_paused_key_waits_unless_the_change_is_urgent() {
+        let (mut state, now) = (State::default(), Instant::now());
+        let end = now + Duration::from_secs(10);
+        state.add("a", now);
+        taken(&mut state, now);
+        state.add("a", now);
+        state.pause(&"a", end);
+        assert_eq!(state.done(&"a", now), (Duration::ZERO, false));
+        assert!(!state.add("a", now));
+        assert_eq!(state.promote(end), 1, "the change is not lost");
+
+        taken(&mut state, end);
+        state.resume(&"a");
+        state.add("a", end);
+        state.pause(&"a", end + Duration::from_secs(10));
+        assert_eq!(state.done(&"a", end), (Duration::ZERO, true));
     }
 
     #[test]

@@ -6,12 +6,14 @@ use std::hash::Hash;
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
+use client::write_log;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use crate::Queue;
+use crate::progress::is_refused;
 
 /// What a reconciled key asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,10 +88,11 @@ async fn work<'a, K>(
             };
             let span = tracing::info_span!("reconcile", controller = name, object = %key);
             async {
-                let outcome = AssertUnwindSafe(async { reconcile(key.clone()).await })
-                    .catch_unwind()
-                    .await;
-                settle(&queue, &key, outcome.ok());
+                let reconciling = AssertUnwindSafe(async { reconcile(key.clone()).await }).catch_unwind();
+                let (outcome, writes) = write_log::record(reconciling).await;
+                queue.charge(name, &key, &writes);
+                let refused = writes.iter().filter(|write| is_refused(write)).count();
+                settle(&queue, &key, outcome.ok(), refused);
             }
             .instrument(span)
             .await;
@@ -100,7 +103,7 @@ async fn work<'a, K>(
 }
 
 /// Puts a reconciled key where it belongs. No outcome at all means that the function panicked.
-fn settle<K>(queue: &Queue<K>, key: &K, outcome: Option<Result<Action, Error>>)
+fn settle<K>(queue: &Queue<K>, key: &K, outcome: Option<Result<Action, Error>>, refused: usize)
 where
     K: Clone + Eq + Hash + Ord + Send + Sync + 'static,
 {
@@ -114,10 +117,13 @@ where
         Some(Err(error)) => {
             if error.is_overtaken() {
                 tracing::debug!(error = &error as &dyn std::error::Error, "retrying on fresh state");
+            } else if refused > 0 && !(queue.failures(key) + 1).is_power_of_two() {
+                // A refusal may go on for ever, so it is logged ever more rarely.
+                tracing::debug!(error = &error as &dyn std::error::Error, "retrying later");
             } else {
                 tracing::warn!(error = &error as &dyn std::error::Error, "retrying later");
             }
-            queue.retry(key.clone());
+            queue.retry_refused(key.clone(), refused);
         }
         None => {
             tracing::error!("reconcile panicked; retrying later");
