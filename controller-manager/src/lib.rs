@@ -13,6 +13,7 @@ mod intstr;
 pub mod ownership;
 mod pod_control;
 pub mod pods;
+mod replacement_backoff;
 mod semantic;
 pub mod setup;
 

@@ -1,6 +1,7 @@
 //! What controllers that make pods themselves do alike: find their pods, adopt, create and delete, with events and a memory of the writes.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use api::apps::v1::StatefulSet;
 use api::core::v1::Pod;
@@ -8,8 +9,11 @@ use api::{Object, ObjectKey, Resource};
 use client::{Cache, Client, DeleteParams, EventRecorder, EventType};
 use controller::{Error, Writes, slow_start};
 use futures_util::future::join_all;
+use jiff::Timestamp;
+use parking_lot::Mutex;
 
 use crate::cached_pod::CachedPod;
+use crate::replacement_backoff::ReplacementBackoff;
 use crate::setup::OWNER;
 use crate::{ownership, pods};
 
@@ -19,16 +23,21 @@ pub struct PodControl {
     events: EventRecorder,
     pods: Cache<CachedPod>,
     writes: Writes<ObjectKey>,
+    backoff: Mutex<ReplacementBackoff>,
+    /// Separate from `events`, whose allowance for the owner is used up by the creations before the back-off starts.
+    backoff_events: EventRecorder,
 }
 
 impl PodControl {
     /// Over the cache of all pods.
     pub fn new(client: Client, events: EventRecorder, pods: Cache<CachedPod>) -> PodControl {
         PodControl {
+            backoff_events: EventRecorder::new(&client, "kube-controller-manager", ""),
             client,
             events,
             pods,
             writes: Writes::new(),
+            backoff: Mutex::default(),
         }
     }
 
@@ -54,6 +63,30 @@ impl PodControl {
     /// Forgets an owner that is gone.
     pub fn forget(&self, owner: &ObjectKey) {
         self.writes.forget(owner);
+        self.backoff.lock().forget(owner);
+    }
+
+    /// How many of its `missing` pods an owner may create now, and when to ask again about the rest: fewer while its new pods keep failing.
+    pub fn allowed<K: Object>(&self, owner: &K, pods: &[Arc<CachedPod>], missing: usize) -> (usize, Option<Duration>) {
+        let allowance = self.backoff.lock().allow(owner, pods, missing, Timestamp::now());
+        if let Some((pod, pause)) = allowance.paused_by {
+            let status = pod.whole().status.unwrap_or_default();
+            let cause: Vec<String> = [status.reason, status.message].into_iter().flatten().collect();
+            let cause = if cause.is_empty() {
+                "no reason given".to_owned()
+            } else {
+                cause.join(": ")
+            };
+            let message = format!(
+                "New pods keep failing, so the next one is created in {}s. Pod {} on node {}: {cause}",
+                pause.as_secs(),
+                pod.name(),
+                pods::node(&pod)
+            );
+            self.backoff_events
+                .event(owner, EventType::Warning, "FailedPodBackOff", message);
+        }
+        (allowance.count, allowance.wait)
     }
 
     /// Creates pods, carefully at first. Returns the first error; what came after it was not tried.

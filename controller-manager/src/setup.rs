@@ -285,6 +285,8 @@ pub struct Setup {
     /// When they stop.
     pub shutdown: Shutdown,
     metrics: Metrics,
+    /// For exhausted write budgets. A recorder of its own, because a stuck object has used up its allowance of events with its controller.
+    budget_events: EventRecorder,
     tasks: Vec<Task>,
 }
 
@@ -294,6 +296,7 @@ impl Setup {
         Setup {
             informers: Informers::new(&client),
             entrances: Entrances::new(&client),
+            budget_events: EventRecorder::new(&client, "kube-controller-manager", ""),
             client,
             config,
             shutdown,
@@ -304,7 +307,7 @@ impl Setup {
 
     /// A queue whose metrics carry `name`.
     pub fn queue<Q: Clone + Eq + std::hash::Hash + Ord + Send + Sync + 'static>(&self, name: &str) -> Queue<Q> {
-        Queue::new(name, &self.metrics)
+        Queue::with_events(name, &self.metrics, self.budget_events.clone())
     }
 
     /// A recorder of events in a controller's name.
@@ -362,10 +365,23 @@ impl Setup {
     }
 }
 
-/// A handler that queues the key of whatever changed.
+/// A handler that queues the key of whatever changed. A new object or spec is not delayed by the key's write budget.
 pub fn enqueue<K: Object>(queue: &Queue<ObjectKey>) -> impl Fn(&Event<K>) + Send + Sync + 'static {
     let queue = queue.clone();
-    move |event| queue.add(event.object().key())
+    move |event| match is_new_spec(event) {
+        true => queue.add_urgent(event.object().key()),
+        false => queue.add(event.object().key()),
+    }
+}
+
+/// Whether an object was created, deleted or given a new generation.
+pub fn is_new_spec<K: Object>(event: &Event<K>) -> bool {
+    let Event::Updated { old, new } = event else {
+        return true;
+    };
+    old.uid() != new.uid()
+        || old.metadata().generation != new.metadata().generation
+        || old.is_deleting() != new.is_deleting()
 }
 
 /// A handler that queues the key of an object's controller, if it is an `O`.

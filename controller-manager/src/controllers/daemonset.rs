@@ -358,7 +358,7 @@ pub fn start(setup: &mut Setup) {
         let wish = |set: &DaemonSet| (set.metadata.generation, set.labels().clone(), set.annotations().clone());
         // A status that was written says nothing new.
         if !matches!(event, Event::Updated { old, new } if wish(old) == wish(new)) {
-            waking.add(set.key());
+            waking.add_urgent(set.key());
         }
     });
     let sets = setup.informers.daemon_sets.late();

@@ -219,7 +219,7 @@ fn wake(event: &Event<CachedPod>, budgets: &Late<PodDisruptionBudget>, queue: &Q
     for budget in budgets.by_index(NAMESPACE, pod.namespace()) {
         let Some(selector) = selector(&budget) else { continue };
         if selector.matches(pod.labels()) || event.previous().is_some_and(|pod| selector.matches(pod.labels())) {
-            queue.add(budget.key());
+            queue.add_urgent(budget.key());
         }
     }
 }

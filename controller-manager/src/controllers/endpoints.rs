@@ -12,9 +12,10 @@ use client::{Cache, Client, DeleteParams, Event};
 use controller::{Action, Error};
 use parking_lot::Mutex;
 
+use super::admitted_labels::AdmittedLabels;
 use super::service_pods::{self, HEADLESS, TRIGGER_TIME};
 use crate::cached_pod::CachedPod;
-use crate::setup::{Setup, enqueue};
+use crate::setup::Setup;
 use crate::{pods, semantic};
 
 /// The most addresses in one object.
@@ -187,7 +188,12 @@ fn endpoint_port(port: Port) -> EndpointPort {
 /// Adds the controller.
 pub fn start(setup: &mut Setup) {
     let queue = setup.queue("endpoint");
-    setup.informers.endpoints.on_event(enqueue(&queue));
+    let waking = queue.clone();
+    setup
+        .informers
+        .endpoints
+        .on_event(move |event| waking.add(event.object().key()));
+    let admitted = AdmittedLabels::following(&mut setup.informers.endpoints);
     let deleted = Arc::new(Mutex::new(HashSet::new()));
     let going = deleted.clone();
     setup.informers.services.on_event(move |event| {
@@ -207,6 +213,7 @@ pub fn start(setup: &mut Setup) {
             pods: caches.pods,
             endpoints: caches.endpoints,
             deleted,
+            admitted,
         });
         move |key| {
             let controller = controller.clone();
@@ -222,6 +229,7 @@ struct Controller {
     endpoints: Cache<Endpoints>,
     /// Services that went, until nothing is left of them.
     deleted: Arc<Mutex<HashSet<ObjectKey>>>,
+    admitted: AdmittedLabels,
 }
 
 impl Controller {
@@ -244,8 +252,21 @@ impl Controller {
                 self.deleted.lock().remove(&key);
                 return Ok(Action::Done);
             }
-            Some(EndpointsChange::Create(object)) => api.create(&object).await.map(drop),
-            Some(EndpointsChange::Update(object)) => api.update(&object).await.map(drop),
+            Some(EndpointsChange::Create(object)) => api
+                .create(&object)
+                .await
+                .map(|stored| self.admitted.note(&*object, &stored)),
+            Some(EndpointsChange::Update(object)) => {
+                if endpoints
+                    .as_deref()
+                    .is_some_and(|current| self.admitted.is_futile(current, &object))
+                {
+                    return Ok(Action::Done);
+                }
+                api.update(&object)
+                    .await
+                    .map(|stored| self.admitted.note(&*object, &stored))
+            }
             Some(EndpointsChange::Delete) => {
                 // Somebody may have written it for a new service of this name.
                 let how = endpoints.as_deref().map(DeleteParams::unchanged).unwrap_or_default();

@@ -13,6 +13,7 @@ use api::{Object, ObjectKey};
 use client::{Cache, Client, DeleteParams, Event};
 use controller::{Action, Error, Writes};
 
+use super::admitted_labels::AdmittedLabels;
 use super::service_pods::{self, HEADLESS, TRIGGER_TIME};
 use crate::cached_pod::CachedPod;
 use crate::setup::{NODE, OWNER, Setup};
@@ -322,6 +323,7 @@ pub fn start(setup: &mut Setup) {
             concerned.for_each(|service| waking.add(service.key()));
         }
     });
+    let admitted = AdmittedLabels::following(&mut setup.informers.endpoint_slices);
     let client = setup.client.clone();
     let workers = setup.config.concurrent_service_endpoint_syncs;
     setup.run("endpoint_slice", queue, workers, move |caches| {
@@ -332,6 +334,7 @@ pub fn start(setup: &mut Setup) {
             nodes: caches.nodes,
             slices: caches.endpoint_slices,
             writes: Writes::new(),
+            admitted,
         });
         move |key| {
             let slices = slices.clone();
@@ -352,6 +355,7 @@ struct Slices {
     slices: Cache<EndpointSlice>,
     /// The server names slices, so a repeated create would not be noticed.
     writes: Writes<ObjectKey>,
+    admitted: AdmittedLabels,
 }
 
 impl Slices {
@@ -394,12 +398,20 @@ impl Slices {
         let doing = |verb: &str| format!("{verb} an EndpointSlice of service {key}");
         match change {
             SliceChange::Create(slice) => match api.create(&slice).await {
-                Ok(created) => self.writes.created(key.clone(), created.resource_version()),
+                Ok(created) => {
+                    self.admitted.note(&*slice, &created);
+                    self.writes.created(key.clone(), created.resource_version());
+                }
                 Err(error) if error.is_namespace_terminating() => {}
                 Err(error) => return Err(Error::client(doing("create"))(error)),
             },
             SliceChange::Update(slice) => {
+                let current = self.slices.get(&slice.key());
+                if current.is_some_and(|current| self.admitted.is_futile(&*current, &slice)) {
+                    return Ok(());
+                }
                 let written = api.update(&slice).await.map_err(Error::client(doing("write")))?;
+                self.admitted.note(&*slice, &written);
                 self.writes.created(key.clone(), written.resource_version());
             }
             SliceChange::Delete(slice) => {

@@ -200,7 +200,11 @@ fn new_slice(
 /// Adds the controller.
 pub fn start(setup: &mut Setup) {
     let queue = setup.queue("endpoint_slice_mirroring");
-    setup.informers.endpoints.on_event(enqueue(&queue));
+    let waking = queue.clone();
+    setup
+        .informers
+        .endpoints
+        .on_event(move |event| waking.add_urgent(event.object().key()));
     setup.informers.services.on_event(enqueue(&queue));
     let waking = queue.clone();
     setup.informers.endpoint_slices.on_event(move |event| {

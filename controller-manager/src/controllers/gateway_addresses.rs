@@ -9,12 +9,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::coordination::v1::Lease;
-use api::core::v1::{Service, ServicePort, ServiceSpec};
+use api::core::v1::{ObjectReference, Service, ServicePort, ServiceSpec};
 use api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
 use api::ingress::{CONTROLLER, is_served, lacks_class};
 use api::meta::{ObjectMeta, OwnerReference};
 use api::{Object, ObjectKey};
-use client::{Cache, Client, Custom, DeleteParams, Event, Informer, ListParams};
+use client::{Cache, Client, Custom, DeleteParams, Event, EventRecorder, EventType, Informer, ListParams};
 use controller::{Action, Error, Queue};
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
@@ -23,6 +23,7 @@ use tokio::time::Instant;
 use super::endpointslice::SERVICE_NAME;
 use super::entrances::{DoorSpec, GROUP, Known, is_accepted, parent};
 use super::service_lb::Settings;
+use crate::semantic;
 use crate::setup::{Caches, Setup};
 
 /// On the services made here: the Gateway's name. The gateways know them by it.
@@ -209,9 +210,12 @@ fn is_same_slice(before: &EndpointSlice, after: &EndpointSlice) -> bool {
 }
 
 fn is_same_service(before: &Service, after: &Service) -> bool {
-    before.metadata.labels == after.metadata.labels
-        && before.metadata.annotations == after.metadata.annotations
-        && before.spec == after.spec
+    let mut after = after.clone();
+    after
+        .metadata
+        .owner_references
+        .clone_from(&before.metadata.owner_references);
+    semantic::equal(before, &after)
 }
 
 /// When each Lease was seen to change. The time in it is that of another machine's clock, and old for all after the API was away.
@@ -350,9 +354,16 @@ pub fn start(setup: &mut Setup) {
     let following = &mut setup.entrances;
     following.ingresses.on_event(move |_| by_ingress());
     following.ingress_classes.on_event(move |_| by_ingress_class());
-    following
-        .gateways
-        .on_event(move |event| by_gateway.add(event.object().key()));
+    following.gateways.on_event(move |event| {
+        let gateway = event.object();
+        match event
+            .previous()
+            .is_some_and(|old| old.metadata.generation == gateway.metadata.generation)
+        {
+            true => by_gateway.add(gateway.key()),
+            false => by_gateway.add_urgent(gateway.key()),
+        }
+    });
     following.classes.on_event(move |_| by_class());
     following.sets.on_event(move |event| by_set.add(parent(event.object())));
     let heard = Arc::<Mutex<Heard>>::default();
@@ -386,8 +397,14 @@ pub fn start(setup: &mut Setup) {
             by_service.add(ObjectKey::new(service.namespace(), gateway.clone()));
         }
     });
+    let events = setup.events("gateway-addresses-controller");
     setup.run("gateway-addresses", queue, 2, move |caches| {
-        let assigner = Arc::new(Assigner { client, caches, own });
+        let assigner = Arc::new(Assigner {
+            client,
+            events,
+            caches,
+            own,
+        });
         move |key| {
             let assigner = assigner.clone();
             async move { assigner.reconcile(&key).await }
@@ -397,11 +414,20 @@ pub fn start(setup: &mut Setup) {
 
 struct Assigner {
     client: Client,
+    events: EventRecorder,
     caches: Caches,
     own: Own,
 }
 
 impl Assigner {
+    /// Tells the Gateway, or for the Service of all Ingresses the Service itself, that a write was refused.
+    fn report(&self, wanted: &Wanted, key: &ObjectKey, error: &client::Error) {
+        if let Some((about, message)) = refusal_event(wanted, key, error) {
+            self.events
+                .event_about(about, EventType::Warning, "FailedService", message);
+        }
+    }
+
     async fn reconcile(&self, gateway: &ObjectKey) -> Result<Action, Error> {
         self.own.synced().await;
         let name = match gateway.name.as_str() {
@@ -437,12 +463,16 @@ impl Assigner {
         let written = match &before {
             None => match services.create(&after).await {
                 Ok(made) => made,
-                Err(error) => return refused(error, format!("create Service {key}")),
+                Err(error) => {
+                    self.report(&wanted, &key, &error);
+                    return refused(error, format!("create Service {key}"));
+                }
             },
             Some(before) if is_same_service(before, &after) => after,
             Some(_) => services
                 .update(&after)
                 .await
+                .inspect_err(|error| self.report(&wanted, &key, error))
                 .map_err(Error::client(format!("update Service {key}")))?,
         };
         let slices = self.client.api::<EndpointSlice>();
@@ -467,6 +497,26 @@ impl Assigner {
     }
 }
 
+/// The object and message of the event for a refused write of a Service.
+fn refusal_event(wanted: &Wanted, key: &ObjectKey, error: &client::Error) -> Option<(ObjectReference, String)> {
+    if !controller::budget::is_refusal(error) || error.is_namespace_terminating() {
+        return None;
+    }
+    let owner = wanted.owner.as_ref();
+    let about = ObjectReference {
+        api_version: Some(owner.map_or("v1", |owner| &owner.api_version).to_owned()),
+        kind: Some(owner.map_or("Service", |owner| &owner.kind).to_owned()),
+        namespace: Some(key.namespace.clone()),
+        name: Some(owner.map_or(&key.name, |owner| &owner.name).clone()),
+        uid: owner.map(|owner| owner.uid.clone()),
+        ..ObjectReference::default()
+    };
+    Some((
+        about,
+        format!("The API server refused Service {key}, which provides the address: {error}"),
+    ))
+}
+
 /// What it means that something could not be made.
 fn refused(error: client::Error, doing: String) -> Result<Action, Error> {
     match error {
@@ -481,6 +531,41 @@ fn refused(error: client::Error, doing: String) -> Result<Action, Error> {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn a_stored_service_without_labels_needs_no_update() {
+        let (wanted, key) = (Wanted::default(), ObjectKey::new(INGRESSES.0, INGRESSES.1));
+        let mut stored = service(&wanted, &key, None);
+        stored.metadata.labels = None;
+        assert!(is_same_service(&stored, &service(&wanted, &key, Some(&stored))));
+        stored.spec.as_mut().unwrap().external_traffic_policy = Some("Cluster".into());
+        assert!(!is_same_service(&stored, &service(&wanted, &key, Some(&stored))));
+    }
+
+    #[test]
+    fn a_refused_service_is_reported_on_its_gateway() {
+        let owner = OwnerReference {
+            kind: "Gateway".into(),
+            name: "front".into(),
+            ..OwnerReference::default()
+        };
+        let wanted = Wanted {
+            owner: Some(owner),
+            ..Wanted::default()
+        };
+        let key = ObjectKey::new("shop", "gateway-front");
+        let quota = api::Error::forbidden(&api::GroupResource::new("", "services"), &key.name, "exceeded quota");
+        let (about, message) = refusal_event(&wanted, &key, &quota.into()).unwrap();
+        assert_eq!(
+            (about.kind.as_deref(), about.name.as_deref()),
+            (Some("Gateway"), Some("front"))
+        );
+        assert!(message.contains("exceeded quota"), "{message}");
+        assert_eq!(
+            refusal_event(&wanted, &key, &client::Error::Transport("reset".into())),
+            None
+        );
+    }
 
     #[test]
     fn a_long_name_has_a_service_too() {

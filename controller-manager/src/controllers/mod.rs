@@ -5,6 +5,7 @@
 //! A controller's `plan` decides without a clock, a cache or a client; its `reconcile` reads caches, calls `plan` and applies what it said.
 
 mod acme;
+mod admitted_labels;
 pub mod attach_detach;
 pub mod bootstrap_signer;
 pub mod certificates;
@@ -27,6 +28,7 @@ pub mod horizontal_pod_autoscaler;
 pub mod job;
 pub mod legacy_tokens;
 pub mod namespace;
+mod namespace_sweeps;
 pub mod node_ipam;
 pub mod node_lifecycle;
 pub mod node_zones;

@@ -15,11 +15,14 @@ use client::{Cache, Client, DeleteParams, ListParams};
 use controller::{Action, Error};
 use futures_util::future::join_all;
 use jiff::Timestamp;
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
+use super::namespace_sweeps::Sweeps;
 use crate::cached_pod::CachedPod;
 use crate::custom_resources::resource;
 use crate::foreign::{Discovery, Foreign};
-use crate::setup::{NAMESPACE, Setup, enqueue};
+use crate::setup::{NAMESPACE, Setup, is_new_spec};
 
 /// The finalizer in `spec.finalizers` that this controller removes.
 pub const FINALIZER: &str = "kubernetes";
@@ -190,9 +193,16 @@ fn conditions(before: &[NamespaceCondition], contents: &Contents, now: Timestamp
             ("NamespaceFinalizersRemaining", true, "SomeFinalizersRemain", message)
         },
     ];
-    rows.into_iter()
-        .map(|(kind, value, reason, message)| condition(before, kind, value, reason, message, now))
-        .collect()
+    // Other controllers' conditions stay, and so does the order.
+    let mut all = before.to_vec();
+    for (kind, value, reason, message) in rows {
+        let new = condition(before, kind, value, reason, message, now);
+        match all.iter_mut().find(|old| old.type_ == kind) {
+            Some(old) => *old = new,
+            None => all.push(new),
+        }
+    }
+    all
 }
 
 fn condition(
@@ -218,7 +228,16 @@ fn condition(
 /// Adds the controller.
 pub fn start(setup: &mut Setup) {
     let queue = setup.queue("namespace");
-    setup.informers.namespaces.on_event(enqueue(&queue));
+    let waking = queue.clone();
+    setup.informers.namespaces.on_event(move |event| {
+        // A change of the status, often this controller's own, is no reason for a sweep.
+        let namespace = event.object();
+        if is_new_spec(event) {
+            waking.add_urgent(namespace.key());
+        } else if event.previous().is_some_and(|old| old.spec != namespace.spec) {
+            waking.add(namespace.key());
+        }
+    });
     let (waking, namespaces) = (queue.clone(), setup.informers.namespaces.late());
     setup.informers.pods.on_event(move |event| {
         // Pods are what a namespace waits for longest.
@@ -226,7 +245,7 @@ pub fn start(setup: &mut Setup) {
         if matches!(event, client::Event::Deleted(_))
             && namespaces.get(&key).is_some_and(|namespace| is_ours(&namespace))
         {
-            waking.add(key);
+            waking.add_urgent(key);
         }
     });
     let client = setup.client.clone();
@@ -238,6 +257,7 @@ pub fn start(setup: &mut Setup) {
             pods: caches.pods,
             definitions: caches.definitions,
             discovery: Discovery::default(),
+            sweeps: Mutex::default(),
         });
         move |key| {
             let controller = controller.clone();
@@ -252,11 +272,13 @@ struct Controller {
     pods: Cache<CachedPod>,
     definitions: Cache<CustomResourceDefinition>,
     discovery: Discovery,
+    sweeps: Mutex<Sweeps>,
 }
 
 impl Controller {
     async fn reconcile(&self, key: ObjectKey) -> Result<Action, Error> {
         let Some(namespace) = self.namespaces.get(&key).filter(|namespace| is_ours(namespace)) else {
+            self.sweeps.lock().forget(&key.name);
             return Ok(Action::Done);
         };
         let api = self.client.api::<Namespace>();
@@ -285,7 +307,21 @@ impl Controller {
                         _ => {}
                     }
                 }
-                NamespaceChange::LookAgain(after) => action = Action::RequeueAfter(after),
+                NamespaceChange::LookAgain(after) => {
+                    let objects = contents
+                        .remaining
+                        .iter()
+                        .chain(&contents.finalizers)
+                        .map(|(_, count)| count)
+                        .sum();
+                    let left = (
+                        namespace.uid().to_owned(),
+                        objects,
+                        contents.failures.len() + contents.unknown.len(),
+                    );
+                    let pause = self.sweeps.lock().pause(&key.name, left, Instant::now());
+                    action = Action::RequeueAfter(after.max(pause));
+                }
             }
         }
         Ok(action)

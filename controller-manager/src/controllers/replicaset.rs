@@ -10,15 +10,15 @@ use api::core::v1::{
 use api::labels::Selector;
 use api::meta::Time;
 use api::{Object, ObjectKey};
-use client::{Cache, Client};
-use controller::{Action, Error};
+use client::{Cache, Client, Event};
+use controller::{Action, Error, Queue};
 use jiff::Timestamp;
 
 use super::replicas::{Failure, ReplicaChange, Status, View, plan};
 use crate::cached_pod::CachedPod;
 use crate::ownership::wake_owners;
 use crate::pod_control::{PodControl, settled};
-use crate::setup::{Caches, Informers, OWNER, Setup, Shared, enqueue};
+use crate::setup::{Caches, Informers, NAMESPACE, OWNER, Setup, Shared, enqueue};
 use crate::{pods, semantic};
 
 /// A kind that keeps a number of pods.
@@ -34,6 +34,8 @@ pub trait Replicated: Object {
     fn cache(caches: &Caches) -> Cache<Self>;
     /// What the shared rules look at.
     fn view(&self) -> View;
+    /// Whether it has condition `ReplicaFailure`.
+    fn has_failure(&self) -> bool;
     /// The selector of its pods, unless it is invalid.
     fn selector(&self) -> Option<Selector>;
     /// What its pods are made from.
@@ -91,6 +93,11 @@ macro_rules! replicated {
                         }),
                     },
                 }
+            }
+
+            fn has_failure(&self) -> bool {
+                let mut conditions = self.status.iter().flat_map(|status| status.conditions.iter().flatten());
+                conditions.any(|condition| condition.type_ == REPLICA_FAILURE)
             }
 
             fn selector(&self) -> Option<Selector> {
@@ -167,6 +174,7 @@ pub fn start<K: Replicated>(setup: &mut Setup, workers: usize) {
         .informers
         .pods
         .on_event(move |event| wake_owners(event, &owners, K::selector, |key| waking.add(key)));
+    wake_refused::<K>(&mut setup.informers, &queue);
     let (client, events) = (setup.client.clone(), setup.events(K::COMPONENT));
     setup.run(K::QUEUE, queue, workers, move |caches| {
         let control = PodControl::new(client.clone(), events, caches.pods.clone());
@@ -180,6 +188,25 @@ pub fn start<K: Replicated>(setup: &mut Setup, workers: usize) {
         move |key| {
             let replicas = replicas.clone();
             async move { replicas.reconcile(key).await }
+        }
+    });
+}
+
+/// Retries refused pods without waiting for the back-off when a ResourceQuota or the namespace's Pod Security labels change.
+fn wake_refused<K: Replicated>(informers: &mut Informers, queue: &Queue<ObjectKey>) {
+    let (queue, objects) = (queue.clone(), K::shared(informers).late());
+    let wake = move |namespace: &str| {
+        let objects = objects.by_index(NAMESPACE, namespace);
+        let refused = objects.iter().filter(|object| object.has_failure());
+        refused.for_each(|object| queue.add(object.key()));
+    };
+    let by_quota = wake.clone();
+    informers
+        .resource_quotas
+        .on_event(move |event| by_quota(event.object().namespace()));
+    informers.namespaces.on_event(move |event| {
+        if matches!(event, Event::Updated { old, new } if old.labels() != new.labels()) {
+            wake(event.object().name());
         }
     });
 }
@@ -212,7 +239,15 @@ impl<K: Replicated> Replicas<K> {
             .iter()
             .flat_map(|set| self.pods.by_index(OWNER, set.uid()))
             .collect();
-        let changes = plan(&object.view(), &owned, &related, Timestamp::now());
+        let mut changes = plan(&object.view(), &owned, &related, Timestamp::now());
+        let mut none = 0;
+        let missing = match changes.first_mut() {
+            Some(ReplicaChange::Create(count)) => count,
+            _ => &mut none,
+        };
+        let (allowed, wait) = self.control.allowed(&*object, &owned, *missing);
+        *missing = allowed;
+        changes.extend(wait.map(ReplicaChange::LookAgain));
         self.apply(&object, changes).await
     }
 
@@ -225,7 +260,7 @@ impl<K: Replicated> Replicas<K> {
     }
 
     async fn apply(&self, object: &K, changes: Vec<ReplicaChange>) -> Result<Action, Error> {
-        let (mut action, mut failed) = (Action::Done, None);
+        let (mut wait, mut failed) = (None, None);
         for change in changes {
             match change {
                 ReplicaChange::Create(count) => {
@@ -250,11 +285,11 @@ impl<K: Replicated> Replicas<K> {
                             .map_err(Error::client(doing))?;
                     }
                 }
-                ReplicaChange::LookAgain(after) => action = Action::RequeueAfter(after),
+                ReplicaChange::LookAgain(after) => wait = Some(after.min(wait.unwrap_or(after))),
             }
         }
         settled(object, failed.map(|(_, error)| error))?;
-        Ok(action)
+        Ok(wait.map_or(Action::Done, Action::RequeueAfter))
     }
 
     async fn create(&self, object: &K, count: usize) -> Option<client::Error> {
@@ -264,14 +299,18 @@ impl<K: Replicated> Replicas<K> {
     }
 }
 
-/// The status with this pass' failure, or without any. A failure that goes on keeps its time.
+/// The status with this pass' failure, or without any. A failure that goes on keeps its time and its first message: messages contain generated
+/// pod names and request IDs, and writing each would start the next pass.
 fn with_failure(status: Status, failed: Option<&(&str, client::Error)>, now: Timestamp) -> Status {
     // A namespace on its way out takes no new pods, and needs none.
     let failed = failed.filter(|(_, error)| !error.is_namespace_terminating());
-    let failure = failed.map(|(reason, error)| Failure {
-        reason: (*reason).to_owned(),
-        message: error.to_string(),
-        since: status.failure.as_ref().map_or(now, |before| before.since),
+    let failure = failed.map(|(reason, error)| match &status.failure {
+        Some(before) if before.reason == *reason => before.clone(),
+        before => Failure {
+            reason: (*reason).to_owned(),
+            message: error.to_string(),
+            since: before.as_ref().map_or(now, |before| before.since),
+        },
     });
     Status { failure, ..status }
 }
@@ -311,10 +350,10 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_that_goes_on_keeps_its_time() {
-        let error = || client::Error::Transport("refused".into());
-        let first = with_failure(Status::default(), Some(&("FailedCreate", error())), now());
-        let second = with_failure(first.clone(), Some(&("FailedCreate", error())), Timestamp::now());
+    fn a_failure_that_goes_on_keeps_its_time_and_message() {
+        let error = |pod| client::Error::Transport(format!("{pod} refused"));
+        let first = with_failure(Status::default(), Some(&("FailedCreate", error("web-a"))), now());
+        let second = with_failure(first.clone(), Some(&("FailedCreate", error("web-b"))), Timestamp::now());
         assert_eq!(second.failure, first.failure);
         assert_eq!(with_failure(second, None, now()).failure, None);
     }

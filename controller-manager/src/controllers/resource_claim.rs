@@ -322,7 +322,7 @@ fn start_claims(setup: &mut Setup) {
             let named = claim::entries(pod).map(|entry| Named::of(pod, entry));
             named
                 .filter_map(|named| Some(ObjectKey::new(pod.namespace(), named.name()?)))
-                .for_each(|claim| waking.add(claim));
+                .for_each(|claim| waking.add_urgent(claim));
         }
     });
     let client = setup.client.clone();

@@ -47,12 +47,12 @@ pub fn start(setup: &mut Setup) {
         let hard = |quota: &ResourceQuota| quota.spec.as_ref().and_then(|spec| spec.hard.clone());
         // Usage that admission raises is no reason to count.
         if event.previous().is_none_or(|old| hard(old) != hard(event.object())) {
-            primary.add(event.object().key());
+            primary.add_urgent(event.object().key());
         }
     });
     let wake = move |queue: &Queue<ObjectKey>, late: &Late<ResourceQuota>, namespace: &str| {
         let quotas = late.by_index(NAMESPACE, namespace);
-        quotas.iter().for_each(|quota| queue.add(quota.key()));
+        quotas.iter().for_each(|quota| queue.add_urgent(quota.key()));
     };
     let (pods, claims, services) = (queue.clone(), queue.clone(), queue.clone());
     let (late_pods, late_claims, late_services) = (late.clone(), late.clone(), late.clone());
@@ -309,7 +309,7 @@ impl Counter {
             .on_event(move |event: &Event<PartialObject>| {
                 if gives_back(event, |_| false) {
                     let concerned = quotas.by_index(NAMESPACE, namespace(event.object()));
-                    concerned.iter().for_each(|quota| queue.add(quota.key()));
+                    concerned.iter().for_each(|quota| queue.add_urgent(quota.key()));
                 }
             })
             .start(&self.shutdown)

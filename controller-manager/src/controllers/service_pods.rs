@@ -12,7 +12,7 @@ use controller::Queue;
 
 use crate::cached_pod::CachedPod;
 use crate::pods;
-use crate::setup::{Informers, Late, NAMESPACE, enqueue};
+use crate::setup::{Informers, Late, NAMESPACE, is_new_spec};
 
 /// The newest change that an Endpoints or EndpointSlice object reflects, for measuring how fast it travels.
 pub const TRIGGER_TIME: &str = "endpoints.kubernetes.io/last-change-trigger-time";
@@ -99,11 +99,25 @@ pub fn trigger_time<'a>(service: &Service, pods: impl IntoIterator<Item = &'a Ca
 
 /// Has services reconciled when they or pods they select change.
 pub fn wake(informers: &mut Informers, queue: &Queue<ObjectKey>) {
-    informers.services.on_event(enqueue(queue));
+    let waking = queue.clone();
+    informers
+        .services
+        .on_event(move |event| enqueue_service(event, &waking));
     let (queue, services) = (queue.clone(), informers.services.late());
     informers
         .pods
         .on_event(move |event| wake_services(event, &services, &queue));
+}
+
+/// Queues a Service, urgently if its spec or labels changed: Services have no generation.
+pub fn enqueue_service(event: &Event<Service>, queue: &Queue<ObjectKey>) {
+    let service = event.object();
+    let is_edited = |old: &Arc<Service>| old.spec != service.spec || old.labels() != service.labels();
+    if is_new_spec(event) || event.previous().is_some_and(is_edited) {
+        queue.add_urgent(service.key());
+    } else {
+        queue.add(service.key());
+    }
 }
 
 fn wake_services(event: &Event<CachedPod>, services: &Late<Service>, queue: &Queue<ObjectKey>) {
@@ -116,7 +130,7 @@ fn wake_services(event: &Event<CachedPod>, services: &Late<Service>, queue: &Que
     for service in services.by_index(NAMESPACE, pod.namespace()) {
         let Some(selector) = selector(&service) else { continue };
         if selector.matches(pod.labels()) || previous.is_some_and(|pod| selector.matches(pod.labels())) {
-            queue.add(service.key());
+            queue.add_urgent(service.key());
         }
     }
 }

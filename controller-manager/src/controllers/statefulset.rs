@@ -351,6 +351,9 @@ impl Sets {
         if !set.is_deleting() {
             self.keep_claims(&set, &pods).await?;
         }
+        let (allowed, wait) = self.control.allowed(&*set, &pods, plan.create.len());
+        plan.create.truncate(allowed);
+        plan.wait = plan.wait.into_iter().chain(wait).min();
         let mut failure = self.control.delete(&*set, &plan.delete).await;
         for (ordinal, updated) in &plan.create {
             if self.waits_for_claims(&set, *ordinal) {
@@ -362,7 +365,11 @@ impl Sets {
                 Some(template) => (template, current),
                 None => (&spec.template, update.as_str()),
             };
-            failure = self.create(&set, template, *ordinal, revision).await?.or(failure);
+            if let Some(error) = self.create(&set, template, *ordinal, revision).await? {
+                // What refuses one pod usually refuses all the others.
+                failure = Some(error);
+                break;
+            }
         }
         let written = StatefulSet {
             status: Some(plan.status),

@@ -68,6 +68,16 @@ fn selector(deployment: &Deployment) -> Option<Selector> {
         .filter(|selector| !selector.is_empty())
 }
 
+/// The name of the ReplicaSet that is to be created, if it exists already with a template that admission changed.
+fn mutated_set<'a>(observed: &Observed, changes: &'a [DeploymentChange]) -> Option<&'a str> {
+    let name = changes.iter().find_map(|change| match change {
+        DeploymentChange::Create(set) => Some(set.name()),
+        _ => None,
+    })?;
+    let exists = observed.replica_sets.iter().any(|set| set.name() == name);
+    (exists && status::is_template_mutated(observed.deployment.status.as_ref()?, name)).then_some(name)
+}
+
 /// Recreation goes on when an old pod has ended; nothing but the pod tells.
 fn wake_at_last_pod(event: &Event<CachedPod>, sets: &Late<ReplicaSet>, queue: &Queue<ObjectKey>) {
     let pod = event.object();
@@ -113,6 +123,11 @@ impl Deployments {
         };
         let observed = self.observe(deployment, &selector).await?;
         let changes = plan(&observed, Timestamp::now());
+        if let Some(name) = mutated_set(&observed, &changes) {
+            let status = status::stopped(&observed.deployment, &observed.replica_sets, name, Timestamp::now());
+            self.write_status(&observed.deployment, status).await?;
+            return Ok(Action::Done);
+        }
         self.apply(&observed.deployment, changes).await
     }
 
@@ -144,7 +159,13 @@ impl Deployments {
         for change in changes {
             match change {
                 DeploymentChange::Number(revision) => deployment = Arc::new(self.number(&deployment, revision).await?),
-                DeploymentChange::Create(set) => self.create(&deployment, &set).await?,
+                DeploymentChange::Create(set) => {
+                    let created = self.create(&deployment, &set).await?;
+                    if created.is_some_and(|set| revision::find_new(&deployment, &[Arc::new(set)]).is_none()) {
+                        self.stop_rollout(&deployment, set.name()).await?;
+                        return Ok(Action::Done);
+                    }
+                }
                 DeploymentChange::Update(set) => {
                     let doing = format!("write ReplicaSet {}", set.key());
                     let written = sets.update(&set).await.map_err(Error::client(doing))?;
@@ -182,7 +203,18 @@ impl Deployments {
         written.map_err(Error::client(format!("number Deployment {}", deployment.key())))
     }
 
-    async fn create(&self, deployment: &Deployment, set: &ReplicaSet) -> Result<(), Error> {
+    /// Without this the mutated ReplicaSet would pass for a hash collision, and so would each one after it.
+    async fn stop_rollout(&self, deployment: &Deployment, name: &str) -> Result<(), Error> {
+        let message = status::mutated_template_message(name);
+        self.events
+            .event(deployment, EventType::Warning, status::TEMPLATE_MUTATED, message);
+        let mut status = deployment.status.clone().unwrap_or_default();
+        status::note_mutated_template(&mut status, name, Timestamp::now());
+        self.write_status(deployment, status).await
+    }
+
+    /// Returns the ReplicaSet as stored, if this call created it.
+    async fn create(&self, deployment: &Deployment, set: &ReplicaSet) -> Result<Option<ReplicaSet>, Error> {
         let sets = self.client.api::<ReplicaSet>();
         match sets.create(set).await {
             Ok(created) => {
@@ -190,11 +222,11 @@ impl Deployments {
                 if size(set) > 0 {
                     self.tell_scaled(deployment, set, 0);
                 }
-                Ok(())
+                Ok(Some(created))
             }
-            Err(error) if error.is_already_exists() => self.resolve_collision(deployment, set).await,
+            Err(error) if error.is_already_exists() => self.resolve_collision(deployment, set).await.map(|()| None),
             // Nothing can be created in a namespace on its way out.
-            Err(error) if error.is_namespace_terminating() => Ok(()),
+            Err(error) if error.is_namespace_terminating() => Ok(None),
             Err(error) => {
                 let message = format!("Failed to create new replica set \"{}\": {error}", set.name());
                 self.events

@@ -16,6 +16,8 @@ const AVAILABLE: &str = "Available";
 const REPLICA_FAILURE: &str = "ReplicaFailure";
 
 const NEW_SET_AVAILABLE: &str = "NewReplicaSetAvailable";
+/// The reason of condition Progressing, and of the event, when admission changes a ReplicaSet's pod template.
+pub const TEMPLATE_MUTATED: &str = "ReplicaSetTemplateMutated";
 const TIMED_OUT: &str = "ProgressDeadlineExceeded";
 
 /// What a pass knows of the new ReplicaSet.
@@ -98,6 +100,46 @@ pub fn note_create_failure(
         let message = format!("Failed to create new replica set \"{name}\": {error}");
         set(status, PROGRESSING, "False", "ReplicaSetCreateError", message, now);
     }
+}
+
+/// Reports that admission changed the pod template of the new ReplicaSet, so that the Deployment cannot recognize it.
+pub fn note_mutated_template(status: &mut DeploymentStatus, name: &str, now: Timestamp) {
+    if !is_template_mutated(status, name) {
+        remove(status, PROGRESSING);
+        set(
+            status,
+            PROGRESSING,
+            "False",
+            TEMPLATE_MUTATED,
+            mutated_template_message(name),
+            now,
+        );
+    }
+}
+
+/// Whether [`note_mutated_template`] was called for the ReplicaSet of this name.
+pub fn is_template_mutated(status: &DeploymentStatus, name: &str) -> bool {
+    find(status, PROGRESSING).is_some_and(|condition| {
+        let message = condition.message.as_deref().unwrap_or("");
+        reason(condition) == TEMPLATE_MUTATED && message.contains(&format!("\"{name}\""))
+    })
+}
+
+/// The message of that condition and of its event.
+pub fn mutated_template_message(name: &str) -> String {
+    format!(
+        "Admission changed the pod template of new replica set \"{name}\", so the rollout has stopped. \
+         Exclude ReplicaSets from the mutating webhook or policy, then run kubectl rollout restart."
+    )
+}
+
+/// The status while a rollout is stopped by a mutated template: current counts, and that condition even without a progress deadline.
+pub fn stopped(deployment: &Deployment, sets: &[Arc<ReplicaSet>], name: &str, now: Timestamp) -> DeploymentStatus {
+    let mut status = counts(deployment, sets, None);
+    set_available(deployment, &mut status, now);
+    note_mutated_template(&mut status, name, now);
+    set_failure(&mut status, sets);
+    status
 }
 
 /// Whether every replica is updated and available and no other is left.

@@ -14,6 +14,7 @@ use api::{Object, ObjectKey};
 use client::{Client, Event, EventRecorder, EventType, ListParams};
 use controller::{Action, Error};
 
+use super::service_pods::enqueue_service;
 use crate::setup::{Caches, Setup};
 use pool::Pool;
 
@@ -234,7 +235,7 @@ pub fn start(setup: &mut Setup) {
     setup.informers.services.on_event(move |event| {
         let service = event.object();
         if is_balanced(service) || is_ours(service) {
-            changed.add(service.key());
+            enqueue_service(event, &changed);
         }
         // An address that one gives back is for another that waits.
         let had = event.previous().map(|before| addresses(before)).unwrap_or_default();
@@ -252,7 +253,7 @@ pub fn start(setup: &mut Setup) {
         late.list()
             .into_iter()
             .filter(concerned)
-            .for_each(|service| all.add(service.key()));
+            .for_each(|service| all.add_urgent(service.key()));
     });
     let (client, events) = (setup.client.clone(), setup.events("service-controller"));
     // One at a time, so that no two services get the same address.

@@ -1,0 +1,164 @@
+//! Back-off for replacing pods that fail right after their creation, as those do that the kubelet rejects.
+//!
+//! The write budget does not catch this loop, because each round creates a new pod and changes the owner's status.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::{Object, ObjectKey};
+use daemon::backoff::Pauses;
+use jiff::Timestamp;
+
+use crate::cached_pod::CachedPod;
+use crate::pods;
+
+const PAUSES: Pauses = Pauses::new(Duration::from_secs(1), Duration::from_secs(5 * 60));
+/// Rounds that are replaced at once: a single rejection is usually a race between the scheduler and the kubelet.
+const FREE_ROUNDS: u32 = 2;
+/// An older pod that fails, for example by eviction, is always replaced at once.
+const YOUNG: Duration = Duration::from_secs(120);
+/// How long the one pod that is created after a pause has to fail before the others follow.
+const TRIAL: Duration = Duration::from_secs(10);
+
+/// How many of its missing pods an owner may create now.
+#[derive(Debug, Default, PartialEq)]
+pub struct Allowance {
+    /// The number of pods.
+    pub count: usize,
+    /// When to ask again, if some are held back.
+    pub wait: Option<Duration>,
+    /// The failed pod that started a pause in this call, and the length of the pause.
+    pub paused_by: Option<(Arc<CachedPod>, Duration)>,
+}
+
+/// The back-off of each owner that has had a pod fail early.
+#[derive(Debug, Default)]
+pub struct ReplacementBackoff(HashMap<ObjectKey, Owner>);
+
+#[derive(Debug, Default)]
+struct Owner {
+    /// UID and generation: a new spec starts afresh.
+    spec: (String, Option<i64>),
+    failed: HashSet<String>,
+    running: usize,
+    /// Rounds of creations in a row that ended in a failure.
+    rounds: u32,
+    /// Whether the current round is counted already. It is until the next pod is created.
+    is_counted: bool,
+    state: State,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+enum State {
+    #[default]
+    Open,
+    Paused(Timestamp, Duration),
+    Trial(Timestamp),
+}
+
+impl ReplacementBackoff {
+    /// Call in every reconcile with all pods of the owner, also when none is `missing`.
+    pub fn allow(&mut self, owner: &impl Object, pods: &[Arc<CachedPod>], missing: usize, now: Timestamp) -> Allowance {
+        let mut allowance = Allowance {
+            count: missing,
+            ..Allowance::default()
+        };
+        let failed: Vec<_> = pods.iter().filter(|pod| has_failed_early(pod, now)).collect();
+        if failed.is_empty() && !self.0.contains_key(&owner.key()) {
+            return allowance;
+        }
+        let known = self.0.entry(owner.key()).or_default();
+        let spec = (owner.uid().to_owned(), owner.metadata().generation);
+        let running = pods.iter().filter(|pod| pods::phase(pod) == "Running").count();
+        if known.spec != spec || running > known.running {
+            (known.rounds, known.is_counted, known.state) = (0, false, State::Open);
+        }
+        let new_failure = failed.iter().find(|pod| !known.failed.contains(pod.uid()));
+        if let Some(pod) = new_failure.filter(|_| !known.is_counted) {
+            (known.rounds, known.is_counted) = (known.rounds.saturating_add(1), true);
+            if known.rounds > FREE_ROUNDS {
+                let pause = PAUSES.after(known.rounds - FREE_ROUNDS);
+                known.state = State::Paused(now, pause);
+                allowance.paused_by = Some((Arc::clone(pod), pause));
+            }
+        }
+        (known.spec, known.running) = (spec, running);
+        known.failed = failed.iter().map(|pod| pod.uid().to_owned()).collect();
+        if missing > 0 {
+            (allowance.count, allowance.wait) = known.admit(missing, now);
+        }
+        allowance
+    }
+
+    /// Forgets an owner that is gone.
+    pub fn forget(&mut self, owner: &ObjectKey) {
+        self.0.remove(owner);
+    }
+}
+
+impl Owner {
+    fn admit(&mut self, missing: usize, now: Timestamp) -> (usize, Option<Duration>) {
+        let left = match self.state {
+            State::Open => Duration::ZERO,
+            State::Paused(since, pause) => pause.saturating_sub(pods::elapsed(since, now)),
+            State::Trial(since) => TRIAL.saturating_sub(pods::elapsed(since, now)),
+        };
+        if !left.is_zero() {
+            return (0, Some(left));
+        }
+        self.is_counted = false;
+        if matches!(self.state, State::Paused(..)) && missing > 1 {
+            self.state = State::Trial(now);
+            return (1, Some(TRIAL));
+        }
+        self.state = State::Open;
+        (missing, None)
+    }
+}
+
+fn has_failed_early(pod: &CachedPod, now: Timestamp) -> bool {
+    let created = pod.metadata.creation_timestamp.as_ref();
+    pods::is_terminated(pod) && !pod.is_deleting() && created.is_some_and(|at| pods::elapsed(at.0, now) < YOUNG)
+}
+
+#[cfg(test)]
+mod tests {
+    use api::apps::v1::ReplicaSet;
+    use api::meta::Time;
+
+    use super::*;
+    use crate::pods::testing::{cached, now, pod};
+
+    fn created(name: u64, phase: &str, at: Timestamp) -> Arc<CachedPod> {
+        let mut pod = pod("web", phase);
+        (pod.metadata.uid, pod.metadata.creation_timestamp) = (Some(name.to_string()), Some(Time(at)));
+        cached(&pod)
+    }
+
+    #[test]
+    fn rejected_pods_are_replaced_one_at_a_time_with_growing_pauses() {
+        let (set, mut backoff, mut now) = (ReplicaSet::default(), ReplacementBackoff::default(), now());
+        for round in 0..2 {
+            assert_eq!(backoff.allow(&set, &[created(round, "Failed", now)], 5, now).count, 5);
+        }
+        for (round, seconds) in (2..).zip([1, 2, 4, 8, 16, 32, 64, 128, 256, 300, 300]) {
+            let (pods, pause) = ([created(round, "Failed", now)], Duration::from_secs(seconds));
+            let held = backoff.allow(&set, &pods, 5, now);
+            assert_eq!((held.count, held.wait), (0, Some(pause)));
+            now += pause;
+            assert_eq!(backoff.allow(&set, &pods, 5, now).count, 1);
+            assert_eq!(backoff.allow(&set, &pods, 4, now).count, 0);
+        }
+        assert_eq!(backoff.allow(&set, &[created(99, "Running", now)], 4, now).count, 4);
+    }
+
+    #[test]
+    fn old_pods_are_replaced_at_once() {
+        let (set, mut backoff) = (ReplicaSet::default(), ReplacementBackoff::default());
+        for round in 0..10 {
+            let evicted = [created(round, "Failed", now() - YOUNG)];
+            assert_eq!(backoff.allow(&set, &evicted, 1, now()).count, 1);
+        }
+    }
+}
