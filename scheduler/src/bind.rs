@@ -12,6 +12,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 
 use crate::device_binding;
+use crate::explainer::Explanation;
 use crate::extender::Consultant;
 use crate::metrics::Metrics;
 use crate::queue::Queued;
@@ -45,6 +46,8 @@ pub struct Binder {
     pub client: Client,
     /// Tells people.
     pub events: EventRecorder,
+    /// Writes condition `PodScheduled` of pods that could not be bound.
+    pub explanations: mpsc::Sender<Explanation>,
     /// Where outcomes go.
     pub outcomes: mpsc::UnboundedSender<Input>,
     /// Counts them.
@@ -95,7 +98,7 @@ impl Binder {
         let pod = &*order.queued.pod;
         if let Err(why) = self.prepare(&order).await {
             tracing::info!(pod = %pod.key, node = %order.node, why, "pod is not ready to be bound");
-            self.events.event(pod, EventType::Warning, "FailedScheduling", why);
+            self.explain(&order, why);
             return self.answer(&order, Err(BindError::Failed));
         }
         match self.extenders.bind(pod, &order.node).await {
@@ -195,12 +198,24 @@ impl Binder {
                     false => tracing::debug!(pod = %key, node = %order.node, %error, "binding refused"),
                 }
                 self.metrics.error();
-                let message = format!("binding rejected: {error}");
-                self.events.event(pod, EventType::Warning, "FailedScheduling", message);
+                self.explain(order, format!("binding rejected: {error}"));
                 Err(BindError::Failed)
             }
         };
         self.answer(order, outcome);
+    }
+
+    fn explain(&self, order: &Order, why: String) {
+        let pod = order.queued.pod.clone();
+        self.events
+            .event(&*pod, EventType::Warning, "FailedScheduling", why.clone());
+        // If the channel is full, the pod's next attempt sets the condition.
+        let _ = self.explanations.try_send(Explanation {
+            pod,
+            why,
+            is_promised: true,
+            is_error: true,
+        });
     }
 
     fn answer(&self, order: &Order, outcome: Result<(), BindError>) {

@@ -19,6 +19,8 @@ pub struct Explanation {
     pub why: String,
     /// Whether others make room for it.
     pub is_promised: bool,
+    /// Whether it fits on a node but could not be bound. The binder records the event for that.
+    pub is_error: bool,
 }
 
 /// Writes into a pod's status why it waits, and records an event. Repeats of the same reason are written once.
@@ -49,7 +51,7 @@ impl Explainer {
                 },
                 Ok(_) => self.trouble.succeeded(),
             }
-            if written.unwrap_or(true) {
+            if written.unwrap_or(true) && !explanation.is_error {
                 self.events
                     .event(&**pod, EventType::Warning, "FailedScheduling", explanation.why);
             }
@@ -59,7 +61,13 @@ impl Explainer {
 
 /// The fields of a pod's status that say why it waits, and take out a node where nobody makes room any more; `None` when it says so already.
 fn unscheduled(explanation: &Explanation, now: jiff::Timestamp) -> Option<serde_json::Value> {
-    let Explanation { pod, why, is_promised } = explanation;
+    let Explanation {
+        pod,
+        why,
+        is_promised,
+        is_error,
+    } = explanation;
+    let reason = if *is_error { "SchedulerError" } else { "Unschedulable" };
     let told = pod.wishes.as_ref().map(|wishes| &wishes.told);
     let mut status = serde_json::Map::new();
     if !is_promised && told.is_some_and(|told| told.nominated.is_some()) {
@@ -67,12 +75,14 @@ fn unscheduled(explanation: &Explanation, now: jiff::Timestamp) -> Option<serde_
     }
     let known = told.and_then(|told| told.condition.as_ref());
     let says = |field: &Option<String>, value: &str| field.as_deref() == Some(value);
-    let is_known = |c: &PodCondition| c.status == "False" && says(&c.reason, "Unschedulable") && says(&c.message, why);
+    // The text of an error may differ at each attempt; the first one stays.
+    let is_known =
+        |c: &PodCondition| c.status == "False" && says(&c.reason, reason) && (*is_error || says(&c.message, why));
     if !known.is_some_and(is_known) {
         let mut condition = serde_json::json!({
             "type": "PodScheduled",
             "status": "False",
-            "reason": "Unschedulable",
+            "reason": reason,
             "message": why,
             "observedGeneration": pod.generation(),
         });
@@ -99,6 +109,7 @@ mod tests {
                 pod: Arc::new(PodInfo::new(pod)),
                 why: why.into(),
                 is_promised,
+                is_error: false,
             };
             unscheduled(&explanation, jiff::Timestamp::UNIX_EPOCH)
         };

@@ -79,7 +79,9 @@ impl Work {
         let events = EventRecorder::new(client, component, "");
         let extenders = Arc::new(Consultant::new(client.clone(), &config.extenders)?);
         let (orders, ordered) = mpsc::channel(ORDERS);
+        let (explanations, explained) = mpsc::channel(EXPLANATIONS);
         let binder = Binder {
+            explanations: explanations.clone(),
             client: client.clone(),
             events: events.clone(),
             outcomes: inputs.clone(),
@@ -89,7 +91,6 @@ impl Work {
             trouble: Repeated::new("bind pods to their nodes", API_REMEDY),
         };
         let binder = daemon::tasks::vital("binder", binder.run(ordered, shutdown.clone()));
-        let (explanations, explained) = mpsc::channel(EXPLANATIONS);
         daemon::tasks::vital(
             "explainer",
             Explainer {
@@ -213,6 +214,7 @@ impl Work {
                     pod: queued.pod,
                     why: why.to_string(),
                     is_promised,
+                    is_error: false,
                 });
             }
         }
