@@ -123,6 +123,11 @@ impl Kubelets {
             let _ = store.delete(place, &now);
             return;
         }
+        store.requests += 1;
+        if !pod["spec"]["securityContext"]["sysctls"].is_null() {
+            // No sysctl is allowed here, so admission rejects the pod.
+            return write(store, place, pod, "Failed", false);
+        }
         if text(pod, "/status/phase") == "Pending" {
             let other = self
                 .running

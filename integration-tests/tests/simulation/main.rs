@@ -11,6 +11,7 @@ mod proofs;
 mod rules;
 mod server;
 mod store;
+mod stuck;
 
 use std::process::Command;
 use std::sync::Arc;
@@ -168,10 +169,17 @@ impl Simulation {
     async fn rest(&self) {
         let begun = chance::elapsed();
         loop {
+            let before = self.store.lock().requests;
             tokio::time::sleep(Duration::from_secs(60)).await;
             self.check();
             let last = self.store.lock().last_write;
             if chance::elapsed() - last > QUIET.as_millis() {
+                // Refused requests and those that change nothing are no writes.
+                let requests = self.store.lock().requests - before;
+                assert!(
+                    requests <= stuck::LIMIT,
+                    "{requests} write requests in a minute at rest"
+                );
                 return;
             }
             assert!(chance::elapsed() - begun < PATIENCE.as_millis(), "there is no rest");
@@ -195,7 +203,11 @@ impl Simulation {
             }
             self.round(is_gentle).await;
             self.rest().await;
-            let wrong = rules::at_rest(&self.store.lock());
+            let store = self.store.lock();
+            let mut wrong = rules::at_rest(&store);
+            let events = store.all(store::resource_of::<api::core::v1::Event>());
+            let throttled = events.filter(|(_, event)| event.value["reason"] == controller::WRITE_BUDGET_EXHAUSTED);
+            wrong.extend(throttled.map(|(_, event)| format!("a healthy object was slowed down: {}", event.value)));
             assert!(wrong.is_empty(), "at rest:\n{}", wrong.join("\n"));
         }
     }

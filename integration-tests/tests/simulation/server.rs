@@ -200,6 +200,7 @@ impl Link {
         let answer = {
             let mut store = self.store.lock();
             store.actor.clone_from(&self.name);
+            store.requests += 1;
             write(&mut store)
         };
         if answer.is_ok() && self.writes_left.fetch_sub(1, Ordering::Relaxed) == 1 {

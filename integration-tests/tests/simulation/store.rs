@@ -76,8 +76,14 @@ pub struct Deletion {
     pub grace: Option<i64>,
 }
 
+/// An admission webhook: it gets the verb, the resource and the object, and may change the object or refuse the request.
+pub type Webhook = Box<dyn FnMut(&str, usize, &mut Value) -> Result<(), Error> + Send>;
+
 /// See the module.
 pub struct Store {
+    pub webhook: Option<Webhook>,
+    /// The write requests of the daemons, including refused ones and events.
+    pub requests: usize,
     pub revision: u64,
     pub objects: BTreeMap<Place, Arc<Stored>>,
     /// Every write, resource by resource.
@@ -128,6 +134,8 @@ impl Store {
     pub fn new(seed: u64) -> Store {
         let count = resources::all().len();
         Store {
+            webhook: None,
+            requests: 0,
             revision: 1,
             objects: BTreeMap::new(),
             changes: vec![Vec::new(); count],
@@ -174,6 +182,7 @@ impl Store {
         if info.namespaced {
             self.admit(info, namespace, &name)?;
         }
+        self.review("create", at, &mut value)?;
         let place = Place {
             resource: at,
             namespace: namespace.to_owned(),
@@ -193,6 +202,12 @@ impl Store {
         }
         complete(info, &uid, &mut value);
         Ok(self.write(place, value, "create"))
+    }
+
+    fn review(&mut self, verb: &str, resource: usize, object: &mut Value) -> Result<(), Error> {
+        self.webhook
+            .as_mut()
+            .map_or(Ok(()), |webhook| webhook(verb, resource, object))
     }
 
     /// Nothing is created in a namespace that is not there, or will not be.
@@ -230,6 +245,9 @@ impl Store {
             Part::Status => with(old, "status", value["status"].clone()),
             Part::Finalize => with(old, "spec", value["spec"].clone()),
         };
+        if part == Part::All {
+            self.review("update", place.resource, &mut new)?;
+        }
         for field in [
             "uid",
             "name",
@@ -289,6 +307,7 @@ impl Store {
             }
         }
         let mut new = current.value.clone();
+        self.review("delete", place.resource, &mut new)?;
         let mut finalizers: Vec<Value> = items(&new, "/metadata/finalizers").to_vec();
         if !how.propagation.is_empty() {
             finalizers.retain(|it| it != "orphan" && it != "foregroundDeletion");
@@ -325,6 +344,7 @@ impl Store {
             return Err(Error::conflict(&pods, &place.name, "it cannot be bound"));
         }
         let mut new = pod.value.clone();
+        self.review("bind", place.resource, &mut new)?;
         new["spec"]["nodeName"] = node.into();
         new["status"]["conditions"] = serde_json::json!([{"type": "PodScheduled", "status": "True"}]);
         self.write(place.clone(), new, "bind");
