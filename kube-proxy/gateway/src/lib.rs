@@ -30,6 +30,7 @@ pub mod proxy;
 pub mod rules;
 pub mod services;
 pub mod status;
+pub mod status_budget;
 pub mod tls;
 pub mod workers;
 
@@ -77,6 +78,7 @@ async fn serve_until(config: Config, admin: Option<TcpListener>, shutdown: Shutd
     let target = client::Config::from_kubeconfig(&config.kubeconfig)?.user_agent("keelson-gateway");
     target.reload_on_change(served.clone());
     let client = Client::new(target)?;
+    let budget = status_budget::StatusBudget::new(&client, &config.host, &registry).context("register metrics")?;
     let news = News::default();
     let caches = Caches::start(&client, &config.host, &news, &served);
     let plan = Arc::new(ArcSwap::default());
@@ -153,6 +155,7 @@ async fn serve_until(config: Config, admin: Option<TcpListener>, shutdown: Shutd
         addresses,
         news,
         statuses: new_statuses,
+        budget,
         leads,
     };
     let front = Front {

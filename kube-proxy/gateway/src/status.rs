@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use api::coordination::v1::{Lease, LeaseSpec};
 use api::meta::{MicroTime, ObjectMeta};
 use api::networking::v1::{Ingress, IngressLoadBalancerIngress, IngressLoadBalancerStatus, IngressStatus};
-use api::{Object, ObjectKey};
+use api::{Object, ObjectKey, Resource};
 use client::leader::{self, LeaderConfig};
 use client::{Api, Client, Event, Informer, ListParams, Path};
 use daemon::Shutdown;
@@ -22,6 +22,7 @@ use crate::follower::Statuses;
 use crate::front::Taken;
 use crate::gateways::conditions::Report;
 use crate::gateways::objects::GROUP;
+use crate::status_budget::{StatusBudget, StatusWrite};
 
 /// The namespace of the Leases.
 const NAMESPACE: &str = "kube-system";
@@ -54,6 +55,8 @@ pub struct Reporter {
     pub news: News,
     /// What is to be told.
     pub statuses: watch::Receiver<Statuses>,
+    /// Limits the status updates of each object.
+    pub budget: StatusBudget,
     /// Says whether this gateway writes for all.
     pub leads: watch::Sender<bool>,
 }
@@ -187,9 +190,8 @@ impl Reporter {
             subresource: "status",
         };
         let patch = json!({"metadata": {"resourceVersion": object.resource_version}, "status": after});
-        if let Err(error) = self.client.merge(&path, &patch).await {
-            tracing::debug!(resource, %key, %error, "status not written");
-        }
+        let write = StatusWrite::new(format!("{GROUP}/{}", path.version), resource, &object, &report.status);
+        self.budget.write(write, self.client.merge(&path, &patch)).await;
     }
 
     async fn write_ingresses(&self) {
@@ -203,10 +205,16 @@ impl Reporter {
             addresses.clone_from(&self.addresses.lock());
         }
         for ingress in self.caches.ours() {
-            if shown(&ingress) != addresses
-                && let Err(error) = write_ingress(&self.client.api(), &ingress, &addresses).await
-            {
-                tracing::debug!(%error, name = ingress.name(), "status not written");
+            if shown(&ingress) != addresses {
+                let write = StatusWrite::new(
+                    Ingress::API_VERSION.to_owned(),
+                    "ingresses",
+                    &ingress.metadata,
+                    &addresses,
+                );
+                self.budget
+                    .write(write, write_ingress(&self.client.api(), &ingress, &addresses))
+                    .await;
             }
         }
     }

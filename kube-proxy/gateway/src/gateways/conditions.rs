@@ -43,12 +43,9 @@ impl Condition {
     }
 }
 
-/// Writes conditions into a list: others' stay, and so does the time of what has not changed.
+/// Writes conditions into a list: others' stay, and so do the order and the time of what has not changed.
 pub fn merge(before: &Value, own: &[Condition], known: &[&str], generation: i64, now: Timestamp) -> Value {
     let before = before.as_array().map(Vec::as_slice).unwrap_or_default();
-    let others = before
-        .iter()
-        .filter(|one| !known.iter().any(|name| one["type"] == *name));
     let own = own.iter().map(|condition| {
         let same = before
             .iter()
@@ -63,7 +60,23 @@ pub fn merge(before: &Value, own: &[Condition], known: &[&str], generation: i64,
             "lastTransitionTime": since.map_or_else(|| format!("{now:.0}"), str::to_owned),
         })
     });
-    own.chain(others.cloned()).collect()
+    in_place(before, own, "type", |one| known.iter().any(|name| one["type"] == *name))
+}
+
+/// Replaces the gateway's entries in a list where they stand, matching them by field `key`, and appends new ones. Moving them would start a fight with
+/// any controller that insists on another order.
+fn in_place(before: &[Value], own: impl Iterator<Item = Value>, key: &str, is_own: impl Fn(&Value) -> bool) -> Value {
+    let mut own: Vec<Value> = own.collect();
+    let mut after = Vec::new();
+    for entry in before {
+        if !is_own(entry) {
+            after.push(entry.clone());
+        } else if let Some(index) = own.iter().position(|new| new[key] == entry[key]) {
+            after.push(own.remove(index));
+        }
+    }
+    after.extend(own);
+    after.into()
 }
 
 /// What is to stand in the status of an object.
@@ -190,7 +203,7 @@ impl Status {
                     let there = ours(&before["parents"], "parentRef", &parent);
                     json!({"parentRef": parent, "controllerName": CONTROLLER, "conditions": merged(&there, conditions, ROUTE)})
                 });
-                status["parents"] = own.chain(others(&before["parents"])).collect();
+                status["parents"] = per_controller(&before["parents"], own, "parentRef");
             }
             Self::Policy(gateways) => {
                 let own = gateways.iter().map(|(gateway, conditions)| {
@@ -198,16 +211,17 @@ impl Status {
                     let there = ours(&before["ancestors"], "ancestorRef", &ancestor);
                     json!({"ancestorRef": ancestor, "controllerName": CONTROLLER, "conditions": merged(&there, conditions, ROUTE)})
                 });
-                status["ancestors"] = own.chain(others(&before["ancestors"])).collect();
+                status["ancestors"] = per_controller(&before["ancestors"], own, "ancestorRef");
             }
         }
         status
     }
 }
 
-fn others(all: &Value) -> impl Iterator<Item = Value> + '_ {
-    let all = all.as_array().into_iter().flatten();
-    all.filter(|one| one["controllerName"] != CONTROLLER).cloned()
+/// [`in_place`] for a list whose entries name their controller.
+fn per_controller(before: &Value, own: impl Iterator<Item = Value>, key: &str) -> Value {
+    let before = before.as_array().map(Vec::as_slice).unwrap_or_default();
+    in_place(before, own, key, |one| one["controllerName"] == CONTROLLER)
 }
 
 fn ours(all: &Value, name: &str, reference: &Value) -> Value {
@@ -273,6 +287,24 @@ mod tests {
     }
 
     #[test]
+    fn entries_that_another_controller_put_first_stay_there() {
+        let accepted = || vec![Condition::yes("Accepted", "Accepted")];
+        let foreign = json!({"type": "example.net/Own", "controllerName": "example.net/own"});
+        for (status, list) in [
+            (Status::Class(accepted()), "conditions"),
+            (Status::Route(vec![(Reference::default(), accepted())]), "parents"),
+            (
+                Status::Policy(vec![(ObjectKey::new("shop", "front"), accepted())]),
+                "ancestors",
+            ),
+        ] {
+            let mut stored = status.write(&Value::Null, 1, Timestamp::UNIX_EPOCH);
+            stored[list].as_array_mut().unwrap().insert(0, foreign.clone());
+            assert_eq!(status.write(&stored, 1, Timestamp::UNIX_EPOCH), stored, "{list}");
+        }
+    }
+
+    #[test]
     fn what_others_say_stays_and_time_goes_on_only_with_a_change() {
         let (then, now) = ("2026-01-01T00:00:00Z", "2026-02-02T00:00:00Z");
         let parent = Reference {
@@ -298,8 +330,8 @@ mod tests {
         let after = status.write(&before, 3, now.parse().unwrap());
         let parents = after["parents"].as_array().unwrap();
         assert_eq!(parents.len(), 2);
-        assert_eq!(parents[1]["controllerName"], "example.net/own");
-        let conditions = parents[0]["conditions"].as_array().unwrap();
+        assert_eq!(parents[0]["controllerName"], "example.net/own");
+        let conditions = parents[1]["conditions"].as_array().unwrap();
         let seen: Vec<_> = conditions
             .iter()
             .map(|one| (one["type"].as_str().unwrap(), one["lastTransitionTime"].as_str()))
