@@ -4,6 +4,7 @@ mod devices;
 mod extender;
 mod horizontal_pod_autoscaler;
 mod ownership;
+mod refusals;
 mod retention;
 mod volumes;
 

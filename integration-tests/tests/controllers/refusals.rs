@@ -1,0 +1,46 @@
+//! Workloads whose pods the API server refuses.
+
+use integration_tests::{ControlPlane, eventually};
+
+use super::becomes;
+
+#[test]
+fn a_replica_set_refused_by_pod_security_keeps_its_first_message() {
+    let plane = ControlPlane::start(&[]);
+    let kubectl = plane.kubectl();
+    kubectl.run("label namespace default pod-security.kubernetes.io/enforce=restricted");
+    eventually("Pod Security is enforced", || {
+        kubectl
+            .call("run probe --image=i --dry-run=server")
+            .err
+            .contains("PodSecurity")
+    });
+    kubectl.run("create deployment web --image=i --replicas=2");
+    becomes(
+        &kubectl,
+        "replicasets",
+        "{.items[*].status.conditions[*].reason}",
+        "FailedCreate",
+    );
+    let message = || kubectl.run("get replicasets -o 'jsonpath={.items[*].status.conditions[*].message}'");
+    let refusals = || {
+        kubectl
+            .run("get events --field-selector reason=FailedCreate -o name")
+            .lines()
+            .count()
+    };
+    let (first, seen) = (message(), refusals());
+    // Each refusal names another generated pod, so each is an event of its own.
+    let pass = std::cell::Cell::new(0);
+    eventually("two more attempts are refused", || {
+        kubectl.run(&format!(
+            "annotate replicasets --all --overwrite pass={}",
+            pass.replace(pass.get() + 1)
+        ));
+        refusals() >= seen + 2
+    });
+    assert_eq!(message(), first);
+
+    kubectl.run("label namespace default pod-security.kubernetes.io/enforce-");
+    becomes(&kubectl, "deployment/web", "{.status.replicas}", "2");
+}
