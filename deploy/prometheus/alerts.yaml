@@ -152,3 +152,13 @@ groups:
           severity: warning
         annotations:
           summary: 'The certificate in the Secret {{ $labels.namespace }}/{{ $labels.secret }} ends in {{ $value | humanizeDuration }}.'
+
+      - alert: KeelsonWriteLoop
+        expr: >-
+          increase(workqueue_write_budget_pauses_total[10m]) > 0
+          or increase(gateway_status_write_pauses_total[10m]) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.job }} {{ $labels.name }} has slowed down its writes to an object because they keep being refused or undone.'
