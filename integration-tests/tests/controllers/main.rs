@@ -5,6 +5,7 @@ mod extender;
 mod horizontal_pod_autoscaler;
 mod memory;
 mod ownership;
+mod refusals;
 mod retention;
 mod volumes;
 
