@@ -1,4 +1,4 @@
-//! Objects that are stuck for good: none may cause more than [`LIMIT`] writes or refused requests a minute, a fix takes effect at once, and healthy
+//! Permanently stuck objects: none may cause more than [`LIMIT`] writes or refused requests a minute, a fix takes effect at once, and healthy
 //! workloads are never slowed down.
 
 use std::sync::Arc;

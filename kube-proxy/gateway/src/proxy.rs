@@ -412,7 +412,7 @@ impl Proxy {
                 let made = path.of(parts.uri.path(), &rule.terms.paths) + &query;
                 let made = made.parse::<PathAndQuery>();
                 let made = made.map_err(|_| Refusal(StatusCode::BAD_REQUEST, "the new path is none"))?;
-                // `/files(.*)` rewritten to `/public/$1` would turn `/files../secret` into a way out of `/public`.
+                // `/files(.*)` rewritten to `/public/$1` would turn `/files../secret` into a path outside `/public`.
                 if paths::is_unsafe(made.path()) {
                     return Err(UNSAFE_PATH);
                 }

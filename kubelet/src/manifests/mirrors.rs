@@ -120,7 +120,7 @@ impl Mirrors {
     /// Writes what is missing until `stop`. Starts when the API's pods are known.
     pub async fn run(&self, cluster: &dyn Cluster, metrics: &Metrics, stop: CancellationToken) {
         let trouble = Repeated::new("show the node's static pods in the API", API_REMEDY);
-        // By name: a mirror pod that is deleted and created again and again has a new uid each time.
+        // By name: a mirror pod that is repeatedly deleted and created has a new uid each time.
         let mut pacers: BTreeMap<Key, Pacer> = BTreeMap::new();
         while !stop.is_cancelled() {
             let changes = {

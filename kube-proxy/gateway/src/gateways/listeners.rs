@@ -350,7 +350,7 @@ impl Front {
                 Condition::no("Programmed", "AddressNotUsable", message)
             }
             None if addresses.is_empty() => {
-                let message = "the service of this Gateway has no address yet: `kubectl describe service` tells why";
+                let message = "the Service of this Gateway has no address yet: see the events of the Gateway and of its Service";
                 Condition::no("Programmed", "AddressNotAssigned", message)
             }
             None if !is_open => Condition::no("Programmed", "Invalid", "no listener can be used"),
