@@ -45,6 +45,9 @@ fn a_cluster_comes_back_from_its_backup() {
         "-c",
         "cd /srv/backups && set -- * && for day in 18 19 20; do cp $1 keelson-202512${day}T000000Z.tar.gz.age; done",
     ]);
+    // The next backup may be taken within the same second, and would get the same name.
+    let taken = format!("/srv/backups/{}", first.trim_end());
+    one.run(["mv", &taken, "/srv/backups/keelson-20251221T120000Z.tar.gz.age"]);
     one.run(["systemctl", "start", "keelson-backup"]);
     let kept = files();
     assert!(kept.lines().count() == 2 && !kept.contains("T000000Z"), "{kept}");
