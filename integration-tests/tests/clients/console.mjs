@@ -523,7 +523,7 @@ const views = {
     assert.equal(kubectl("get namespace doomed -o jsonpath={.status.phase}"), "Active");
     await dialog.getByRole("textbox").fill("doomed");
     await dialog.getByRole("button", { name: "Delete" }).click();
-    await page.getByText("doomed is being deleted").waitFor();
+    await page.locator("#told").getByText("doomed is being deleted").waitFor();
   },
 
   async "another site cannot use the browser's client certificate"() {
