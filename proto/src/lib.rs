@@ -36,3 +36,13 @@ pub mod kms {
 pub mod cri {
     include!("generated/runtime.v1.rs");
 }
+
+/// External signers of service account tokens.
+pub mod external_jwt {
+    include!("generated/v1.rs");
+}
+
+/// OpenTelemetry collectors.
+pub mod otlp {
+    include!("generated/opentelemetry.proto.collector.trace.v1.rs");
+}

@@ -5,12 +5,14 @@ use std::path::{Path, PathBuf};
 
 use prost_types::{DescriptorProto, FileDescriptorSet};
 
-const FILES: [&str; 6] = [
+const FILES: [&str; 8] = [
     "keelson/backup/v1/backup.proto",
     "keelson/cluster/v1/cluster.proto",
     "keelson/node/v1/node.proto",
     "keelson/raft/v1/raft.proto",
     "cri/v1/api.proto",
+    "externaljwt/v1/signer.proto",
+    "otlp/v1/traces.proto",
     "kms/v2/kms.proto",
 ];
 

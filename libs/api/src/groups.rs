@@ -8,9 +8,7 @@ macro_rules! groups {
 
 groups! {
     /// `admissionregistration.k8s.io`.
-    admissionregistration { v1, v1alpha1, v1beta1 }
-    /// `internal.apiserver.k8s.io`.
-    apiserverinternal { v1alpha1 }
+    admissionregistration { v1 }
     /// `apps`.
     apps { v1 }
     /// `authentication.k8s.io`.
@@ -22,9 +20,9 @@ groups! {
     /// `batch`.
     batch { v1 }
     /// `certificates.k8s.io`.
-    certificates { v1, v1alpha1, v1beta1 }
+    certificates { v1 }
     /// `coordination.k8s.io`.
-    coordination { v1, v1alpha2, v1beta1 }
+    coordination { v1 }
     /// The core group, whose name is empty.
     core { v1 }
     /// `discovery.k8s.io`.
@@ -34,7 +32,7 @@ groups! {
     /// `flowcontrol.apiserver.k8s.io`.
     flowcontrol { v1 }
     /// `networking.k8s.io`.
-    networking { v1, v1beta1 }
+    networking { v1 }
     /// `node.k8s.io`.
     node { v1 }
     /// `policy`.
@@ -42,13 +40,13 @@ groups! {
     /// `rbac.authorization.k8s.io`.
     rbac { v1 }
     /// `resource.k8s.io`.
-    resource { v1, v1alpha3, v1beta1, v1beta2 }
+    resource { v1 }
     /// `scheduling.k8s.io`.
-    scheduling { v1, v1alpha1 }
+    scheduling { v1 }
     /// `storage.k8s.io`.
-    storage { v1, v1beta1 }
+    storage { v1 }
     /// `storagemigration.k8s.io`.
-    storagemigration { v1beta1 }
+    storagemigration { v1 }
 }
 
 /// `apiextensions.k8s.io`.

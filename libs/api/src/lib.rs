@@ -19,6 +19,7 @@ pub mod requests;
 pub mod resources;
 
 pub use error::Error;
+pub use features;
 pub use field_error::{FieldError, FieldErrorKind};
 pub use groups::*;
 pub use gvk::{GroupKind, GroupResource, GroupVersionResource, join_api_version, split_api_version};

@@ -86,7 +86,7 @@ pub fn qualified_name(name: &str) -> Vec<String> {
     if name.is_empty() {
         errors.push("name part must be non-empty".to_string());
     }
-    errors.extend(max_length_error(name, LABEL_MAX).map(|text| format!("name part {text}")));
+    errors.extend(label_length_error(name).map(|text| format!("name part {text}")));
     if !is_qualified(name) {
         errors.push(format!(
             "name part {}",
@@ -103,7 +103,7 @@ pub fn label_value(value: &str) -> Vec<String> {
     let fine = value.is_empty() || is_qualified(value);
     let regex = format!("({QUALIFIED})?");
     let broken = (!fine).then(|| regex_error(rule, &regex, &["MyValue", "my_value", "12345"]));
-    max_length_error(value, LABEL_MAX).chain(broken).collect()
+    label_length_error(value).into_iter().chain(broken).collect()
 }
 
 /// Validates a container port name (an IANA service name).
@@ -206,6 +206,10 @@ pub fn generate_suffix(random: &[u8]) -> String {
         .iter()
         .map(|byte| char::from(SUFFIX_LETTERS[usize::from(*byte) % SUFFIX_LETTERS.len()]))
         .collect()
+}
+
+fn label_length_error(text: &str) -> Option<String> {
+    (text.len() > LABEL_MAX).then(|| format!("must be no more than {LABEL_MAX} bytes"))
 }
 
 fn max_length_error(name: &str, most: usize) -> impl Iterator<Item = String> {

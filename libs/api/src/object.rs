@@ -214,6 +214,8 @@ objects! {
     crate::batch::v1::CronJob,
     crate::batch::v1::Job,
     crate::certificates::v1::CertificateSigningRequest,
+    crate::certificates::v1::ClusterTrustBundle,
+    crate::certificates::v1::PodCertificateRequest,
     crate::coordination::v1::Lease,
     crate::core::v1::ConfigMap,
     crate::core::v1::Endpoints,
@@ -239,6 +241,7 @@ objects! {
     crate::policy::v1::PodDisruptionBudget,
     crate::rbac::v1::ClusterRole,
     crate::resource::v1::DeviceClass,
+    crate::resource::v1::DeviceTaintRule,
     crate::resource::v1::ResourceClaim,
     crate::resource::v1::ResourceClaimTemplate,
     crate::resource::v1::ResourceSlice,
@@ -247,6 +250,7 @@ objects! {
     crate::storage::v1::CSINode,
     crate::storage::v1::StorageClass,
     crate::storage::v1::VolumeAttachment,
+    crate::storagemigration::v1::StorageVersionMigration,
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
-//! The one table of every built-in resource that Kubernetes 1.35 serves by default: names, verbs, subresources, schema. Beta and
-//! alpha versions are off by default upstream and are not here.
+//! The table of built-in resources: names, verbs, subresources, schema and feature gate. It has what Kubernetes serves by default,
+//! and the one beta version that released versions served.
 
 use crate::schema::{self, Message};
+use features::Feature;
 use std::borrow::Cow;
 use std::sync::OnceLock;
 
@@ -38,6 +39,8 @@ pub struct ResourceInfo {
     pub storage_version: ResourceStr,
     /// The schema of the kind. For a custom resource it covers only the metadata; see [`ResourceInfo::is_custom`].
     pub message: &'static Message,
+    /// The resource is served only while this gate is on.
+    pub gate: Option<Feature>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -131,6 +134,7 @@ struct ResourceRow {
     verbs: &'static [&'static str],
     subresources: &'static [SubresourceRow],
     storage: (&'static str, &'static str),
+    gate: Option<Feature>,
 }
 
 /// A [`Subresource`] as declared in a table row.
@@ -172,6 +176,7 @@ impl ResourceRow {
             verbs: ALL_VERBS,
             subresources: &[],
             storage: (group, version),
+            gate: None,
         }
     }
 
@@ -205,6 +210,13 @@ impl ResourceRow {
         }
     }
 
+    const fn gated(self, gate: Feature) -> ResourceRow {
+        ResourceRow {
+            gate: Some(gate),
+            ..self
+        }
+    }
+
     fn info(&self) -> Option<ResourceInfo> {
         Some(ResourceInfo {
             group: self.group.into(),
@@ -221,6 +233,7 @@ impl ResourceRow {
             storage_group: self.storage.0.into(),
             storage_version: self.storage.1.into(),
             message: schema::for_kind(self.group, self.version, self.kind)?,
+            gate: self.gate,
         })
     }
 }
@@ -349,6 +362,10 @@ const ROWS: &[ResourceRow] = &[
             sub("approval", "certificates.k8s.io", "v1", "CertificateSigningRequest", GET_PATCH_UPDATE),
             sub("status", "certificates.k8s.io", "v1", "CertificateSigningRequest", GET_PATCH_UPDATE),
         ]),
+    ResourceRow::new("certificates.k8s.io", "v1", "clustertrustbundles", "ClusterTrustBundle").cluster()
+        .gated(Feature::ClusterTrustBundle),
+    ResourceRow::new("certificates.k8s.io", "v1", "podcertificaterequests", "PodCertificateRequest")
+        .with(status!("certificates.k8s.io", "v1", "PodCertificateRequest")).gated(Feature::PodCertificateRequest),
 
     ResourceRow::new("networking.k8s.io", "v1", "ingressclasses", "IngressClass").cluster(),
     ResourceRow::new("networking.k8s.io", "v1", "ingresses", "Ingress").short(&["ing"])
@@ -367,17 +384,19 @@ const ROWS: &[ResourceRow] = &[
     ResourceRow::new(RBAC, "v1", "roles", "Role"),
 
     ResourceRow::new("storage.k8s.io", "v1", "csidrivers", "CSIDriver").cluster(),
-    ResourceRow::new("storage.k8s.io", "v1", "csinodes", "CSINode").cluster(),
+    ResourceRow::new("storage.k8s.io", "v1", "csinodes", "CSINode").cluster()
+        .with(status!("storage.k8s.io", "v1", "CSINode")),
     ResourceRow::new("storage.k8s.io", "v1", "csistoragecapacities", "CSIStorageCapacity"),
     ResourceRow::new("storage.k8s.io", "v1", "storageclasses", "StorageClass").cluster().short(&["sc"]),
     ResourceRow::new("storage.k8s.io", "v1", "volumeattachments", "VolumeAttachment").cluster()
         .with(status!("storage.k8s.io", "v1", "VolumeAttachment")),
     ResourceRow::new("storage.k8s.io", "v1", "volumeattributesclasses", "VolumeAttributesClass").cluster().short(&["vac"]),
 
-    ResourceRow::new("admissionregistration.k8s.io", "v1beta1", "mutatingadmissionpolicies", "MutatingAdmissionPolicy")
-        .cluster().categories(EXTENSIONS),
-    ResourceRow::new("admissionregistration.k8s.io", "v1beta1", "mutatingadmissionpolicybindings", "MutatingAdmissionPolicyBinding")
-        .cluster().categories(EXTENSIONS),
+    // Stored as v1beta1, which released versions read after a rollback.
+    ResourceRow::new("admissionregistration.k8s.io", "v1", "mutatingadmissionpolicies", "MutatingAdmissionPolicy")
+        .cluster().categories(EXTENSIONS).stored_as("admissionregistration.k8s.io", "v1beta1").gated(Feature::MutatingAdmissionPolicy),
+    ResourceRow::new("admissionregistration.k8s.io", "v1", "mutatingadmissionpolicybindings", "MutatingAdmissionPolicyBinding")
+        .cluster().categories(EXTENSIONS).stored_as("admissionregistration.k8s.io", "v1beta1").gated(Feature::MutatingAdmissionPolicy),
     ResourceRow::new("admissionregistration.k8s.io", "v1", "mutatingwebhookconfigurations", "MutatingWebhookConfiguration")
         .cluster().categories(EXTENSIONS),
     ResourceRow::new("admissionregistration.k8s.io", "v1", "validatingadmissionpolicies", "ValidatingAdmissionPolicy")
@@ -386,6 +405,10 @@ const ROWS: &[ResourceRow] = &[
     ResourceRow::new("admissionregistration.k8s.io", "v1", "validatingadmissionpolicybindings", "ValidatingAdmissionPolicyBinding")
         .cluster().categories(EXTENSIONS),
     ResourceRow::new("admissionregistration.k8s.io", "v1", "validatingwebhookconfigurations", "ValidatingWebhookConfiguration")
+        .cluster().categories(EXTENSIONS),
+    ResourceRow::new("admissionregistration.k8s.io", "v1beta1", "mutatingadmissionpolicies", "MutatingAdmissionPolicy")
+        .cluster().categories(EXTENSIONS),
+    ResourceRow::new("admissionregistration.k8s.io", "v1beta1", "mutatingadmissionpolicybindings", "MutatingAdmissionPolicyBinding")
         .cluster().categories(EXTENSIONS),
 
     ResourceRow::new("apiextensions.k8s.io", "v1", "customresourcedefinitions", "CustomResourceDefinition").cluster()
@@ -398,6 +421,8 @@ const ROWS: &[ResourceRow] = &[
     ResourceRow::new("discovery.k8s.io", "v1", "endpointslices", "EndpointSlice"),
 
     ResourceRow::new("resource.k8s.io", "v1", "deviceclasses", "DeviceClass").cluster(),
+    ResourceRow::new("resource.k8s.io", "v1", "devicetaintrules", "DeviceTaintRule").cluster()
+        .with(status!("resource.k8s.io", "v1", "DeviceTaintRule")).gated(Feature::DRADeviceTaintRules),
     ResourceRow::new("resource.k8s.io", "v1", "resourceclaims", "ResourceClaim")
         .with(status!("resource.k8s.io", "v1", "ResourceClaim")),
     ResourceRow::new("resource.k8s.io", "v1", "resourceclaimtemplates", "ResourceClaimTemplate"),
@@ -407,6 +432,9 @@ const ROWS: &[ResourceRow] = &[
         .with(status!("flowcontrol.apiserver.k8s.io", "v1", "FlowSchema")),
     ResourceRow::new("flowcontrol.apiserver.k8s.io", "v1", "prioritylevelconfigurations", "PriorityLevelConfiguration").cluster()
         .with(status!("flowcontrol.apiserver.k8s.io", "v1", "PriorityLevelConfiguration")),
+
+    ResourceRow::new("storagemigration.k8s.io", "v1", "storageversionmigrations", "StorageVersionMigration").cluster()
+        .with(status!("storagemigration.k8s.io", "v1", "StorageVersionMigration")).gated(Feature::StorageVersionMigrator),
 ];
 
 #[cfg(test)]
@@ -436,7 +464,7 @@ mod tests {
         for (group, version, kind, message) in schema::kinds() {
             let is_object = message.field("metadata").is_some() && !kind.ends_with("List");
             let stable = !version.contains("alpha") && !version.contains("beta");
-            let internal = ["PartialObjectMetadata", "RangeAllocation", "PodStatusResult", "Status"].contains(kind);
+            let internal = ["PartialObjectMetadata", "RangeAllocation", "Status"].contains(kind);
             if is_object && stable && !internal && !elsewhere.contains(kind) {
                 assert!(find_kind(group, version, kind).is_some(), "{group}/{version} {kind}");
             }

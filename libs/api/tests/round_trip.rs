@@ -1,9 +1,9 @@
-//! Round-trips every kind through every encoding, with `k8s-pb` as the reference: encode here, decode and re-encode
-//! with `k8s-pb`, decode here.
+//! Round-trips generated objects of every kind through every encoding. The differential tests compare the encodings
+//! with upstream's.
 
+use api::Object;
 use api::codec::{normalize, proto_to_json, proto_to_value, value_to_proto};
 use api::schema::{Field, FieldType, Message};
-use api::{Object, Resource};
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRng, TestRunner};
 use serde_json::{Map, Value, json};
@@ -129,13 +129,12 @@ fn contains(whole: &Value, part: &Value) -> bool {
     }
 }
 
-fn check<K: Resource, Pb: prost::Message + Default>(more: fn(&RoundTripCase)) {
+fn check(kind: &str, schema: &'static Message, more: fn(&RoundTripCase)) {
     let config = Config {
         cases: CASES,
         failure_persistence: None,
         ..Config::default()
     };
-    let schema = api::schema::for_kind(K::GROUP, K::VERSION, K::KIND).unwrap();
     let objects = Just(()).prop_perturb(|(), rng| {
         let mut maker = ValueGenerator { rng };
         let object = Value::Object(maker.members(schema, 0));
@@ -144,32 +143,28 @@ fn check<K: Resource, Pb: prost::Message + Default>(more: fn(&RoundTripCase)) {
         (object, spoilt)
     });
     let result = TestRunner::new(config).run(&objects, |(object, spoilt)| {
-        more(&check_one::<K, Pb>(schema, &object));
+        more(&check_one(kind, schema, &object));
         for value in [object, spoilt] {
             let expected = value_to_proto(schema, &value).and_then(|proto| proto_to_value(schema, &proto));
             assert_eq!(normalize(schema, value), expected, "in place");
         }
         Ok(())
     });
-    result.unwrap_or_else(|error| panic!("{}: {error}", K::KIND));
+    result.unwrap_or_else(|error| panic!("{kind}: {error}"));
 }
 
 /// One object in the forms that have been compared.
 struct RoundTripCase {
     schema: &'static Message,
-    /// As protobuf, written here and by `k8s-pb`.
     proto: Vec<u8>,
-    other_side: Vec<u8>,
     shown: Value,
 }
 
-fn check_one<K: Resource, Pb: prost::Message + Default>(schema: &'static Message, object: &Value) -> RoundTripCase {
+fn check_one(kind: &str, schema: &'static Message, object: &Value) -> RoundTripCase {
     let proto = value_to_proto(schema, object).unwrap();
     let shown = proto_to_value(schema, &proto).unwrap();
     assert!(contains(&shown, object), "lost something:\n{shown}\n{object}");
 
-    let other_side = Pb::decode(&*proto).unwrap().encode_to_vec();
-    assert_eq!(proto_to_value(schema, &other_side).unwrap(), shown, "through k8s-pb");
     assert_eq!(
         proto_to_value(schema, &value_to_proto(schema, &shown).unwrap()).unwrap(),
         shown,
@@ -177,144 +172,80 @@ fn check_one<K: Resource, Pb: prost::Message + Default>(schema: &'static Message
     );
 
     let (mut json, mut whole) = (vec![], shown.clone());
-    proto_to_json(schema, K::API_VERSION, K::KIND, &proto, &mut json).unwrap();
-    whole["apiVersion"] = K::API_VERSION.into();
-    whole["kind"] = K::KIND.into();
+    proto_to_json(schema, "v1", kind, &proto, &mut json).unwrap();
+    whole["apiVersion"] = "v1".into();
+    whole["kind"] = kind.into();
     assert_eq!(serde_json::from_slice::<Value>(&json).unwrap(), whole, "as JSON text");
-    RoundTripCase {
-        schema,
-        proto,
-        other_side,
-        shown,
-    }
+    RoundTripCase { schema, proto, shown }
 }
 
-fn check_type<K: Object, Pb: prost::Message + Default>(case: &RoundTripCase) {
+fn check_type<K: Object>(case: &RoundTripCase) {
     let typed = K::decode(&case.proto).unwrap();
     assert_eq!(
         proto_to_value(case.schema, &typed.encode()).unwrap(),
         case.shown,
         "through the type"
     );
-    assert_eq!(K::decode(&case.other_side).unwrap(), typed);
     K::from_value(typed.to_value()).unwrap();
-    Pb::decode(&*typed.encode()).unwrap();
 }
 
 macro_rules! typed {
-    ($($name:ident: $kind:ty = $pb:ty,)*) => {
+    ($($name:ident: $kind:ty,)*) => {
         $(#[test]
         fn $name() {
-            check::<$kind, $pb>(check_type::<$kind, $pb>);
+            check(<$kind as api::Resource>::KIND, <$kind>::schema(), check_type::<$kind>);
         })*
     };
 }
 
-/// For kinds that no daemon uses as a Rust type.
-macro_rules! untyped {
-    ($($name:ident: $kind:ty = $pb:ty,)*) => {
-        $(#[test]
-        fn $name() {
-            check::<$kind, $pb>(|_| {});
-        })*
-    };
+#[test]
+fn every_kind_without_its_type() {
+    for (_, _, kind, schema) in api::schema::kinds() {
+        if !kind.ends_with("List") && schema.field("metadata").is_some() {
+            check(kind, schema, |_| {});
+        }
+    }
 }
 
 typed! {
-    apiextensions_v1_custom_resource_definition: api::apiextensions::v1::CustomResourceDefinition = k8s_pb::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition,
-    apps_v1_controller_revision: api::apps::v1::ControllerRevision = k8s_pb::api::apps::v1::ControllerRevision,
-    apps_v1_daemon_set: api::apps::v1::DaemonSet = k8s_pb::api::apps::v1::DaemonSet,
-    apps_v1_deployment: api::apps::v1::Deployment = k8s_pb::api::apps::v1::Deployment,
-    apps_v1_replica_set: api::apps::v1::ReplicaSet = k8s_pb::api::apps::v1::ReplicaSet,
-    apps_v1_stateful_set: api::apps::v1::StatefulSet = k8s_pb::api::apps::v1::StatefulSet,
-    authentication_v1_token_request: api::authentication::v1::TokenRequest = k8s_pb::api::authentication::v1::TokenRequest,
-    authentication_v1_token_review: api::authentication::v1::TokenReview = k8s_pb::api::authentication::v1::TokenReview,
-    authorization_v1_subject_access_review: api::authorization::v1::SubjectAccessReview = k8s_pb::api::authorization::v1::SubjectAccessReview,
-    batch_v1_cron_job: api::batch::v1::CronJob = k8s_pb::api::batch::v1::CronJob,
-    batch_v1_job: api::batch::v1::Job = k8s_pb::api::batch::v1::Job,
-    certificates_v1_certificate_signing_request: api::certificates::v1::CertificateSigningRequest = k8s_pb::api::certificates::v1::CertificateSigningRequest,
-    coordination_v1_lease: api::coordination::v1::Lease = k8s_pb::api::coordination::v1::Lease,
-    core_v1_config_map: api::core::v1::ConfigMap = k8s_pb::api::core::v1::ConfigMap,
-    core_v1_endpoints: api::core::v1::Endpoints = k8s_pb::api::core::v1::Endpoints,
-    core_v1_event: api::core::v1::Event = k8s_pb::api::core::v1::Event,
-    core_v1_namespace: api::core::v1::Namespace = k8s_pb::api::core::v1::Namespace,
-    core_v1_node: api::core::v1::Node = k8s_pb::api::core::v1::Node,
-    core_v1_persistent_volume: api::core::v1::PersistentVolume = k8s_pb::api::core::v1::PersistentVolume,
-    core_v1_persistent_volume_claim: api::core::v1::PersistentVolumeClaim = k8s_pb::api::core::v1::PersistentVolumeClaim,
-    core_v1_pod: api::core::v1::Pod = k8s_pb::api::core::v1::Pod,
-    core_v1_pod_template: api::core::v1::PodTemplate = k8s_pb::api::core::v1::PodTemplate,
-    core_v1_replication_controller: api::core::v1::ReplicationController = k8s_pb::api::core::v1::ReplicationController,
-    core_v1_resource_quota: api::core::v1::ResourceQuota = k8s_pb::api::core::v1::ResourceQuota,
-    core_v1_secret: api::core::v1::Secret = k8s_pb::api::core::v1::Secret,
-    core_v1_service: api::core::v1::Service = k8s_pb::api::core::v1::Service,
-    core_v1_service_account: api::core::v1::ServiceAccount = k8s_pb::api::core::v1::ServiceAccount,
-    discovery_v1_endpoint_slice: api::discovery::v1::EndpointSlice = k8s_pb::api::discovery::v1::EndpointSlice,
-    networking_v1_ip_address: api::networking::v1::IPAddress = k8s_pb::api::networking::v1::IPAddress,
-    networking_v1_network_policy: api::networking::v1::NetworkPolicy = k8s_pb::api::networking::v1::NetworkPolicy,
-    networking_v1_service_cidr: api::networking::v1::ServiceCIDR = k8s_pb::api::networking::v1::ServiceCIDR,
-    node_v1_runtime_class: api::node::v1::RuntimeClass = k8s_pb::api::node::v1::RuntimeClass,
-    policy_v1_pod_disruption_budget: api::policy::v1::PodDisruptionBudget = k8s_pb::api::policy::v1::PodDisruptionBudget,
-    rbac_v1_cluster_role: api::rbac::v1::ClusterRole = k8s_pb::api::rbac::v1::ClusterRole,
-    resource_v1_resource_claim: api::resource::v1::ResourceClaim = k8s_pb::api::resource::v1::ResourceClaim,
-    storage_v1_storage_class: api::storage::v1::StorageClass = k8s_pb::api::storage::v1::StorageClass,
-}
-
-untyped! {
-    admissionregistration_v1_mutating_webhook_configuration: api::admissionregistration::v1::MutatingWebhookConfiguration = k8s_pb::api::admissionregistration::v1::MutatingWebhookConfiguration,
-    admissionregistration_v1_validating_admission_policy: api::admissionregistration::v1::ValidatingAdmissionPolicy = k8s_pb::api::admissionregistration::v1::ValidatingAdmissionPolicy,
-    admissionregistration_v1_validating_admission_policy_binding: api::admissionregistration::v1::ValidatingAdmissionPolicyBinding = k8s_pb::api::admissionregistration::v1::ValidatingAdmissionPolicyBinding,
-    admissionregistration_v1_validating_webhook_configuration: api::admissionregistration::v1::ValidatingWebhookConfiguration = k8s_pb::api::admissionregistration::v1::ValidatingWebhookConfiguration,
-    admissionregistration_v1alpha1_mutating_admission_policy: api::admissionregistration::v1alpha1::MutatingAdmissionPolicy = k8s_pb::api::admissionregistration::v1alpha1::MutatingAdmissionPolicy,
-    admissionregistration_v1alpha1_mutating_admission_policy_binding: api::admissionregistration::v1alpha1::MutatingAdmissionPolicyBinding = k8s_pb::api::admissionregistration::v1alpha1::MutatingAdmissionPolicyBinding,
-    admissionregistration_v1beta1_mutating_admission_policy: api::admissionregistration::v1beta1::MutatingAdmissionPolicy = k8s_pb::api::admissionregistration::v1beta1::MutatingAdmissionPolicy,
-    admissionregistration_v1beta1_mutating_admission_policy_binding: api::admissionregistration::v1beta1::MutatingAdmissionPolicyBinding = k8s_pb::api::admissionregistration::v1beta1::MutatingAdmissionPolicyBinding,
-    apiregistration_v1_api_service: api::apiregistration::v1::APIService = k8s_pb::kube_aggregator::pkg::apis::apiregistration::v1::APIService,
-    apiserverinternal_v1alpha1_storage_version: api::apiserverinternal::v1alpha1::StorageVersion = k8s_pb::api::apiserverinternal::v1alpha1::StorageVersion,
-    authentication_v1_self_subject_review: api::authentication::v1::SelfSubjectReview = k8s_pb::api::authentication::v1::SelfSubjectReview,
-    authorization_v1_local_subject_access_review: api::authorization::v1::LocalSubjectAccessReview = k8s_pb::api::authorization::v1::LocalSubjectAccessReview,
-    authorization_v1_self_subject_access_review: api::authorization::v1::SelfSubjectAccessReview = k8s_pb::api::authorization::v1::SelfSubjectAccessReview,
-    authorization_v1_self_subject_rules_review: api::authorization::v1::SelfSubjectRulesReview = k8s_pb::api::authorization::v1::SelfSubjectRulesReview,
-    autoscaling_v1_horizontal_pod_autoscaler: api::autoscaling::v1::HorizontalPodAutoscaler = k8s_pb::api::autoscaling::v1::HorizontalPodAutoscaler,
-    autoscaling_v1_scale: api::autoscaling::v1::Scale = k8s_pb::api::autoscaling::v1::Scale,
-    autoscaling_v2_horizontal_pod_autoscaler: api::autoscaling::v2::HorizontalPodAutoscaler = k8s_pb::api::autoscaling::v2::HorizontalPodAutoscaler,
-    certificates_v1alpha1_cluster_trust_bundle: api::certificates::v1alpha1::ClusterTrustBundle = k8s_pb::api::certificates::v1alpha1::ClusterTrustBundle,
-    certificates_v1beta1_cluster_trust_bundle: api::certificates::v1beta1::ClusterTrustBundle = k8s_pb::api::certificates::v1beta1::ClusterTrustBundle,
-    certificates_v1beta1_pod_certificate_request: api::certificates::v1beta1::PodCertificateRequest = k8s_pb::api::certificates::v1beta1::PodCertificateRequest,
-    coordination_v1alpha2_lease_candidate: api::coordination::v1alpha2::LeaseCandidate = k8s_pb::api::coordination::v1alpha2::LeaseCandidate,
-    coordination_v1beta1_lease_candidate: api::coordination::v1beta1::LeaseCandidate = k8s_pb::api::coordination::v1beta1::LeaseCandidate,
-    core_v1_binding: api::core::v1::Binding = k8s_pb::api::core::v1::Binding,
-    core_v1_component_status: api::core::v1::ComponentStatus = k8s_pb::api::core::v1::ComponentStatus,
-    core_v1_limit_range: api::core::v1::LimitRange = k8s_pb::api::core::v1::LimitRange,
-    events_v1_event: api::events::v1::Event = k8s_pb::api::events::v1::Event,
-    flowcontrol_v1_flow_schema: api::flowcontrol::v1::FlowSchema = k8s_pb::api::flowcontrol::v1::FlowSchema,
-    flowcontrol_v1_priority_level_configuration: api::flowcontrol::v1::PriorityLevelConfiguration = k8s_pb::api::flowcontrol::v1::PriorityLevelConfiguration,
-    networking_v1_ingress: api::networking::v1::Ingress = k8s_pb::api::networking::v1::Ingress,
-    networking_v1_ingress_class: api::networking::v1::IngressClass = k8s_pb::api::networking::v1::IngressClass,
-    networking_v1beta1_ip_address: api::networking::v1beta1::IPAddress = k8s_pb::api::networking::v1beta1::IPAddress,
-    networking_v1beta1_service_cidr: api::networking::v1beta1::ServiceCIDR = k8s_pb::api::networking::v1beta1::ServiceCIDR,
-    policy_v1_eviction: api::policy::v1::Eviction = k8s_pb::api::policy::v1::Eviction,
-    rbac_v1_cluster_role_binding: api::rbac::v1::ClusterRoleBinding = k8s_pb::api::rbac::v1::ClusterRoleBinding,
-    rbac_v1_role: api::rbac::v1::Role = k8s_pb::api::rbac::v1::Role,
-    rbac_v1_role_binding: api::rbac::v1::RoleBinding = k8s_pb::api::rbac::v1::RoleBinding,
-    resource_v1_device_class: api::resource::v1::DeviceClass = k8s_pb::api::resource::v1::DeviceClass,
-    resource_v1_resource_claim_template: api::resource::v1::ResourceClaimTemplate = k8s_pb::api::resource::v1::ResourceClaimTemplate,
-    resource_v1_resource_slice: api::resource::v1::ResourceSlice = k8s_pb::api::resource::v1::ResourceSlice,
-    resource_v1alpha3_device_taint_rule: api::resource::v1alpha3::DeviceTaintRule = k8s_pb::api::resource::v1alpha3::DeviceTaintRule,
-    resource_v1beta1_device_class: api::resource::v1beta1::DeviceClass = k8s_pb::api::resource::v1beta1::DeviceClass,
-    resource_v1beta1_resource_claim: api::resource::v1beta1::ResourceClaim = k8s_pb::api::resource::v1beta1::ResourceClaim,
-    resource_v1beta1_resource_claim_template: api::resource::v1beta1::ResourceClaimTemplate = k8s_pb::api::resource::v1beta1::ResourceClaimTemplate,
-    resource_v1beta1_resource_slice: api::resource::v1beta1::ResourceSlice = k8s_pb::api::resource::v1beta1::ResourceSlice,
-    resource_v1beta2_device_class: api::resource::v1beta2::DeviceClass = k8s_pb::api::resource::v1beta2::DeviceClass,
-    resource_v1beta2_resource_claim: api::resource::v1beta2::ResourceClaim = k8s_pb::api::resource::v1beta2::ResourceClaim,
-    resource_v1beta2_resource_claim_template: api::resource::v1beta2::ResourceClaimTemplate = k8s_pb::api::resource::v1beta2::ResourceClaimTemplate,
-    resource_v1beta2_resource_slice: api::resource::v1beta2::ResourceSlice = k8s_pb::api::resource::v1beta2::ResourceSlice,
-    scheduling_v1_priority_class: api::scheduling::v1::PriorityClass = k8s_pb::api::scheduling::v1::PriorityClass,
-    scheduling_v1alpha1_workload: api::scheduling::v1alpha1::Workload = k8s_pb::api::scheduling::v1alpha1::Workload,
-    storage_v1_csi_driver: api::storage::v1::CSIDriver = k8s_pb::api::storage::v1::CSIDriver,
-    storage_v1_csi_node: api::storage::v1::CSINode = k8s_pb::api::storage::v1::CSINode,
-    storage_v1_csi_storage_capacity: api::storage::v1::CSIStorageCapacity = k8s_pb::api::storage::v1::CSIStorageCapacity,
-    storage_v1_volume_attachment: api::storage::v1::VolumeAttachment = k8s_pb::api::storage::v1::VolumeAttachment,
-    storage_v1_volume_attributes_class: api::storage::v1::VolumeAttributesClass = k8s_pb::api::storage::v1::VolumeAttributesClass,
-    storage_v1beta1_volume_attributes_class: api::storage::v1beta1::VolumeAttributesClass = k8s_pb::api::storage::v1beta1::VolumeAttributesClass,
-    storagemigration_v1beta1_storage_version_migration: api::storagemigration::v1beta1::StorageVersionMigration = k8s_pb::api::storagemigration::v1beta1::StorageVersionMigration,
+    apiextensions_v1_custom_resource_definition: api::apiextensions::v1::CustomResourceDefinition,
+    apps_v1_controller_revision: api::apps::v1::ControllerRevision,
+    apps_v1_daemon_set: api::apps::v1::DaemonSet,
+    apps_v1_deployment: api::apps::v1::Deployment,
+    apps_v1_replica_set: api::apps::v1::ReplicaSet,
+    apps_v1_stateful_set: api::apps::v1::StatefulSet,
+    authentication_v1_token_request: api::authentication::v1::TokenRequest,
+    authentication_v1_token_review: api::authentication::v1::TokenReview,
+    authorization_v1_subject_access_review: api::authorization::v1::SubjectAccessReview,
+    batch_v1_cron_job: api::batch::v1::CronJob,
+    batch_v1_job: api::batch::v1::Job,
+    certificates_v1_certificate_signing_request: api::certificates::v1::CertificateSigningRequest,
+    certificates_v1_cluster_trust_bundle: api::certificates::v1::ClusterTrustBundle,
+    certificates_v1_pod_certificate_request: api::certificates::v1::PodCertificateRequest,
+    resource_v1_device_taint_rule: api::resource::v1::DeviceTaintRule,
+    storagemigration_v1_migration: api::storagemigration::v1::StorageVersionMigration,
+    coordination_v1_lease: api::coordination::v1::Lease,
+    core_v1_config_map: api::core::v1::ConfigMap,
+    core_v1_endpoints: api::core::v1::Endpoints,
+    core_v1_event: api::core::v1::Event,
+    core_v1_namespace: api::core::v1::Namespace,
+    core_v1_node: api::core::v1::Node,
+    core_v1_persistent_volume: api::core::v1::PersistentVolume,
+    core_v1_persistent_volume_claim: api::core::v1::PersistentVolumeClaim,
+    core_v1_pod: api::core::v1::Pod,
+    core_v1_pod_template: api::core::v1::PodTemplate,
+    core_v1_replication_controller: api::core::v1::ReplicationController,
+    core_v1_resource_quota: api::core::v1::ResourceQuota,
+    core_v1_secret: api::core::v1::Secret,
+    core_v1_service: api::core::v1::Service,
+    core_v1_service_account: api::core::v1::ServiceAccount,
+    discovery_v1_endpoint_slice: api::discovery::v1::EndpointSlice,
+    networking_v1_ip_address: api::networking::v1::IPAddress,
+    networking_v1_network_policy: api::networking::v1::NetworkPolicy,
+    networking_v1_service_cidr: api::networking::v1::ServiceCIDR,
+    node_v1_runtime_class: api::node::v1::RuntimeClass,
+    policy_v1_pod_disruption_budget: api::policy::v1::PodDisruptionBudget,
+    rbac_v1_cluster_role: api::rbac::v1::ClusterRole,
+    resource_v1_resource_claim: api::resource::v1::ResourceClaim,
+    storage_v1_storage_class: api::storage::v1::StorageClass,
 }

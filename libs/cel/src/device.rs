@@ -26,6 +26,7 @@ static ENVIRONMENT: LazyLock<Env> = LazyLock::new(|| {
     let by_name = |value: Type| Type::Map(Arc::new(Type::STRING), Arc::new(value), MAX_PROPERTIES);
     let device = ObjectType::new(TYPE, [])
         .with("driver", Type::STRING)
+        .with("allowMultipleAllocations", Type::Bool)
         .with("attributes", by_name(by_name(Type::Dyn)))
         .with("capacity", by_name(by_name(Type::Opaque("kubernetes.Quantity"))));
     Env::new().with("device", Type::object(device))
@@ -64,6 +65,10 @@ fn value<'a>(driver: &'a str, device: &'a Device, fuel: &mut Fuel<'_>) -> Result
     let capacity = by_domain(driver, capacity, |capacity| quantity(&capacity.value.0), fuel)?;
     let fields = [
         ("driver", Value::string(driver)),
+        (
+            "allowMultipleAllocations",
+            Value::Bool(device.allow_multiple_allocations == Some(true)),
+        ),
         ("attributes", attributes),
         ("capacity", capacity),
     ];

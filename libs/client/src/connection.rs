@@ -72,7 +72,7 @@ impl Config {
     }
 
     pub fn user_agent(mut self, name: &str) -> Self {
-        self.user_agent = format!("{name}/v1.35.0+keelson-{}", env!("CARGO_PKG_VERSION"));
+        self.user_agent = format!("{name}/{}", api::features::GIT_VERSION);
         self
     }
 

@@ -114,6 +114,13 @@ impl<T: Send + Sync + 'static> Informer<T> {
         self
     }
 
+    /// For a resource that the API server may not serve, as during an upgrade. Until it does, the cache is empty and
+    /// counts as synced.
+    pub fn optional(mut self) -> Self {
+        self.source.is_optional = true;
+        self
+    }
+
     /// Adds an index for [`Cache::by_index`].
     pub fn index(mut self, name: &'static str, values: impl Fn(&T) -> Vec<String> + Send + Sync + 'static) -> Self {
         self.indexes.push((name, Box::new(values)));
@@ -219,7 +226,7 @@ impl Reflector {
 
     async fn list(&mut self) -> Result<()> {
         let listed = list_once(&self.source, "").await;
-        if listed.as_ref().is_err_and(|error| self.source.is_kind_missing(error)) {
+        if listed.as_ref().is_err_and(|error| self.source.counts_as_empty(error)) {
             let nothing = RawList {
                 objects: Vec::new(),
                 resource_version: String::new(),

@@ -38,7 +38,7 @@ impl AccessReviewer for ApiReviewer {
     async fn authenticate(&self, token: &str) -> Result<Option<UserInfo>, ReviewError> {
         let review = TokenReview {
             spec: TokenReviewSpec {
-                token: Some(token.to_owned()),
+                token: token.to_owned(),
                 ..Default::default()
             },
             ..Default::default()

@@ -21,6 +21,8 @@ pub(crate) struct ListWatch {
     pub(crate) field_selector: String,
     /// Whether the objects are fetched as JSON over REST.
     is_json: bool,
+    /// Whether the API server may be too old to serve the resource.
+    pub(crate) is_optional: bool,
 }
 
 pub(crate) enum WatchStream {
@@ -55,6 +57,7 @@ impl ListWatch {
             label_selector: params.label_selector.clone(),
             field_selector: params.field_selector.clone(),
             is_json: false,
+            is_optional: false,
         }
     }
 
@@ -65,7 +68,13 @@ impl ListWatch {
 
     /// Whether the error means that the cluster does not serve this kind, as with a missing CRD.
     pub(crate) fn is_kind_missing(&self, error: &Error) -> bool {
-        self.is_json && error.is_not_found()
+        (self.is_json || self.is_optional) && error.is_not_found()
+    }
+
+    /// Whether the cache counts as empty after this error. An older API server has no RBAC rules for an optional
+    /// resource, so it may answer 403 instead of 404.
+    pub(crate) fn counts_as_empty(&self, error: &Error) -> bool {
+        self.is_kind_missing(error) || (self.is_optional && error.is_forbidden())
     }
 
     /// For logs: `pods` or `deployments.apps`.

@@ -99,7 +99,7 @@ impl EndpointAuthorizer {
         Self { tokens, ..self }
     }
 
-    /// Whether requests without credentials are authorized as `system:with_anonymous`.
+    /// Whether requests without credentials are authorized as `system:anonymous`.
     pub fn with_anonymous(self, anonymous: bool) -> Self {
         Self { anonymous, ..self }
     }

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 
 use crate::config::ConfigError;
 use crate::journal::{self, JournalWriter};
-use crate::{Shutdown, files, notify};
+use crate::{Shutdown, files, notify, zpages};
 
 /// Logging options.
 #[derive(clap::Args, Clone, Debug, Default)]
@@ -110,7 +110,11 @@ pub fn listen(address: SocketAddr) -> Result<std::net::TcpListener, ConfigError>
 /// Parses the command line. For help or version, prints it and exits with 0; for a usage error, prints one line and
 /// exits with 2.
 pub fn parse<A: clap::Parser>() -> A {
-    A::try_parse().unwrap_or_else(|error| {
+    let parsed = A::command().try_get_matches().and_then(|matches| {
+        zpages::record(&A::command(), &matches);
+        A::from_arg_matches(&matches)
+    });
+    parsed.unwrap_or_else(|error| {
         use clap::error::ErrorKind::{DisplayHelp, DisplayVersion};
         if matches!(error.kind(), DisplayHelp | DisplayVersion) {
             error.exit();

@@ -33,7 +33,7 @@ use crate::bad_request::{ErrorBodyStream, plain_error_body};
 use crate::coalesce::{CoalescingPoller, CoalescingStream};
 use crate::health::HealthChecks;
 use crate::tls::{CertificateIdentity, ServerTls};
-use crate::{Shutdown, metrics, tasks};
+use crate::{Shutdown, metrics, tasks, zpages};
 
 pub use crate::bad_request::ErrorBodyFormatter;
 
@@ -378,25 +378,23 @@ impl AdminServer {
         if let Some(health) = self.handle_health(&request.uri) {
             return Some(health);
         }
-        let (body, kind) = match request.uri.path() {
-            "/metrics" => {
-                if let Err(refusal) = self.authorize(request).await {
-                    return Some(refusal);
-                }
-                (metrics::render(&self.metrics), metrics::CONTENT_TYPE)
-            }
-            TASKS_PATH => {
-                if let Err(refusal) = self.authorize(request).await {
-                    return Some(refusal);
-                }
-                (tasks::debug_page().into_bytes(), "text/plain; charset=utf-8")
-            }
-            _ => return None,
-        };
-        let mut response = Response::new(Full::from(body));
-        let kind = header::HeaderValue::from_static(kind);
-        response.headers_mut().insert(header::CONTENT_TYPE, kind);
-        Some(response)
+        let path = request.uri.path();
+        if !["/metrics", "/metrics/slis", TASKS_PATH]
+            .into_iter()
+            .chain(zpages::paths())
+            .any(|served| served == path)
+        {
+            return None;
+        }
+        if let Err(refusal) = self.authorize(request).await {
+            return Some(refusal);
+        }
+        Some(page_response(match path {
+            "/metrics" => (200, metrics::CONTENT_TYPE.into(), metrics::render(&self.metrics)),
+            "/metrics/slis" => (200, metrics::CONTENT_TYPE.into(), self.health.render_slis()),
+            TASKS_PATH => return Some(text_response(StatusCode::OK, tasks::debug_page())),
+            _ => zpages::respond(path, accept(&request.headers))?,
+        }))
     }
 
     /// Handles a health request; `None` for any other path.
@@ -426,6 +424,24 @@ impl AdminServer {
             false => Err(text_response(StatusCode::METHOD_NOT_ALLOWED, "method not allowed\n")),
         }
     }
+}
+
+/// The `Accept` header, or nothing.
+pub fn accept(headers: &http::HeaderMap) -> &str {
+    headers
+        .get(header::ACCEPT)
+        .and_then(|value| value.to_str().ok())
+        .unwrap_or_default()
+}
+
+pub fn page_response<B: From<Vec<u8>>>((code, content_type, body): zpages::Page) -> Response<B> {
+    let mut response = Response::new(body.into());
+    *response.status_mut() = StatusCode::from_u16(code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    let content_type = content_type.try_into().ok().map(|value| (header::CONTENT_TYPE, value));
+    response
+        .headers_mut()
+        .extend::<Option<(_, header::HeaderValue)>>(content_type);
+    response
 }
 
 /// A plain text response.

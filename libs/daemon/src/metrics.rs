@@ -16,9 +16,9 @@ pub fn registry() -> Registry {
         "kubernetes_build_info",
         "A metric with a constant '1' value labeled by the version of this binary.",
     )
-    .const_label("git_version", concat!("v1.35.0+keelson-", env!("CARGO_PKG_VERSION")))
+    .const_label("git_version", features::GIT_VERSION)
     .const_label("major", "1")
-    .const_label("minor", "35")
+    .const_label("minor", features::LEVEL.to_string())
     .const_label("platform", "linux/amd64");
     if let Ok(gauge) = IntGauge::with_opts(build) {
         gauge.set(1);

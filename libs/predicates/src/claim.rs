@@ -48,6 +48,16 @@ pub fn entries(pod: &Pod) -> impl Iterator<Item = &PodResourceClaim> {
     pod.spec.iter().flat_map(|spec| spec.resource_claims.iter().flatten())
 }
 
+/// The names of all existing claims of a pod, including the one for its extended resources.
+pub fn names(pod: &Pod) -> Vec<String> {
+    let named = entries(pod).filter_map(|entry| PodClaimRef::resolve(pod, entry).name().map(str::to_owned));
+    let extended = pod
+        .status
+        .iter()
+        .flat_map(|status| &status.extended_resource_claim_status);
+    named.chain(extended.map(|it| it.resource_claim_name.clone())).collect()
+}
+
 /// Whether the claim was generated for the pod with this UID.
 pub fn is_generated_for(claim: &ResourceClaim, uid: &str) -> bool {
     claim.controller().is_some_and(|owner| owner.uid == uid)
@@ -78,7 +88,8 @@ mod tests {
                 {"name": "new", "resourceClaimTemplateName": "gpu"},
                 {"name": "none", "resourceClaimTemplateName": "gpu"},
             ]},
-            "status": {"resourceClaimStatuses": [{"name": "own", "resourceClaimName": "p-own-x"}, {"name": "none"}]},
+            "status": {"resourceClaimStatuses": [{"name": "own", "resourceClaimName": "p-own-x"}, {"name": "none"}],
+                "extendedResourceClaimStatus": {"resourceClaimName": "p-extended", "requestMappings": []}},
         }))
         .unwrap();
         let named: Vec<PodClaimRef> = entries(&pod).map(|entry| PodClaimRef::resolve(&pod, entry)).collect();
@@ -89,5 +100,6 @@ mod tests {
             PodClaimRef::None,
         ];
         assert_eq!(named, expected);
+        assert_eq!(names(&pod), ["gpus", "p-own-x", "p-extended"]);
     }
 }

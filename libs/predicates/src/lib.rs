@@ -4,6 +4,8 @@
 
 pub mod attachment;
 pub mod claim;
+pub mod declared_features;
+pub mod device;
 pub mod node;
 pub mod ports;
 pub mod requests;

@@ -67,19 +67,29 @@ fn is_infeasible(status: &PodStatus) -> bool {
 
 /// A pod's requests. Without a status, those of its spec.
 pub fn of_pod(spec: &PodSpec, status: Option<&PodStatus>) -> ResourceAmounts {
-    of_containers(spec, &|container| ContainerRequests::new(container, status).amounts())
+    total(spec, status, &|container| {
+        ContainerRequests::new(container, status).amounts()
+    })
 }
 
 /// A pod's requests, given each container's from `new`: the peak at any time, or the pod-level resources if set, plus
 /// the overhead.
 pub fn of_containers(spec: &PodSpec, of: &dyn Fn(&Container) -> ResourceAmounts) -> ResourceAmounts {
+    total(spec, None, of)
+}
+
+/// `status` shows a resize of the pod-level resources.
+fn total(spec: &PodSpec, status: Option<&PodStatus>, of: &dyn Fn(&Container) -> ResourceAmounts) -> ResourceAmounts {
     let mut total = aggregate(containers_in_start_order(spec).map(|(runs, container)| (runs, of(container))));
     if let Some(whole) = &spec.resources {
+        let reported = status.and_then(|status| Some((status, status.resources.as_ref()?)));
         let asked = ContainerRequests {
             wanted: whole.requests.as_ref(),
             limits: whole.limits.as_ref(),
-            held: [None, None],
-            is_infeasible: false,
+            held: reported.map_or([None, None], |(status, has)| {
+                [status.allocated_resources.as_ref(), has.requests.as_ref()]
+            }),
+            is_infeasible: reported.is_some_and(|(status, _)| is_infeasible(status)),
         };
         let amounts = asked.amounts();
         let named = whole
@@ -187,5 +197,22 @@ mod tests {
             );
             assert_eq!(found.milli_cpu, expected, "{why}");
         }
+    }
+
+    #[test]
+    fn pod_level_resize_counts_with_its_larger_side() {
+        use api::Object as _;
+        let cpu = |wanted: &str, reason: &str| {
+            let has = serde_json::json!({"cpu": "2"});
+            let condition = serde_json::json!({"type": "PodResizePending", "status": "True", "reason": reason});
+            let pod = serde_json::json!({"spec": {"resources": {"requests": {"cpu": wanted}}},
+    "status": {"resources": {"requests": has}, "allocatedResources": has, "conditions": [condition]}});
+            let pod = api::core::v1::Pod::from_value(pod).unwrap();
+            of_pod(&pod.spec.unwrap(), pod.status.as_ref()).milli_cpu
+        };
+        assert_eq!(
+            [cpu("1", "Deferred"), cpu("3", "Deferred"), cpu("3", "Infeasible")],
+            [2000, 3000, 2000]
+        );
     }
 }

@@ -69,7 +69,7 @@ impl ResourceAmounts {
         }
     }
 
-    pub(crate) fn set(&mut self, name: &str, amount: i64) {
+    pub fn set(&mut self, name: &str, amount: i64) {
         match name {
             "cpu" => self.milli_cpu = amount,
             "memory" => self.memory = amount,

@@ -1,8 +1,10 @@
 //! Computes the `ResourceQuota` usage of objects and which quotas cover them. Pure, and shared by admission and the
 //! controller so that both agree. Follows upstream's `pkg/quota/v1/evaluator/core` and `apiserver/pkg/quota/v1`.
 
+mod extended;
 mod pods;
 
+pub use extended::{DEVICE_CLASS_RESOURCE_PREFIX, EXTENDED_RESOURCE_CLAIM, ExtendedResources, extended_claim_owner};
 pub use pods::pod_totals;
 
 use std::collections::BTreeMap;
@@ -151,7 +153,9 @@ impl QuotaEvaluator<'_> {
             let plain = name.split_once(BY_CLASS).map_or(name, |(_, plain)| plain);
             return matches!(plain, "persistentvolumeclaims" | "requests.storage");
         }
-        self.group == "resource.k8s.io" && self.resource == "resourceclaims" && name.ends_with(DEVICES)
+        self.group == "resource.k8s.io"
+            && self.resource == "resourceclaims"
+            && (name.ends_with(DEVICES) || extended::matches_name(name))
     }
 
     pub fn in_scope(&self, object: &Value, scope: &QuotaScope) -> bool {

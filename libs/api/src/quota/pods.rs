@@ -41,7 +41,10 @@ pub(super) fn matches_name(name: &str) -> bool {
 }
 
 /// An extended resource, such as `example.com/gpu`.
-fn is_extended(name: &str) -> bool {
+pub(super) fn is_extended(name: &str) -> bool {
+    if name.starts_with(super::DEVICE_CLASS_RESOURCE_PREFIX) {
+        return crate::features::Feature::DRAExtendedResource.enabled();
+    }
     name.split_once('/')
         .is_some_and(|(domain, _)| domain != "kubernetes.io" && !domain.ends_with(".kubernetes.io"))
 }

@@ -170,3 +170,28 @@ fn errors_map_to_recovery_actions() {
         assert_eq!(recovery_action(&error), expected, "{error}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_an_optional_resource_counts_as_synced_while_it_is_not_served() {
+    let forbidden = api::Error {
+        code: 403,
+        reason: "Forbidden".into(),
+        ..api::Error::no_such_path()
+    };
+    for (error, is_optional, expected) in [
+        (api::Error::no_such_path(), true, true),
+        (forbidden, true, true),
+        (api::Error::internal("the store is down"), true, false),
+        (api::Error::no_such_path(), false, false),
+    ] {
+        let status = tonic::Status::with_details(tonic::Code::Unknown, "", error.encode().into());
+        let server = tower::service_fn(move |_| std::future::ready(Ok(status.clone().into_http())));
+        let client = Client::in_process(crate::InProcessServer::new(server));
+        let informer = Informer::<ConfigMap>::new(&client, &ListParams::default());
+        let shutdown = Shutdown::new();
+        let cache = if is_optional { informer.optional() } else { informer }.start(&shutdown);
+        let synced = tokio::time::timeout(MAX_BACKOFF, cache.synced()).await;
+        assert_eq!(synced.is_ok(), expected, "{error}");
+        shutdown.request();
+    }
+}

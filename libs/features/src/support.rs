@@ -1,0 +1,55 @@
+//! Where Keelson's gates differ from upstream's.
+
+use crate::Feature::{self, *};
+
+/// Releases at level 1.35 already had these features, so emulating that level must not take them away.
+pub(crate) const ON_AT_EVERY_LEVEL: &[Feature] = &[DRADeviceTaints, MaxUnavailableStatefulSet];
+
+/// The gates that Keelson's code consults. Any other gate can only be set to its default.
+pub(crate) const CONFIGURABLE: &[Feature] = &[
+    ClusterTrustBundle,
+    ClusterTrustBundleProjection,
+    ComponentFlagz,
+    ComponentStatusz,
+    ConstrainedImpersonation,
+    ContainerCheckpoint,
+    DRAConsumableCapacity,
+    DRADeviceBindingConditions,
+    DRADeviceTaintRules,
+    DRADeviceTaints,
+    DRAExtendedResource,
+    DRAFractionalCapacityRange,
+    DRAPartitionableDevices,
+    DRAResourceClaimGranularStatusAuthorization,
+    ExcludeAdmissionWebhookVirtualResources,
+    HPAGeneration,
+    HPAScaleToZero,
+    ImageVolume,
+    InPlacePodLevelResourcesVerticalScaling,
+    InPlacePodVerticalScalingInitContainers,
+    KubeletCrashLoopBackOffMax,
+    KubeletInUserNamespace,
+    KubeletServiceAccountTokenForCredentialProviders,
+    ManifestBasedAdmissionControlConfig,
+    MutableCSINodeAllocatableCount,
+    MutablePodResourcesForSuspendedJobs,
+    MutableSchedulingDirectivesForSuspendedJobs,
+    MutatingAdmissionPolicy,
+    NodeDeclaredFeatures,
+    NodeLogQuery,
+    PersistentVolumeClaimUnusedSinceTime,
+    PodCertificateRequest,
+    PodLevelResourcesFixDefaulting,
+    PodLevelResourcesFixKubeletQOSClass,
+    RelaxedServiceNameValidation,
+    ResourceHealthStatus,
+    ResourceHealthStatusMessage,
+    RestartAllContainersOnContainerExits,
+    RotateKubeletServerCertificate,
+    SELinuxMount,
+    StorageCapacityScoring,
+    StorageVersionMigrator,
+    StrictIPCIDRValidation,
+    VolumeLimitScaling,
+    WatchListCompression,
+];
