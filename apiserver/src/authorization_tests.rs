@@ -192,8 +192,7 @@ impl InMemoryServer {
             usage: endpoints::usage::UsageCollector::default(),
             tokens: Arc::new(ServiceAccountTokens::new(
                 TokenOptions::default(),
-                signer,
-                Vec::new(),
+                Arc::new(access::authn::token_keys::LocalKeys::new(signer, Vec::new())),
                 forbidden(),
             )),
             console: None,

@@ -14,6 +14,7 @@ use daemon::tls::{TlsFiles, TlsOptions};
 use endpoints::aggregation::config::{AggregationConfig, AggregationSettings};
 use endpoints::flowcontrol;
 use ipnet::{IpNet, Ipv4Net};
+use registry::runtime_config::RuntimeConfig;
 use serde::Deserialize;
 
 use crate::encryption::settings::EncryptionSettings;
@@ -40,6 +41,9 @@ pub struct Options {
     /// Logging.
     #[command(flatten)]
     pub log: LogOptions,
+    /// Feature gates.
+    #[command(flatten)]
+    pub features: daemon::feature_gates::FeatureOptions,
 }
 
 /// Settings available as flags or in the file. Precedence: flag, file, default.
@@ -91,6 +95,12 @@ pub struct ServerSettings {
     /// Private key (PEM) that signs service-account tokens.
     #[arg(long, value_name = "FILE")]
     pub service_account_signing_key_file: Option<PathBuf>,
+    /// Unix socket of an external signer of service account tokens; `@name` for an abstract socket. Its keys replace those of the two flags above.
+    #[arg(long, value_name = "SOCKET")]
+    pub service_account_signing_endpoint: Option<String>,
+    /// TracingConfiguration file: where to send OpenTelemetry traces [default: none].
+    #[arg(long, value_name = "FILE")]
+    pub tracing_config_file: Option<PathBuf>,
     /// CSV file of bearer tokens, one per line: token,user,uid,"group1,group2" [default: none].
     #[arg(long, value_name = "FILE")]
     pub token_auth_file: Option<PathBuf>,
@@ -100,6 +110,9 @@ pub struct ServerSettings {
     /// Default admission plugins not to run, comma-separated; may be given more than once.
     #[arg(long, value_name = "NAMES")]
     pub disable_admission_plugins: Vec<String>,
+    /// API versions or resources to turn on or off, as `api/beta=false`, separated by commas.
+    #[arg(long, value_delimiter = ',', value_name = "KEY=BOOL")]
+    pub runtime_config: Option<Vec<String>>,
     /// AdmissionConfiguration file: how admission plugins are configured [default: none].
     #[arg(long, value_name = "FILE")]
     pub admission_control_config_file: Option<PathBuf>,
@@ -234,6 +247,9 @@ pub struct Config {
     pub token_keys: Vec<PathBuf>,
     /// The key that signs service account tokens.
     pub signing_key: PathBuf,
+    /// The socket of an external signer, which takes the place of both kinds of key.
+    pub signing_endpoint: Option<String>,
+    pub tracing_file: Option<PathBuf>,
     /// Static bearer tokens.
     pub static_tokens: Option<PathBuf>,
     pub admission: AdmissionConfig,
@@ -250,6 +266,7 @@ pub struct Config {
     pub quota: Option<u64>,
     /// How long events are retained after their last write.
     pub event_ttl: Duration,
+    pub runtime_config: RuntimeConfig,
     pub has_console: bool,
     /// The console's OIDC client ID and scopes.
     pub console_login: Option<(String, String)>,
@@ -350,6 +367,8 @@ impl Config {
                 .unwrap_or_else(|| "https://kubernetes.default.svc.cluster.local".into()),
             token_keys: s.service_account_key_file,
             signing_key,
+            signing_endpoint: s.service_account_signing_endpoint,
+            tracing_file: s.tracing_config_file,
             static_tokens: s.token_auth_file,
             admission: AdmissionConfig::new(
                 &s.enable_admission_plugins,
@@ -368,6 +387,8 @@ impl Config {
             },
             // As in etcd, 0 means the default.
             quota: s.quota_backend_bytes.filter(|bytes| *bytes > 0),
+            runtime_config: RuntimeConfig::parse(&s.runtime_config.clone().unwrap_or_default())
+                .map_err(|why| ConfigError::Usage(format!("--runtime-config: {why}")))?,
             event_ttl: parse_duration_flag("event-ttl", s.event_ttl.as_deref().unwrap_or("1h"))?,
             has_console: s.enable_console != Some(false),
             console_login: console_login(s.console_client_id, &s.console_scopes)?,
@@ -448,6 +469,11 @@ impl ServerSettings {
                 .or(file.max_mutating_requests_inflight),
             enable_priority_and_fairness: self.enable_priority_and_fairness.or(file.enable_priority_and_fairness),
             quota_backend_bytes: self.quota_backend_bytes.or(file.quota_backend_bytes),
+            service_account_signing_endpoint: self
+                .service_account_signing_endpoint
+                .or(file.service_account_signing_endpoint),
+            tracing_config_file: self.tracing_config_file.or(file.tracing_config_file),
+            runtime_config: self.runtime_config.or(file.runtime_config),
             event_ttl: self.event_ttl.or(file.event_ttl),
             enable_console: self.enable_console.or(file.enable_console),
             console_client_id: self.console_client_id.or(file.console_client_id),

@@ -108,12 +108,16 @@ impl FlowConfigController {
 
     async fn write_status(&self, schema: Value) -> Result<(), Error> {
         let name = name(&schema).unwrap_or_default().to_owned();
-        let access = self.access("update", "flowschemas", &name, "status").await?;
+        let access = self.access("patch", "flowschemas", &name, "status").await?;
         let options = WriteOptions {
             field_manager: "api-priority-and-fairness-config-consumer-v1".into(),
             ..WriteOptions::default()
         };
-        match self.registry.update(&access, schema, &options).await {
+        match self
+            .registry
+            .apply(&access, schema.to_string().as_bytes(), true, &options)
+            .await
+        {
             // A concurrent change triggers another sync.
             Err(error) if error.is_conflict() || error.is_not_found() => Ok(()),
             outcome => outcome.map(drop),
@@ -125,7 +129,7 @@ fn name(object: &Value) -> Option<&str> {
     object.at("/metadata/name").and_then(Value::as_str)
 }
 
-/// The FlowSchema with an updated `Dangling` condition, or `None` if it is current.
+/// The configuration that updates a FlowSchema's `Dangling` condition, or `None` if it is current.
 fn dangling(schema: &Value, levels: &HashSet<&str>) -> Option<Value> {
     let level = schema
         .at("/spec/priorityLevelConfiguration/name")
@@ -137,13 +141,7 @@ fn dangling(schema: &Value, levels: &HashSet<&str>) -> Option<Value> {
     } else {
         ("True", "NotFound", format!("{text} but there is no such object"))
     };
-    let mut conditions = schema
-        .at("/status/conditions")
-        .and_then(Value::as_array)
-        .cloned()
-        .unwrap_or_default();
-    let place = conditions.iter().position(|condition| condition["type"] == "Dangling");
-    let old = place.and_then(|place| conditions.get(place));
+    let old = kinds::common::condition(schema, "Dangling");
     if old.is_some_and(|old| old["status"] == status && old["reason"] == reason && old["message"] == message.as_str()) {
         return None;
     }
@@ -152,13 +150,10 @@ fn dangling(schema: &Value, levels: &HashSet<&str>) -> Option<Value> {
         None => Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string().into(),
     };
     let condition = json!({"type": "Dangling", "status": status, "reason": reason, "message": message, "lastTransitionTime": since});
-    match place {
-        Some(place) => conditions[place] = condition,
-        None => conditions.push(condition),
-    }
-    let mut new = schema.clone();
-    new["status"] = json!({"conditions": conditions});
-    Some(new)
+    let metadata = json!({"name": name(schema), "resourceVersion": schema["metadata"]["resourceVersion"]});
+    Some(
+        json!({"apiVersion": format!("{GROUP}/v1"), "kind": "FlowSchema", "metadata": metadata, "status": {"conditions": [condition]}}),
+    )
 }
 
 /// A default object with its spec restored. `None` if it already matches or auto-update is off.
@@ -198,7 +193,8 @@ mod tests {
     #[test]
     fn schema_without_priority_level_is_dangling() {
         let schema = json!({"metadata": {"name": "s"}, "spec": {"priorityLevelConfiguration": {"name": "gone"}}});
-        let new = dangling(&schema, &HashSet::new()).unwrap();
+        let mut new = dangling(&schema, &HashSet::new()).unwrap();
+        new["spec"] = schema["spec"].clone();
         let condition = &new["status"]["conditions"][0];
         assert_eq!(
             (&condition["status"], &condition["reason"]),

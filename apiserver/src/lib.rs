@@ -8,8 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use access::authn::bootstrap::BootstrapTokens;
-use access::authn::jwt::{JwtSigner, PublicKey};
-use access::authn::service_account::{ServiceAccountTokens, TokenOptions};
+use access::authn::service_account::ServiceAccountTokens;
 use access::authn::static_tokens::StaticTokens;
 use access::authn::tokens::TokenChain;
 use access::authn::webhook::TokenWebhook;
@@ -45,10 +44,13 @@ mod backups;
 mod bootstrap;
 pub mod config;
 pub mod encryption;
+mod external_signer;
 mod flow_schemas;
 mod gateway_api;
 mod reviews;
 mod storage_quota;
+mod token_setup;
+mod unix_channel;
 mod virtual_address;
 
 use config::{Config, StorageBackend};
@@ -99,6 +101,14 @@ pub fn run(config: Config, listener: std::net::TcpListener, shutdown: Shutdown) 
 }
 
 async fn serve_until(config: Config, listener: std::net::TcpListener, shutdown: Shutdown) -> anyhow::Result<()> {
+    if let Some(path) = &config.tracing_file {
+        let versions = ["v1", "v1beta1", "v1alpha1"].map(|version| format!("apiserver.config.k8s.io/{version}"));
+        let tracing: traces::TracingConfiguration =
+            daemon::config::load_any_version(path, &versions.each_ref().map(String::as_str), "TracingConfiguration")?;
+        tracing
+            .start("apiserver", &config.advertise.to_string())
+            .map_err(|why| invalid_content(path, why))?;
+    }
     let tls = ServerTls::load_with_options(config.serving.clone(), ClientAuth::Requested, config.offer.clone())?;
     let peer = ClientTls::load(config.peer.clone())?;
     tls.reload_on_change(shutdown.clone());
@@ -128,7 +138,7 @@ async fn serve_until(config: Config, listener: std::net::TcpListener, shutdown: 
         ));
     }
 
-    let tokens = Arc::new(tokens(&config, store.clone())?);
+    let tokens = Arc::new(token_setup::service_account_tokens(&config, store.clone(), &shutdown).await?);
     let authorizers = Authorizers::default();
     let outgoing = Egress::new(store.clone());
     let catalog = Arc::new(CustomKindCatalog::new(outgoing.clone()));
@@ -158,6 +168,7 @@ async fn serve_until(config: Config, listener: std::net::TcpListener, shutdown: 
         }),
         catalog,
     )
+    .with_runtime_config(config.runtime_config.clone())
     .with_event_ttl(config.event_ttl)
     .with_memory(storage_quota::available_memory());
     let registry = Arc::new(registry);
@@ -469,32 +480,6 @@ fn static_tokens(config: &Config) -> Result<StaticTokens, ConfigError> {
         return Ok(StaticTokens::default());
     };
     StaticTokens::parse(&read(path)?).map_err(|error| invalid_content(path, error.to_string()))
-}
-
-fn tokens(config: &Config, store: Arc<dyn Store>) -> Result<ServiceAccountTokens, ConfigError> {
-    let signer = JwtSigner::from_pem(read(&config.signing_key)?.as_bytes())
-        .map_err(|error| invalid_content(&config.signing_key, error.to_string()))?;
-    let mut keys = Vec::new();
-    for path in &config.token_keys {
-        keys.extend(
-            PublicKey::all_from_pem(read(path)?.as_bytes())
-                .map_err(|error| invalid_content(path, error.to_string()))?,
-        );
-    }
-    let settings = &config.authentication;
-    let longest = settings.service_account_max_token_expiration.as_deref();
-    let longest = longest.map(|text| parse_duration_flag("service-account-max-token-expiration", text));
-    let options = TokenOptions {
-        issuer: config.issuer.clone(),
-        audiences: settings.api_audiences.clone(),
-        jwks_uri: settings
-            .service_account_jwks_uri
-            .clone()
-            .unwrap_or_else(|| format!("https://{}/openid/v1/jwks", config.advertise)),
-        longest: longest.transpose()?.and_then(|d| i64::try_from(d.as_secs()).ok()),
-        extend: settings.service_account_extend_token_expiration != Some(false),
-    };
-    Ok(ServiceAccountTokens::new(options, signer, keys, store))
 }
 
 fn console(config: &Config, chain: &TokenChain) -> Result<Option<Arc<Console>>, ConfigError> {

@@ -13,6 +13,7 @@ fn main() -> ExitCode {
     let options: Options = daemon::cli::parse();
     let log = options.log.clone();
     daemon::cli::run("kube-apiserver", &log, |shutdown| async move {
+        options.features.install()?;
         let config = Config::load(&options)?;
         let listener = daemon::cli::listen(config.listen)?;
         kube_apiserver::run(config, listener, shutdown).await

@@ -1,14 +1,15 @@
 //! Admission for certificate requests: permission to approve, sign and attest, and subject restrictions.
 
+use access::authz::escalation::changes_owners_only;
 use access::authz::{APISERVERS, SUPERUSERS};
-use api::{At, Error};
+use api::{At, Error, FieldError, GroupKind};
 use async_trait::async_trait;
 use base64::Engine as _;
 use daemon::tls::CertificateIdentity;
 use registry::admission::{AdmissionOperation, AdmissionRequest};
 use serde_json::Value;
 use types::access::{Authorizer, RequestAttributes};
-use types::field::text;
+use types::field::{semantically_equal, text};
 use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::prelude::FromDer;
 
@@ -23,6 +24,8 @@ const CLIENT_SIGNER: &str = "kubernetes.io/kube-apiserver-client";
 pub(super) struct CertificateApproval;
 /// Setting the certificate or conditions requires `sign` on the signer.
 pub(super) struct CertificateSigning;
+/// Setting the status of a PodCertificateRequest requires `sign` on the signer.
+pub(super) struct PodCertificateSigning;
 /// Rejects client certificates for superusers and API servers.
 pub(super) struct SubjectRestriction;
 /// Writing a signer's trust bundle requires `attest` on the signer.
@@ -79,6 +82,33 @@ impl AdmissionPlugin for CertificateSigning {
 }
 
 #[async_trait]
+impl AdmissionPlugin for PodCertificateSigning {
+    fn applies(&self, request: &AdmissionRequest<'_>) -> bool {
+        let a = request.attributes;
+        a.subresource == "status" && a.resource == "podcertificaterequests" && a.group == GROUP
+    }
+
+    async fn validate(&self, cx: &PluginContext, request: &AdmissionRequest<'_>, object: &Value) -> Result<(), Error> {
+        let old = request.old.unwrap_or(&Value::Null);
+        let signer = text(old, "/spec/signerName");
+        if semantically_equal(&old["status"], &object["status"])
+            || is_allowed_for_signer(cx, request, "sign", signer).await
+        {
+            return Ok(());
+        }
+        let detail = format!(
+            "User {:?} is not permitted to \"sign\" for signer {signer:?}",
+            request.user.name
+        );
+        Err(Error::invalid(
+            &GroupKind::new(GROUP, "PodCertificateRequest"),
+            &request.attributes.name,
+            vec![FieldError::forbidden("spec.signerName", detail)],
+        ))
+    }
+}
+
+#[async_trait]
 impl AdmissionPlugin for SubjectRestriction {
     fn applies(&self, request: &AdmissionRequest<'_>) -> bool {
         creates(request, GROUP, REQUESTS)
@@ -110,9 +140,8 @@ impl AdmissionPlugin for BundleAttest {
 
     async fn validate(&self, cx: &PluginContext, request: &AdmissionRequest<'_>, object: &Value) -> Result<(), Error> {
         let signer = text(object, "/spec/signerName");
-        // Bundles without a signer need only RBAC, as do updates that leave the spec alone, like the garbage
-        // collector's.
-        let unchanged = request.old.is_some_and(|old| old.get("spec") == object.get("spec"));
+        // Pods select a signer's bundles by label, so labels need the permission too.
+        let unchanged = changes_owners_only(object, request.old);
         if signer.is_empty() || unchanged || is_allowed_for_signer(cx, request, "attest", signer).await {
             return Ok(());
         }
@@ -158,4 +187,48 @@ fn subject(object: &Value) -> Result<CertificateIdentity, String> {
     let (_, request) = X509CertificationRequest::from_der(&pem.contents).map_err(|e| e.to_string())?;
     let named = CertificateIdentity::from_subject(&request.certification_request_info.subject);
     named.ok_or_else(|| "a name in the subject cannot be read".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use types::access::UserInfo;
+
+    use super::*;
+    use crate::testing::PluginFixture;
+
+    #[tokio::test]
+    async fn writes_for_a_signer_need_its_permission() {
+        let with = |pointer: &str, value: Value| {
+            let mut object = json!({"metadata": {"labels": {}, "finalizers": []}, "spec": {"signerName": "a.example/s"}, "status": {}});
+            *object.at_mut(pointer).unwrap() = value;
+            object
+        };
+        let old = with("/status", json!({}));
+        let bundle = (&BundleAttest as &dyn AdmissionPlugin, BUNDLES, "");
+        let request = (
+            &PodCertificateSigning as &dyn AdmissionPlugin,
+            "podcertificaterequests",
+            "status",
+        );
+        for ((plugin, resource, subresource), new, needs_permission) in [
+            (bundle, with("/metadata/labels", json!({"a": "b"})), true),
+            (bundle, with("/metadata/finalizers", json!(["orphan"])), false),
+            (request, with("/status", json!({"certificateChain": "c"})), true),
+            (request, old.clone(), false),
+        ] {
+            for (user, allowed) in [
+                (UserInfo::apiserver(), true),
+                (UserInfo::anonymous(), !needs_permission),
+            ] {
+                let fixture = PluginFixture {
+                    user,
+                    subresource,
+                    ..PluginFixture::default()
+                };
+                let outcome = fixture.validate(plugin, AdmissionOperation::Update, GROUP, resource, &new, Some(&old));
+                assert_eq!(outcome.await.is_ok(), allowed, "{new}");
+            }
+        }
+    }
 }

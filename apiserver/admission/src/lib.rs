@@ -10,6 +10,7 @@ mod always_pull_images;
 mod anti_affinity;
 mod certificates;
 mod claim_resize;
+mod claim_status;
 pub mod config;
 pub mod decoded;
 mod default_tolerations;
@@ -22,11 +23,13 @@ pub mod metrics;
 mod mirrors;
 mod namespace_exists;
 mod namespace_lifecycle;
+mod node_certificate;
 mod node_restriction;
 mod node_token;
 mod owner_references;
 mod plugins;
 mod pod_node_selector;
+mod pod_resize;
 mod pod_security;
 pub mod policy;
 mod priority;
@@ -36,6 +39,7 @@ mod resource_quota;
 mod runtime_class;
 mod scope;
 mod service_account;
+mod static_manifests;
 mod storage_class;
 mod taint_nodes;
 #[cfg(test)]
@@ -228,6 +232,11 @@ impl AdmissionChain {
         // Upstream does these checks in its storage layer, so they cannot be disabled.
         plugins.push(("RBACEscalation", Box::new(rbac_escalation::RbacEscalation)));
         plugins.push(("DRAAdminAccess", Box::new(admin_access::AdminAccess)));
+        plugins.push((
+            "DRAStatusAuthorization",
+            Box::new(claim_status::ClaimStatusAuthorization),
+        ));
+        plugins.push(("PodCertificateSigning", Box::new(certificates::PodCertificateSigning)));
         let links = plugins.into_iter().map(|(name, plugin)| EnabledPlugin {
             plugin,
             clock: metrics.plugin(name),

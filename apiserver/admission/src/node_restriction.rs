@@ -10,9 +10,9 @@ use serde_json::Value;
 use types::field::{list, text};
 
 use super::certificates::common_name;
-use super::{AdmissionPlugin, PluginContext, forbidden, mirrors, node_token};
+use super::{AdmissionPlugin, PluginContext, forbidden, mirrors, node_certificate, node_token};
 
-const MIRROR: &str = "/metadata/annotations/kubernetes.io~1config.mirror";
+pub(super) const MIRROR: &str = "/metadata/annotations/kubernetes.io~1config.mirror";
 const KUBELET_SIGNERS: [&str; 2] = [
     "kubernetes.io/kubelet-serving",
     "kubernetes.io/kube-apiserver-client-kubelet",
@@ -62,6 +62,9 @@ impl AdmissionPlugin for NodeRestriction {
             ("storage.k8s.io", "csinodes", "") => csi_node(node, request, object),
             ("resource.k8s.io", "resourceslices", "") => resource_slice(node, request, object),
             ("certificates.k8s.io", "certificatesigningrequests", "") => signing_request(request, object),
+            ("certificates.k8s.io", "podcertificaterequests", _) => {
+                node_certificate::check(cx, node, request, object).await
+            }
             _ => Ok(()),
         }
     }
@@ -152,6 +155,13 @@ fn pod_status(node: &str, request: &AdmissionRequest<'_>, object: &Value) -> Res
         return Err(forbidden(
             request,
             format!("node {node:?} cannot update resource claim statues"),
+        ));
+    }
+    // It decides which ResourceClaim the node may read.
+    if old.at("/status/extendedResourceClaimStatus") != object.at("/status/extendedResourceClaimStatus") {
+        return Err(forbidden(
+            request,
+            format!("node {node:?} cannot update extended resource claim status"),
         ));
     }
     Ok(())

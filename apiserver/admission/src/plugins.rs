@@ -7,9 +7,9 @@ use super::config::AdmissionConfig;
 use super::{
     AdmissionPlugin, PluginContext, always, always_pull_images, anti_affinity, certificates, claim_resize,
     default_tolerations, event_rate_limit, extended_resources, external_ips, image_policy, limit_ranger,
-    namespace_exists, namespace_lifecycle, node_restriction, owner_references, pod_node_selector, pod_security, policy,
-    priority, resource_quota, runtime_class, service_account, storage_class, taint_nodes, toleration_restriction,
-    topology_labels, webhook,
+    namespace_exists, namespace_lifecycle, node_restriction, owner_references, pod_node_selector, pod_resize,
+    pod_security, policy, priority, resource_quota, runtime_class, service_account, storage_class, taint_nodes,
+    toleration_restriction, topology_labels, webhook,
 };
 
 pub(super) struct PluginRegistration {
@@ -73,10 +73,12 @@ pub(super) static ALL: &[PluginRegistration] = &[
     on("DefaultIngressClass", |_, _| Ok(Box::new(storage_class::DefaultIngressClass))),
     off("DenyServiceExternalIPs", |_, _| Ok(Box::new(external_ips::DenyServiceExternalIPs))),
     on("PodTopologyLabels", |_, _| Ok(Box::new(topology_labels::PodTopologyLabels))),
-    on("MutatingAdmissionPolicy", |_, _| Ok(Box::new(policy::MutatingAdmissionPolicies::new()))),
-    on("MutatingAdmissionWebhook", |_, _| Ok(Box::new(webhook::MutatingAdmissionWebhook))),
-    on("ValidatingAdmissionPolicy", |_, _| Ok(Box::new(policy::ValidatingAdmissionPolicies::new()))),
-    on("ValidatingAdmissionWebhook", |_, _| Ok(Box::new(webhook::ValidatingAdmissionWebhook))),
+    on("NodeDeclaredFeatureValidator", |_, _| Ok(Box::new(pod_resize::NodeDeclaredFeatureValidator))),
+    on("PodResizeValidator", |_, _| Ok(Box::new(pod_resize::PodResizeValidator))),
+    on("MutatingAdmissionPolicy", |config, cx| Ok(Box::new(policy::MutatingAdmissionPolicies::new(config, cx)?))),
+    on("MutatingAdmissionWebhook", |config, cx| Ok(Box::new(webhook::MutatingAdmissionWebhook::new(config, cx)?))),
+    on("ValidatingAdmissionPolicy", |config, cx| Ok(Box::new(policy::ValidatingAdmissionPolicies::new(config, cx)?))),
+    on("ValidatingAdmissionWebhook", |config, cx| Ok(Box::new(webhook::ValidatingAdmissionWebhook::new(config, cx)?))),
     on("ResourceQuota", |config, _| Ok(Box::new(resource_quota::ResourceQuota::new(config)?))),
     off("AlwaysDeny", |_, _| Ok(Box::new(always::AlwaysDeny))),
 ];

@@ -17,7 +17,7 @@ use tokio::sync::Mutex;
 use types::field::{ensure, set, text};
 use types::objects::decode;
 
-use super::{AdmissionPlugin, PluginContext, config, forbidden, writes};
+use super::{AdmissionPlugin, PluginContext, config, creates, forbidden, writes};
 
 /// Number of locks that namespaces are hashed onto.
 const LOCK_SHARDS: usize = 64;
@@ -101,6 +101,25 @@ struct QuotaUsage<'a> {
     counts_only: bool,
 }
 
+/// What a new ResourceClaim uses of the extended resources that its device classes provide.
+async fn extended_usage(
+    cx: &PluginContext,
+    namespace: &str,
+    claim: &Value,
+    now: Timestamp,
+) -> Result<ResourceList, Error> {
+    let classes = cx.list("resource.k8s.io", "deviceclasses", "").await?;
+    let (pod, earlier) = match quota::extended_claim_owner(claim) {
+        Some((name, _)) => (
+            cx.get("", "pods", namespace, name).await?,
+            cx.list("resource.k8s.io", "resourceclaims", namespace).await?,
+        ),
+        None => (None, Vec::new()),
+    };
+    let resources = quota::ExtendedResources::new(classes.iter().map(|class| &**class));
+    Ok(resources.usage(claim, pod.as_deref(), earlier.iter().map(|claim| &**claim), now))
+}
+
 #[async_trait]
 impl AdmissionPlugin for ResourceQuota {
     fn applies(&self, request: &AdmissionRequest<'_>) -> bool {
@@ -138,7 +157,10 @@ impl AdmissionPlugin for ResourceQuota {
             resource: &request.resource.resource,
         };
         let now = Timestamp::now();
-        let total = counted.usage(object, now);
+        let mut total = counted.usage(object, now);
+        if creates(request, "resource.k8s.io", "resourceclaims") {
+            total.extend(extended_usage(cx, namespace, object, now).await?);
+        }
         let growth = match request.old {
             Some(old) => quota::growth(&total, &counted.usage(old, now)),
             None => total.clone(),

@@ -104,7 +104,7 @@ impl PluginFixture {
             ..RequestAttributes::default()
         };
         let options = WriteOptions::default();
-        let request = AdmissionRequest::new(
+        let mut request = AdmissionRequest::new(
             &self.user,
             &attributes,
             info,
@@ -112,6 +112,7 @@ impl PluginFixture {
             old,
             AdmissionOptions::Write(&options),
         );
+        request.kind = registry::find(group, "v1", resource).cloned();
         let outcome = ask(&request).await;
         self.warnings.lock().extend(request.take_warnings());
         outcome

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
+use api::features::{self, GIT_VERSION};
 use api::resources::{ResourceInfo, Subresource};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -51,19 +52,16 @@ impl AggregatedVersion {
     }
 }
 
-/// The version string that clients compare.
-pub(crate) const GIT_VERSION: &str = concat!("v1.35.0+keelson-", env!("CARGO_PKG_VERSION"));
-
 /// `version.Info`, its fields in upstream's order.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct VersionInfo {
     major: &'static str,
-    minor: &'static str,
+    minor: String,
     emulation_major: &'static str,
-    emulation_minor: &'static str,
+    emulation_minor: String,
     min_compatibility_major: &'static str,
-    min_compatibility_minor: &'static str,
+    min_compatibility_minor: String,
     git_version: &'static str,
     git_commit: &'static str,
     git_tree_state: &'static str,
@@ -77,11 +75,11 @@ pub struct VersionInfo {
 pub fn version() -> VersionInfo {
     VersionInfo {
         major: "1",
-        minor: "35",
+        minor: features::LEVEL.to_string(),
         emulation_major: "1",
-        emulation_minor: "35",
+        emulation_minor: features::emulated_level().to_string(),
         min_compatibility_major: "1",
-        min_compatibility_minor: "34",
+        min_compatibility_minor: (features::emulated_level() - 1).to_string(),
         git_version: GIT_VERSION,
         git_commit: "",
         git_tree_state: "clean",
@@ -304,13 +302,14 @@ pub fn root_paths(kinds: &[Arc<ServedResource>], health: &HealthChecks) -> Vec<S
         "/apis",
         "/apis/",
         "/metrics",
+        "/metrics/slis",
         "/openapi/v2",
         "/openapi/v3",
         "/openapi/v3/",
         "/openid/v1/jwks",
         "/version",
     ];
-    paths.extend(fixed.map(str::to_owned));
+    paths.extend(fixed.into_iter().chain(daemon::zpages::paths()).map(str::to_owned));
     for (group, versions) in group_versions(kinds) {
         if !group.is_empty() {
             paths.push(format!("/apis/{group}"));

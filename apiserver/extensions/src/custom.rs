@@ -69,6 +69,11 @@ impl CustomStrategy {
             && StoredCustomObject::read(message).version != self.version().name
     }
 
+    /// Whether a stored object is in another version than the one that the CRD now stores.
+    pub fn needs_migration(&self, message: &[u8]) -> bool {
+        StoredCustomObject::read(message).version != self.definition.storage().name
+    }
+
     /// A stored object as JSON text; most are served as they are stored.
     ///
     /// # Errors
@@ -171,7 +176,7 @@ impl CustomStrategy {
         if let Some(own) = object.get_mut("metadata") {
             unknown.extend(metadata::normalize(own)?);
         }
-        metadata::normalize_embedded(object, schema, "")?;
+        unknown.extend(metadata::normalize_embedded(object, schema)?);
         Ok(unknown)
     }
 

@@ -182,6 +182,7 @@ impl CompiledCrd {
             subresources,
             storage_group: owned(&self.group),
             storage_version: owned(&self.storage().name),
+            gate: None,
             message: api::resources::custom_message()?,
         })
     }

@@ -1,7 +1,8 @@
 //! HorizontalPodAutoscalers, in the form of autoscaling/v2.
 
 use api::At;
-use api::names;
+use api::features::Feature;
+use api::{FieldError, names};
 use serde_json::{Value, json};
 use types::field::{ErrorList, FieldCursor, default, ensure, list, number, set, text};
 use types::rules::SimpleStrategy;
@@ -13,6 +14,7 @@ use super::resource_names;
 const MAX_SHOWN_METRICS: usize = 2;
 
 pub(crate) static AUTOSCALER: SimpleStrategy = SimpleStrategy {
+    generation: true,
     default: |object| {
         let Some(spec) = ensure(object, "spec") else { return };
         default(spec, "minReplicas", 1);
@@ -93,10 +95,13 @@ fn fill_behavior(behavior: &mut Value) {
 fn validate(root: &FieldCursor<'_>, errors: &mut ErrorList) {
     let spec = root.get("spec");
     let (least, most) = (spec.get("minReplicas"), spec.get("maxReplicas"));
-    if least.int().is_some_and(|n| n < 1) {
-        least.invalid(errors, "must be greater than or equal to 1");
+    let lowest = if Feature::HPAScaleToZero.enabled() { 0 } else { 1 };
+    if least.int().is_some_and(|n| n < lowest) {
+        least.invalid(errors, format!("must be greater than or equal to {lowest}"));
     }
-    if most.number() < 1 {
+    if most.number() == 0 {
+        most.required(errors, "");
+    } else if most.number() < 0 {
         most.invalid_as(errors, most.number(), "must be greater than 0");
     }
     if least.int().is_some_and(|n| most.number() < n) {
@@ -117,6 +122,10 @@ fn validate(root: &FieldCursor<'_>, errors: &mut ErrorList) {
     for direction in ["scaleUp", "scaleDown"] {
         scaling_rules(&behavior.get(direction), errors);
     }
+}
+
+pub(crate) fn is_gated_error(error: &FieldError) -> bool {
+    error.field == "spec.minReplicas"
 }
 
 fn target_object(target: &FieldCursor<'_>, errors: &mut ErrorList) {
@@ -388,7 +397,6 @@ mod tests {
             (
                 json!({"minReplicas": 0}),
                 &[
-                    "spec.minReplicas: Invalid value: 0: must be greater than or equal to 1",
                     "spec.metrics: Forbidden: must specify at least one Object or External metric to support scaling to zero replicas",
                 ],
             ),

@@ -361,29 +361,6 @@ pub(crate) fn signer_name(field: &FieldCursor<'_>, errors: &mut ErrorList) {
     }
 }
 
-/// Validates a ClusterTrustBundle name. With a signer, it starts with the signer's name, with `/` replaced by `:`.
-pub(crate) fn trust_bundle_name(name: &str, signer: Option<&str>) -> Vec<String> {
-    match signer.filter(|s| !s.is_empty()) {
-        Some(signer) => {
-            let prefix = format!("{}:", signer.replace('/', ":"));
-            match name.strip_prefix(&prefix) {
-                None => vec![format!(
-                    "ClusterTrustBundle for signerName {signer} must be named with prefix {prefix}"
-                )],
-                Some(rest) => names::dns1123_subdomain(rest),
-            }
-        }
-        None if name.matches(':').count() == 2 => {
-            let rest = name.rsplit(':').next().unwrap_or_default();
-            names::dns1123_subdomain(rest)
-        }
-        None if name.contains(':') => {
-            vec!["ClusterTrustBundle without signer name must not have \":\" in its name".to_owned()]
-        }
-        None => names::dns1123_subdomain(name),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

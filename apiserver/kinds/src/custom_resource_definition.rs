@@ -2,7 +2,7 @@
 //! `apiextensions::status`.
 
 use api::At;
-use extensions::definition::{list, texts};
+use extensions::definition::{condition, list, texts};
 use extensions::{status, validation};
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -12,15 +12,22 @@ use types::meta;
 use types::strategy::{Strategy, WriteContext, keep_all_but_status, remove, restore};
 use types::table::TableColumn;
 
-use super::rbac::created_row;
-
 pub(crate) struct CustomResourceDefinition;
 
 const COLUMNS: &[TableColumn] = &[
     TableColumn::NAME,
+    TableColumn::text("Scope"),
+    TableColumn::text("Versions"),
     TableColumn {
         kind: "date",
         ..TableColumn::text("Created At")
+    },
+    TableColumn::text("Group").wide(),
+    TableColumn::text("Kind").wide(),
+    TableColumn::text("ShortNames").wide(),
+    TableColumn {
+        kind: "boolean",
+        ..TableColumn::text("Established").wide()
     },
 ];
 
@@ -86,8 +93,26 @@ impl Strategy for CustomResourceDefinition {
         COLUMNS
     }
 
-    fn row(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        created_row(object, now)
+    fn row(&self, object: &Value, _now: Timestamp) -> Vec<Value> {
+        let served = list(object, "/spec/versions")
+            .iter()
+            .filter(|version| version["served"] == true);
+        let mut versions = Vec::from_iter(served.map(|version| {
+            let mark = if version["storage"] == true { "(storage)" } else { "" };
+            format!("{}{mark}", text(version, "/name"))
+        }));
+        versions.sort();
+        let cell = |path| json!(text(object, path));
+        vec![
+            cell("/metadata/name"),
+            cell("/spec/scope"),
+            json!(versions.join(",")),
+            cell("/metadata/creationTimestamp"),
+            cell("/spec/group"),
+            cell("/spec/names/kind"),
+            json!(texts(object, "/spec/names/shortNames").join(",")),
+            json!(condition(object, "Established") == Some("True")),
+        ]
     }
 
     fn unconditional_update(&self) -> bool {

@@ -245,9 +245,13 @@ fn validate_endpoint(endpoint: &FieldCursor<'_>, kind: &str, errors: &mut ErrorL
     for address in addresses.items() {
         match kind {
             "IPv4" | "IPv6" => {
+                let before = errors.len();
                 ip::ip(&address, errors);
                 match ip::parse(address.str()) {
-                    Some(ip) if kind == "IPv6" && ip.is_ipv4() && ip.to_string() != address.str() => {
+                    _ if errors.len() > before => {}
+                    Some(ip)
+                        if kind == "IPv6" && ip.to_string() != address.str() && (ip.is_ipv4() || ip::is_strict()) =>
+                    {
                         ip::canonical_ip(&address, errors);
                     }
                     Some(ip) if ip.is_ipv4() != (kind == "IPv4") => {

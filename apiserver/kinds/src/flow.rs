@@ -334,7 +334,13 @@ fn level(root: &FieldCursor<'_>, errors: &mut ErrorList) {
                 limited.required(errors, "must not be empty when type is Limited");
             }
         }
-        _ => kind.not_supported(errors, &["Exempt", "Limited"]),
+        _ => {
+            kind.required_one_of(errors, &["Exempt", "Limited"]);
+            [limited, exempt]
+                .iter()
+                .filter(|level| level.exists())
+                .for_each(|level| level.forbidden(errors, ""));
+        }
     }
     let mut bare = spec.value.clone();
     if let Some(bare) = bare.as_object_mut() {
@@ -386,7 +392,12 @@ fn limits(limited: &FieldCursor<'_>, errors: &mut ErrorList) {
             queuing.required(errors, "must not be empty if limited.limitResponse.type is Limited");
         }
         "Queue" => queues(&queuing, errors),
-        _ => kind.not_supported(errors, &["Queue", "Reject"]),
+        _ => {
+            kind.required_one_of(errors, &["Queue", "Reject"]);
+            if queuing.exists() {
+                queuing.forbidden(errors, "");
+            }
+        }
     }
     lendable(limited, errors);
     let borrowing = limited.get("borrowingLimitPercent");

@@ -22,6 +22,7 @@ pub(crate) static INGRESS: SimpleStrategy = SimpleStrategy {
     validate,
     validate_update: update,
     validate_status: status,
+    status_warnings,
     warnings,
     columns: &[
         TableColumn::NAME,
@@ -208,7 +209,9 @@ fn backend(backend: &FieldCursor<'_>, errors: &mut ErrorList) {
         (false, true) => reference(&resource, errors),
         (false, false) => backend.invalid_as(errors, "", "resource or service backend is required"),
         (true, false) => {
-            service.get("name").required_check(errors, names::dns1035_label);
+            service
+                .get("name")
+                .required_check(errors, crate::service::validate_name);
             let port = service.get("port");
             let (name, number) = (port.get("name"), port.get("number"));
             match (name.is_empty(), number.number() == 0) {
@@ -282,6 +285,11 @@ fn warnings(root: &FieldCursor<'_>, old: Option<&Value>) -> Vec<String> {
             "annotation {CLASS_ANNOTATION:?} is deprecated, please use 'spec.ingressClassName' instead"
         ));
     }
+    warnings
+}
+
+fn status_warnings(root: &FieldCursor<'_>) -> Vec<String> {
+    let mut warnings = Vec::new();
     let status = root.get("status");
     let balancer = status.get("loadBalancer");
     for entry in balancer.get("ingress").items().filter(|e| !e.get("ip").is_empty()) {

@@ -3,10 +3,17 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use api::FieldError;
+use api::features::Feature;
 use types::field::{ErrorList, FieldCursor};
 
 const NO_IP: &str = "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)";
 const NO_CIDR: &str = "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)";
+const LEADING_ZEROS: &str = "must not have leading 0s";
+const CIDR_LEADING_ZEROS: &str = "must not have leading 0s in IP or prefix length";
+const MAPPED: &str = "must not be an IPv4-mapped IPv6 address";
+const CIDR_MAPPED: &str = "must not have an IPv4-mapped IPv6 address";
+const HOST_BITS: &str = "must not have bits set beyond the prefix length";
 
 /// Parses an address, allowing leading zeros in IPv4. An IPv4-mapped address (`::ffff:10.9.8.7`) is returned as IPv4.
 pub(crate) fn parse(text: &str) -> Option<IpAddr> {
@@ -71,13 +78,44 @@ pub(crate) fn network(address: IpAddr, length: u8) -> IpAddr {
     }
 }
 
-pub(crate) fn ip(field: &FieldCursor<'_>, errors: &mut ErrorList) {
-    if parse(field.str()).is_none() {
-        field.invalid_as(errors, field.str(), NO_IP);
-    }
+/// Released versions accept ambiguous addresses, so they are refused only if the operator asks for it.
+pub(crate) fn is_strict() -> bool {
+    Feature::StrictIPCIDRValidation.enabled_explicitly()
 }
 
+pub(crate) fn is_strict_error(error: &FieldError) -> bool {
+    [LEADING_ZEROS, CIDR_LEADING_ZEROS, MAPPED, CIDR_MAPPED, HOST_BITS].contains(&error.detail.as_str())
+        || error.detail.starts_with("must be in canonical form")
+}
+
+pub(crate) fn ip(field: &FieldCursor<'_>, errors: &mut ErrorList) {
+    let text = field.str();
+    let fault = match parse(text) {
+        None => NO_IP,
+        Some(_) if is_strict() && text.parse::<IpAddr>().is_err() => LEADING_ZEROS,
+        Some(_) if is_strict() && is_mapped(text) => MAPPED,
+        Some(_) => return,
+    };
+    field.invalid_as(errors, text, fault);
+}
+
+/// Validates a network.
 pub(crate) fn cidr(field: &FieldCursor<'_>, errors: &mut ErrorList) {
+    let text = field.str();
+    let (written, prefix) = text.split_once('/').unwrap_or_default();
+    let fault = match parse_cidr(text) {
+        None => NO_CIDR,
+        Some(_) if !is_strict() => return,
+        Some((_, length)) if written.parse::<IpAddr>().is_err() || length.to_string() != prefix => CIDR_LEADING_ZEROS,
+        Some(_) if is_mapped(written) => CIDR_MAPPED,
+        Some((address, length)) if network(address, length) != address => HOST_BITS,
+        Some(_) => return,
+    };
+    field.invalid_as(errors, text, fault);
+}
+
+/// Validates the address of an interface with the length of its network's prefix.
+pub(crate) fn interface_address(field: &FieldCursor<'_>, errors: &mut ErrorList) {
     if parse_cidr(field.str()).is_none() {
         field.invalid_as(errors, field.str(), NO_CIDR);
     }
@@ -88,7 +126,7 @@ pub(crate) fn canonical_ip(field: &FieldCursor<'_>, errors: &mut ErrorList) {
     match parse(field.str()) {
         None => field.invalid_as(errors, field.str(), NO_IP),
         Some(_) if is_mapped(field.str()) => {
-            field.invalid_as(errors, field.str(), "must not be an IPv4-mapped IPv6 address");
+            field.invalid_as(errors, field.str(), MAPPED);
         }
         Some(ip) if ip.to_string() != field.str() => field.invalid_as(
             errors,

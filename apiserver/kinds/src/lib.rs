@@ -15,9 +15,11 @@ mod custom_resource_definition;
 mod daemon_set;
 mod deployment;
 mod device_selector;
+mod device_taint_rule;
 mod endpoints;
 mod event;
 mod flow;
+pub mod gated;
 mod ingress;
 pub mod ip;
 mod job;
@@ -25,6 +27,7 @@ mod namespace;
 mod networking;
 mod node;
 pub mod pod;
+mod pod_certificate;
 mod policy;
 mod quota;
 mod rbac;
@@ -35,6 +38,8 @@ mod resource_slice;
 mod service;
 mod stateful_set;
 mod storage;
+mod storage_migration;
+mod trust_bundle;
 mod volume;
 mod volume_source;
 mod workload;
@@ -98,9 +103,18 @@ pub static STRATEGIES: &[(&str, &str, &dyn Strategy)] = &[
         "certificatesigningrequests",
         &certificates::SigningRequest,
     ),
+    (
+        "certificates.k8s.io",
+        "clustertrustbundles",
+        &trust_bundle::TRUST_BUNDLE,
+    ),
+    (
+        "certificates.k8s.io",
+        "podcertificaterequests",
+        &pod_certificate::REQUEST,
+    ),
     ("coordination.k8s.io", "leases", &policy::LEASE),
     ("discovery.k8s.io", "endpointslices", &endpoints::ENDPOINT_SLICE),
-    ("certificates.k8s.io", "clustertrustbundles", &resource::TRUST_BUNDLE),
     (FLOW, "flowschemas", &flow::FLOW_SCHEMA),
     (FLOW, "prioritylevelconfigurations", &flow::PRIORITY_LEVEL),
     ("networking.k8s.io", "ingressclasses", &ingress::INGRESS_CLASS),
@@ -115,6 +129,7 @@ pub static STRATEGIES: &[(&str, &str, &dyn Strategy)] = &[
     (RBAC, "rolebindings", &rbac::ROLE_BINDING),
     (RBAC, "roles", &rbac::ROLE),
     ("resource.k8s.io", "deviceclasses", &resource::DEVICE_CLASS),
+    ("resource.k8s.io", "devicetaintrules", &device_taint_rule::RULE),
     ("resource.k8s.io", "resourceclaims", &resource::CLAIM),
     ("resource.k8s.io", "resourceclaimtemplates", &resource::CLAIM_TEMPLATE),
     ("resource.k8s.io", "resourceslices", &resource_slice::SLICE),
@@ -125,6 +140,11 @@ pub static STRATEGIES: &[(&str, &str, &dyn Strategy)] = &[
     ("storage.k8s.io", "storageclasses", &storage::STORAGE_CLASS),
     ("storage.k8s.io", "volumeattachments", &storage::ATTACHMENT),
     ("storage.k8s.io", "volumeattributesclasses", &storage::ATTRIBUTES_CLASS),
+    (
+        "storagemigration.k8s.io",
+        "storageversionmigrations",
+        &storage_migration::MIGRATION,
+    ),
 ];
 
 pub mod allocators;

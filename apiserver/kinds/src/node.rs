@@ -20,9 +20,7 @@ pub(crate) static NODE: SimpleStrategy = SimpleStrategy {
             remove(spec, "configSource");
         }
         let capacity = object["status"]["capacity"].clone();
-        // Node declared features are disabled in 1.35.
         if let Some(status) = object.get_mut("status") {
-            remove(status, "declaredFeatures");
             remove(status, "config");
         }
         if let Some(status) = object.get_mut("status")
@@ -37,7 +35,7 @@ pub(crate) static NODE: SimpleStrategy = SimpleStrategy {
         // Upstream reports taint errors under `metadata`.
         let taint_list = metadata.get("taints").with_value(&root.value["spec"]["taints"]);
         taints(&taint_list, errors);
-        quantities(root, errors);
+        validate_status(root, errors);
         let cidrs = spec.get("podCIDRs");
         for cidr in cidrs.items() {
             super::ip::cidr(&cidr, errors);
@@ -58,7 +56,7 @@ pub(crate) static NODE: SimpleStrategy = SimpleStrategy {
         }
     },
     validate_status: |root, old, errors| {
-        quantities(root, errors);
+        validate_status(root, errors);
         validate_common_update(root, old, errors);
     },
     warnings: |root, _| {
@@ -92,6 +90,13 @@ pub(crate) static NODE: SimpleStrategy = SimpleStrategy {
             let shown = text(node, pointer);
             json!(if shown.is_empty() { "<unknown>" } else { shown })
         };
+        let kernel = match (
+            unknown("/status/nodeInfo/kernelVersion"),
+            text(node, "/status/nodeInfo/architecture"),
+        ) {
+            (version, "") => version,
+            (version, architecture) => json!(format!("{} ({architecture})", text(&version, ""))),
+        };
         vec![
             table::name(node),
             json!(status(node)),
@@ -101,7 +106,7 @@ pub(crate) static NODE: SimpleStrategy = SimpleStrategy {
             json!(address(node, "InternalIP")),
             json!(address(node, "ExternalIP")),
             unknown("/status/nodeInfo/osImage"),
-            unknown("/status/nodeInfo/kernelVersion"),
+            kernel,
             unknown("/status/nodeInfo/containerRuntimeVersion"),
         ]
     },
@@ -177,8 +182,35 @@ fn taints(taints: &FieldCursor<'_>, errors: &mut ErrorList) {
     }
 }
 
-fn quantities(root: &FieldCursor<'_>, errors: &mut ErrorList) {
+/// Feature names such as `MyFeature` or `MyFeature/part`, sorted and distinct.
+fn declared_features(features: &FieldCursor<'_>, errors: &mut ErrorList) {
+    const MAX_NAME_BYTES: usize = 253;
+    const FORM: &str = "must start with an UpperCamelCase segment, with subsequent segments separated by '/' (e.g., MyFeature or MyFeature/mySubFeature), and contain only alphanumeric characters and slashes";
+    let is_segment = |part: &str| {
+        part.starts_with(|c: char| c.is_ascii_alphabetic()) && part.chars().all(|c| c.is_ascii_alphanumeric())
+    };
+    let mut previous = None;
+    for feature in features.items() {
+        let name = feature.str();
+        if name.len() > MAX_NAME_BYTES {
+            feature.invalid(
+                errors,
+                format!("invalid feature name {name:?}: must be no more than {MAX_NAME_BYTES} characters"),
+            );
+        } else if !name.starts_with(|c: char| c.is_ascii_uppercase()) || !name.split('/').all(is_segment) {
+            feature.invalid(errors, format!("invalid feature name {name:?}: {FORM}"));
+        }
+        match previous.replace(name) {
+            Some(previous) if previous == name => feature.duplicate(errors),
+            Some(previous) if previous > name => feature.invalid(errors, "list must be sorted alphabetically"),
+            _ => {}
+        }
+    }
+}
+
+fn validate_status(root: &FieldCursor<'_>, errors: &mut ErrorList) {
     let status = root.get("status");
+    declared_features(&status.get("declaredFeatures"), errors);
     for map in ["capacity", "allocatable"] {
         let map = status.get(map);
         if let Some(entries) = map.value.as_object() {

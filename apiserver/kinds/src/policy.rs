@@ -127,7 +127,7 @@ pub(crate) static PRIORITY_CLASS: SimpleStrategy = SimpleStrategy {
 pub(crate) static RUNTIME_CLASS: SimpleStrategy = SimpleStrategy {
     create_on_update: true,
     validate: |root, errors| {
-        root.get("handler").check(errors, api::names::dns1123_label);
+        root.get("handler").required_check(errors, api::names::dns1123_label);
         let overhead = FieldCursor::root("overhead", &root.value["overhead"]["podFixed"]);
         super::pod::resources::overhead(&overhead, errors);
         let scheduling = root.get("scheduling");
@@ -157,14 +157,6 @@ pub(crate) static RUNTIME_CLASS: SimpleStrategy = SimpleStrategy {
 
 pub(crate) static LEASE: SimpleStrategy = SimpleStrategy {
     create_on_update: true,
-    // Coordinated leader election is disabled by default, so its fields are dropped.
-    default: |object| {
-        if let Some(spec) = object.get_mut("spec") {
-            for field in ["strategy", "preferredHolder"] {
-                types::strategy::remove(spec, field);
-            }
-        }
-    },
     validate: |root, errors| {
         let spec = root.get("spec");
         let seconds = spec.get("leaseDurationSeconds");

@@ -11,7 +11,6 @@ use types::rules::SimpleStrategy;
 use types::strategy::remove;
 use types::table::{self, TableColumn};
 
-use super::certificates::{signer_name, trust_bundle_name};
 use super::common::conditions;
 use super::device_selector;
 use super::resource_names::is_extended;
@@ -33,8 +32,9 @@ pub(crate) static CLAIM: SimpleStrategy = SimpleStrategy {
         errors.clear();
         let mut before = old["spec"].clone();
         set_defaults(&mut before);
-        root.get("spec").immutable(errors, &before);
+        root.get("spec").immutable_without_value(errors, &before);
     },
+    prepare_update: drop_deallocated_devices,
     validate_status: status,
     columns: &[TableColumn::NAME, TableColumn::text("State"), TableColumn::AGE],
     row: |object, now| vec![table::name(object), json!(state(object)), table::age(object, now)],
@@ -54,9 +54,10 @@ pub(crate) static CLAIM_TEMPLATE: SimpleStrategy = SimpleStrategy {
         claim(&spec.get("devices"), errors);
     },
     validate_update: |root, old, errors| {
-        // The spec is immutable, so it needs no other validation.
-        errors.clear();
         let mut before = old["spec"].clone();
+        if semantically_equal(&root.value["spec"], &before) {
+            errors.clear();
+        }
         if let Some(spec) = before.get_mut("spec") {
             set_defaults(spec);
         }
@@ -79,40 +80,6 @@ pub(crate) static DEVICE_CLASS: SimpleStrategy = SimpleStrategy {
             name.invalid(errors, "must be a valid extended resource name");
         }
     },
-    ..SimpleStrategy::NONE
-};
-
-pub(crate) static TRUST_BUNDLE: SimpleStrategy = SimpleStrategy {
-    name: |_| Vec::new(),
-    validate: |root, errors| {
-        let (metadata, spec) = (root.get("metadata"), root.get("spec"));
-        let (name, signer) = (metadata.get("name"), spec.get("signerName"));
-        for fault in trust_bundle_name(name.str(), Some(signer.str())) {
-            name.invalid(errors, fault);
-        }
-        if !signer.is_empty() {
-            signer_name(&signer, errors);
-        }
-        let bundle = spec.get("trustBundle");
-        if !bundle.str().contains("-----BEGIN CERTIFICATE-----") {
-            bundle.invalid_as(errors, "<value omitted>", "at least one trust anchor must be provided");
-        }
-    },
-    validate_update: |root, old, errors| {
-        let spec = root.get("spec");
-        let before = text(old, "/spec/signerName");
-        if spec.get("signerName").str() != before {
-            spec.get("signerName").immutable(errors, &json!(before));
-        }
-    },
-    columns: &[TableColumn::NAME, TableColumn::text("SignerName")],
-    row: |object, _| {
-        vec![
-            table::name(object),
-            json!(super::common::or_none(text(object, "/spec/signerName"))),
-        ]
-    },
-    fields: &["spec.signerName"],
     ..SimpleStrategy::NONE
 };
 
@@ -140,7 +107,7 @@ fn state(object: &Value) -> String {
 const MAX_ITEMS: usize = 32;
 const MAX_ALTERNATIVES: usize = 8;
 const MAX_CONSUMERS: usize = 256;
-const MAX_CONDITIONS: usize = 8;
+pub(crate) const MAX_CONDITIONS: usize = 8;
 const POOL_NAME: usize = 253;
 /// Maximum bytes of an expression, and of a driver's own parameters.
 const EXPRESSION: usize = 10 << 10;
@@ -163,8 +130,6 @@ fn set_defaults(spec: &mut Value) {
 }
 
 fn fill_request(request: &mut Value) {
-    // Consumable capacity is disabled in Kubernetes 1.35.
-    remove(request, "capacity");
     default_zero(request, "allocationMode", "ExactCount");
     match request["allocationMode"].as_str() {
         Some("ExactCount") => default_zero(request, "count", 1),
@@ -310,7 +275,10 @@ fn constraint(constraint: &FieldCursor<'_>, known: &Requests<'_>, errors: &mut E
     let (matching, distinct) = (constraint.get("matchAttribute"), constraint.get("distinctAttribute"));
     let attribute = if matching.exists() { matching } else { distinct };
     if !attribute.exists() {
-        return matching.required(errors, "");
+        return constraint.required(
+            errors,
+            "exactly one of \"matchAttribute\" or \"distinctAttribute\" is required, but multiple fields are set",
+        );
     }
     attribute_name(&attribute, attribute.str(), errors);
     if !attribute.str().contains('/') {
@@ -426,6 +394,16 @@ fn device_id(device: &Value) -> String {
     }
 }
 
+/// Removes the status of devices that an update deallocates, which a scheduler need not know about.
+fn drop_deallocated_devices(new: &mut Value, old: &Value) {
+    let allocated =
+        |claim: &Value| Vec::from_iter(list(claim, "/status/allocation/devices/results").iter().map(device_id));
+    let (before, now) = (allocated(old), allocated(new));
+    if let Some(Value::Array(devices)) = new.at_mut("/status/devices") {
+        devices.retain(|device| now.contains(&device_id(device)) || !before.contains(&device_id(device)));
+    }
+}
+
 fn share_id(id: &FieldCursor<'_>, errors: &mut ErrorList) {
     let parts: Vec<&str> = id.str().split('-').collect();
     let lengths: Vec<usize> = parts.iter().map(|part| part.len()).collect();
@@ -511,7 +489,9 @@ fn device_status(device: &FieldCursor<'_>, allocated: &[String], errors: &mut Er
     }
     let addresses = network.get("ips");
     if check_max_items(&addresses, 16, errors) {
-        addresses.items().for_each(|address| super::ip::cidr(&address, errors));
+        addresses
+            .items()
+            .for_each(|address| super::ip::interface_address(&address, errors));
         addresses.unique(errors, "");
     }
 }

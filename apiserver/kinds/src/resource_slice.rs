@@ -1,5 +1,6 @@
 //! ResourceSlices: the devices that a driver offers.
 
+use api::features::Feature;
 use api::names;
 use api::quantity::Quantity;
 use serde_json::{Value, json};
@@ -62,7 +63,7 @@ pub(crate) static SLICE: SimpleStrategy = SimpleStrategy {
             table::age(object, now),
         ]
     },
-    fields: &["spec.nodeName", "spec.driver"],
+    fields: &["spec.nodeName", "spec.driver", "spec.pool.name"],
     ..SimpleStrategy::NONE
 };
 
@@ -157,9 +158,9 @@ fn counter_names(counters: &FieldCursor<'_>, errors: &mut ErrorList) {
         return counters.required(errors, "");
     }
     if check_max_items(counters, COUNTERS, errors) {
-        for (name, entry) in counters.entries() {
+        for (name, _) in counters.entries() {
             for fault in names::dns1123_label(name) {
-                entry.invalid_as(errors, name, fault);
+                counters.invalid_as(errors, name, fault);
             }
         }
     }
@@ -193,15 +194,7 @@ fn device(device: &FieldCursor<'_>, own_nodes: bool, errors: &mut ErrorList) {
     }
     let taints = device.get("taints");
     if check_max_items(&taints, TAINTS, errors) {
-        for taint in taints.items() {
-            taint.get("key").check(errors, names::qualified_name);
-            taint.get("value").check_if_set(errors, names::label_value);
-            if taint.get("effect").is_empty() {
-                taint.get("effect").required(errors, "");
-            } else {
-                effect(&taint.get("effect"), errors);
-            }
-        }
+        taints.items().for_each(|one| taint(&one, errors));
     }
     consumed(&device.get("consumesCounters"), errors);
     if own_nodes {
@@ -221,6 +214,16 @@ fn device(device: &FieldCursor<'_>, own_nodes: bool, errors: &mut ErrorList) {
         );
     }
     binding_conditions(device, errors);
+}
+
+pub(crate) fn taint(taint: &FieldCursor<'_>, errors: &mut ErrorList) {
+    taint.get("key").check(errors, names::qualified_name);
+    taint.get("value").check_if_set(errors, names::label_value);
+    if taint.get("effect").is_empty() {
+        taint.get("effect").required(errors, "");
+    } else {
+        effect(&taint.get("effect"), errors);
+    }
 }
 
 fn consumed(sets: &FieldCursor<'_>, errors: &mut ErrorList) {
@@ -332,6 +335,14 @@ fn valid_values(values: &FieldCursor<'_>, usual: Quantity, most: Quantity, error
     }
 }
 
+/// Whether `value` is a whole number of steps from `least`, either rounded up to units or in thousandths.
+fn is_on_step(value: Quantity, least: Quantity, step: Quantity) -> bool {
+    let divides = |[value, least, step]: [i64; 3]| value.saturating_sub(least).checked_rem(step) == Some(0);
+    let amounts = [value, least, step];
+    divides(amounts.map(|amount| amount.as_i64()))
+        || Feature::DRAFractionalCapacityRange.enabled() && divides(amounts.map(|amount| amount.as_milli()))
+}
+
 fn valid_range(range: &FieldCursor<'_>, usual: Quantity, most: Quantity, errors: &mut ErrorList) {
     let of = |name: &str| parse_quantity(&range.value[name]);
     let Some(least) = of("min") else {
@@ -368,8 +379,7 @@ fn valid_range(range: &FieldCursor<'_>, usual: Quantity, most: Quantity, errors:
             );
         }
         for value in [Some(usual), highest].into_iter().flatten() {
-            let over = value.as_i64().saturating_sub(least.as_i64());
-            if over.checked_rem(step.as_i64()) != Some(0) {
+            if !is_on_step(value, least, step) {
                 say(
                     "step",
                     value,

@@ -7,7 +7,7 @@ use types::field::{
     text,
 };
 use types::rules::SimpleStrategy;
-use types::strategy::{remove, restore};
+use types::strategy::remove;
 use types::table::{self, TableColumn};
 
 use super::claim::{self, fill_template};
@@ -271,24 +271,9 @@ fn status(root: &FieldCursor<'_>, old: &Value, errors: &mut ErrorList) {
     workload::collisions(&status, old, errors);
 }
 
-const UPDATE: &str = "updates to statefulset spec for fields other than 'replicas', 'ordinals', 'template', 'updateStrategy', 'revisionHistoryLimit', \
-'persistentVolumeClaimRetentionPolicy' and 'minReadySeconds' are forbidden";
-
 fn validate_update(root: &FieldCursor<'_>, old: &Value, errors: &mut ErrorList) {
     let spec = root.get("spec");
-    let mut kept = spec.value.clone();
-    for field in [
-        "replicas",
-        "ordinals",
-        "template",
-        "updateStrategy",
-        "revisionHistoryLimit",
-        "persistentVolumeClaimRetentionPolicy",
-        "minReadySeconds",
-    ] {
-        restore(&mut kept, &old["spec"], field);
-    }
-    if !semantically_equal(&kept, &old["spec"]) {
-        spec.forbidden(errors, UPDATE);
+    for field in ["selector", "volumeClaimTemplates", "serviceName", "podManagementPolicy"] {
+        spec.get(field).immutable(errors, &old["spec"][field]);
     }
 }

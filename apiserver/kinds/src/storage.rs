@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use api::At;
+use api::features::Feature;
 use api::names;
 use serde_json::{Value, json};
 use types::enums::values;
@@ -37,7 +38,9 @@ pub(crate) static STORAGE_CLASS: SimpleStrategy = SimpleStrategy {
         if semantically_equal(root.get("allowedTopologies").value, &old["allowedTopologies"]) {
             errors.retain(|error| !error.field.starts_with("allowedTopologies["));
         }
-        no_updates(root, old, &["parameters", "provisioner", "reclaimPolicy"], errors);
+        for name in ["parameters", "provisioner", "reclaimPolicy"] {
+            root.get(name).immutable_without_value(errors, &old[name]);
+        }
         root.get("volumeBindingMode")
             .immutable(errors, &old["volumeBindingMode"]);
     },
@@ -110,9 +113,7 @@ pub(crate) static ATTACHMENT: SimpleStrategy = SimpleStrategy {
         let spec = root.get("spec");
         let source = spec.get("source");
         let attacher = spec.get("attacher");
-        if attacher.is_empty() {
-            attacher.check(errors, names::dns1123_subdomain);
-        } else {
+        if !attacher.is_empty() {
             driver_name(&attacher, errors);
         }
         source
@@ -215,6 +216,9 @@ pub(crate) static CSI_DRIVER: SimpleStrategy = SimpleStrategy {
             ("seLinuxMount", false),
         ] {
             default(spec, field, value);
+        }
+        if Feature::VolumeLimitScaling.enabled() {
+            default(spec, "preventPodSchedulingIfMissing", false);
         }
         default(spec, "fsGroupPolicy", "ReadWriteOnceWithFSType");
         default(spec, "volumeLifecycleModes", json!(["Persistent"]));

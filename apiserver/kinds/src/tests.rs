@@ -410,10 +410,13 @@ fn exceptions_match_upstream() {
         [
             "apiservices",
             "customresourcedefinitions",
+            "devicetaintrules",
             "flowschemas",
+            "podcertificaterequests",
             "prioritylevelconfigurations",
             "resourceclaims",
             "servicecidrs",
+            "storageversionmigrations",
             "validatingadmissionpolicies",
             "volumeattachments",
         ]

@@ -61,6 +61,25 @@ pub(super) async fn update_managed_fields(
     }
 }
 
+/// Records the server as the manager of a status that it writes directly to the store.
+pub(super) fn track_own_status(kind: &ServedResource, old: &Value, new: &mut Value, now: Timestamp) {
+    let writer = FieldManager {
+        manager: "kube-apiserver",
+        api_version: &kind.api_version(),
+        subresource: "status",
+        now: &meta::time(now),
+        scope: kind.strategy.field_scope(&kind.info, "status"),
+    };
+    if let Err(error) = apply::update(
+        &ServedVersions(kind, &ConversionCache::default()),
+        Some(old),
+        new,
+        writer,
+    ) {
+        tracing::warn!(name = meta::text(old, "name"), %error, "cannot update managed fields");
+    }
+}
+
 fn writer<'a>(access: &'a AuthorizedRequest, manager: &'a str, api_version: &'a str, now: &'a str) -> FieldManager<'a> {
     let subresource = access.attributes.subresource.as_str();
     FieldManager {

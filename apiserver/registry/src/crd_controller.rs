@@ -173,9 +173,11 @@ impl CrdController {
                 .map(|(_, known)| known)
                 .collect();
             let values: Vec<&Value> = others.iter().map(|known| &known.value).collect();
-            let Some(settled) = status::desired_status(&known.value, &values, Timestamp::now()) else {
+            let now = Timestamp::now();
+            let Some(mut settled) = status::desired_status(&known.value, &values, now) else {
                 continue;
             };
+            crate::apply::track_own_status(&self.kind, &known.value, &mut settled, now);
             // Names must be unique in the group, so no other CRD of the group may change concurrently.
             let conditions = std::iter::once(known).chain(others).map(|known| TxnCondition {
                 key: known.entry.key.to_string(),

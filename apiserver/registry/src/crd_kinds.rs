@@ -31,6 +31,7 @@ pub fn kind_for_version(definition: &Arc<CompiledCrd>, index: usize) -> Option<A
     Some(Arc::new(ServedResource {
         prefix: format!("{}/{}/", definition.group, definition.names.plural),
         storage: info.clone(),
+        gated_fields: Default::default(),
         info,
         strategy: KindStrategy::Custom(Arc::new(custom)),
     }))

@@ -132,6 +132,7 @@ impl Registry {
         let access = named.as_ref().unwrap_or(access);
         let request = access.admission_request(AdmissionOperation::Create, None, AdmissionOptions::Write(options));
         kind.strategy.complete(&cx, &mut object, None).await?;
+        kind.gated_fields.drop_disabled(&mut object, None);
         kind.strategy.prepare_create(&cx, &mut object);
         let mut faults = meta::validate(&object, kind.info.namespaced, &*kind.strategy);
         faults.extend(meta::validate_finalizer_names(&object, &kind.info));

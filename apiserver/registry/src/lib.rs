@@ -16,6 +16,7 @@ use api::schema::Message;
 use bytes::Bytes;
 use extensions::custom::CustomStrategy;
 use jiff::Timestamp;
+use runtime_config::RuntimeConfig;
 use serde_json::Value;
 use store::{Store, StoreEntry};
 use types::access::{AuthorizationDecision, Authorizer, RequestAttributes, UserInfo};
@@ -37,6 +38,7 @@ mod custom;
 pub mod decode;
 mod delete;
 mod evict;
+mod gated_fields;
 pub mod large_objects;
 pub mod memory;
 mod partial;
@@ -44,6 +46,7 @@ pub mod patch;
 pub mod pods;
 mod read;
 mod redaction;
+pub mod runtime_config;
 pub mod scale;
 mod select;
 pub mod served;
@@ -67,6 +70,7 @@ pub struct Registry {
     catalog: Arc<CustomKindCatalog>,
     /// Seconds that an event is kept after its last write.
     event_ttl: i64,
+    runtime_config: RuntimeConfig,
     budget: memory::MemoryBudget,
 }
 
@@ -148,6 +152,7 @@ impl Registry {
             reviewer,
             catalog,
             event_ttl: 3600,
+            runtime_config: RuntimeConfig::default(),
             budget: memory::MemoryBudget::new(u64::MAX),
         }
     }
@@ -156,6 +161,10 @@ impl Registry {
     pub fn with_event_ttl(mut self, ttl: Duration) -> Self {
         self.event_ttl = i64::try_from(ttl.as_secs()).unwrap_or(i64::MAX);
         self
+    }
+
+    pub fn with_runtime_config(self, runtime_config: RuntimeConfig) -> Self {
+        Self { runtime_config, ..self }
     }
 
     /// When an object written now expires, if its kind has a TTL.
@@ -171,7 +180,7 @@ impl Registry {
     /// A served resource, built in or custom, by group, version and plural.
     pub fn find(&self, group: &str, version: &str, resource: &str) -> Option<Arc<ServedResource>> {
         match find(group, version, resource) {
-            Some(kind) => Some(kind.clone()),
+            Some(kind) => self.runtime_config.serves(&kind.info).then(|| kind.clone()),
             None => self.catalog.find(group, version, resource),
         }
     }
@@ -179,7 +188,12 @@ impl Registry {
     /// Every served resource: the built-in ones in the order of `api::resources::all`, then the custom ones.
     pub fn kinds(&self) -> Vec<Arc<ServedResource>> {
         let custom = self.catalog.load();
-        kinds().iter().chain(custom.kinds()).cloned().collect()
+        kinds()
+            .iter()
+            .filter(|kind| self.runtime_config.serves(&kind.info))
+            .chain(custom.kinds())
+            .cloned()
+            .collect()
     }
 
     pub fn store(&self) -> &Arc<dyn Store> {
@@ -316,6 +330,7 @@ pub struct ServedResource {
     pub strategy: KindStrategy,
     /// Store key prefix of all its objects, such as `core/pods/`.
     pub prefix: String,
+    gated_fields: gated_fields::GatedFields,
 }
 
 /// 406 for custom objects in protobuf.
@@ -564,6 +579,7 @@ fn register(info: &Arc<ResourceInfo>, all: &[Arc<ResourceInfo>]) -> ServedResour
     };
     ServedResource {
         prefix: format!("{group}/{}/", storage.resource),
+        gated_fields: gated_fields::GatedFields::of(storage.message),
         info: info.clone(),
         storage,
         strategy: KindStrategy::BuiltIn(strategy),

@@ -157,13 +157,17 @@ fn patch_error_to_api_error(error: api::patch::Error) -> Error {
     match error {
         api::patch::Error::Malformed(why) => Error::bad_request(why),
         api::patch::Error::TooManyOperations(_) => Error::too_large(error),
-        // Upstream does not report the reason.
+        // Upstream does not report the reason. A limit is named, because the patch does not show it.
         api::patch::Error::Inapplicable(why) | api::patch::Error::TestFailed(why) => {
             tracing::debug!(%why, "patch does not apply");
+            let mut message = "the server rejected our request due to an error in our request".to_owned();
+            if let Some(limit) = why.find("Unable to complete the copy") {
+                message = format!("{message}: {}", &why[limit..]);
+            }
             Error {
                 code: 422,
                 reason: "Invalid".into(),
-                message: "the server rejected our request due to an error in our request".into(),
+                message,
                 details: Some(Box::default()),
             }
         }

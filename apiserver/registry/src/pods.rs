@@ -116,7 +116,6 @@ fn bind(pod: &Value, target: &BindingTarget, name: &str, now: Timestamp) -> Resu
         let labels = meta::child(meta::metadata_mut(&mut new), "labels");
         labels.entry(label).or_insert_with(|| value.clone());
     }
-    let generation = meta::generation(pod);
     let status = meta::child(meta::map(&mut new), "status");
     // The nomination is obsolete once the pod is bound.
     status.remove("nominatedNodeName");
@@ -131,7 +130,7 @@ fn bind(pod: &Value, target: &BindingTarget, name: &str, now: Timestamp) -> Resu
         .any(|c| scheduled(c) && c.get("status").and_then(Value::as_str) == Some("True"))
     {
         conditions.retain(|c| !scheduled(c));
-        conditions.push(json!({"type": "PodScheduled", "status": "True", "lastTransitionTime": meta::time(now), "observedGeneration": generation}));
+        conditions.push(json!({"type": "PodScheduled", "status": "True", "lastTransitionTime": meta::time(now)}));
         status.insert("conditions".into(), conditions.into());
     }
     Ok(new)
@@ -293,7 +292,6 @@ mod tests {
         let bound = bind(&pod, &target, "p", now()).unwrap();
         assert_eq!(bound["metadata"]["labels"], json!({"zone": "own", "region": "b"}));
         assert!(bound["status"].get("nominatedNodeName").is_none());
-        assert_eq!(bound["status"]["conditions"][0]["observedGeneration"], 1);
         assert_eq!(bound["spec"]["nodeName"], "n1");
         assert_eq!(bound["status"]["conditions"][0]["type"], "PodScheduled");
         let error = bind(&bound, &target, "p", now()).unwrap_err();

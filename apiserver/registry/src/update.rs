@@ -286,11 +286,17 @@ impl Registry {
         admitted.map_err(AttemptOutcome::Denied)?;
         let completed = kind.strategy.complete(cx, new, Some(old)).await;
         completed.map_err(AttemptOutcome::Refused)?;
+        kind.gated_fields.drop_disabled(new, Some(old));
         // Again, so that admission cannot change what the caller may not.
         kind.strategy.prepare_update(cx, new, old);
         let mut faults = meta::validate_update(new, old);
         faults.extend(meta::validate_finalizer_names(new, &kind.info));
         faults.extend(kind.strategy.validate_update(cx, new, old));
+        kinds::gated::tolerate_stored_values(&mut faults, || {
+            // Warnings about the stored object are not for this client.
+            let warned = Mutex::default();
+            kind.strategy.validate_update(&WriteContext { warned, ..*cx }, old, old)
+        });
         if !faults.is_empty() {
             let name = &access.attributes.name;
             return Err(AttemptOutcome::Refused(Error::invalid(
@@ -316,7 +322,11 @@ impl Registry {
             Ok(extra) => extra,
             Err(error) => return Ok(PreparedUpdate::Refused(error)),
         };
-        if apply::is_unchanged(&new, attempt.old) {
+        // Storage version migration consists of updates that change nothing.
+        let migrates = kind
+            .custom()
+            .is_some_and(|custom| custom.needs_migration(&current.value));
+        if !migrates && apply::is_unchanged(&new, attempt.old) {
             return Ok(PreparedUpdate::Shown(current.clone()));
         }
         let value = self.encode_within_size_limit(kind, &new, attempt.options).await?;

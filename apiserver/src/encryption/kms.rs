@@ -2,15 +2,12 @@
 
 use std::collections::HashMap;
 use std::future::Future;
-use std::path::PathBuf;
 use std::time::Duration;
 
-use hyper_util::rt::TokioIo;
 use proto::kms::key_management_service_client::KeyManagementServiceClient;
 use proto::kms::{DecryptRequest, EncryptRequest, StatusRequest, StatusResponse};
-use tokio::net::UnixStream;
 use tokio::runtime::Handle;
-use tonic::transport::{Channel, Endpoint, Uri};
+use tonic::transport::Channel;
 
 use super::{KeyProvider, WrappedKey};
 
@@ -39,14 +36,7 @@ impl KmsProvider {
     /// There is no runtime.
     pub(crate) fn new(name: &str, path: &str, timeout: Duration) -> Result<KmsProvider, String> {
         let runtime = Handle::try_current().map_err(|error| error.to_string())?;
-        let path = PathBuf::from(path);
-        let connect = move |_: Uri| {
-            let path = path.clone();
-            async move { UnixStream::connect(path).await.map(TokioIo::new) }
-        };
-        // The address is never resolved: the connector dials the socket.
-        let endpoint = Endpoint::from_static("http://localhost").connect_timeout(timeout);
-        let channel = endpoint.connect_with_connector_lazy(tower::service_fn(connect));
+        let channel = crate::unix_channel::lazy(path, timeout);
         Ok(KmsProvider {
             name: name.to_owned(),
             client: KeyManagementServiceClient::new(channel),

@@ -329,3 +329,34 @@ async fn crd_with_invalid_ca_bundle_waits() {
     assert_eq!(field, "spec.conversion.webhookClientConfig.caBundle");
     server.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn empty_patch_rewrites_an_object_in_the_storage_version() {
+    let (server, admin) = TestApiServer::start().await;
+    let crd = crd();
+    let mut versions = json!([crd["spec"]["versions"][0], crd["spec"]["versions"][0]]);
+    (versions[0]["storage"], versions[1]["name"]) = (false.into(), "v2".into());
+    establish(&admin, crd).await;
+    let (_, created) = admin.create(FOOS, foo("one", json!({"color": "red"}))).await;
+    let merge = async |path: &str, body: Value| {
+        let (code, object) = admin
+            .call(Method::PATCH, path, "application/merge-patch+json", body)
+            .await;
+        assert_eq!(code, StatusCode::OK, "{object}");
+        object["metadata"]["resourceVersion"].clone()
+    };
+    let one = format!("{FOOS}/one");
+    assert_eq!(merge(&one, json!({})).await, created["metadata"]["resourceVersion"]);
+
+    merge(
+        &format!("{CRDS}/foos.a.example"),
+        json!({"spec": {"versions": versions}}),
+    )
+    .await;
+    let (code, _) = admin.get(&format!("{FOOS2}/one")).await;
+    assert_eq!(code, StatusCode::OK);
+    let migrated = merge(&one, json!({})).await;
+    assert_ne!(migrated, created["metadata"]["resourceVersion"]);
+    assert_eq!(merge(&one, json!({})).await, migrated);
+    server.stop().await;
+}

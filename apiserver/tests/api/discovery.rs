@@ -249,7 +249,7 @@ async fn discovery_serves_all_client_generations() {
     let (_, autoscaling) = admin.get("/apis/autoscaling").await;
     assert_eq!(autoscaling["preferredVersion"]["version"], "v2");
     let (_, version) = admin.get("/version").await;
-    assert_eq!((&version["major"], &version["minor"]), (&json!("1"), &json!("35")));
+    assert_eq!((&version["major"], &version["minor"]), (&json!("1"), &json!("37")));
     let (_, root) = admin.get("/").await;
     for path in [
         "/api",
@@ -295,9 +295,11 @@ async fn metric_names_match_upstream() {
     let (server, admin) = TestApiServer::start().await;
     admin.get("/api/v1/namespaces/default/pods").await;
     admin.get("/api/v1/namespaces/default/pods/nothing").await;
+    admin.get("/api/v1/endpoints").await;
     let (_, _, body) = get(&admin, "/metrics", &[]).await;
     let text = String::from_utf8(body).unwrap();
     for line in [
+        "apiserver_requested_deprecated_apis{group=\"\",removed_release=\"\",resource=\"endpoints\",subresource=\"\",version=\"v1\"} 1",
         "apiserver_request_total{code=\"200\",component=\"apiserver\",dry_run=\"\",group=\"\",resource=\"pods\",scope=\"namespace\",subresource=\"\",verb=\"LIST\",version=\"v1\"} 1",
         "apiserver_request_total{code=\"404\",component=\"apiserver\",dry_run=\"\",group=\"\",resource=\"pods\",scope=\"resource\",subresource=\"\",verb=\"GET\",version=\"v1\"} 1",
     ] {

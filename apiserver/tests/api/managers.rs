@@ -272,9 +272,11 @@ async fn large_object_drops_managed_fields() {
     let mut map = object(Value::Null);
     map.as_object_mut().unwrap().remove("data");
     let (code, status) = apply(&http, &path, "a", &map).await;
-    assert_eq!(
-        (code, &status["message"]),
-        (500, &json!("etcdserver: request is too large"))
+    let message = status["message"].as_str().unwrap();
+    assert_eq!(code, 500);
+    assert!(
+        message.starts_with("etcdserver: request is too large: it has ") && message.ends_with(" is 1572864"),
+        "{message}"
     );
     http.write(Method::DELETE, &path, JSON, "").await;
     http.write(Method::POST, MAPS, JSON, object(json!({"k": "v"})).to_string())

@@ -21,6 +21,7 @@ mod large;
 mod lifecycle;
 mod managers;
 mod members;
+mod peers;
 mod policies;
 mod proxies;
 mod reads;

@@ -358,11 +358,12 @@ async fn type_check_warnings_appear_in_status() {
     server.stop().await;
 }
 
-const MUTATING: &str = "/apis/admissionregistration.k8s.io/v1beta1/mutatingadmissionpolicies";
+const MUTATING: &str = "/apis/admissionregistration.k8s.io/v1/mutatingadmissionpolicies";
+/// The older version, so that policies and bindings are tested across versions.
 const MUTATING_BINDINGS: &str = "/apis/admissionregistration.k8s.io/v1beta1/mutatingadmissionpolicybindings";
 
 fn mutating(name: &str, resource: (&str, &str), mutations: Value) -> Value {
-    json!({"apiVersion": "admissionregistration.k8s.io/v1beta1", "kind": "MutatingAdmissionPolicy", "metadata": {"name": name}, "spec": {
+    json!({"apiVersion": "admissionregistration.k8s.io/v1", "kind": "MutatingAdmissionPolicy", "metadata": {"name": name}, "spec": {
         "matchConstraints": {"resourceRules": [
             {"apiGroups": [resource.0], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": [resource.1]}]},
         "failurePolicy": "Fail", "reinvocationPolicy": "IfNeeded", "mutations": mutations,
@@ -401,6 +402,10 @@ async fn mutating_policies_change_objects() {
     ]);
     create(&admin, MUTATING, mutating("good", ("", "configmaps"), good)).await;
     create(&admin, MUTATING_BINDINGS, mutating_binding("good")).await;
+    let (_, beta) = admin
+        .get(&format!("{}/good", MUTATING.replace("/v1/", "/v1beta1/")))
+        .await;
+    assert_eq!(beta["apiVersion"], "admissionregistration.k8s.io/v1beta1");
     let (code, object) = admin.create(MAPS, labelled("m", json!({"own": "x"}))).await;
     assert_eq!(code, StatusCode::CREATED, "{object}");
     assert_eq!(object["metadata"]["labels"], json!({"own": "x", "applied": "m"}));

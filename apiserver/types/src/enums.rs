@@ -116,6 +116,17 @@ pub fn values(message: &str, field: &str) -> &'static [&'static str] {
         ("RuleWithOperations" | "NamedRuleWithOperations", "scope") => &["*", "Cluster", "Namespaced"],
         ("RuleWithOperations" | "NamedRuleWithOperations", "operations") => ADMISSION_OPERATIONS,
         ("ValidatingAdmissionPolicyBindingSpec", "validationActions") => &["Audit", "Deny", "Warn"],
+        ("Mutation", "patchType") => &["ApplyConfiguration", "JSONPatch"],
+        ("ValidationRule", "reason") => &[
+            "FieldValueDuplicate",
+            "FieldValueForbidden",
+            "FieldValueInvalid",
+            "FieldValueRequired",
+        ],
+        ("DeviceAllocationConfiguration", "source") => &["FromClaim", "FromClass"],
+        ("DeviceSubRequest" | "ExactDeviceRequest", "allocationMode") => &["All", "ExactCount"],
+        ("DeviceTaint" | "DeviceToleration", "effect") => &["NoExecute", "NoSchedule", "None"],
+        ("DeviceToleration", "operator") => &["Equal", "Exists"],
         _ => &[],
     }
 }

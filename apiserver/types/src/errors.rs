@@ -50,8 +50,11 @@ pub fn store_error(error: StoreError) -> Error {
             error
         }
         StoreError::WatchLagged => Error::expired("too old resource version"),
-        // Clients match on this text.
-        StoreError::TooLarge { .. } => Error::unclassified("etcdserver: request is too large"),
+        // Starts with etcd's message, which clients match on.
+        StoreError::TooLarge { size } => Error::unclassified(format!(
+            "etcdserver: request is too large: it has {size} bytes, and the limit for an object is {}",
+            store::MAX_VALUE_BYTES
+        )),
         // A leader is elected within seconds.
         StoreError::Unavailable(why) => Error::service_unavailable(format!("store: {why}")).with_retry_after(1),
         // No `Retry-After`: client-go would repeat a write that may have been committed.

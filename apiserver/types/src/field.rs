@@ -221,6 +221,11 @@ impl<'a> FieldCursor<'a> {
         self.report(errors, FieldErrorKind::Invalid, Some(&value.into()), detail.into());
     }
 
+    /// `Invalid value: detail`, for a value that is too large to show.
+    pub fn invalid_without_value(&self, errors: &mut ErrorList, detail: &str) {
+        self.report(errors, FieldErrorKind::Invalid, None, detail.to_owned());
+    }
+
     /// `Not found: <value>`
     pub fn not_found(&self, errors: &mut ErrorList) {
         self.report(errors, FieldErrorKind::NotFound, Some(self.value), String::new());
@@ -341,6 +346,13 @@ impl<'a> FieldCursor<'a> {
                 (value, _) => value.clone(),
             };
             self.invalid_as(errors, shown, IMMUTABLE);
+        }
+    }
+
+    /// Like [`Self::immutable`], for the fields whose value upstream shows as `null`.
+    pub fn immutable_without_value(&self, errors: &mut ErrorList, old: &Value) {
+        if !semantically_equal(self.value, old) {
+            self.invalid_as(errors, Value::Null, IMMUTABLE);
         }
     }
 

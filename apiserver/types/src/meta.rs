@@ -380,25 +380,31 @@ fn validate_owner_references(object: &Value) -> ErrorList {
     let mut errors = ErrorList::new();
     let references = object.at("/metadata/ownerReferences").and_then(Value::as_array);
     let mut controller: Option<String> = None;
-    for reference in references.into_iter().flatten() {
+    for (index, reference) in references.into_iter().flatten().enumerate() {
         if errors.is_truncated() {
             break;
         }
         let text = |field: &str| reference.get(field).and_then(Value::as_str).unwrap_or("");
-        // As upstream, the path has no index.
         for field in ["apiVersion", "kind", "name", "uid"] {
-            let value = text(field);
-            let why = match field {
-                // An API version with more than one slash is invalid.
-                "apiVersion" if value.is_empty() || value.matches('/').count() > 1 => "version must not be empty",
-                "kind" | "name" | "uid" if value.is_empty() => "must not be empty",
-                _ => continue,
-            };
-            errors.push(FieldError::invalid(format!("{FIELD}.{field}"), value, why));
+            if text(field).is_empty() {
+                errors.push(FieldError::required(
+                    format!("{FIELD}[{index}].{field}"),
+                    "must not be empty",
+                ));
+            }
+        }
+        let version = text("apiVersion");
+        if version.matches('/').count() > 1 {
+            let why = "must be <group>/<version> or <version>";
+            errors.push(FieldError::invalid(
+                format!("{FIELD}[{index}].apiVersion"),
+                version,
+                why,
+            ));
         }
         if (text("apiVersion"), text("kind")) == ("v1", "Event") {
             let why = "/v1, Kind=Event is disallowed from being an owner";
-            errors.push(FieldError::invalid(FIELD, reference.clone(), why));
+            errors.push(FieldError::invalid(format!("{FIELD}[{index}]"), reference.clone(), why));
         }
         if reference.get("controller").and_then(Value::as_bool) == Some(true) {
             let name = format!("{}/{}", text("kind"), text("name"));
@@ -477,7 +483,7 @@ mod tests {
             [
                 "metadata.name",
                 "metadata.labels",
-                "metadata.ownerReferences.apiVersion"
+                "metadata.ownerReferences[0].apiVersion"
             ]
         );
     }

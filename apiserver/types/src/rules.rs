@@ -41,6 +41,8 @@ pub struct SimpleStrategy {
     pub validate_status: fn(&FieldCursor<'_>, &Value, &mut ErrorList),
     /// Warnings for a new or updated object.
     pub warnings: fn(&FieldCursor<'_>, Option<&Value>) -> Vec<String>,
+    /// Warnings for a status update.
+    pub status_warnings: fn(&FieldCursor<'_>) -> Vec<String>,
     /// Table columns.
     pub columns: &'static [TableColumn],
     /// One cell per column.
@@ -79,6 +81,7 @@ impl SimpleStrategy {
         validate_update: |_, _, _| {},
         validate_status: |_, _, _| {},
         warnings: |_, _| Vec::new(),
+        status_warnings: |_| Vec::new(),
         columns: table::DEFAULT_COLUMNS,
         row: default_row,
         order: None,
@@ -136,6 +139,7 @@ impl Strategy for SimpleStrategy {
         if cx.subresource == "status" {
             let mut errors = ErrorList::new();
             (self.validate_status)(&root, old, &mut errors);
+            cx.warned.lock().extend((self.status_warnings)(&root));
             return errors;
         }
         let mut errors = ErrorList::new();

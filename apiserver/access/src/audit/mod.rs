@@ -47,9 +47,13 @@ pub fn received(user: &UserInfo) {
     with_current(|record| record.received(user));
 }
 
-/// Records the impersonated user.
-pub fn impersonated(user: &UserInfo) {
-    with_current(|record| record.event.lock().impersonated_user = Some(user_value(user)));
+/// Records the impersonated user, and the verb that allowed a constrained impersonation.
+pub fn impersonated(user: &UserInfo, constraint: Option<&str>) {
+    with_current(|record| {
+        let mut event = record.event.lock();
+        event.impersonated_user = Some(user_value(user));
+        event.authentication_metadata = constraint.map(|verb| json!({"impersonationConstraint": verb}));
+    });
 }
 
 /// Records the attributes of a gRPC call. For REST they are known from the start.
@@ -215,6 +219,7 @@ impl AuditRecord {
             verb: String::new(),
             user: json!({}),
             impersonated_user: None,
+            authentication_metadata: None,
             source_ips: start.source_ips,
             user_agent: start.user_agent,
             object_ref: None,

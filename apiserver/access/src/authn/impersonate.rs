@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 
 use api::Error;
+use api::features::Feature;
 use http::{HeaderMap, HeaderName};
 use types::access::{AuthorizationDecision, Authorizer, RequestAttributes, UserInfo};
 use types::errors::forbidden;
 use types::header_values::identity;
 
+use super::constrained_impersonation;
 use super::service_account::{USER_PREFIX, groups};
 
 const USER: HeaderName = HeaderName::from_static("impersonate-user");
@@ -15,7 +17,15 @@ const GROUP: HeaderName = HeaderName::from_static("impersonate-group");
 const UID: HeaderName = HeaderName::from_static("impersonate-uid");
 const EXTRA: &str = "impersonate-extra-";
 
-/// The impersonated user, or `None` without impersonation headers.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Impersonation {
+    pub user: UserInfo,
+    /// The verb that allowed a constrained impersonation, such as `impersonate:user-info`.
+    pub constraint: Option<String>,
+}
+
+/// The impersonated user, or `None` without impersonation headers. If the request's attributes are not known, only the
+/// unconstrained permission counts.
 ///
 /// # Errors
 ///
@@ -24,8 +34,9 @@ const EXTRA: &str = "impersonate-extra-";
 pub async fn impersonate(
     headers: &HeaderMap,
     user: &UserInfo,
+    request: Option<&RequestAttributes>,
     authorizer: &dyn Authorizer,
-) -> Result<Option<UserInfo>, Error> {
+) -> Result<Option<Impersonation>, Error> {
     let asked = |name: &HeaderName| [USER, GROUP, UID].contains(name) || name.as_str().starts_with(EXTRA);
     if !headers.keys().any(asked) {
         return Ok(None);
@@ -41,44 +52,72 @@ pub async fn impersonate(
     if name.is_empty() {
         return Err(Error::bad_request(without_user(&wanted, &extra, &uid)));
     }
-    let account = name.strip_prefix(USER_PREFIX).and_then(|rest| rest.split_once(':'));
-    let account = account.filter(|(_, account)| !account.contains(':'));
-    match account {
-        Some((namespace, account)) => allow(authorizer, user, "serviceaccounts", namespace, account, "").await?,
-        None => allow(authorizer, user, "users", "", &name, "").await?,
+    let mut wanted = UserInfo {
+        name,
+        uid,
+        groups: wanted,
+        extra,
+    };
+    let mut first_refusal = None;
+    if let Some(request) = request.filter(|_| Feature::ConstrainedImpersonation.enabled()) {
+        for mode in constrained_impersonation::modes(user, &wanted) {
+            if let Err(error) = mode.authorize(authorizer, user, &wanted, request).await {
+                first_refusal.get_or_insert(error);
+                continue;
+            }
+            let (constraint, is_node) = (Some(mode.verb()), mode.is_node());
+            wanted.groups.extend(is_node.then(|| "system:nodes".to_owned()));
+            let user = with_implied_groups(wanted);
+            return Ok(Some(Impersonation { user, constraint }));
+        }
     }
-    for group in &wanted {
+    let allowed = authorize_unconstrained(authorizer, user, &wanted).await;
+    allowed.map_err(|error| first_refusal.unwrap_or(error))?;
+    Ok(Some(Impersonation {
+        user: with_implied_groups(wanted),
+        constraint: None,
+    }))
+}
+
+/// The namespace and name of a service account's user.
+fn account(user: &UserInfo) -> Option<(&str, &str)> {
+    let account = user.name.strip_prefix(USER_PREFIX)?.split_once(':');
+    account.filter(|(_, name)| !name.contains(':'))
+}
+
+async fn authorize_unconstrained(authorizer: &dyn Authorizer, user: &UserInfo, wanted: &UserInfo) -> Result<(), Error> {
+    match account(wanted) {
+        Some((namespace, account)) => allow(authorizer, user, "serviceaccounts", namespace, account, "").await?,
+        None => allow(authorizer, user, "users", "", &wanted.name, "").await?,
+    }
+    for group in &wanted.groups {
         allow(authorizer, user, "groups", "", group, "").await?;
     }
-    if !uid.is_empty() {
-        allow(authorizer, user, "uids", "", &uid, "").await?;
+    if !wanted.uid.is_empty() {
+        allow(authorizer, user, "uids", "", &wanted.uid, "").await?;
     }
-    for (key, values) in &extra {
+    for (key, values) in &wanted.extra {
         for value in values {
             allow(authorizer, user, "userextras", "", value, key).await?;
         }
     }
-    let mut all = wanted;
-    if all.is_empty()
-        && let Some((namespace, _)) = account
+    Ok(())
+}
+
+fn with_implied_groups(mut user: UserInfo) -> UserInfo {
+    if user.groups.is_empty()
+        && let Some((namespace, _)) = account(&user)
     {
-        all = groups(namespace);
+        user.groups = groups(namespace);
     }
-    let anonymous = name == "system:anonymous";
-    let implied = if anonymous {
-        "system:unauthenticated"
-    } else {
-        "system:authenticated"
+    let implied = match user.name.as_str() {
+        "system:anonymous" => "system:unauthenticated",
+        _ => "system:authenticated",
     };
-    if !all.iter().any(|g| g == implied || g == "system:unauthenticated") {
-        all.push(implied.to_owned());
+    if !user.in_group(implied) && !user.in_group("system:unauthenticated") {
+        user.groups.push(implied.to_owned());
     }
-    Ok(Some(UserInfo {
-        name,
-        uid,
-        groups: all,
-        extra,
-    }))
+    user
 }
 
 /// The user's `extra` values, from headers with one of the prefixes.
@@ -136,26 +175,37 @@ async fn allow(
     };
     let attributes = RequestAttributes::for_resource("impersonate", (group, "v1", resource));
     let attributes = attributes.named(namespace, name).with_subresource(subresource);
-    match authorizer.authorize(user, &attributes).await {
+    require(authorizer, user, &attributes).await
+}
+
+/// # Errors
+///
+/// 403 unless the user has the permission.
+pub(super) async fn require(
+    authorizer: &dyn Authorizer,
+    user: &UserInfo,
+    attributes: &RequestAttributes,
+) -> Result<(), Error> {
+    match authorizer.authorize(user, attributes).await {
         AuthorizationDecision::Allow(_) => Ok(()),
         AuthorizationDecision::Deny(reason) | AuthorizationDecision::NoOpinion(reason) => {
-            Err(forbidden(user, &attributes, &reason))
+            Err(forbidden(user, attributes, &reason))
         }
     }
 }
 
-/// Upstream formats the request as Go prints a list of `ObjectReference`: kind, namespace, name, uid, version, resource
-/// version and field path.
+/// Upstream prints the requested user in Go syntax.
 fn without_user(groups: &[String], extra: &BTreeMap<String, Vec<String>>, uid: &str) -> String {
-    const VERSION: &str = "authentication.k8s.io/v1";
-    let groups = groups.iter().map(|group| format!("{{Group  {group}    }}"));
-    let extra = extra.iter().flat_map(|(key, values)| {
-        let one = move |value: &String| format!("{{UserExtra  {value}  {VERSION}  {key}}}");
-        values.iter().map(one)
-    });
-    let uid = (!uid.is_empty()).then(|| format!("{{UID  {uid}  {VERSION}  }}"));
-    let all: Vec<String> = groups.chain(extra).chain(uid).collect();
-    format!("requested [{}] without impersonating a user", all.join(" "))
+    let literal = |kind: &str, items: Vec<String>| match items.is_empty() {
+        true => format!("{kind}(nil)"),
+        false => format!("{kind}{{{}}}", items.join(", ")),
+    };
+    let strings = |items: &[String]| literal("[]string", items.iter().map(|item| format!("{item:?}")).collect());
+    let entries = extra.iter().map(|(key, values)| format!("{key:?}:{}", strings(values)));
+    let (groups, extra) = (strings(groups), literal("map[string][]string", entries.collect()));
+    format!(
+        "requested &user.DefaultInfo{{Name:\"\", UID:{uid:?}, Groups:{groups}, Extra:{extra}}} without impersonating a user name"
+    )
 }
 
 #[cfg(test)]
@@ -180,7 +230,11 @@ mod tests {
         };
         let run = |pairs: &[(HeaderName, &str)]| {
             let (map, amy, rbac) = (headers(pairs), amy.clone(), &rbac);
-            async move { impersonate(&map, &amy, rbac).await }
+            async move {
+                impersonate(&map, &amy, None, rbac)
+                    .await
+                    .map(|found| found.map(|found| found.user))
+            }
         };
         assert_eq!(run(&[]).await.ok(), Some(None));
         let bob = run(&[(USER, "bob"), (GROUP, "devs")])
@@ -202,7 +256,9 @@ mod tests {
         assert!(run(&[(USER, "bob"), (GROUP, "system:masters")]).await.is_err());
         assert_eq!(
             run(&[(GROUP, "devs")]).await.err().map(|e| e.message).as_deref(),
-            Some("requested [{Group  devs    }] without impersonating a user")
+            Some(
+                r#"requested &user.DefaultInfo{Name:"", UID:"", Groups:[]string{"devs"}, Extra:map[string][]string(nil)} without impersonating a user name"#
+            )
         );
     }
 
@@ -234,7 +290,7 @@ mod tests {
                 .iter()
                 .map(|(name, bytes)| (HeaderName::from_static(name), value(bytes)))
                 .collect();
-            async move { impersonate(&headers, &UserInfo::apiserver(), &AllowAny).await }
+            async move { impersonate(&headers, &UserInfo::apiserver(), None, &AllowAny).await }
         };
         let all = [
             ("impersonate-user", "jürgen".as_bytes()),
@@ -242,7 +298,7 @@ mod tests {
             ("impersonate-uid", "№1".as_bytes()),
             ("impersonate-extra-ort", "Köln".as_bytes()),
         ];
-        let user = run(&all).await.unwrap().unwrap();
+        let user = run(&all).await.unwrap().unwrap().user;
         assert_eq!((user.name.as_str(), user.uid.as_str()), ("jürgen", "№1"));
         assert_eq!(user.groups, ["Büro", "system:authenticated"]);
         assert_eq!(user.extra["ort"], ["Köln"]);
@@ -256,9 +312,6 @@ mod tests {
             );
         }
         let nobody = run(&[("impersonate-user", b"")]).await.unwrap_err();
-        assert_eq!(
-            (nobody.code, nobody.message.as_str()),
-            (400, "requested [] without impersonating a user")
-        );
+        assert_eq!(nobody.code, 400);
     }
 }

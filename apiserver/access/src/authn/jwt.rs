@@ -90,7 +90,12 @@ impl PublicKey {
         Self::from_spki(&der(0x30, &inner))
     }
 
-    fn from_spki(info: &[u8]) -> Option<PublicKey> {
+    pub fn with_id(self, id: String) -> PublicKey {
+        PublicKey { id, ..self }
+    }
+
+    /// Parses a SubjectPublicKeyInfo in DER.
+    pub fn from_spki(info: &[u8]) -> Option<PublicKey> {
         let (_, parsed) = SubjectPublicKeyInfo::from_der(info).ok()?;
         let material = match parsed.parsed().ok()? {
             Parsed::EC(point) => return PublicKey::from_ec_point(point.data()),

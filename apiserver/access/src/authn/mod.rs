@@ -2,6 +2,7 @@
 
 pub mod bootstrap;
 pub(crate) mod config;
+mod constrained_impersonation;
 pub(crate) mod expressions;
 pub mod front_proxy;
 pub mod impersonate;
@@ -12,6 +13,7 @@ pub mod reload;
 pub mod review;
 pub mod service_account;
 pub mod static_tokens;
+pub mod token_keys;
 pub mod tokens;
 pub mod webhook;
 pub mod websocket;

@@ -10,7 +10,8 @@ use types::access::UserInfo;
 use types::errors::store_error;
 use types::field::{list, text};
 
-use super::jwt::{self, JwtSigner, PublicKey};
+use super::jwt::{self, JwtError, PublicKey};
+use super::token_keys::TokenKeys;
 use super::tokens::AuthenticatedToken;
 use super::{CREDENTIAL_ID, legacy};
 
@@ -24,7 +25,7 @@ const MAX_LIFETIME: i64 = 1 << 32;
 /// The lifetime that kubelets request for a pod's default token volume. Such a token is valid for [`EXTENDED`] instead,
 /// because some programs never reread it; `warnafter` holds the requested expiry.
 const EXTENDABLE: i64 = 3607;
-const EXTENDED: i64 = 365 * 24 * 3600;
+pub const EXTENDED: i64 = 365 * 24 * 3600;
 /// The claims that bind a token to an object, each with the object's resource.
 const BOUND: [(&str, &str); 3] = [("pod", "pods"), ("secret", "secrets"), ("node", "nodes")];
 /// Seconds past its deletion timestamp for which an object's tokens stay valid, as upstream.
@@ -34,12 +35,11 @@ const DELETION_LEEWAY: i64 = 60;
 pub struct ServiceAccountTokens {
     issuer: String,
     audiences: Vec<String>,
-    signer: JwtSigner,
-    keys: Vec<PublicKey>,
+    keys: Arc<dyn TokenKeys>,
     jwks_uri: String,
     /// Maximum token lifetime in seconds.
     longest: Option<i64>,
-    extend: bool,
+    extended_lifetime: Option<i64>,
     store: Arc<dyn Store>,
 }
 
@@ -53,32 +53,23 @@ pub struct TokenOptions {
     pub jwks_uri: String,
     /// Maximum token lifetime in seconds.
     pub longest: Option<i64>,
-    /// Whether pods' default tokens get an extended lifetime.
-    pub extend: bool,
+    /// The lifetime of pods' default tokens in seconds, if it is extended.
+    pub extended_lifetime: Option<i64>,
 }
 
 impl ServiceAccountTokens {
-    /// `keys` are verification keys in addition to the signer's own.
-    pub fn new(
-        options: TokenOptions,
-        signer: JwtSigner,
-        mut keys: Vec<PublicKey>,
-        store: Arc<dyn Store>,
-    ) -> ServiceAccountTokens {
+    pub fn new(options: TokenOptions, keys: Arc<dyn TokenKeys>, store: Arc<dyn Store>) -> ServiceAccountTokens {
         let audiences = match options.audiences.is_empty() {
             true => vec![options.issuer.clone()],
             false => options.audiences,
         };
-        keys.retain(|key| key != signer.public());
-        keys.insert(0, signer.public().clone());
         ServiceAccountTokens {
             issuer: options.issuer,
             audiences,
-            signer,
             keys,
             jwks_uri: options.jwks_uri,
             longest: options.longest,
-            extend: options.extend,
+            extended_lifetime: options.extended_lifetime,
             store,
         }
     }
@@ -89,7 +80,7 @@ impl ServiceAccountTokens {
 
     /// `/.well-known/openid-configuration`
     pub fn discovery_document(&self) -> Value {
-        let mut algorithms: Vec<&str> = self.keys.iter().map(PublicKey::algorithm).collect();
+        let mut algorithms: Vec<&str> = self.keys.current().published.iter().map(PublicKey::algorithm).collect();
         algorithms.sort_unstable();
         algorithms.dedup();
         json!({
@@ -103,7 +94,7 @@ impl ServiceAccountTokens {
 
     /// `/openid/v1/jwks`
     pub fn key_set(&self) -> Value {
-        json!({"keys": self.keys.iter().map(PublicKey::jwk).collect::<Vec<_>>()})
+        json!({"keys": self.keys.current().published.iter().map(PublicKey::jwk).collect::<Vec<_>>()})
     }
 
     /// Whether the token's unverified issuer is this cluster.
@@ -117,7 +108,12 @@ impl ServiceAccountTokens {
     ///
     /// Why it is rejected, for the log and for TokenReview.
     pub(crate) async fn authenticate(&self, token: &str, wanted: &[String]) -> Result<AuthenticatedToken, String> {
-        let claims = jwt::verify(token, &self.keys).map_err(|error| error.to_string())?;
+        let verify = || jwt::verify(token, &self.keys.current().all);
+        let verified = match verify() {
+            Err(JwtError::Signature) if self.keys.refresh().await => verify(),
+            outcome => outcome,
+        };
+        let claims = verified.map_err(|error| error.to_string())?;
         let wanted = if wanted.is_empty() { &self.audiences } else { wanted };
         if legacy::is_legacy(&claims) {
             // Legacy tokens have no audience and are valid only for the API.
@@ -289,8 +285,8 @@ impl ServiceAccountTokens {
         let now = Timestamp::now().as_second();
         let own = private.contains_key("pod") && audiences.iter().all(|a| self.audiences.contains(a));
         let mut good_for = lifetime;
-        if self.extend && own && lifetime == EXTENDABLE {
-            good_for = EXTENDED;
+        if let Some(extended) = self.extended_lifetime.filter(|_| own && lifetime == EXTENDABLE) {
+            good_for = extended;
             private.insert("warnafter".into(), json!(now + lifetime));
         }
         let id = uuid::Uuid::new_v4().to_string();
@@ -299,7 +295,7 @@ impl ServiceAccountTokens {
             "iss": self.issuer, "sub": format!("{USER_PREFIX}{namespace}:{name}"), "aud": audiences, "exp": now + good_for, "iat": now, "nbf": now,
             "jti": id, PRIVATE: private,
         });
-        let token = self.signer.sign(&claims).map_err(Error::internal)?;
+        let token = self.keys.sign(&claims).await.map_err(Error::internal)?;
         let at = |second: i64| {
             let time = Timestamp::from_second(second).map_err(Error::internal)?;
             Ok::<_, Error>(time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string())

@@ -109,7 +109,7 @@ fn cluster_admin_rules() -> [RbacRule; 2] {
 }
 
 /// Whether an update only changes fields that the garbage collector must be able to change.
-fn changes_owners_only(object: &Value, old: Option<&Value>) -> bool {
+pub fn changes_owners_only(object: &Value, old: Option<&Value>) -> bool {
     let rest = |object: &Value| {
         let mut rest = object.clone();
         if let Some(metadata) = rest.get_mut("metadata").and_then(Value::as_object_mut) {

@@ -17,16 +17,18 @@ use super::rbac::{RbacAuthorizer, RbacIndex};
 const RBAC: &str = "rbac.authorization.k8s.io/";
 const PODS: &str = "core/pods/";
 /// Key prefixes of the resources in the node graph.
-const GRAPH: [&str; 4] = [
+const GRAPH: [&str; 5] = [
     PODS,
     "core/persistentvolumes/",
     "storage.k8s.io/volumeattachments/",
     "resource.k8s.io/resourceslices/",
+    "certificates.k8s.io/podcertificaterequests/",
 ];
 
-/// Protobuf field number of a pod's `status`, and of `status.resourceClaimStatuses` within it.
+/// Protobuf field number of a pod's `status`, and of `resourceClaimStatuses` and `extendedResourceClaimStatus`
+/// within it.
 const STATUS: u32 = 3;
-const CLAIM_STATUSES: u32 = 15;
+const CLAIM_STATUSES: &[u32] = &[15, 18];
 
 /// A change to one object; `object` is `None` for a deletion.
 struct IndexUpdate<'a> {
@@ -41,9 +43,8 @@ fn is_irrelevant(change: &EntryChange) -> bool {
     let (Some(previous), Some(current)) = (change.previous(), change.current()) else {
         return false;
     };
-    let claims = |entry: &StoreEntry| {
-        wire::bytes(&entry.value, STATUS).and_then(|s| wire::bytes(s, CLAIM_STATUSES).map(<[u8]>::to_vec))
-    };
+    let claims =
+        |entry: &StoreEntry| wire::select_fields(wire::bytes(&entry.value, STATUS).unwrap_or_default(), CLAIM_STATUSES);
     !change.key().starts_with(RBAC)
         && wire::bytes(&previous.value, SPEC) == wire::bytes(&current.value, SPEC)
         && (!change.key().starts_with(PODS) || claims(previous) == claims(current))
@@ -52,9 +53,9 @@ fn is_irrelevant(change: &EntryChange) -> bool {
 /// Strips a pod to the fields that the graph needs.
 fn pod_graph_fields(pod: &[u8]) -> Vec<u8> {
     let mut part = wire::select_fields(pod, &[SPEC]);
-    for (tag, asked) in [(wire::METADATA, wire::ANNOTATIONS), (STATUS, CLAIM_STATUSES)] {
+    for (tag, asked) in [(wire::METADATA, &[wire::ANNOTATIONS][..]), (STATUS, CLAIM_STATUSES)] {
         let field = wire::bytes(pod, tag).unwrap_or_default();
-        wire::put_bytes(&mut part, tag, &wire::select_fields(field, &[asked]));
+        wire::put_bytes(&mut part, tag, &wire::select_fields(field, asked));
     }
     part
 }
@@ -191,6 +192,9 @@ fn apply_to_graph(graph: &mut NodeGraph, update: &IndexUpdate<'_>) {
         "pods" => graph.set_pod(update.namespace, update.name, update.object.as_ref()),
         "persistentvolumes" => graph.set_volume(update.name, update.object.as_ref()),
         "volumeattachments" => graph.set_attachment(update.name, update.object.as_ref()),
+        "podcertificaterequests" => {
+            graph.set_certificate_request(update.namespace, update.name, update.object.as_ref())
+        }
         _ => graph.set_slice(update.name, update.object.as_ref()),
     }
 }

@@ -30,6 +30,8 @@ pub(crate) struct NodeGraph {
     attachments: HashMap<String, String>,
     /// The node of a ResourceSlice.
     slices: HashMap<String, String>,
+    /// The node of a PodCertificateRequest, by `namespace/name`.
+    certificate_requests: HashMap<String, String>,
 }
 
 fn set_node(nodes: &mut HashMap<String, String>, name: &str, object: Option<&Value>) {
@@ -110,11 +112,19 @@ impl NodeGraph {
         set_node(&mut self.slices, name, slice);
     }
 
+    pub(crate) fn set_certificate_request(&mut self, namespace: &str, name: &str, request: Option<&Value>) {
+        set_node(&mut self.certificate_requests, &format!("{namespace}/{name}"), request);
+    }
+
     /// Whether the object belongs to the node or is referenced by one of its pods.
     pub(crate) fn reaches(&self, node: &str, resource: &str, namespace: &str, name: &str) -> bool {
         match resource {
             "volumeattachments" => self.attachments.get(name).is_some_and(|n| n == node),
             "resourceslices" => self.slices.get(name).is_some_and(|n| n == node),
+            "podcertificaterequests" => self
+                .certificate_requests
+                .get(&format!("{namespace}/{name}"))
+                .is_some_and(|n| n == node),
             "persistentvolumes" => self.claims(node, name),
             "pods" => {
                 let pod = self.pods.get(&(namespace.to_owned(), name.to_owned()));
@@ -209,6 +219,7 @@ fn references(namespace: &str, name: &str, pod: &Value) -> BTreeSet<ReferencedOb
     for claim in list(spec, "/resourceClaims")
         .iter()
         .chain(list(pod, "/status/resourceClaimStatuses"))
+        .chain(pod.at("/status/extendedResourceClaimStatus"))
     {
         add("resourceclaims", text(claim, "/resourceClaimName"));
     }

@@ -106,7 +106,12 @@ impl Authorizers {
                 }
                 // The kubelet may have seen its pod before this index did.
                 tokio::time::sleep(GRAPH_CATCH_UP_DELAY).await;
-                self.node.decide(user, attributes)
+                match self.node.decide(user, attributes) {
+                    AuthorizationDecision::NoOpinion(reason) => {
+                        AuthorizationDecision::NoOpinion(format!("node: {reason}"))
+                    }
+                    decided => decided,
+                }
             }
         }
     }

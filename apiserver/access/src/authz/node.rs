@@ -65,6 +65,7 @@ impl NodeAuthorizer {
             (true, "coordination.k8s.io", "leases") => own_lease(node, a),
             (true, "storage.k8s.io", "csinodes") => own_csi_node(node, a),
             (true, "resource.k8s.io", "resourceslices") => self.slice(node, a),
+            (true, "certificates.k8s.io", "podcertificaterequests") => self.certificate_request(node, a),
             (true, "", "nodes") => own_node(node, a),
             (true, "", "pods") => self.pod(node, a),
             _ if self.rules.iter().any(|rule| rule.allows(&action(a))) => Ok(()),
@@ -142,6 +143,20 @@ impl NodeAuthorizer {
             _ => deny(
                 "only the following verbs are allowed for a ResourceSlice: get, watch, list, create, update, patch, delete, deletecollection",
             ),
+        }
+    }
+
+    /// Admission checks the node, pod and signer of a new request.
+    fn certificate_request(&self, node: &str, a: &RequestAttributes) -> NodeCheck {
+        if !a.subresource.is_empty() {
+            return deny("nodes may not access the status subresource of PodCertificateRequests");
+        }
+        match a.verb.as_str() {
+            "create" => Ok(()),
+            "get" => self.related(node, a),
+            "list" | "watch" if selects(a, node) => Ok(()),
+            "list" | "watch" => deny("can only list/watch podcertificaterequests with nodeName field selector"),
+            verb => deny(format!("nodes may not {verb} podcertificaterequests")),
         }
     }
 
@@ -268,7 +283,8 @@ mod tests {
         let pod = json!({"spec": {"nodeName": "n1", "serviceAccountName": "web",
             "volumes": [{"secret": {"secretName": "s"}}, {"persistentVolumeClaim": {"claimName": "c"}}],
             "resourceClaims": [{"name": "gpu", "resourceClaimName": "gpu"}],
-            "containers": [{"envFrom": [{"configMapRef": {"name": "m"}}]}]}});
+            "containers": [{"envFrom": [{"configMapRef": {"name": "m"}}]}]},
+            "status": {"extendedResourceClaimStatus": {"resourceClaimName": "extended"}}});
         let mut mirror = pod.clone();
         mirror["metadata"] = json!({"annotations": {"kubernetes.io/config.mirror": "x"}});
         mirror["spec"]["nodeName"] = json!("n2");
@@ -280,6 +296,7 @@ mod tests {
                 Some(&json!({"spec": {"claimRef": {"namespace": "dev", "name": "c"},
                 "csi": {"nodePublishSecretRef": {"name": "vs"}, "controllerPublishSecretRef": {"name": "cs"}}}})),
             );
+            g.set_certificate_request("dev", "r", Some(&json!({"spec": {"nodeName": "n1"}})));
             g.set_attachment("va", Some(&json!({"spec": {"nodeName": "n1"}})));
             g.set_slice("slice", Some(&json!({"spec": {"nodeName": "n1"}})));
         });
@@ -301,6 +318,8 @@ mod tests {
             "get resource.k8s.io:resourceclaims dev/gpu",
             "get storage.k8s.io:volumeattachments va",
             "get resource.k8s.io:resourceslices slice",
+            "get certificates.k8s.io:podcertificaterequests dev/r",
+            "get resource.k8s.io:resourceclaims dev/extended",
             "get pods dev/p",
             "watch pods dev/p",
         ] {
@@ -415,5 +434,23 @@ mod tests {
             authorizer.decide(&UserInfo::anonymous(), &RequestAttributes::default()),
             no_opinion(String::new())
         );
+    }
+
+    #[test]
+    fn node_reads_trust_bundles_and_only_its_own_certificate_requests() {
+        let authorizer = authorizer();
+        for (request, is_allowed) in [
+            ("watch certificates.k8s.io:clustertrustbundles /", true),
+            ("update certificates.k8s.io:clustertrustbundles b", false),
+            ("create certificates.k8s.io:podcertificaterequests dev/", true),
+            ("watch certificates.k8s.io:podcertificaterequests /?n1", true),
+            ("watch certificates.k8s.io:podcertificaterequests /?n2", false),
+            ("list certificates.k8s.io:podcertificaterequests dev/", false),
+            ("get certificates.k8s.io:podcertificaterequests other/r", false),
+            ("delete certificates.k8s.io:podcertificaterequests dev/r", false),
+            ("update certificates.k8s.io:podcertificaterequests/status dev/r", false),
+        ] {
+            assert_eq!(ask(&authorizer, "n1", request).is_allowed(), is_allowed, "{request}");
+        }
     }
 }

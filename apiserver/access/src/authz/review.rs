@@ -101,18 +101,14 @@ fn validate(kind: &str, namespace: &str, review: &Value) -> ErrorList {
     let (resource, other) = (spec.get("resourceAttributes"), spec.get("nonResourceAttributes"));
     // Uses Go's field names.
     let asked = json!({"Path": other.get("path").str(), "Verb": other.get("verb").str()});
-    match (resource.exists(), other.exists()) {
-        (true, true) => other.invalid_as(
-            &mut errors,
-            asked.clone(),
-            "cannot be specified in combination with resourceAttributes",
-        ),
-        (false, false) => resource.invalid_as(
-            &mut errors,
-            Value::Null,
-            "exactly one of nonResourceAttributes or resourceAttributes must be specified",
-        ),
-        _ => {}
+    if resource.exists() == other.exists() {
+        let shown = if other.exists() {
+            spec.value.clone()
+        } else {
+            Value::Null
+        };
+        let why = "exactly one of nonResourceAttributes or resourceAttributes must be specified";
+        spec.invalid_as(&mut errors, shown, why);
     }
     if kind != "SelfSubjectAccessReview" && spec.get("user").is_empty() && spec.get("groups").is_empty() {
         spec.get("user")

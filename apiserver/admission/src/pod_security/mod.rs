@@ -163,7 +163,11 @@ impl PodSecurity {
         if enforce {
             request.annotate(format!("{AUDIT}enforce-policy"), policy.enforce.to_string());
         }
+        let count = |mode, standard, allowed| count_evaluation(cx, request, (mode, standard), allowed);
         if faults.is_empty() && policy.is_privileged() {
+            if enforce {
+                count("enforce", policy.enforce, true);
+            }
             return Ok(());
         }
         let empty = Value::Null;
@@ -171,16 +175,21 @@ impl PodSecurity {
         let check = |standard: LevelVersion| details(&evaluate(standard, metadata, spec));
         let audited = check(policy.audit);
         if !audited.is_empty() {
+            count("audit", policy.audit, false);
             let why = format!("would violate PodSecurity \"{}\": {audited}", policy.audit);
             request.annotate(format!("{AUDIT}audit-violations"), why);
         }
         let enforced = if enforce { check(policy.enforce) } else { String::new() };
+        if enforce {
+            count("enforce", policy.enforce, enforced.is_empty());
+        }
         if !enforced.is_empty() {
             let why = format!("violates PodSecurity \"{}\": {enforced}", policy.enforce);
             return Err(forbidden(request, why));
         }
         let warned = check(policy.warn);
         if !warned.is_empty() {
+            count("warn", policy.warn, false);
             request.warn(format!("would violate PodSecurity \"{}\": {warned}", policy.warn));
         }
         Ok(())
@@ -262,6 +271,34 @@ impl PodSecurity {
         out.extend(pods);
         Ok(out)
     }
+}
+
+fn count_evaluation(
+    cx: &PluginContext,
+    request: &AdmissionRequest<'_>,
+    (mode, standard): (&str, LevelVersion),
+    allowed: bool,
+) {
+    let shown = standard.to_string();
+    let (level, version) = shown.split_once(':').unwrap_or_default();
+    // Users choose the version, so unknown ones share a label.
+    let is_future = standard
+        .version
+        .is_some_and(|minor| minor > api::features::LEVEL.into());
+    let labels = [
+        if allowed { "allow" } else { "deny" },
+        level,
+        if is_future { "future" } else { version },
+        mode,
+        if request.old.is_some() { "update" } else { "create" },
+        if request.resource.resource == "pods" {
+            "pod"
+        } else {
+            "controller"
+        },
+        &request.attributes.subresource,
+    ];
+    cx.checks.pod_security.with_label_values(&labels).inc();
 }
 
 fn one_warning(fault: &str, mut pods: Vec<&str>) -> String {

@@ -14,7 +14,6 @@ use types::errors::store_error;
 use super::GROUP;
 
 pub(super) struct CompiledCache<T> {
-    version: &'static str,
     resource: &'static str,
     compile: fn(&Value) -> T,
     current: Mutex<CompiledSnapshot<T>>,
@@ -26,10 +25,9 @@ struct CompiledSnapshot<T> {
 }
 
 impl<T> CompiledCache<T> {
-    pub(super) fn new(version: &'static str, resource: &'static str, compile: fn(&Value) -> T) -> Self {
+    pub(super) fn new(resource: &'static str, compile: fn(&Value) -> T) -> Self {
         let (known, all) = (HashMap::new(), Vec::new().into());
         Self {
-            version,
             resource,
             compile,
             current: Mutex::new(CompiledSnapshot { known, all }),
@@ -38,7 +36,7 @@ impl<T> CompiledCache<T> {
 
     /// All objects currently in this server's store, ordered by name.
     pub(super) async fn load(&self, store: &dyn Store) -> Result<Arc<[Arc<T>]>, Error> {
-        let Some(kind) = find(GROUP, self.version, self.resource) else {
+        let Some(kind) = find(GROUP, "v1", self.resource) else {
             return Ok(Vec::new().into());
         };
         let query = ListQuery {

@@ -11,6 +11,8 @@ pub struct PolicyMetrics {
     conditions: HistogramVec,
     condition_errors: IntCounterVec,
     exclusions: IntCounterVec,
+    /// `pod_security_evaluations_total`.
+    pub(crate) pod_security: IntCounterVec,
     /// For ValidatingAdmissionPolicies. Labels: policy, binding, error type, enforcement action.
     pub(super) validating: PolicyCheckMetrics,
     /// For MutatingAdmissionPolicies. Labels: policy, binding, error type.
@@ -87,6 +89,20 @@ impl PolicyMetrics {
                 "apiserver_admission_match_condition_exclusions_total",
                 "Requests excluded from a webhook or policy by its match conditions.",
                 condition,
+            )?,
+            pod_security: counter(
+                registry,
+                "pod_security_evaluations_total",
+                "Pods and pod templates that PodSecurity evaluated. The modes audit and warn count only violations.",
+                &[
+                    "decision",
+                    "policy_level",
+                    "policy_version",
+                    "mode",
+                    "request_operation",
+                    "resource",
+                    "subresource",
+                ],
             )?,
             validating: PolicyCheckMetrics::new(registry, "apiserver_validating_admission_policy", &checks)?,
             mutating: PolicyCheckMetrics::new(registry, "apiserver_mutating_admission_policy", &checks[..3])?,

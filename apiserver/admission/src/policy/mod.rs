@@ -9,6 +9,7 @@ pub(crate) mod expressions;
 pub mod metrics;
 mod mutating;
 mod params;
+mod sets;
 pub mod type_check;
 mod validating;
 
@@ -20,7 +21,7 @@ use types::access::UserInfo;
 
 const GROUP: &str = "admissionregistration.k8s.io";
 
-/// Policies do not apply to each other, or a broken one could never be removed.
+/// Policies in the API do not apply to each other, or a broken one could never be removed.
 const EXEMPT: &[&str] = &[
     "validatingadmissionpolicies",
     "validatingadmissionpolicybindings",
@@ -28,14 +29,12 @@ const EXEMPT: &[&str] = &[
     "mutatingadmissionpolicybindings",
 ];
 
+fn is_about_policies(request: &AdmissionRequest<'_>) -> bool {
+    request.resource.group == GROUP && EXEMPT.contains(&&*request.resource.resource)
+}
+
 fn applies(request: &AdmissionRequest<'_>) -> bool {
-    let resource = &request.resource;
-    let exempt = match &*resource.group {
-        GROUP => EXEMPT.contains(&&*resource.resource),
-        // Reviews, which are not stored.
-        "authentication.k8s.io" | "authorization.k8s.io" => true,
-        _ => false,
-    };
+    let exempt = kinds::admission::reserved::is_review(&request.resource.group, &request.resource.resource);
     // The server's own writes must succeed, or there would be no API through which to fix a broken policy.
     !exempt && *request.user != UserInfo::apiserver()
 }

@@ -13,9 +13,9 @@ use serde_json::Value;
 use types::meta;
 
 use super::compiled::{CompiledMutation, MutatingPolicy, PolicyBinding};
-use super::compiled_cache::CompiledCache;
 use super::error::{PolicyError, PolicyErrorKind};
 use super::expressions::{BUDGET, EvaluationFailure, EvaluationInput, PolicyEvaluation, evaluate_with_authorizer};
+use super::sets::{PolicySets, each_policy};
 use super::validating::namespace_object;
 use super::{applies, params};
 use crate::reinvocation::ReinvocationState;
@@ -27,16 +27,14 @@ use crate::{AdmissionPlugin, PluginContext, forbidden};
 const REINVOCATION_KEY: &str = "MutatingAdmissionPolicy";
 
 pub(crate) struct MutatingAdmissionPolicies {
-    policies: CompiledCache<MutatingPolicy>,
-    bindings: CompiledCache<PolicyBinding>,
+    sets: PolicySets<MutatingPolicy>,
 }
 
 impl MutatingAdmissionPolicies {
-    pub(crate) fn new() -> Self {
-        Self {
-            policies: CompiledCache::new("v1beta1", "mutatingadmissionpolicies", MutatingPolicy::new),
-            bindings: CompiledCache::new("v1beta1", "mutatingadmissionpolicybindings", PolicyBinding::new),
-        }
+    pub(crate) fn new(config: &Value, cx: &PluginContext) -> Result<Self, String> {
+        let resources = &["mutatingadmissionpolicies", "mutatingadmissionpolicybindings"];
+        let sets = PolicySets::new(config, cx, resources, MutatingPolicy::new)?;
+        Ok(Self { sets })
     }
 }
 
@@ -55,11 +53,10 @@ impl AdmissionPlugin for MutatingAdmissionPolicies {
         request: &AdmissionRequest<'_>,
         object: &mut Value,
     ) -> Result<(), Error> {
-        let bindings = self.bindings.load(&*cx.store).await?;
-        let Some(asked) = RequestForm::requested(request).filter(|_| !bindings.is_empty() && object.is_object()) else {
+        let sets = self.sets.load(cx, request).await?;
+        let Some(asked) = RequestForm::requested(request).filter(|_| !sets.is_empty() && object.is_object()) else {
             return Ok(());
         };
-        let policies = self.policies.load(&*cx.store).await?;
         let mut round = MutationPass {
             cx,
             request,
@@ -68,7 +65,7 @@ impl AdmissionPlugin for MutatingAdmissionPolicies {
         };
         // Match policies before any of them mutates the object.
         let mut invocations = Vec::new();
-        for policy in policies.iter() {
+        for (policy, bindings) in each_policy(&sets) {
             let bound = bindings.iter().filter(|binding| binding.policy == policy.common.name);
             let bound: Vec<&PolicyBinding> = bound.map(|binding| &**binding).collect();
             round.collect(policy, &bound, object, &mut invocations).await;

@@ -13,9 +13,9 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::compiled::{CompiledValidation, PolicyBinding, ValidatingPolicy};
-use super::compiled_cache::CompiledCache;
 use super::error::PolicyError;
 use super::expressions::{BUDGET, EvaluationFailure, EvaluationInput, PolicyEvaluation, evaluate_with_authorizer};
+use super::sets::{PolicySets, each_policy};
 use super::{applies, params};
 use crate::scope::namespace;
 use crate::webhook::form::RequestForm;
@@ -30,16 +30,14 @@ const MAX_ANNOTATION: usize = 10 * 1024;
 const MAX_FAILURES: usize = 50;
 
 pub(crate) struct ValidatingAdmissionPolicies {
-    policies: CompiledCache<ValidatingPolicy>,
-    bindings: CompiledCache<PolicyBinding>,
+    sets: PolicySets<ValidatingPolicy>,
 }
 
 impl ValidatingAdmissionPolicies {
-    pub(crate) fn new() -> Self {
-        Self {
-            policies: CompiledCache::new("v1", "validatingadmissionpolicies", ValidatingPolicy::new),
-            bindings: CompiledCache::new("v1", "validatingadmissionpolicybindings", PolicyBinding::new),
-        }
+    pub(crate) fn new(config: &Value, cx: &PluginContext) -> Result<Self, String> {
+        let resources = &["validatingadmissionpolicies", "validatingadmissionpolicybindings"];
+        let sets = PolicySets::new(config, cx, resources, ValidatingPolicy::new)?;
+        Ok(Self { sets })
     }
 }
 
@@ -80,17 +78,16 @@ impl AdmissionPlugin for ValidatingAdmissionPolicies {
     }
 
     async fn validate(&self, cx: &PluginContext, request: &AdmissionRequest<'_>, object: &Value) -> Result<(), Error> {
-        let bindings = self.bindings.load(&*cx.store).await?;
-        if bindings.is_empty() {
+        let sets = self.sets.load(cx, request).await?;
+        if sets.is_empty() {
             return Ok(());
         }
-        let policies = self.policies.load(&*cx.store).await?;
         let Some(asked) = RequestForm::requested(request) else {
             return Ok(());
         };
         let mut first = None;
         let failures = Mutex::default();
-        for policy in policies.iter() {
+        for (policy, bindings) in each_policy(&sets) {
             let bound: Vec<&PolicyBinding> = bindings
                 .iter()
                 .map(|binding| &**binding)

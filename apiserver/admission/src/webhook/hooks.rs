@@ -12,9 +12,11 @@ use store::{ListQuery, ReadAt, Revision, Store};
 use types::errors::store_error;
 use types::field::{list, text};
 
+use crate::PluginContext;
 use crate::policy::conditions::MatchConditions;
 use crate::policy::metrics::ConditionOwner;
 use crate::scope::MatchScope;
+use crate::static_manifests::StaticManifests;
 
 const GROUP: &str = "admissionregistration.k8s.io";
 /// Default timeout in seconds.
@@ -29,10 +31,10 @@ pub(super) enum WebhookPhase {
 }
 
 impl WebhookPhase {
-    fn resource(self) -> &'static str {
+    fn resource(self) -> &'static [&'static str; 1] {
         match self {
-            Self::Mutating => "mutatingwebhookconfigurations",
-            Self::Validating => "validatingwebhookconfigurations",
+            Self::Mutating => &["mutatingwebhookconfigurations"],
+            Self::Validating => &["validatingwebhookconfigurations"],
         }
     }
 
@@ -106,11 +108,40 @@ impl ConfiguredWebhook {
     }
 }
 
+pub(super) type Webhooks = Arc<[Arc<ConfiguredWebhook>]>;
+
+/// The webhooks of the configurations. Connections of the webhooks in `before` are reused.
+fn parse_all(
+    configurations: &[Value],
+    phase: WebhookPhase,
+    outgoing: &Egress,
+    before: &[Arc<ConfiguredWebhook>],
+) -> Webhooks {
+    let mut hooks = Vec::new();
+    for configuration in configurations {
+        let name = text(configuration, "/metadata/name");
+        let parse = |hook| Arc::new(ConfiguredWebhook::parse((name, phase), hook, outgoing, before));
+        hooks.extend(list(configuration, "/webhooks").iter().map(parse));
+    }
+    hooks.into()
+}
+
+/// The webhooks in a plugin's `staticManifestsDir`.
+pub(super) fn from_manifests(
+    config: &Value,
+    cx: &PluginContext,
+    phase: WebhookPhase,
+) -> Result<StaticManifests<Webhooks>, String> {
+    let outgoing = cx.webhooks.outgoing.clone();
+    let compile = move |configurations: &[Value]| parse_all(configurations, phase, &outgoing, &[]);
+    StaticManifests::load(config, phase.resource(), &cx.store, compile)
+}
+
 /// The webhooks of one phase at one store revision.
 #[derive(Default)]
 struct WebhookSnapshot {
     objects: Vec<(Arc<str>, Revision)>,
-    hooks: Arc<[Arc<ConfiguredWebhook>]>,
+    hooks: Webhooks,
 }
 
 /// Caches the webhooks of one phase.
@@ -122,7 +153,7 @@ pub(super) struct WebhookCache {
 
 impl WebhookCache {
     pub(super) fn new(phase: WebhookPhase) -> Self {
-        let prefix = find(GROUP, "v1", phase.resource()).map(|kind| kind.prefix.clone());
+        let prefix = find(GROUP, "v1", phase.resource()[0]).map(|kind| kind.prefix.clone());
         Self {
             phase,
             prefix: prefix.unwrap_or_default(),
@@ -131,11 +162,7 @@ impl WebhookCache {
     }
 
     /// The current webhooks from the local store. Cheap, since the list is nearly always empty or unchanged.
-    pub(super) async fn load(
-        &self,
-        store: &dyn Store,
-        outgoing: &Egress,
-    ) -> Result<Arc<[Arc<ConfiguredWebhook>]>, Error> {
+    pub(super) async fn load(&self, store: &dyn Store, outgoing: &Egress) -> Result<Webhooks, Error> {
         let query = ListQuery {
             prefix: &self.prefix,
             start_after: None,
@@ -148,27 +175,17 @@ impl WebhookCache {
         if seen.eq(listed.entries.iter().map(|entry| (&*entry.key, entry.revision))) {
             return Ok(current.hooks.clone());
         }
-        let mut hooks = Vec::new();
-        for entry in &listed.entries {
-            let Some(kind) = find(GROUP, "v1", self.phase.resource()) else {
-                break;
-            };
-            let object = kind.stored_value(entry)?;
-            let name = text(&object, "/metadata/name");
-            let parse = |hook: &Value| {
-                Arc::new(ConfiguredWebhook::parse(
-                    (name, self.phase),
-                    hook,
-                    outgoing,
-                    &current.hooks,
-                ))
-            };
-            hooks.extend(list(&object, "/webhooks").iter().map(parse));
+        let mut configurations = Vec::new();
+        if let Some(kind) = find(GROUP, "v1", self.phase.resource()[0]) {
+            for entry in &listed.entries {
+                configurations.push(kind.stored_value(entry)?);
+            }
         }
+        let hooks = parse_all(&configurations, self.phase, outgoing, &current.hooks);
         let objects = listed.entries.iter().map(|entry| (entry.key.clone(), entry.revision));
         *current = WebhookSnapshot {
             objects: objects.collect(),
-            hooks: hooks.into(),
+            hooks,
         };
         Ok(current.hooks.clone())
     }

@@ -13,11 +13,13 @@ use std::time::Instant;
 use access::audit;
 use access::audit::policy::AuditLevel;
 use api::Error;
+use api::features::Feature;
 use async_trait::async_trait;
 use bytes::Bytes;
 use egress::{CallError, CallLimits, Egress};
 use futures_util::future::join_all;
 use http::{HeaderMap, HeaderValue, header};
+use kinds::admission::reserved::is_review;
 use registry::admission::AdmissionRequest;
 use serde::Serialize;
 use serde_json::Value;
@@ -27,14 +29,15 @@ use types::{deadline, meta};
 use super::policy::error::PolicyError;
 use super::policy::expressions::EvaluationInput;
 use super::reinvocation::ReinvocationState;
+use super::static_manifests::StaticManifests;
 use super::{AdmissionPlugin, PluginContext, forbidden};
 use form::RequestForm;
-use hooks::{ConfiguredWebhook, WebhookCache, WebhookPhase};
+use hooks::{ConfiguredWebhook, WebhookCache, WebhookPhase, Webhooks};
 use metrics::{CallOutcome, WebhookMetrics};
 use review::WebhookResponse;
 
 const GROUP: &str = "admissionregistration.k8s.io";
-/// Exempt from webhooks, or a broken webhook could never be removed.
+/// Exempt from the webhooks in the API, or a broken webhook could never be removed.
 const EXEMPT: &[&str] = &[
     "validatingwebhookconfigurations",
     "mutatingwebhookconfigurations",
@@ -132,8 +135,10 @@ fn exempt(request: &AdmissionRequest<'_>) -> bool {
         return true;
     }
     let resource = &request.resource;
+    let skips_review =
+        is_review(&resource.group, &resource.resource) && Feature::ExcludeAdmissionWebhookVirtualResources.enabled();
     // The server's own writes must succeed, or there would be no API through which to fix a broken webhook.
-    resource.group == GROUP && EXEMPT.contains(&&*resource.resource) || *request.user == UserInfo::apiserver()
+    skips_review || *request.user == UserInfo::apiserver()
 }
 
 impl AdmissionWebhooks {
@@ -266,13 +271,32 @@ impl AdmissionWebhooks {
         outcome
     }
 
-    async fn mutate(
+    /// The webhooks to match against the request: those from static manifests, then those from the API.
+    async fn candidates(
         &self,
         cx: &PluginContext,
         request: &AdmissionRequest<'_>,
+        fixed: &Webhooks,
+        cache: &WebhookCache,
+    ) -> Result<Webhooks, Error> {
+        if request.resource.group == GROUP && EXEMPT.contains(&&*request.resource.resource) {
+            return Ok(fixed.clone());
+        }
+        let stored = cache.load(&*cx.store, &self.outgoing).await?;
+        Ok(match fixed.is_empty() {
+            true => stored,
+            false => fixed.iter().chain(&*stored).cloned().collect(),
+        })
+    }
+
+    async fn mutate(
+        &self,
+        cx: &PluginContext,
+        fixed: &Webhooks,
+        request: &AdmissionRequest<'_>,
         object: &mut Value,
     ) -> Result<(), Error> {
-        let hooks = self.mutating.load(&*cx.store, &self.outgoing).await?;
+        let hooks = self.candidates(cx, request, fixed, &self.mutating).await?;
         let (false, Some(asked)) = (hooks.is_empty(), RequestForm::requested(request)) else {
             return Ok(());
         };
@@ -355,8 +379,14 @@ impl AdmissionWebhooks {
         Ok(changed)
     }
 
-    async fn validate(&self, cx: &PluginContext, request: &AdmissionRequest<'_>, object: &Value) -> Result<(), Error> {
-        let hooks = self.validating.load(&*cx.store, &self.outgoing).await?;
+    async fn validate(
+        &self,
+        cx: &PluginContext,
+        fixed: &Webhooks,
+        request: &AdmissionRequest<'_>,
+        object: &Value,
+    ) -> Result<(), Error> {
+        let hooks = self.candidates(cx, request, fixed, &self.validating).await?;
         let (false, Some(asked)) = (hooks.is_empty(), RequestForm::requested(request)) else {
             return Ok(());
         };
@@ -401,7 +431,13 @@ fn applies(request: &AdmissionRequest<'_>) -> bool {
     !exempt(request)
 }
 
-pub(super) struct MutatingAdmissionWebhook;
+pub(super) struct MutatingAdmissionWebhook(StaticManifests<Webhooks>);
+
+impl MutatingAdmissionWebhook {
+    pub(super) fn new(config: &Value, cx: &PluginContext) -> Result<Self, String> {
+        hooks::from_manifests(config, cx, WebhookPhase::Mutating).map(Self)
+    }
+}
 
 #[async_trait]
 impl AdmissionPlugin for MutatingAdmissionWebhook {
@@ -415,11 +451,17 @@ impl AdmissionPlugin for MutatingAdmissionWebhook {
         request: &AdmissionRequest<'_>,
         object: &mut Value,
     ) -> Result<(), Error> {
-        cx.webhooks.mutate(cx, request, object).await
+        cx.webhooks.mutate(cx, &self.0.current(), request, object).await
     }
 }
 
-pub(super) struct ValidatingAdmissionWebhook;
+pub(super) struct ValidatingAdmissionWebhook(StaticManifests<Webhooks>);
+
+impl ValidatingAdmissionWebhook {
+    pub(super) fn new(config: &Value, cx: &PluginContext) -> Result<Self, String> {
+        hooks::from_manifests(config, cx, WebhookPhase::Validating).map(Self)
+    }
+}
 
 #[async_trait]
 impl AdmissionPlugin for ValidatingAdmissionWebhook {
@@ -428,7 +470,7 @@ impl AdmissionPlugin for ValidatingAdmissionWebhook {
     }
 
     async fn validate(&self, cx: &PluginContext, request: &AdmissionRequest<'_>, object: &Value) -> Result<(), Error> {
-        cx.webhooks.validate(cx, request, object).await
+        cx.webhooks.validate(cx, &self.0.current(), request, object).await
     }
 }
 

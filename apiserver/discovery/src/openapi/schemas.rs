@@ -124,18 +124,6 @@ fn leaf_schema(dialect: OpenApiDialect, name: &str) -> Value {
     }
 }
 
-/// References whose name is optional upstream, for backward compatibility.
-const NAMELESS: &[&str] = &[
-    "ConfigMapEnvSource",
-    "ConfigMapKeySelector",
-    "ConfigMapProjection",
-    "ConfigMapVolumeSource",
-    "LocalObjectReference",
-    "SecretEnvSource",
-    "SecretKeySelector",
-    "SecretProjection",
-];
-
 fn object(dialect: OpenApiDialect, name: &str, message: &'static Message, texts: &Descriptions) -> Value {
     let (mut properties, mut required) = (Map::new(), Vec::new());
     let kinds = kinds_of(message);
@@ -149,9 +137,7 @@ fn object(dialect: OpenApiDialect, name: &str, message: &'static Message, texts:
         }
     }
     for field in message.json_fields() {
-        // k8s-openapi requires metadata on every object; upstream does not.
-        let is_optional = field.json == "metadata" || field.json == "name" && NAMELESS.contains(&message.short_name());
-        if field.required && !is_optional {
+        if field.required {
             required.push(field.json);
         }
         let property = described(property(dialect, message, field), texts, name, field.json);

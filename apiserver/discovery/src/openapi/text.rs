@@ -1,4 +1,4 @@
-//! The descriptions that `examples/describe.rs` extracted from k8s-openapi, unpacked only while building documents. The
+//! The descriptions that `build.rs` extracted from k8s-openapi, unpacked only while building documents. The
 //! text is by the Kubernetes authors, under the Apache License 2.0.
 
 use std::borrow::Cow;
@@ -9,7 +9,7 @@ use flate2::read::ZlibDecoder;
 /// A kind with the generic `apiVersion` and `kind` descriptions.
 pub(crate) const MODEL: &str = "io.k8s.api.coordination.v1.Lease";
 
-static PACKED: &[u8] = include_bytes!("descriptions.json.z");
+static PACKED: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptions.json.z"));
 
 /// Description of every definition and property, by name (`io.k8s.api.core.v1.Pod`).
 #[derive(Default)]
@@ -60,12 +60,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn descriptions_match_the_k8s_openapi_version() {
-        let lock = include_str!("../../../../Cargo.lock");
-        let (version, _) = Descriptions::unpack().0.remove("k8s-openapi").unwrap();
-        assert!(
-            lock.contains(&format!("name = \"k8s-openapi\"\nversion = \"{version}\"")),
-            "run: cargo run -p discovery --features describe --example describe"
-        );
+    fn every_served_kind_is_described() {
+        let texts = Descriptions::unpack();
+        for info in api::resources::all() {
+            let name = super::super::schemas::name(info.message);
+            assert!(texts.of(&name).is_some(), "add {name} to build.rs");
+        }
     }
 }

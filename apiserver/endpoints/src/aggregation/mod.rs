@@ -134,17 +134,22 @@ impl ApiServiceTable {
             priority: remote.version_priority,
             found: remote.discovery(),
         });
-        let (group, version) = (usage::GROUP, usage::VERSION);
-        let taken = self
-            .remotes
+        let is_taken = |version: &str| {
+            self.remotes
+                .iter()
+                .any(|remote| remote.group == usage::GROUP && remote.version == version)
+        };
+        // Beside another server's version, a built-in one would be preferred by clients and bypass that server.
+        let is_replaced = usage::versions().iter().any(|version| is_taken(version));
+        let own = usage::versions()
             .iter()
-            .any(|remote| (&*remote.group, &*remote.version) == (group, version));
-        let own = (!taken).then(|| OfferedVersion {
-            group,
-            version,
-            priority: 0,
-            found: Some(usage::documents::DISCOVERY.clone()),
-        });
+            .filter(move |_| !is_replaced)
+            .map(|version| OfferedVersion {
+                group: usage::GROUP,
+                version,
+                priority: 0,
+                found: usage::documents::discovery(version),
+            });
         offered.chain(own)
     }
 }

@@ -14,7 +14,7 @@ use types::access::{Credentials, UserInfo};
 use super::ServerState;
 use super::body::{Request, Response};
 use super::layer::Next;
-use super::router::user;
+use super::router::{info, is_grpc, user};
 use crate::console;
 
 const CERTIFICATE_IGNORED: &str =
@@ -72,10 +72,12 @@ pub(crate) async fn impersonation(
     mut request: Request,
     next: Next,
 ) -> Result<Response, Error> {
-    let asking = user(&request);
-    if let Some(other) = impersonate(request.headers(), &asking, state.registry.authorizer()).await? {
-        audit::impersonated(&other);
-        request.extensions_mut().insert(Arc::new(other));
+    let (asking, info) = (user(&request), info(&request));
+    // The path of a gRPC call does not say what the call does.
+    let attributes = (!is_grpc(&request)).then_some(&info.attributes);
+    if let Some(other) = impersonate(request.headers(), &asking, attributes, state.registry.authorizer()).await? {
+        audit::impersonated(&other.user, other.constraint.as_deref());
+        request.extensions_mut().insert(Arc::new(other.user));
     }
     next.oneshot(request).await
 }

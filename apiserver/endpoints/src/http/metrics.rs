@@ -69,6 +69,8 @@ pub struct ServerMetrics {
     long_running: IntGaugeVec,
     terminations: IntCounterVec,
     inflight: IntGaugeVec,
+    /// `apiserver_requested_deprecated_apis`.
+    pub(super) deprecated: IntGaugeVec,
     attempts: IntCounterVec,
     attempt_durations: HistogramVec,
     users: IntCounterVec,
@@ -178,6 +180,11 @@ impl ServerMetrics {
                 "apiserver_current_inflight_requests",
                 "Requests currently in flight.",
                 &["request_kind"],
+            )?,
+            deprecated: gauge(
+                "apiserver_requested_deprecated_apis",
+                "1 for each deprecated API that has been requested.",
+                &["group", "version", "resource", "subresource", "removed_release"],
             )?,
             attempts: counter("authentication_attempts", "Authentication attempts.", &["result"])?,
             attempt_durations: histogram(

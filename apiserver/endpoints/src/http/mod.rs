@@ -20,6 +20,7 @@ pub mod errors;
 mod estimate;
 mod flow;
 pub(crate) mod guard;
+mod gzip_stream;
 pub mod layer;
 mod list;
 pub mod logs;
@@ -34,6 +35,7 @@ mod rest;
 pub(crate) mod router;
 pub mod stack;
 mod timeout;
+mod trace;
 pub(crate) mod upstream_kubelet;
 mod watch;
 

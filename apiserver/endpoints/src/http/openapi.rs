@@ -63,8 +63,11 @@ pub(crate) async fn version(state: &Arc<ServerState>, request: &Request, root: S
     };
     let path = root.clone();
     let found = run_blocking(state, move |state| {
-        if encoding == DocumentEncoding::Json && path == format!("apis/{}/{}", usage::GROUP, usage::VERSION) {
-            return usage::documents::openapi().map(Some);
+        let metrics = usage::versions()
+            .iter()
+            .find(|version| path == format!("apis/{}/{version}", usage::GROUP));
+        if let (DocumentEncoding::Json, Some(version)) = (encoding, metrics) {
+            return usage::documents::openapi(version).map(Some);
         }
         state.documents.version(&state.registry.kinds(), &path, encoding)
     })

@@ -35,6 +35,9 @@ pub(crate) async fn handle(state: &Arc<ServerState>, request: &Request) -> Resul
         return Err(Error::no_such_method());
     }
     let headers = request.headers();
+    if let Some(page) = daemon::zpages::respond(path, daemon::http::accept(headers)) {
+        return Ok(daemon::http::page_response::<Vec<u8>>(page).map(full));
+    }
     let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
     let kinds = || state.registry.kinds();
     match parts.as_slice() {
@@ -43,11 +46,8 @@ pub(crate) async fn handle(state: &Arc<ServerState>, request: &Request) -> Resul
             extensions::add_paths(&state.aggregator.table(), &mut paths);
             indented(&json!({"paths": paths}))
         }
-        ["metrics"] => Ok(build_response(
-            StatusCode::OK,
-            HeaderValue::from_static(CONTENT_TYPE),
-            full(render_metrics(&state.metrics.registry)),
-        )),
+        ["metrics"] => Ok(metrics(render_metrics(&state.metrics.registry))),
+        ["metrics", "slis"] => Ok(metrics(state.health.render_slis())),
         ["version"] => indented(&discovery::version()),
         ["api" | "apis"] => groups(state, headers, parts[0] == "api"),
         ["api", version] => listed(headers, discovery::resources(&kinds(), "", version)),
@@ -55,7 +55,10 @@ pub(crate) async fn handle(state: &Arc<ServerState>, request: &Request) -> Resul
             let own = discovery::group(&kinds(), group);
             listed(headers, extensions::group(&state.aggregator.table(), group, own))
         }
-        ["apis", usage::GROUP, usage::VERSION] => listed(headers, Some(usage::documents::DISCOVERY.resources.clone())),
+        ["apis", usage::GROUP, version] => listed(
+            headers,
+            usage::documents::discovery(version).map(|found| found.resources.clone()),
+        ),
         ["apis", group, version] => listed(headers, discovery::resources(&kinds(), group, version)),
         [".well-known", "openid-configuration"] => Ok(document_of(JSON, &state.tokens.discovery_document())),
         ["openid", "v1", "jwks"] => Ok(document_of(JWK_SET, &state.tokens.key_set())),
@@ -64,6 +67,10 @@ pub(crate) async fn handle(state: &Arc<ServerState>, request: &Request) -> Resul
         ["openapi", "v3", root @ ..] => openapi::version(state, request, root.join("/")).await,
         _ => Err(Error::no_such_path()),
     }
+}
+
+fn metrics(text: Vec<u8>) -> Response {
+    build_response(StatusCode::OK, HeaderValue::from_static(CONTENT_TYPE), full(text))
 }
 
 /// Indented JSON, as upstream.

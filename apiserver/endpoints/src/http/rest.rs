@@ -5,6 +5,7 @@ use std::sync::Arc;
 use access::audit;
 use access::audit::policy::AuditLevel;
 use api::codec::{self, Encoding};
+use api::features::Feature;
 use api::resources::ResourceInfo;
 use api::{Error, FieldError, GroupKind, schema};
 use bytes::Bytes;
@@ -124,6 +125,11 @@ pub(crate) async fn handle(
     let deprecated = deprecation(&call.access.kind.info).map(str::to_owned);
     let custom = call.access.kind.custom();
     let warning = deprecated.or_else(|| custom.and_then(|custom| custom.version().warning.clone()));
+    if warning.is_some() {
+        let a = &call.access.attributes;
+        let labels = [&*a.group, &a.version, &a.resource, &a.subresource, ""];
+        state.metrics.deprecated.with_label_values(&labels).set(1);
+    }
     add_warnings(warning);
     call.run(&state).await
 }
@@ -240,6 +246,12 @@ impl RestCall {
         let frames = watch::frames(running, &terms, state.shutdown.clone(), meters);
         match self.upgrade.clone().filter(|_| is_upgrade(&self.headers)) {
             Some(upgrade) => watch::websocket_response(frames, self.format, &self.headers, upgrade),
+            None if options.send_initial_events == Some(true)
+                && self.gzip()
+                && Feature::WatchListCompression.enabled() =>
+            {
+                Ok(watch::compressed_response(frames, self.format))
+            }
             None => Ok(watch::watch_response(frames, self.format)),
         }
     }

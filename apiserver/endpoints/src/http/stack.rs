@@ -9,7 +9,7 @@ use tower::{ServiceBuilder, ServiceExt};
 
 use super::body::{Request, RequestBody, Response, failure, full};
 use super::layer::{Next, layer};
-use super::{ServerState, audit, authn, authz, errors, flow, guard, metrics, router, timeout};
+use super::{ServerState, audit, authn, authz, errors, flow, guard, metrics, router, timeout, trace};
 use crate::console;
 
 /// Maximum size of an HTTP/2 request head, in bytes; HTTP/1 connections enforce the same limit.
@@ -33,6 +33,7 @@ pub fn stack(state: &Arc<ServerState>) -> Next {
         // Request timeout for everything below.
         .layer(layer(state, timeout::limit))
         .layer(layer(state, authn::authenticate))
+        .layer(layer(state, trace::record))
         .layer(layer(state, authn::impersonation))
         // Priority and fairness. gRPC calls queue in their handlers, where the resource is known.
         .layer(layer(state, flow::queue))

@@ -28,7 +28,7 @@ use types::wire;
 use super::body::{BodyError, Response, build_response, full, stream};
 use super::metrics::{GaugeGuard, WatchMeter};
 use super::negotiate::{ResponseForm, ResponseFormat};
-use super::render;
+use super::{gzip_stream, render};
 
 /// Upstream sends a bookmark about every minute.
 const BOOKMARK_EVERY: Duration = Duration::from_secs(60);
@@ -94,6 +94,16 @@ pub(crate) fn frames(
 pub(crate) fn watch_response(frames: impl Stream<Item = Bytes> + Send + 'static, format: ResponseFormat) -> Response {
     let frames = frames.map(Ok::<_, BodyError>);
     build_response(StatusCode::OK, format.watch_content_type(), stream(frames))
+}
+
+pub(crate) fn compressed_response(
+    frames: impl Stream<Item = Bytes> + Send + 'static,
+    format: ResponseFormat,
+) -> Response {
+    let chunks = gzip_stream::compress(frames).map(|chunk| chunk.map_err(BodyError::from));
+    let mut response = build_response(StatusCode::OK, format.watch_content_type(), stream(chunks));
+    render::mark_compressed(&mut response);
+    response
 }
 
 /// Serves a watch over WebSocket, as browsers request it: one message per event.

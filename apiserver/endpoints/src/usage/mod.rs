@@ -27,8 +27,14 @@ pub use collector::UsageCollector;
 use sample::ResourceUsage;
 
 pub(crate) const GROUP: &str = "metrics.k8s.io";
-/// Its only version.
-pub(crate) const VERSION: &str = "v1beta1";
+
+/// The served versions, the preferred one first. They have the same content.
+pub(crate) fn versions() -> &'static [&'static str] {
+    match api::features::emulated_level() {
+        37.. => &["v1", "v1beta1"],
+        _ => &["v1beta1"],
+    }
+}
 
 const COLUMNS: &[TableColumn] = &[
     TableColumn::NAME,
@@ -37,14 +43,11 @@ const COLUMNS: &[TableColumn] = &[
     TableColumn::text("Window"),
 ];
 
-fn api_version() -> String {
-    format!("{GROUP}/{VERSION}")
-}
-
 /// Whether a request is for this group and no other server serves it.
 pub(crate) fn is_metrics_request(state: &ServerState, attributes: &RequestAttributes) -> bool {
-    let own = (attributes.group.as_str(), attributes.version.as_str()) == (GROUP, VERSION);
-    attributes.is_resource && own && state.aggregator.remote(GROUP, VERSION).is_none()
+    let version = attributes.version.as_str();
+    let own = attributes.group == GROUP && versions().contains(&version);
+    attributes.is_resource && own && state.aggregator.remote(GROUP, version).is_none()
 }
 
 /// Handles an authorized request.
@@ -67,13 +70,17 @@ pub(crate) async fn handle(state: &ServerState, info: &RequestInfo, headers: &He
     let format = ResponseFormat::from_request(headers, info.query.get("pretty"), SupportedFormats::ALL)?;
     let include = include_object(format.form, info.query.get("includeObject"))?;
     let objects = objects(state, asked).await?;
-    let items = match of_pods {
+    let mut items = match of_pods {
         true => pod_metrics(state, &objects).await,
         false => node_metrics(state, &objects).await,
     };
+    let api_version = format!("{GROUP}/{}", asked.version);
+    items
+        .iter_mut()
+        .for_each(|item| item["apiVersion"] = api_version.as_str().into());
     if asked.verb == "list" {
         let kind = if of_pods { "PodMetricsList" } else { "NodeMetricsList" };
-        return answer(&items, Some(kind), format, include);
+        return answer(&items, Some((&api_version, kind)), format, include);
     }
     let name = match of_pods {
         true => format!("{}/{}", asked.namespace, asked.name),
@@ -158,7 +165,7 @@ fn item(kind: &str, object: &[u8], usage: &ResourceUsage) -> Value {
         metadata["labels"] = json!(labels);
     }
     json!({
-        "kind": kind, "apiVersion": api_version(), "metadata": metadata,
+        "kind": kind, "metadata": metadata,
         "timestamp": types::meta::time(usage.at), "window": seconds(usage.window),
     })
 }
@@ -201,10 +208,10 @@ fn cells(item: &Value) -> Vec<Value> {
     vec![table::name(item), sum("cpu"), sum("memory"), item["window"].clone()]
 }
 
-/// One item, or all of them as a list of that kind.
+/// One item, or all of them as a list of that API version and kind.
 fn answer(
     items: &[Value],
-    list: Option<&str>,
+    list: Option<(&str, &str)>,
     format: ResponseFormat,
     include: IncludeObject,
 ) -> Result<Response, Error> {
@@ -226,8 +233,8 @@ fn answer(
             json!({"kind": "PartialObjectMetadataList", "apiVersion": version, "metadata": {}, "items": items})
         }
         (ResponseForm::Object, None) => items.first().cloned().unwrap_or_default(),
-        (ResponseForm::Object, Some(kind)) => {
-            json!({"kind": kind, "apiVersion": api_version(), "metadata": {}, "items": items})
+        (ResponseForm::Object, Some((api_version, kind))) => {
+            json!({"kind": kind, "apiVersion": api_version, "metadata": {}, "items": items})
         }
     };
     render::value(&shown, None, format, StatusCode::OK)

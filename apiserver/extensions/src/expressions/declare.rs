@@ -15,6 +15,8 @@ pub(crate) const MAX_REQUEST: u64 = 3 << 20;
 const BYTES: u64 = 4;
 /// A string bounded only by the request size, less two bytes for its quotes.
 const ANY_TEXT: Type = Type::String(MAX_REQUEST - 2);
+/// Maximum length of an object's name.
+const MAX_NAME: u64 = 253;
 /// Upstream's cost estimate counts map keys as empty, and widely used CRDs rely on it.
 const KEY: Type = Type::String(0);
 
@@ -97,7 +99,10 @@ fn object(schema: &Value, resource: bool) -> Option<DeclaredType> {
         fields.push((name.clone(), field.ty));
     }
     if resource && !declares_meta_fields(schema) {
-        let names = ["name", "generateName"].map(|name| (name.to_owned(), ANY_TEXT));
+        let names = [("name", MAX_NAME), ("generateName", MAX_NAME - 1)].map(|(name, most)| {
+            let given = number(&schema["properties"]["metadata"]["properties"][name], "maxLength");
+            (name.to_owned(), Type::String(given.unwrap_or(most).min(most) * BYTES))
+        });
         let metadata = Type::object(ObjectType::new("object", names));
         for (name, ty) in [("apiVersion", ANY_TEXT), ("kind", ANY_TEXT), ("metadata", metadata)] {
             fields.retain(|(known, _)| known != name);

@@ -36,22 +36,26 @@ fn round_trip(message: &'static Message, whole: &Value) -> Result<Value, codec::
     Ok(value.get_mut("metadata").map(Value::take).unwrap_or_else(|| json!({})))
 }
 
-/// Normalizes the metadata of every embedded object.
+/// Normalizes the metadata of every embedded object, and returns the paths of its unknown fields.
 ///
 /// # Errors
 ///
 /// The path and the error.
-pub(crate) fn normalize_embedded(value: &mut Value, schema: &StructuralSchema, path: &str) -> Result<(), codec::Error> {
-    walk(value, schema, path, &mut |object, path| {
+pub(crate) fn normalize_embedded(value: &mut Value, schema: &StructuralSchema) -> Result<Vec<String>, codec::Error> {
+    let mut unknown = Vec::new();
+    walk(value, schema, "", &mut |object, path| {
         let Some(metadata) = object.get_mut("metadata") else {
             return Ok(());
         };
         let given = metadata.clone();
-        normalize(metadata).map(drop).map_err(|error| {
+        let found = normalize(metadata).map_err(|error| {
             let fault = FieldError::invalid(format!("{path}.metadata"), given, error.to_string());
             codec::Error::Value(fault.to_string())
-        })
-    })
+        })?;
+        unknown.extend(found.iter().map(|field| format!("{path}.{field}")));
+        Ok(())
+    })?;
+    Ok(unknown)
 }
 
 /// Embedded objects may be of any kind, so their names follow the rules common to all kinds.
@@ -184,8 +188,14 @@ mod tests {
             "{wrong:?}"
         );
 
+        let mut misspelled = json!({"e": {"metadata": {"name": "a", "lables": {}}}});
+        assert_eq!(
+            normalize_embedded(&mut misspelled, &schema).unwrap(),
+            ["e.metadata.lables"]
+        );
+
         let mut typed = json!({"e": {"metadata": {"namespace": 42}}});
-        let error = normalize_embedded(&mut typed, &schema, "").unwrap_err().to_string();
+        let error = normalize_embedded(&mut typed, &schema).unwrap_err().to_string();
         let start = "e.metadata: Invalid value: {\"namespace\":42}: json: cannot unmarshal number";
         assert!(error.starts_with(start), "{error}");
     }

@@ -2,5 +2,6 @@
 
 pub mod expressions;
 pub(crate) mod policies;
+pub mod reserved;
 mod validate;
 pub(crate) mod webhooks;

@@ -13,6 +13,8 @@ pub(crate) static VALIDATING_POLICY: SimpleStrategy = SimpleStrategy {
     generation: true,
     default: |object| policy_defaults(object),
     validate: validate::validating_policy,
+    validate_create: super::reserved::validate_name,
+    warnings: |root, _| super::reserved::warnings(root),
     columns: &[
         TableColumn::NAME,
         TableColumn::integer("Validations"),
@@ -33,6 +35,8 @@ pub(crate) static MUTATING_POLICY: SimpleStrategy = SimpleStrategy {
         }
     },
     validate: validate::mutating_policy,
+    validate_create: super::reserved::validate_name,
+    warnings: |root, _| super::reserved::warnings(root),
     columns: &[
         TableColumn::NAME,
         TableColumn::integer("Mutations"),
@@ -53,6 +57,8 @@ pub(crate) static POLICY_BINDING: SimpleStrategy = SimpleStrategy {
     generation: true,
     default: binding_defaults,
     validate: validate::validating_binding,
+    validate_create: super::reserved::validate_name,
+    warnings: |root, _| super::reserved::warnings(root),
     columns: &[
         TableColumn::NAME,
         TableColumn::text("PolicyName"),

@@ -20,6 +20,8 @@ pub(crate) static VALIDATING: SimpleStrategy = SimpleStrategy {
     generation: true,
     default: |object| each(object, "webhooks").for_each(default_webhook),
     validate: |root, errors| validate_webhooks(root, errors),
+    validate_create: super::reserved::validate_name,
+    warnings: |root, _| super::reserved::warnings(root),
     columns: &[TableColumn::NAME, TableColumn::integer("Webhooks"), TableColumn::AGE],
     row: |object, now| {
         vec![

@@ -391,7 +391,7 @@ mod tests {
             json!({"mine": "x"})
         );
 
-        // The selector labels cannot be removed, even before the job starts.
+        // The labels may change before the job starts.
         let changed = |labels: Value| {
             let mut old = job.clone();
             old["spec"]["suspend"] = json!(true);
@@ -402,9 +402,6 @@ mod tests {
             errors.iter().map(ToString::to_string).collect::<Vec<_>>()
         };
         assert_eq!(changed(json!({"tier": "batch"})), Vec::<String>::new());
-        assert_eq!(
-            changed(json!({"job-name": null})),
-            ["spec.template.metadata.labels[job-name]: Required value: must be 'pi'"]
-        );
+        assert_eq!(changed(json!({"job-name": null})), Vec::<String>::new());
     }
 }

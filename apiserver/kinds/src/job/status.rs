@@ -170,7 +170,7 @@ fn times(change: &StatusChange<'_>, status: &FieldCursor<'_>, spec: &FieldCursor
     }
     let resumed = change.was("Suspended") && !change.is("Suspended");
     if !before["startTime"].is_null() && change.changed("startTime") && !spec.get("suspend").bool() && !resumed {
-        start.required(errors, "startTime cannot be removed for unsuspended job");
+        start.invalid(errors, "field is immutable for unsuspended job once set");
     }
 }
 
@@ -182,7 +182,9 @@ fn validate_finished(change: &StatusChange<'_>, status: &FieldCursor<'_>, errors
     if change.finished_or_field_changed("active") && active.number() > 0 {
         active.invalid(errors, "active>0 is invalid for finished job");
     }
-    if change.finished_or_field_changed("startTime") && !start.exists() {
+    // A suspended job without completions finishes without starting.
+    let is_empty = change.old["spec"]["suspend"] == true && change.old["spec"]["completions"] == 0;
+    if change.finished_or_field_changed("startTime") && !start.exists() && !is_empty {
         start.required(errors, "startTime is required for finished job");
     }
     let pods = status.get("uncountedTerminatedPods");

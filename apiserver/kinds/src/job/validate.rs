@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 
+use api::features::Feature;
 use api::{FieldError, names};
 use serde_json::{Value, json};
 use types::enums;
@@ -330,12 +331,6 @@ fn success_rule(rule: &FieldCursor<'_>, completions: i64, errors: &mut ErrorList
 /// Validates immutability; the spec itself has been validated already.
 pub(crate) fn update(root: &FieldCursor<'_>, old: &Value, errors: &mut ErrorList) {
     let (spec, before) = (root.get("spec"), &old["spec"]);
-    let mut faults = ErrorList::new();
-    generated_selector(&FieldCursor::root("", old), &mut faults);
-    // Older jobs may have different labels.
-    if faults.is_empty() {
-        generated_selector(root, errors);
-    }
     let completions = spec.get("completions");
     if spec.get("completionMode").str() != "Indexed" {
         completions.immutable(errors, &before["completions"]);
@@ -358,11 +353,38 @@ pub(crate) fn update(root: &FieldCursor<'_>, old: &Value, errors: &mut ErrorList
     }
 }
 
-/// The scheduling directives of a suspended job that has not started may change; otherwise the template is immutable.
+/// Whether a job is suspended and has no pods left.
+fn is_at_rest(job: &Value) -> bool {
+    let status = &job["status"];
+    let has_stopped = crate::common::condition(job, "Suspended").is_some_and(|found| found["status"] == "True");
+    job["spec"]["suspend"] == true
+        && (status["startTime"].is_null() || has_stopped)
+        && status["active"].as_i64().unwrap_or(0) == 0
+}
+
+/// Copies the resources of the containers that have kept their place and name.
+fn adopt_resources(before: &mut Value, new: &Value) {
+    for field in ["containers", "initContainers"] {
+        let containers = before
+            .get_mut(field)
+            .and_then(Value::as_array_mut)
+            .into_iter()
+            .flatten();
+        for (container, new) in containers.zip(new[field].as_array().into_iter().flatten()) {
+            if container["name"] == new["name"] {
+                restore(container, new, "resources");
+            }
+        }
+    }
+}
+
+/// The scheduling directives and container resources of a suspended job may change; otherwise the template is
+/// immutable.
 pub(crate) fn template_update(spec: &FieldCursor<'_>, old: &Value, errors: &mut ErrorList) {
     let template = spec.get("template");
     let mut before = old["spec"]["template"].clone();
-    if old["spec"]["suspend"] == true && old["status"]["startTime"].is_null() {
+    let never_started = old["spec"]["suspend"] == true && old["status"]["startTime"].is_null();
+    if never_started || is_at_rest(old) && Feature::MutableSchedulingDirectivesForSuspendedJobs.enabled() {
         let new = template.value;
         if let Some(pod) = before.get_mut("spec") {
             for field in ["nodeSelector", "tolerations", "schedulingGates"] {
@@ -379,7 +401,54 @@ pub(crate) fn template_update(spec: &FieldCursor<'_>, old: &Value, errors: &mut 
             }
         }
     }
+    if is_at_rest(old) && Feature::MutablePodResourcesForSuspendedJobs.enabled() {
+        adopt_resources(&mut before["spec"], &template.value["spec"]);
+        let pod = template.get("spec");
+        if !semantically_equal(pod.value, &before["spec"]) {
+            return pod.immutable(errors, &before["spec"]);
+        }
+    }
     if !semantically_equal(template.value, &before) {
         template.immutable(errors, &before);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn template_is_mutable_only_while_the_job_is_at_rest() {
+        let template = |pod: &str, container: &str| {
+            let mut template = json!({"spec": {"containers": [{"name": "c"}]}});
+            template["spec"][pod] = json!({"a": "b"});
+            template["spec"]["containers"][0][container] = json!({"limits": {"cpu": "1"}});
+            template
+        };
+        let stopped = |active: i64| json!({"startTime": "2030-01-01T00:00:00Z", "active": active, "conditions": [{"type": "Suspended", "status": "True"}]});
+        let mutable = template("nodeSelector", "resources");
+        for (suspend, status, new, expected) in [
+            (true, json!({}), &mutable, None),
+            (true, stopped(0), &mutable, None),
+            (true, stopped(1), &mutable, Some("spec.template")),
+            (false, json!({}), &mutable, Some("spec.template")),
+            (
+                true,
+                stopped(0),
+                &template("overhead", "resources"),
+                Some("spec.template.spec"),
+            ),
+        ] {
+            let old = json!({"spec": {"suspend": suspend, "template": {"spec": {"containers": [{"name": "c"}]}}}, "status": status});
+            let mut errors = ErrorList::new();
+            template_update(&FieldCursor::root("spec", &json!({"template": new})), &old, &mut errors);
+            assert_eq!(
+                Vec::from_iter(errors.iter().map(|error| error.field.as_str())),
+                expected.as_slice(),
+                "{old}"
+            );
+        }
     }
 }

@@ -2,13 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-use api::names;
+use api::features::Feature;
+use api::{FieldError, names};
 use serde_json::Value;
 use types::enums::values;
 use types::field::{ErrorList, FieldCursor};
 
 use super::{env, handlers, mounts, resources, security};
 
+pub(super) const RESTART_ALL: &str = "RestartAllContainers";
+const SIDECAR_RULES: &str = "restartPolicyRules are not allowed for init containers with restart policy Always";
+pub(super) const INIT_RESTART_ON_RESIZE: &str = "must not be set to 'RestartContainer' for non-sidecar initContainers";
 const MAX_RESTART_RULES: usize = 20;
 const MAX_EXIT_CODES: usize = 255;
 /// The fields of an ephemeral container that upstream's allow list leaves out, in the order of its type.
@@ -69,13 +73,10 @@ pub(crate) fn all(spec: &FieldCursor<'_>, around: &PodContext<'_>, errors: &mut 
     for c in init.items() {
         common(&c, around, errors);
         let rules = c.get("restartPolicyRules");
-        match is_sidecar(c.value) {
-            true if !rules.is_empty() => rules.forbidden(
-                errors,
-                "restartPolicyRules are not allowed for init containers with restart policy Always",
-            ),
-            true => {}
-            false => restart(&c, errors),
+        if is_sidecar(c.value) && !rules.is_empty() && !Feature::RestartAllContainersOnContainerExits.enabled() {
+            rules.forbidden(errors, SIDECAR_RULES);
+        } else {
+            restart(&c, errors);
         }
         unique(&c, &mut others, errors);
         host_ports(&init, std::iter::once(c), errors);
@@ -97,6 +98,10 @@ fn init_only(c: &FieldCursor<'_>, grace: Option<i64>, errors: &mut ErrorList) {
         handlers::lifecycle(&c.get("lifecycle"), grace, errors);
         return handlers::probes(c, grace, errors);
     }
+    // Released versions accept this, so it is only a warning by default.
+    if Feature::InPlacePodVerticalScalingInitContainers.enabled_explicitly() {
+        restarts_on_resize(c, &mut |policy| policy.invalid(errors, INIT_RESTART_ON_RESIZE));
+    }
     for name in ["lifecycle", "livenessProbe", "readinessProbe", "startupProbe"] {
         if c.get(name).exists() {
             c.get(name).forbidden(
@@ -105,6 +110,20 @@ fn init_only(c: &FieldCursor<'_>, grace: Option<i64>, errors: &mut ErrorList) {
             );
         }
     }
+}
+
+/// Visits each `restartPolicy` that restarts the container on a resize.
+pub(super) fn restarts_on_resize(c: &FieldCursor<'_>, visit: &mut dyn FnMut(&FieldCursor<'_>)) {
+    for policy in c.get("resizePolicy").items() {
+        if policy.get("restartPolicy").str() == "RestartContainer" {
+            visit(&policy.get("restartPolicy"));
+        }
+    }
+}
+
+pub(crate) fn is_gated_error(error: &FieldError) -> bool {
+    [SIDECAR_RULES, INIT_RESTART_ON_RESIZE].contains(&error.detail.as_str())
+        || error.field.ends_with(".action") && error.bad_value.as_ref().is_some_and(|action| action == RESTART_ALL)
 }
 
 fn ephemeral(spec: &FieldCursor<'_>, others: HashSet<String>, around: &PodContext<'_>, errors: &mut ErrorList) {
@@ -169,8 +188,12 @@ fn restart(c: &FieldCursor<'_>, errors: &mut ErrorList) {
         policy.required(errors, "must specify restartPolicy when restart rules are used");
     }
     rules.too_many(errors, MAX_RESTART_RULES);
+    let actions: &[&str] = match Feature::RestartAllContainersOnContainerExits.enabled() {
+        true => &["Restart", RESTART_ALL],
+        false => &["Restart"],
+    };
     for rule in rules.items() {
-        rule.get("action").one_of(errors, &["Restart"]);
+        rule.get("action").one_of(errors, actions);
         let codes = rule.get("exitCodes");
         if !codes.exists() {
             codes.required(errors, "must be specified");
@@ -216,7 +239,7 @@ fn host_ports<'a>(list: &FieldCursor<'_>, containers: impl Iterator<Item = Field
             let shown = format!("{}/{}/{number}", port.get("protocol").str(), port.get("hostIP").str());
             if number != 0 && !seen.insert(shown.clone()) {
                 let path = format!("{list}[{index}].ports[{place}].hostPort");
-                errors.push(api::FieldError::duplicate(path, shown));
+                errors.push(FieldError::duplicate(path, shown));
             }
         }
     }

@@ -1,9 +1,10 @@
 //! Defaults of a pod's spec, which are those of every pod template too. Source: `pkg/apis/core/v1/defaults.go`.
 
 use api::At;
+use api::features::Feature;
 use api::quantity::Quantity;
 use serde_json::{Value, json};
-use types::field::{default, default_zero, each, ensure, number, set};
+use types::field::{default, default_zero, each, ensure, list, number, set};
 
 use crate::common::parse_quantity;
 use crate::resource_names;
@@ -16,7 +17,6 @@ pub(crate) fn pod_spec(spec: &mut Value) {
     if !spec.is_object() {
         return;
     }
-    super::disabled::drop_from_spec(spec);
     default_zero(spec, "dnsPolicy", "ClusterFirst");
     default_zero(spec, "restartPolicy", "Always");
     default_zero(spec, "schedulerName", "default-scheduler");
@@ -52,8 +52,38 @@ pub(crate) fn pod_only(spec: &mut Value) {
             }
         }
     }
-    pod_huge_pages(spec);
-    pod_requests(spec);
+    if !Feature::PodLevelResourcesFixDefaulting.enabled() {
+        pod_huge_pages(spec);
+        if !super::resources::amounts(spec, "limits").is_empty() {
+            pod_requests(spec);
+        }
+    }
+}
+
+/// Completes pod-level resources from the containers, including those that admission added.
+pub(super) fn pod_level_after_admission(spec: &mut Value) {
+    if Feature::PodLevelResourcesFixDefaulting.enabled() && super::resources::has_pod_level(spec) {
+        pod_huge_pages(spec);
+        pod_requests(spec);
+        pod_limits(spec);
+    }
+}
+
+/// A resource that every container limits gets their sum as its pod-level limit, but at least the pod-level request.
+fn pod_limits(spec: &mut Value) {
+    let requests = super::resources::amounts(spec, "requests");
+    let mut sums = super::resources::aggregate(spec, "limits");
+    sums.retain(|name, _| {
+        let mut containers = list(spec, "/containers").iter().chain(list(spec, "/initContainers"));
+        resource_names::is_pod_level(name) && containers.all(|c| c["resources"]["limits"].get(name).is_some())
+    });
+    for (name, sum) in sums {
+        if let Some(request) = requests.get(&name)
+            && let Some(limits) = spec.get_mut("resources").and_then(|r| ensure(r, "limits"))
+        {
+            default(limits, &name, sum.max(*request).to_string());
+        }
+    }
 }
 
 /// Defaults pod-level huge page limits to the containers' sum, unless the pod requests them itself.
@@ -71,12 +101,9 @@ fn pod_huge_pages(spec: &mut Value) {
     }
 }
 
-/// With pod-level limits, pod-level requests default to the containers' sum, or else to the limits.
+/// Pod-level requests default to the containers' sum, or else to the limits.
 fn pod_requests(spec: &mut Value) {
     let limits = super::resources::amounts(spec, "limits");
-    if limits.is_empty() {
-        return;
-    }
     let sums = super::resources::aggregate(spec, "requests");
     let Some(requests) = spec.get_mut("resources").and_then(|r| ensure(r, "requests")) else {
         return;

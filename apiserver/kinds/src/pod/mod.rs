@@ -2,14 +2,16 @@
 //! columns are in sibling files.
 
 pub(crate) mod annotations;
+mod certificate_projections;
 pub(crate) mod containers;
 pub(crate) mod defaults;
-pub(crate) mod disabled;
+mod device_status;
 pub(crate) mod env;
 pub(crate) mod handlers;
 pub(crate) mod mounts;
 pub(crate) mod os;
 pub(crate) mod placement;
+mod resize;
 pub(crate) mod resources;
 pub(crate) mod security;
 pub(crate) mod status;
@@ -25,12 +27,15 @@ use std::collections::BTreeMap;
 
 use api::At;
 use api::apply::WriteScope;
+use api::features::Feature;
 use api::quantity::Quantity;
 use api::resources::ResourceInfo;
 use serde_json::{Value, json};
-use types::field::{ErrorList, FieldCursor, by_name, each, ensure, list, semantically_equal, set, text};
+use types::field::{ErrorList, FieldCursor, each, ensure, list, semantically_equal, set, text};
 use types::strategy::{Strategy, WriteContext, keep_all_but_status, restore};
 use types::table::TableColumn;
+
+pub use resources::total_requests;
 
 /// Four times the maximum label value length.
 const MAX_COPIED_LABEL_LENGTH: usize = 252;
@@ -55,6 +60,9 @@ impl Strategy for Pod {
     fn prepare_create(&self, _cx: &WriteContext<'_>, pod: &mut Value) {
         merge_label_keys(pod);
         annotations::copy_app_armor_to_fields(pod);
+        if let Some(spec) = pod.get_mut("spec") {
+            defaults::pod_level_after_admission(spec);
+        }
         let mut status = json!({"phase": "Pending", "qosClass": qos_class(pod)});
         if !list(pod, "/spec/schedulingGates").is_empty() {
             let now = types::meta::time(jiff::Timestamp::now());
@@ -72,18 +80,18 @@ impl Strategy for Pod {
                     restore(metadata, &old["metadata"], "ownerReferences");
                     restore(metadata, &old["metadata"], "deletionTimestamp");
                 }
-                if text(new, "/status/qosClass").is_empty()
-                    && let Some(status) = ensure(new, "status")
-                {
-                    set(status, "qosClass", text(old, "/status/qosClass"));
-                }
-                if let Some(status) = new.get_mut("status") {
-                    disabled::drop_from_status(status);
+                if let Some(status) = ensure(new, "status") {
+                    status::keep_omitted_fields(status, &old["status"]);
                 }
             }
             "ephemeralcontainers" => keep_all_but_ephemeral(new, old),
-            "resize" => keep_resources(new, old),
-            _ => restore(new, old, "status"),
+            "resize" => resize::prepare(new, old),
+            _ => {
+                restore(new, old, "status");
+                if let Some(spec) = new.get_mut("spec") {
+                    resize::keep_omitted_pod_level(spec, &old["spec"]);
+                }
+            }
         }
     }
 
@@ -93,6 +101,7 @@ impl Strategy for Pod {
             "status" => WriteScope::AllBut(&["spec", "metadata.deletionTimestamp", "metadata.ownerReferences"]),
             "ephemeralcontainers" => WriteScope::Only(&[&["spec", "ephemeralContainers"]]),
             "resize" => WriteScope::Only(&[
+                &["spec", "resources"],
                 &["spec", "containers", "*", "resources"],
                 &["spec", "containers", "*", "resizePolicy"],
                 &["spec", "initContainers", "*", "resources"],
@@ -121,7 +130,7 @@ impl Strategy for Pod {
         let root = FieldCursor::root("", new);
         match cx.subresource {
             "" => update::pod(&root, old, &mut errors),
-            "resize" => update::resize(&root, old, &mut errors),
+            "resize" => resize::validate(&root, old, &mut errors),
             "ephemeralcontainers" => update::ephemeral(&root, old, &mut errors),
             "status" => status::update(&root, old, &mut errors),
             _ => {}
@@ -223,22 +232,6 @@ fn keep_all_but_ephemeral(new: &mut Value, old: &Value) {
     restore(new, old, "status");
 }
 
-/// A resize only changes the resources and resize policy of existing containers.
-fn keep_resources(new: &mut Value, old: &Value) {
-    let mut spec = old.get("spec").cloned().unwrap_or_default();
-    for kind in ["containers", "initContainers"] {
-        let wanted = by_name(list(new, &format!("/spec/{kind}")));
-        for container in each(&mut spec, kind) {
-            if let Some(wanted) = wanted.get(text(container, "/name")) {
-                restore(container, wanted, "resources");
-                restore(container, wanted, "resizePolicy");
-            }
-        }
-    }
-    set(new, "spec", spec);
-    restore(new, old, "status");
-}
-
 /// Merges the pod's own values for `matchLabelKeys` and `mismatchLabelKeys` into the corresponding selectors.
 fn merge_label_keys(pod: &mut Value) {
     let labels = pod["metadata"]["labels"].clone();
@@ -287,7 +280,11 @@ fn merge_keys(term: &mut Value, labels: &Value) {
 /// `Guaranteed`, `Burstable` or `BestEffort`, from the requests and limits of the pod itself or else of all containers.
 pub fn qos_class(pod: &Value) -> &'static str {
     let spec = &pod["spec"];
-    let holders: Vec<&Value> = if spec["resources"].is_object() {
+    let is_pod_level = match Feature::PodLevelResourcesFixKubeletQOSClass.enabled() {
+        true => resources::has_pod_level(spec),
+        false => spec["resources"].is_object(),
+    };
+    let holders: Vec<&Value> = if is_pod_level {
         vec![spec]
     } else {
         list(spec, "/containers")

@@ -253,11 +253,30 @@ pub fn pod_level(spec: &FieldCursor<'_>, known_claims: &BTreeSet<&str>, errors: 
 
 /// Parses a container's requests or limits.
 pub(crate) fn amounts(container: &Value, which: &str) -> Amounts {
-    let map = container["resources"][which].as_object();
-    map.into_iter()
+    parse_amounts(&container["resources"][which])
+}
+
+fn parse_amounts(map: &Value) -> Amounts {
+    map.as_object()
+        .into_iter()
         .flatten()
         .filter_map(|(name, amount)| Some((name.clone(), parse_quantity(amount)?)))
         .collect()
+}
+
+/// Whether a pod has requests or limits of its own.
+pub(super) fn has_pod_level(spec: &Value) -> bool {
+    ["requests", "limits"]
+        .iter()
+        .any(|which| !amounts(spec, which).is_empty())
+}
+
+/// What a pod needs of its node: its own requests or else those of its containers, plus the overhead.
+pub fn total_requests(spec: &Value) -> BTreeMap<String, Quantity> {
+    let mut total = aggregate(spec, "requests");
+    total.extend(amounts(spec, "requests"));
+    add(&mut total, &parse_amounts(&spec["overhead"]));
+    total
 }
 
 /// The total requests or limits of a pod's containers: the larger of the regular containers plus sidecars, and any init

@@ -1,13 +1,14 @@
 //! Validation of pod status updates.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet, VecDeque};
 
 use api::names;
 use serde_json::Value;
-use types::field::{ErrorList, FieldCursor, by_name, list, number, text};
+use types::field::{ErrorList, FieldCursor, by_name, default_zero, each, list, number, text};
 
-use super::annotations;
+use super::containers::RESTART_ALL;
 use super::security::id;
+use super::{annotations, device_status};
 use crate::ip;
 
 /// Each container status list, paired with its container list.
@@ -16,6 +17,34 @@ const STATUSES: [(&str, &str); 3] = [
     ("initContainerStatuses", "initContainers"),
     ("ephemeralContainerStatuses", "ephemeralContainers"),
 ];
+
+/// Keeps the fields that an older client drops because it does not know them.
+pub(super) fn keep_omitted_fields(status: &mut Value, old: &Value) {
+    for field in [
+        "qosClass",
+        "observedGeneration",
+        "resourceClaimStatuses",
+        "extendedResourceClaimStatus",
+    ] {
+        if let Some(value) = old.get(field) {
+            default_zero(status, field, value.clone());
+        }
+    }
+    // A type can occur more than once.
+    let mut generations = HashMap::<_, VecDeque<_>>::new();
+    for condition in list(old, "/conditions") {
+        let of_type = generations.entry(text(condition, "/type")).or_default();
+        of_type.push_back(condition.get("observedGeneration"));
+    }
+    for condition in each(status, "conditions") {
+        let before = generations
+            .get_mut(text(condition, "/type"))
+            .and_then(VecDeque::pop_front);
+        if let Some(generation) = before.flatten() {
+            default_zero(condition, "observedGeneration", generation.clone());
+        }
+    }
+}
 
 pub(crate) fn update(root: &FieldCursor<'_>, old: &Value, errors: &mut ErrorList) {
     let (metadata, status) = (root.get("metadata"), root.get("status"));
@@ -64,6 +93,7 @@ pub(crate) fn update(root: &FieldCursor<'_>, old: &Value, errors: &mut ErrorList
     for (name, _) in STATUSES {
         container_users(&status.get(name), errors);
     }
+    device_status::validate(&status, &root.value["spec"], errors);
 }
 
 fn observed(holder: &FieldCursor<'_>, errors: &mut ErrorList) {
@@ -75,6 +105,9 @@ fn observed(holder: &FieldCursor<'_>, errors: &mut ErrorList) {
 
 /// A terminated container that may not restart cannot leave that state.
 fn transitions(new: &FieldCursor<'_>, old: &[Value], spec: &Value, kind: &str, errors: &mut ErrorList) {
+    if kind != "ephemeralContainers" && may_restart_all(spec) {
+        return;
+    }
     let (statuses, containers) = (by_name(list(new.value, "")), by_name(list(spec, &format!("/{kind}"))));
     for (index, was) in old.iter().enumerate() {
         let ended = &was["state"]["terminated"];
@@ -88,6 +121,12 @@ fn transitions(new: &FieldCursor<'_>, old: &[Value], spec: &Value, kind: &str, e
             ));
         }
     }
+}
+
+fn may_restart_all(spec: &Value) -> bool {
+    let containers = list(spec, "/initContainers").iter().chain(list(spec, "/containers"));
+    let mut rules = containers.flat_map(|container| list(container, "/restartPolicyRules"));
+    rules.any(|rule| rule["action"] == RESTART_ALL)
 }
 
 /// Decided by the first rule that matches the exit code, else by the container's policy, else by the pod's.
@@ -118,7 +157,7 @@ fn claims(statuses: &FieldCursor<'_>, claims: &[Value], errors: &mut ErrorList) 
         }
         let claim = status.get("resourceClaimName");
         if claim.exists() {
-            name.with_value(claim.value).check(errors, names::dns1123_subdomain);
+            claim.check(errors, names::dns1123_subdomain);
         }
     }
 }
@@ -154,7 +193,7 @@ fn container_users(statuses: &FieldCursor<'_>, errors: &mut ErrorList) {
     for status in statuses.items() {
         let user = status.get("user");
         let linux = user.get("linux");
-        id(&linux.get("uid"), errors);
+        linux.get("uid").in_range(errors, 0, u32::MAX.into());
         id(&linux.get("gid"), errors);
         let groups = linux.get("supplementalGroups");
         groups.items().for_each(|group| id(&group, errors));

@@ -1,6 +1,7 @@
 //! Table tests: an object or an update, and upstream's validation result.
 
-use api::At;
+use api::features::Feature;
+use api::{At, FieldError};
 use serde_json::{Value, json};
 use types::field::FieldCursor;
 
@@ -273,10 +274,7 @@ fn recent_fields_are_validated() {
         (
             "/spec/containers",
             container(json!({"restartPolicy": "Never", "restartPolicyRules": [{"action": "RestartAllContainers"}]})),
-            vec![
-                "spec.containers[0].restartPolicyRules[0].action: Unsupported value: \"RestartAllContainers\": supported values: \"Restart\"",
-                "spec.containers[0].restartPolicyRules[0].exitCodes: Required value: must be specified",
-            ],
+            vec!["spec.containers[0].restartPolicyRules[0].exitCodes: Required value: must be specified"],
         ),
         (
             "/spec/initContainers",
@@ -371,19 +369,6 @@ fn legacy_fields_are_converted() {
 }
 
 #[test]
-fn disabled_fields_are_dropped() {
-    let spec = json!({"containers": [{"name": "a", "image": "b", "lifecycle": {"stopSignal": "SIGUSR1"}}], "workloadRef": {"name": "w", "podGroup": "g"},
-        "volumes": [{"name": "v", "projected": {"sources": [{"clusterTrustBundle": {"name": "x", "path": "y"}}]}}]});
-    let pod = pod("/spec", spec);
-    assert_eq!(pod["spec"]["containers"][0].get("lifecycle"), None);
-    assert_eq!(pod["spec"].get("workloadRef"), None);
-    assert_eq!(pod["spec"]["volumes"][0]["projected"]["sources"], json!([{}]));
-    let mut status = json!({"containerStatuses": [{"name": "a", "allocatedResourcesStatus": [{"name": "x"}]}], "extendedResourceClaimStatus": {}});
-    disabled::drop_from_status(&mut status);
-    assert_eq!(status, json!({"containerStatuses": [{"name": "a"}]}));
-}
-
-#[test]
 fn most_fields_of_running_pod_are_immutable() {
     let old = pod("/spec/tolerations", json!([{"key": "a", "operator": "Exists"}]));
     let changed = |pointer: &str, value: Value| {
@@ -456,7 +441,7 @@ fn resizing() {
         let mut new = old.clone();
         put(&mut new, "/spec/containers/0/resources", resources);
         let mut errors = ErrorList::new();
-        update::resize(&FieldCursor::root("", &new), &old, &mut errors);
+        resize::validate(&FieldCursor::root("", &new), &old, &mut errors);
         shown(errors)
     };
     assert_eq!(
@@ -629,5 +614,104 @@ fn label_keys_are_merged_into_selector() {
     assert_eq!(
         pod["spec"]["topologySpreadConstraints"][0]["labelSelector"],
         json!({"matchExpressions": [{"key": "v", "operator": "In", "values": ["1"]}]})
+    );
+}
+
+fn fields(errors: &[FieldError]) -> Vec<&str> {
+    errors.iter().map(|error| error.field.as_str()).collect()
+}
+
+#[test]
+fn certificate_projections_are_validated() {
+    let bundle = |source: Value| json!({"clusterTrustBundle": source});
+    let certificate = |signer: &str, seconds: i64| json!({"podCertificate": {"signerName": signer, "keyType": "ED25519", "keyPath": "k", "maxExpirationSeconds": seconds}});
+    for (source, expected) in [
+        (bundle(json!({"name": "a.example:s:one", "path": "p"})), None),
+        (
+            bundle(json!({"signerName": "a.example/s", "labelSelector": {}, "path": "p"})),
+            None,
+        ),
+        (bundle(json!({"path": "p"})), Some("either name or signerName")),
+        (
+            bundle(json!({"name": "a", "path": "../p"})),
+            Some("must not contain '..'"),
+        ),
+        (certificate("a.example/s", 90_000), None),
+        (certificate("kubernetes.io/s", 90_000), Some("must be <= 86400")),
+        (certificate("a.example/s", 60), Some("must be >= 3600")),
+    ] {
+        let found = created(
+            "/spec/volumes",
+            json!([{"name": "v", "projected": {"sources": [source]}}]),
+        );
+        assert_eq!(found.is_empty(), expected.is_none(), "{source}: {found:?}");
+        assert!(
+            found.concat().contains(expected.unwrap_or_default()),
+            "{source}: {found:?}"
+        );
+    }
+}
+
+#[test]
+fn device_health_names_a_resource_of_the_container() {
+    let spec = json!({"containers": [{"name": "a", "resources": {"requests": {"a.example/gpu": "1"}, "claims": [{"name": "c"}]}}]});
+    let place = "status.containerStatuses[0].allocatedResourcesStatus[0]";
+    for (name, health, expected) in [
+        ("a.example/gpu", "Healthy", None),
+        ("claim:c", "Unknown", None),
+        ("claim:d", "Healthy", Some("name")),
+        ("a.example/tpu", "Healthy", Some("name")),
+        ("claim:c", "Fine", Some("resources[0].health")),
+    ] {
+        let resource = json!({"name": name, "resources": [{"resourceID": "1", "health": health}]});
+        let status = json!({"containerStatuses": [{"name": "a", "allocatedResourcesStatus": [resource]}]});
+        let mut errors = ErrorList::new();
+        device_status::validate(&FieldCursor::root("status", &status), &spec, &mut errors);
+        assert_eq!(
+            fields(&errors),
+            expected.map(|field| format!("{place}.{field}")).as_slice()
+        );
+    }
+}
+
+#[test]
+fn pod_and_init_containers_can_be_resized() {
+    let cpu = |amount: &str| json!({"requests": {"cpu": amount}});
+    let mut old = pod(
+        "/spec/initContainers",
+        json!([{"name": "i", "image": "b", "resources": cpu("1")}]),
+    );
+    put(&mut old, "/spec/resources", cpu("4"));
+    let resize = |pointer: &str, value: Value| {
+        let (mut new, mut errors) = (old.clone(), ErrorList::new());
+        put(&mut new, pointer, value);
+        resize::prepare(&mut new, &old);
+        resize::validate(&FieldCursor::root("", &new), &old, &mut errors);
+        (new, errors)
+    };
+    for (pointer, gate) in [
+        ("/spec/resources", Feature::InPlacePodLevelResourcesVerticalScaling),
+        (
+            "/spec/initContainers/0/resources",
+            Feature::InPlacePodVerticalScalingInitContainers,
+        ),
+    ] {
+        let (new, errors) = resize(pointer, cpu("2"));
+        assert_eq!((new.at(pointer), shown(errors)), (Some(&cpu("2")), Vec::new()));
+        let _gate = gate.set_for_test(false);
+        assert!(!resize(pointer, cpu("2")).1.is_empty(), "{pointer}");
+    }
+    let (_, errors) = resize("/spec/initContainers/0/resources", json!({}));
+    assert_eq!(fields(&errors), ["spec.initContainers[0].resources.requests"]);
+}
+
+#[test]
+fn pod_level_resources_are_completed_from_the_containers() {
+    let container = json!({"resources": {"requests": {"cpu": "1"}, "limits": {"cpu": "2"}}});
+    let mut spec = json!({"resources": {"limits": {"memory": "1Gi"}}, "containers": [container, container]});
+    defaults::pod_level_after_admission(&mut spec);
+    assert_eq!(
+        spec["resources"],
+        json!({"requests": {"cpu": "2", "memory": "1Gi"}, "limits": {"cpu": "4", "memory": "1Gi"}})
     );
 }

@@ -1,4 +1,4 @@
-//! Validation of pod updates, including the `ephemeralcontainers` and `resize` subresources.
+//! Validation of pod updates, including the `ephemeralcontainers` subresource.
 
 use std::collections::HashSet;
 
@@ -8,16 +8,14 @@ use types::field::{ErrorList, FieldCursor, by_name, each, list, semantically_equ
 use types::strategy::restore;
 
 use super::annotations::{self, MIRROR};
-use super::containers::{is_sidecar, no_padding};
-use super::resources::amounts;
-use super::{placement, qos_class, validate};
+use super::containers::no_padding;
+use super::{placement, validate};
 
 const UPDATE: &str = "pod updates may not change fields other than `spec.containers[*].image`,`spec.initContainers[*].image`,\
 `spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` \
 (allow it to be set to 1 if it was previously negative)";
 /// The path of a whole object, as upstream prints it.
-const WHOLE: &str = "[]";
-const POD_LEVEL: &str = "resize of pods with pod-level resources is forbidden when InPlacePodLevelResourcesVerticalScalingEnabled feature gate is disabled";
+pub(super) const WHOLE: &str = "[]";
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 
 /// Validates an update of the pod itself.
@@ -207,99 +205,6 @@ pub(crate) fn ephemeral(root: &FieldCursor<'_>, old: &Value, errors: &mut ErrorL
     }
 }
 
-fn has_own_resources(pod: &Value) -> bool {
-    ["requests", "limits"]
-        .iter()
-        .any(|which| !amounts(&pod["spec"], which).is_empty())
-}
-
-fn is_mirror(pod: &Value) -> bool {
+pub(super) fn is_mirror(pod: &Value) -> bool {
     pod["metadata"]["annotations"].get(MIRROR).is_some()
-}
-
-/// Validates a `resize` update: CPU and memory of running containers.
-pub(crate) fn resize(root: &FieldCursor<'_>, old: &Value, errors: &mut ErrorList) {
-    let refused = if is_mirror(old) {
-        Some("static pods cannot be resized")
-    } else if old["spec"]["os"]["name"] == "windows" {
-        Some("windows pods cannot be resized")
-    } else {
-        None
-    };
-    if let Some(why) = refused {
-        return errors.push(FieldError::forbidden(WHOLE, why));
-    }
-    validate::pod(root, errors);
-    let spec = root.get("spec");
-    if qos_class(root.value) != qos_class(old) {
-        spec.invalid_as(
-            errors,
-            root.value["status"]["qosClass"].clone(),
-            "Pod QOS Class may not change as a result of resizing",
-        );
-    }
-    if !can_resize(old) {
-        spec.forbidden(errors, "Pod running on node without support for resize");
-    }
-    if has_own_resources(old) || has_own_resources(root.value) {
-        return errors.push(FieldError::forbidden(WHOLE, POD_LEVEL));
-    }
-    for kind in ["initContainers", "containers"] {
-        let before = list(old, &format!("/spec/{kind}"));
-        for (container, was) in spec.get(kind).items().zip(before) {
-            if kind == "containers" || is_sidecar(was) {
-                not_removed(&container, was, errors);
-            }
-        }
-    }
-    for kind in ["containers", "initContainers"] {
-        let before = list(old, &format!("/spec/{kind}"));
-        for (container, was) in list(spec.value, &format!("/{kind}")).iter().zip(before) {
-            if let Some(why) = forbidden_resize_reason(kind, container, was) {
-                spec.forbidden(errors, why);
-            }
-        }
-    }
-}
-
-/// A running container whose kubelet does not report its resources cannot be resized.
-fn can_resize(old: &Value) -> bool {
-    let running = list(old, "/status/containerStatuses")
-        .iter()
-        .find(|c| c["state"]["running"].is_object());
-    running.is_none_or(|c| c.get("resources").is_some())
-}
-
-fn not_removed(container: &FieldCursor<'_>, was: &Value, errors: &mut ErrorList) {
-    let requirements = container.get("resources");
-    for which in ["requests", "limits"] {
-        let now = amounts(container.value, which);
-        if amounts(was, which).keys().any(|name| !now.contains_key(name)) {
-            requirements
-                .get(which)
-                .forbidden(errors, &format!("resource {which} cannot be removed"));
-        }
-    }
-}
-
-/// Why a resize may not make this change; only CPU and memory may differ.
-fn forbidden_resize_reason(kind: &str, container: &Value, was: &Value) -> Option<&'static str> {
-    if kind == "initContainers" && !is_sidecar(container) {
-        let why = "resources for non-sidecar init containers are immutable";
-        return (!semantically_equal(container, was)).then_some(why);
-    }
-    let others = |c: &Value, which: &str| {
-        let mut all = amounts(c, which);
-        all.retain(|name, _| name != "cpu" && name != "memory");
-        all
-    };
-    let differ = ["requests", "limits"]
-        .iter()
-        .any(|which| others(container, which) != others(was, which));
-    let claims = !semantically_equal(&container["resources"]["claims"], &was["resources"]["claims"]);
-    match kind {
-        _ if !differ && !claims => None,
-        "containers" => Some("only cpu and memory resources are mutable"),
-        _ => Some("only cpu and memory resources for sidecar containers are mutable"),
-    }
 }

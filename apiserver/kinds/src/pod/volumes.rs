@@ -6,6 +6,7 @@ use api::names;
 use serde_json::Value;
 use types::field::{ErrorList, FieldCursor, text};
 
+use super::certificate_projections::{self, CERTIFICATE_PATHS};
 use super::containers::pull_policy;
 use super::env::{field_ref, resource_ref};
 use super::validate::PodSpecOwner;
@@ -220,7 +221,14 @@ fn downward_file(source: &FieldCursor<'_>, item: &FieldCursor<'_>, errors: &mut 
 }
 
 fn projected(volume: &FieldCursor<'_>, errors: &mut ErrorList) {
-    const PARTS: [&str; 4] = ["secret", "configMap", "downwardAPI", "serviceAccountToken"];
+    const PARTS: [&str; 6] = [
+        "secret",
+        "configMap",
+        "downwardAPI",
+        "serviceAccountToken",
+        "clusterTrustBundle",
+        "podCertificate",
+    ];
     mode(&volume.get("defaultMode"), errors);
     let mut paths = HashSet::new();
     for source in volume.get("sources").items() {
@@ -249,6 +257,19 @@ fn projected(volume: &FieldCursor<'_>, errors: &mut ErrorList) {
             distinct(volume, path.str(), path.str(), &mut paths, errors);
         }
         token(volume, &source.get("serviceAccountToken"), errors);
+        let (bundle, certificate) = (source.get("clusterTrustBundle"), source.get("podCertificate"));
+        if bundle.exists() {
+            certificate_projections::trust_bundle(&bundle, errors);
+        }
+        if certificate.exists() {
+            certificate_projections::pod_certificate(&certificate, errors);
+        }
+        for path in [bundle.get("path")]
+            .into_iter()
+            .chain(CERTIFICATE_PATHS.map(|name| certificate.get(name)))
+        {
+            distinct(volume, path.str(), path.str(), &mut paths, errors);
+        }
         if PARTS.iter().filter(|part| source.get(part).exists()).count() > 1 {
             source.forbidden(errors, "may not specify more than 1 volume type per source");
         }

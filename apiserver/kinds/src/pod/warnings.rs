@@ -8,7 +8,7 @@ use serde_json::Value;
 use types::field::{FieldCursor, is_unset, list, text};
 
 use super::annotations::{APP_ARMOR, SECCOMP_CONTAINER, SECCOMP_POD};
-use super::containers::each;
+use super::containers::{INIT_RESTART_ON_RESIZE, each, is_sidecar, restarts_on_resize};
 use crate::common::parse_quantity;
 use crate::{claim, ip};
 
@@ -107,6 +107,11 @@ pub(crate) fn warnings(holder: &FieldCursor<'_>, is_template: bool) -> Vec<Strin
     volumes(&spec.get("volumes"), &mut warnings);
     duplicates(&spec, &mut warnings);
     fractions(&spec.get("overhead"), &mut warnings);
+    for c in spec.get("initContainers").items().filter(|c| !is_sidecar(c.value)) {
+        restarts_on_resize(&c, &mut |policy| {
+            warnings.push(format!("{policy}: {INIT_RESTART_ON_RESIZE}"))
+        });
+    }
     let context = spec.get("securityContext");
     if notes.key(SECCOMP_POD).exists() && !context.get("seccompProfile").exists() {
         seccomp(&notes, SECCOMP_POD, &mut warnings);

@@ -9,6 +9,7 @@ pub(crate) mod validate;
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
+use api::features::Feature;
 use api::{At, GroupKind, names};
 use async_trait::async_trait;
 use serde_json::{Value, json};
@@ -30,6 +31,18 @@ const COLUMNS: &[TableColumn] = &[
     TableColumn::AGE,
     TableColumn::text("Selector").wide(),
 ];
+
+/// Validates the name of a Service, also where an Ingress refers to one.
+pub(crate) fn validate_name(name: &str) -> Vec<String> {
+    match Feature::RelaxedServiceNameValidation.enabled() {
+        true => names::dns1123_label(name),
+        false => names::dns1035_label(name),
+    }
+}
+
+pub(crate) fn is_gated_error(error: &api::FieldError) -> bool {
+    error.field.ends_with("ackend.service.name")
+}
 
 pub(crate) struct Service;
 
@@ -98,9 +111,9 @@ impl Strategy for Service {
 
     fn validate_name(&self, name: &str, prefix: bool) -> Vec<String> {
         if prefix {
-            names::dns1035_label(&format!("{}a", name.trim_end_matches('-')))
+            validate_name(&format!("{}a", name.trim_end_matches('-')))
         } else {
-            names::dns1035_label(name)
+            validate_name(name)
         }
     }
 
@@ -136,7 +149,8 @@ impl Strategy for Service {
         let faults = families::complete(new, old, &cluster);
         if faults.is_empty() {
             // Upstream allocates before it validates, so an unavailable address or port is the only cause that it reports.
-            if !self.validate(cx, new).is_empty() {
+            let errors = self.validate(cx, new);
+            if !errors.is_empty() && !errors.iter().any(crate::ip::is_strict_error) {
                 let allocated = allocators::service(cx, &mut new.clone(), old).await;
                 return allocated.err().filter(api::Error::is_invalid).map_or(Ok(()), Err);
             }

@@ -400,6 +400,9 @@ pub(crate) fn warnings(root: &FieldCursor<'_>) -> Vec<String> {
     for (_, name) in ignored.iter().filter(|(set, _)| headless && *set) {
         warnings.push(format!("{name} is ignored for headless services"));
     }
+    if !external.is_empty() && !headless && kind != "ExternalName" {
+        warnings.push("spec.externalIPs is deprecated and may no longer be implemented in some clusters".to_owned());
+    }
     external.items().for_each(|ip| ip::warn_ip(&ip, &mut warnings));
     if !spec.get("loadBalancerIP").is_empty() {
         ip::warn_ip(&spec.get("loadBalancerIP"), &mut warnings);
