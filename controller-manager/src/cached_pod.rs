@@ -32,7 +32,7 @@ pub struct CachedPod {
     pub ports: Box<[NamedPort]>,
     /// The PVCs that its volumes use.
     pub claims: Box<[PodVolumeClaim]>,
-    /// Whether it has `spec.resourceClaims`.
+    /// Whether it has `spec.resourceClaims`, or a ResourceClaim for its extended resources.
     pub claims_devices: bool,
     /// The highest restart count among the regular containers.
     pub most_restarts: i32,
@@ -86,7 +86,8 @@ impl CachedPod {
             ips: ips.into(),
             ports: named_ports(&spec),
             claims: claims(metadata.name.as_deref().unwrap_or_default(), &spec),
-            claims_devices: spec.resource_claims.is_some_and(|claims| !claims.is_empty()),
+            claims_devices: spec.resource_claims.is_some_and(|claims| !claims.is_empty())
+                || status.extended_resource_claim_status.is_some(),
             most_restarts: containers.iter().map(restarts).max().unwrap_or(0),
             all_restarts: initial
                 .iter()

@@ -5,8 +5,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::ObjectKey;
 use daemon::cli::{IgnoredFlags, LogOptions, ServingOptions, log_ignored_flag};
 use daemon::config::ConfigError;
+use daemon::tls::TlsOptions;
 use ipnet::IpNet;
 use serde::Deserialize;
 
@@ -79,6 +81,9 @@ pub struct Flags {
     /// Logging options.
     #[command(flatten)]
     pub log: LogOptions,
+    /// Feature gates.
+    #[command(flatten)]
+    pub features: daemon::feature_gates::FeatureOptions,
     /// Options for serving health checks and metrics.
     #[command(flatten)]
     pub serving: ServingOptions,
@@ -109,6 +114,24 @@ pub struct Flags {
     /// Interval between attempts to acquire or renew leadership [default: 2s].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     pub leader_elect_retry_period: Option<Duration>,
+    /// Name of the Lease for leader election [default: kube-controller-manager]. Another name needs a Role that allows it.
+    #[arg(long, value_name = "NAME")]
+    pub leader_elect_resource_name: Option<String>,
+    /// Namespace of the Lease for leader election [default: kube-system].
+    #[arg(long, value_name = "NAMESPACE")]
+    pub leader_elect_resource_namespace: Option<String>,
+    /// Minimum TLS version: VersionTLS12 or VersionTLS13 [default: VersionTLS12].
+    #[arg(long, value_name = "VERSION")]
+    pub tls_min_version: Option<String>,
+    /// Cipher suites of TLS 1.2 to offer, by their IANA names, comma-separated [default: all that are safe].
+    #[arg(long, value_delimiter = ',', value_name = "NAMES")]
+    pub tls_cipher_suites: Vec<String>,
+    /// Ignored: requests are limited by the API server's priority and fairness.
+    #[arg(long, hide = true, value_name = "RATE")]
+    pub kube_api_qps: Option<f32>,
+    /// Ignored, like --kube-api-qps.
+    #[arg(long, hide = true, value_name = "COUNT")]
+    pub kube_api_burst: Option<i32>,
     /// Controllers to run: "*" enables all, "name" enables one, "-name" disables one [default: *].
     #[arg(long, value_delimiter = ',', value_name = "NAMES")]
     pub controllers: Option<Vec<String>>,
@@ -340,6 +363,9 @@ impl<'de> Deserialize<'de> for ConfigDuration {
 pub struct Config {
     pub kubeconfig: PathBuf,
     pub serving: ServingOptions,
+    pub tls: TlsOptions,
+    /// The Lease for leader election.
+    pub lease: ObjectKey,
     /// `None` if leader election is disabled.
     pub leader_election: Option<LeaderElectionConfig>,
     pub controllers: Vec<&'static str>,
@@ -386,6 +412,8 @@ impl Config {
                 "--use-service-account-credentials",
                 flags.use_service_account_credentials.is_some(),
             ),
+            ("--kube-api-qps", flags.kube_api_qps.is_some()),
+            ("--kube-api-burst", flags.kube_api_burst.is_some()),
             ("--cluster-name", flags.cluster_name.is_some()),
             (
                 "--service-account-private-key-file",
@@ -459,6 +487,15 @@ impl Config {
         Ok(Config {
             kubeconfig: flags.kubeconfig,
             serving: flags.serving,
+            tls: TlsOptions::new(flags.tls_min_version.as_deref(), &flags.tls_cipher_suites)
+                .map_err(|why| ConfigError::Usage(format!("--tls-min-version, --tls-cipher-suites: {why}")))?,
+            lease: ObjectKey::new(
+                flags
+                    .leader_elect_resource_namespace
+                    .as_deref()
+                    .unwrap_or("kube-system"),
+                flags.leader_elect_resource_name.as_deref().unwrap_or(crate::NAME),
+            ),
             leader_election,
             controllers: select_controllers(&wanted)?,
             pools: pools(allocate, clusters, masks)?,
@@ -815,5 +852,19 @@ mod tests {
             Config::load(flags(&["--config", file.to_str().unwrap()])).map(drop)
         });
         assert!(refused > 150, "{refused}");
+    }
+
+    #[test]
+    fn flags_that_sites_add_are_accepted() {
+        let given = [
+            "--kube-api-qps=100",
+            "--kube-api-burst=200",
+            "--tls-min-version=VersionTLS13",
+            "--leader-elect-resource-name=second",
+        ];
+        let config = Config::load(flags(&given)).unwrap();
+        assert_eq!(config.lease, ObjectKey::new("kube-system", "second"));
+        let error = Config::load(flags(&["--tls-min-version=SSL3"])).unwrap_err();
+        assert!(error.to_string().starts_with("--tls-min-version"), "{error}");
     }
 }

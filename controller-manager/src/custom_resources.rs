@@ -20,6 +20,7 @@ pub(crate) fn resource(definition: &CustomResourceDefinition) -> Option<Resource
     let version = served(true).or_else(|| served(false))?;
     let owned = |text: &str| ResourceStr::Owned(text.to_owned());
     Some(ResourceInfo {
+        gate: None,
         group: owned(&spec.group),
         version: owned(&version.name),
         resource: owned(&names.plural),

@@ -55,16 +55,18 @@ pub(crate) fn plan<K: Object>(
     limit: i32,
 ) -> RevisionPlan {
     let data = revision_data(template);
-    let highest = existing.iter().map(|revision| revision.revision).max().unwrap_or(0);
-    let mut changes = Vec::new();
-    let found = existing
+    let highest = existing
         .iter()
-        .find(|revision| revision.data.as_ref().is_some_and(|found| found.0 == data));
+        .filter_map(|revision| revision.revision)
+        .max()
+        .unwrap_or(0);
+    let mut changes = Vec::new();
+    let found = existing.iter().find(|revision| revision.data.0 == data);
     let current = match found {
-        Some(found) if found.revision == highest => (**found).clone(),
+        Some(found) if found.revision == Some(highest) => (**found).clone(),
         Some(found) => {
             let renewed = ControllerRevision {
-                revision: highest + 1,
+                revision: Some(highest + 1),
                 ..(**found).clone()
             };
             changes.push(RevisionChange::Update(Box::new(renewed.clone())));
@@ -93,7 +95,7 @@ pub(crate) fn hash(revision: &ControllerRevision) -> &str {
 
 /// The template stored in a revision, or `None` if it cannot be parsed.
 pub(crate) fn template(revision: &ControllerRevision) -> Option<PodTemplateSpec> {
-    let mut data = revision.data.as_ref()?.0.clone();
+    let mut data = revision.data.0.clone();
     let mut template = data.get_mut("spec")?.get_mut("template")?.take();
     template.as_object_mut()?.remove("$patch");
     PodTemplate::from_value(json!({"template": template})).ok()?.template
@@ -136,8 +138,8 @@ fn new_revision<K: Object>(
             owner_references: Some(vec![owner.owner_reference(true)]),
             ..Default::default()
         },
-        data: Some(RawExtension(data)),
-        revision,
+        data: RawExtension(data),
+        revision: Some(revision),
     }
 }
 
@@ -207,7 +209,10 @@ mod tests {
     #[test]
     fn reused_template_keeps_its_revision_with_a_new_number() {
         let first = Arc::new(planned("a", &[], 10).current);
-        assert_eq!((first.revision, first.name()), (1, &*format!("agent-{}", hash(&first))));
+        assert_eq!(
+            (first.revision, first.name()),
+            (Some(1), &*format!("agent-{}", hash(&first)))
+        );
         let back = super::template(&first).unwrap();
         assert!(
             semantic::equal_templates(&back, &template("a")),
@@ -215,9 +220,9 @@ mod tests {
         );
         assert_eq!(planned("a", std::slice::from_ref(&first), 10).changes, []);
         let second = Arc::new(planned("b", std::slice::from_ref(&first), 10).current);
-        assert_eq!(second.revision, 2);
+        assert_eq!(second.revision, Some(2));
         let back = planned("a", &[first.clone(), second], 10);
-        assert_eq!((back.current.name(), back.current.revision), (first.name(), 3));
+        assert_eq!((back.current.name(), back.current.revision), (first.name(), Some(3)));
         assert_eq!(back.changes, [RevisionChange::Update(Box::new(back.current))]);
     }
 

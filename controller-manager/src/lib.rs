@@ -4,6 +4,7 @@
 
 mod aggregated;
 mod cached_pod;
+mod conditions;
 pub mod config;
 pub mod controllers;
 mod custom_resources;
@@ -72,7 +73,7 @@ fn admin_server(config: &Config, registry: &Registry, client: &Client) -> anyhow
         key: serving.tls_private_key_file.clone(),
         ca: serving.client_ca_file.clone(),
     };
-    let tls = ServerTls::load(files, ClientAuth::Requested)?;
+    let tls = ServerTls::load_with_options(files, ClientAuth::Requested, config.tls.clone())?;
     Ok(AdminServer {
         health: HealthChecks::new(),
         metrics: registry.clone(),
@@ -116,7 +117,7 @@ async fn run_with_leader_election(
         lease_duration: election.lease_duration,
         renew_deadline: election.renew_deadline,
         retry_period: election.retry_period,
-        ..LeaderConfig::new("kube-system", NAME, &identity())
+        ..LeaderConfig::new(&config.lease.namespace, &config.lease.name, &identity())
     };
     let mut leadership: Leadership = leader::run(&client, periods, resigning.clone());
     let acquired = shutdown.run_until(leadership.acquired()).await == Some(true);

@@ -13,6 +13,7 @@ fn main() -> ExitCode {
     let flags: Flags = daemon::cli::parse();
     let log = flags.log.clone();
     daemon::cli::run("kube-controller-manager", &log, |shutdown| async move {
+        flags.features.install()?;
         let listener = flags.listen()?;
         let config = Config::load(flags)?;
         kube_controller_manager::run(config, listener, shutdown).await

@@ -11,7 +11,7 @@ use api::apiextensions::v1::CustomResourceDefinition;
 use api::apps::v1::{ControllerRevision, DaemonSet, Deployment, ReplicaSet, StatefulSet};
 use api::autoscaling::v2::HorizontalPodAutoscaler;
 use api::batch::v1::{CronJob, Job};
-use api::certificates::v1::CertificateSigningRequest;
+use api::certificates::v1::{CertificateSigningRequest, ClusterTrustBundle, PodCertificateRequest};
 use api::coordination::v1::Lease;
 use api::core::v1::{
     ConfigMap, Endpoints, Namespace, Node, PersistentVolume, PersistentVolumeClaim, ReplicationController,
@@ -21,8 +21,9 @@ use api::discovery::v1::EndpointSlice;
 use api::networking::v1::{IPAddress, ServiceCIDR};
 use api::policy::v1::PodDisruptionBudget;
 use api::rbac::v1::ClusterRole;
-use api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
+use api::resource::v1::{DeviceClass, DeviceTaintRule, ResourceClaim, ResourceClaimTemplate, ResourceSlice};
 use api::storage::v1::{CSIDriver, StorageClass, VolumeAttachment};
+use api::storagemigration::v1::StorageVersionMigration;
 use api::{Object, ObjectKey};
 use client::{Cache, Client, Event, EventRecorder, Informer, ListParams};
 use controller::{Action, Error, Queue, WorkqueueMetrics};
@@ -32,8 +33,9 @@ use tokio::task::JoinSet;
 
 use crate::cached_pod::CachedPod;
 use crate::config::Config;
-use crate::controllers::attach_detach;
+use crate::controllers::device_taint_eviction::{POOL_INDEX, pool_name};
 use crate::controllers::ingress_informers::IngressInformers;
+use crate::controllers::{attach_detach, trust_bundle_publisher};
 use crate::{ownership, pods};
 
 /// The index by [`ownership::index`].
@@ -92,6 +94,12 @@ impl<K: Object> SharedInformer<K> {
 
     fn index(mut self, name: &'static str, values: impl Fn(&K) -> Vec<String> + Send + Sync + 'static) -> Self {
         self.informer = self.informer.index(name, values);
+        self
+    }
+
+    /// See [`Informer::optional`].
+    fn optional(mut self) -> Self {
+        self.informer = self.informer.optional();
         self
     }
 
@@ -211,7 +219,28 @@ informers! {
     };
     definitions: CustomResourceDefinition = |shared: SharedInformer<CustomResourceDefinition>, _: &Client| shared;
     resource_quotas: ResourceQuota = |shared: SharedInformer<ResourceQuota>, _: &Client| shared.by_namespace();
-    resource_claims: ResourceClaim = |shared: SharedInformer<ResourceClaim>, _: &Client| shared.by_owner();
+    resource_claims: ResourceClaim = |shared: SharedInformer<ResourceClaim>, _: &Client| {
+        shared.by_owner().index(POOL_INDEX, |claim| {
+            let devices = predicates::device::allocated(claim).iter();
+            devices.map(|device| pool_name(&device.driver, &device.pool)).collect()
+        })
+    };
+    resource_slices: ResourceSlice = |shared: SharedInformer<ResourceSlice>, _: &Client| {
+        shared.index(POOL_INDEX, |slice| vec![pool_name(&slice.spec.driver, &slice.spec.pool.name)])
+    };
+    device_classes: DeviceClass = |shared: SharedInformer<DeviceClass>, _: &Client| shared;
+    device_taint_rules: DeviceTaintRule = |shared: SharedInformer<DeviceTaintRule>, _: &Client| shared.optional();
+    migrations: StorageVersionMigration = |shared: SharedInformer<StorageVersionMigration>, _: &Client| shared.optional();
+    /// Only their metadata.
+    pod_certificate_requests: PodCertificateRequest = |_, client: &Client| {
+        let metadata = |request: PodCertificateRequest| PodCertificateRequest { metadata: request.metadata, ..Default::default() };
+        SharedInformer::from(Informer::new(client, &ListParams::default()).transform(metadata).optional())
+    };
+    /// The ClusterTrustBundles with the API server's CA.
+    serving_trust_bundles: ClusterTrustBundle = |_, client: &Client| {
+        let signer = format!("spec.signerName={}", trust_bundle_publisher::SIGNER);
+        SharedInformer::new(client, &ListParams::default().fields(&signer)).optional()
+    };
     resource_claim_templates: ResourceClaimTemplate = |shared: SharedInformer<ResourceClaimTemplate>, _: &Client| shared;
     persistent_volume_claims: PersistentVolumeClaim = |shared: SharedInformer<PersistentVolumeClaim>, _: &Client| shared.by_namespace();
     storage_classes: StorageClass = |shared: SharedInformer<StorageClass>, _: &Client| shared;

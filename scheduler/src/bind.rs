@@ -5,20 +5,20 @@ use std::time::Duration;
 
 use api::Object;
 use api::core::v1::PersistentVolumeClaim;
+use api::resource::v1::ResourceClaim;
 use client::{Binding, Cache, Client, EventRecorder, EventType};
 use daemon::Shutdown;
 use daemon::failure_log::FailureLog;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 
-use crate::device_binding;
 use crate::extender::ExtenderClient;
 use crate::failure_reporter::SchedulingFailure;
 use crate::metrics::Metrics;
 use crate::queue::QueuedPod;
 use crate::reserve::PodReservation;
 use crate::scheduler::{BindError, SchedulerInput};
-use crate::volume_binding;
+use crate::{binding_conditions, device_binding, volume_binding};
 
 const MAX_BATCH_SIZE: usize = 512;
 const MAX_CALLS_IN_FLIGHT: usize = 4;
@@ -43,6 +43,7 @@ pub(crate) struct Binder {
     pub outcomes: mpsc::UnboundedSender<SchedulerInput>,
     pub metrics: Metrics,
     pub claims: Cache<PersistentVolumeClaim>,
+    pub device_claims: Cache<ResourceClaim>,
     pub extenders: Arc<ExtenderClient>,
     /// Suppresses repeated logging of binding failures.
     pub trouble: FailureLog,
@@ -103,10 +104,13 @@ impl Binder {
             volumes,
             volume_bind_timeout,
             devices,
+            ..
         } = &order.reserved;
         let volumes = volume_binding::prepare(&self.client, &self.claims, volumes, &order.node, *volume_bind_timeout);
         let failed = |why| format!("running PreBind plugin \"VolumeBinding\": {why}");
         let mut outcome = volumes.await.map_err(failed);
+        let failed = |why| format!("running PreBind plugin \"DynamicResources\": {why}");
+        let mut claims = Vec::new();
         for step in devices {
             let written = match &outcome {
                 Ok(()) => device_binding::write(&self.client, &order.queued.pod, step).await,
@@ -120,11 +124,34 @@ impl Binder {
             };
             // Fails only if the scheduler has stopped.
             let _ = self.outcomes.send(settled);
-            if let (Ok(()), Err(why)) = (&outcome, written) {
-                outcome = Err(format!("running PreBind plugin \"DynamicResources\": {why}"));
+            outcome = outcome.and(written.map(|claim| claims.push(claim)).map_err(failed));
+        }
+        outcome?;
+        for step in devices {
+            device_binding::record_mappings(&self.client, &order.queued.pod, step)
+                .await
+                .map_err(failed)?;
+        }
+        self.await_devices(order, claims).await.map_err(failed)
+    }
+
+    /// Waits for the binding conditions of the pod's claims. A claim that fails is released, so that the next attempt
+    /// can allocate other devices.
+    async fn await_devices(&self, order: &BindRequest, mut claims: Vec<Arc<ResourceClaim>>) -> Result<(), String> {
+        let (pod, timeout) = (&*order.queued.pod, order.reserved.device_bind_timeout);
+        claims.retain(|claim| binding_conditions::is_ready(claim) != Ok(true));
+        if !claims.is_empty() {
+            let message = format!("waiting for binding conditions for device on node {}", order.node);
+            self.events
+                .event(pod, EventType::Normal, "BindingConditionsPending", message);
+        }
+        for claim in claims {
+            if let Err(why) = binding_conditions::wait(&self.device_claims, &claim, pod.uid(), timeout).await {
+                device_binding::release(&self.client, &claim.key(), pod.uid()).await;
+                return Err(why);
             }
         }
-        outcome
+        Ok(())
     }
 
     /// Retries until there is a response: an unanswered write may have been applied, so the pod must not be

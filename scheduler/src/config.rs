@@ -4,8 +4,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use daemon::backoff::BackoffSchedule;
-use daemon::cli::{IgnoredFlags, LogOptions, ServingOptions};
+use daemon::cli::{IgnoredFlags, LogOptions, ServingOptions, log_ignored_flag};
 use daemon::config::{ConfigError, load_ignoring};
+use daemon::tls::TlsOptions;
 use serde::Deserialize;
 
 use crate::extender;
@@ -47,6 +48,24 @@ pub struct Flags {
     /// Enable leader election, so that other schedulers can run as standbys. Overrides the configuration file.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     pub leader_elect: Option<bool>,
+    /// Name of the Lease for leader election [default: kube-scheduler]. Another name needs a Role that allows it.
+    #[arg(long, value_name = "NAME")]
+    pub leader_elect_resource_name: Option<String>,
+    /// Namespace of the Lease for leader election [default: kube-system].
+    #[arg(long, value_name = "NAMESPACE")]
+    pub leader_elect_resource_namespace: Option<String>,
+    /// Minimum TLS version: VersionTLS12 or VersionTLS13 [default: VersionTLS12].
+    #[arg(long, value_name = "VERSION")]
+    pub tls_min_version: Option<String>,
+    /// Cipher suites of TLS 1.2 to offer, by their IANA names, comma-separated [default: all that are safe].
+    #[arg(long, value_delimiter = ',', value_name = "NAMES")]
+    pub tls_cipher_suites: Vec<String>,
+    /// Ignored: requests are limited by the API server's priority and fairness.
+    #[arg(long, hide = true, value_name = "RATE")]
+    pub kube_api_qps: Option<f32>,
+    /// Ignored, like --kube-api-qps.
+    #[arg(long, hide = true, value_name = "COUNT")]
+    pub kube_api_burst: Option<i32>,
     /// Serving address and certificates.
     #[command(flatten)]
     pub serving: ServingOptions,
@@ -56,6 +75,9 @@ pub struct Flags {
     /// Logging options.
     #[command(flatten)]
     pub log: LogOptions,
+    /// Feature gates.
+    #[command(flatten)]
+    pub features: daemon::feature_gates::FeatureOptions,
 }
 
 #[derive(Clone, Debug, Deserialize)]
@@ -125,6 +147,7 @@ pub struct Config {
     pub extenders: Vec<extender::ExtenderConfig>,
     pub backoff: BackoffSchedule,
     pub serving: ServingOptions,
+    pub tls: TlsOptions,
 }
 
 impl Config {
@@ -135,6 +158,8 @@ impl Config {
     /// One line that names the flag, or the file and the key.
     pub fn load(flags: &Flags) -> Result<Self, ConfigError> {
         flags.without_effect.log_given();
+        log_ignored_flag("--kube-api-qps", flags.kube_api_qps.is_some());
+        log_ignored_flag("--kube-api-burst", flags.kube_api_burst.is_some());
         let file = match &flags.config {
             Some(path) => load_ignoring(path, API_VERSION, "KubeSchedulerConfiguration", &IGNORED_KEYS)?,
             None => KubeSchedulerConfiguration::default(),
@@ -163,7 +188,16 @@ impl Config {
         let elect = flags.leader_elect.unwrap_or(election.leader_elect);
         Ok(Self {
             kubeconfig,
-            lease: elect.then_some((election.resource_namespace, election.resource_name)),
+            lease: elect.then_some((
+                flags
+                    .leader_elect_resource_namespace
+                    .clone()
+                    .unwrap_or(election.resource_namespace),
+                flags
+                    .leader_elect_resource_name
+                    .clone()
+                    .unwrap_or(election.resource_name),
+            )),
             profiles,
             extenders,
             backoff: BackoffSchedule::new(
@@ -171,6 +205,8 @@ impl Config {
                 Duration::from_secs(file.pod_max_backoff_seconds),
             ),
             serving: flags.serving.clone(),
+            tls: TlsOptions::new(flags.tls_min_version.as_deref(), &flags.tls_cipher_suites)
+                .map_err(|why| ConfigError::Usage(format!("--tls-min-version, --tls-cipher-suites: {why}")))?,
         })
     }
 

@@ -3,13 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::Object;
-use api::resource::v1::{ResourceClaim, ResourceClaimConsumerReference, ResourceClaimStatus};
-use client::Client;
+use api::core::v1::{Pod, PodExtendedResourceClaimStatus};
+use api::features::Feature;
+use api::meta::Time;
+use api::resource::v1::{AllocationResult, ResourceClaim, ResourceClaimConsumerReference, ResourceClaimStatus};
+use api::{Object, ObjectKey};
+use client::{Client, DeleteParams, Patch};
+use jiff::Timestamp;
 use predicates::claim::{FINALIZER, is_reserved_for};
+use serde_json::{Value, json};
 
 use crate::bind::is_indeterminate;
-use crate::devices::ClaimBinding;
+use crate::devices::{ClaimBinding, extended_claim_owner};
 use crate::pod::PodInfo;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -29,10 +34,18 @@ enum ClaimAction {
 /// Why it failed; the pod must be rescheduled.
 pub(crate) async fn write(client: &Client, pod: &PodInfo, step: &ClaimBinding) -> Result<Arc<ResourceClaim>, String> {
     let api = client.api::<ResourceClaim>();
-    let (key, uid) = (step.claim.key(), step.claim.uid());
-    let mut claim = ResourceClaim::clone(&step.claim);
+    let key = step.claim.key();
+    let mut claim = match step.mappings.is_empty() {
+        true => ResourceClaim::clone(&step.claim),
+        // After an unknown outcome, the next attempt finds the claim and deletes it.
+        false => api
+            .create(&step.claim)
+            .await
+            .map_err(|error| format!("create ResourceClaim {key}: {error}"))?,
+    };
+    let uid = claim.uid().to_owned();
     loop {
-        let written = match next_action(&claim, step, pod)? {
+        let written = match next_action(&claim, step, pod, Timestamp::now())? {
             ClaimAction::Done => return Ok(Arc::new(claim)),
             ClaimAction::Protect(claim) => api.update(&claim).await,
             ClaimAction::Allocate(claim) => api.update_status(&claim).await,
@@ -63,7 +76,12 @@ fn is_retryable(error: &client::Error) -> bool {
     matches!(error, client::Error::Api(error) if is_indeterminate(error)) || error.is_conflict() || error.is_transport()
 }
 
-fn next_action(claim: &ResourceClaim, step: &ClaimBinding, pod: &PodInfo) -> Result<ClaimAction, String> {
+fn next_action(
+    claim: &ResourceClaim,
+    step: &ClaimBinding,
+    pod: &PodInfo,
+    now: Timestamp,
+) -> Result<ClaimAction, String> {
     let key = claim.key();
     if claim.is_deleting() {
         return Err(format!("claim {key} got deleted in the meantime"));
@@ -71,7 +89,7 @@ fn next_action(claim: &ResourceClaim, step: &ClaimBinding, pod: &PodInfo) -> Res
     let has = claim.status.as_ref().and_then(|status| status.allocation.as_ref());
     match (&step.allocation, has) {
         (None, None) => return Err(format!("claim {key} got deallocated elsewhere in the meantime")),
-        (Some(wanted), Some(has)) if wanted != has => {
+        (Some(wanted), Some(has)) if (&wanted.devices, &wanted.node_selector) != (&has.devices, &has.node_selector) => {
             return Err(format!("claim {key} got allocated elsewhere in the meantime"));
         }
         _ => {}
@@ -88,7 +106,10 @@ fn next_action(claim: &ResourceClaim, step: &ClaimBinding, pod: &PodInfo) -> Res
     }
     let status = claim.status.get_or_insert_default();
     if status.allocation.is_none() {
-        status.allocation = step.allocation.clone();
+        status.allocation = step.allocation.clone().map(|allocation| AllocationResult {
+            allocation_timestamp: Feature::DRADeviceBindingConditions.enabled().then_some(Time(now)),
+            ..allocation
+        });
     }
     status
         .reserved_for
@@ -106,21 +127,83 @@ fn is_unallocated(claim: &ResourceClaim) -> bool {
     claim.status.as_ref().is_none_or(|status| status.allocation.is_none())
 }
 
-/// Deallocates an unused claim.
+/// Tells the kubelet which containers get the devices of the claim for the pod's extended resources.
+///
+/// # Errors
+///
+/// Why it failed; the pod must be rescheduled.
+pub(crate) async fn record_mappings(client: &Client, pod: &PodInfo, step: &ClaimBinding) -> Result<(), String> {
+    if step.mappings.is_empty() {
+        return Ok(());
+    }
+    let status = PodExtendedResourceClaimStatus {
+        resource_claim_name: step.claim.name().to_owned(),
+        request_mappings: step.mappings.clone(),
+    };
+    let written = set_extended_status(client, &pod.key, pod.uid(), json!(status)).await;
+    written.map_err(|error| format!("record ResourceClaim {} in the pod's status: {error}", step.claim.key()))
+}
+
+async fn set_extended_status(client: &Client, pod: &ObjectKey, uid: &str, status: Value) -> client::Result<()> {
+    let patch = Patch::Merge(json!({"metadata": {"uid": uid}, "status": {"extendedResourceClaimStatus": status}}));
+    let api = client.api::<Pod>();
+    api.patch(&pod.namespace, &pod.name, "status", &patch).await.map(drop)
+}
+
+/// Deallocates an unused claim, or deletes it if the scheduler created it.
 pub(crate) async fn deallocate(client: &Client, claim: &ResourceClaim) {
-    let mut claim = claim.clone();
-    claim.status = Some(ResourceClaimStatus::default());
+    let api = client.api::<ResourceClaim>();
+    let outcome = async {
+        let mut claim = claim.clone();
+        claim.status = Some(ResourceClaimStatus::default());
+        let mut claim = api.update_status(&claim).await?;
+        let Some((pod, uid)) = extended_claim_owner(&claim) else {
+            return Ok(());
+        };
+        // On the next node, a device plugin may provide the resources.
+        set_extended_status(client, &pod, uid, Value::Null).await?;
+        claim
+            .metadata
+            .finalizers
+            .get_or_insert_default()
+            .retain(|it| it != FINALIZER);
+        let claim = api.update(&claim).await?;
+        api.delete(claim.namespace(), claim.name(), &DeleteParams::unchanged(&claim))
+            .await
+    };
     // On a conflict the other write wins, and it triggers a retry of the pod.
-    if let Err(error) = client.api::<ResourceClaim>().update_status(&claim).await {
+    if let Err(error) = outcome.await {
         tracing::info!(claim = %claim.key(), %error, "cannot deallocate ResourceClaim");
+    }
+}
+
+/// Removes a pod's reservation of a claim, and with the last reservation its allocation.
+pub(crate) async fn release(client: &Client, key: &ObjectKey, pod_uid: &str) {
+    let api = client.api::<ResourceClaim>();
+    let outcome = async {
+        let mut claim = api.get(&key.namespace, &key.name).await?;
+        if !is_reserved_for(&claim, pod_uid) {
+            return Ok(());
+        }
+        let consumers = claim
+            .status
+            .get_or_insert_default()
+            .reserved_for
+            .get_or_insert_default();
+        consumers.retain(|consumer| consumer.uid != pod_uid);
+        if consumers.is_empty() {
+            claim.status = Some(ResourceClaimStatus::default());
+        }
+        api.update_status(&claim).await.map(drop)
+    };
+    // The pod's next attempt fails in the same way and gets here again.
+    if let Err(error) = outcome.await {
+        tracing::info!(claim = %key, %error, "cannot release ResourceClaim");
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use api::resource::v1::AllocationResult;
-    use serde_json::{Value, json};
-
     use super::*;
     use crate::testing::pod;
 
@@ -135,15 +218,19 @@ mod tests {
         let step = ClaimBinding {
             claim: Arc::new(claim(json!([]), json!({}))),
             allocation: Some(AllocationResult::default()),
+            mappings: Vec::new(),
         };
-        let Ok(ClaimAction::Protect(protected)) = next_action(&step.claim, &step, &pod) else {
+        let Ok(ClaimAction::Protect(protected)) = next_action(&step.claim, &step, &pod, Timestamp::UNIX_EPOCH) else {
             panic!()
         };
-        let Ok(ClaimAction::Allocate(allocated)) = next_action(&protected, &step, &pod) else {
+        let Ok(ClaimAction::Allocate(allocated)) = next_action(&protected, &step, &pod, Timestamp::UNIX_EPOCH) else {
             panic!()
         };
         assert!(is_reserved_for(&allocated, pod.uid()) && !is_unallocated(&allocated));
-        assert!(matches!(next_action(&allocated, &step, &pod), Ok(ClaimAction::Done)));
+        assert!(matches!(
+            next_action(&allocated, &step, &pod, Timestamp::UNIX_EPOCH),
+            Ok(ClaimAction::Done)
+        ));
     }
 
     #[test]
@@ -154,6 +241,7 @@ mod tests {
         let step = |allocation| ClaimBinding {
             claim: free.clone(),
             allocation,
+            mappings: Vec::new(),
         };
         for (found, step, expected) in [
             (
@@ -167,7 +255,7 @@ mod tests {
                 "claim n/c got deallocated elsewhere in the meantime",
             ),
         ] {
-            let Err(why) = next_action(&found, &step, &pod) else {
+            let Err(why) = next_action(&found, &step, &pod, Timestamp::UNIX_EPOCH) else {
                 panic!()
             };
             assert_eq!(why, expected);

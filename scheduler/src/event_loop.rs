@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::Object;
-use api::core::v1::PersistentVolumeClaim;
-use client::{Cache, Client, EventRecorder};
+use client::{Client, EventRecorder};
 use daemon::Shutdown;
 use daemon::failure_log::FailureLog;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use crate::InformerCaches;
 use crate::bind::{BindRequest, Binder};
 use crate::config::Config;
 use crate::cycle::NodePicker;
@@ -62,7 +62,7 @@ impl SchedulerLoop {
         client: &Client,
         config: &Config,
         inputs: mpsc::UnboundedSender<SchedulerInput>,
-        claims: Cache<PersistentVolumeClaim>,
+        caches: &InformerCaches,
         metrics: Metrics,
         shutdown: &Shutdown,
     ) -> anyhow::Result<Self> {
@@ -84,7 +84,8 @@ impl SchedulerLoop {
             events: events.clone(),
             outcomes: inputs.clone(),
             metrics: metrics.clone(),
-            claims,
+            claims: caches.claims.clone(),
+            device_claims: caches.device_claims.clone(),
             extenders: extenders.clone(),
             trouble: FailureLog::new("bind pods to their nodes", API_REMEDY),
         };

@@ -72,8 +72,8 @@ pub enum FilterVerdict {
 /// A change in the cluster that may let a rejected pod fit.
 #[derive(Clone, Copy, Debug)]
 pub enum ClusterEvent<'a> {
-    /// A node was added, or its labels, taints, allocatable resources or cordon changed. Neither the old nor the new
-    /// node includes its pods.
+    /// A node was added, or its labels, taints, allocatable resources, declared features or cordon changed. Neither the
+    /// old nor the new node includes its pods.
     Node {
         old: Option<&'a NodeInfo>,
         new: &'a NodeInfo,
@@ -94,7 +94,7 @@ pub enum ClusterEvent<'a> {
     Volume,
     /// A CSINode changed.
     CsiNode,
-    /// Devices were added or freed, or a ResourceClaim, DeviceClass or ResourceSlice was added or changed.
+    /// Devices were added or freed, or a ResourceClaim, DeviceClass, ResourceSlice or DeviceTaintRule changed.
     Devices,
 }
 

@@ -5,6 +5,7 @@
 
 mod affinity;
 mod bind;
+mod binding_conditions;
 mod cluster;
 pub mod config;
 mod counts;
@@ -46,7 +47,7 @@ use std::net::TcpListener;
 use anyhow::Context;
 use api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim};
 use api::policy::v1::PodDisruptionBudget;
-use api::resource::v1::{DeviceClass, ResourceClaim, ResourceSlice};
+use api::resource::v1::{DeviceClass, DeviceTaintRule, ResourceClaim, ResourceSlice};
 use api::storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, StorageClass};
 use client::leader::{self, LeaderConfig};
 use client::{Cache, Client, Event, Informer, ListParams};
@@ -96,7 +97,7 @@ async fn serve_until(config: Config, listener: TcpListener, shutdown: Shutdown) 
         key: config.serving.tls_private_key_file.clone(),
         ca: config.serving.client_ca_file.clone(),
     };
-    let tls = ServerTls::load(files, ClientAuth::Requested)?;
+    let tls = ServerTls::load_with_options(files, ClientAuth::Requested, config.tls.clone())?;
     let admin = AdminServer {
         health,
         metrics: registry,
@@ -118,7 +119,7 @@ async fn serve_until(config: Config, listener: TcpListener, shutdown: Shutdown) 
         let identity = format!("{}_{}", hostname(), std::process::id());
         leader::run(&client, LeaderConfig::new(namespace, name, &identity), shutdown.clone())
     });
-    let mut work = SchedulerLoop::start(&client, &config, inputs, sources.claims.clone(), metrics, &shutdown)?;
+    let mut work = SchedulerLoop::start(&client, &config, inputs, &sources, metrics, &shutdown)?;
     shutdown.run_until(sources.synced()).await;
     let lost = match election {
         None => {
@@ -157,7 +158,7 @@ pub async fn schedule(client: &Client, config: &Config, shutdown: &Shutdown) -> 
     let metrics = Metrics::new(&daemon::metrics::registry(), &config.scheduler_names().join(","))?;
     let (inputs, heard) = mpsc::unbounded_channel();
     let sources = InformerCaches::start(client, &inputs, shutdown);
-    let mut work = SchedulerLoop::start(client, config, inputs, sources.claims.clone(), metrics, shutdown)?;
+    let mut work = SchedulerLoop::start(client, config, inputs, &sources, metrics, shutdown)?;
     let (_questions, asked) = mpsc::channel(DEBUG_QUERY_CAPACITY);
     let mut heard = InputChannels {
         inputs: heard,
@@ -185,6 +186,7 @@ struct InformerCaches {
     device_claims: Cache<ResourceClaim>,
     device_classes: Cache<DeviceClass>,
     device_slices: Cache<ResourceSlice>,
+    device_taint_rules: Cache<DeviceTaintRule>,
 }
 
 impl InformerCaches {
@@ -232,6 +234,10 @@ impl InformerCaches {
             device_slices: Informer::new(client, &everything)
                 .on_event(forward_events(inputs, SchedulerInput::DeviceSlice))
                 .start(shutdown),
+            device_taint_rules: Informer::new(client, &everything)
+                .optional()
+                .on_event(forward_events(inputs, SchedulerInput::DeviceTaintRule))
+                .start(shutdown),
         }
     }
 
@@ -240,7 +246,7 @@ impl InformerCaches {
         let storage = storage && self.csi_nodes.has_synced();
         let storage = storage && self.csi_drivers.has_synced() && self.capacities.has_synced();
         let devices = self.device_claims.has_synced() && self.device_classes.has_synced();
-        let devices = devices && self.device_slices.has_synced();
+        let devices = devices && self.device_slices.has_synced() && self.device_taint_rules.has_synced();
         storage && devices && self.pods.has_synced() && self.nodes.has_synced() && self.namespaces.has_synced()
     }
 
@@ -258,6 +264,7 @@ impl InformerCaches {
             self.device_claims.synced(),
             self.device_classes.synced(),
             self.device_slices.synced(),
+            self.device_taint_rules.synced(),
         );
     }
 }

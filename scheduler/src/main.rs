@@ -12,6 +12,7 @@ static ALLOCATOR: allocator::MiAllocator = allocator::MiAllocator;
 fn main() -> ExitCode {
     let flags: Flags = cli::parse();
     cli::run("kube-scheduler", &flags.log, |shutdown| async {
+        flags.features.install()?;
         let config = Config::load(&flags)?;
         let listener = config.serving.listen(flags.secure_port)?;
         kube_scheduler::run(config, listener, shutdown).await

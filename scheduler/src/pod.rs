@@ -16,6 +16,7 @@ use predicates::requests::{self, ContainerRequests};
 
 use crate::affinity::PodAffinity;
 use crate::counts::{controller_hash, label_hash};
+use crate::devices::{ExtendedRequest, extended_requests};
 use crate::prune::prune;
 use crate::resources::ResourceAmounts;
 use crate::spread::PodSpread;
@@ -72,6 +73,10 @@ pub struct PendingPodInfo {
     pub gates: Vec<String>,
     /// Its ResourceClaims.
     pub devices: Vec<PodClaimRef>,
+    /// Its containers' requests for extended resources, which DeviceClasses may provide.
+    pub extended: Vec<ExtendedRequest>,
+    /// The features that its node must declare.
+    pub features: Vec<&'static str>,
     pub told: SchedulingStatus,
 }
 
@@ -158,6 +163,14 @@ impl PodInfo {
     /// Its ResourceClaims, if it is pending.
     pub(crate) fn devices(&self) -> &[PodClaimRef] {
         self.wishes.as_ref().map_or(&[], |wishes| &wishes.devices)
+    }
+
+    pub(crate) fn extended_requests(&self) -> &[ExtendedRequest] {
+        self.wishes.as_ref().map_or(&[], |wishes| &wishes.extended)
+    }
+
+    pub(crate) fn required_features(&self) -> &[&'static str] {
+        self.wishes.as_ref().map_or(&[], |wishes| &wishes.features)
     }
 
     pub(crate) fn gates(&self) -> &[String] {
@@ -267,6 +280,8 @@ impl PendingPodInfo {
             devices: claim::entries(pod)
                 .map(|entry| PodClaimRef::resolve(pod, entry))
                 .collect(),
+            extended: extended_requests(spec),
+            features: predicates::declared_features::required_to_run(spec),
             told: SchedulingStatus {
                 condition: conditions.find(|condition| condition.type_ == "PodScheduled").cloned(),
                 nominated: status

@@ -74,7 +74,7 @@ impl PdbCache {
             return self.remove(budget);
         };
         let status = budget.status.as_ref();
-        let allowed = status.map_or(0, |status| status.disruptions_allowed);
+        let allowed = status.and_then(|status| status.disruptions_allowed).unwrap_or(0);
         let going = status.iter().flat_map(|status| status.disrupted_pods.iter().flatten());
         let protected = CachedPdb {
             selector,

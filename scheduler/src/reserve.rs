@@ -20,6 +20,7 @@ pub struct PodReservation {
     /// ([`SchedulerInput::DevicesSettled`](crate::scheduler::Input)); until then the devices stay reserved, whatever
     /// happens to the pod.
     pub devices: Vec<devices::ClaimBinding>,
+    pub device_bind_timeout: Duration,
 }
 
 impl PodReservation {
@@ -40,6 +41,7 @@ pub(crate) fn reserve(
         volumes: reserve_volumes(cluster, pod, node),
         volume_bind_timeout: profile.volume_bind_timeout,
         devices: reserve_devices(cluster, pod, node),
+        device_bind_timeout: profile.device_bind_timeout,
     }
 }
 
@@ -59,17 +61,9 @@ fn reserve_volumes(cluster: &mut ClusterCache, pod: &PodInfo, node: &str) -> Vec
 }
 
 fn reserve_devices(cluster: &mut ClusterCache, pod: &PodInfo, node: &str) -> Vec<devices::ClaimBinding> {
-    if pod.devices().is_empty() {
-        return Vec::new();
-    }
     let devices = cluster.devices();
-    let steps = match (
-        devices.pod_claims(&pod.key, pod.uid(), pod.devices()),
-        cluster.node(node),
-    ) {
-        (Ok(Some(needs)), Some(node)) => devices
-            .plan_bindings(&needs, pod.uid(), node.site())
-            .unwrap_or_default(),
+    let steps = match (devices.pod_claims(pod), cluster.node(node)) {
+        (Ok(Some(needs)), Some(node)) => devices.plan_bindings(&needs, node).unwrap_or_default(),
         _ => return Vec::new(),
     };
     cluster.devices_mut().assume(&steps);

@@ -8,10 +8,11 @@ use std::sync::Arc;
 
 use api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim};
 use api::policy::v1::PodDisruptionBudget;
-use api::resource::v1::{DeviceClass, ResourceClaim, ResourceSlice};
+use api::resource::v1::{DeviceClass, DeviceTaintRule, ResourceClaim, ResourceSlice};
 use api::storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, StorageClass};
 use api::{Object, ObjectKey};
 use client::Event;
+use predicates::declared_features;
 use tokio::time::Instant;
 
 use crate::cluster::ClusterCache;
@@ -48,6 +49,7 @@ pub enum SchedulerInput {
     DeviceClaim(Event<ResourceClaim>),
     DeviceClass(Event<DeviceClass>),
     DeviceSlice(Event<ResourceSlice>),
+    DeviceTaintRule(Event<DeviceTaintRule>),
     /// The write of a device allocation finished or failed.
     DevicesSettled {
         claim: ObjectKey,
@@ -200,6 +202,10 @@ impl Scheduler {
             }
             SchedulerInput::DeviceSlice(event) => {
                 self.cluster.devices_mut().on_slice_event(&event);
+                self.requeue_on(ClusterEvent::Devices, now);
+            }
+            SchedulerInput::DeviceTaintRule(event) => {
+                self.cluster.devices_mut().on_taint_rule_event(&event);
                 self.requeue_on(ClusterEvent::Devices, now);
             }
             SchedulerInput::DevicesSettled { claim, written } => {
@@ -517,10 +523,7 @@ impl Scheduler {
         }
         let rejected_by_devices = why.rejected_by.contains("DynamicResources");
         let pod = &queued.pod;
-        let returns = self
-            .cluster
-            .devices()
-            .claim_to_deallocate(&pod.key, pod.uid(), pod.devices());
+        let returns = self.cluster.devices().claim_to_deallocate(pod);
         SchedulingDecision::Explain {
             returns: returns.filter(|_| rejected_by_devices),
             why,
@@ -632,7 +635,10 @@ fn is_replacement(old: &PodInfo, new: &PodInfo) -> bool {
 /// Whether a node changed in a field that filters use; heartbeats do not count.
 fn affects_scheduling(old: &Node, new: &Node) -> bool {
     let amounts = |node: &Node| node.status.as_ref().and_then(|status| status.allocatable.clone());
-    old.spec != new.spec || old.metadata.labels != new.metadata.labels || amounts(old) != amounts(new)
+    old.spec != new.spec
+        || old.metadata.labels != new.metadata.labels
+        || amounts(old) != amounts(new)
+        || declared_features::of_node(old) != declared_features::of_node(new)
 }
 
 #[cfg(test)]

@@ -5,13 +5,14 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use api::features::Feature;
 use api::labels::Selector;
 use api::quantity::Quantity;
 use api::storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, StorageClass};
 use api::{Object, ObjectKey};
 use client::Event;
 use predicates::node::NodeLabelsRef;
-use predicates::volume::{class_of_claim, find_best_match, is_accessible_from, requested_bytes};
+use predicates::volume::{capacity_bytes, class_of_claim, find_best_match, is_accessible_from, requested_bytes};
 
 use crate::pod::PodInfo;
 
@@ -51,6 +52,10 @@ pub(crate) struct VolumeCache {
     users: HashMap<ObjectKey, Vec<ObjectKey>>,
     /// Per-driver volume limits of each node that has any.
     limits: HashMap<String, Vec<(String, usize)>>,
+    /// The CSI drivers of each node that has any.
+    installed: HashMap<String, Vec<String>>,
+    /// Drivers whose volumes keep a pod from nodes without the driver.
+    mandatory: HashSet<String>,
     /// Drivers that report storage capacity.
     telling: HashSet<String>,
     /// The reported CSIStorageCapacity objects.
@@ -62,6 +67,8 @@ struct StorageCapacity {
     class: String,
     /// Size of the largest volume that can be provisioned, in bytes.
     largest: i64,
+    /// The free space, in bytes.
+    free: Option<i64>,
     /// The nodes that can access the volume.
     nodes: Selector,
 }
@@ -73,6 +80,10 @@ impl StorageCapacity {
         Some(Self {
             class: capacity.storage_class_name.clone(),
             largest: Quantity::parse(&largest.0).ok()?.as_i64(),
+            free: capacity
+                .capacity
+                .as_ref()
+                .and_then(|it| Some(Quantity::parse(&it.0).ok()?.as_i64())),
             nodes: Selector::from_label_selector(capacity.node_topology.as_ref()?).ok()?,
         })
     }
@@ -132,14 +143,20 @@ impl VolumeCache {
         };
     }
 
-    /// Returns whether the driver's capacity tracking changed.
+    /// Returns whether a setting changed that affects scheduling.
     pub(crate) fn on_driver_event(&mut self, event: &Event<CSIDriver>) -> bool {
         let driver = event.object();
-        let tells = !matches!(event, Event::Deleted(_)) && driver.spec.storage_capacity == Some(true);
-        match tells {
-            true => self.telling.insert(driver.name().to_owned()),
-            false => self.telling.remove(driver.name()),
-        }
+        let set = |drivers: &mut HashSet<String>, flag: Option<bool>| match flag == Some(true)
+            && !matches!(event, Event::Deleted(_))
+        {
+            true => drivers.insert(driver.name().to_owned()),
+            false => drivers.remove(driver.name()),
+        };
+        let is_mandatory = driver
+            .spec
+            .prevent_pod_scheduling_if_missing
+            .filter(|_| Feature::VolumeLimitScaling.enabled());
+        set(&mut self.telling, driver.spec.storage_capacity) | set(&mut self.mandatory, is_mandatory)
     }
 
     pub(crate) fn on_capacity_event(&mut self, event: &Event<CSIStorageCapacity>) {
@@ -153,11 +170,21 @@ impl VolumeCache {
 
     /// Whether the driver reports enough capacity accessible from the node (KEP-1472).
     fn has_capacity(&self, claim: &PersistentVolumeClaim, class: &StorageClass, node: NodeLabelsRef<'_>) -> bool {
-        let size = requested_bytes(claim);
-        let is_enough = |left: &StorageCapacity| {
-            left.class == class.name() && left.largest >= size && left.nodes.matches(node.labels)
-        };
-        size == 0 || !self.telling.contains(&class.provisioner) || self.left.values().any(is_enough)
+        let is_tracked = requested_bytes(claim) > 0 && self.telling.contains(&class.provisioner);
+        !is_tracked || self.capacities(claim, class, node).next().is_some()
+    }
+
+    /// The reported storage in which the claim's volume can be provisioned for the node.
+    fn capacities(
+        &self,
+        claim: &PersistentVolumeClaim,
+        class: &StorageClass,
+        node: NodeLabelsRef<'_>,
+    ) -> impl Iterator<Item = &StorageCapacity> {
+        let (size, is_tracked) = (requested_bytes(claim), self.telling.contains(&class.provisioner));
+        self.left.values().filter(move |left| {
+            is_tracked && left.class == class.name() && left.largest >= size && left.nodes.matches(node.labels)
+        })
     }
 
     pub(crate) fn on_csi_node_event(&mut self, event: &Event<CSINode>) {
@@ -167,6 +194,11 @@ impl VolumeCache {
             Some((driver.name.clone(), usize::try_from(count).unwrap_or(0)))
         });
         let limits: Vec<_> = drivers.collect();
+        let installed: Vec<_> = node.spec.drivers.iter().map(|driver| driver.name.clone()).collect();
+        match installed.is_empty() || matches!(event, Event::Deleted(_)) {
+            true => self.installed.remove(node.name()),
+            false => self.installed.insert(node.name().to_owned(), installed),
+        };
         match event {
             Event::Deleted(_) => drop(self.limits.remove(node.name())),
             _ if limits.is_empty() => drop(self.limits.remove(node.name())),
@@ -179,9 +211,14 @@ impl VolumeCache {
         self.limits.get(node).map_or(&[], Vec::as_slice)
     }
 
-    /// Whether any node limits its volumes.
+    /// Whether any node limits its volumes, or any driver has to be installed.
     pub(crate) fn are_limited(&self) -> bool {
-        !self.limits.is_empty()
+        !self.limits.is_empty() || !self.mandatory.is_empty()
+    }
+
+    /// Whether the driver prevents scheduling where it is missing, and is missing on the node.
+    pub(crate) fn lacks_driver(&self, node: &str, driver: &str) -> bool {
+        self.mandatory.contains(driver) && !self.installed.get(node).into_iter().flatten().any(|it| it == driver)
     }
 
     /// The volumes of a pod that a driver has attached or will attach.
@@ -356,6 +393,33 @@ impl VolumeCache {
             });
         }
         Ok(steps)
+    }
+
+    /// The requested and available bytes by StorageClass: of the existing volumes that the pod would bind on the node,
+    /// or else of the storage in which its volumes would be provisioned.
+    pub(crate) fn storage_use<'a>(
+        &self,
+        needs: &PodVolumeClaims<'a>,
+        node: NodeLabelsRef<'_>,
+    ) -> BTreeMap<&'a str, (i64, i64)> {
+        let (mut existing, mut provisioned) =
+            (BTreeMap::<&str, (i64, i64)>::new(), BTreeMap::<&str, (i64, i64)>::new());
+        for (step, open) in self.plan_bindings(needs, node).iter().flatten().zip(&needs.open) {
+            let (class, size) = (open.class.name(), requested_bytes(open.claim));
+            if let VolumeBindingStep::Keep { volume, .. } = step {
+                let (requested, capacity) = existing.entry(class).or_default();
+                *requested = requested.saturating_add(size);
+                *capacity = capacity.saturating_add(self.volumes.get(volume).map_or(0, |it| capacity_bytes(it)));
+            } else if let Some(free) = self
+                .capacities(open.claim, open.class, node)
+                .filter_map(|it| it.free)
+                .max()
+            {
+                let (requested, _) = provisioned.entry(class).or_insert((0, free));
+                *requested = requested.saturating_add(size);
+            }
+        }
+        if existing.is_empty() { provisioned } else { existing }
     }
 
     /// Records the planned bindings so that other pods respect them.

@@ -45,7 +45,7 @@ pub(crate) struct CronJobPlan {
 
 /// `jobs` are all of the CronJob's Jobs. Without a schedule no Job is created.
 pub(crate) fn plan(cron: &CronJob, jobs: &[Arc<Job>], schedule: Option<&Schedule>, now: Timestamp) -> CronJobPlan {
-    let spec = cron.spec.clone().unwrap_or_default();
+    let spec = cron.spec.clone();
     let mut plan = CronJobPlan {
         status: cron.status.clone().unwrap_or_default(),
         ..Default::default()
@@ -353,13 +353,8 @@ impl CronJobController {
             return Ok(Action::Done);
         }
         let jobs = self.jobs_of(&cron).await?;
-        let schedule = cron.spec.as_ref().map(parse_schedule).transpose();
-        let mut plan = plan(
-            &cron,
-            &jobs,
-            schedule.as_ref().ok().and_then(Option::as_ref),
-            Timestamp::now(),
-        );
+        let schedule = parse_schedule(&cron.spec);
+        let mut plan = plan(&cron, &jobs, schedule.as_ref().ok(), Timestamp::now());
         plan.events.extend(schedule.err());
         for (kind, reason, message) in plan.events.drain(..) {
             self.events.event(&*cron, kind, reason, message);
@@ -462,19 +457,19 @@ mod tests {
 
     fn cron(change: impl FnOnce(&mut CronJobSpec, &mut CronJobStatus)) -> CronJob {
         let mut cron = CronJob {
-            spec: Some(CronJobSpec {
+            spec: CronJobSpec {
                 schedule: "*/5 * * * *".into(),
                 successful_jobs_history_limit: Some(1),
                 failed_jobs_history_limit: Some(1),
                 ..Default::default()
-            }),
+            },
             status: Some(CronJobStatus::default()),
             ..Default::default()
         };
         cron.metadata.name = Some("c".into());
         cron.metadata.uid = Some("c-uid".into());
         cron.metadata.creation_timestamp = Some(ago(600));
-        change(cron.spec.as_mut().unwrap(), cron.status.as_mut().unwrap());
+        change(&mut cron.spec, cron.status.as_mut().unwrap());
         cron
     }
 
@@ -499,7 +494,7 @@ mod tests {
     }
 
     fn planned(cron: &CronJob, jobs: &[Arc<Job>]) -> CronJobPlan {
-        let schedule = Schedule::parse(&cron.spec.as_ref().unwrap().schedule, TimeZone::UTC).unwrap();
+        let schedule = Schedule::parse(&cron.spec.schedule, TimeZone::UTC).unwrap();
         plan(cron, jobs, Some(&schedule), Timestamp::from_second(NOW).unwrap())
     }
 

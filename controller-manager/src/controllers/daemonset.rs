@@ -81,7 +81,7 @@ fn node_should_run_daemon_pod(spec: &PodSpec, node: &Node) -> (bool, bool) {
 /// Whether a node change requires reconciling the set. Taints that its pod there tolerates do not: a temporarily
 /// unreachable node still needs the pod.
 fn is_affected_by(node: &Node, set: &DaemonSet, has_pod: bool) -> bool {
-    let spec = set.spec.as_ref().and_then(|spec| spec.template.spec.as_ref());
+    let spec = set.spec.template.spec.as_ref();
     let (should_run, may_stay) = spec.map_or((true, true), |spec| node_should_run_daemon_pod(spec, node));
     let has_misscheduled = set.status.as_ref().is_some_and(|status| status.number_misscheduled > 0);
     match has_pod {
@@ -126,7 +126,7 @@ fn target_node(pod: &CachedPod) -> Option<Cow<'_, str>> {
 }
 
 fn new_daemon_pod(set: &DaemonSet, node: &str, hash: &str) -> Pod {
-    let template = set.spec.as_ref().map(|spec| spec.template.clone()).unwrap_or_default();
+    let template = set.spec.template.clone();
     let mut pod = pods::from_template(&template, set.namespace(), set.name(), set.owner_reference(true));
     let labels = pod.metadata.labels.get_or_insert_default();
     labels.insert(REVISION_HASH.into(), hash.to_owned());
@@ -157,7 +157,7 @@ fn new_daemon_pod(set: &DaemonSet, node: &str, hash: &str) -> Pod {
 }
 
 pub(crate) fn plan(observed: &DaemonSetState<'_>, now: Timestamp) -> DaemonSetPlan {
-    let spec = observed.set.spec.clone().unwrap_or_default();
+    let spec = observed.set.spec.clone();
     let pod_spec = spec.template.spec.clone().unwrap_or_default();
     let minimum = spec.min_ready_seconds.unwrap_or(0);
     let mut by_node: BTreeMap<Cow<'_, str>, Vec<&Arc<CachedPod>>> = BTreeMap::new();
@@ -316,11 +316,7 @@ fn outdated_pods_to_delete(
     desired: i32,
     current: &[(&Arc<CachedPod>, bool)],
 ) -> Vec<Arc<CachedPod>> {
-    let strategy = observed
-        .set
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.update_strategy.as_ref());
+    let strategy = observed.set.spec.update_strategy.as_ref();
     if strategy.and_then(|strategy| strategy.type_.as_deref()) == Some("OnDelete") {
         return Vec::new();
     }
@@ -345,7 +341,7 @@ fn outdated_pods_to_delete(
 }
 
 fn selector(set: &DaemonSet) -> Option<Selector> {
-    Selector::from_label_selector(&set.spec.as_ref()?.selector)
+    Selector::from_label_selector(&set.spec.selector)
         .ok()
         .filter(|selector| !selector.is_empty())
 }
@@ -430,7 +426,7 @@ impl DaemonSetController {
             self.control.forget(&key);
             return Ok(Action::Done);
         };
-        let (Some(selector), Some(spec)) = (selector(&set), &set.spec) else {
+        let (Some(selector), spec) = (selector(&set), &set.spec) else {
             return Ok(Action::Done);
         };
         let Some(pods) = self
@@ -517,10 +513,10 @@ mod tests {
             spec: Some(PodSpec::default()),
         };
         DaemonSet {
-            spec: Some(DaemonSetSpec {
+            spec: DaemonSetSpec {
                 template,
                 ..Default::default()
-            }),
+            },
             ..Default::default()
         }
     }
@@ -686,7 +682,7 @@ mod tests {
             max_surge: Some(IntOrString::Int(1)),
             max_unavailable: Some(IntOrString::Int(0)),
         };
-        set.spec.as_mut().unwrap().update_strategy = Some(api::apps::v1::DaemonSetUpdateStrategy {
+        set.spec.update_strategy = Some(api::apps::v1::DaemonSetUpdateStrategy {
             type_: Some("RollingUpdate".into()),
             rolling_update: Some(rolling),
         });
@@ -741,7 +737,7 @@ mod tests {
             ["n2"]
         );
         let mut by_hand = set();
-        by_hand.spec.as_mut().unwrap().update_strategy = Some(api::apps::v1::DaemonSetUpdateStrategy {
+        by_hand.spec.update_strategy = Some(api::apps::v1::DaemonSetUpdateStrategy {
             type_: Some("OnDelete".into()),
             rolling_update: None,
         });

@@ -63,10 +63,10 @@ pub(crate) fn plan(
             };
             set_condition(&mut conditions, generation, value, reason, String::new(), now);
             PodDisruptionBudgetStatus {
-                current_healthy: current,
-                desired_healthy: desired,
-                expected_pods: expected,
-                disruptions_allowed: allowed,
+                current_healthy: Some(current),
+                desired_healthy: Some(desired),
+                expected_pods: Some(expected),
+                disruptions_allowed: Some(allowed),
                 disrupted_pods: Some(disrupted).filter(|disrupted| !disrupted.is_empty()),
                 observed_generation: generation,
                 conditions: None,
@@ -76,7 +76,7 @@ pub(crate) fn plan(
             // Allow no disruptions if the budget cannot be computed.
             set_condition(&mut conditions, generation, "False", "SyncFailed", message, now);
             PodDisruptionBudgetStatus {
-                disruptions_allowed: 0,
+                disruptions_allowed: Some(0),
                 observed_generation: generation,
                 conditions: None,
                 ..before
@@ -167,24 +167,15 @@ fn set_condition(
     message: String,
     now: Timestamp,
 ) {
-    let place = conditions
-        .iter()
-        .position(|condition| condition.type_ == DISRUPTION_ALLOWED);
-    let since = place
-        .filter(|place| conditions[*place].status == status)
-        .map(|place| conditions[place].last_transition_time.clone());
     let condition = Condition {
         type_: DISRUPTION_ALLOWED.into(),
         status: status.into(),
         reason: reason.into(),
         message,
         observed_generation: generation,
-        last_transition_time: since.unwrap_or(Time(now)),
+        last_transition_time: Time(now),
     };
-    match place {
-        Some(place) => conditions[place] = condition,
-        None => conditions.push(condition),
-    }
+    crate::conditions::set(conditions, condition);
 }
 
 pub(crate) fn start(setup: &mut ControllerSetup) {
@@ -307,10 +298,7 @@ impl DisruptionController {
                     None => continue,
                 },
                 StatefulSet::KIND => match self.caches.stateful_sets.get(&key) {
-                    Some(set) => (
-                        set.uid().to_owned(),
-                        set.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1),
-                    ),
+                    Some(set) => (set.uid().to_owned(), set.spec.replicas.unwrap_or(1)),
                     None => continue,
                 },
                 _ => match self.scale_of_any(owner, &key).await? {
@@ -425,7 +413,7 @@ mod tests {
             let status = status(&changes);
             assert_eq!(
                 (status.desired_healthy, status.disruptions_allowed),
-                (desired, allowed),
+                (Some(desired), Some(allowed)),
                 "{:?}",
                 budget.spec
             );
@@ -484,7 +472,7 @@ mod tests {
         let changes = plan(&budget, &pods, || Ok(0), now());
         assert_eq!(
             status(&changes).current_healthy,
-            2,
+            Some(2),
             "ready-0 was evicted, leaving leaves"
         );
         assert_eq!(status(&changes).disrupted_pods.as_ref().unwrap().len(), 1);
@@ -495,11 +483,11 @@ mod tests {
     fn sync_failure_allows_no_disruptions() {
         let mut budget = budget(None, Some(IntOrString::Int(1)));
         budget.status = Some(PodDisruptionBudgetStatus {
-            disruptions_allowed: 4,
+            disruptions_allowed: Some(4),
             ..Default::default()
         });
         let changes = plan(&budget, &pods(3, 0), || Err("no controller".into()), now());
-        assert_eq!(status(&changes).disruptions_allowed, 0);
+        assert_eq!(status(&changes).disruptions_allowed, Some(0));
         assert_eq!(status(&changes).conditions.as_ref().unwrap()[0].reason, "SyncFailed");
     }
 

@@ -210,7 +210,7 @@ impl<'a> SliceMetadata<'a> {
                 ..Default::default()
             },
             address_type: family.to_owned(),
-            endpoints,
+            endpoints: Some(endpoints),
             ports: Some(ports.clone()),
         }
     }
@@ -218,7 +218,7 @@ impl<'a> SliceMetadata<'a> {
     /// The slice with these endpoints, or `None` if unchanged.
     fn updated(&self, slice: &EndpointSlice, endpoints: Vec<Endpoint>) -> Option<EndpointSlice> {
         let mut updated = slice.clone();
-        updated.endpoints = endpoints;
+        updated.endpoints = Some(endpoints);
         updated.metadata.labels = Some(self.labels.clone());
         updated.metadata.owner_references = Some(vec![self.service.owner_reference(true)]);
         if semantic::equal(&updated, slice) {
@@ -246,7 +246,7 @@ fn plan_group(
 ) -> Vec<SliceChange> {
     let mut contents: Vec<(Arc<EndpointSlice>, Vec<Endpoint>)> = Vec::new();
     for slice in slices {
-        let kept = slice.endpoints.iter().filter_map(|endpoint| {
+        let kept = slice.endpoints.iter().flatten().filter_map(|endpoint| {
             let same = wanted.get(&endpoint.addresses)?.target_ref == endpoint.target_ref;
             if same { wanted.remove(&endpoint.addresses) } else { None }
         });
@@ -485,7 +485,10 @@ mod tests {
     }
 
     fn sizes(slices: &[EndpointSlice]) -> Vec<usize> {
-        slices.iter().map(|slice| slice.endpoints.len()).collect()
+        slices
+            .iter()
+            .map(|slice| slice.endpoints.iter().flatten().count())
+            .collect()
     }
 
     #[test]
@@ -524,7 +527,7 @@ mod tests {
         assert_eq!((label("team"), label(HEADLESS)), (Some("blue"), None));
         assert_eq!(slice.controller().unwrap().uid, "service-uid");
         assert_eq!(slice.annotations()[TRIGGER_TIME], "2023-11-14T22:13:10Z");
-        let endpoint = &slice.endpoints[0];
+        let endpoint = &slice.endpoints.as_ref().unwrap()[0];
         assert_eq!(
             (endpoint.node_name.as_deref(), endpoint.zone.as_deref()),
             (Some("n1"), Some("a"))
@@ -554,7 +557,11 @@ mod tests {
                 serving: Some(serving),
                 terminating: Some(terminating),
             };
-            assert_eq!(slices[0].endpoints[0].conditions, Some(expected), "{pod:?}");
+            assert_eq!(
+                slices[0].endpoints.as_ref().unwrap()[0].conditions,
+                Some(expected),
+                "{pod:?}"
+            );
         }
     }
 
@@ -628,7 +635,12 @@ mod tests {
         converge(&service, &[backend("a", "10.244.0.2", true)], &mut slices);
         converge(&service, &[backend("b", "10.244.0.2", true)], &mut slices);
         assert_eq!(
-            slices[0].endpoints[0].target_ref.as_ref().unwrap().name.as_deref(),
+            slices[0].endpoints.as_ref().unwrap()[0]
+                .target_ref
+                .as_ref()
+                .unwrap()
+                .name
+                .as_deref(),
             Some("b")
         );
     }

@@ -192,7 +192,7 @@ fn new_slice(
             ..Default::default()
         },
         address_type: family.to_owned(),
-        endpoints: addresses.into_values().collect(),
+        endpoints: Some(addresses.into_values().collect()),
         ports: Some(ports),
     }
 }
@@ -355,7 +355,7 @@ mod tests {
     fn summarize(slice: &EndpointSlice) -> String {
         let ready = |endpoint: &Endpoint| endpoint.conditions.as_ref().and_then(|it| it.ready) == Some(true);
         let one = |it: &Endpoint| format!("{}{}", it.addresses[0], if ready(it) { "" } else { "?" });
-        let all: Vec<_> = slice.endpoints.iter().map(one).collect();
+        let all: Vec<_> = slice.endpoints.iter().flatten().map(one).collect();
         format!("{} {}", slice.address_type, all.join(" "))
     }
 
@@ -427,6 +427,6 @@ mod tests {
         let many: Vec<&str> = many.iter().map(String::as_str).collect();
         let plan = plan(&endpoints(&many, &["nonsense"]), Some(&without_selector()), &[]);
         assert_eq!((plan.invalid, plan.surplus), (1, 1));
-        assert_eq!(applied(&plan)[0].endpoints.len(), MAX_ADDRESSES);
+        assert_eq!(applied(&plan)[0].endpoints.iter().flatten().count(), MAX_ADDRESSES);
     }
 }

@@ -195,17 +195,19 @@ pub(crate) fn slice(
             ..ObjectMeta::default()
         },
         address_type: "IPv4".to_owned(),
-        endpoints: doors
-            .iter()
-            .filter(|door| !door.address.contains(':'))
-            .map(endpoint)
-            .collect(),
+        endpoints: Some(
+            doors
+                .iter()
+                .filter(|door| !door.address.contains(':'))
+                .map(endpoint)
+                .collect(),
+        ),
         ports: Some(ports.collect()),
     }
 }
 
 fn is_same_slice(before: &EndpointSlice, after: &EndpointSlice) -> bool {
-    before.endpoints == after.endpoints && before.ports == after.ports
+    before.endpoints.iter().flatten().eq(after.endpoints.iter().flatten()) && before.ports == after.ports
 }
 
 fn is_same_service(before: &Service, after: &Service) -> bool {

@@ -16,6 +16,7 @@ pub(crate) mod cronjob;
 pub(crate) mod daemonset;
 mod daemonset_backoff;
 pub(crate) mod deployment;
+pub(crate) mod device_taint_eviction;
 pub(crate) mod disruption;
 pub(crate) mod endpoints;
 pub(crate) mod endpointslice;
@@ -36,6 +37,7 @@ pub(crate) mod node_ipam;
 pub(crate) mod node_lifecycle;
 pub(crate) mod node_zones;
 pub(crate) mod persistent_volume;
+mod pod_certificate_cleaner;
 pub(crate) mod pod_gc;
 pub(crate) mod replicas;
 pub(crate) mod replicaset;
@@ -49,10 +51,12 @@ pub(crate) mod service_pods;
 pub(crate) mod stale_disruption;
 pub(crate) mod statefulset;
 pub(crate) mod statefulset_claims;
+mod storage_migration;
 pub(crate) mod storage_protection;
 pub(crate) mod taint_eviction;
 pub(crate) mod token_cleaner;
 pub(crate) mod token_secrets;
+pub(crate) mod trust_bundle_publisher;
 pub(crate) mod ttl;
 pub(crate) mod ttl_after_finished;
 pub(crate) mod volume_attributes_class;
@@ -74,7 +78,7 @@ pub(crate) const NAMES: [&str; CONTROLLERS.len()] = {
 };
 
 /// Aliases for the controller names.
-pub(crate) const ALIASES: [(&str, &str); 40] = [
+pub(crate) const ALIASES: [(&str, &str); 41] = [
     ("attachdetach", "persistentvolume-attach-detach-controller"),
     ("bootstrapsigner", "bootstrap-signer-controller"),
     ("clusterrole-aggregation", "clusterrole-aggregation-controller"),
@@ -117,6 +121,7 @@ pub(crate) const ALIASES: [(&str, &str); 40] = [
     ("serviceaccount", "serviceaccount-controller"),
     ("serviceaccount-token", "serviceaccount-token-controller"),
     ("statefulset", "statefulset-controller"),
+    ("svm", "storage-version-migrator-controller"),
     ("tokencleaner", "token-cleaner-controller"),
     ("ttl", "ttl-controller"),
     ("ttl-after-finished", "ttl-after-finished-controller"),
@@ -124,7 +129,7 @@ pub(crate) const ALIASES: [(&str, &str); 40] = [
 ];
 
 /// Each controller's name and start function.
-const CONTROLLERS: [(&str, fn(&mut ControllerSetup)); 44] = [
+const CONTROLLERS: [(&str, fn(&mut ControllerSetup)); 48] = [
     ("namespace-controller", namespace::start),
     ("serviceaccount-controller", service_account::start),
     ("serviceaccount-token-controller", token_secrets::start),
@@ -193,6 +198,16 @@ const CONTROLLERS: [(&str, fn(&mut ControllerSetup)); 44] = [
         "certificatesigningrequest-cleaner-controller",
         certificates::start_cleaning,
     ),
+    (
+        "podcertificaterequest-cleaner-controller",
+        pod_certificate_cleaner::start,
+    ),
+    (
+        "kube-apiserver-serving-clustertrustbundle-publisher-controller",
+        trust_bundle_publisher::start,
+    ),
+    ("device-taint-eviction-controller", device_taint_eviction::start),
+    ("storage-version-migrator-controller", storage_migration::start),
 ];
 
 /// Registers the named controllers.

@@ -40,9 +40,14 @@ pub(crate) trait Replicated: Object {
 
 const REPLICA_FAILURE: &str = "ReplicaFailure";
 
+/// The type of a condition is optional in a ReplicaSet, and required in a ReplicationController.
+fn is_failure<'a>(condition_type: impl Into<Option<&'a String>>) -> bool {
+    condition_type.into().is_some_and(|name| name == REPLICA_FAILURE)
+}
+
 /// The two kinds differ in their type names and in one counter that ReplicationController lacks.
 macro_rules! replicated {
-    ($kind:ident, $status:ident, $condition:ident, $field:ident, $queue:literal, $component:literal, $selector:expr $(, $terminating:ident)?) => {
+    ($kind:ident, $spec:ty, $status:ident, $condition:ident, $field:ident, $queue:literal, $component:literal, $selector:expr $(, $terminating:ident)?) => {
         impl Replicated for $kind {
             const QUEUE: &'static str = $queue;
             const COMPONENT: &'static str = $component;
@@ -56,13 +61,13 @@ macro_rules! replicated {
             }
 
             fn view(&self) -> ReplicaSetView {
-                let spec = self.spec.clone().unwrap_or_default();
+                let spec = Option::<&$spec>::from(&self.spec).cloned().unwrap_or_default();
                 let status = self.status.clone().unwrap_or_default();
                 let failure = status
                     .conditions
                     .iter()
                     .flatten()
-                    .find(|condition| condition.type_ == REPLICA_FAILURE);
+                    .find(|condition| is_failure(&condition.type_));
                 let template = spec.template.and_then(|template| template.metadata);
                 ReplicaSetView {
                     desired: spec.replicas.unwrap_or(1),
@@ -91,7 +96,7 @@ macro_rules! replicated {
 
             fn has_failure(&self) -> bool {
                 let mut conditions = self.status.iter().flat_map(|status| status.conditions.iter().flatten());
-                conditions.any(|condition| condition.type_ == REPLICA_FAILURE)
+                conditions.any(|condition| is_failure(&condition.type_))
             }
 
             fn selector(&self) -> Option<Selector> {
@@ -99,16 +104,16 @@ macro_rules! replicated {
             }
 
             fn template(&self) -> Option<&PodTemplateSpec> {
-                self.spec.as_ref()?.template.as_ref()
+                Option::<&$spec>::from(&self.spec)?.template.as_ref()
             }
 
             fn with_status(&self, status: ReplicaStatus) -> Self {
                 let old = self.status.clone().unwrap_or_default();
                 let mut conditions = old.conditions.unwrap_or_default();
-                conditions.retain(|condition| condition.type_ != REPLICA_FAILURE);
+                conditions.retain(|condition| !is_failure(&condition.type_));
                 conditions.extend(status.failure.map(|failure| $condition {
-                    type_: REPLICA_FAILURE.into(),
-                    status: "True".into(),
+                    type_: REPLICA_FAILURE.to_owned().into(),
+                    status: "True".to_owned().into(),
                     reason: Some(failure.reason),
                     message: Some(failure.message),
                     last_transition_time: Some(Time(failure.since)),
@@ -133,16 +138,18 @@ macro_rules! replicated {
 
 replicated!(
     ReplicaSet,
+    api::apps::v1::ReplicaSetSpec,
     ReplicaSetStatus,
     ReplicaSetCondition,
     replica_sets,
     "replicaset",
     "replicaset-controller",
-    |set: &ReplicaSet| Selector::from_label_selector(&set.spec.as_ref()?.selector).ok(),
+    |set: &ReplicaSet| Selector::from_label_selector(&set.spec.selector).ok(),
     terminating_replicas
 );
 replicated!(
     ReplicationController,
+    api::core::v1::ReplicationControllerSpec,
     ReplicationControllerStatus,
     ReplicationControllerCondition,
     replication_controllers,

@@ -93,7 +93,8 @@ pub(crate) fn plan_pod(
 }
 
 fn claim_from_template(pod: &CachedPod, entry: &PodResourceClaim, template: &ResourceClaimTemplate) -> ResourceClaim {
-    let metadata = template.spec.metadata.clone().unwrap_or_default();
+    let wanted = template.spec.clone().unwrap_or_default();
+    let metadata = wanted.metadata.unwrap_or_default();
     let mut annotations = metadata.annotations.unwrap_or_default();
     annotations.insert(POD_CLAIM_NAME_ANNOTATION.to_owned(), entry.name.clone());
     ResourceClaim {
@@ -105,7 +106,7 @@ fn claim_from_template(pod: &CachedPod, entry: &PodResourceClaim, template: &Res
             owner_references: Some(vec![pod.owner_reference(true)]),
             ..Default::default()
         },
-        spec: template.spec.spec.clone(),
+        spec: wanted.spec,
         status: None,
     }
 }
@@ -318,15 +319,21 @@ impl PodClaimController {
 fn start_claims(setup: &mut ControllerSetup) {
     let queue = setup.queue("resource_claim");
     setup.informers.resource_claims.on_event(enqueue(&queue));
-    let waking = queue.clone();
+    let (waking, claims) = (queue.clone(), setup.informers.resource_claims.lazy_cache());
     setup.informers.pods.on_event(move |event| {
         let pod = event.object();
-        if pod.claims_devices && (matches!(event, client::Event::Deleted(_)) || is_done(pod)) {
-            let pod = &pod.to_pod();
-            let named = claim::entries(pod).map(|entry| PodClaimRef::resolve(pod, entry));
-            named
-                .filter_map(|named| Some(ObjectKey::new(pod.namespace(), named.name()?)))
-                .for_each(|claim| waking.add_urgent(claim));
+        if !matches!(event, client::Event::Deleted(_)) && !is_done(pod) {
+            return;
+        }
+        // The status of a pod that was deleted during binding may not name all its claims.
+        claims
+            .by_index(OWNER, pod.uid())
+            .iter()
+            .for_each(|claim| waking.add_urgent(claim.key()));
+        if pod.claims_devices {
+            for name in claim::names(&pod.to_pod()) {
+                waking.add_urgent(ObjectKey::new(pod.namespace(), name));
+            }
         }
     });
     let client = setup.client.clone();

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use api::apiextensions::v1::CustomResourceDefinition;
 use api::core::v1::{PersistentVolumeClaim, Pod, ResourceQuota, ResourceRequirements, Service};
-use api::quota::{self, QuotaEvaluator, ResourceList};
+use api::quota::{self, ExtendedResources, QuotaEvaluator, ResourceList};
 use api::resource::v1::ResourceClaim;
 use api::{At, GroupVersionResource, Object, ObjectKey};
 use client::{Cache, Client, DynamicApi, Event, Informer, ListParams, PartialObject};
@@ -94,6 +94,11 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             wake(&devices, &late_devices, event.object().namespace());
         }
     });
+    let classes = queue.clone();
+    setup
+        .informers
+        .device_classes
+        .on_event(move |_| late.list().iter().for_each(|quota| classes.add(quota.key())));
     let (client, shutdown, workers) = (setup.client.clone(), setup.shutdown.clone(), queue.clone());
     setup.run("resourcequota_primary", queue, 5, move |caches| {
         let counter = Arc::new(ResourceQuotaController {
@@ -219,7 +224,7 @@ impl ResourceQuotaController {
         let read = quota.metadata.resource_version.as_deref().and_then(|v| v.parse().ok());
         let read: u64 = read.unwrap_or(u64::MAX);
         let mut used = ResourceList::new();
-        let mut sum = |counted: QuotaEvaluator<'_>, objects: Vec<Value>| {
+        let mut sum = |counted: QuotaEvaluator<'_>, objects: &[Value]| {
             for object in objects
                 .iter()
                 .filter(|object| counted.is_covered(object, &hard, &scopes))
@@ -228,21 +233,38 @@ impl ResourceQuotaController {
             }
         };
         let names = |counted: QuotaEvaluator<'_>| hard.keys().any(|name| counted.matches_name(name));
+        let mut pods = Vec::new();
         if names(PODS) {
-            sum(PODS, self.objects(&self.caches.pods, namespace, read).await?);
+            pods = self.objects(&self.caches.pods, namespace, read).await?;
+            sum(PODS, &pods);
         }
         if names(SERVICES) {
-            sum(SERVICES, self.objects(&self.caches.services, namespace, read).await?);
+            sum(SERVICES, &self.objects(&self.caches.services, namespace, read).await?);
         }
         if names(CLAIMS) {
             sum(
                 CLAIMS,
-                self.objects(&self.caches.persistent_volume_claims, namespace, read)
+                &self
+                    .objects(&self.caches.persistent_volume_claims, namespace, read)
                     .await?,
             );
         }
         if names(DEVICES) {
-            sum(DEVICES, self.list::<ResourceClaim>(namespace).await?);
+            let claims = self.list::<ResourceClaim>(namespace).await?;
+            sum(DEVICES, &claims);
+            if scopes.is_empty() {
+                let classes: Vec<Value> = self
+                    .caches
+                    .device_classes
+                    .list()
+                    .iter()
+                    .map(|it| it.to_value())
+                    .collect();
+                quota::add(
+                    &mut used,
+                    &ExtendedResources::new(&classes).total_usage(&claims, &pods, now),
+                );
+            }
         }
         let (mut unknown, mut failure) = (BTreeSet::new(), None);
         for (name, resource) in hard

@@ -64,7 +64,7 @@ fn revision_of(pod: &CachedPod) -> &str {
 }
 
 pub(crate) fn plan(observed: &StatefulSetState<'_>, now: Timestamp) -> StatefulSetPlan {
-    let spec = observed.set.spec.clone().unwrap_or_default();
+    let spec = observed.set.spec.clone();
     let start = spec.ordinals.as_ref().and_then(|ordinals| ordinals.start).unwrap_or(0);
     let wanted = start..start.saturating_add(spec.replicas.unwrap_or(1));
     let minimum = spec.min_ready_seconds.unwrap_or(0);
@@ -108,8 +108,10 @@ pub(crate) fn plan(observed: &StatefulSetState<'_>, now: Timestamp) -> StatefulS
         .rev()
         .filter(|(ordinal, _)| !wanted.contains(ordinal))
         .collect();
-    for (_, pod) in &surplus {
-        if !pod.is_deleting() {
+    for (index, (_, pod)) in surplus.iter().enumerate() {
+        // An unhealthy pod may hold data that an earlier, also unhealthy one still needs.
+        let must_wait = in_order && !healthy(pod) && surplus[index + 1..].iter().any(|(_, earlier)| !healthy(earlier));
+        if !pod.is_deleting() && !must_wait {
             plan.delete.push((**pod).clone());
         }
         if in_order {
@@ -226,7 +228,7 @@ fn pod_and_claims(
     ordinal: i32,
     revision: &str,
 ) -> (Pod, Vec<PersistentVolumeClaim>) {
-    let spec = set.spec.clone().unwrap_or_default();
+    let spec = set.spec.clone();
     let mut pod = pods::from_template(template, set.namespace(), set.name(), set.owner_reference(true));
     let name = format!("{}-{ordinal}", set.name());
     pod.metadata.name = Some(name.clone());
@@ -263,7 +265,7 @@ fn pod_and_claims(
 }
 
 fn selector(set: &StatefulSet) -> Option<Selector> {
-    Selector::from_label_selector(&set.spec.as_ref()?.selector)
+    Selector::from_label_selector(&set.spec.selector)
         .ok()
         .filter(|selector| !selector.is_empty())
 }
@@ -314,7 +316,7 @@ impl StatefulSetController {
             self.control.forget(&key);
             return Ok(Action::Done);
         };
-        let (Some(selector), Some(spec)) = (selector(&set), &set.spec) else {
+        let (Some(selector), spec) = (selector(&set), &set.spec) else {
             return Ok(Action::Done);
         };
         // A pod with another name has no ordinal; it belongs to a user or to another set.
@@ -386,7 +388,7 @@ impl StatefulSetController {
     /// Sets the PVCs' owners according to the retention policy, before any pod is deleted, and recreates PVCs that a
     /// pending pod needs.
     async fn sync_claims(&self, set: &StatefulSet, pods: &[Arc<CachedPod>]) -> Result<(), Error> {
-        let spec = set.spec.clone().unwrap_or_default();
+        let spec = set.spec.clone();
         if spec.volume_claim_templates.iter().flatten().next().is_none() {
             return Ok(());
         }
@@ -416,7 +418,7 @@ impl StatefulSetController {
 
     /// Whether a PVC of this ordinal is still being deleted with the previous pod.
     fn waits_for_claims(&self, set: &StatefulSet, ordinal: i32) -> bool {
-        let template = set.spec.as_ref().map(|spec| spec.template.clone()).unwrap_or_default();
+        let template = set.spec.template.clone();
         let (pod, claims) = pod_and_claims(set, &template, ordinal, "");
         let mut there = claims.iter().filter_map(|claim| self.claims.get(&claim.key()));
         there.any(|claim| is_stale_claim(&claim, pod.name()))
@@ -474,10 +476,10 @@ mod tests {
         let mut set = StatefulSet::default();
         set.metadata.name = Some("db".into());
         set.metadata.namespace = Some("default".into());
-        set.spec = Some(StatefulSetSpec {
+        set.spec = StatefulSetSpec {
             replicas: Some(replicas),
             ..Default::default()
-        });
+        };
         set
     }
 
@@ -513,7 +515,7 @@ mod tests {
     }
 
     fn parallel(mut set: StatefulSet) -> StatefulSet {
-        set.spec.as_mut().unwrap().pod_management_policy = Some("Parallel".into());
+        set.spec.pod_management_policy = Some("Parallel".into());
         set
     }
 
@@ -522,7 +524,7 @@ mod tests {
             partition: Some(partition),
             ..Default::default()
         };
-        set.spec.as_mut().unwrap().update_strategy = Some(StatefulSetUpdateStrategy {
+        set.spec.update_strategy = Some(StatefulSetUpdateStrategy {
             type_: Some("RollingUpdate".into()),
             rolling_update: Some(rolling),
         });
@@ -540,6 +542,9 @@ mod tests {
             (1, vec![new(0, true), new(1, true), new(2, true)], vec!["-db-2"]),
             (1, vec![new(0, true), new(1, true), deleting(new(2, true))], vec![]),
             (1, vec![new(0, false), new(1, true)], vec![]),
+            (0, vec![new(0, false), new(1, false)], vec![]),
+            (0, vec![new(0, true), new(1, false)], vec!["-db-1"]),
+            (0, vec![new(0, false), new(1, true)], vec!["-db-1"]),
         ];
         for (replicas, pods, expected) in cases {
             assert_eq!(planned(&set(replicas), &pods, "new"), expected, "{replicas}");
@@ -573,7 +578,7 @@ mod tests {
         waiting[2] = member(2, false, "new");
         assert_eq!(planned(&set(3), &waiting, "old"), [""; 0]);
         let mut faster = with_partition(set(3), 0);
-        let strategy = faster.spec.as_mut().unwrap().update_strategy.as_mut().unwrap();
+        let strategy = faster.spec.update_strategy.as_mut().unwrap();
         strategy.rolling_update.as_mut().unwrap().max_unavailable = Some(api::meta::IntOrString::Int(2));
         assert_eq!(
             planned(&faster, &pods(["old", "old", "old"]), "old"),
@@ -590,7 +595,7 @@ mod tests {
             ["+0 old"]
         );
         let mut shifted = partitioned;
-        shifted.spec.as_mut().unwrap().ordinals = Some(api::apps::v1::StatefulSetOrdinals { start: Some(5) });
+        shifted.spec.ordinals = Some(api::apps::v1::StatefulSetOrdinals { start: Some(5) });
         assert_eq!(
             planned(&shifted, &[member(6, true, "old"), member(7, true, "new")], "old"),
             ["+5 old"]
@@ -602,7 +607,7 @@ mod tests {
         let mut set = set(1);
         let mut claim = PersistentVolumeClaim::default();
         claim.metadata.name = Some("data".into());
-        let spec = set.spec.as_mut().unwrap();
+        let spec = &mut set.spec;
         (spec.volume_claim_templates, spec.service_name) = (Some(vec![claim]), Some("db".into()));
         let (pod, claims) = pod_and_claims(&set, &PodTemplateSpec::default(), 3, "db-1");
         assert_eq!((pod.name(), claims[0].name()), ("db-3", "data-db-3"));

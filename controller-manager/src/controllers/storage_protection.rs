@@ -1,19 +1,23 @@
 //! Storage object in use protection: a PVC is not removed while pods use it, nor a PV while it is bound.
+//! The condition `Unused` records since when no pod has used a PVC.
 
 use std::sync::Arc;
 
-use api::core::v1::{PersistentVolume, PersistentVolumeClaim};
-use api::meta::ObjectMeta;
+use api::core::v1::{PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimCondition};
+use api::features::Feature;
+use api::meta::{ObjectMeta, Time};
 use api::{Object, ObjectKey};
 use client::{Cache, Client, ListParams};
 use controller::{Action, Error};
+use jiff::Timestamp;
 
 use crate::cached_pod::{CachedPod, PodVolumeClaim};
-use crate::pods;
 use crate::setup::{ControllerSetup, NAMESPACE, enqueue};
+use crate::{conditions, pods};
 
 const PVC_FINALIZER: &str = "kubernetes.io/pvc-protection";
 const PV_FINALIZER: &str = "kubernetes.io/pv-protection";
+const UNUSED: &str = "Unused";
 
 /// The desired finalizers, or `None` if unchanged. `finalizer` is removed only once the object is being deleted and not
 /// in use.
@@ -46,13 +50,50 @@ fn is_shut_down(pod: &CachedPod) -> bool {
     pod.is_deleting() && pod.metadata.deletion_grace_period_seconds == Some(0)
 }
 
+/// Whether a pod needs its volumes, now or once it is scheduled.
+fn needs_volumes(pod: &CachedPod) -> bool {
+    !pods::is_terminated(pod) && !is_shut_down(pod)
+}
+
+/// The claim with an up-to-date condition `Unused`, or `None` if unchanged.
+fn with_usage(claim: &PersistentVolumeClaim, pods: &[Arc<CachedPod>], now: Timestamp) -> Option<PersistentVolumeClaim> {
+    let is_user = |pod: &Arc<CachedPod>| needs_volumes(pod) && pod.claims.iter().any(|it| it.name == claim.name());
+    let is_unused = !pods.iter().any(is_user);
+    let status = conditions::status(is_unused);
+    let mut known = claim
+        .status
+        .iter()
+        .flat_map(|status| status.conditions.iter().flatten());
+    if claim.is_deleting() || known.any(|it| it.type_ == UNUSED && it.status == status) {
+        return None;
+    }
+    let (reason, message) = match is_unused {
+        true => ("NoPodsUsingPVC", "No pods are currently referencing this PVC"),
+        false => ("PodUsingPVC", "A pod is currently referencing this PVC"),
+    };
+    let mut claim = claim.clone();
+    let all = claim.status.get_or_insert_default().conditions.get_or_insert_default();
+    all.retain(|it| it.type_ != UNUSED);
+    all.push(PersistentVolumeClaimCondition {
+        type_: UNUSED.to_owned(),
+        status,
+        reason: Some(reason.to_owned()),
+        message: Some(message.to_owned()),
+        last_transition_time: Some(Time(now)),
+        last_probe_time: None,
+    });
+    Some(claim)
+}
+
 pub(crate) fn start_claims(setup: &mut ControllerSetup) {
     let queue = setup.queue("pvcprotection");
     setup.informers.persistent_volume_claims.on_event(enqueue(&queue));
     let waking = queue.clone();
     setup.informers.pods.on_event(move |event| {
-        let pod = event.object();
-        if matches!(event, client::Event::Deleted(_)) || is_shut_down(pod) {
+        if matches!(event, client::Event::Updated { old, new } if old.uid() == new.uid() && needs_volumes(new)) {
+            return;
+        }
+        for pod in event.previous().into_iter().chain([event.object()]) {
             claims_of(pod)
                 .iter()
                 .for_each(|claim| waking.add(ObjectKey::new(pod.namespace(), claim.as_str())));
@@ -103,6 +144,12 @@ impl PvcProtectionController {
             let doing = format!("protect PersistentVolumeClaim {key}");
             let api = self.client.api::<PersistentVolumeClaim>();
             api.update(&written).await.map_err(Error::client(doing))?;
+        } else if Feature::PersistentVolumeClaimUnusedSinceTime.enabled()
+            && let Some(written) = with_usage(&claim, &pods, Timestamp::now())
+        {
+            let doing = format!("record the usage of PersistentVolumeClaim {key}");
+            let api = self.client.api::<PersistentVolumeClaim>();
+            api.update_status(&written).await.map_err(Error::client(doing))?;
         }
         Ok(Action::Done)
     }
@@ -174,5 +221,30 @@ mod tests {
             json!({"name": "p", "deletionTimestamp": "2026-01-01T00:00:00Z", "deletionGracePeriodSeconds": 0});
         let gone = pod(json!({"metadata": metadata}));
         assert!(uses(&gone, "data") && !uses(&gone, "p-b"));
+    }
+
+    #[test]
+    fn claim_is_unused_while_no_unfinished_pod_names_it() {
+        use crate::pods::testing::{ago, now};
+        let pod = |claim: &str, phase: &str| {
+            let volumes = json!([{"name": "a", "persistentVolumeClaim": {"claimName": claim}}]);
+            Arc::new(CachedPod::from_value(json!({"spec": {"volumes": volumes}, "status": {"phase": phase}})).unwrap())
+        };
+        let claim =
+            json!({"metadata": {"name": "data"}, "status": {"conditions": [{"type": "Resizing", "status": "True"}]}});
+        let mut claim = PersistentVolumeClaim::from_value(claim).unwrap();
+        for (pods, expected) in [
+            (vec![], Some("True")),
+            (vec![pod("other", "Running")], None),
+            (vec![pod("data", "Pending")], Some("False")),
+            (vec![pod("data", "Failed"), pod("data", "Running")], None),
+            (vec![pod("data", "Succeeded")], Some("True")),
+        ] {
+            let written = with_usage(&claim, &pods, now());
+            let all = written.as_ref().and_then(|it| it.status.as_ref()?.conditions.as_ref());
+            let found = all.map(|all| (&*all[0].type_, &*all[1].status, all[1].last_transition_time.clone()));
+            assert_eq!(found, expected.map(|status| ("Resizing", status, Some(ago(0)))));
+            claim = written.unwrap_or(claim);
+        }
     }
 }

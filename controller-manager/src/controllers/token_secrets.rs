@@ -128,7 +128,7 @@ impl TokenSecretController {
 
     async fn token(&self, secret: &Secret, account: &str) -> Result<String, Error> {
         let request = TokenRequest {
-            spec: TokenRequestSpec {
+            spec: Some(TokenRequestSpec {
                 bound_object_ref: Some(BoundObjectReference {
                     api_version: Some("v1".into()),
                     kind: Some("Secret".into()),
@@ -137,7 +137,7 @@ impl TokenSecretController {
                 }),
                 expiration_seconds: Some(LIFETIME),
                 ..Default::default()
-            },
+            }),
             ..Default::default()
         };
         let accounts = self.client.api::<ServiceAccount>();
@@ -145,7 +145,7 @@ impl TokenSecretController {
             .create_subresource(secret.namespace(), account, TOKEN, &request)
             .await
             .map_err(Error::client(format!("request a token for Secret {}", secret.key())))?;
-        issued.status.map(|status| status.token).ok_or_else(|| {
+        issued.status.and_then(|status| status.token).ok_or_else(|| {
             let why = format!("the TokenRequest response for Secret {} has no token", secret.key());
             Error::Object(why)
         })

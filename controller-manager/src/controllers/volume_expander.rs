@@ -1,18 +1,20 @@
-//! Expands PVCs that request more than their capacity. Node-local directories are expanded immediately; other volumes
-//! are left to an external controller.
+//! Expands PVCs that request more than their capacity. Node-local directories are expanded immediately, other `local`
+//! volumes by their kubelet, and the rest is left to an external controller.
 
 use std::sync::Arc;
 
-use api::core::v1::{PersistentVolume, PersistentVolumeClaim};
-use api::meta::Quantity;
+use api::core::v1::{PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimCondition};
+use api::meta::{Quantity, Time};
 use api::{Object, ObjectKey};
 use client::{Cache, Client, EventRecorder, EventType};
 use controller::{Action, Error};
+use jiff::Timestamp;
 
 use super::persistent_volume::{PROVISIONED_BY, PROVISIONER};
 use crate::setup::{ControllerSetup, enqueue};
 
 const STORAGE: &str = "storage";
+const RESIZE_PENDING: &str = "FileSystemResizePending";
 
 #[derive(Debug, PartialEq)]
 pub(crate) enum ExpandAction {
@@ -20,6 +22,8 @@ pub(crate) enum ExpandAction {
     Nothing,
     /// Set the PV and the PVC to this size.
     Grow(Quantity),
+    /// The `local` volume is large enough: report that its kubelet has to grow the file system.
+    AwaitNode,
     /// Left to an external controller, with this event message.
     Leave(&'static str),
 }
@@ -48,6 +52,16 @@ pub(crate) fn plan(claim: &PersistentVolumeClaim, volume: Option<&PersistentVolu
         .annotations()
         .get(PROVISIONED_BY)
         .is_some_and(|by| by == PROVISIONER);
+    if let Some(local) = volume.spec.as_ref().filter(|spec| spec.local.is_some() && !is_ours) {
+        let mut conditions = status.iter().flat_map(|status| status.conditions.iter().flatten());
+        return match bytes(local.capacity.as_ref().and_then(|it| it.get(STORAGE))) >= bytes(Some(wanted)) {
+            true if conditions.any(|condition| condition.type_ == RESIZE_PENDING) => ExpandAction::Nothing,
+            true => ExpandAction::AwaitNode,
+            false => ExpandAction::Leave(
+                "waiting for an administrator to enlarge the local volume and raise the capacity of its PersistentVolume",
+            ),
+        };
+    }
     match volume.spec.as_ref().is_some_and(|spec| spec.csi.is_some()) {
         _ if is_ours => ExpandAction::Grow(wanted.clone()),
         true => ExpandAction::Leave("waiting for an external controller to expand this PVC"),
@@ -60,6 +74,15 @@ pub(crate) fn plan(claim: &PersistentVolumeClaim, volume: Option<&PersistentVolu
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue("volume_expand");
     setup.informers.persistent_volume_claims.on_event(enqueue(&queue));
+    let waking = queue.clone();
+    setup.informers.persistent_volumes.on_event(move |event| {
+        if let Some(claim) = event.object().spec.as_ref().and_then(|spec| spec.claim_ref.clone()) {
+            waking.add(ObjectKey::new(
+                claim.namespace.unwrap_or_default(),
+                claim.name.unwrap_or_default(),
+            ));
+        }
+    });
     let (client, events) = (setup.client.clone(), setup.events("volume_expand"));
     setup.run("volume_expand", queue, 1, move |caches| {
         let expander = Arc::new(VolumeExpandController {
@@ -89,15 +112,29 @@ impl VolumeExpandController {
         };
         let name = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref());
         let volume = name.and_then(|name| self.volumes.get(&ObjectKey::new("", name)));
+        let failed = || Error::client(format!("expand PersistentVolumeClaim {key}"));
+        let api = self.client.api::<PersistentVolumeClaim>();
         let size = match plan(&claim, volume.as_deref()) {
             ExpandAction::Nothing => return Ok(Action::Done),
             ExpandAction::Leave(why) => {
                 self.events.event(&*claim, EventType::Normal, "ExternalExpanding", why);
                 return Ok(Action::Done);
             }
+            ExpandAction::AwaitNode => {
+                let mut pending = PersistentVolumeClaim::clone(&claim);
+                let conditions = &mut pending.status.get_or_insert_default().conditions;
+                conditions.get_or_insert_default().push(PersistentVolumeClaimCondition {
+                    type_: RESIZE_PENDING.to_owned(),
+                    status: "True".to_owned(),
+                    message: Some("The resize finishes on the node while a pod uses the volume.".to_owned()),
+                    last_transition_time: Some(Time(Timestamp::now())),
+                    ..Default::default()
+                });
+                api.update_status(&pending).await.map_err(failed())?;
+                return Ok(Action::Done);
+            }
             ExpandAction::Grow(size) => size,
         };
-        let failed = || Error::client(format!("expand PersistentVolumeClaim {key}"));
         if let Some(volume) = volume {
             let mut larger = PersistentVolume::clone(&volume);
             let capacity = &mut larger.spec.get_or_insert_default().capacity;
@@ -113,7 +150,6 @@ impl VolumeExpandController {
         let mut larger = PersistentVolumeClaim::clone(&claim);
         let capacity = &mut larger.status.get_or_insert_default().capacity;
         capacity.get_or_insert_default().insert(STORAGE.into(), size);
-        let api = self.client.api::<PersistentVolumeClaim>();
         api.update_status(&larger).await.map_err(failed())?;
         let message = format!("ExpandVolume succeeded for volume {key}");
         self.events
@@ -132,10 +168,19 @@ mod tests {
     fn claim_is_expanded_if_its_volume_supports_it() {
         let ours = json!({"metadata": {"annotations": {PROVISIONED_BY: PROVISIONER}}, "spec": {}});
         let driver = json!({"spec": {"csi": {"driver": "d", "volumeHandle": "h"}}});
+        let local = |size: &str| json!({"spec": {"local": {"path": "/dev/sdb"}, "capacity": {"storage": size}}});
         let external = |step: &ExpandAction| matches!(step, ExpandAction::Leave(why) if why.starts_with("waiting for an external"));
         let grows = |step: &ExpandAction| *step == ExpandAction::Grow(Quantity("2Gi".into()));
         let stays = |step: &ExpandAction| *step == ExpandAction::Nothing;
-        let cases: [(&Value, &str, &str, &dyn Fn(&ExpandAction) -> bool); 5] = [
+        let cases: [(&Value, &str, &str, &dyn Fn(&ExpandAction) -> bool); 8] = [
+            (
+                &local("1Gi"),
+                "Bound",
+                "1Gi",
+                &|step| matches!(step, ExpandAction::Leave(why) if why.contains("local volume")),
+            ),
+            (&local("3Gi"), "Bound", "1Gi", &|step| *step == ExpandAction::AwaitNode),
+            (&local("3Gi"), "Bound", "3Gi", &stays),
             (&ours, "Bound", "1Gi", &grows),
             (&ours, "Bound", "2048Mi", &stays),
             (&ours, "Bound", "3Gi", &stays),

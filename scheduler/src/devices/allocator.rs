@@ -1,18 +1,22 @@
 //! Allocates devices for all claims of a pod on one node by backtracking, preferring the earliest alternative of each
 //! request.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
 
 use api::Object;
-use api::core::v1::{NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, Taint, Toleration};
+use api::core::v1::{NodeSelector, NodeSelectorRequirement, NodeSelectorTerm};
 use api::resource::v1::{
-    AllocationResult, Device, DeviceAllocationConfiguration, DeviceAllocationResult, DeviceAttribute, DeviceConstraint,
-    DeviceRequestAllocationResult, DeviceTaint, DeviceToleration,
+    AllocationResult, DeviceAllocationConfiguration, DeviceAllocationResult, DeviceAttribute, DeviceConstraint,
+    DeviceRequestAllocationResult, DeviceTaintRule,
 };
 use cel::device;
+use predicates::device::{rule_selects, tolerates};
 
-use super::pools::{AvailableDevice, AvailableDevices, DeviceId};
+use super::capacity::{self, Capacities, is_shareable};
+use super::pools::{AvailableDevice, AvailableDevices, Counters, DeviceId, ResourcePool, consumed_counters};
 use super::requests::{CompiledClaim, CompiledDeviceClass, RequestAlternative};
+use super::usage::DeviceUsage;
 
 /// Maximum number of devices per ResourceClaim (the API's limit).
 const MAX_DEVICES_PER_CLAIM: usize = 32;
@@ -25,7 +29,9 @@ pub(crate) struct AllocationInput<'a> {
     pub classes: &'a HashMap<String, CompiledDeviceClass>,
     /// The devices available to the node.
     pub offers: &'a AvailableDevices<'a>,
-    pub is_taken: &'a dyn Fn(&DeviceId) -> bool,
+    pub node: &'a str,
+    pub usage: &'a DeviceUsage,
+    pub taint_rules: &'a BTreeMap<String, Arc<DeviceTaintRule>>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -39,8 +45,10 @@ struct PickedDevice<'a> {
 struct DeviceAllocator<'a> {
     search: AllocationInput<'a>,
     picks: Vec<PickedDevice<'a>>,
-    /// Caches whether an alternative accepts a device, keyed by the alternative's address.
-    accepted: HashMap<(*const RequestAlternative, usize), bool>,
+    /// Caches what an alternative would consume of a device, if it accepts it; keyed by the alternative's address.
+    accepted: HashMap<(*const RequestAlternative, usize), Option<Capacities>>,
+    /// Caches the shared counters that other pods leave, keyed by the pool's address.
+    free_counters: HashMap<*const ResourcePool, Counters<'a>>,
     tries: usize,
 }
 
@@ -54,6 +62,7 @@ pub(crate) fn allocate(search: AllocationInput<'_>) -> Result<Option<Vec<Allocat
         search,
         picks: Vec::new(),
         accepted: HashMap::new(),
+        free_counters: HashMap::new(),
         tries: 0,
     };
     if !trial.allocate_request(0, 0)? {
@@ -111,6 +120,7 @@ impl<'a> DeviceAllocator<'a> {
             }
             if self.is_free(claim, choice, offer)
                 && self.accepts(claim, choice, offer)?
+                && self.has_room(choice, offer)
                 && self.satisfies_constraints(claim, choice, offer)
             {
                 self.picks.push(PickedDevice { claim, choice, offer });
@@ -137,6 +147,7 @@ impl<'a> DeviceAllocator<'a> {
                 continue;
             }
             if !self.is_free(claim, choice, offer)
+                || !self.has_room(choice, offer)
                 || !self.satisfies_constraints(claim, choice, offer)
                 || self.picked(claim).count() == MAX_DEVICES_PER_CLAIM
             {
@@ -161,15 +172,70 @@ impl<'a> DeviceAllocator<'a> {
         if choice.is_admin {
             return self.picked(claim).all(|pick| pick.offer != offer);
         }
-        let is_picked = self.picks.iter().any(|pick| pick.offer == offer);
-        !is_picked && !(self.search.is_taken)(&self.search.offers.devices[offer].id)
+        let AvailableDevice { id, device, .. } = &self.search.offers.devices[offer];
+        if is_shareable(device) {
+            return !self.search.usage.is_exclusive(id);
+        }
+        self.picks.iter().all(|pick| pick.offer != offer) && !self.search.usage.is_used(id)
+    }
+
+    /// Whether capacity and shared counters are left for an accepted device. Admin access consumes neither.
+    fn has_room(&mut self, choice: &RequestAlternative, offer: usize) -> bool {
+        choice.is_admin || (self.has_capacity(choice, offer) && self.has_counters(offer))
+    }
+
+    fn has_capacity(&self, choice: &RequestAlternative, offer: usize) -> bool {
+        let AvailableDevice { id, device, .. } = &self.search.offers.devices[offer];
+        let shares = self
+            .picks
+            .iter()
+            .filter(|pick| pick.offer == offer && !pick.choice.is_admin);
+        let shares = shares.map(|pick| pick.choice).chain([choice]);
+        let consumed = shares.filter_map(|choice| self.accepted.get(&(std::ptr::from_ref(choice), offer))?.as_ref());
+        device.capacity.iter().flatten().all(|(name, capacity)| {
+            let wanted = consumed.clone().filter_map(|consumed| consumed.get(name));
+            wanted.fold(self.search.usage.consumed(id, name), |sum, one| sum + *one)
+                <= capacity::amount(&capacity.value)
+        })
+    }
+
+    /// A device consumes its counters once, however many requests share it.
+    fn has_counters(&mut self, offer: usize) -> bool {
+        let AllocationInput { offers, usage, .. } = self.search;
+        let AvailableDevice { id, device, pool, .. } = &offers.devices[offer];
+        if device.consumes_counters.is_none() || usage.is_used(id) {
+            return true;
+        }
+        let picked = self.picks.iter().filter(|pick| !pick.choice.is_admin);
+        let picked: HashSet<usize> = picked.map(|pick| pick.offer).chain([offer]).collect();
+        let picked = picked.iter().map(|at| &offers.devices[*at]);
+        let added = picked.filter(|other| std::ptr::eq(other.pool, *pool) && !usage.is_used(&other.id));
+        let free = self.free_counters.entry(std::ptr::from_ref(*pool));
+        let mut free = free.or_insert_with(|| pool.free_counters(usage)).clone();
+        for (counter, consumed) in added.flat_map(|other| consumed_counters(other.device)) {
+            *free.entry(counter).or_default() -= consumed;
+        }
+        consumed_counters(device).all(|(counter, _)| free.get(&counter).is_some_and(|left| !left.is_negative()))
+    }
+
+    fn is_tolerated(&self, choice: &RequestAlternative, offer: usize) -> bool {
+        let AvailableDevice { id, device, .. } = &self.search.offers.devices[offer];
+        let rules = self.search.taint_rules.values();
+        let by_rule = rules.filter(|rule| rule_selects(rule, &id.driver, &id.pool, &id.device));
+        let taints = device
+            .taints
+            .iter()
+            .flatten()
+            .chain(by_rule.map(|rule| &rule.spec.taint));
+        let mut keeping = taints.filter(|taint| matches!(taint.effect.as_str(), "NoSchedule" | "NoExecute"));
+        keeping.all(|taint| choice.tolerations.iter().flatten().any(|one| tolerates(one, taint)))
     }
 
     /// Whether both the device class and the alternative select a device.
     fn accepts(&mut self, claim: usize, choice: &'a RequestAlternative, offer: usize) -> Result<bool, String> {
         let key = (std::ptr::from_ref(choice), offer);
         if let Some(known) = self.accepted.get(&key) {
-            return Ok(*known);
+            return Ok(known.is_some());
         }
         let class = self.search.classes.get(&choice.class);
         let class = class.ok_or_else(|| missing_class(choice))?;
@@ -185,7 +251,8 @@ impl<'a> DeviceAllocator<'a> {
             .iter()
             .enumerate()
             .map(|one| (format!("claim {claim}"), one));
-        let mut accepts = is_tolerated(device, choice);
+        let consumed = capacity::consumption(&choice.capacity, &id.driver, device);
+        let mut accepts = consumed.is_some() && self.is_tolerated(choice, offer);
         for (whose, (number, selector)) in of_class.chain(of_claim) {
             let program = selector
                 .as_ref()
@@ -197,13 +264,17 @@ impl<'a> DeviceAllocator<'a> {
                 break;
             }
         }
-        self.accepted.insert(key, accepts);
+        self.accepted.insert(key, consumed.filter(|_| accepts));
         Ok(accepts)
     }
 
     /// Checks the claim's constraints against the devices picked so far.
     fn satisfies_constraints(&self, claim: usize, choice: &RequestAlternative, offer: usize) -> bool {
-        let devices = self.search.claims[claim].claim.spec.devices.as_ref();
+        let devices = self.search.claims[claim]
+            .claim
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.devices.as_ref());
         let constraints = devices
             .into_iter()
             .flat_map(|devices| devices.constraints.iter().flatten());
@@ -251,32 +322,13 @@ fn attribute<'a>(offer: &AvailableDevice<'a>, name: &str) -> Option<&'a DeviceAt
     })
 }
 
-fn is_tolerated(device: &Device, choice: &RequestAlternative) -> bool {
-    let taints = device.taints.iter().flatten();
-    let mut keeping = taints.filter(|taint| matches!(taint.effect.as_str(), "NoSchedule" | "NoExecute"));
-    keeping.all(|taint| choice.tolerations.iter().flatten().any(|one| tolerates(one, taint)))
-}
-
-fn tolerates(toleration: &DeviceToleration, taint: &DeviceTaint) -> bool {
-    let toleration = Toleration {
-        key: toleration.key.clone(),
-        operator: toleration.operator.clone(),
-        value: toleration.value.clone(),
-        effect: toleration.effect.clone(),
-        ..Toleration::default()
-    };
-    let taint = Taint {
-        key: taint.key.clone(),
-        value: taint.value.clone(),
-        effect: taint.effect.clone(),
-        ..Taint::default()
-    };
-    predicates::node::tolerates(&toleration, &taint)
-}
-
 fn result(search: AllocationInput<'_>, wishes: &CompiledClaim, picks: &[&PickedDevice<'_>]) -> AllocationResult {
     let results = picks.iter().map(|pick| {
-        let DeviceId { driver, pool, device } = search.offers.devices[pick.offer].id.clone();
+        let offer = &search.offers.devices[pick.offer];
+        let DeviceId { driver, pool, device } = offer.id.clone();
+        let is_share = is_shareable(offer.device) && !pick.choice.is_admin;
+        let consumed =
+            capacity::consumption(&pick.choice.capacity, &driver, offer.device).filter(|it| is_share && !it.is_empty());
         DeviceRequestAllocationResult {
             request: pick.choice.name.clone(),
             driver,
@@ -284,6 +336,10 @@ fn result(search: AllocationInput<'_>, wishes: &CompiledClaim, picks: &[&PickedD
             device,
             admin_access: pick.choice.is_admin.then_some(true),
             tolerations: pick.choice.tolerations.clone(),
+            share_id: is_share.then(|| uuid::Uuid::new_v4().to_string()),
+            consumed_capacity: consumed.map(|all| all.into_iter().map(|(name, it)| (name, it.to_meta())).collect()),
+            binding_conditions: offer.device.binding_conditions.clone(),
+            binding_failure_conditions: offer.device.binding_failure_conditions.clone(),
             ..DeviceRequestAllocationResult::default()
         }
     });
@@ -294,7 +350,7 @@ fn result(search: AllocationInput<'_>, wishes: &CompiledClaim, picks: &[&PickedD
             results: Some(results.collect()),
             config: Some(config).filter(|config| !config.is_empty()),
         }),
-        node_selector: node_selector_for(picks.iter().map(|pick| &search.offers.devices[pick.offer])),
+        node_selector: node_selector_for(search.node, picks.iter().map(|pick| &search.offers.devices[pick.offer])),
     }
 }
 
@@ -319,7 +375,11 @@ fn configuration(
             .filter(|_| classes.insert(choice.class.as_str()));
         let requests = chosen.iter().filter(|other| other.class == choice.class);
         let requests: Vec<String> = requests.map(|other| other.name.clone()).collect();
-        for config in class.iter().flat_map(|class| class.object.spec.config.iter().flatten()) {
+        for config in class
+            .iter()
+            .flat_map(|class| &class.object.spec)
+            .flat_map(|spec| spec.config.iter().flatten())
+        {
             all.push(DeviceAllocationConfiguration {
                 source: "FromClass".to_owned(),
                 requests: Some(requests.clone()).filter(|some| some.len() != wishes.requests.len()),
@@ -327,7 +387,7 @@ fn configuration(
             });
         }
     }
-    let devices = wishes.claim.spec.devices.as_ref();
+    let devices = wishes.claim.spec.as_ref().and_then(|spec| spec.devices.as_ref());
     for config in devices.into_iter().flat_map(|devices| devices.config.iter().flatten()) {
         let requests = config.requests.as_deref().unwrap_or_default();
         let is_for = |choice: &&&RequestAlternative| requests.iter().any(|name| is_named(choice, name));
@@ -345,10 +405,16 @@ fn configuration(
 }
 
 /// Selects the nodes that can use all the devices; `None` means all nodes.
-fn node_selector_for<'a>(offers: impl Iterator<Item = &'a AvailableDevice<'a>>) -> Option<NodeSelector> {
+fn node_selector_for<'a>(
+    chosen: &'a str,
+    offers: impl Iterator<Item = &'a AvailableDevice<'a>>,
+) -> Option<NodeSelector> {
     let mut together = NodeSelectorTerm::default();
     for offer in offers {
-        if let Some(node) = offer.node {
+        if let Some(node) = offer
+            .node
+            .or((offer.device.binds_to_node == Some(true)).then_some(chosen))
+        {
             let name = NodeSelectorRequirement {
                 key: "metadata.name".to_owned(),
                 operator: "In".to_owned(),

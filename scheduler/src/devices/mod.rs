@@ -2,22 +2,39 @@
 //! ResourceClaims.
 
 mod allocator;
+mod capacity;
+mod extended;
 mod pools;
 mod requests;
+mod usage;
 
-use std::collections::HashMap;
+pub use self::extended::ExtendedRequest;
+pub(crate) use self::extended::{extended_claim_owner, extended_requests};
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use api::resource::v1::{AllocationResult, DeviceClass, ResourceClaim, ResourceSlice};
+use api::core::v1::ContainerExtendedResourceRequest;
+use api::features::Feature;
+use api::quota::DEVICE_CLASS_RESOURCE_PREFIX;
+use api::resource::v1::{AllocationResult, DeviceClass, DeviceTaintRule, ResourceClaim, ResourceSlice};
 use api::{Object, ObjectKey};
 use client::Event;
 use predicates::claim::{self, PodClaimRef};
+use predicates::device::{allocated, results};
 use predicates::node::{NodeLabelsRef, any_matches};
 
 use self::allocator::AllocationInput;
-use self::pools::{DeviceId, ResourcePools};
+use self::pools::ResourcePools;
 use self::requests::{CompiledClaim, CompiledDeviceClass};
+use self::usage::DeviceUsage;
+use crate::binding_conditions;
+use crate::node::NodeInfo;
+use crate::pod::PodInfo;
 
+/// Maximum number of alternatives of a request (the API's limit).
+const MAX_ALTERNATIVES: i64 = 8;
 /// Maximum number of pods that can share a ResourceClaim (the API's limit).
 const MAX_CONSUMERS: usize = 256;
 
@@ -28,6 +45,30 @@ pub struct ClaimBinding {
     pub claim: Arc<ResourceClaim>,
     /// The new allocation, unless the claim already has one.
     pub allocation: Option<AllocationResult>,
+    /// Not empty if the claim is for the pod's extended resources, and so has to be created.
+    pub mappings: Vec<ContainerExtendedResourceRequest>,
+}
+
+impl ClaimBinding {
+    /// Higher the earlier the alternatives that its new allocation satisfies.
+    pub(crate) fn preference(&self) -> i64 {
+        let chosen = self.allocation.as_ref().map(results).unwrap_or_default();
+        let requests = self
+            .claim
+            .spec
+            .iter()
+            .flat_map(|spec| &spec.devices)
+            .flat_map(|it| it.requests.iter().flatten());
+        let ranks = requests.filter_map(|request| {
+            let mut names = request
+                .first_available
+                .iter()
+                .flatten()
+                .map(|it| format!("{}/{}", request.name, it.name));
+            names.position(|name| chosen.iter().any(|device| device.request == name))
+        });
+        ranks.map(|rank| MAX_ALTERNATIVES - rank as i64).sum()
+    }
 }
 
 #[derive(Debug, Default)]
@@ -35,19 +76,31 @@ pub(crate) struct DeviceCache {
     claims: HashMap<ObjectKey, CompiledClaim>,
     classes: HashMap<String, CompiledDeviceClass>,
     pools: ResourcePools,
-    /// Allocated devices, excluding admin access.
-    taken: HashMap<DeviceId, usize>,
+    /// The name of the DeviceClass that provides each explicitly named extended resource.
+    extended_resources: HashMap<String, String>,
+    taint_rules: BTreeMap<String, Arc<DeviceTaintRule>>,
+    /// Includes the in-flight allocations.
+    usage: DeviceUsage,
     /// In-flight allocations, by claim.
-    promised: HashMap<ObjectKey, Vec<DeviceId>>,
+    promised: HashMap<ObjectKey, AllocationResult>,
 }
 
 /// The requirements that a pod's ResourceClaims place on its node.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct PodResourceClaims<'a> {
+    pod: &'a PodInfo,
     /// Claims that are already allocated.
     allocated: Vec<&'a CompiledClaim>,
     /// Claims that still need an allocation.
     open: Vec<&'a CompiledClaim>,
+}
+
+impl PodResourceClaims<'_> {
+    /// Whether the choice among a request's alternatives may depend on the node.
+    pub(crate) fn has_alternatives(&self) -> bool {
+        let mut requests = self.open.iter().flat_map(|claim| &claim.requests);
+        requests.any(|alternatives| alternatives.len() > 1)
+    }
 }
 
 impl DeviceCache {
@@ -65,19 +118,10 @@ impl DeviceCache {
             return;
         }
         if let Some(old) = self.claims.remove(&key) {
-            for device in devices_of(&old.claim) {
-                if let Some(count) = self.taken.get_mut(&device) {
-                    *count -= 1;
-                    if *count == 0 {
-                        self.taken.remove(&device);
-                    }
-                }
-            }
+            self.usage.remove(allocated(&old.claim));
         }
         if !matches!(event, Event::Deleted(_)) {
-            for device in devices_of(claim) {
-                *self.taken.entry(device).or_default() += 1;
-            }
+            self.usage.add(allocated(claim));
             self.claims.insert(key, CompiledClaim::new(claim.clone()));
         }
     }
@@ -90,6 +134,53 @@ impl DeviceCache {
                 .classes
                 .insert(class.name().to_owned(), CompiledDeviceClass::new(class.clone())),
         };
+        // Of several classes for one resource the newest wins, and then the first by name.
+        let mut classes: Vec<&DeviceClass> = self.classes.values().map(|class| &*class.object).collect();
+        classes.sort_by_key(|class| (&class.metadata.creation_timestamp, Reverse(class.name())));
+        let named = classes.iter().filter_map(|class| {
+            Some((
+                class.spec.as_ref()?.extended_resource_name.clone()?,
+                class.name().to_owned(),
+            ))
+        });
+        self.extended_resources = named.collect();
+    }
+
+    pub(crate) fn on_taint_rule_event(&mut self, event: &Event<DeviceTaintRule>) {
+        let rule = event.object();
+        match matches!(event, Event::Deleted(_)) || !Feature::DRADeviceTaintRules.enabled() {
+            true => self.taint_rules.remove(rule.name()),
+            false => self.taint_rules.insert(rule.name().to_owned(), rule.clone()),
+        };
+    }
+
+    /// The DeviceClass that provides an extended resource.
+    fn class_of(&self, resource: &str) -> Option<&str> {
+        let class = match resource.strip_prefix(DEVICE_CLASS_RESOURCE_PREFIX) {
+            Some(class) => self.classes.get_key_value(class)?.0,
+            None => self.extended_resources.get(resource)?,
+        };
+        Feature::DRAExtendedResource.enabled().then_some(class)
+    }
+
+    /// The DeviceClass that provides an extended resource on a node; none if a device plugin does.
+    pub(crate) fn class_on(&self, node: &NodeInfo, resource: &str) -> Option<&str> {
+        self.class_of(resource).filter(|_| node.allocatable.get(resource) == 0)
+    }
+
+    pub(crate) fn provides_any(&self, requests: &[ExtendedRequest]) -> bool {
+        requests
+            .iter()
+            .any(|request| self.class_of(&request.resource).is_some())
+    }
+
+    /// The claim for the pod's extended resources that an earlier, failed attempt left behind.
+    fn leftover_claim(&self, pod: &PodInfo) -> Option<&Arc<ResourceClaim>> {
+        if pod.extended_requests().is_empty() {
+            return None;
+        }
+        let known = self.claims.get(&extended::claim_key(&pod.key, pod.uid()))?;
+        claim::is_generated_for(&known.claim, pod.uid()).then_some(&known.claim)
     }
 
     pub(crate) fn on_slice_event(&mut self, event: &Event<ResourceSlice>) {
@@ -101,14 +192,17 @@ impl DeviceCache {
     /// # Errors
     ///
     /// Why the pod is unschedulable on every node, in upstream's wording.
-    pub(crate) fn pod_claims(
-        &self,
-        pod: &ObjectKey,
-        uid: &str,
-        claims: &[PodClaimRef],
-    ) -> Result<Option<PodResourceClaims<'_>>, String> {
-        let mut needs = PodResourceClaims::default();
-        for named in claims {
+    pub(crate) fn pod_claims<'a>(&'a self, info: &'a PodInfo) -> Result<Option<PodResourceClaims<'a>>, String> {
+        if self.leftover_claim(info).is_some() {
+            return Err("cannot schedule extended resource claim".to_owned());
+        }
+        let (pod, uid) = (&info.key, info.uid());
+        let mut needs = PodResourceClaims {
+            pod: info,
+            allocated: Vec::new(),
+            open: Vec::new(),
+        };
+        for named in info.devices() {
             let name = match named {
                 PodClaimRef::None => continue,
                 PodClaimRef::Awaited => return Err(format!("pod \"{pod}\": ResourceClaim not created yet")),
@@ -149,7 +243,8 @@ impl DeviceCache {
                 needs.open.push(known);
             }
         }
-        let is_empty = needs.allocated.is_empty() && needs.open.is_empty();
+        let is_empty =
+            needs.allocated.is_empty() && needs.open.is_empty() && !self.provides_any(info.extended_requests());
         Ok((!is_empty).then_some(needs))
     }
 
@@ -161,39 +256,49 @@ impl DeviceCache {
     pub(crate) fn plan_bindings(
         &self,
         needs: &PodResourceClaims<'_>,
-        uid: &str,
-        site: NodeLabelsRef<'_>,
+        node: &NodeInfo,
     ) -> Result<Vec<ClaimBinding>, String> {
+        let (pod, site) = (needs.pod, node.site());
         if !needs.allocated.iter().all(|known| is_available_on(&known.claim, site)) {
             return Err("resourceclaim not available on the node".into());
         }
-        let unreserved = needs
-            .allocated
-            .iter()
-            .filter(|known| !claim::is_reserved_for(&known.claim, uid));
-        let mut steps: Vec<ClaimBinding> = unreserved
+        let unready = needs.allocated.iter().filter(|known| {
+            !claim::is_reserved_for(&known.claim, pod.uid()) || binding_conditions::is_ready(&known.claim) != Ok(true)
+        });
+        let mut steps: Vec<ClaimBinding> = unready
             .map(|known| ClaimBinding {
                 claim: known.claim.clone(),
                 allocation: None,
+                mappings: Vec::new(),
             })
             .collect();
-        if needs.open.is_empty() {
+        let extended = extended::claim(&pod.key, pod.uid(), pod.extended_requests(), |it| {
+            self.class_on(node, it)
+        });
+        let (extended, mappings) = extended
+            .map(|(claim, mappings)| (CompiledClaim::new(Arc::new(claim)), mappings))
+            .unzip();
+        let open: Vec<&CompiledClaim> = needs.open.iter().copied().chain(&extended).collect();
+        if open.is_empty() {
             return Ok(steps);
         }
-        let offers = self.pools.available_on(site);
-        let promised: Vec<&DeviceId> = self.promised.values().flatten().collect();
         let search = AllocationInput {
-            claims: &needs.open,
+            claims: &open,
             classes: &self.classes,
-            offers: &offers,
-            is_taken: &|device| self.taken.contains_key(device) || promised.contains(&device),
+            offers: &self.pools.available_on(site),
+            node: site.name,
+            usage: &self.usage,
+            taint_rules: &self.taint_rules,
         };
         let allocations = allocator::allocate(search)?.ok_or("cannot allocate all claims")?;
-        let open = needs.open.iter().zip(allocations);
-        steps.extend(open.map(|(known, allocation)| ClaimBinding {
+        steps.extend(open.iter().zip(allocations).map(|(known, allocation)| ClaimBinding {
             claim: known.claim.clone(),
             allocation: Some(allocation),
+            mappings: Vec::new(),
         }));
+        if let (Some(last), Some(mappings)) = (steps.last_mut(), mappings) {
+            last.mappings = mappings;
+        }
         Ok(steps)
     }
 
@@ -201,7 +306,10 @@ impl DeviceCache {
     pub(crate) fn assume(&mut self, steps: &[ClaimBinding]) {
         for step in steps {
             if let Some(allocation) = &step.allocation {
-                self.promised.insert(step.claim.key(), devices_in(allocation).collect());
+                self.usage.add(results(allocation));
+                if let Some(earlier) = self.promised.insert(step.claim.key(), allocation.clone()) {
+                    self.usage.remove(results(&earlier));
+                }
             }
         }
     }
@@ -211,17 +319,16 @@ impl DeviceCache {
         if let Some(written) = written {
             self.on_claim_event(&Event::Added(written));
         }
-        self.promised.remove(claim);
+        if let Some(promised) = self.promised.remove(claim) {
+            self.usage.remove(results(&promised));
+        }
     }
 
     /// For an unschedulable pod, an allocated claim that no other pod uses; it may get different devices elsewhere.
-    pub(crate) fn claim_to_deallocate(
-        &self,
-        pod: &ObjectKey,
-        uid: &str,
-        claims: &[PodClaimRef],
-    ) -> Option<Arc<ResourceClaim>> {
-        let keys = claims
+    pub(crate) fn claim_to_deallocate(&self, info: &PodInfo) -> Option<Arc<ResourceClaim>> {
+        let (pod, uid) = (&info.key, info.uid());
+        let keys = info
+            .devices()
             .iter()
             .filter_map(|named| Some(ObjectKey::new(pod.namespace.as_str(), named.name()?)));
         let mut known = keys.filter_map(|key| self.claims.get(&key)).map(|known| &known.claim);
@@ -229,31 +336,12 @@ impl DeviceCache {
             let status = claim.status.as_ref().filter(|status| status.allocation.is_some());
             status.is_some_and(|status| status.reserved_for.iter().flatten().all(|consumer| consumer.uid == uid))
         });
-        found.cloned()
+        self.leftover_claim(info).or(found).cloned()
     }
 }
 
-fn revision(claim: &ResourceClaim) -> u64 {
+pub(crate) fn revision(claim: &ResourceClaim) -> u64 {
     claim.resource_version().parse().unwrap_or(0)
-}
-
-fn devices_of(claim: &ResourceClaim) -> impl Iterator<Item = DeviceId> {
-    let allocation = claim.status.as_ref().and_then(|status| status.allocation.as_ref());
-    allocation.into_iter().flat_map(devices_in)
-}
-
-fn devices_in(allocation: &AllocationResult) -> impl Iterator<Item = DeviceId> {
-    let results = allocation
-        .devices
-        .iter()
-        .flat_map(|devices| devices.results.iter().flatten());
-    results
-        .filter(|result| result.admin_access != Some(true))
-        .map(|result| DeviceId {
-            driver: result.driver.clone(),
-            pool: result.pool.clone(),
-            device: result.device.clone(),
-        })
 }
 
 fn is_available_on(claim: &ResourceClaim, site: NodeLabelsRef<'_>) -> bool {

@@ -5,9 +5,14 @@ use std::sync::Arc;
 
 use api::Object;
 use api::core::v1::NodeSelector;
+use api::features::Feature;
+use api::quantity::Quantity;
 use api::resource::v1::{Device, ResourceSlice};
 use client::Event;
 use predicates::node::{NodeLabelsRef, any_matches};
+
+use super::capacity::amount;
+use super::usage::DeviceUsage;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct DeviceId {
@@ -26,11 +31,24 @@ impl std::fmt::Display for DeviceId {
 /// Driver and name of a pool.
 type PoolId = (String, String);
 
-/// A pool consists of slices. Slices of older generations are stale; allocation mode `All` needs every slice of the
-/// newest.
+/// Shared counters of partitionable devices (KEP-4815), by counter set and name.
+pub(super) type Counters<'a> = HashMap<(&'a str, &'a str), Quantity>;
+
+/// The shared counters that a device takes while it is allocated.
+pub(super) fn consumed_counters(device: &Device) -> impl Iterator<Item = ((&str, &str), Quantity)> {
+    device.consumes_counters.iter().flatten().flat_map(|set| {
+        let counters = set.counters.iter();
+        counters.map(|(name, counter)| ((set.counter_set.as_str(), name.as_str()), amount(&counter.value)))
+    })
+}
+
+/// A pool consists of slices. Slices of older generations are stale, and nothing is allocated until every slice of the
+/// newest has arrived.
 #[derive(Debug, Default)]
-struct ResourcePool {
+pub(crate) struct ResourcePool {
     slices: BTreeMap<String, Arc<ResourceSlice>>,
+    /// As of the last change.
+    state: PoolState,
 }
 
 impl ResourcePool {
@@ -41,7 +59,31 @@ impl ResourcePool {
         slices.filter(move |slice| slice.spec.pool.generation == newest)
     }
 
-    fn state(&self) -> PoolState {
+    fn counters(&self) -> Counters<'_> {
+        let sets = self
+            .newest()
+            .flat_map(|slice| slice.spec.shared_counters.iter().flatten());
+        let counters = sets.flat_map(|set| {
+            let counters = set.counters.iter();
+            counters.map(|(name, counter)| ((set.name.as_str(), name.as_str()), amount(&counter.value)))
+        });
+        counters.collect()
+    }
+
+    /// What the allocated devices, on whichever node, leave of the shared counters.
+    pub(super) fn free_counters(&self, usage: &DeviceUsage) -> Counters<'_> {
+        let mut free = self.counters();
+        for slice in self.newest() {
+            let devices = slice.spec.devices.iter().flatten();
+            let used = devices.filter(|device| usage.is_used(&id_of(slice, device)));
+            for (counter, consumed) in used.flat_map(consumed_counters) {
+                *free.entry(counter).or_default() -= consumed;
+            }
+        }
+        free
+    }
+
+    fn check(&self) -> PoolState {
         let wanted = self
             .newest()
             .next()
@@ -49,21 +91,29 @@ impl ResourcePool {
         if i64::try_from(self.newest().count()) != Ok(wanted) {
             return PoolState::Incomplete;
         }
-        let mut names = BTreeSet::new();
+        let (mut names, mut set_names, counters) = (BTreeSet::new(), BTreeSet::new(), self.counters());
+        let mut sets = self
+            .newest()
+            .flat_map(|slice| slice.spec.shared_counters.iter().flatten());
+        let has_counters = |device| consumed_counters(device).all(|(counter, _)| counters.contains_key(&counter));
         let devices = self.newest().flat_map(|slice| slice.spec.devices.iter().flatten());
-        match devices.into_iter().all(|device| names.insert(device.name.as_str())) {
+        let are_valid = devices
+            .into_iter()
+            .all(|device| names.insert(device.name.as_str()) && has_counters(device));
+        match are_valid && sets.all(|set| set_names.insert(set.name.as_str())) {
             true => PoolState::Usable,
             false => PoolState::Invalid,
         }
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum PoolState {
     Usable,
     /// The driver is updating the pool.
+    #[default]
     Incomplete,
-    /// Two devices have the same name.
+    /// Two devices or counter sets have the same name, or a device consumes an unknown counter.
     Invalid,
 }
 
@@ -72,6 +122,7 @@ enum PoolState {
 pub(crate) struct AvailableDevice<'a> {
     pub id: DeviceId,
     pub device: &'a Device,
+    pub pool: &'a ResourcePool,
     /// Set if the device is local to a single node.
     pub node: Option<&'a str>,
     /// Selects the nodes that can access the device.
@@ -113,12 +164,14 @@ impl ResourcePools {
         }
         let pool = self.pools.entry(id).or_default();
         pool.slices.insert(slice.name().to_owned(), slice.clone());
+        pool.state = pool.check();
     }
 
     fn remove(&mut self, slice: &ResourceSlice) {
         let id = pool_of(slice);
         let Some(pool) = self.pools.get_mut(&id) else { return };
         pool.slices.remove(slice.name());
+        pool.state = pool.check();
         let node = slice.spec.node_name.as_ref();
         if !pool.slices.values().any(|other| other.spec.node_name.as_ref() == node) {
             match node {
@@ -138,25 +191,25 @@ impl ResourcePools {
         }
     }
 
-    /// The devices that a node can use, in the order of their names.
+    /// The devices that a node can use, in the order of their pools and slices; those that need preparation last.
     pub(crate) fn available_on<'a>(&'a self, site: NodeLabelsRef<'_>) -> AvailableDevices<'a> {
         let mut offers = AvailableDevices::default();
-        let local = self.local.get(site.name).into_iter().flatten();
-        for id in local.chain(&self.shared) {
+        let local = self.local.get(site.name);
+        let shared = self
+            .shared
+            .iter()
+            .filter(|id| !local.is_some_and(|local| local.contains(id)));
+        for id in local.into_iter().flatten().chain(shared) {
             let Some(pool) = self.pools.get(id) else { continue };
-            let reaches = |slice: &&Arc<ResourceSlice>| is_accessible_from(slice, site);
-            let slices: Vec<_> = pool.newest().filter(reaches).collect();
-            if slices.is_empty() {
-                continue;
-            }
+            let mut devices = pool
+                .newest()
+                .flat_map(|slice| accessible_devices(pool, slice, site))
+                .peekable();
             let (driver, name) = id;
-            match pool.state() {
-                PoolState::Usable => offers
-                    .devices
-                    .extend(slices.into_iter().flat_map(|slice| supported_devices(slice))),
+            match pool.state {
+                PoolState::Usable => offers.devices.extend(devices),
+                _ if devices.peek().is_none() => {}
                 PoolState::Incomplete => {
-                    let seen = slices.into_iter().flat_map(|slice| supported_devices(slice));
-                    offers.devices.extend(seen);
                     offers.left_out = Some(format!("resource pool {driver}/{name} is currently being updated"));
                 }
                 PoolState::Invalid => {
@@ -164,6 +217,7 @@ impl ResourcePools {
                 }
             }
         }
+        offers.devices.sort_by_key(|offer| has_binding_conditions(offer.device));
         offers
     }
 }
@@ -172,34 +226,43 @@ fn pool_of(slice: &ResourceSlice) -> PoolId {
     (slice.spec.driver.clone(), slice.spec.pool.name.clone())
 }
 
-/// Per-device node selection belongs to partitionable devices, which are not supported.
-fn is_accessible_from(slice: &ResourceSlice, site: NodeLabelsRef<'_>) -> bool {
-    let spec = &slice.spec;
-    match (&spec.node_name, &spec.node_selector) {
-        (Some(name), _) => name == site.name,
-        (None, Some(selector)) => any_matches(&selector.node_selector_terms, site),
-        (None, None) => spec.all_nodes == Some(true),
-    }
+fn id_of(slice: &ResourceSlice, device: &Device) -> DeviceId {
+    let (driver, pool) = pool_of(slice);
+    let device = device.name.clone();
+    DeviceId { driver, pool, device }
 }
 
-/// Skips devices that consume shared counters or have binding conditions: the scheduler does not support them and must
-/// not allocate them.
-fn supported_devices(slice: &ResourceSlice) -> impl Iterator<Item = AvailableDevice<'_>> {
-    let is_plain = |device: &&Device| {
-        let is_empty = |list: Option<usize>| list.unwrap_or(0) == 0;
-        is_empty(device.consumes_counters.as_ref().map(Vec::len))
-            && is_empty(device.binding_conditions.as_ref().map(Vec::len))
+fn has_binding_conditions(device: &Device) -> bool {
+    device.binding_conditions.as_ref().is_some_and(|all| !all.is_empty())
+}
+
+/// Skips devices that need a disabled feature, which could not be allocated correctly.
+fn accessible_devices<'a>(
+    pool: &'a ResourcePool,
+    slice: &'a ResourceSlice,
+    site: NodeLabelsRef<'_>,
+) -> impl Iterator<Item = AvailableDevice<'a>> {
+    let spec = &slice.spec;
+    let is_per_device = spec.per_device_node_selection == Some(true);
+    let reaches = move |node: &Option<String>, nodes: &Option<NodeSelector>, all: Option<bool>| match (node, nodes) {
+        (Some(name), _) => name == site.name,
+        (None, Some(selector)) => any_matches(&selector.node_selector_terms, site),
+        (None, None) => all == Some(true),
     };
-    let devices = slice.spec.devices.iter().flatten().filter(is_plain);
-    devices.map(|device| AvailableDevice {
-        id: DeviceId {
-            driver: slice.spec.driver.clone(),
-            pool: slice.spec.pool.name.clone(),
-            device: device.name.clone(),
-        },
+    let may_reach = is_per_device || reaches(&spec.node_name, &spec.node_selector, spec.all_nodes);
+    let devices = spec.devices.iter().filter(move |_| may_reach).flatten();
+    let usable = devices.filter(move |device| {
+        let is_partition = is_per_device || consumed_counters(device).next().is_some();
+        (!is_partition || Feature::DRAPartitionableDevices.enabled())
+            && (!has_binding_conditions(device) || Feature::DRADeviceBindingConditions.enabled())
+            && (!is_per_device || reaches(&device.node_name, &device.node_selector, device.all_nodes))
+    });
+    usable.map(move |device| AvailableDevice {
+        id: id_of(slice, device),
         device,
-        node: slice.spec.node_name.as_deref(),
-        nodes: slice.spec.node_selector.as_ref(),
+        pool,
+        node: spec.node_name.as_deref().or(device.node_name.as_deref()),
+        nodes: spec.node_selector.as_ref().or(device.node_selector.as_ref()),
     })
 }
 
@@ -239,7 +302,7 @@ mod tests {
         assert_eq!(names(&pools, "a", ""), ["x", "y"]);
         assert_eq!(names(&pools, "b", ""), [""; 0]);
         pools.on_slice_event(&slice("s2", here.clone(), 2, 2, &["z"]));
-        assert_eq!(names(&pools, "a", ""), ["z"], "half of the new generation");
+        assert_eq!(names(&pools, "a", ""), [""; 0], "half of the new generation");
         pools.on_slice_event(&slice("s1", here.clone(), 2, 2, &["x"]));
         assert_eq!(names(&pools, "a", ""), ["x", "z"]);
         pools.on_slice_event(&slice("s1", here, 2, 2, &["z"]));

@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
-use api::resource::v1::{DeviceClass, DeviceSelector, DeviceToleration, ResourceClaim};
+use api::resource::v1::{CapacityRequirements, DeviceClass, DeviceSelector, DeviceToleration, ResourceClaim};
 use cel::{Program, device};
+
+use super::capacity::{Capacities, amount};
 
 /// A compiled expression, or its compile error.
 type CompiledSelector = Result<Program, String>;
@@ -16,7 +18,7 @@ pub(crate) struct CompiledDeviceClass {
 
 impl CompiledDeviceClass {
     pub(crate) fn new(object: Arc<DeviceClass>) -> Self {
-        let selectors = compile(object.spec.selectors.as_deref());
+        let selectors = compile(object.spec.as_ref().and_then(|spec| spec.selectors.as_deref()));
         Self { object, selectors }
     }
 }
@@ -34,6 +36,8 @@ pub(crate) struct RequestAlternative {
     /// Admin access: the devices stay available to others.
     pub is_admin: bool,
     pub tolerations: Option<Vec<DeviceToleration>>,
+    /// What it needs of each device.
+    pub capacity: Capacities,
 }
 
 /// A claim and its requests; the first satisfiable alternative of each is used.
@@ -48,7 +52,7 @@ impl CompiledClaim {
     /// Requests of an already allocated claim are not compiled.
     pub(crate) fn new(claim: Arc<ResourceClaim>) -> Self {
         let is_open = claim.status.as_ref().is_none_or(|status| status.allocation.is_none());
-        let devices = claim.spec.devices.iter().filter(|_| is_open);
+        let devices = claim.spec.iter().flat_map(|spec| &spec.devices).filter(|_| is_open);
         let requests = devices.flat_map(|devices| devices.requests.iter().flatten());
         let requests = requests.map(|request| {
             if let Some(exactly) = &request.exactly {
@@ -59,6 +63,7 @@ impl CompiledClaim {
                     count: count(exactly.allocation_mode.as_deref(), exactly.count),
                     is_admin: exactly.admin_access == Some(true),
                     tolerations: exactly.tolerations.clone(),
+                    capacity: capacity(exactly.capacity.as_ref()),
                 }];
             }
             let choices = request.first_available.iter().flatten();
@@ -69,6 +74,7 @@ impl CompiledClaim {
                 count: count(choice.allocation_mode.as_deref(), choice.count),
                 is_admin: false,
                 tolerations: choice.tolerations.clone(),
+                capacity: capacity(choice.capacity.as_ref()),
             });
             choices.collect()
         });
@@ -87,6 +93,11 @@ fn compile(selectors: Option<&[DeviceSelector]>) -> Vec<CompiledSelector> {
         None => Err("CEL expression empty (unsupported selector type?)".to_owned()),
     });
     compiled.collect()
+}
+
+fn capacity(wanted: Option<&CapacityRequirements>) -> Capacities {
+    let requests = wanted.into_iter().flat_map(|it| it.requests.iter().flatten());
+    requests.map(|(name, wanted)| (name.clone(), amount(wanted))).collect()
 }
 
 fn count(mode: Option<&str>, count: Option<i64>) -> Option<usize> {

@@ -1,8 +1,7 @@
-use std::collections::BTreeMap;
-
 use serde_json::{Value, json};
 
 use super::*;
+use crate::testing::node;
 
 fn read<T: serde::de::DeserializeOwned>(object: Value) -> Event<T> {
     Event::Added(Arc::new(serde_json::from_value(object).unwrap()))
@@ -52,24 +51,25 @@ fn claim(name: &str, devices: Value) -> Event<ResourceClaim> {
     )
 }
 
+/// The pod `n/p` with these claims.
+fn pod_with(claims: Vec<PodClaimRef>) -> PodInfo {
+    let mut pod = PodInfo::new(
+        &serde_json::from_value(json!({"metadata": {"namespace": "n", "name": "p", "uid": "p"}})).unwrap(),
+    );
+    Arc::make_mut(pod.wishes.as_mut().unwrap()).devices = claims;
+    pod
+}
+
 /// The allocations for the ResourceClaims on a node.
-fn placed(devices: &DeviceCache, names: &[&str], node: &str) -> Result<Vec<ClaimBinding>, String> {
-    let claims: Vec<PodClaimRef> = names
-        .iter()
-        .map(|name| PodClaimRef::Given((*name).to_owned()))
-        .collect();
-    let needs = devices
-        .pod_claims(&ObjectKey::new("n", "p"), "p", &claims)?
-        .expect("it has claims");
-    let labels = BTreeMap::new();
-    devices.plan_bindings(
-        &needs,
-        "p",
-        NodeLabelsRef {
-            name: node,
-            labels: &labels,
-        },
-    )
+fn placed(devices: &DeviceCache, names: &[&str], on: &str) -> Result<Vec<ClaimBinding>, String> {
+    let pod = pod_with(
+        names
+            .iter()
+            .map(|name| PodClaimRef::Given((*name).to_owned()))
+            .collect(),
+    );
+    let needs = devices.pod_claims(&pod)?.expect("it has claims");
+    devices.plan_bindings(&needs, &node(on).info())
 }
 
 fn format_result(steps: Result<Vec<ClaimBinding>, String>) -> Result<String, String> {
@@ -197,17 +197,12 @@ fn device_is_allocated_only_once() {
         None,
         "only the pod is missing"
     );
-    let claims = [PodClaimRef::Given("c".into())];
-    assert!(
-        devices
-            .claim_to_deallocate(&ObjectKey::new("n", "p"), "p", &claims)
-            .is_some()
-    );
+    let pod = pod_with(vec![PodClaimRef::Given("c".into())]);
+    assert!(devices.claim_to_deallocate(&pod).is_some());
 
     let gone = devices.claims[&ObjectKey::new("n", "c")].claim.clone();
     devices.on_claim_event(&Event::Deleted(gone));
     assert_eq!(format_result(placed(&devices, &["d"], "b")), Ok("r=b0".into()));
-    assert!(devices.taken.is_empty());
 }
 
 #[test]
@@ -230,9 +225,7 @@ fn unsatisfiable_claims_report_a_reason() {
             "ResourceClaim n/c was not created for pod n/p (pod is not owner)",
         ),
     ] {
-        let why = devices
-            .pod_claims(&ObjectKey::new("n", "p"), "p", &[named])
-            .unwrap_err();
+        let why = devices.pod_claims(&pod_with(vec![named])).unwrap_err();
         assert_eq!(why, expected);
     }
     let why = placed(&devices, &["broken"], "b").unwrap_err();
@@ -298,4 +291,173 @@ fn conflicting_claims_hit_the_search_limit() {
         placed(&devices, &["c"], "a").unwrap_err(),
         "timed out trying to allocate devices"
     );
+}
+
+/// One pool with these slices, and the class `any`.
+fn pool_of(slices: Value) -> DeviceCache {
+    let mut devices = DeviceCache::default();
+    let slices = slices.as_array().unwrap();
+    for (number, spec) in slices.iter().enumerate() {
+        let mut spec = spec.clone();
+        spec["driver"] = "d".into();
+        spec["pool"] = json!({"name": "p", "generation": 1, "resourceSliceCount": slices.len()});
+        devices.on_slice_event(&read(json!({"metadata": {"name": number.to_string()}, "spec": spec})));
+    }
+    devices.on_class_event(&read(json!({"metadata": {"name": "any"}, "spec": {}})));
+    devices
+}
+
+/// Allocates and assumes a new claim; returns its devices, or nothing if it does not fit.
+fn take(devices: &mut DeviceCache, on: &str, requests: Value) -> String {
+    let name = format!("claim-{}", devices.claims.len());
+    devices.on_claim_event(&claim(&name, json!({"requests": requests})));
+    let steps = placed(devices, &[&name], on);
+    devices.assume(steps.as_deref().unwrap_or_default());
+    format_result(steps).unwrap_or_default()
+}
+
+#[test]
+fn taint_rule_keeps_requests_from_a_device_unless_they_tolerate_it() {
+    let mut devices = pool_of(json!([{"allNodes": true, "devices": [{"name": "x"}, {"name": "y"}, {"name": "z"}]}]));
+    let rule = |device: &str, effect: &str| {
+        read(
+            json!({"metadata": {"name": device}, "spec": {"deviceSelector": {"device": device}, "taint": {"key": "k", "effect": effect}}}),
+        )
+    };
+    for (device, effect) in [("x", "NoSchedule"), ("y", "NoExecute"), ("z", "None")] {
+        devices.on_taint_rule_event(&rule(device, effect));
+    }
+    let mut tolerant = exactly("r", "any", 1);
+    tolerant["exactly"]["tolerations"] = json!([{"key": "k", "operator": "Exists"}]);
+    assert_eq!(take(&mut devices, "a", json!([exactly("r", "any", 1)])), "r=z");
+    assert_eq!(take(&mut devices, "a", json!([tolerant])), "r=x");
+    assert_eq!(take(&mut devices, "a", json!([exactly("r", "any", 1)])), "");
+    devices.on_taint_rule_event(&Event::Deleted(rule("y", "NoExecute").object().clone()));
+    assert_eq!(take(&mut devices, "a", json!([exactly("r", "any", 1)])), "r=y");
+}
+
+#[test]
+fn partitions_share_counters_across_nodes() {
+    let counters = |amount: &str| json!({"memory": {"value": amount}});
+    let partition = |name: &str, node: &str, amount: &str| json!({"name": name, "nodeName": node, "consumesCounters": [{"counterSet": "gpu", "counters": counters(amount)}]});
+    let partitions = [
+        partition("whole", "a", "4Gi"),
+        partition("left", "a", "2Gi"),
+        partition("right", "a", "2Gi"),
+        partition("remote", "b", "2Gi"),
+    ];
+    let slices = |set: &str| {
+        json!([
+            {"perDeviceNodeSelection": true, "sharedCounters": [{"name": set, "counters": counters("4Gi")}]},
+            {"perDeviceNodeSelection": true, "devices": partitions},
+        ])
+    };
+    let some = |count| json!([exactly("r", "any", count)]);
+    assert_eq!(take(&mut pool_of(slices("gpu")), "a", some(2)), "r=left r=right");
+    assert_eq!(take(&mut pool_of(slices("gpu")), "a", some(3)), "");
+    assert_eq!(take(&mut pool_of(slices("misnamed")), "a", some(1)), "");
+    let mut devices = pool_of(slices("gpu"));
+    assert_eq!(
+        ["b", "a", "a"].map(|on| take(&mut devices, on, some(1))),
+        ["r=remote", "r=left", ""]
+    );
+    let _gate = Feature::DRAPartitionableDevices.set_for_test(false);
+    assert_eq!(take(&mut pool_of(slices("gpu")), "a", some(1)), "");
+}
+
+#[test]
+fn shares_of_a_device_are_limited_by_its_capacity() {
+    let device = |name: &str, is_shared: bool| json!({"name": name, "allowMultipleAllocations": is_shared, "capacity": {"bandwidth": {"value": "10G"}}});
+    let mut devices = pool_of(json!([{"allNodes": true, "devices": [device("shared", true), device("whole", false)]}]));
+    let share = |name: &str, amount: &str| json!({"name": name, "exactly": {"deviceClassName": "any", "capacity": {"requests": {"bandwidth": amount}}}});
+    assert_eq!(take(&mut devices, "a", json!([share("r", "11G")])), "");
+    assert_eq!(
+        take(&mut devices, "a", json!([share("r", "3G"), share("s", "3G")])),
+        "r=shared s=shared"
+    );
+
+    // The watch delivers the allocation before its write returns: it still counts once.
+    let key = ObjectKey::new("n", "claim-1");
+    let mut written = ResourceClaim::clone(&devices.claims[&key].claim);
+    written.status.get_or_insert_default().allocation = Some(devices.promised[&key].clone());
+    assert_eq!(
+        allocated(&written)[0].consumed_capacity.as_ref().unwrap()["bandwidth"].0,
+        "3G"
+    );
+    let written = Arc::new(written);
+    devices.on_claim_event(&Event::Added(written.clone()));
+    assert_eq!(
+        take(&mut devices, "a", json!([share("r", "3G"), share("s", "3G")])),
+        "r=shared s=whole"
+    );
+    assert_eq!(take(&mut devices, "a", json!([share("r", "2G")])), "");
+
+    devices.finish_binding(&key, Some(written.clone()));
+    devices.on_claim_event(&Event::Deleted(written));
+    devices.on_claim_event(&claim("last", json!({"requests": [share("r", "7G")]})));
+    assert_eq!(format_result(placed(&devices, &["last"], "a")), Ok("r=shared".into()));
+}
+
+#[test]
+fn device_with_binding_conditions_is_allocated_last_and_to_one_node() {
+    let remote = json!({"name": "remote", "bindsToNode": true, "bindingConditions": ["Attached"], "bindingFailureConditions": ["Failed"]});
+    let mut devices = pool_of(json!([{"allNodes": true, "devices": [remote, {"name": "ready"}]}]));
+    let taken = [(); 2].map(|()| take(&mut devices, "a", json!([exactly("r", "any", 1)])));
+    assert_eq!(taken, ["r=ready", "r=remote"]);
+    let allocation = json!(devices.promised[&ObjectKey::new("n", "claim-1")]);
+    assert_eq!(
+        allocation["nodeSelector"]["nodeSelectorTerms"][0]["matchFields"][0]["values"],
+        json!(["a"])
+    );
+    assert_eq!(
+        allocation["devices"]["results"][0]["bindingConditions"],
+        json!(["Attached"])
+    );
+}
+
+#[test]
+fn earlier_alternative_is_preferred() {
+    let mut devices = devices();
+    let some = |name: &str, count: i64| json!({"name": name, "deviceClassName": "gpu", "count": count});
+    devices.on_claim_event(&claim(
+        "c",
+        json!({"requests": [{"name": "r", "firstAvailable": [some("two", 2), some("one", 1)]}]}),
+    ));
+    assert_eq!(
+        ["a", "b"].map(|on| placed(&devices, &["c"], on).unwrap()[0].preference()),
+        [8, 7]
+    );
+}
+
+#[test]
+fn extended_resource_gets_a_claim_on_nodes_without_a_device_plugin() {
+    let mut devices = devices();
+    for (name, year) in [("newer-b", 2026), ("newer-a", 2026), ("an-older", 2025)] {
+        let metadata = json!({"name": name, "creationTimestamp": format!("{year}-01-01T00:00:00Z")});
+        devices.on_class_event(&read(
+            json!({"metadata": metadata, "spec": {"extendedResourceName": "example.com/gpu"}}),
+        ));
+    }
+    assert_eq!(devices.class_of("example.com/gpu"), Some("newer-a"));
+    assert_eq!(devices.class_of("deviceclass.resource.kubernetes.io/new"), Some("new"));
+    let pod = crate::testing::pod("p").request("example.com/gpu", "2").info();
+    let plan = |node: NodeInfo| devices.plan_bindings(&devices.pod_claims(&pod)?.unwrap(), &node);
+    assert_eq!(plan(node("b").info()), Err("cannot allocate all claims".into()));
+    assert_eq!(
+        plan(node("b").allocatable("example.com/gpu", "2").info()),
+        Ok(Vec::new())
+    );
+    let steps = plan(node("a").info()).unwrap();
+    assert_eq!(steps[0].mappings[0].request_name, "container-0-request-0");
+    assert_eq!(
+        format_result(Ok(steps.clone())).unwrap(),
+        "container-0-request-0=a0 container-0-request-0=a1"
+    );
+
+    devices.on_claim_event(&Event::Added(steps[0].claim.clone()));
+    assert_eq!(
+        devices.pod_claims(&pod).unwrap_err(),
+        "cannot schedule extended resource claim"
+    );
+    assert_eq!(devices.claim_to_deallocate(&pod).as_ref(), Some(&steps[0].claim));
 }

@@ -1,10 +1,14 @@
-//! Filters nodes by whether the pod's ResourceClaims are, or can be, allocated there.
+//! Filters nodes by whether the pod's ResourceClaims are, or can be, allocated there, and prefers those on which
+//! requests get their earliest alternatives.
 
 use api::Object;
 
 use crate::cluster::ClusterCache;
-use crate::devices::{DeviceCache, PodResourceClaims};
-use crate::framework::{ClusterEvent, ClusterEventKind, CycleContext, Filter, FilterVerdict, NodeCheck};
+use crate::devices::{ClaimBinding, DeviceCache, PodResourceClaims};
+use crate::framework::{
+    ClusterEvent, ClusterEventKind, CycleContext, Filter, FilterVerdict, NodeCheck, NodeScore, Scorer,
+    normalize_to_highest,
+};
 use crate::node::NodeInfo;
 use crate::pod::PodInfo;
 
@@ -13,7 +17,6 @@ pub struct DynamicResources;
 
 struct DynamicResourcesCheck<'a> {
     devices: &'a DeviceCache,
-    pod: &'a PodInfo,
     /// The pod's claims, or why it is unschedulable on every node.
     needs: Result<PodResourceClaims<'a>, String>,
 }
@@ -24,12 +27,9 @@ impl Filter for DynamicResources {
     }
 
     fn prepare<'a>(&self, CycleContext { pod, cluster, .. }: CycleContext<'a>) -> Option<Box<dyn NodeCheck + 'a>> {
-        if pod.devices().is_empty() {
-            return None;
-        }
         let devices = cluster.devices();
-        let needs = devices.pod_claims(&pod.key, pod.uid(), pod.devices()).transpose()?;
-        Some(Box::new(DynamicResourcesCheck { devices, pod, needs }))
+        let needs = devices.pod_claims(pod).transpose()?;
+        Some(Box::new(DynamicResourcesCheck { devices, needs }))
     }
 
     fn remedy(&self) -> &'static str {
@@ -42,7 +42,9 @@ impl Filter for DynamicResources {
 
     fn should_requeue(&self, _: &PodInfo, change: &ClusterEvent<'_>, _: &ClusterCache) -> bool {
         match change {
-            ClusterEvent::Node { old, new } => old.is_none_or(|old| old.node.labels() != new.node.labels()),
+            ClusterEvent::Node { old, new } => {
+                old.is_none_or(|old| old.node.labels() != new.node.labels() || old.allocatable != new.allocatable)
+            }
             _ => true,
         }
     }
@@ -50,10 +52,7 @@ impl Filter for DynamicResources {
 
 impl NodeCheck for DynamicResourcesCheck<'_> {
     fn check(&self, node: &NodeInfo) -> FilterVerdict {
-        let steps = self
-            .needs
-            .as_ref()
-            .map(|needs| self.devices.plan_bindings(needs, self.pod.uid(), node.site()));
+        let steps = self.needs.as_ref().map(|needs| self.devices.plan_bindings(needs, node));
         match steps {
             Ok(Ok(_)) => FilterVerdict::Fits,
             Ok(Err(why)) => FilterVerdict::Unresolvable(why.into()),
@@ -63,5 +62,33 @@ impl NodeCheck for DynamicResourcesCheck<'_> {
 
     fn pre_filter_rejection(&self) -> Option<&str> {
         self.needs.as_ref().err().map(String::as_str)
+    }
+}
+
+struct AlternativeScore<'a>(&'a DeviceCache, PodResourceClaims<'a>);
+
+impl Scorer for DynamicResources {
+    fn name(&self) -> &'static str {
+        "DynamicResources"
+    }
+
+    fn prepare<'a>(&'a self, cycle: CycleContext<'a>, _: &[&'a NodeInfo]) -> Option<Box<dyn NodeScore + 'a>> {
+        let devices = cycle.cluster.devices();
+        let needs = devices
+            .pod_claims(cycle.pod)
+            .ok()?
+            .filter(PodResourceClaims::has_alternatives)?;
+        Some(Box::new(AlternativeScore(devices, needs)))
+    }
+}
+
+impl NodeScore for AlternativeScore<'_> {
+    fn score(&self, node: &NodeInfo) -> i64 {
+        let steps = self.0.plan_bindings(&self.1, node).unwrap_or_default();
+        steps.iter().map(ClaimBinding::preference).sum()
+    }
+
+    fn normalize(&self, scores: &mut [i64]) {
+        normalize_to_highest(scores, false);
     }
 }

@@ -1,6 +1,7 @@
 //! Filters nodes by the pod's resource requests, and scores them by least allocation or the profile's strategy.
 
 use crate::cluster::ClusterCache;
+use crate::devices::DeviceCache;
 use crate::framework::{
     ClusterEvent, ClusterEventKind, CycleContext, Filter, FilterVerdict, MAX_SCORE, NodeCheck, NodeScore, Reason,
     Reasons, Scorer,
@@ -31,6 +32,7 @@ impl ResourcesFit {
 struct ResourcesFitCheck<'a> {
     pod: &'a PodInfo,
     ignored: &'a [String],
+    devices: &'a DeviceCache,
 }
 
 impl ResourcesFitCheck<'_> {
@@ -51,6 +53,7 @@ impl Filter for ResourcesFit {
         Some(Box::new(ResourcesFitCheck {
             pod: cycle.pod,
             ignored: &self.ignored,
+            devices: cycle.cluster.devices(),
         }))
     }
 
@@ -63,20 +66,23 @@ impl Filter for ResourcesFit {
             ClusterEventKind::PodRemoved,
             ClusterEventKind::PodChanged,
             ClusterEventKind::Node,
+            ClusterEventKind::Devices,
         ]
     }
 
-    fn should_requeue(&self, pod: &PodInfo, change: &ClusterEvent<'_>, _: &ClusterCache) -> bool {
+    fn should_requeue(&self, pod: &PodInfo, change: &ClusterEvent<'_>, cluster: &ClusterCache) -> bool {
         let has_more = |old: &ResourceAmounts, new: &ResourceAmounts| {
             pod.requests.names().any(|name| new.get(name) > old.get(name))
         };
         match change {
             ClusterEvent::PodRemoved(_) => true,
+            ClusterEvent::Devices => cluster.devices().provides_any(pod.extended_requests()),
             ClusterEvent::PodChanged { old, new } => has_more(&new.requests, &old.requests),
             ClusterEvent::Node { old, new } => {
                 let check = ResourcesFitCheck {
                     pod,
                     ignored: &self.ignored,
+                    devices: cluster.devices(),
                 };
                 let is_larger = |old: &NodeInfo| {
                     new.allowed_pods > old.allowed_pods || has_more(&old.allocatable, &new.allocatable)
@@ -111,7 +117,10 @@ impl NodeCheck for ResourcesFitCheck<'_> {
                 total.ephemeral_storage,
             ),
         ];
-        let extended = wanted.extended.iter().filter(|(name, _)| !self.is_ignored(name));
+        let extended = wanted
+            .extended
+            .iter()
+            .filter(|(name, _)| !self.is_ignored(name) && self.devices.class_on(node, name).is_none());
         let extended = extended.map(|(name, wanted)| {
             let amount = |list: &std::collections::BTreeMap<String, i64>| list.get(name).copied().unwrap_or(0);
             (name.as_str(), *wanted, amount(&used.extended), amount(&total.extended))

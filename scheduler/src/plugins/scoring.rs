@@ -74,7 +74,7 @@ fn requested_and_allocatable(name: &str, pod: &PodInfo, node: &NodeInfo) -> (i64
 }
 
 /// Linear interpolation between the points.
-fn interpolate(points: &[(i64, i64)], place: i64) -> i64 {
+pub(super) fn interpolate(points: &[(i64, i64)], place: i64) -> i64 {
     let next = points.iter().position(|(x, _)| place <= *x);
     match next {
         Some(0) => points[0].1,

@@ -1,4 +1,5 @@
-//! Limits a node's volumes per driver to the number that its CSINode allows.
+//! Limits a node's volumes per driver to the number that its CSINode allows, and rejects nodes without a driver that
+//! sets `preventPodSchedulingIfMissing`.
 
 use std::collections::HashSet;
 
@@ -31,7 +32,7 @@ impl Filter for VolumeLimits {
     }
 
     fn remedy(&self) -> &'static str {
-        "Delete pods with volumes of the same driver, or add a node."
+        "Delete pods with volumes of the same driver, or add a node that has the driver."
     }
 
     fn retry_after(&self) -> &'static [ClusterEventKind] {
@@ -56,6 +57,13 @@ impl Filter for VolumeLimits {
 
 impl NodeCheck for VolumeLimitsCheck<'_> {
     fn check(&self, node: &NodeInfo) -> FilterVerdict {
+        let drivers = self.wanted.iter().map(|volume| volume.driver);
+        if let Some(driver) = drivers
+            .filter(|driver| self.volumes.lacks_driver(node.name(), driver))
+            .min()
+        {
+            return FilterVerdict::Unresolvable(format!("{driver} CSI driver is not installed on the node").into());
+        }
         let limits = self.volumes.limits(node.name());
         if limits.is_empty() {
             return FilterVerdict::Fits;
@@ -133,5 +141,12 @@ mod tests {
         assert_eq!(fits(&["new"]), ["free"]);
         assert_eq!(fits(&["b", "new"]), [""; 0]);
         assert_eq!(fits(&[]), ["full", "free"]);
+
+        cluster.put_node(node("bare").build());
+        let pod = pod("wanted").claim("b").info();
+        assert_eq!(fitting(&VolumeLimits, &mut cluster, &pod), ["free", "bare"]);
+        let driver = json!({"metadata": {"name": "disk"}, "spec": {"preventPodSchedulingIfMissing": true}});
+        assert!(cluster.volumes_mut().on_driver_event(&read(driver)));
+        assert_eq!(fitting(&VolumeLimits, &mut cluster, &pod), ["free"]);
     }
 }

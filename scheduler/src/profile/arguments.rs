@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::plugins::{AllocationStrategy, InterPodAffinity, ResourceScoring};
+use crate::plugins::{AllocationStrategy, InterPodAffinity, ResourceScoring, StorageCapacityScoring};
 use crate::preemption::CandidateLimit;
 
 /// The maximum score of a point in `requestedToCapacityRatio`; node scores range up to ten times this.
@@ -34,6 +34,9 @@ pub struct PluginArguments {
     pub shortlist: CandidateLimit,
     /// Volume bind timeout; `None` means upstream's default.
     pub volume_bind_timeout: Option<Duration>,
+    pub storage: StorageCapacityScoring,
+    /// Timeout for device binding conditions; `None` means upstream's default.
+    pub device_bind_timeout: Option<Duration>,
 }
 
 #[derive(Deserialize)]
@@ -73,6 +76,13 @@ impl Default for InterPodAffinityArgs {
 #[serde(rename_all = "camelCase", default)]
 struct VolumeBindingArgs {
     bind_timeout_seconds: Option<u32>,
+    shape: Vec<UtilizationShapePoint>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct DynamicResourcesArgs {
+    binding_timeout: Option<String>,
 }
 
 #[derive(Default, Deserialize)]
@@ -213,8 +223,24 @@ impl PluginArguments {
                 Ok(())
             }
             "VolumeBinding" => {
-                let seconds = read::<VolumeBindingArgs>(plugin, args)?.bind_timeout_seconds;
-                self.volume_bind_timeout = seconds.map(|seconds| Duration::from_secs(seconds.into()));
+                let told: VolumeBindingArgs = read(plugin, args)?;
+                self.volume_bind_timeout = told
+                    .bind_timeout_seconds
+                    .map(|seconds| Duration::from_secs(seconds.into()));
+                if !told.shape.is_empty() {
+                    self.storage.shape = shape(&told.shape, "args")?;
+                }
+                Ok(())
+            }
+            "DynamicResources" => {
+                let parse = |text: String| {
+                    let timeout = times::duration::parse(&text).filter(|it| it.as_secs() > 0);
+                    timeout.ok_or_else(|| {
+                        format!("args.bindingTimeout: expected a duration of at least 1s, found {text:?}")
+                    })
+                };
+                let timeout = read::<DynamicResourcesArgs>(plugin, args)?.binding_timeout;
+                self.device_bind_timeout = timeout.map(parse).transpose()?;
                 Ok(())
             }
             _ => Err(format!("name: {plugin} takes no arguments")),
@@ -323,24 +349,26 @@ fn resources(told: Vec<ResourceSpec>, key: &str) -> Result<Vec<(String, i64)>, S
     told.into_iter().map(weigh).collect()
 }
 
+/// Validates the points and scales their scores to node scores.
+fn shape(points: &[UtilizationShapePoint], key: &str) -> Result<Vec<(i64, i64)>, String> {
+    let is_risen = points.windows(2).all(|pair| pair[0].utilization < pair[1].utilization);
+    let fits =
+        |it: &UtilizationShapePoint| (0..=100).contains(&it.utilization) && (0..=MAX_SHAPE_SCORE).contains(&it.score);
+    if points.is_empty() || !is_risen || !points.iter().all(fits) {
+        return Err(format!(
+            "{key}.shape: expected points with a rising utilization from 0 to 100 and a score from 0 to {MAX_SHAPE_SCORE}"
+        ));
+    }
+    let scale = crate::framework::MAX_SCORE / MAX_SHAPE_SCORE;
+    Ok(points.iter().map(|it| (it.utilization, it.score * scale)).collect())
+}
+
 fn scoring(told: ScoringStrategy) -> Result<ResourceScoring, String> {
     const KEY: &str = "args.scoringStrategy.requestedToCapacityRatio";
     let strategy = match (told.kind, told.requested_to_capacity_ratio) {
         (StrategyType::LeastAllocated, None) => AllocationStrategy::LeastAllocated,
         (StrategyType::MostAllocated, None) => AllocationStrategy::MostAllocated,
-        (StrategyType::RequestedToCapacityRatio, Some(ratio)) => {
-            let points = ratio.shape.iter().map(|point| (point.utilization, point.score));
-            let points: Vec<_> = points.collect();
-            let is_risen = points.windows(2).all(|pair| pair[0].0 < pair[1].0);
-            let fits = |(used, score): &(i64, i64)| (0..=100).contains(used) && (0..=MAX_SHAPE_SCORE).contains(score);
-            if points.is_empty() || !is_risen || !points.iter().all(fits) {
-                return Err(format!(
-                    "{KEY}.shape: expected points with a rising utilization from 0 to 100 and a score from 0 to {MAX_SHAPE_SCORE}"
-                ));
-            }
-            let scale = crate::framework::MAX_SCORE / MAX_SHAPE_SCORE;
-            AllocationStrategy::Shape(points.into_iter().map(|(used, score)| (used, score * scale)).collect())
-        }
+        (StrategyType::RequestedToCapacityRatio, Some(ratio)) => AllocationStrategy::Shape(shape(&ratio.shape, KEY)?),
         _ => {
             return Err(format!(
                 "{KEY}: belongs to the type RequestedToCapacityRatio, and to no other"
@@ -452,6 +480,22 @@ mod tests {
                 "args.hardPodAffinityWeight: expected a number from 0 to 100, found 101",
             ),
             ("VolumeBinding", json!({"bindTimeoutSeconds": 0}), ""),
+            (
+                "VolumeBinding",
+                json!({"shape": [{"utilization": 100, "score": 10}]}),
+                "",
+            ),
+            (
+                "VolumeBinding",
+                json!({"shape": [{"utilization": 101, "score": 10}]}),
+                "args.shape: expected points",
+            ),
+            ("DynamicResources", json!({"bindingTimeout": "1m"}), ""),
+            (
+                "DynamicResources",
+                json!({"bindingTimeout": "10ms"}),
+                "args.bindingTimeout: expected a duration of at least 1s",
+            ),
             (
                 "VolumeBinding",
                 json!({"bindTimeoutSeconds": -1}),

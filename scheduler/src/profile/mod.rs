@@ -14,13 +14,14 @@ use api::core::v1::TopologySpreadConstraint;
 
 use crate::framework::{Filter, Scorer};
 use crate::plugins::{
-    BalancedAllocation, DynamicResources, EnforcedAffinity, ImageLocality, NodeAffinity, NodeName, NodePorts,
-    NodeUnschedulable, ResourcesFit, TaintToleration, TopologySpread, VolumeBinding, VolumeLimits, VolumeRestrictions,
+    BalancedAllocation, DynamicResources, EnforcedAffinity, ImageLocality, NodeAffinity, NodeDeclaredFeatures,
+    NodeName, NodePorts, NodeUnschedulable, ResourcesFit, TaintToleration, TopologySpread, VolumeBinding, VolumeLimits,
+    VolumeRestrictions,
 };
 use crate::preemption::CandidateLimit;
 
-/// Upstream's default.
-const DEFAULT_VOLUME_BIND_TIMEOUT: Duration = Duration::from_secs(600);
+/// Upstream's default, for volumes and for devices.
+const DEFAULT_BIND_TIMEOUT: Duration = Duration::from_secs(600);
 
 pub struct SchedulingProfile {
     /// In evaluation order, cheapest first.
@@ -35,6 +36,8 @@ pub struct SchedulingProfile {
     pub spread: Option<Vec<TopologySpreadConstraint>>,
     /// Timeout for binding a pod's volumes.
     pub volume_bind_timeout: Duration,
+    /// Timeout for the binding conditions of a pod's devices.
+    pub device_bind_timeout: Duration,
 }
 
 impl SchedulingProfile {
@@ -58,12 +61,13 @@ impl SchedulingProfile {
             Box::new(arguments.company.clone()),
             Box::new(VolumeBinding),
             Box::new(DynamicResources),
+            Box::new(NodeDeclaredFeatures),
         ];
         if let Some(terms) = &arguments.required_nodes {
             filters.insert(0, Box::new(EnforcedAffinity(terms.clone())));
         }
         filters.retain(|filter| settings.filters.contains(filter.name()));
-        let scorers: [Box<dyn Scorer>; 7] = [
+        let scorers: [Box<dyn Scorer>; 9] = [
             Box::new(TaintToleration),
             Box::new(affinity()),
             Box::new(fit()),
@@ -73,6 +77,8 @@ impl SchedulingProfile {
             Box::new(ImageLocality),
             Box::new(TopologySpread),
             Box::new(arguments.company.clone()),
+            Box::new(arguments.storage.clone()),
+            Box::new(DynamicResources),
         ];
         let weigh = |scorer: Box<dyn Scorer>| {
             let weight = *settings.weights.get(scorer.name())?;
@@ -84,7 +90,8 @@ impl SchedulingProfile {
             preempts: settings.preempts,
             shortlist: arguments.shortlist,
             spread: arguments.spread.clone(),
-            volume_bind_timeout: arguments.volume_bind_timeout.unwrap_or(DEFAULT_VOLUME_BIND_TIMEOUT),
+            volume_bind_timeout: arguments.volume_bind_timeout.unwrap_or(DEFAULT_BIND_TIMEOUT),
+            device_bind_timeout: arguments.device_bind_timeout.unwrap_or(DEFAULT_BIND_TIMEOUT),
         }
     }
 }

@@ -47,7 +47,7 @@ struct PluginDescriptor {
     name: &'static str,
     points: &'static [ExtensionPoint],
     weight: i64,
-    /// It cannot be disabled.
+    /// Only its score can be disabled.
     is_needed: bool,
 }
 
@@ -80,7 +80,7 @@ const BOTH: &[ExtensionPoint] = &[
 ];
 
 /// All plugins, with upstream's extension points and weights.
-const PLUGINS: [PluginDescriptor; 19] = [
+const PLUGINS: [PluginDescriptor; 20] = [
     required_plugin("SchedulingGates", &[ExtensionPoint::PreEnqueue]),
     required_plugin("PrioritySort", &[ExtensionPoint::QueueSort]),
     required_plugin("DefaultBinder", &[ExtensionPoint::Bind]),
@@ -89,6 +89,8 @@ const PLUGINS: [PluginDescriptor; 19] = [
         &[
             ExtensionPoint::PreFilter,
             ExtensionPoint::Filter,
+            ExtensionPoint::PreScore,
+            ExtensionPoint::Score,
             ExtensionPoint::Reserve,
             ExtensionPoint::PreBind,
         ],
@@ -100,11 +102,13 @@ const PLUGINS: [PluginDescriptor; 19] = [
             ExtensionPoint::PreFilter,
             ExtensionPoint::Filter,
             ExtensionPoint::PostFilter,
+            ExtensionPoint::Score,
             ExtensionPoint::Reserve,
             ExtensionPoint::PreBind,
         ],
-        1,
+        2,
     ),
+    optional_plugin("NodeDeclaredFeatures", FILTER, 1),
     optional_plugin("NodeUnschedulable", &[ExtensionPoint::Filter], 1),
     optional_plugin("NodeName", &[ExtensionPoint::Filter], 1),
     optional_plugin(
@@ -177,7 +181,8 @@ impl ProfileSettings {
                 let mut own = plugin.points.iter().filter(|point| among.contains(point));
                 own.all(|point| weight(*point).is_some())
             };
-            if plugin.is_needed && !is_on(plugin.points) {
+            let is_off = |point: &ExtensionPoint| !SCORE.contains(point) && weight(*point).is_none();
+            if plugin.is_needed && plugin.points.iter().any(is_off) {
                 return Err(format!("plugins: {} cannot be turned off", plugin.name));
             }
             if plugin.points.contains(&ExtensionPoint::Filter) && is_on(FILTER) {

@@ -63,7 +63,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
 }
 
 fn selector(deployment: &Deployment) -> Option<Selector> {
-    Selector::from_label_selector(&deployment.spec.as_ref()?.selector)
+    Selector::from_label_selector(&deployment.spec.selector)
         .ok()
         .filter(|selector| !selector.is_empty())
 }

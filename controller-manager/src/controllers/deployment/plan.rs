@@ -58,7 +58,7 @@ impl RolloutLimits {
     /// Both are zero for Recreate. If both round to zero in a rolling update, one pod may be unavailable, or no step
     /// would be possible.
     pub(crate) fn for_deployment(deployment: &Deployment) -> RolloutLimits {
-        let strategy = deployment.spec.as_ref().and_then(|spec| spec.strategy.as_ref());
+        let strategy = deployment.spec.strategy.as_ref();
         let replicas = desired_replicas(deployment);
         if is_recreate(deployment) {
             return RolloutLimits {
@@ -82,11 +82,11 @@ impl RolloutLimits {
 }
 
 pub(crate) fn desired_replicas(deployment: &Deployment) -> i32 {
-    deployment.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1)
+    deployment.spec.replicas.unwrap_or(1)
 }
 
 pub(crate) fn size(set: &ReplicaSet) -> i32 {
-    set.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1)
+    set.spec.replicas.unwrap_or(1)
 }
 
 pub(crate) fn plan(observed: &DeploymentState, now: Timestamp) -> Vec<DeploymentChange> {
@@ -144,12 +144,7 @@ struct RolloutPlanner<'a> {
 
 impl RolloutPlanner<'_> {
     fn step(&mut self, old_pods_running: bool) {
-        let paused = self
-            .deployment
-            .spec
-            .as_ref()
-            .and_then(|spec| spec.paused)
-            .unwrap_or(false);
+        let paused = self.deployment.spec.paused.unwrap_or(false);
         if paused {
             self.sync_revision(false);
             self.resize();
@@ -218,7 +213,7 @@ impl RolloutPlanner<'_> {
         if from == replicas && !renoted {
             return false;
         }
-        resized.spec.get_or_insert_default().replicas = Some(replicas);
+        resized.spec.replicas = Some(replicas);
         // One write per ReplicaSet and run: the scale includes the earlier revision update.
         self.changes
             .retain(|change| !matches!(change, DeploymentChange::Update(update) if update.uid() == set.uid()));
@@ -421,11 +416,7 @@ impl RolloutPlanner<'_> {
 
     /// Deletes the oldest empty ReplicaSets beyond `spec.revisionHistoryLimit`.
     fn trim_history(&mut self) {
-        let limit = self
-            .deployment
-            .spec
-            .as_ref()
-            .and_then(|spec| spec.revision_history_limit);
+        let limit = self.deployment.spec.revision_history_limit;
         let Some(limit) = limit.filter(|limit| *limit != i32::MAX) else {
             return;
         };
@@ -448,7 +439,7 @@ impl RolloutPlanner<'_> {
 }
 
 fn is_recreate(deployment: &Deployment) -> bool {
-    let strategy = deployment.spec.as_ref().and_then(|spec| spec.strategy.as_ref());
+    let strategy = deployment.spec.strategy.as_ref();
     strategy.and_then(|strategy| strategy.type_.as_deref()) == Some("Recreate")
 }
 

@@ -23,16 +23,7 @@ fn observed(deployment: &Deployment, sets: &[ReplicaSet]) -> DeploymentState {
 /// deletion.
 fn summary(changes: &[DeploymentChange]) -> Vec<String> {
     let image = |set: &ReplicaSet| {
-        let spec = set
-            .spec
-            .as_ref()
-            .unwrap()
-            .template
-            .as_ref()
-            .unwrap()
-            .spec
-            .as_ref()
-            .unwrap();
+        let spec = set.spec.template.as_ref().unwrap().spec.as_ref().unwrap();
         spec.containers[0].image.clone().unwrap()
     };
     let line = |change: &DeploymentChange| match change {
@@ -47,20 +38,20 @@ fn summary(changes: &[DeploymentChange]) -> Vec<String> {
 }
 
 fn with_limits(mut deployment: Deployment, surge: IntOrString, unavailable: IntOrString) -> Deployment {
-    let strategy = deployment.spec.as_mut().unwrap().strategy.as_mut().unwrap();
+    let strategy = deployment.spec.strategy.as_mut().unwrap();
     let rolling = strategy.rolling_update.as_mut().unwrap();
     (rolling.max_surge, rolling.max_unavailable) = (Some(surge), Some(unavailable));
     deployment
 }
 
 fn recreate(mut deployment: Deployment) -> Deployment {
-    let strategy = deployment.spec.as_mut().unwrap().strategy.as_mut().unwrap();
+    let strategy = deployment.spec.strategy.as_mut().unwrap();
     (strategy.type_, strategy.rolling_update) = (Some("Recreate".into()), None);
     deployment
 }
 
 fn paused(mut deployment: Deployment) -> Deployment {
-    deployment.spec.as_mut().unwrap().paused = Some(true);
+    deployment.spec.paused = Some(true);
     deployment
 }
 
@@ -178,17 +169,17 @@ fn scaling_during_rollout_is_proportional() {
     let second = with_image(first.clone(), "web:2");
     let sets = [replica_set(&first, 8, 8, 1), replica_set(&second, 5, 0, 2)];
     let mut larger = second.clone();
-    larger.spec.as_mut().unwrap().replicas = Some(15);
+    larger.spec.replicas = Some(15);
     assert_eq!(summary(&planned(&larger, &sets)), ["#2", "web:1 8>11", "web:2 5>7"]);
     let mut none = second.clone();
-    none.spec.as_mut().unwrap().replicas = Some(0);
+    none.spec.replicas = Some(0);
     assert_eq!(summary(&planned(&none, &sets)), ["#2", "web:1 8>0", "web:2 5>0"]);
 }
 
 #[test]
 fn history_is_pruned_oldest_first() {
     let mut present = with_image(deployment(1), "web:5");
-    present.spec.as_mut().unwrap().revision_history_limit = Some(1);
+    present.spec.revision_history_limit = Some(1);
     present.metadata.annotations = Some([(revision::REVISION.to_owned(), "5".to_owned())].into());
     let mut sets: Vec<_> = (1..=4)
         .map(|n| replica_set(&with_image(deployment(1), &format!("web:{n}")), 0, 0, n))

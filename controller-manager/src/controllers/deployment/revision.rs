@@ -42,11 +42,11 @@ pub(crate) fn revision_of(object: &impl Object) -> i64 {
 
 /// The ReplicaSet with the Deployment's template. If a race created several, the oldest.
 pub(crate) fn find_new(deployment: &Deployment, replica_sets: &[Arc<ReplicaSet>]) -> Option<Arc<ReplicaSet>> {
-    let template = deployment.spec.as_ref().map(|spec| without_hash(&spec.template))?;
+    let template = without_hash(&deployment.spec.template);
     let mut by_age: Vec<_> = replica_sets.iter().collect();
     by_age.sort_by_key(|set| age_key(set));
     let same = |set: &&&Arc<ReplicaSet>| {
-        let its = set.spec.as_ref().and_then(|spec| spec.template.as_ref());
+        let its = set.spec.template.as_ref();
         its.is_some_and(|its| semantic::equal_templates(&without_hash(its), &template))
     };
     by_age.iter().find(same).map(|set| (**set).clone())
@@ -99,7 +99,7 @@ fn safe_encode(digits: &str) -> String {
 
 /// The ReplicaSet for the Deployment's current template.
 pub(crate) fn new_replica_set(deployment: &Deployment, replicas: i32, max_replicas: i32, revision: i64) -> ReplicaSet {
-    let spec = deployment.spec.clone().unwrap_or_default();
+    let spec = deployment.spec.clone();
     let collisions = deployment.status.as_ref().and_then(|status| status.collision_count);
     let hash = template_hash(&spec.template, collisions);
 
@@ -126,12 +126,12 @@ pub(crate) fn new_replica_set(deployment: &Deployment, replicas: i32, max_replic
             owner_references: Some(vec![deployment.owner_reference(true)]),
             ..Default::default()
         },
-        spec: Some(ReplicaSetSpec {
+        spec: ReplicaSetSpec {
             replicas: Some(replicas),
             min_ready_seconds: spec.min_ready_seconds,
             selector,
             template: Some(template),
-        }),
+        },
         status: None,
     }
 }
@@ -155,8 +155,8 @@ pub(crate) fn updated_replica_set(deployment: &Deployment, set: &ReplicaSet, rev
     if annotations.is_empty() {
         renewed.metadata.annotations = None;
     }
-    let minimum = deployment.spec.as_ref().and_then(|spec| spec.min_ready_seconds);
-    if let Some(spec) = &mut renewed.spec
+    let minimum = deployment.spec.min_ready_seconds;
+    if let spec = &mut renewed.spec
         && spec.min_ready_seconds.unwrap_or(0) != minimum.unwrap_or(0)
     {
         spec.min_ready_seconds = minimum;
@@ -192,7 +192,7 @@ mod tests {
         let one = deployment(3);
         let mut other = deployment(5);
         other.metadata.name = Some("other".into());
-        let template = |deployment: &Deployment| deployment.spec.as_ref().unwrap().template.clone();
+        let template = |deployment: &Deployment| deployment.spec.template.clone();
         let hash = template_hash(&template(&one), None);
         assert_eq!(hash, template_hash(&template(&other), None));
         assert_ne!(hash, template_hash(&template(&one), Some(1)));
@@ -210,7 +210,7 @@ mod tests {
             (REVISION.to_owned(), "9".to_owned()),
         ]));
         let set = new_replica_set(&deployment, 3, 4, 7);
-        let spec = set.spec.as_ref().unwrap();
+        let spec = &set.spec;
         let hash = &set.labels()[TEMPLATE_HASH];
         assert_eq!(set.name(), format!("web-{hash}"));
         assert_eq!(spec.selector.match_labels.as_ref().unwrap()[TEMPLATE_HASH], *hash);
@@ -254,8 +254,8 @@ mod tests {
     fn min_ready_seconds_follows_deployment() {
         let mut deployment = deployment(3);
         let set = replica_set(&deployment, 3, 3, 1);
-        deployment.spec.as_mut().unwrap().min_ready_seconds = Some(5);
+        deployment.spec.min_ready_seconds = Some(5);
         let renewed = updated_replica_set(&deployment, &set, 1).unwrap();
-        assert_eq!(renewed.spec.unwrap().min_ready_seconds, Some(5));
+        assert_eq!(renewed.spec.min_ready_seconds, Some(5));
     }
 }

@@ -176,14 +176,13 @@ pub(crate) fn until_deadline(deployment: &Deployment, status: &DeploymentStatus,
 }
 
 fn is_paused(deployment: &Deployment) -> bool {
-    deployment.spec.as_ref().and_then(|spec| spec.paused).unwrap_or(false)
+    deployment.spec.paused.unwrap_or(false)
 }
 
 /// `spec.progressDeadlineSeconds`, where `i32::MAX_HOSTNAME_LEN` means none.
 fn deadline(deployment: &Deployment) -> Option<Duration> {
     let seconds = deployment
         .spec
-        .as_ref()?
         .progress_deadline_seconds
         .filter(|seconds| *seconds != i32::MAX)?;
     Some(Duration::from_secs(u64::try_from(seconds).unwrap_or(0)))
@@ -264,7 +263,7 @@ fn set_progressing(deployment: &Deployment, status: &mut DeploymentStatus, new: 
     } else if has_progressed(deployment, status) {
         // Progress restarts the deadline, so rewrite the condition even if nothing else changed.
         let since = find(status, PROGRESSING)
-            .filter(|current| current.status == "True")
+            .filter(|current| current.status.as_deref() == Some("True"))
             .and_then(|current| current.last_transition_time.clone());
         remove(status, PROGRESSING);
         set_condition(
@@ -279,7 +278,7 @@ fn set_progressing(deployment: &Deployment, status: &mut DeploymentStatus, new: 
             .conditions
             .iter_mut()
             .flatten()
-            .find(|condition| condition.type_ == PROGRESSING);
+            .find(|condition| condition.type_.as_deref() == Some(PROGRESSING));
         if let (Some(written), Some(since)) = (written, since) {
             written.last_transition_time = Some(since);
         }
@@ -328,7 +327,7 @@ fn set_failure(status: &mut DeploymentStatus, sets: &[Arc<ReplicaSet>]) {
         .iter()
         .filter_map(|set| set.status.as_ref()?.conditions.as_ref())
         .flatten();
-    if let Some(failure) = conditions.find(|condition| condition.type_ == REPLICA_FAILURE) {
+    if let Some(failure) = conditions.find(|condition| condition.type_.as_deref() == Some(REPLICA_FAILURE)) {
         status.conditions.get_or_insert_default().push(DeploymentCondition {
             type_: failure.type_.clone(),
             status: failure.status.clone(),
@@ -349,28 +348,28 @@ fn find<'a>(status: &'a DeploymentStatus, kind: &str) -> Option<&'a DeploymentCo
         .conditions
         .iter()
         .flatten()
-        .find(|condition| condition.type_ == kind)
+        .find(|condition| condition.type_.as_deref() == Some(kind))
 }
 
 fn remove(status: &mut DeploymentStatus, kind: &str) {
     status
         .conditions
         .iter_mut()
-        .for_each(|conditions| conditions.retain(|condition| condition.type_ != kind));
+        .for_each(|conditions| conditions.retain(|condition| condition.type_.as_deref() != Some(kind)));
 }
 
 /// Sets a condition unless it already has this status and reason. The transition time changes only with the status.
 fn set_condition(status: &mut DeploymentStatus, kind: &str, value: &str, why: &str, message: String, now: Timestamp) {
     let current = find(status, kind);
-    if current.is_some_and(|current| current.status == value && reason(current) == why) {
+    if current.is_some_and(|current| current.status.as_deref() == Some(value) && reason(current) == why) {
         return;
     }
     let since = current
-        .filter(|current| current.status == value)
+        .filter(|current| current.status.as_deref() == Some(value))
         .and_then(|current| current.last_transition_time.clone());
     let condition = DeploymentCondition {
-        type_: kind.into(),
-        status: value.into(),
+        type_: Some(kind.into()),
+        status: Some(value.into()),
         reason: Some(why.into()),
         message: Some(message),
         last_update_time: Some(Time(now)),
@@ -389,7 +388,13 @@ mod tests {
     fn reasons(status: &DeploymentStatus) -> Vec<(&str, &str, &str)> {
         let conditions = status.conditions.iter().flatten();
         conditions
-            .map(|condition| (condition.type_.as_str(), condition.status.as_str(), reason(condition)))
+            .map(|condition| {
+                (
+                    condition.type_.as_deref().unwrap(),
+                    condition.status.as_deref().unwrap(),
+                    reason(condition),
+                )
+            })
             .collect()
     }
 
@@ -430,7 +435,7 @@ mod tests {
     #[test]
     fn progress_deadline_is_scheduled_and_then_exceeded() {
         let mut deployment = deployment(2);
-        deployment.spec.as_mut().unwrap().progress_deadline_seconds = Some(60);
+        deployment.spec.progress_deadline_seconds = Some(60);
         let set = replica_set(&deployment, 2, 0, 1);
         let mut first = at(&deployment, &set);
         assert_eq!(
@@ -451,8 +456,8 @@ mod tests {
         let deployment = deployment(2);
         let mut set = replica_set(&deployment, 2, 0, 1);
         set.status.as_mut().unwrap().conditions = Some(vec![api::apps::v1::ReplicaSetCondition {
-            type_: REPLICA_FAILURE.into(),
-            status: "True".into(),
+            type_: Some(REPLICA_FAILURE.into()),
+            status: Some("True".into()),
             reason: Some("FailedCreate".into()),
             ..Default::default()
         }]);
@@ -463,13 +468,13 @@ mod tests {
     fn pause_and_resume_are_recorded_once() {
         let mut deployment = deployment(2);
         let mut status = at(&deployment, &replica_set(&deployment, 2, 0, 1));
-        deployment.spec.as_mut().unwrap().paused = Some(true);
+        deployment.spec.paused = Some(true);
         set_pause_condition(&deployment, &mut status, now());
         assert!(reasons(&status).contains(&(PROGRESSING, "Unknown", "DeploymentPaused")));
         let before = status.clone();
         set_pause_condition(&deployment, &mut status, now());
         assert_eq!(status, before);
-        deployment.spec.as_mut().unwrap().paused = None;
+        deployment.spec.paused = None;
         set_pause_condition(&deployment, &mut status, now());
         assert!(reasons(&status).contains(&(PROGRESSING, "Unknown", "DeploymentResumed")));
     }

@@ -21,7 +21,7 @@ pub(crate) fn deployment(replicas: i32) -> Deployment {
             generation: Some(1),
             ..Default::default()
         },
-        spec: Some(DeploymentSpec {
+        spec: DeploymentSpec {
             replicas: Some(replicas),
             selector: LabelSelector {
                 match_labels: labels.clone(),
@@ -51,28 +51,19 @@ pub(crate) fn deployment(replicas: i32) -> Deployment {
                 }),
             },
             ..Default::default()
-        }),
+        },
         status: None,
     }
 }
 
 pub(crate) fn with_image(mut deployment: Deployment, image: &str) -> Deployment {
-    deployment
-        .spec
-        .as_mut()
-        .unwrap()
-        .template
-        .spec
-        .as_mut()
-        .unwrap()
-        .containers[0]
-        .image = Some(image.into());
+    deployment.spec.template.spec.as_mut().unwrap().containers[0].image = Some(image.into());
     deployment
 }
 
 /// The ReplicaSet for the Deployment's template, with `size` pods of which `available` are available.
 pub(crate) fn replica_set(deployment: &Deployment, size: i32, available: i32, revision: i64) -> ReplicaSet {
-    let desired = deployment.spec.as_ref().unwrap().replicas.unwrap();
+    let desired = deployment.spec.replicas.unwrap();
     let surge = super::plan::RolloutLimits::for_deployment(deployment).surge;
     let mut set = new_replica_set(deployment, size, desired + surge, revision);
     set.metadata.uid = Some(format!("{}-uid", set.name()));

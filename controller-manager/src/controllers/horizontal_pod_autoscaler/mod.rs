@@ -103,7 +103,7 @@ impl HorizontalController {
             self.events
                 .event(&*autoscaler, notice.kind, notice.reason, &*notice.message);
         }
-        self.write_status(&autoscaler, report).await;
+        self.write_status(&autoscaler, &report).await;
         Ok(Action::RequeueAfter(self.settings.sync_period))
     }
 
@@ -126,7 +126,7 @@ impl HorizontalController {
         report: &mut StatusBuilder,
     ) {
         let (key, before) = (autoscaler.key(), current_replicas(&scale));
-        let measurement = match scaling_mode(spec(autoscaler), before) {
+        let measurement = match scaling_mode(spec(autoscaler), before, report) {
             ScalingMode::Measured => self.measure(autoscaler, &scale).await,
             ScalingMode::Paused | ScalingMode::Bounded { .. } => Ok(Measurement::default()),
         };
@@ -144,6 +144,13 @@ impl HorizontalController {
         let Some(Rescale { replicas, why }) = change else {
             return;
         };
+        // Recorded first: without the condition, a target at zero counts as stopped by a user and is never scaled up.
+        if replicas == 0 {
+            report.set_scaled_to_zero(true);
+            if !self.write_status(autoscaler, report).await {
+                return;
+            }
+        }
         match rescale(resource, scale, replicas).await {
             Ok(()) => {
                 tracing::info!(from = before, to = replicas, why, "scaled");
@@ -181,13 +188,14 @@ impl HorizontalController {
         Ok(Measurement { pods, answers })
     }
 
-    async fn write_status(&self, autoscaler: &HorizontalPodAutoscaler, report: StatusBuilder) {
+    /// Returns whether the API server has the status.
+    async fn write_status(&self, autoscaler: &HorizontalPodAutoscaler, report: &StatusBuilder) -> bool {
         let mut written = HorizontalPodAutoscaler {
-            status: Some(report.status),
+            status: Some(report.status.clone()),
             ..autoscaler.clone()
         };
         if semantic::equal(autoscaler, &written) {
-            return;
+            return true;
         }
         let api = self.client.api::<HorizontalPodAutoscaler>();
         let mut outcome = api.update_status(&written).await;
@@ -206,13 +214,14 @@ impl HorizontalController {
                 Err(error) => Err(error),
             };
         }
-        if let Err(error) = outcome
+        if let Err(error) = &outcome
             && !error.is_not_found()
         {
             tracing::debug!(%error, "cannot write status");
             self.events
                 .event(autoscaler, EventType::Warning, "FailedUpdateStatus", error.to_string());
         }
+        outcome.is_ok()
     }
 }
 

@@ -1,12 +1,13 @@
 //! Computes the replicas, status and events from a target's observed state and metrics.
 
 use std::cmp::Ordering;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api::Object;
 use api::autoscaling::v1::Scale;
 use api::autoscaling::v2::{HPAScalingRules, HorizontalPodAutoscaler, HorizontalPodAutoscalerSpec, MetricStatus};
+use api::features::Feature;
 use api::quantity::Quantity;
 use jiff::Timestamp;
 
@@ -32,7 +33,7 @@ pub struct AutoscalerSettings {
 /// What can be decided without metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ScalingMode {
-    /// The target was scaled to zero, which disables autoscaling.
+    /// A user scaled the target to zero, which disables autoscaling.
     Paused,
     /// The target is outside the autoscaler's bounds.
     Bounded { replicas: i32, why: &'static str },
@@ -40,10 +41,8 @@ pub(crate) enum ScalingMode {
     Measured,
 }
 
-/// The API server admits no autoscaler without a spec.
 pub(crate) fn spec(autoscaler: &HorizontalPodAutoscaler) -> &HorizontalPodAutoscalerSpec {
-    static NONE: LazyLock<HorizontalPodAutoscalerSpec> = LazyLock::new(HorizontalPodAutoscalerSpec::default);
-    autoscaler.spec.as_ref().unwrap_or(&NONE)
+    &autoscaler.spec
 }
 
 /// The target's `spec.replicas`.
@@ -51,14 +50,17 @@ pub(crate) fn current_replicas(scale: &Scale) -> i32 {
     scale.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(0)
 }
 
+/// Zero only with a metric that exists without pods, since nothing else could scale the target up again.
 fn min_replicas(spec: &HorizontalPodAutoscalerSpec) -> i32 {
-    spec.min_replicas.unwrap_or(1)
+    let mut metrics = spec.metrics.iter().flatten();
+    let can_wake = Feature::HPAScaleToZero.enabled() && metrics.any(|it| it.object.is_some() || it.external.is_some());
+    spec.min_replicas.unwrap_or(1).max(i32::from(!can_wake))
 }
 
 /// Whether metrics are needed.
-pub(crate) fn scaling_mode(spec: &HorizontalPodAutoscalerSpec, current: i32) -> ScalingMode {
+pub(crate) fn scaling_mode(spec: &HorizontalPodAutoscalerSpec, current: i32, report: &StatusBuilder) -> ScalingMode {
     let least = min_replicas(spec);
-    if current == 0 && least != 0 {
+    if current == 0 && !report.is_scaled_to_zero() {
         ScalingMode::Paused
     } else if current > spec.max_replicas {
         ScalingMode::Bounded {
@@ -110,7 +112,11 @@ pub(crate) fn plan(
     let message = "the HPA controller was able to get the target's current scale";
     report.set_condition(HpaConditionType::AbleToScale, true, "SucceededGetScale", message);
     history.seed(current, now);
-    let (change, metrics) = match scaling_mode(spec, current) {
+    // A user scaled it up. If they scale it to zero again, it has to stay there.
+    if current > 0 && report.is_scaled_to_zero() {
+        report.set_scaled_to_zero(false);
+    }
+    let (change, metrics) = match scaling_mode(spec, current, report) {
         ScalingMode::Paused => {
             let message = "scaling is disabled since the replica count of the target is zero";
             report.set_condition(HpaConditionType::ScalingActive, false, "ScalingDisabled", message);

@@ -342,3 +342,39 @@ fn autoscaler_can_override_tolerances() {
         assert_eq!(outcome.change.map(|(replicas, _)| replicas), expected, "{tolerance:?}");
     }
 }
+
+#[test]
+fn only_a_target_that_the_autoscaler_scaled_to_zero_is_scaled_up_again() {
+    let jobs = [queue(json!({"type": "AverageValue", "averageValue": "10"}))];
+    for (why, least, metrics, was_scaled_to_zero, current, waiting, expected) in [
+        ("idle", 0, &jobs, false, 1, 0, Some(0)),
+        ("still idle", 0, &jobs, true, 0, 0, None),
+        ("work arrives", 0, &jobs, true, 0, 25, Some(3)),
+        ("stopped by a user", 0, &jobs, false, 0, 25, None),
+        ("the minimum was raised", 2, &jobs, true, 0, 0, Some(2)),
+        ("no metric exists without pods", 0, &[cpu(50)], true, 0, 0, Some(1)),
+    ] {
+        let spec = json!({"minReplicas": least, "behavior": {
+            "scaleDown": {"stabilizationWindowSeconds": 0, "policies": [{"type": "Percent", "value": 100, "periodSeconds": 15}]},
+            "scaleUp": {"stabilizationWindowSeconds": 0, "policies": [{"type": "Pods", "value": 4, "periodSeconds": 15}]},
+        }});
+        let mut autoscaler = autoscaler(metrics, spec);
+        let mut before = StatusBuilder::new(&autoscaler, now());
+        before.scaled(i32::from(!was_scaled_to_zero), "");
+        autoscaler.status = Some(before.status);
+        let outcome = decide(&autoscaler, current, vec![Ok(MetricReading::Total(waiting * 1000))]);
+        assert_eq!(outcome.change.map(|(replicas, _)| replicas), expected, "{why}");
+    }
+}
+
+#[test]
+fn manual_scale_up_clears_scaled_to_zero() {
+    let mut autoscaler = autoscaler(&[cpu(50)], json!({}));
+    let mut before = StatusBuilder::new(&autoscaler, now());
+    before.scaled(0, "");
+    autoscaler.status = Some(before.status);
+    let outcome = decide(&autoscaler, 3, vec![uniform_samples(3, 500)]);
+    assert_eq!(outcome.condition("ScaledToZero"), "False NotScaledToZero");
+    let conditions = outcome.report.status.conditions.unwrap();
+    assert!(conditions.iter().all(|it| it.observed_generation == Some(3)));
+}

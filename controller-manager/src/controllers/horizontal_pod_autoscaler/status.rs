@@ -3,6 +3,7 @@
 use api::autoscaling::v2::{
     HorizontalPodAutoscaler, HorizontalPodAutoscalerCondition, HorizontalPodAutoscalerStatus, MetricStatus,
 };
+use api::features::Feature;
 use api::meta::Time;
 use client::EventType;
 use jiff::Timestamp;
@@ -15,6 +16,8 @@ pub(crate) enum HpaConditionType {
     ScalingActive,
     /// A limit keeps the replicas from the recommendation.
     ScalingLimited,
+    /// The autoscaler, not a user, scaled the target to zero.
+    ScaledToZero,
 }
 
 impl HpaConditionType {
@@ -23,6 +26,7 @@ impl HpaConditionType {
             HpaConditionType::AbleToScale => "AbleToScale",
             HpaConditionType::ScalingActive => "ScalingActive",
             HpaConditionType::ScalingLimited => "ScalingLimited",
+            HpaConditionType::ScaledToZero => "ScaledToZero",
         }
     }
 }
@@ -38,6 +42,7 @@ pub(crate) struct HpaEvent {
 pub(crate) struct StatusBuilder {
     pub status: HorizontalPodAutoscalerStatus,
     pub events: Vec<HpaEvent>,
+    generation: Option<i64>,
     now: Timestamp,
 }
 
@@ -47,6 +52,10 @@ impl StatusBuilder {
         StatusBuilder {
             status: autoscaler.status.clone().unwrap_or_default(),
             events: Vec::new(),
+            generation: autoscaler
+                .metadata
+                .generation
+                .filter(|_| Feature::HPAGeneration.enabled()),
             now,
         }
     }
@@ -81,11 +90,34 @@ impl StatusBuilder {
             reason: Some(reason.to_owned()),
             message: Some(message.into()),
             last_transition_time: since.or(Some(Time(self.now))),
+            observed_generation: self.generation,
         };
         match place {
             Some(place) => conditions[place] = condition,
             None => conditions.push(condition),
         }
+    }
+
+    pub(crate) fn is_scaled_to_zero(&self) -> bool {
+        let mut conditions = self.status.conditions.iter().flatten();
+        conditions.any(|it| it.type_ == HpaConditionType::ScaledToZero.name() && it.status == "True")
+    }
+
+    pub(crate) fn set_scaled_to_zero(&mut self, holds: bool) {
+        if !Feature::HPAScaleToZero.enabled() {
+            if let Some(conditions) = &mut self.status.conditions {
+                conditions.retain(|it| it.type_ != HpaConditionType::ScaledToZero.name());
+            }
+            return;
+        }
+        let (reason, message) = match holds {
+            true => ("ScaledToZero", "the HPA controller scaled the workload to zero"),
+            false => (
+                "NotScaledToZero",
+                "the HPA controller did not scale the workload to zero",
+            ),
+        };
+        self.set_condition(HpaConditionType::ScaledToZero, holds, reason, message);
     }
 
     /// The target's scale cannot be read.
@@ -116,6 +148,7 @@ impl StatusBuilder {
             reason: "SuccessfulRescale",
             message: format!("New size: {replicas}; reason: {why}"),
         });
+        self.set_scaled_to_zero(replicas == 0);
         self.status.desired_replicas = replicas;
         self.status.last_scale_time = Some(Time(self.now));
     }

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use api::batch::v1::{Job, JobCondition, JobSpec, JobStatus, UncountedTerminatedPods};
 use api::core::v1::{EnvVar, EnvVarSource, ObjectFieldSelector, Pod};
+use api::features::Feature;
 use api::labels::Selector;
 use api::meta::Time;
 use api::{Object, ObjectKey};
@@ -245,6 +246,10 @@ fn record_terminated_pods(plan: &mut JobPlan, spec: &JobSpec, seen: &JobPodSumma
 fn set_suspended(status: &mut JobStatus, suspended: bool, now: Timestamp) {
     if suspended {
         set_condition(status, "Suspended", "True", "JobSuspended", "Job suspended".into(), now);
+        // Like a Job that never started, it may then be given other resources and nodes.
+        if Feature::MutableSchedulingDirectivesForSuspendedJobs.enabled() {
+            status.start_time = None;
+        }
     } else if has_condition(status, "Suspended") {
         set_condition(status, "Suspended", "False", "JobResumed", "Job resumed".into(), now);
     }
@@ -345,6 +350,8 @@ fn finish(status: &mut JobStatus, now: Timestamp) {
         .find(|condition| condition.type_ == decision)
         .cloned();
     let Some(found) = found else { return };
+    // The API requires a start time, which a suspended Job lacks.
+    status.start_time.get_or_insert(Time(now));
     set_condition(
         status,
         end,

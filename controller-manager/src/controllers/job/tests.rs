@@ -311,3 +311,26 @@ fn completion_time_is_not_before_start_time_under_clock_skew() {
     });
     assert_eq!(planned(&job, &[]).status.completion_time, Some(ago(-3600)));
 }
+
+#[test]
+fn suspending_a_started_job_clears_its_start_time() {
+    let mut suspended = job(Some(1), 1);
+    suspended.spec.as_mut().unwrap().suspend = Some(true);
+    suspended.status = Some(JobStatus {
+        start_time: Some(ago(20)),
+        ..Default::default()
+    });
+    assert_eq!(planned(&suspended, &[]).status.start_time, None);
+    let mut complete = suspended.clone();
+    complete.status = Some(JobStatus {
+        succeeded: Some(1),
+        ..Default::default()
+    });
+    assert_eq!(
+        planned(&complete, &[]).status.start_time,
+        Some(ago(0)),
+        "a finished Job needs one"
+    );
+    let _gate = Feature::MutableSchedulingDirectivesForSuspendedJobs.set_for_test(false);
+    assert_eq!(planned(&suspended, &[]).status.start_time, Some(ago(20)));
+}

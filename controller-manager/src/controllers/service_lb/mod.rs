@@ -109,11 +109,14 @@ fn unavailable_addresses(
             *taken.entry(address).or_default() |= age(other) < age(service);
         }
     }
-    let of_nodes = nodes.iter().flat_map(|node| node.status.iter());
-    let of_nodes = of_nodes.flat_map(|status| status.addresses.iter().flatten());
-    let of_nodes = of_nodes.filter_map(|address| address.address.parse().ok());
-    taken.extend(of_nodes.chain(api).map(|address| (address, true)));
+    taken.extend(node_addresses(nodes).chain(api).map(|address| (address, true)));
     taken
+}
+
+fn node_addresses(nodes: &[Arc<Node>]) -> impl Iterator<Item = IpAddr> {
+    let statuses = nodes.iter().flat_map(|node| node.status.iter());
+    let addresses = statuses.flat_map(|status| status.addresses.iter().flatten());
+    addresses.filter_map(|address| address.address.parse().ok())
 }
 
 /// `unavailable_addresses` has all other addresses in the cluster, as computed by [`unavailable_addresses`].
@@ -282,7 +285,19 @@ struct ServiceLbController {
 impl ServiceLbController {
     fn plan(&self, service: &Service, services: &[Arc<Service>]) -> Option<LoadBalancerChange> {
         let settings = LoadBalancerSettings::from_caches(&self.caches);
-        let taken = unavailable_addresses(service, services, &self.caches.nodes.list(), settings.api);
+        let nodes = self.caches.nodes.list();
+        let mut taken = unavailable_addresses(service, services, &nodes, settings.api);
+        if let Some(Ok(pool)) = &settings.pool {
+            // They are only suspect, so a Service may keep one or ask for one.
+            let requested = service
+                .spec
+                .as_ref()
+                .and_then(|spec| spec.load_balancer_ip.as_ref()?.parse().ok());
+            let boundaries = pool.link_boundaries(&Vec::from_iter(node_addresses(&nodes)));
+            for address in boundaries.into_iter().filter(|address| Some(*address) != requested) {
+                taken.entry(address).or_insert(false);
+            }
+        }
         plan(service, &settings, &taken)
     }
 

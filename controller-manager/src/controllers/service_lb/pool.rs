@@ -15,6 +15,8 @@ pub(crate) struct AddressPool(Vec<AddressRange>);
 struct AddressRange {
     is_ipv6: bool,
     numbers: RangeInclusive<u128>,
+    /// Whether it was written as a CIDR.
+    is_network: bool,
 }
 
 impl FromStr for AddressPool {
@@ -53,6 +55,7 @@ fn parse_range(text: &str) -> Result<AddressRange, String> {
         (Some(first), Some(last)) if IpAddr::is_ipv6(&first) == last.is_ipv6() && first <= last => Ok(AddressRange {
             is_ipv6: first.is_ipv6(),
             numbers: number(first)..=number(last),
+            is_network: text.contains('/'),
         }),
         _ => Err(format!(
             "expected addresses such as 10.0.0.200-10.0.0.220 or 10.0.0.192/28, found {text:?}"
@@ -85,6 +88,26 @@ impl AddressPool {
         let holds =
             |range: &AddressRange| range.is_ipv6 == address.is_ipv6() && range.numbers.contains(&number(address));
         self.0.iter().any(holds)
+    }
+
+    /// The first and last addresses of the pool's CIDRs that may be the network or broadcast address of a node's link.
+    /// Nodes do not report their prefix length, so every length is considered.
+    pub(crate) fn link_boundaries(&self, nodes: &[IpAddr]) -> Vec<IpAddr> {
+        let mut boundaries = Vec::new();
+        for range in self.0.iter().filter(|range| range.is_network) {
+            let (first, last) = (*range.numbers.start(), *range.numbers.end());
+            // IPv6 has no broadcast address, and its first address is the routers' anycast address.
+            let broadcast = (!range.is_ipv6).then_some((last, last.trailing_ones()));
+            for (end, host_bits) in [(first, first.trailing_zeros())].into_iter().chain(broadcast) {
+                let is_on_link = |node: &IpAddr| {
+                    node.is_ipv6() == range.is_ipv6 && (number(*node) ^ end).unbounded_shr(host_bits) == 0
+                };
+                if first != last && nodes.iter().any(is_on_link) {
+                    boundaries.push(range.address(end));
+                }
+            }
+        }
+        boundaries
     }
 
     pub(crate) fn first_free(&self, is_ipv6: bool, taken: &BTreeSet<IpAddr>) -> Option<IpAddr> {
@@ -139,5 +162,25 @@ mod tests {
             assert!(error.ends_with(&format!("found {text:?}")), "{error}");
         }
         assert!(!"".parse::<AddressPool>().unwrap().has_family(false));
+    }
+
+    #[test]
+    fn network_and_broadcast_addresses_of_the_nodes_link_are_found() {
+        let nodes = ["10.0.0.100", "fd00::100"].map(|node| node.parse().unwrap());
+        for (pool, expected) in [
+            ("10.0.0.0/28", "10.0.0.0"),
+            ("10.0.0.240/28", "10.0.0.255"),
+            ("10.0.0.192/28", ""),
+            ("192.0.2.0/24", ""),
+            ("10.0.0.0-10.0.0.9 10.0.0.0/32", ""),
+            ("fd00::/120 fd00::ff00/120", "fd00::"),
+        ] {
+            let found = pool.parse::<AddressPool>().unwrap().link_boundaries(&nodes);
+            assert_eq!(
+                Vec::from_iter(found.iter().map(IpAddr::to_string)).join(" "),
+                expected,
+                "{pool}"
+            );
+        }
     }
 }
