@@ -69,6 +69,9 @@ pub struct Flags {
     /// Logging options.
     #[command(flatten)]
     pub log: LogOptions,
+    /// Feature gates.
+    #[command(flatten)]
+    pub features: daemon::feature_gates::FeatureOptions,
 }
 
 /// The validated configuration.

@@ -79,7 +79,7 @@ impl ServiceEndpoints {
             let Some(number) = ports.find_map(|port| u16::try_from(port.port?).ok()) else {
                 continue;
             };
-            found.extend(slice.endpoints.iter().filter_map(|endpoint| {
+            found.extend(slice.endpoints.iter().flatten().filter_map(|endpoint| {
                 let ip = endpoint.addresses.first()?.parse::<IpAddr>().ok()?;
                 if ip.is_ipv6() && !nginx::destination::is_allowed(ip) {
                     return None;

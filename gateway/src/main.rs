@@ -12,6 +12,7 @@ static ALLOCATOR: allocator::MiAllocator = allocator::MiAllocator;
 fn main() -> ExitCode {
     let flags: Flags = cli::parse();
     cli::run("keelson-gateway", &flags.log.clone(), |shutdown| async move {
+        flags.features.install()?;
         let config = Config::load(&flags)?;
         let admin = match flags.tls_cert_file {
             Some(_) => Some(cli::listen(flags.admin_address)?),

@@ -69,6 +69,7 @@ impl ProxyCaches {
                 slice
                     .endpoints
                     .iter()
+                    .flatten()
                     .flat_map(|e| e.addresses.iter().cloned())
                     .collect()
             })

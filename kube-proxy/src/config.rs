@@ -71,6 +71,9 @@ pub struct Flags {
     /// Logging options.
     #[command(flatten)]
     pub log: LogOptions,
+    /// Feature gates.
+    #[command(flatten)]
+    pub features: daemon::feature_gates::FeatureOptions,
 }
 
 #[derive(Clone, Debug)]
@@ -211,7 +214,7 @@ impl TryFrom<String> for GoDuration {
 }
 
 /// Upstream keys that are accepted but have no effect.
-const IGNORED_KEYS: [&str; 20] = [
+const IGNORED_KEYS: [&str; 19] = [
     "bindAddress",
     "bindAddressHardFail",
     "clientConnection.acceptContentTypes",
@@ -222,7 +225,6 @@ const IGNORED_KEYS: [&str; 20] = [
     "detectLocal",
     "detectLocalMode",
     "enableProfiling",
-    "featureGates",
     "iptables",
     "ipvs",
     "logging",
@@ -241,6 +243,7 @@ struct KubeProxyConfiguration {
     client_connection: ClientConnection,
     #[serde(rename = "clusterCIDR")]
     cluster_cidr: String,
+    feature_gates: std::collections::BTreeMap<String, bool>,
     hostname_override: String,
     mode: String,
     node_port_addresses: Vec<String>,
@@ -304,15 +307,22 @@ impl Config {
     ///
     /// One line that names the file or flag, the key and the expected value.
     pub fn load(flags: &Flags) -> Result<Self, ConfigError> {
-        Self::merge(flags, KubeProxyConfiguration::load(flags)?)
+        let file = KubeProxyConfiguration::load(flags)?;
+        flags.features.install_leniently(&file.feature_gates)?;
+        Self::merge(flags, file)
     }
 
     fn merge(flags: &Flags, file: KubeProxyConfiguration) -> Result<Self, ConfigError> {
         let mode = flags.proxy_mode.as_deref().unwrap_or(&file.mode);
         if !matches!(mode, "" | "nftables") {
-            return Err(ConfigError::Usage(format!(
-                "--proxy-mode: expected nftables, found {mode:?}"
-            )));
+            let expected = format!("expected nftables, found {mode:?}");
+            return Err(match flags.config.clone().filter(|_| flags.proxy_mode.is_none()) {
+                Some(path) => ConfigError::Content {
+                    path,
+                    what: format!("mode: {expected}"),
+                },
+                None => ConfigError::Usage(format!("--proxy-mode: {expected}")),
+            });
         }
         let bit = file.nftables.masquerade_bit.unwrap_or(14);
         if bit > 15 {
@@ -530,6 +540,11 @@ mod tests {
                 &["--proxy-mode=ipvs"][..],
                 json!({}),
                 "--proxy-mode: expected nftables, found \"ipvs\"",
+            ),
+            (
+                &["--config=proxy.yaml"],
+                json!({"mode": "ipvs"}),
+                "proxy.yaml: mode: expected nftables, found \"ipvs\"",
             ),
             (
                 &["--cluster-cidr=x"],

@@ -44,10 +44,13 @@ pub(crate) fn service_health(
         .health_check_node_port
         .and_then(|p| u16::try_from(p).ok())
         .filter(|p| wanted && *p != 0)?;
-    let ready = slices.iter().flat_map(|slice| &slice.endpoints).filter(|endpoint| {
-        endpoint.node_name.as_deref() == Some(node)
-            && endpoint.conditions.as_ref().and_then(|c| c.ready).unwrap_or(true)
-    });
+    let ready = slices
+        .iter()
+        .flat_map(|slice| slice.endpoints.iter().flatten())
+        .filter(|endpoint| {
+            endpoint.node_name.as_deref() == Some(node)
+                && endpoint.conditions.as_ref().and_then(|c| c.ready).unwrap_or(true)
+        });
     let addresses: std::collections::BTreeSet<_> = ready.filter_map(|e| e.addresses.first()).collect();
     let (namespace, name) = (service.namespace().to_string(), service.name().to_string());
     Some((

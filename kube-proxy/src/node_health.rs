@@ -57,6 +57,9 @@ fn is_being_removed(node: &api::core::v1::Node) -> bool {
 }
 
 fn health_response(path: &str, has_rules: bool, is_eligible: bool) -> Response<Full<bytes::Bytes>> {
+    if path == "/proxyMode" {
+        return Response::new(Full::new("nftables".into()));
+    }
     let now = Timestamp::now().to_string();
     let body = json!({"lastUpdated": now, "currentTime": now, "nodeEligible": is_eligible});
     let mut response = Response::new(Full::new(body.to_string().into()));
@@ -84,6 +87,7 @@ mod tests {
             ("/healthz", true, false, 503),
             ("/livez", true, false, 200),
             ("/livez", false, true, 503),
+            ("/proxyMode", false, false, 200),
             ("/metrics", true, true, 404),
         ] {
             assert_eq!(

@@ -3,10 +3,12 @@
 
 use crate::checkpoint::ObjectCheckpoint;
 use crate::cluster::{ClusterApi, ClusterApiError, EventKind};
+use crate::lazy_cache::LazyCache;
 use crate::object_cache::ObjectCache;
 use crate::references::PodReferences;
 use crate::volumes::creation;
 use api::authentication::v1::TokenRequest;
+use api::certificates::v1::{ClusterTrustBundle, PodCertificateRequest};
 use api::core::v1::{ConfigMap, Node, PersistentVolume, PersistentVolumeClaim, Pod, Secret, Service, ServiceAccount};
 use api::meta::{ObjectMeta, Quantity};
 use api::node::v1::RuntimeClass;
@@ -31,6 +33,9 @@ pub(crate) struct ApiServerClient {
     config_maps: ObjectCache<ConfigMap>,
     secrets: ObjectCache<Secret>,
     classes: ObjectCache<RuntimeClass>,
+    trust_bundles: LazyCache<ClusterTrustBundle>,
+    certificate_requests: LazyCache<PodCertificateRequest>,
+    certificate_changes: watch::Sender<()>,
     /// The same objects, persisted across kubelet restarts.
     remembered: Arc<ObjectCheckpoint>,
     /// The checkpointed Services, tracked so that only changed ones are rewritten.
@@ -47,8 +52,13 @@ impl ApiServerClient {
         volumes: watch::Sender<BTreeSet<String>>,
         recorder: EventRecorder,
         remembered: Arc<ObjectCheckpoint>,
+        shutdown: &daemon::Shutdown,
     ) -> Arc<Self> {
+        let certificate_changes = watch::Sender::default();
         Arc::new(Self {
+            trust_bundles: LazyCache::new(&client, shutdown, &certificate_changes),
+            certificate_requests: LazyCache::new(&client, shutdown, &certificate_changes),
+            certificate_changes,
             client,
             services,
             node,
@@ -161,6 +171,34 @@ impl ClusterApi for ApiServerClient {
             .map_err(|error| to_cluster_error(&error))
     }
 
+    async fn service_account(&self, namespace: &str, name: &str) -> Result<ServiceAccount, ClusterApiError> {
+        let found = self.client.api::<ServiceAccount>().get(namespace, name).await;
+        found.map_err(|error| to_cluster_error(&error))
+    }
+
+    async fn trust_bundles(&self) -> Result<Vec<Arc<ClusterTrustBundle>>, ClusterApiError> {
+        Ok(self.trust_bundles.get(&ListParams::default()).await?.list())
+    }
+
+    async fn create_certificate_request(&self, request: &PodCertificateRequest) -> Result<String, ClusterApiError> {
+        let created = self.client.api::<PodCertificateRequest>().create(request).await;
+        Ok(created.map_err(|error| to_cluster_error(&error))?.name().to_owned())
+    }
+
+    async fn certificate_request(
+        &self,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Option<Arc<PodCertificateRequest>>, ClusterApiError> {
+        let own = ListParams::default().fields(&format!("spec.nodeName={}", self.node().name()));
+        let cache = self.certificate_requests.get(&own).await?;
+        Ok(cache.get(&ObjectKey::new(namespace, name)))
+    }
+
+    fn certificate_changes(&self) -> watch::Receiver<()> {
+        self.certificate_changes.subscribe()
+    }
+
     async fn pvc_with_volume(
         &self,
         namespace: &str,
@@ -256,7 +294,12 @@ impl ClusterApi for ApiServerClient {
                     ..Default::default()
                 };
                 let spec = CSINodeSpec { drivers };
-                api.create(&CSINode { metadata, spec }).await
+                api.create(&CSINode {
+                    metadata,
+                    spec,
+                    status: None,
+                })
+                .await
             }
         };
         written.map_err(|error| to_cluster_error(&error))?;

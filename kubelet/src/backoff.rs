@@ -12,9 +12,15 @@ const RESET_AFTER: SignedDuration = SignedDuration::from_secs(600);
 pub(crate) struct RestartBackoff {
     /// The number of consecutive failures, and the time of the last.
     state: Option<(u32, Timestamp)>,
+    /// Lowers the maximum delay.
+    max: Option<Duration>,
 }
 
 impl RestartBackoff {
+    pub(crate) fn with_max(max: Option<Duration>) -> Self {
+        Self { state: None, max }
+    }
+
     /// Records a failure at `at`, which doubles the delay.
     pub(crate) fn record_failure(&mut self, at: Timestamp) {
         let failures = match self.state {
@@ -25,7 +31,8 @@ impl RestartBackoff {
     }
 
     pub(crate) fn delay(&self) -> Option<SignedDuration> {
-        DELAYS.delay_after(self.state?.0).try_into().ok()
+        let delay = DELAYS.delay_after(self.state?.0);
+        delay.min(self.max.unwrap_or(delay)).try_into().ok()
     }
 
     /// When the backoff for the last recorded failure ends.
@@ -63,5 +70,16 @@ mod tests {
         assert!(!backoff.is_expired(now));
         backoff.record_failure(now + SignedDuration::from_secs(601));
         assert_eq!(backoff.delay(), Some(SignedDuration::from_secs(10)));
+    }
+
+    #[test]
+    fn maximum_also_limits_the_first_delay() {
+        for (max, expected) in [(2, [2, 2, 2]), (30, [10, 20, 30])] {
+            let mut backoff = RestartBackoff::with_max(Some(Duration::from_secs(max)));
+            for expected in expected {
+                backoff.record_failure(Timestamp::UNIX_EPOCH);
+                assert_eq!(backoff.delay(), Some(SignedDuration::from_secs(expected)));
+            }
+        }
     }
 }

@@ -2,13 +2,15 @@
 //! implementation; tests use an in-memory one.
 
 use api::authentication::v1::TokenRequest;
-use api::core::v1::{ConfigMap, Node, PersistentVolume, PersistentVolumeClaim, Pod, Secret, Service};
+use api::certificates::v1::{ClusterTrustBundle, PodCertificateRequest};
+use api::core::v1::{ConfigMap, Node, PersistentVolume, PersistentVolumeClaim, Pod, Secret, Service, ServiceAccount};
 use api::meta::Quantity;
 use api::resource::v1::ResourceClaim;
 use api::storage::v1::{CSIDriver, CSINodeDriver, VolumeAttachment};
 use async_trait::async_trait;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use tokio::sync::watch;
 
 /// A failed API request.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -63,6 +65,19 @@ pub trait ClusterApi: Send + Sync + 'static {
         request: &TokenRequest,
     ) -> Result<TokenRequest, ClusterApiError>;
 
+    async fn service_account(&self, namespace: &str, name: &str) -> Result<ServiceAccount, ClusterApiError>;
+    /// All ClusterTrustBundles, from a watch.
+    async fn trust_bundles(&self) -> Result<Vec<Arc<ClusterTrustBundle>>, ClusterApiError>;
+    /// Returns the generated name.
+    async fn create_certificate_request(&self, request: &PodCertificateRequest) -> Result<String, ClusterApiError>;
+    /// One of this node's requests, from a watch.
+    async fn certificate_request(
+        &self,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Option<Arc<PodCertificateRequest>>, ClusterApiError>;
+    /// Signalled when a ClusterTrustBundle or one of this node's PodCertificateRequests changes.
+    fn certificate_changes(&self) -> watch::Receiver<()>;
     /// A PVC and the PersistentVolume that it is bound to.
     async fn pvc_with_volume(
         &self,

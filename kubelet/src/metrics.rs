@@ -2,12 +2,10 @@
 
 mod client;
 mod probes;
-mod slis;
 
 pub use self::client::RestClientMetrics;
 pub use probes::ProbeMetrics;
 use prometheus::{Gauge, HistogramOpts, HistogramVec, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry};
-pub use slis::SliMetrics;
 use std::sync::Arc;
 
 /// Every metric of the kubelet; cheap to clone.
@@ -67,8 +65,6 @@ pub struct Metrics {
     pub budgets_exhausted: IntCounterVec,
     /// `rest_client_*`.
     pub client: RestClientMetrics,
-    /// Served at `/metrics/slis`.
-    pub slis: SliMetrics,
     /// Served at `/metrics/probes`.
     pub probes: ProbeMetrics,
     /// `kubelet_node_name{node}`.
@@ -233,7 +229,6 @@ impl Metrics {
                     &["verb"],
                 )?,
             },
-            slis: SliMetrics::new()?,
             probes: ProbeMetrics::new()?,
             node_name: gauges("kubelet_node_name", "The node's name.", &["node"])?,
         }))

@@ -5,6 +5,8 @@ use crate::api_pods::ApiPodSource;
 use crate::checkpoint::ObjectCheckpoint;
 use crate::cluster::ClusterApi;
 use crate::config::KubeletSettings;
+use crate::cpus::CpuManager;
+use crate::credential_providers::CredentialProviders;
 use crate::devices::cdi::CdiRegistry;
 use crate::devices::{DeviceManager, pod_resources};
 use crate::dra::DraManager;
@@ -13,17 +15,19 @@ use crate::gc::{GarbageCollector, GcTargets};
 use crate::logs::rotate;
 use crate::manifests::{StaticPodSource, mirrors::MirrorPodManager};
 use crate::metrics::Metrics;
-use crate::node::{lease, machine_info::MachineCapacity, report::NodeStatusReporter};
+use crate::node::{kernel_tunables, lease, machine_info::MachineCapacity, report::NodeStatusReporter};
 use crate::pod_files::{DnsSettings, ResolvConf};
 use crate::pods::admit::sysctls;
 use crate::pods::status_writer::PodStatusWriter;
 use crate::pods::{AdmittedPods, EMPTY_DIR, PodAdmitter, PodManager, PodWorkerDeps, PodWorkers, StaticNodeInfo};
-use crate::runtime::cgroups::{CgroupManager, CgroupVersion};
+use crate::rotation::CertificateRotator;
+use crate::runtime::cgroups::{CgroupManager, CgroupVersion, CpuQuotas};
 use crate::runtime::features::RuntimeFeatures;
 use crate::runtime::images::ImagePuller;
 use crate::runtime::relist::Relister;
 use crate::runtime::security::SeccompConfig;
 use crate::runtime::{CriClient, driver, events, node_limit, thermal};
+use crate::server::node_logs::NodeLogs;
 use crate::server::{NodeService, certificate, health};
 use crate::stats::StatsProvider;
 use crate::stats::disk::DiskUsageCache;
@@ -33,6 +37,7 @@ use crate::volumes::csi::{self, drivers};
 use crate::{pause, server};
 use anyhow::Context as _;
 use api::core::v1::{Node, Service};
+use api::features::Feature;
 use client::{Client, EventRecorder, Informer, ListParams};
 use daemon::config::ConfigError;
 use daemon::failure_log::FailureLog;
@@ -68,6 +73,14 @@ async fn serve_until(
     listener: std::net::TcpListener,
     shutdown: Shutdown,
 ) -> anyhow::Result<()> {
+    if let Some(Err(why)) = settings
+        .file
+        .tracing
+        .as_ref()
+        .map(|tracing| tracing.start("kubelet", &settings.node_name))
+    {
+        tracing::warn!(why, "ignoring the key tracing");
+    }
     let figures = daemon::metrics::registry();
     let metrics = Metrics::new(&figures)?;
     metrics.node_name.with_label_values(&[&settings.node_name]).set(1);
@@ -129,6 +142,7 @@ async fn serve_until(
     let stop = shutdown.token();
     tasks::spawn_critical("node", register_and_report(client.clone(), reporter, stop.clone()));
 
+    rotate_certificates(&settings, &client, &stop)?;
     let remembered = Arc::new(ObjectCheckpoint::new(&settings.root));
     let cluster: Arc<dyn ClusterApi> = ApiServerClient::new(
         client.clone(),
@@ -137,6 +151,7 @@ async fn serve_until(
         volumes_sender,
         recorder,
         remembered.clone(),
+        &shutdown,
     );
     let statuses = Arc::new(PodStatusWriter::default());
     let writer = tasks::spawn_critical("statuses", {
@@ -165,12 +180,25 @@ async fn serve_until(
         (false, None) => DEFAULT_PARALLEL_PULLS,
     };
     let node = Arc::new(static_node_info(&settings, &machine));
-    let images = ImagePuller::new(runtime.clone(), pulls, &settings.root);
-    let volumes = Arc::new(NodeVolumes::new(&settings.root, cluster.clone(), metrics.clone()));
+    let images = ImagePuller::new(
+        runtime.clone(),
+        pulls,
+        &settings.root,
+        settings.policies.image_verification.clone(),
+    );
+    let cpus = Arc::new(cpu_manager(&settings, &machine)?);
+    let volumes = Arc::new(NodeVolumes::new(
+        &settings.root,
+        cluster.clone(),
+        runtime.clone(),
+        metrics.clone(),
+    ));
     let claims = Arc::new(DraManager::new(&settings.root));
     let mirrors = MirrorPodManager::new(statuses.clone());
     let (pod_workers, admitted) = (PodWorkers::new(metrics.clone()), AdmittedPods::new(cgroups.clone()));
-    let deps = PodWorkerDeps {
+    let deps = Arc::new(PodWorkerDeps {
+        cpus: cpus.clone(),
+        credential_providers: CredentialProviders::new(settings.credential_providers.clone()),
         runtime: runtime.clone(),
         images: images.clone(),
         volumes: volumes.clone(),
@@ -194,8 +222,8 @@ async fn serve_until(
             pressures,
             ends,
         },
-    };
-    let pods = PodManager::new(pod_workers.clone(), Arc::new(deps), stop.clone());
+    });
+    let pods = PodManager::new(pod_workers.clone(), deps.clone(), stop.clone());
     let meter = Arc::new(StatsProvider {
         runtime: runtime.clone(),
         cgroups: cgroups.clone(),
@@ -205,6 +233,7 @@ async fn serve_until(
         rates: Default::default(),
     });
     let places = GcTargets {
+        cpus,
         runtime: runtime.clone(),
         volumes: volumes.clone(),
         devices: devices.clone(),
@@ -230,7 +259,7 @@ async fn serve_until(
                 .await;
         }
     });
-    serve_devices(&settings.root, &devices, &admitted, &stop);
+    serve_devices(&deps, &stop);
     tasks::spawn_critical(
         "runtime events",
         events::watch(runtime.clone(), relist.trigger(), stop.clone()),
@@ -328,15 +357,19 @@ async fn serve_until(
         admin,
         own_certificate,
         config: settings.file.to_configz(),
+        node_logs: settings.file.enable_system_log_handler.then(|| NodeLogs {
+            directory: "/var/log".into(),
+            has_queries: settings.file.enable_system_log_query && Feature::NodeLogQuery.enabled(),
+        }),
     };
     server::serve(listener, service, shutdown).await?;
     writer.await.context("cannot write the final pod statuses")
 }
 
 /// Serves device plugin registration and the pod resources API.
-fn serve_devices(root: &Path, devices: &Arc<DeviceManager>, admitted: &AdmittedPods, stop: &CancellationToken) {
+fn serve_devices(deps: &Arc<PodWorkerDeps>, stop: &CancellationToken) {
     tasks::spawn_critical("device plugins", {
-        let (devices, stop) = (devices.clone(), stop.clone());
+        let (devices, stop) = (deps.devices.clone(), stop.clone());
         async move {
             if let Err(error) = devices.serve(stop).await {
                 tracing::error!(%error, "cannot serve device plugin registration");
@@ -344,9 +377,9 @@ fn serve_devices(root: &Path, devices: &Arc<DeviceManager>, admitted: &AdmittedP
         }
     });
     tasks::spawn_critical("pod resources API", {
-        let (root, admitted, devices, stop) = (root.to_owned(), admitted.clone(), devices.clone(), stop.clone());
+        let (deps, stop) = (deps.clone(), stop.clone());
         async move {
-            if let Err(error) = pod_resources::serve(&root, admitted, devices, stop).await {
+            if let Err(error) = pod_resources::serve(deps, stop).await {
                 tracing::error!(%error, "cannot serve the pod resources API");
             }
         }
@@ -370,6 +403,16 @@ fn warn_unsupported_settings(settings: &KubeletSettings, cgroups: CgroupVersion)
     if settings.file.single_process_oom_kill == Some(false) && cgroups == CgroupVersion::V1 {
         keys.push("singleProcessOOMKill (cgroup v1 always kills a single process)".into());
     }
+    if settings.policies.has_limited_swap && cgroups == CgroupVersion::V1 {
+        keys.push("memorySwap (LimitedSwap needs cgroup v2)".into());
+    }
+    if settings.file.server_tls_bootstrap && !bootstraps_serving_certificate(settings) {
+        keys.push("serverTLSBootstrap (tlsCertFile is set, or RotateKubeletServerCertificate is off)".into());
+    }
+    let tunables = kernel_tunables::missing(Path::new("/proc/sys")).join(" ");
+    if settings.file.protect_kernel_defaults && !tunables.is_empty() {
+        tracing::warn!(tunables, "protectKernelDefaults: set these kernel tunables with sysctl");
+    }
     let shared = sysctls::non_namespaced(&settings.file.allowed_unsafe_sysctls);
     keys.extend(shared.map(|name| format!("allowedUnsafeSysctls {name} (not namespaced)")));
     if !keys.is_empty() {
@@ -378,6 +421,58 @@ fn warn_unsupported_settings(settings: &KubeletSettings, cgroups: CgroupVersion)
             "ignoring unsupported settings in the configuration"
         );
     }
+}
+
+fn cpu_manager(settings: &KubeletSettings, machine: &MachineCapacity) -> anyhow::Result<CpuManager> {
+    if !settings.policies.has_static_cpus {
+        return Ok(CpuManager::default());
+    }
+    let listed = crate::config::cpus::parse(&settings.file.reserved_system_cpus).unwrap_or_default();
+    // The reservation, rounded up to whole CPUs.
+    let count = machine
+        .cpus
+        .saturating_sub(machine.pods_limit(settings).0.unsigned_abs() / 1000);
+    CpuManager::with_static_policy(&settings.root, listed, count as usize).context("cannot read the CPU topology")
+}
+
+fn bootstraps_serving_certificate(settings: &KubeletSettings) -> bool {
+    let file = &settings.file;
+    file.server_tls_bootstrap
+        && file.tls_cert_file.as_os_str().is_empty()
+        && Feature::RotateKubeletServerCertificate.enabled()
+}
+
+fn rotate_certificates(settings: &KubeletSettings, client: &Client, stop: &CancellationToken) -> anyhow::Result<()> {
+    let (node, mut rotators) = (&settings.node_name, Vec::new());
+    if settings.file.rotate_certificates {
+        rotators.extend(CertificateRotator::for_kubeconfig(&settings.kubeconfig, node));
+        if rotators.is_empty() {
+            tracing::warn!(
+                "ignoring rotateCertificates: the kubeconfig must name files in client-certificate and client-key"
+            );
+        }
+    }
+    if bootstraps_serving_certificate(settings) {
+        let file = certificate::ensure_bootstrap_file(settings)?;
+        let second = settings
+            .second_ip
+            .filter(|second| second.is_given)
+            .map(|second| second.ip);
+        let ips = [settings.node_ip].into_iter().chain(second).map(|ip| ip.to_string());
+        rotators.push(CertificateRotator {
+            node: node.clone(),
+            certificate: file.clone(),
+            key: file,
+            hosts: ips.chain([node.clone()]).collect(),
+        });
+    }
+    for rotator in rotators {
+        let (client, stop) = (client.clone(), stop.clone());
+        tasks::spawn_critical("certificate rotation", async move {
+            stop.run_until_cancelled(rotator.run(client)).await;
+        });
+    }
+    Ok(())
 }
 
 /// Creates the parent cgroups of all pods, with the runtime's cgroup driver.
@@ -392,7 +487,12 @@ async fn set_up_cgroups(
     if let Some(disagreement) = disagreement {
         tracing::warn!("{disagreement}");
     }
-    let cgroups = cgroups.with_driver(driver);
+    let quotas = match (settings.file.cpu_cfs_quota, settings.policies.has_static_cpus) {
+        (false, _) => CpuQuotas::None,
+        (true, true) => CpuQuotas::Shared,
+        (true, false) => CpuQuotas::All,
+    };
+    let cgroups = cgroups.with_driver(driver).with_quotas(quotas);
     let (cpu, memory) = machine.pods_limit(settings);
     cgroups.prepare_node(cpu).context("cannot create the pods' cgroup")?;
     let memory = i64::try_from(memory).unwrap_or(i64::MAX);
@@ -419,7 +519,10 @@ fn admin(
         settings.file.tls_cert_file.clone(),
         settings.file.tls_private_key_file.clone(),
     );
-    if certificate.as_os_str().is_empty() {
+    if bootstraps_serving_certificate(settings) {
+        certificate = certificate::ensure_bootstrap_file(settings)?;
+        key.clone_from(&certificate);
+    } else if certificate.as_os_str().is_empty() {
         (certificate, key) = certificate::ensure_self_signed(&settings.root, &settings.node_name, settings.node_ip)?;
         tracing::warn!(
             certificate = %certificate.display(),
@@ -431,7 +534,12 @@ fn admin(
         key,
         ca: settings.file.authentication.x509.client_ca_file.clone(),
     };
-    let tls = ServerTls::load(files, ClientAuth::Requested)?;
+    let min_version = Some(settings.file.tls_min_version.as_str()).filter(|version| !version.is_empty());
+    // Released versions started with any value of these keys.
+    let options = daemon::tls::TlsOptions::new(min_version, &settings.file.tls_cipher_suites)
+        .inspect_err(|why| tracing::warn!(why, "ignoring tlsMinVersion and tlsCipherSuites"))
+        .unwrap_or_default();
+    let tls = ServerTls::load_with_options(files, ClientAuth::Requested, options)?;
     let mut health = HealthChecks::new();
     health.add("pleg", HealthScope::Ready, move || relist.healthy());
     let (authentication, authorization) = (&settings.file.authentication, &settings.file.authorization);
@@ -483,5 +591,12 @@ fn static_node_info(settings: &KubeletSettings, machine: &MachineCapacity) -> St
         sysctls: settings.file.allowed_unsafe_sysctls.clone(),
         apparmor: std::fs::read("/sys/module/apparmor/parameters/enabled").is_ok_and(|text| text.starts_with(b"Y")),
         thermal: Some(thermal::throttle_directories),
+        max_restart_period: settings.policies.max_restart_period,
+        ids_per_pod: settings.policies.ids_per_pod,
+        swap: if settings.policies.has_limited_swap {
+            i64::try_from(machine.swap).unwrap_or(0)
+        } else {
+            0
+        },
     }
 }

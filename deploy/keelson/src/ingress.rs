@@ -33,13 +33,14 @@ pub fn run(command: IngressCommand) -> Result<()> {
         routes,
         kubeconfig,
     } = command;
+    let mut misspelled = 0;
     let all = match files.as_slice() {
         [] => {
             let paths = kubeconfig.map_or_else(why::default_kubeconfigs, |path| vec![path]);
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             let api = ApiClient::from_kubeconfigs(&paths)?;
             let list = runtime.block_on(api.get("/apis/networking.k8s.io/v1/ingresses"))?;
-            ingresses(list)
+            objects(list)
         }
         files => {
             let mut all = Vec::new();
@@ -47,7 +48,13 @@ pub fn run(command: IngressCommand) -> Result<()> {
                 let text = daemon::text::read(file).with_context(|| format!("cannot read {}", file.display()))?;
                 let documents: Vec<Value> = serde_saphyr::from_multiple(&text)
                     .with_context(|| format!("{} is not valid YAML", file.display()))?;
-                all.extend(documents.into_iter().flat_map(ingresses));
+                let (ingresses, others): (Vec<_>, Vec<_>) =
+                    documents.into_iter().flat_map(objects).partition(is_ingress);
+                skipped(&others)
+                    .iter()
+                    .for_each(|line| console::line(format!("{}: {line}", file.display())));
+                misspelled += others.iter().filter(|other| is_misspelled(other)).count();
+                all.extend(ingresses);
             }
             all
         }
@@ -78,23 +85,43 @@ pub fn run(command: IngressCommand) -> Result<()> {
             all.len()
         );
     }
+    if misspelled > 0 {
+        bail!("{misspelled} object(s) were not checked; correct their kind to Ingress");
+    }
     Ok(())
 }
 
-/// The Ingresses in a document, which may be a list.
-fn ingresses(document: Value) -> Vec<Value> {
-    match document {
-        Value::Object(mut object) if object.get("items").is_some_and(Value::is_array) => {
-            let items = object.remove("items").unwrap_or_default();
-            let items = items.as_array().cloned().unwrap_or_default().into_iter();
-            // List items omit their kind.
-            items
-                .filter(|item| item["kind"].is_null() || item["kind"] == "Ingress")
-                .collect()
-        }
-        object if object["kind"] == "Ingress" => vec![object],
-        _ => Vec::new(),
+/// The objects in a document, which may be a list or empty.
+fn objects(mut document: Value) -> Vec<Value> {
+    let Some(Value::Array(items)) = document.get_mut("items") else {
+        return Vec::from_iter((!document.is_null()).then_some(document));
+    };
+    // The items of an IngressList omit their kind.
+    for item in items.iter_mut().filter_map(Value::as_object_mut) {
+        item.entry("kind").or_insert("Ingress".into());
     }
+    std::mem::take(items)
+}
+
+fn is_ingress(object: &Value) -> bool {
+    object["kind"] == "Ingress"
+}
+
+/// Whether the kind of another object differs from `Ingress` only in case or punctuation.
+fn is_misspelled(other: &Value) -> bool {
+    let kind = other["kind"].as_str().unwrap_or_default();
+    kind.replace(|letter: char| !letter.is_alphanumeric(), "")
+        .eq_ignore_ascii_case("Ingress")
+}
+
+/// Describes the objects of a file that are not Ingresses.
+fn skipped(others: &[Value]) -> Vec<String> {
+    let count = (!others.is_empty()).then(|| format!("skipped {} object(s) of other kinds", others.len()));
+    let misspelled = others.iter().filter(|other| is_misspelled(other)).map(|other| {
+        let name = other["metadata"]["name"].as_str().unwrap_or("an object");
+        format!("{name} has the kind {}; expected \"Ingress\"", other["kind"])
+    });
+    count.into_iter().chain(misspelled).collect()
 }
 
 /// Returns the report for each annotation, and the number of Ingresses with unsupported or invalid settings.
@@ -200,7 +227,7 @@ mod tests {
             ingress("bad", json!({"server-snippet": "x", "use-regex": "maybe", "auth-tls-verify-client": "on"})),
             {"kind": "Service"},
         ]});
-        let all = ingresses(list);
+        let all = Vec::from_iter(objects(list).into_iter().filter(is_ingress));
         let (text, refused) = report(&all);
         assert_eq!((all.len(), refused), (2, 1));
         for expected in [
@@ -211,5 +238,25 @@ mod tests {
         ] {
             assert!(text.contains(expected), "{expected}: {text}");
         }
+    }
+
+    #[test]
+    fn skipped_objects_are_counted_and_misspelled_kinds_named() {
+        let object = |kind: &str| json!({"kind": kind, "metadata": {"name": "web"}});
+        let documents = [
+            object("Ingress"),
+            object("ingress"),
+            Value::Null,
+            object("IngressClass"),
+            json!({"items": [{}, object("Ingress,")]}),
+        ];
+        let (ingresses, others): (Vec<_>, Vec<_>) = documents.into_iter().flat_map(objects).partition(is_ingress);
+        assert_eq!(ingresses.len(), 2);
+        let expected = [
+            "skipped 3 object(s) of other kinds",
+            r#"web has the kind "ingress"; expected "Ingress""#,
+            r#"web has the kind "Ingress,"; expected "Ingress""#,
+        ];
+        assert_eq!(skipped(&others), expected);
     }
 }

@@ -70,7 +70,11 @@ pub(crate) fn api_servers(slices: &[Arc<EndpointSlice>]) -> Vec<SocketAddr> {
             .iter()
             .flatten()
             .find_map(|port| u16::try_from(port.port?).ok());
-        let addresses = slice.endpoints.iter().flat_map(|endpoint| &endpoint.addresses);
+        let addresses = slice
+            .endpoints
+            .iter()
+            .flatten()
+            .flat_map(|endpoint| &endpoint.addresses);
         let addresses = addresses.filter_map(|ip| Some(SocketAddr::new(ip.parse().ok()?, port?)));
         addresses.collect::<Vec<_>>()
     };
@@ -106,7 +110,7 @@ fn is_spare(node: &Node) -> bool {
 }
 
 /// The load balancer IPs that packets still carry when they arrive here.
-fn addresses(service: &Service) -> Vec<IpAddr> {
+pub(super) fn addresses(service: &Service) -> Vec<IpAddr> {
     let is_balanced = service.spec.as_ref().and_then(|s| s.type_.as_deref()) == Some("LoadBalancer");
     if !is_balanced || !service.annotations().contains_key(FROM_POOL) {
         return Vec::new();
@@ -121,7 +125,7 @@ fn addresses(service: &Service) -> Vec<IpAddr> {
 }
 
 fn nodes_with_endpoints(slices: &[Arc<EndpointSlice>]) -> BTreeSet<String> {
-    let endpoints = slices.iter().flat_map(|slice| &slice.endpoints);
+    let endpoints = slices.iter().flat_map(|slice| slice.endpoints.iter().flatten());
     let ready = endpoints.filter(|e| e.conditions.as_ref().and_then(|c| c.ready).unwrap_or(true));
     ready.filter_map(|endpoint| endpoint.node_name.clone()).collect()
 }

@@ -10,7 +10,7 @@ use api::coordination::v1::{Lease, LeaseSpec};
 use api::core::v1::{ConfigMap, Node};
 use api::meta::{MicroTime, ObjectMeta, OwnerReference};
 use api::{Object, ObjectKey, Resource};
-use client::{Api, Cache, Client, DeleteParams, Informer, ListParams};
+use client::{Api, Cache, Client, DeleteParams, EventRecorder, EventType, Informer, ListParams};
 use daemon::Shutdown;
 use daemon::failure_log::FailureLog;
 use jiff::Timestamp;
@@ -66,6 +66,7 @@ pub async fn run(
     }
     let mut announcer = VipAnnouncer {
         contest: VipElection::new(&node),
+        events: EventRecorder::new(&client, "kube-proxy", &node),
         // The failed host may be the one running the API server that this node is connected to.
         leases: Client::with_fast_failover(target.clone()).unwrap_or(client).api(),
         server: LocalApiServerProbe::new(target),
@@ -75,6 +76,7 @@ pub async fn run(
         kernel,
         settings,
         link: None,
+        reported: BTreeSet::new(),
         held: BTreeMap::new(),
         places: Arc::default(),
         has_buried: false,
@@ -131,6 +133,9 @@ async fn wait_for_conflict(link: Option<&L2Announcer>) {
 struct VipAnnouncer {
     node: String,
     leases: Api<Lease>,
+    events: EventRecorder,
+    /// The conflicts that have been recorded as events, while any lasts.
+    reported: BTreeSet<IpAddr>,
     caches: ProxyCaches,
     wakes: Arc<SyncSignals>,
     kernel: NetlinkClient,
@@ -179,6 +184,7 @@ impl VipAnnouncer {
         }
         if !std::mem::take(&mut self.is_disputed) {
             self.rival.succeeded();
+            self.reported.clear();
         }
     }
 
@@ -290,11 +296,24 @@ impl VipAnnouncer {
         }
     }
 
-    /// Logs an address conflict. Returns whether it is new.
+    /// Logs an address conflict, and records it as an event of the Service. Returns whether it is new.
     fn report_conflict(&mut self, address: IpAddr, mac: Mac) -> bool {
         self.is_disputed = true;
         let mac = mac.map(|byte| format!("{byte:02x}")).join(":");
         let error = format!("{address} is used by {mac}");
+        if self.reported.insert(address) {
+            let services = self.caches.services.list();
+            for service in services
+                .iter()
+                .filter(|service| candidates::addresses(service).contains(&address))
+            {
+                let message = format!(
+                    "{error}, a host outside the cluster: remove the address from that host, or from the pool in the ConfigMap kube-system/load-balancing"
+                );
+                self.events
+                    .event(&**service, EventType::Warning, "AddressConflict", message);
+            }
+        }
         let is_news = self.rival.record_failure(&error);
         if is_news {
             tracing::warn!(

@@ -88,7 +88,11 @@ impl ServiceLookup for ServiceSnapshot {
     fn slices_with_ip(&self, ip: IpAddr) -> Vec<Arc<EndpointSlice>> {
         let ip = ip.to_string();
         let has = |slice: &&Arc<EndpointSlice>| {
-            let mut addresses = slice.endpoints.iter().flat_map(|endpoint| &endpoint.addresses);
+            let mut addresses = slice
+                .endpoints
+                .iter()
+                .flatten()
+                .flat_map(|endpoint| &endpoint.addresses);
             addresses.any(|own| *own == ip)
         };
         self.slices.values().flatten().filter(has).cloned().collect()

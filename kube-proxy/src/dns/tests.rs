@@ -40,7 +40,12 @@ impl ServiceLookup for FakeDnsLookup {
         self.services.iter().find(has).cloned()
     }
     fn slices_with_ip(&self, ip: IpAddr) -> Vec<Arc<EndpointSlice>> {
-        let has = |s: &&Arc<EndpointSlice>| s.endpoints.iter().any(|e| e.addresses.contains(&ip.to_string()));
+        let has = |s: &&Arc<EndpointSlice>| {
+            s.endpoints
+                .iter()
+                .flatten()
+                .any(|e| e.addresses.contains(&ip.to_string()))
+        };
         self.slices.iter().filter(has).cloned().collect()
     }
 }
@@ -71,6 +76,7 @@ fn objects() -> FakeDnsLookup {
                 "db",
                 json!({"clusterIP": "None", "ports": [{"name": "sql", "port": 5432}]}),
             ),
+            service("1st", json!({"clusterIP": "10.96.0.8", "clusterIPs": ["10.96.0.8"]})),
             service("empty", json!({"clusterIP": "None"})),
             service(
                 "outside",
@@ -393,4 +399,14 @@ proptest! {
             }
         }
     }
+}
+
+#[test]
+fn service_name_may_begin_with_a_digit() {
+    let answer = |name, kind| ask(name, kind).unwrap().answers[0].data.to_string();
+    assert_eq!(answer("1st.default.svc.cluster.local.", RecordType::A), "10.96.0.8");
+    assert_eq!(
+        answer("8.0.96.10.in-addr.arpa.", RecordType::PTR),
+        "1st.default.svc.cluster.local."
+    );
 }

@@ -256,6 +256,7 @@ impl ZoneQuery<'_> {
             slice
                 .endpoints
                 .iter()
+                .flatten()
                 .filter(ready)
                 .for_each(|endpoint| f(endpoint, ports));
         }
@@ -351,7 +352,11 @@ impl ZoneQuery<'_> {
         let namespace = slice.metadata.namespace.as_deref()?;
         let name = slice.metadata.labels.as_ref()?.get("kubernetes.io/service-name")?;
         let service = self.directory.service(namespace, name)?;
-        let endpoint = slice.endpoints.iter().find(|e| addresses_of(e).contains(&ip))?;
+        let endpoint = slice
+            .endpoints
+            .iter()
+            .flatten()
+            .find(|e| addresses_of(e).contains(&ip))?;
         let host = hostname(endpoint).filter(|_| is_headless(&service))?;
         Some(self.zone.name(&[&host, name, namespace, "svc"]))
     }

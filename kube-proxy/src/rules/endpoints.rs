@@ -127,7 +127,7 @@ fn candidates<'a>(
             let Some(number) = slice_port.port.and_then(|p| u16::try_from(p).ok()).filter(|p| *p != 0) else {
                 continue;
             };
-            for endpoint in &slice.endpoints {
+            for endpoint in slice.endpoints.iter().flatten() {
                 found.extend(candidate(endpoint, number, ipv6, node));
             }
         }

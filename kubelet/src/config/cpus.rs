@@ -1,8 +1,14 @@
 //! CPU lists such as `0-1,4`.
 
-/// The number of CPUs in a list; `None` if it is invalid.
-pub(super) fn count(text: &str) -> Option<u64> {
-    let mut named = std::collections::BTreeSet::new();
+pub type CpuSet = std::collections::BTreeSet<u16>;
+
+pub(crate) fn format(cpus: &CpuSet) -> String {
+    cpus.iter().map(u16::to_string).collect::<Vec<_>>().join(",")
+}
+
+/// `None` if the list is invalid.
+pub(crate) fn parse(text: &str) -> Option<CpuSet> {
+    let mut named = CpuSet::new();
     for part in text.split(',').filter(|_| !text.is_empty()) {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
         let (first, last): (u16, u16) = (first.trim().parse().ok()?, last.trim().parse().ok()?);
@@ -11,7 +17,7 @@ pub(super) fn count(text: &str) -> Option<u64> {
         }
         named.extend(first..=last);
     }
-    Some(named.len() as u64)
+    Some(named)
 }
 
 #[cfg(test)]
@@ -27,7 +33,7 @@ mod tests {
             ("0,", None),
             ("a", None),
         ] {
-            assert_eq!(super::count(text), expected, "{text}");
+            assert_eq!(super::parse(text).map(|cpus| cpus.len()), expected, "{text}");
         }
     }
 }

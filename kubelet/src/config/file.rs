@@ -25,9 +25,14 @@ pub struct KubeletConfiguration {
     /// Serving certificate. Without one, the kubelet generates its own.
     pub tls_cert_file: PathBuf,
     pub tls_private_key_file: PathBuf,
+    pub tls_min_version: String,
+    pub tls_cipher_suites: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tracing: Option<traces::TracingConfiguration>,
     pub authentication: KubeletAuthentication,
     pub authorization: KubeletAuthorization,
     pub container_runtime_endpoint: String,
+    pub feature_gates: BTreeMap<String, bool>,
     pub cgroup_driver: CgroupDriver,
     /// Whether an OOM kill hits one process instead of the whole container. Always the case on cgroup v1.
     #[serde(rename = "singleProcessOOMKill")]
@@ -119,6 +124,53 @@ pub struct KubeletConfiguration {
     /// Images unused for longer are removed regardless of disk space; zero disables this.
     #[serde(rename = "imageMaximumGCAge", with = "duration")]
     pub image_maximum_gc_age: Duration,
+    /// Whether CPU limits are enforced.
+    #[serde(rename = "cpuCFSQuota")]
+    pub cpu_cfs_quota: bool,
+    /// `none` or `static`.
+    pub cpu_manager_policy: String,
+    pub crash_loop_back_off: CrashLoopBackOffConfig,
+    /// Whether `/logs/` is served.
+    pub enable_system_log_handler: bool,
+    /// Whether `/logs/` answers queries for the logs of services.
+    pub enable_system_log_query: bool,
+    /// Which images on the node a pod may use without credentials for them.
+    pub image_pull_credentials_verification_policy: String,
+    /// Repositories, or prefixes that end in `/*`.
+    pub preloaded_images_verification_allowlist: Vec<String>,
+    pub memory_swap: MemorySwapConfiguration,
+    /// Whether kernel tunables are checked at startup.
+    pub protect_kernel_defaults: bool,
+    #[serde(rename = "providerID")]
+    pub provider_id: String,
+    /// Whether the client certificate is renewed through CertificateSigningRequests.
+    pub rotate_certificates: bool,
+    /// Whether the serving certificate is requested and renewed that way.
+    #[serde(rename = "serverTLSBootstrap")]
+    pub server_tls_bootstrap: bool,
+    pub user_namespaces: UserNamespaces,
+}
+
+#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields, default)]
+pub struct CrashLoopBackOffConfig {
+    /// Zero means 5 minutes.
+    #[serde(with = "duration")]
+    pub max_container_restart_period: Duration,
+}
+
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields, default)]
+pub struct MemorySwapConfiguration {
+    /// `NoSwap` or `LimitedSwap`.
+    pub swap_behavior: String,
+}
+
+#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields, default)]
+pub struct UserNamespaces {
+    /// Zero means 65536.
+    pub ids_per_pod: i64,
 }
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
@@ -225,6 +277,10 @@ impl Default for KubeletConfiguration {
             authentication: KubeletAuthentication::default(),
             authorization: KubeletAuthorization::default(),
             container_runtime_endpoint: "unix:///run/containerd/containerd.sock".into(),
+            feature_gates: BTreeMap::new(),
+            tls_min_version: String::new(),
+            tls_cipher_suites: Vec::new(),
+            tracing: None,
             cgroup_driver: CgroupDriver::Cgroupfs,
             single_process_oom_kill: None,
             allowed_unsafe_sysctls: Vec::new(),
@@ -271,6 +327,19 @@ impl Default for KubeletConfiguration {
             image_gc_low_threshold_percent: 80,
             image_minimum_gc_age: Duration::from_secs(120),
             image_maximum_gc_age: Duration::ZERO,
+            cpu_cfs_quota: true,
+            cpu_manager_policy: "none".into(),
+            crash_loop_back_off: CrashLoopBackOffConfig::default(),
+            enable_system_log_handler: true,
+            enable_system_log_query: false,
+            image_pull_credentials_verification_policy: "NeverVerifyPreloadedImages".into(),
+            preloaded_images_verification_allowlist: Vec::new(),
+            memory_swap: MemorySwapConfiguration::default(),
+            protect_kernel_defaults: false,
+            provider_id: String::new(),
+            rotate_certificates: false,
+            server_tls_bootstrap: false,
+            user_namespaces: UserNamespaces::default(),
         }
     }
 }
@@ -285,23 +354,46 @@ const DEFAULT_EVICTION_HARD: [(&str, &str); 5] = [
 ];
 
 /// Keys whose nested keys may also be null. Quantities may not.
-const NESTED_KEYS: [&str; 3] = ["authentication", "authorization", "shutdownGracePeriodByPodPriority"];
+const NESTED_KEYS: [&str; 6] = [
+    "authentication",
+    "authorization",
+    "crashLoopBackOff",
+    "memorySwap",
+    "shutdownGracePeriodByPodPriority",
+    "userNamespaces",
+];
 
-const API_VERSION: &str = "kubelet.config.k8s.io/v1beta1";
-const KIND: &str = "KubeletConfiguration";
+pub(super) const API_VERSION: &str = "kubelet.config.k8s.io/v1beta1";
+pub(super) const KIND: &str = "KubeletConfiguration";
 
 impl KubeletConfiguration {
-    /// Reads the file, if any, and applies the flags. Also returns the keys that request unsupported behaviour.
+    /// Reads the file, if any, and applies the drop-in files and then the flags. Also returns the keys that request
+    /// unsupported behaviour.
     ///
     /// # Errors
     ///
     /// If the file is invalid or has an unknown key; one line that names the key.
-    pub(crate) fn read(path: Option<&Path>, flags: &OverrideFlags) -> Result<(Self, Vec<String>), ConfigError> {
+    pub(crate) fn read(
+        path: Option<&Path>,
+        drop_ins: Option<&Path>,
+        flags: &OverrideFlags,
+    ) -> Result<(Self, Vec<String>), ConfigError> {
         let mut document = match path {
             Some(path) => daemon::config::load_document(path, API_VERSION, KIND)?,
             None => Map::new(),
         };
+        if let Some(directory) = drop_ins {
+            super::drop_ins::apply(&mut document, directory)?;
+        }
         flags.apply_to(&mut document);
+        Self::from_document(document, path.unwrap_or(Path::new("flags")))
+    }
+
+    /// `path` is named in errors.
+    pub(super) fn from_document(
+        mut document: Map<String, Value>,
+        path: &Path,
+    ) -> Result<(Self, Vec<String>), ConfigError> {
         // As in Go, a null value means unset.
         document.retain(|_, value| !value.is_null());
         for key in NESTED_KEYS {
@@ -315,7 +407,7 @@ impl KubeletConfiguration {
         }
         let unserved = unsupported::remove_unsupported(&mut document);
         let mut file: Self = deserialize_lenient(Value::Object(document)).map_err(|what| ConfigError::Content {
-            path: path.unwrap_or(Path::new("flags")).to_owned(),
+            path: path.to_owned(),
             what,
         })?;
         file.apply_defaults();

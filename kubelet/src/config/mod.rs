@@ -1,11 +1,14 @@
 //! Flags and the KubeletConfiguration file, merged into [`KubeletSettings`].
 
-mod cpus;
+pub mod cpus;
+mod drop_ins;
 mod duration;
 mod file;
 mod override_flags;
+mod policies;
 mod unsupported;
 
+use crate::credential_providers::{self, config::ProviderConfig};
 use crate::eviction::{EvictionConfig, threshold};
 use crate::gc;
 use crate::manifests::remote::{self, StaticPodUrl};
@@ -30,6 +33,15 @@ pub struct Flags {
     /// Configuration file of kind KubeletConfiguration (kubelet.config.k8s.io/v1beta1).
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
+    /// Directory of *.conf files that are merged into the configuration file in lexical order.
+    #[arg(long, value_name = "DIR")]
+    pub config_dir: Option<PathBuf>,
+    /// CredentialProviderConfig file, or a directory of them, for programs that return registry credentials.
+    #[arg(long, value_name = "PATH", requires = "image_credential_provider_bin_dir")]
+    pub image_credential_provider_config: Option<PathBuf>,
+    /// Directory of the image credential provider programs.
+    #[arg(long, value_name = "DIR")]
+    pub image_credential_provider_bin_dir: Option<PathBuf>,
     /// Kubeconfig file with the API server addresses and the kubelet's credentials.
     #[arg(long, value_name = "FILE", required_unless_present = "write_pause_image")]
     pub kubeconfig: Option<PathBuf>,
@@ -70,6 +82,9 @@ pub struct Flags {
     /// Logging options.
     #[command(flatten)]
     pub log: daemon::cli::LogOptions,
+    /// Feature gates.
+    #[command(flatten)]
+    pub features: daemon::feature_gates::FeatureOptions,
 }
 
 /// Flags that override resource settings of the configuration file.
@@ -179,12 +194,16 @@ pub struct KubeletSettings {
     pub kubeconfig: PathBuf,
     /// The URL source of static pods.
     pub remote_pods: Option<StaticPodUrl>,
+    pub(crate) policies: policies::NodePolicies,
+    pub(crate) credential_providers: Vec<ProviderConfig>,
 }
 
 impl KubeletSettings {
     /// Reads the file and applies the flags. Every error is one line that names the key.
     pub fn load(flags: &Flags) -> Result<Self, ConfigError> {
-        let (mut file, mut unserved) = KubeletConfiguration::read(flags.config.as_deref(), &flags.keys)?;
+        let (mut file, mut unserved) =
+            KubeletConfiguration::read(flags.config.as_deref(), flags.config_dir.as_deref(), &flags.keys)?;
+        flags.features.install_leniently(&file.feature_gates)?;
         unserved.extend(flags.keys.ignored_flags());
         if let Some(endpoint) = &flags.container_runtime_endpoint {
             file.container_runtime_endpoint = endpoint.clone();
@@ -222,12 +241,14 @@ impl KubeletSettings {
                 .unwrap_or(SignedDuration::MAX),
             max_grace: file.eviction_max_pod_grace_period,
         };
-        let reserved_cpus = cpus::count(&file.reserved_system_cpus).ok_or_else(|| {
-            let found = &file.reserved_system_cpus;
-            ConfigError::Usage(format!(
-                "reservedSystemCPUs: expected a CPU list such as 0-1,4, found {found:?}"
-            ))
-        })?;
+        let reserved_cpus = cpus::parse(&file.reserved_system_cpus)
+            .map(|cpus| cpus.len() as u64)
+            .ok_or_else(|| {
+                let found = &file.reserved_system_cpus;
+                ConfigError::Usage(format!(
+                    "reservedSystemCPUs: expected a CPU list such as 0-1,4, found {found:?}"
+                ))
+            })?;
         validate_shutdown(&file)?;
         let kubeconfig = flags
             .kubeconfig
@@ -248,7 +269,17 @@ impl KubeletSettings {
         let (node_ip, second_ip) = node_addresses(&flags.node_ip)?;
         let labels = flags.node_labels.iter().cloned().collect();
         let remote_pods = remote_pods(&file, &flags.root_dir)?;
+        let policies = policies::NodePolicies::new(&file, &mut unserved);
+        let credential_providers = match (
+            &flags.image_credential_provider_config,
+            &flags.image_credential_provider_bin_dir,
+        ) {
+            (Some(path), Some(programs)) => credential_providers::config::load(path, programs)?,
+            _ => Vec::new(),
+        };
         Ok(Self {
+            policies,
+            credential_providers,
             remote_pods,
             file,
             unserved,
@@ -507,8 +538,8 @@ volumeStatsAggPeriod: 0s
         let directory = tempfile::tempdir()?;
         let path = directory.path().join("config.yaml");
         std::fs::write(&path, KUBEADM)?;
-        let (file, unserved) = KubeletConfiguration::read(Some(&path), &OverrideFlags::default())?;
-        assert_eq!(unserved, ["rotateCertificates"]);
+        let (file, unserved) = KubeletConfiguration::read(Some(&path), None, &OverrideFlags::default())?;
+        assert!(unserved.is_empty() && file.rotate_certificates, "{unserved:?}");
         validate_serving(&file)?;
         assert_eq!(file.node_status_update_frequency.as_secs(), 10);
         assert_eq!(file.authentication.webhook.cache_ttl.as_secs(), 120);
@@ -544,7 +575,7 @@ volumePluginDir: /usr/libexec/kubernetes/kubelet-plugins/volume/exec/
         let path = directory.path().join("config.yaml");
         std::fs::write(&path, DEFAULTS)?;
         assert_eq!(
-            KubeletConfiguration::read(Some(&path), &OverrideFlags::default())?.1,
+            KubeletConfiguration::read(Some(&path), None, &OverrideFlags::default())?.1,
             ["failSwapOn"]
         );
         Ok(())
@@ -557,7 +588,11 @@ volumePluginDir: /usr/libexec/kubernetes/kubelet-plugins/volume/exec/
         let head = "apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration\n";
         let read = |text: &str| {
             std::fs::write(&path, format!("{head}{text}"))?;
-            anyhow::Ok(KubeletConfiguration::read(Some(&path), &OverrideFlags::default())?)
+            anyhow::Ok(KubeletConfiguration::read(
+                Some(&path),
+                None,
+                &OverrideFlags::default(),
+            )?)
         };
         let empty = "evictionSoft:\n#  memory.available: 300Mi\nstaticPodPath:\nmaxPods: null\ncgroupsPerQOS:\nauthentication:\n  x509:\n    clientCAFile:\n";
         let (file, unserved) = read(empty)?;

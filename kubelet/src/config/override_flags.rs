@@ -16,11 +16,9 @@ enum FlagSyntax {
     List,
     /// `key=value`, separated by commas.
     Amounts,
-    /// `key=true`, separated by commas.
-    Switches,
 }
 
-use FlagSyntax::{Amounts, List, Number, Switch, Switches, Text};
+use FlagSyntax::{Amounts, List, Number, Switch, Text};
 
 /// (flag, configuration key, syntax). A flag with an empty key is accepted but has no effect.
 const FLAGS: &[(&str, &str, FlagSyntax)] = &[
@@ -63,7 +61,6 @@ const FLAGS: &[(&str, &str, FlagSyntax)] = &[
     ("event-qps", "eventRecordQPS", Number),
     ("fail-cgroupv1", "failCgroupV1", Switch),
     ("fail-swap-on", "failSwapOn", Switch),
-    ("feature-gates", "featureGates", Switches),
     ("file-check-frequency", "fileCheckFrequency", Text),
     ("hairpin-mode", "hairpinMode", Text),
     ("healthz-bind-address", "healthzBindAddress", Text),
@@ -201,23 +198,17 @@ fn merge_repeated(before: Value, new: Value) -> Value {
 /// Parses a flag's value and validates it against its key.
 fn parse_flag(key: &str, form: FlagSyntax, text: &str) -> Result<Value, String> {
     let parts = || text.split(',').map(str::trim).filter(|part| !part.is_empty());
-    let pairs = |value: fn(&str) -> Result<Value, String>| {
-        let pair = |part: &str| {
-            let (name, text) = part.split_once('=').ok_or("expected key=value")?;
-            Ok((name.to_owned(), value(text)?))
-        };
-        parts()
-            .map(pair)
-            .collect::<Result<Map<_, _>, String>>()
-            .map(Value::Object)
-    };
+    let pair = |part: &str| part.split_once('=').map(|(name, text)| (name.to_owned(), text.into()));
     let value = match form {
         Text => text.into(),
         Number => text.parse::<i64>().map_err(|_| "expected a number")?.into(),
         Switch => parse_bool(text)?,
         List => parts().map(Value::from).collect(),
-        Amounts => pairs(|text| Ok(text.into()))?,
-        Switches => pairs(parse_bool)?,
+        Amounts => parts()
+            .map(pair)
+            .collect::<Option<Map<_, _>>>()
+            .ok_or("expected key=value")?
+            .into(),
     };
     if !key.is_empty() {
         let mut alone = Map::new();
@@ -293,12 +284,7 @@ mod tests {
         assert_eq!(file.cgroup_driver, CgroupDriver::Systemd);
         assert_eq!(file.authorization.mode, KubeletAuthorizationMode::Webhook);
         assert_eq!(file.node_status_update_frequency.as_secs(), 4);
-        let vain = [
-            "featureGates",
-            "rotateCertificates",
-            "--bootstrap-kubeconfig",
-            "--pod-infra-container-image",
-        ];
+        let vain = ["--bootstrap-kubeconfig", "--pod-infra-container-image"];
         assert_eq!(settings.unserved, vain);
         Ok(())
     }

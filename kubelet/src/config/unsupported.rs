@@ -11,12 +11,9 @@ const UNSUPPORTED_KEYS: &[(&str, &str)] = &[
     ("containerLogMaxWorkers", "1"),
     ("containerLogMonitorInterval", r#""10s""#),
     ("contentType", r#""application/vnd.kubernetes.protobuf""#),
-    ("cpuCFSQuota", "true"),
     ("cpuCFSQuotaPeriod", r#""100ms""#),
-    ("cpuManagerPolicy", r#""none""#),
     ("cpuManagerPolicyOptions", "null"),
     ("cpuManagerReconcilePeriod", r#""10s""#),
-    ("crashLoopBackOff", r#"{"maxContainerRestartPeriod":"5m0s"}"#),
     ("draManagerReconcilePeriod", r#""1m0s""#),
     ("enableContentionProfiling", "null"),
     ("enableControllerAttachDetach", "true"),
@@ -24,19 +21,12 @@ const UNSUPPORTED_KEYS: &[(&str, &str)] = &[
     ("enableDebuggingHandlers", "true"),
     ("enableProfilingHandler", "true"),
     ("enableServer", "true"),
-    ("enableSystemLogHandler", "true"),
-    ("enableSystemLogQuery", "null"),
     ("enforceNodeAllocatable", r#"["pods"]"#),
     ("eventBurst", "100"),
     ("eventRecordQPS", "50"),
     ("failCgroupV1", "false"),
     ("failSwapOn", "false"),
-    ("featureGates", "null"),
     ("hairpinMode", r#""promiscuous-bridge""#),
-    (
-        "imagePullCredentialsVerificationPolicy",
-        r#""NeverVerifyPreloadedImages""#,
-    ),
     ("imageServiceEndpoint", "null"),
     ("iptablesDropBit", "15"),
     ("iptablesMasqueradeBit", "14"),
@@ -54,37 +44,27 @@ const UNSUPPORTED_KEYS: &[(&str, &str)] = &[
     ("maxOpenFiles", "1000000"),
     ("memoryManagerPolicy", r#""None""#),
     ("memoryReservationPolicy", r#""None""#),
-    ("memorySwap", "null"),
     ("memoryThrottlingFactor", "0.9"),
     ("nodeStatusMaxImages", "50"),
     ("oomScoreAdj", "-999"),
     ("podCIDR", "null"),
     ("podsPerCore", "null"),
-    ("preloadedImagesVerificationAllowlist", "null"),
-    ("protectKernelDefaults", "null"),
-    ("providerID", "null"),
     ("qosReserved", "null"),
     ("readOnlyPort", "null"),
     ("registryBurst", "10"),
     ("registryPullQPS", "5"),
     ("reservedMemory", "null"),
-    ("rotateCertificates", "null"),
     ("runOnce", "null"),
     ("runtimeRequestTimeout", r#""2m0s""#),
-    ("serverTLSBootstrap", "null"),
     ("showHiddenMetricsForVersion", "null"),
     ("streamingConnectionIdleTimeout", r#""4h0m0s""#),
     ("syncFrequency", r#""1m0s""#),
     ("systemCgroups", "null"),
     ("systemReservedCgroup", "null"),
-    ("tlsCipherSuites", "null"),
     ("tlsCurvePreferences", "null"),
-    ("tlsMinVersion", r#""VersionTLS12""#),
     ("topologyManagerPolicy", r#""none""#),
     ("topologyManagerPolicyOptions", "null"),
     ("topologyManagerScope", r#""container""#),
-    ("tracing", "null"),
-    ("userNamespaces", "null"),
     (
         "volumePluginDir",
         r#""/usr/libexec/kubernetes/kubelet-plugins/volume/exec/""#,
@@ -135,10 +115,11 @@ mod tests {
             Value::Object(mut document) => (remove_unsupported(&mut document), document.len()),
             _ => Default::default(),
         };
-        let quiet = serde_json::json!({"cpuCFSQuota": true, "eventBurst": 0, "providerID": "", "maxPods": 10});
+        let quiet = serde_json::json!({"cgroupsPerQOS": true, "eventBurst": 0, "podCIDR": "", "maxPods": 10});
         assert_eq!(asked(quiet), (Vec::new(), 1));
-        let loud = serde_json::json!({"providerID": "cloud://1", "cpuCFSQuota": false, "cpuManagerPolicy": "static"});
-        let names = ["cpuCFSQuota", "cpuManagerPolicy", "providerID"].map(str::to_owned);
+        let loud =
+            serde_json::json!({"podCIDR": "10.0.0.0/8", "cgroupsPerQOS": false, "memoryManagerPolicy": "Static"});
+        let names = ["cgroupsPerQOS", "memoryManagerPolicy", "podCIDR"].map(str::to_owned);
         assert_eq!(asked(loud), (names.to_vec(), 0));
     }
 

@@ -11,7 +11,7 @@ use crate::plugin::PluginClient;
 use crate::runtime::resources::{ResourceList, is_sidecar, units};
 use crate::state_file;
 use allocations::{DeviceAllocation, DeviceCheckpoint, DeviceOwner};
-use api::core::v1::{Container, Pod};
+use api::core::v1::{Container, Pod, ResourceHealth, ResourceStatus};
 use api::meta::Quantity;
 use parking_lot::Mutex;
 use proto::cri;
@@ -124,7 +124,10 @@ impl DeviceManager {
         for name in limits.into_iter().flat_map(BTreeMap::keys) {
             let count = usize::try_from(units(limits, name).unwrap_or(0)).unwrap_or(0);
             let has_plugin = self.given.lock().resources.contains(name);
-            if count > 0 && has_plugin {
+            let is_claimed = crate::dra::extended::mappings(pod)
+                .iter()
+                .any(|it| it.resource_name == *name);
+            if count > 0 && has_plugin && !is_claimed {
                 all.push(self.allocate_resource(pod, container, name, count).await?);
             }
         }
@@ -193,6 +196,33 @@ impl DeviceManager {
         let devices = plugins.get(name).into_iter().flat_map(|plugin| &plugin.devices);
         let healthy = devices.filter(|(_, known)| known.is_usable).map(|(id, _)| id.clone());
         self.given.lock().available_devices(owner, name, healthy, &inits)
+    }
+
+    /// The entries of a container's `allocatedResourcesStatus` for its devices.
+    pub(crate) fn container_health(&self, uid: &str, container: &str) -> Vec<ResourceStatus> {
+        let (plugins, given) = (self.plugins.lock(), self.given.lock());
+        let status = |(resource, grant): (&String, &DeviceAllocation)| {
+            let health = |id: &String| {
+                let health = match plugins
+                    .get(resource)
+                    .and_then(|it| Some((it.gone, it.devices.get(id)?.is_usable)))
+                {
+                    Some((None, true)) => "Healthy",
+                    Some(_) => "Unhealthy",
+                    None => "Unknown",
+                };
+                ResourceHealth {
+                    resource_id: id.clone(),
+                    health: Some(health.to_owned()),
+                    message: None,
+                }
+            };
+            ResourceStatus {
+                name: resource.clone(),
+                resources: Some(grant.ids.iter().map(health).collect()),
+            }
+        };
+        given.for_container(uid, container).map(status).collect()
     }
 
     /// Releases the devices of pods for which `keeps` is false.

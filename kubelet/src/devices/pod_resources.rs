@@ -1,11 +1,14 @@
-//! Upstream's pod resources API `v1`, for device monitoring agents. CPUs and memory are never assigned exclusively
-//! here, so they are not reported.
+//! Upstream's pod resources API `v1`, for device monitoring agents. Memory is never assigned exclusively here, so it
+//! is not reported.
 
 use super::DeviceManager;
-use super::wire::{Empty, TopologyInfo};
+use super::wire::{CdiDevice, Empty, TopologyInfo};
+use crate::config::cpus::CpuSet;
+use crate::dra::ClaimedDevices;
 use crate::plugin;
-use crate::pods::AdmittedPods;
+use crate::pods::PodWorkerDeps;
 use crate::runtime::resources::is_sidecar;
+use api::Object as _;
 use api::core::v1::Pod;
 use http::{Request, Response};
 use hyper::body::Incoming;
@@ -64,6 +67,35 @@ pub struct ContainerResources {
     pub name: String,
     #[prost(message, repeated, tag = "2")]
     pub devices: Vec<ContainerDevices>,
+    /// Its exclusive CPUs.
+    #[prost(int64, repeated, tag = "3")]
+    pub cpus: Vec<i64>,
+    #[prost(message, repeated, tag = "5")]
+    pub claims: Vec<DynamicResource>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct DynamicResource {
+    #[prost(string, tag = "2")]
+    pub name: String,
+    #[prost(string, tag = "3")]
+    pub namespace: String,
+    #[prost(message, repeated, tag = "4")]
+    pub devices: Vec<ClaimResource>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct ClaimResource {
+    #[prost(message, repeated, tag = "1")]
+    pub named: Vec<CdiDevice>,
+    #[prost(string, tag = "2")]
+    pub driver: String,
+    #[prost(string, tag = "3")]
+    pub pool: String,
+    #[prost(string, tag = "4")]
+    pub device: String,
+    #[prost(string, optional, tag = "5")]
+    pub share_id: Option<String>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -71,6 +103,8 @@ pub struct AllocatableResourcesResponse {
     /// Includes devices that are already allocated.
     #[prost(message, repeated, tag = "1")]
     pub devices: Vec<ContainerDevices>,
+    #[prost(int64, repeated, tag = "2")]
+    pub cpus: Vec<i64>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -124,23 +158,48 @@ impl DeviceManager {
         });
         devices.collect()
     }
+}
 
-    fn resources(&self, pod: &Pod) -> PodResources {
-        let text = |text: &Option<String>| text.clone().unwrap_or_default();
-        let uid = text(&pod.metadata.uid);
-        let inits = pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten());
-        let others = pod.spec.iter().flat_map(|spec| &spec.containers);
-        let containers = inits.filter(|container| is_sidecar(container)).chain(others);
-        PodResources {
-            name: text(&pod.metadata.name),
-            namespace: text(&pod.metadata.namespace),
-            containers: containers
-                .map(|container| ContainerResources {
-                    name: container.name.clone(),
-                    devices: self.container_devices(&uid, &container.name),
-                })
-                .collect(),
-        }
+fn cpu_ids(cpus: CpuSet) -> Vec<i64> {
+    cpus.into_iter().map(i64::from).collect()
+}
+
+fn dynamic_resource(namespace: &str, claimed: ClaimedDevices) -> DynamicResource {
+    let devices = claimed.devices.into_iter().map(|(driver, device)| ClaimResource {
+        named: device.named.into_iter().map(|name| CdiDevice { name }).collect(),
+        driver,
+        pool: device.pool,
+        device: device.device,
+        share_id: device.share_id,
+    });
+    DynamicResource {
+        name: claimed.claim,
+        namespace: namespace.to_owned(),
+        devices: devices.collect(),
+    }
+}
+
+fn resources(deps: &PodWorkerDeps, pod: &Pod) -> PodResources {
+    let inits = pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten());
+    let others = pod.spec.iter().flat_map(|spec| &spec.containers);
+    let containers = inits
+        .filter(|container| is_sidecar(container))
+        .chain(others)
+        .map(|container| {
+            let claims = deps.claims.claimed_devices(pod, container).into_iter();
+            ContainerResources {
+                name: container.name.clone(),
+                devices: deps.devices.container_devices(pod.uid(), &container.name),
+                cpus: cpu_ids(deps.cpus.exclusive(pod.uid(), &container.name).unwrap_or_default()),
+                claims: claims
+                    .map(|claimed| dynamic_resource(pod.namespace(), claimed))
+                    .collect(),
+            }
+        });
+    PodResources {
+        name: pod.name().to_owned(),
+        namespace: pod.namespace().to_owned(),
+        containers: containers.collect(),
     }
 }
 
@@ -149,40 +208,36 @@ impl DeviceManager {
 /// # Errors
 ///
 /// If the socket cannot be created.
-pub async fn serve(
-    root: &Path,
-    admitted: AdmittedPods,
-    devices: Arc<DeviceManager>,
-    stop: CancellationToken,
-) -> std::io::Result<()> {
-    let path = root.join(SOCKET);
+pub async fn serve(deps: Arc<PodWorkerDeps>, stop: CancellationToken) -> std::io::Result<()> {
+    let path = deps.node.root.join(SOCKET);
     std::fs::create_dir_all(path.parent().unwrap_or(Path::new("/")))?;
     let listener = plugin::listen(&path)?;
     let answer = move |request| {
-        let (pods, devices) = (admitted.list(), devices.clone());
-        async move { handle_request(request, &pods, &devices).await }
+        let deps = deps.clone();
+        async move { handle_request(request, &deps).await }
     };
     plugin::serve(listener, stop, answer).await
 }
 
-async fn handle_request(request: Request<Incoming>, pods: &[Arc<Pod>], devices: &DeviceManager) -> Response<Body> {
+async fn handle_request(request: Request<Incoming>, deps: &PodWorkerDeps) -> Response<Body> {
+    let pods = deps.admission.admitted.list();
     match request.uri().path() {
         method::LIST => {
-            let pods = pods.iter().map(|pod| devices.resources(pod)).collect();
+            let pods = pods.iter().map(|pod| resources(deps, pod)).collect();
             unary(request, |Empty {}| Ok(ListPodResourcesResponse { pods })).await
         }
         method::ALLOCATABLE => {
-            let devices = devices.allocatable();
-            unary(request, |Empty {}| Ok(AllocatableResourcesResponse { devices })).await
+            let (devices, cpus) = (deps.devices.allocatable(), cpu_ids(deps.cpus.allocatable()));
+            unary(request, |Empty {}| Ok(AllocatableResourcesResponse { devices, cpus })).await
         }
-        method::GET => unary(request, |asked| get_pod_resources(pods, devices, &asked)).await,
+        method::GET => unary(request, |asked| get_pod_resources(&pods, deps, &asked)).await,
         _ => Status::unimplemented("unknown method").into_http(),
     }
 }
 
 fn get_pod_resources(
     pods: &[Arc<Pod>],
-    devices: &DeviceManager,
+    deps: &PodWorkerDeps,
     asked: &GetPodResourcesRequest,
 ) -> Result<GetPodResourcesResponse, Status> {
     let is_it = |pod: &&Arc<Pod>| {
@@ -192,7 +247,7 @@ fn get_pod_resources(
     let missing = || Status::unknown(format!("pod {} in namespace {} not found", asked.name, asked.namespace));
     let pod = pods.iter().find(is_it).ok_or_else(missing)?;
     Ok(GetPodResourcesResponse {
-        pod: Some(devices.resources(pod)),
+        pod: Some(resources(deps, pod)),
     })
 }
 
@@ -244,6 +299,7 @@ mod tests {
         let container = ContainerResources {
             name: "c".into(),
             devices: vec![device],
+            ..Default::default()
         };
         let pod = PodResources {
             name: "p".into(),

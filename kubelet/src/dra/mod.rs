@@ -1,6 +1,8 @@
 //! Dynamic resource allocation (DRA). Before a pod starts, drivers prepare its ResourceClaims and its containers get
 //! the CDI devices they return. A claim is unprepared when its last pod terminates.
 
+pub(crate) mod extended;
+mod health;
 mod prepared;
 pub mod wire;
 
@@ -9,13 +11,17 @@ use crate::devices::wire::{CdiDevice as Device, ContainerAllocateResponse};
 use crate::plugin::PluginClient;
 use crate::state_file;
 use api::Object as _;
-use api::core::v1::{Container, Pod};
+use api::core::v1::{Container, Pod, ResourceHealth, ResourceStatus};
+use api::features::Feature;
+use health::DriverHealth;
 use parking_lot::Mutex;
 use predicates::claim::{self, PodClaimRef};
 use prepared::{ClaimCheckpoint, ClaimInfo};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use tokio::sync::Mutex as Turn;
+use std::sync::Arc;
+use tokio::sync::{Mutex as Turn, watch};
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::Status;
 use wire::{DraApiVersion, NodeResourcesRequest as Request, NodeUnprepareResourcesResponse, VERSIONS};
 
@@ -43,6 +49,19 @@ pub(crate) enum DraError {
 struct RegisteredDraDriver {
     socket: PluginClient,
     version: DraApiVersion,
+    health: Arc<DriverHealth>,
+    /// Ends the health stream.
+    _watching: Arc<DropGuard>,
+}
+
+/// The devices that a container gets through one reference to a claim.
+pub(crate) struct ClaimedDevices {
+    /// The ResourceClaim's name.
+    pub claim: String,
+    /// Its name in `allocatedResourcesStatus`; `None` for an extended resource.
+    reference: Option<String>,
+    /// Each with its driver.
+    pub devices: Vec<(String, wire::Device)>,
 }
 
 #[derive(Debug)]
@@ -52,6 +71,8 @@ pub struct DraManager {
     prepared: Mutex<ClaimCheckpoint>,
     /// Serializes pods, because they can share claims.
     turn: Turn<()>,
+    /// Signalled when the health of a device changes.
+    changed: watch::Sender<()>,
 }
 
 impl DraManager {
@@ -63,6 +84,7 @@ impl DraManager {
             file,
             drivers: Mutex::default(),
             turn: Turn::default(),
+            changed: watch::Sender::default(),
         }
     }
 
@@ -79,16 +101,40 @@ impl DraManager {
             format!("none of the versions {versions:?} is supported: expected one of {known}")
         })?;
         tracing::info!(driver = name, version = version.name, "registered DRA driver");
-        self.drivers
-            .lock()
-            .insert(name.to_owned(), RegisteredDraDriver { socket, version });
+        let (health, stop) = (
+            Arc::new(DriverHealth::new(self.changed.clone())),
+            CancellationToken::new(),
+        );
+        let mut services = wire::HEALTH_VERSIONS
+            .into_iter()
+            .filter(|_| Feature::ResourceHealthStatus.enabled());
+        if let Some((_, method)) = services.find(|(ours, _)| versions.iter().any(|theirs| theirs == ours)) {
+            let (health, socket, stop) = (health.clone(), socket.clone(), stop.clone());
+            daemon::spawn(async move { stop.run_until_cancelled(health.watch(&socket, method)).await });
+        }
+        let driver = RegisteredDraDriver {
+            socket,
+            version,
+            health,
+            _watching: Arc::new(stop.drop_guard()),
+        };
+        self.drivers.lock().insert(name.to_owned(), driver);
+        self.changed.send_replace(());
         Ok(())
+    }
+
+    pub(crate) fn health_changes(&self) -> watch::Receiver<()> {
+        self.changed.subscribe()
     }
 
     /// Removes drivers that are gone and returns the names of the rest.
     pub(crate) fn retain_drivers(&self, is_here: impl Fn(&str) -> bool) -> BTreeSet<String> {
         let mut drivers = self.drivers.lock();
+        let count = drivers.len();
         drivers.retain(|name, _| is_here(name));
+        if drivers.len() < count {
+            self.changed.send_replace(());
+        }
         drivers.keys().cloned().collect()
     }
 
@@ -103,13 +149,16 @@ impl DraManager {
     ///
     /// If the pod has to wait.
     pub(crate) async fn prepare(&self, cluster: &dyn ClusterApi, pod: &Pod) -> Result<(), DraError> {
-        if claim::entries(pod).next().is_none() {
+        let mut claims: Vec<_> = claim::entries(pod)
+            .map(|entry| PodClaimRef::resolve(pod, entry))
+            .collect();
+        claims.extend(extended::claim_name(pod).cloned().map(PodClaimRef::Made));
+        if claims.is_empty() {
             return Ok(());
         }
         let _turn = self.turn.lock().await;
         let mut wanted = Vec::new();
-        for entry in claim::entries(pod) {
-            let named = PodClaimRef::resolve(pod, entry);
+        for named in claims {
             let name = match &named {
                 PodClaimRef::None => continue,
                 PodClaimRef::Awaited => {
@@ -184,34 +233,78 @@ impl DraManager {
         })
     }
 
-    /// The CDI devices of the claims that a container references.
-    pub(crate) fn container_devices(&self, pod: &Pod, container: &Container) -> ContainerAllocateResponse {
-        let wanted = container
-            .resources
-            .iter()
-            .flat_map(|resources| resources.claims.iter().flatten());
-        let prepared = self.prepared.lock();
-        let own: Vec<&ClaimInfo> = prepared
-            .0
-            .values()
-            .filter(|entry| entry.pods.contains(pod.uid()))
-            .collect();
-        let mut names: Vec<String> = Vec::new();
-        for wanted in wanted {
-            let entry = claim::entries(pod).find(|entry| entry.name == wanted.name);
-            let claim = entry.and_then(|entry| PodClaimRef::resolve(pod, entry).name().map(str::to_owned));
-            let entry = own.iter().find(|entry| Some(&entry.name) == claim.as_ref());
+    /// The prepared devices of a container's claims and extended resources.
+    pub(crate) fn claimed_devices(&self, pod: &Pod, container: &Container) -> Vec<ClaimedDevices> {
+        let wanted = container.resources.iter().flat_map(|it| it.claims.iter().flatten());
+        let wanted = wanted.filter_map(|wanted| {
+            let entry = claim::entries(pod).find(|entry| entry.name == wanted.name)?;
+            let claim = PodClaimRef::resolve(pod, entry).name()?.to_owned();
             let request = wanted.request.as_deref().unwrap_or_default();
-            for name in entry.into_iter().flat_map(|entry| entry.cdi_devices(request)) {
-                if !names.contains(&name) {
-                    names.push(name);
-                }
-            }
-        }
+            let reference = format!("claim:{}/{request}", wanted.name);
+            Some((claim, request, Some(reference.trim_end_matches('/').to_owned())))
+        });
+        let mapped = extended::mappings(pod)
+            .iter()
+            .filter(|it| it.container_name == container.name);
+        let mapped = mapped.filter_map(|it| Some((extended::claim_name(pod)?.clone(), it.request_name.as_str(), None)));
+        let prepared = self.prepared.lock();
+        let found = wanted.chain(mapped).filter_map(|(claim, request, reference)| {
+            let entry = prepared
+                .0
+                .values()
+                .find(|it| it.name == claim && it.pods.contains(pod.uid()))?;
+            Some(ClaimedDevices {
+                claim,
+                reference,
+                devices: entry.devices(request),
+            })
+        });
+        found.collect()
+    }
+
+    /// The CDI devices of a container's claims.
+    pub(crate) fn container_devices(&self, pod: &Pod, container: &Container) -> ContainerAllocateResponse {
+        let devices = self
+            .claimed_devices(pod, container)
+            .into_iter()
+            .flat_map(|it| it.devices);
+        let mut seen = BTreeSet::new();
+        let names = devices
+            .flat_map(|(_, device)| device.named)
+            .filter(|name| seen.insert(name.clone()));
         ContainerAllocateResponse {
-            named: names.into_iter().map(|name| Device { name }).collect(),
+            named: names.map(|name| Device { name }).collect(),
             ..ContainerAllocateResponse::default()
         }
+    }
+
+    /// The entries of a container's `allocatedResourcesStatus` for its claims.
+    pub(crate) fn container_health(&self, pod: &Pod, container: &Container) -> Vec<ResourceStatus> {
+        let health = |(driver, device): (String, wire::Device)| {
+            let report = self
+                .driver(&driver)
+                .map(|it| it.health.get(&device.pool, &device.device));
+            let (report, id) = (report.unwrap_or_default(), device.named.first().cloned());
+            let has_message = !report.message.is_empty() && Feature::ResourceHealthStatusMessage.enabled();
+            ResourceHealth {
+                resource_id: id.unwrap_or_else(|| format!("{driver}/{}/{}", device.pool, device.device)),
+                health: Some(report.health.to_owned()),
+                message: has_message.then_some(report.message),
+            }
+        };
+        let status = |claimed: ClaimedDevices| {
+            let mut seen = BTreeSet::new();
+            let all = claimed.devices.into_iter().map(health);
+            let all: Vec<_> = all.filter(|it| seen.insert(it.resource_id.clone())).collect();
+            Some(ResourceStatus {
+                name: claimed.reference.filter(|_| !all.is_empty())?,
+                resources: Some(all),
+            })
+        };
+        self.claimed_devices(pod, container)
+            .into_iter()
+            .filter_map(status)
+            .collect()
     }
 
     /// Unprepares the claims of a terminated pod that no other pod uses.

@@ -48,15 +48,18 @@ impl ClaimInfo {
         self.drivers.insert(driver.to_owned(), Some(devices));
     }
 
-    /// The CDI device names for a request, or for all if `request` is empty.
-    pub(super) fn cdi_devices(&self, request: &str) -> Vec<String> {
-        let devices = self.drivers.values().flatten().flatten();
-        let devices = devices.filter_map(|device| Device::decode(device.as_slice()).ok());
-        let is_for = |device: &Device| {
+    /// The devices for a request, or for all if `request` is empty, each with its driver.
+    pub(super) fn devices(&self, request: &str) -> Vec<(String, Device)> {
+        let devices = self
+            .drivers
+            .iter()
+            .flat_map(|(driver, all)| all.iter().flatten().map(move |it| (driver, it)));
+        let devices = devices.filter_map(|(driver, it)| Some((driver.clone(), Device::decode(it.as_slice()).ok()?)));
+        let is_for = |(_, device): &(String, Device)| {
             let of = |name: &String| name == request || name.split_once('/').is_some_and(|(main, _)| main == request);
             request.is_empty() || device.requests.is_empty() || device.requests.iter().any(of)
         };
-        devices.filter(is_for).flat_map(|device| device.named).collect()
+        devices.filter(is_for).collect()
     }
 
     pub(super) fn to_wire(&self, uid: &str) -> Claim {

@@ -72,6 +72,9 @@ pub struct Device {
     /// Names of CDI devices.
     #[prost(string, repeated, tag = "4")]
     pub named: Vec<String>,
+    /// Identifies this share of a device that several claims consume.
+    #[prost(string, optional, tag = "5")]
+    pub share_id: Option<String>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -85,4 +88,42 @@ pub struct NodeUnprepareResourcesResponse {
 pub struct NodeUnprepareResourceResponse {
     #[prost(string, tag = "1")]
     pub error: String,
+}
+
+/// The versions of the health service as drivers advertise them, the newest first, with their method paths. The
+/// messages are the same in both.
+pub const HEALTH_VERSIONS: [(&str, &str); 2] = [
+    ("v1.DRAResourceHealth", "/v1.DRAResourceHealth/NodeWatchResources"),
+    (
+        "v1alpha1.DRAResourceHealth",
+        "/v1alpha1.DRAResourceHealth/NodeWatchResources",
+    ),
+];
+
+#[derive(Clone, PartialEq, Message)]
+pub struct NodeWatchResourcesResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub devices: Vec<DeviceHealth>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct DeviceHealth {
+    #[prost(message, optional, tag = "1")]
+    pub device: Option<DeviceIdentifier>,
+    /// 1 is healthy, 2 unhealthy.
+    #[prost(int32, tag = "2")]
+    pub health: i32,
+    /// How long the report is valid.
+    #[prost(int64, tag = "4")]
+    pub timeout_seconds: i64,
+    #[prost(string, tag = "5")]
+    pub message: String,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct DeviceIdentifier {
+    #[prost(string, tag = "1")]
+    pub pool: String,
+    #[prost(string, tag = "2")]
+    pub device: String,
 }

@@ -7,6 +7,7 @@ use crate::metrics::Metrics;
 use crate::node::machine_info::FsSpace;
 use crate::runtime::CriClient;
 use crate::runtime::images::ImagePuller as Puller;
+use crate::volumes::NodeVolumes;
 use anyhow::Context as _;
 use jiff::{SignedDuration, Timestamp};
 use proto::cri;
@@ -84,6 +85,8 @@ pub(super) struct ImageGcDeps {
     pub(super) runtime: CriClient,
     /// Holds the image pull records.
     pub(super) puller: Arc<Puller>,
+    /// Knows the images of image volumes.
+    pub(super) volumes: Arc<NodeVolumes>,
     pub(super) metrics: Arc<Metrics>,
 }
 
@@ -156,16 +159,13 @@ impl ImageGcManager {
         let (images, containers) = tokio::try_join!(store.runtime.list_images(), store.runtime.list_containers(None))?;
         let there = images.iter().map(|image| image.id.as_str()).collect();
         store.puller.pull_records().prune(known, &there)?;
-        Ok(self.update_records(images, &containers, monotonic_now()))
+        let mut used = store.volumes.images_in_use();
+        used.extend(containers.into_iter().map(|container| container.image_ref));
+        Ok(self.update_records(images, &used, monotonic_now()))
     }
 
     /// Updates the image records and returns the unused images.
-    fn update_records(
-        &mut self,
-        images: Vec<cri::Image>,
-        containers: &[cri::Container],
-        now: Timestamp,
-    ) -> Vec<UnusedImage> {
+    fn update_records(&mut self, images: Vec<cri::Image>, used: &BTreeSet<String>, now: Timestamp) -> Vec<UnusedImage> {
         self.records.retain(|id, _| images.iter().any(|image| image.id == *id));
         let mut unused = Vec::new();
         for image in images {
@@ -173,7 +173,7 @@ impl ImageGcManager {
                 first_seen: now,
                 unused_since: None,
             });
-            if is_used(&image, containers) {
+            if is_used(&image, used) {
                 record.unused_since = None;
                 continue;
             }
@@ -188,11 +188,8 @@ impl ImageGcManager {
     }
 }
 
-fn is_used(image: &cri::Image, containers: &[cri::Container]) -> bool {
-    let used: BTreeSet<&str> = containers
-        .iter()
-        .map(|container| container.image_ref.as_str())
-        .collect();
+/// `used` holds the references of containers and image volumes.
+fn is_used(image: &cri::Image, used: &BTreeSet<String>) -> bool {
     let mut names = image.repo_digests.iter().chain(&image.repo_tags).chain([&image.id]);
     image.pinned
         // An image that did not come from a registry cannot be pulled again.
@@ -302,13 +299,13 @@ mod tests {
             };
             ids.iter().map(image).collect()
         };
-        let container = cri::Container {
-            image_ref: "old".into(),
-            ..Default::default()
-        };
         let mut known = ImageGcManager::new(POLICY);
-        assert!(known.update_records(images(&["old"]), &[container], at(0)).is_empty());
-        let unused = known.update_records(images(&["old", "new"]), &[], at(120));
+        assert!(
+            known
+                .update_records(images(&["old"]), &["old".to_owned()].into(), at(0))
+                .is_empty()
+        );
+        let unused = known.update_records(images(&["old", "new"]), &BTreeSet::new(), at(120));
         let gone = removed(unused, u64::MAX, &POLICY, 120, "");
         assert_eq!(
             gone,
@@ -324,16 +321,12 @@ mod tests {
             repo_digests: vec!["a@sha256:2".into()],
             ..Default::default()
         };
-        let container = |reference: &str| cri::Container {
-            image_ref: reference.into(),
-            ..Default::default()
-        };
-        assert!(is_used(&image, &[container("sha256:1")]) && is_used(&image, &[container("a@sha256:2")]));
-        assert!(!is_used(&image, &[container("b")]));
+        let used = |reference: &str| is_used(&image, &[reference.to_owned()].into());
+        assert!(used("sha256:1") && used("a@sha256:2") && !used("b"));
         let pinned = cri::Image {
             pinned: true,
             ..image.clone()
         };
-        assert!(is_used(&pinned, &[]));
+        assert!(is_used(&pinned, &BTreeSet::new()));
     }
 }

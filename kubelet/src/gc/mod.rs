@@ -4,6 +4,7 @@ mod failures;
 mod images;
 
 use crate::cluster::ClusterApi;
+use crate::cpus::CpuManager;
 use crate::devices::DeviceManager;
 use crate::dra::DraManager;
 use crate::logs::links;
@@ -43,6 +44,7 @@ pub struct GcTargets {
     pub volumes: Arc<NodeVolumes>,
     pub devices: Arc<DeviceManager>,
     pub claims: Arc<DraManager>,
+    pub cpus: Arc<CpuManager>,
     pub cgroups: CgroupManager,
     /// Holds the cached API objects.
     pub cluster: Arc<dyn ClusterApi>,
@@ -66,13 +68,14 @@ impl GarbageCollector {
         puller: Arc<Puller>,
         metrics: Arc<Metrics>,
     ) -> Arc<Self> {
-        let runtime = places.runtime.clone();
+        let (runtime, volumes) = (places.runtime.clone(), places.volumes.clone());
         Arc::new(Self {
             pods,
             places,
             store: ImageGcDeps {
                 runtime,
                 puller,
+                volumes,
                 metrics,
             },
             images: Mutex::new(ImageGcManager::new(policy)),
@@ -163,9 +166,11 @@ async fn collect_pods(pods: &PodWorkers, places: &GcTargets) -> anyhow::Result<(
         .iter()
         .filter_map(|sandbox| sandbox.labels.get(labels::POD_UID))
         .collect();
-    places
-        .devices
-        .retain_pods(|uid| known.contains(uid) || in_use.iter().any(|used| used.as_str() == uid));
+    // Read again: a pod that arrived since may already have devices and CPUs.
+    let current = pods.uids();
+    let keeps = |uid: &str| current.contains(uid) || in_use.iter().any(|used| used.as_str() == uid);
+    places.devices.retain_pods(keeps);
+    places.cpus.retain_pods(keeps);
     for uid in places.claims.pods() {
         if !known.contains(&uid) && !in_use.contains(&uid) {
             // Its driver may be gone; the next round retries.

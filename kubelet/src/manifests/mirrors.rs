@@ -107,6 +107,10 @@ impl MirrorPodManager {
     /// Reconciles mirror pods until `stop`. Call once the API's pods are known.
     pub async fn run(&self, cluster: &dyn ClusterApi, metrics: &Metrics, stop: CancellationToken) {
         let trouble = FailureLog::new("publish the node's mirror pods", API_REMEDY);
+        let refusals = FailureLog::new(
+            "publish a mirror pod",
+            "correct the static pod's manifest, or the policy that rejects it; the pod runs regardless",
+        );
         // Keyed by name: a mirror pod that is repeatedly deleted and created has a new UID each time.
         let mut pacers: BTreeMap<StaticPodKey, WritePacer> = BTreeMap::new();
         while !stop.is_cancelled() {
@@ -133,13 +137,19 @@ impl MirrorPodManager {
                         cluster.node_event(EventKind::Warning, pacing::EXHAUSTED_REASON, &message);
                     }
                     let Err(error) = outcome else { continue };
-                    trouble.failed(&format!("{}: {error}", pod.key()));
+                    let log = if matches!(error, ClusterApiError::Refused(_)) {
+                        &refusals
+                    } else {
+                        &trouble
+                    };
+                    log.failed(&format!("{}: {error}", pod.key()));
                 }
                 held.insert(key(pod));
                 pause = pause.min(pacer.wait(Instant::now()).unwrap_or(RECREATE_DELAY));
             }
             if held.is_empty() {
                 trouble.succeeded();
+                refusals.succeeded();
             }
             pacers.retain(|_, pacer| !pacer.is_idle(Instant::now()));
             tokio::select! {

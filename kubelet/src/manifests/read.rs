@@ -62,6 +62,10 @@ fn parse_pod(document: Value, path: &Path, node: &str, origin: ManifestOrigin) -
         .take(16)
         .map(|byte| format!("{byte:02x}"))
         .collect();
+    let unknown = api::codec::unknown_fields(Pod::schema(), &document).join(", ");
+    if !unknown.is_empty() {
+        tracing::warn!(file = %path.display(), unknown, "ignoring unknown fields of a static pod: check their spelling");
+    }
     let mut pod = Pod::from_value(document).map_err(|error| error.to_string())?;
     let meta = &mut pod.metadata;
     let name = meta
@@ -184,6 +188,8 @@ fn api_reference(pod: &Pod) -> Option<&'static str> {
             }
             () if volume.secret.is_some() || projected().any(|part| part.secret.is_some()) => Some("secrets"),
             () if projected().any(|part| part.service_account_token.is_some()) => Some("serviceaccounts"),
+            () if projected().any(|part| part.cluster_trust_bundle.is_some()) => Some("clustertrustbundles"),
+            () if projected().any(|part| part.pod_certificate.is_some()) => Some("podcertificates"),
             () if volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some() => {
                 Some("persistentvolumeclaims")
             }

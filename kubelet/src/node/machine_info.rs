@@ -14,6 +14,8 @@ pub(crate) struct MachineCapacity {
     pub cpus: u64,
     /// Bytes of memory.
     pub memory: u64,
+    /// Bytes of swap.
+    pub swap: u64,
     /// Size in bytes of the file system of the kubelet's root directory.
     pub storage: u64,
     /// Bytes of huge pages, by resource name.
@@ -62,6 +64,7 @@ impl MachineCapacity {
         Ok(Self {
             cpus,
             memory: meminfo_bytes(&meminfo, "MemTotal").unwrap_or(0),
+            swap: meminfo_bytes(&meminfo, "SwapTotal").unwrap_or(0),
             storage: FsSpace::read(root)?.total,
             huge_pages: huge_pages(Path::new(HUGE_PAGES_DIR)),
         })
@@ -313,7 +316,7 @@ pub(crate) fn architecture() -> &'static str {
 
 /// The Kubernetes API level plus Keelson's own version.
 pub(crate) fn version() -> String {
-    format!("v1.35.0+keelson-{}", env!("CARGO_PKG_VERSION"))
+    api::features::GIT_VERSION.into()
 }
 
 fn os_image(os_release: &str) -> String {
@@ -328,6 +331,7 @@ mod tests {
     const MACHINE: MachineCapacity = MachineCapacity {
         cpus: 4,
         memory: 8 << 30,
+        swap: 0,
         storage: 1000,
         huge_pages: BTreeMap::new(),
     };

@@ -2,6 +2,8 @@
 
 pub(crate) mod address;
 pub(crate) mod conditions;
+
+pub(crate) mod kernel_tunables;
 pub(crate) mod lease;
 pub mod machine_info;
 pub(crate) mod report;

@@ -15,10 +15,12 @@ use crate::runtime::relist::Relister;
 use crate::volumes::{creation, provisioned};
 use api::Object as _;
 use api::core::v1::{ContainerImage, DaemonEndpoint, Node, NodeAddress, NodeDaemonEndpoints, NodeStatus};
+use api::features::Feature;
 use api::meta::ObjectMeta;
 use client::{Client, EventRecorder, EventType};
 use daemon::failure_log::FailureLog;
 use jiff::Timestamp;
+use predicates::declared_features;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -144,7 +146,15 @@ impl NodeStatusReporter {
         let annotations = node.metadata.annotations.get_or_insert_default();
         let before = annotations.clone();
         annotations.extend(wanted.metadata.annotations.unwrap_or_default());
-        if !is_labelled || *annotations != before {
+        let is_annotated = *annotations == before;
+        // A provider ID cannot change once it is set.
+        let spec = node.spec.get_or_insert_default();
+        let provider_id = wanted.spec.and_then(|spec| spec.provider_id);
+        let lacks_id = provider_id.is_some() && spec.provider_id.as_deref().unwrap_or_default().is_empty();
+        if lacks_id {
+            spec.provider_id = provider_id;
+        }
+        if !is_labelled || !is_annotated || lacks_id {
             node = api.update(&node).await?;
         }
         let (old, ours) = (
@@ -342,6 +352,7 @@ impl NodeStatusReporter {
         labels.extend(self.settings.labels.clone());
         let taints = &self.settings.file.register_with_taints;
         let spec = api::core::v1::NodeSpec {
+            provider_id: Some(self.settings.file.provider_id.clone()).filter(|id| !id.is_empty()),
             taints: (!taints.is_empty()).then(|| taints.clone()),
             ..Default::default()
         };
@@ -384,6 +395,8 @@ impl NodeStatusReporter {
         allocatable.extend(self.machine.allocatable(settings));
         NodeStatus {
             features: Some(features),
+            declared_features: Some(declared_features::declared())
+                .filter(|names| Feature::NodeDeclaredFeatures.enabled() && !names.is_empty()),
             runtime_handlers,
             addresses: Some(addresses),
             capacity: Some(capacity),

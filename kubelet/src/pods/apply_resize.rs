@@ -2,10 +2,13 @@
 //! the planning.
 
 use super::decide::{ContainerRole, ContainerToKill, ContainerToStart};
-use super::resize::{self, ResizeAction};
+use super::resize::{self, AppliedContainerResources, ResizeAction};
 use super::worker::PodWorker;
-use crate::runtime::resources::container_resources;
+use crate::cluster::EventKind;
+use crate::cpus::exclusive_count;
+use crate::runtime::resources::{all_containers, container_resources, pod_totals};
 use api::core::v1::Pod;
+use std::path::Path;
 use std::sync::Arc;
 
 impl PodWorker {
@@ -18,23 +21,76 @@ impl PodWorker {
     /// Moves the allocated resources, then the applied ones, towards the pod's spec.
     pub(super) async fn resize(&mut self) {
         self.record_adopted_resources();
-        if resize::differs(&self.wanted, &self.pod) {
-            match self.deps.admission.admit_resize(&self.wanted) {
-                Ok(()) => {
-                    self.resizing.pending = None;
-                    let before = self.pod.clone();
-                    self.set_allocated(self.wanted.clone());
-                    self.resize_pod_cgroup(Some(&before)).await;
-                }
-                Err(pending) => self.resizing.pending = Some(pending),
-            }
-        } else {
-            self.resizing.pending = None;
-        }
+        let applied = self.in_force.pod.get_or_insert_with(|| self.pod.clone()).clone();
+        self.allocate_resize();
         let steps = resize::plan(&self.pod, &self.observed, &self.in_force);
-        if steps.is_empty() {
-            self.resizing.error = None;
+        if steps.is_empty() && !resize::differs(&applied, &self.pod) && self.resizing.error.is_none() {
             return;
+        }
+        let error = self.apply_resize(&applied, steps).await.err();
+        match &error {
+            Some(error) if self.resizing.error.is_none() => {
+                self.record_sync_error("resize", error);
+                self.record_warning("ResizeError", &format!("Pod resize error: {error}"));
+            }
+            Some(_) => {}
+            None => {
+                self.in_force.pod = Some(self.pod.clone());
+                self.record_resize_event("ResizeCompleted", "completed");
+            }
+        }
+        self.resizing.error = error;
+    }
+
+    fn allocate_resize(&mut self) {
+        let before = self.resizing.pending.take();
+        if !resize::differs(&self.wanted, &self.pod) {
+            return;
+        }
+        let exclusive = |pod: &Pod| {
+            all_containers(pod)
+                .map(|it| exclusive_count(pod, it))
+                .collect::<Vec<_>>()
+        };
+        let admitted = match self.deps.cpus.is_static() && exclusive(&self.wanted) != exclusive(&self.pod) {
+            true => Err((
+                "Infeasible".to_owned(),
+                "The static CPU manager policy cannot change exclusive CPUs".to_owned(),
+            )),
+            false => self.deps.admission.admit_resize(&self.wanted),
+        };
+        match admitted {
+            Ok(()) => {
+                self.set_allocated(self.wanted.clone());
+                self.record_resize_event("ResizeStarted", "started");
+            }
+            Err((reason, message)) => {
+                if before.is_none_or(|(before, _)| before != reason) {
+                    self.record_warning(&format!("Resize{reason}"), &format!("Pod resize {reason}: {message}"));
+                }
+                self.resizing.pending = Some((reason, message));
+            }
+        }
+    }
+
+    fn record_resize_event(&self, reason: &str, progress: &str) {
+        let generation = self.pod.metadata.generation.unwrap_or_default();
+        let message = format!("Pod resize {progress}: generation {generation}");
+        self.deps.cluster.event(&self.pod, EventKind::Normal, reason, &message);
+    }
+
+    /// Raises the limits of the pod's cgroup, resizes the containers, then lowers the limits. `applied` is the pod
+    /// before the resize.
+    async fn apply_resize(&mut self, applied: &Arc<Pod>, steps: Vec<ResizeAction>) -> Result<(), String> {
+        // Stopping a container frees its memory.
+        if !steps.iter().any(|step| matches!(step, ResizeAction::Restart { .. })) {
+            let (old, new) = (pod_totals(applied).memory_limit, pod_totals(&self.pod).memory_limit);
+            let cgroup = self.deps.cgroups.pod_path(&self.pod);
+            self.check_memory_limit("pod", &cgroup, old.unwrap_or(0), new.unwrap_or(0))?;
+        }
+        // This can fail while a container still has the higher limit of an unfinished resize; the last step decides.
+        if let Err(error) = self.resize_pod_cgroup(Some(applied)).await {
+            tracing::debug!(error, "cannot raise the limits of a pod's cgroup");
         }
         let mut kills = Vec::new();
         let mut error = None;
@@ -55,14 +111,27 @@ impl PodWorker {
             }
         }
         self.kill_containers(&kills).await;
-        self.resize_pod_cgroup(None).await;
+        if error.is_none() {
+            error = self.resize_pod_cgroup(None).await.err();
+        }
         // Restart immediately: otherwise a container that exits with 0 on SIGTERM would count as completed.
         for kill in &kills {
             if let Some(start) = self.replacement_for(kill) {
                 self.start_container(&start).await;
             }
         }
-        self.resizing.error = error;
+        error.map_or(Ok(()), Err)
+    }
+
+    /// Refuses to lower a memory limit below the usage, which would cause an OOM kill. Zero means no limit.
+    fn check_memory_limit(&self, owner: &str, cgroup: &Path, old: i64, new: i64) -> Result<(), String> {
+        let is_lowered = new > 0 && (old == 0 || new < old);
+        match is_lowered.then(|| self.deps.cgroups.memory_in_use(cgroup)) {
+            Some(usage) if usage >= new => Err(format!(
+                "cannot decrease memory limits: attempting to set {owner} memory limit ({new}) below current usage ({usage})"
+            )),
+            _ => Ok(()),
+        }
     }
 
     /// The replacement of a container that was stopped for a resize.
@@ -85,14 +154,15 @@ impl PodWorker {
     fn record_adopted_resources(&mut self) {
         let observed = &self.observed;
         self.in_force
+            .containers
             .retain(|id, _| observed.containers.iter().any(|seen| seen.id == *id));
         for seen in self.observed.running() {
-            if self.in_force.contains_key(&seen.id) {
+            if self.in_force.containers.contains_key(&seen.id) {
                 continue;
             }
             if let Some(container) = self.container_named(&seen.name) {
-                let resources = container.resources.clone().unwrap_or_default();
-                self.in_force.insert(seen.id.clone(), resources);
+                let resources = AppliedContainerResources::new(&self.pod, container);
+                self.in_force.containers.insert(seen.id.clone(), resources);
             }
         }
     }
@@ -101,36 +171,34 @@ impl PodWorker {
         let Some(container) = self.container_named(name).cloned() else {
             return Ok(());
         };
-        let linux = container_resources(&self.pod, &container, self.deps.node.memory);
-        let failed = |error: &dyn std::fmt::Display| {
-            self.record_sync_error("resize", error);
-            format!("failed to resize container \"{name}\": {error}")
-        };
+        let mut linux = container_resources(&self.pod, &container, self.deps.node.memory);
+        self.apply_cpu_policy(name, &mut linux);
         let cgroups = &self.deps.cgroups;
-        if linux.memory_limit_in_bytes > 0 {
-            let own = cgroups.container_path(&cgroups.pod_path(&self.pod), id);
-            let checked = cgroups.check_memory(&own, linux.memory_limit_in_bytes);
-            checked.map_err(|_| failed(&"its memory usage exceeds the new limit"))?;
-        }
+        let (owner, cgroup) = (
+            format!("container \"{name}\""),
+            cgroups.container_path(&cgroups.pod_path(&self.pod), id),
+        );
+        let old = self
+            .in_force
+            .containers
+            .get(id)
+            .map_or(0, |old| old.to_cri().memory_limit_in_bytes);
+        self.check_memory_limit(&owner, &cgroup, old, linux.memory_limit_in_bytes)?;
         let updated = self.deps.runtime.update_container_resources(id, linux).await;
-        updated.map_err(|error| failed(&error))?;
-        self.in_force
-            .insert(id.to_owned(), container.resources.unwrap_or_default());
+        updated.map_err(|error| format!("failed to resize {owner}: {error}"))?;
+        let applied = AppliedContainerResources::new(&self.pod, &container);
+        self.in_force.containers.insert(id.to_owned(), applied);
         Ok(())
     }
 
     /// Sets the limits of the pod's cgroup, but not below those of `before` while its containers still have those.
-    async fn resize_pod_cgroup(&self, before: Option<&Arc<Pod>>) {
+    async fn resize_pod_cgroup(&self, before: Option<&Arc<Pod>>) -> Result<(), String> {
         let (cgroups, pod, before) = (self.deps.cgroups.clone(), self.pod.clone(), before.cloned());
         let limit = self.deps.node.pod_pids_limit;
         let sized = tokio::task::spawn_blocking(move || cgroups.resize_pod(&pod, before.as_deref(), limit)).await;
-        match sized {
-            Ok(Ok(_)) => {}
-            Ok(Err(error)) => {
-                let cause = std::error::Error::source(&error).map(ToString::to_string);
-                self.record_sync_error("resize", &format!("{error}: {}", cause.unwrap_or_default()));
-            }
-            Err(error) => self.record_sync_error("resize", &error),
-        }
+        let sized = sized.map_err(|error| error.to_string())?;
+        sized
+            .map(drop)
+            .map_err(|error| format!("failed to resize the pod: {error}"))
     }
 }

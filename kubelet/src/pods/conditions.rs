@@ -1,6 +1,7 @@
 //! A pod's conditions as upstream's kubelet reports them. Conditions owned by other components (scheduler, readiness
 //! gates) are preserved.
 
+use super::restart_all;
 use crate::runtime::resources::is_sidecar;
 use api::core::v1::{ContainerStatus, PodCondition, PodSpec, PodStatus};
 use api::meta::Time;
@@ -48,12 +49,8 @@ pub(crate) fn generate(
     let sandbox = if sandbox_ready {
         ConditionValue::met("PodReadyToStartContainers")
     } else {
-        ConditionValue {
-            kind: "PodReadyToStartContainers",
-            status: false,
-            reason: None,
-            message: None,
-        }
+        let message = Some("pod sandbox is not ready".to_owned());
+        ConditionValue::unmet("PodReadyToStartContainers", "PodSandboxNotReady", message)
     };
     let verdicts = [sandbox, initialized(spec, status, phase), ready, containers];
     let old = status.conditions.as_deref().unwrap_or_default();
@@ -181,10 +178,10 @@ fn initialized(spec: &PodSpec, status: &PodStatus, phase: &str) -> ConditionValu
         };
     }
     let begun = status.container_statuses.iter().flatten().any(|status| {
-        status
-            .state
-            .as_ref()
-            .is_some_and(|state| state.running.is_some() || state.terminated.is_some())
+        status.state.as_ref().is_some_and(|state| {
+            let reason = state.waiting.as_ref().and_then(|waiting| waiting.reason.as_deref());
+            state.running.is_some() || state.terminated.is_some() || reason == Some(restart_all::WAITING_REASON)
+        })
     });
     let mut incomplete = Vec::new();
     for container in spec.init_containers.iter().flatten() {
@@ -209,6 +206,25 @@ fn initialized(spec: &PodSpec, status: &PodStatus, phase: &str) -> ConditionValu
     }
     let message = format!("containers with incomplete status: [{}]", incomplete.join(" "));
     ConditionValue::unmet(KIND, "ContainersNotInitialized", Some(message))
+}
+
+/// Sets `AllContainersRestarting`, for a pod that has such a restart rule.
+pub(super) fn set_restarting_condition(status: &mut PodStatus, is_restarting: bool, now: Timestamp) {
+    const KIND: &str = restart_all::CONDITION;
+    let value = match status.phase.as_deref() {
+        Some("Succeeded") => ConditionValue::unmet(KIND, "PodCompleted", None),
+        Some("Failed") => ConditionValue::unmet(KIND, "PodFailed", None),
+        _ => ConditionValue {
+            kind: KIND,
+            status: is_restarting,
+            reason: is_restarting.then_some("RestartAllContainersStarted"),
+            message: is_restarting.then(|| "container exited with restart policy rule".to_owned()),
+        },
+    };
+    let all = status.conditions.get_or_insert_default();
+    let condition = to_condition(value, all, status.observed_generation, now);
+    all.retain(|condition| condition.type_ != KIND);
+    all.push(condition);
 }
 
 /// Adds `DisruptionTarget`, which lets a Job treat an eviction differently from its own failure.

@@ -110,7 +110,14 @@ pub(crate) fn compute_pod_actions(situation: &PodSyncInputs<'_>) -> PodActions {
         sandbox,
     };
     step.ephemeral(&mut plan);
-    if step.init(&mut plan) {
+    let superseded = situation.observed.running().filter(|seen| seen.superseded);
+    plan.kill.extend(superseded.map(|seen| ContainerToKill {
+        id: seen.id.clone(),
+        name: seen.name.clone(),
+        message: format!("Container {} is killed to restart all containers", seen.name),
+        grace: Some(0),
+    }));
+    if plan.kill.is_empty() && step.init(&mut plan) {
         step.main(&mut plan);
     }
     plan
@@ -136,7 +143,9 @@ fn wants_sandbox(spec: &PodSpec, observed: &ObservedPod) -> bool {
         Some(seen) if seen.state == ObservedContainerState::Exited => should_restart(spec, container, seen.exit_code),
         _ => !never,
     };
-    first || spec.containers.iter().any(again)
+    let mut all = spec.containers.iter().chain(spec.init_containers.iter().flatten());
+    let restarts_all = all.any(|container| observed.container(&container.name).is_some_and(|seen| seen.superseded));
+    first || restarts_all || spec.containers.iter().any(again)
 }
 
 /// Whether a pod has lost its sandbox and will not get another, so that containers that have not run never will.
@@ -156,7 +165,7 @@ pub(crate) fn all_containers_done(pod: &Pod, observed: &ObservedPod) -> bool {
 
 /// Whether a regular container is running or should be.
 fn should_run(spec: &PodSpec, observed: &ObservedPod, container: &Container) -> bool {
-    let Some(seen) = observed.container(&container.name) else {
+    let Some(seen) = observed.container(&container.name).filter(|seen| !seen.superseded) else {
         return true;
     };
     match seen.state {
@@ -174,12 +183,12 @@ struct ActionPlanner<'a> {
 }
 
 impl ActionPlanner<'_> {
-    /// The newest container with that name in the current sandbox.
+    /// The newest container with that name in the current sandbox, unless it is superseded.
     fn current_container(&self, name: &str) -> Option<&Seen> {
         self.situation
             .observed
             .container(name)
-            .filter(|seen| seen.sandbox_id == self.sandbox)
+            .filter(|seen| seen.sandbox_id == self.sandbox && !seen.superseded)
     }
 
     /// Ephemeral containers are never restarted.

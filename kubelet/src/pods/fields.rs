@@ -53,7 +53,7 @@ ContainerResizePolicy resourceName restartPolicy
 ResourceRequirements claims limits requests
 ResourceClaim name request
 PodResourceClaim name resourceClaimName resourceClaimTemplateName
-ContainerRestartRule exitCodes
+ContainerRestartRule action exitCodes
 ContainerRestartRuleOnExitCodes operator values
 SecurityContext allowPrivilegeEscalation appArmorProfile capabilities privileged procMount readOnlyRootFilesystem runAsGroup runAsNonRoot runAsUser
 SecurityContext seLinuxOptions seccompProfile
@@ -69,11 +69,11 @@ HostAlias hostnames ip
 PodOS name
 PodReadinessGate conditionType
 PodSecurityContext appArmorProfile fsGroup fsGroupChangePolicy runAsGroup runAsNonRoot runAsUser seLinuxOptions seccompProfile supplementalGroups
-PodSecurityContext supplementalGroupsPolicy sysctls
+PodSecurityContext seLinuxChangePolicy supplementalGroupsPolicy sysctls
 Sysctl name value
 Toleration effect key operator value
 Volume name
-VolumeSource configMap csi downwardAPI emptyDir ephemeral hostPath nfs persistentVolumeClaim projected secret
+VolumeSource configMap csi downwardAPI emptyDir ephemeral hostPath image nfs persistentVolumeClaim projected secret
 ConfigMapVolumeSource defaultMode items optional
 CSIVolumeSource driver fsType nodePublishSecretRef readOnly volumeAttributes
 SecretVolumeSource defaultMode items optional secretName
@@ -85,11 +85,33 @@ HostPathVolumeSource path type
 NFSVolumeSource path readOnly server
 PersistentVolumeClaimVolumeSource claimName readOnly
 ProjectedVolumeSource defaultMode sources
-VolumeProjection configMap downwardAPI secret serviceAccountToken
+ImageVolumeSource pullPolicy reference
+VolumeProjection clusterTrustBundle configMap downwardAPI podCertificate secret serviceAccountToken
+ClusterTrustBundleProjection labelSelector name optional path signerName
+PodCertificateProjection certificateChainPath credentialBundlePath keyPath keyType maxExpirationSeconds signerName userAnnotations
 ConfigMapProjection items optional
 SecretProjection items optional
 DownwardAPIProjection items
 ServiceAccountTokenProjection audience expirationSeconds path
+";
+
+/// Fields that the API server removes, because their feature gate is off.
+const GATED: &str = "
+PodSpec evictionResponders schedulingGroup
+Lifecycle stopSignal
+HTTPGetAction protocol
+GRPCAction mode
+VolumeMount bindMountOptions
+EmptyDirVolumeSource mode
+ConfigMapVolumeSource defaultUser
+SecretVolumeSource defaultUser
+DownwardAPIVolumeSource defaultUser
+ProjectedVolumeSource defaultUser
+KeyToPath user
+DownwardAPIVolumeFile user
+ClusterTrustBundleProjection user
+PodCertificateProjection user
+ServiceAccountTokenProjection user
 ";
 
 const NOT_EPHEMERAL: &str = "the API server refuses it in a container for debugging";
@@ -112,22 +134,12 @@ const HANDLED_ELSEWHERE: &[(&str, &str, &str)] = &[
     ),
     ("PodSpec", "serviceAccount", "an old name of serviceAccountName"),
     ("PodSpec", "topologySpreadConstraints", "the scheduler's"),
-    (
-        "PodSpec",
-        "workloadRef",
-        "the API server removes it: its feature gate is off",
-    ),
     ("Affinity", "podAffinity", "the scheduler's"),
     ("Affinity", "podAntiAffinity", "the scheduler's"),
     (
         "NodeAffinity",
         "preferredDuringSchedulingIgnoredDuringExecution",
         "the scheduler's",
-    ),
-    (
-        "Lifecycle",
-        "stopSignal",
-        "the API server removes it: its feature gate is off",
     ),
     ("ContainerPort", "name", "for Services and probes, which name it"),
     ("ObjectFieldSelector", "apiVersion", "there is one version"),
@@ -156,25 +168,12 @@ const HANDLED_ELSEWHERE: &[(&str, &str, &str)] = &[
         "windowsOptions",
         "pods of other systems are refused",
     ),
-    (
-        "PodSecurityContext",
-        "seLinuxChangePolicy",
-        "files are labeled one by one, which either policy allows",
-    ),
 ];
 
 /// Unsupported fields, each with a spec that the kubelet rejects.
 fn rejected_fields() -> Vec<(&'static str, &'static str, Value)> {
     let volume = |source: Value| json!({"volumes": [source]});
-    let mut all = vec![(
-        "ContainerRestartRule",
-        "action",
-        json!({"containers": [{"name": "c", "restartPolicyRules": [{"action": "RestartAllContainers"}]}]}),
-    )];
-    for part in ["clusterTrustBundle", "podCertificate"] {
-        let projected = json!({"name": "v", "projected": {"sources": [{part: {}}]}});
-        all.push(("VolumeProjection", part, volume(projected)));
-    }
+    let mut all = Vec::new();
     for source in [
         "awsElasticBlockStore",
         "azureDisk",
@@ -187,7 +186,6 @@ fn rejected_fields() -> Vec<(&'static str, &'static str, Value)> {
         "gcePersistentDisk",
         "gitRepo",
         "glusterfs",
-        "image",
         "iscsi",
         "photonPersistentDisk",
         "portworxVolume",
@@ -240,10 +238,12 @@ fn walk(message: &'static Message, seen: &mut BTreeSet<&'static str>, visit: &mu
 #[test]
 fn every_field_is_implemented_rejected_or_handled_elsewhere() {
     let mut known: BTreeMap<(String, String), bool> = BTreeMap::new();
-    for line in IMPLEMENTED.lines() {
-        let mut words = line.split_whitespace().map(str::to_owned);
-        let Some(message) = words.next() else { continue };
-        known.extend(words.map(|field| ((message.clone(), field), true)));
+    for (list, is_implemented) in [(IMPLEMENTED, true), (GATED, false)] {
+        for line in list.lines() {
+            let mut words = line.split_whitespace().map(str::to_owned);
+            let Some(message) = words.next() else { continue };
+            known.extend(words.map(|field| ((message.clone(), field), is_implemented)));
+        }
     }
     let refused = rejected_fields();
     let others = HANDLED_ELSEWHERE.iter().map(|(message, field, _)| (*message, *field));

@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 
 /// The same limit as upstream.
 pub(super) const MAX_BODY: usize = 10 << 10;
-const USER_AGENT: &str = concat!("kube-probe/", "1.35");
+const USER_AGENT: &str = "kube-probe/1.37";
 /// The same as Go's client.
 const MAX_REDIRECTS: usize = 10;
 

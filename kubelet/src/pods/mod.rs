@@ -10,6 +10,7 @@ mod admitted;
 mod apply_resize;
 mod burstable_weight;
 pub(crate) mod conditions;
+mod cpusets;
 pub(crate) mod credentials;
 pub(crate) mod decide;
 #[cfg(test)]
@@ -17,13 +18,16 @@ mod fields;
 pub(crate) mod handler;
 pub(crate) mod hooks;
 mod http_get;
+mod image_volumes;
 pub(crate) mod interactive;
 mod mounts;
 pub(crate) mod own_status;
+mod pod_level;
 pub(crate) mod probes;
 mod publish;
 pub(crate) mod resize;
 pub(crate) mod restart;
+mod restart_all;
 mod sandboxes;
 pub mod source;
 mod stage;
@@ -41,6 +45,8 @@ mod workers;
 
 use crate::cluster::ClusterApi;
 use crate::config::SecondaryNodeIp;
+use crate::cpus::CpuManager;
+use crate::credential_providers::CredentialProviders;
 use crate::devices::DeviceManager;
 use crate::devices::cdi::CdiRegistry;
 use crate::dra::DraManager;
@@ -106,6 +112,12 @@ pub struct StaticNodeInfo {
     pub sysctls: Vec<String>,
     /// Lists the per-CPU thermal throttle directories, which are masked in containers.
     pub thermal: Option<fn() -> Vec<PathBuf>>,
+    /// Lowers the longest delay of CrashLoopBackOff.
+    pub max_restart_period: Option<std::time::Duration>,
+    /// The size of a user namespace, if not the default.
+    pub ids_per_pod: Option<u32>,
+    /// The bytes of swap that pods share; zero for `NoSwap`.
+    pub swap: i64,
 }
 
 /// The dependencies of a pod worker.
@@ -116,6 +128,8 @@ pub struct PodWorkerDeps {
     pub devices: Arc<DeviceManager>,
     pub claims: Arc<DraManager>,
     pub cdi: CdiRegistry,
+    pub cpus: Arc<CpuManager>,
+    pub credential_providers: CredentialProviders,
     pub cgroups: CgroupManager,
     pub cluster: Arc<dyn ClusterApi>,
     pub statuses: Arc<PodStatusWriter>,
@@ -128,6 +142,12 @@ pub struct PodWorkerDeps {
 }
 
 impl PodWorkerDeps {
+    /// Releases a terminated pod's CPUs, devices and share of the node.
+    fn release(&self, uid: &str) {
+        self.cpus.retain_pods(|other| other != uid);
+        self.admission.release(uid);
+    }
+
     /// The node's addresses, the primary one first.
     fn host_ips(&self) -> Vec<String> {
         address::node_ips(&self.node.ip, self.node.second_ip, &self.cluster.node())
@@ -181,7 +201,7 @@ impl PodManager {
             async move {
                 let run: BoxFuture<'static, ()> = worker.run().boxed();
                 if pods.stop.run_until_cancelled(run).await.is_some() {
-                    pods.deps.admission.release(&uid);
+                    pods.deps.release(&uid);
                     pods.pod_workers.remove(&uid);
                 }
             }

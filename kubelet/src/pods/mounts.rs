@@ -1,5 +1,6 @@
 //! A container's mounts: its volumes, /etc/hosts, the termination log, and empty directories over masked paths.
 
+use super::image_volumes::RuntimeImageMounts;
 use super::worker::PodWorker;
 use super::{EMPTY_DIR, HOSTS_FILE, TERMINATION_LOG_DIR};
 use crate::env::expand::expand;
@@ -23,6 +24,7 @@ impl PodWorker {
         env: &[(String, String)],
         ips: &[String],
         places: &VolumePaths,
+        images: &RuntimeImageMounts,
     ) -> anyhow::Result<Vec<cri::Mount>> {
         let uid = self.uid();
         self.deps.volumes.release_sub_paths(&uid, &container.name).await?;
@@ -34,10 +36,22 @@ impl PodWorker {
                 Some(expression) if !expression.is_empty() => Some(expand(expression, lookup)),
                 _ => mount.sub_path.clone(),
             };
+            if let Some(image) = images.get(&mount.name) {
+                mounts.push(cri::Mount {
+                    container_path: absolute(&mount.mount_path),
+                    readonly: true,
+                    image: Some(image.clone()),
+
+                    ..Default::default()
+                });
+                continue;
+            }
             let volumes = &self.deps.volumes;
-            let own = places
-                .get(&mount.name)
-                .is_some_and(|place| volumes.is_pod_owned(&uid, place));
+            let own = places.get(&mount.name).is_some_and(|place| {
+                volumes.is_pod_owned(&uid, place)
+                    && !volumes::csi::has_mount_context(place)
+                    && !volumes::is_image_volume(&self.pod, &mount.name)
+            });
             let source = volumes
                 .mount_source(&self.pod, &container.name, index, mount, places, sub_path)
                 .await?;

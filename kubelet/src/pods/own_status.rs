@@ -6,7 +6,13 @@ use api::Object as _;
 use api::core::v1::{Pod, PodCondition, PodStatus};
 
 /// The conditions that the kubelet owns, besides the resize ones.
-const OWN_CONDITIONS: [&str; 4] = ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady"];
+const OWN_CONDITIONS: [&str; 5] = [
+    "PodReadyToStartContainers",
+    "Initialized",
+    "Ready",
+    "ContainersReady",
+    super::restart_all::CONDITION,
+];
 
 /// The kubelet's fields from `ours`, and all others from `theirs`.
 pub(super) fn merge_status(ours: &PodStatus, theirs: PodStatus) -> PodStatus {

@@ -8,6 +8,7 @@ use super::status_reporter::with_status;
 use super::worker::PodWorker;
 use crate::runtime::resources::qos;
 use api::core::v1::PodStatus;
+use api::features::Feature;
 use jiff::Timestamp;
 
 impl PodWorker {
@@ -50,11 +51,31 @@ impl PodWorker {
             resizing: &self.resizing,
             now,
         });
+        self.add_device_health(&mut next, pod.status.as_ref());
         let eviction = self.stage.termination_cause().and_then(|why| why.eviction());
         if let Some(eviction) = eviction.filter(|eviction| eviction.disrupts && over) {
             conditions::add_disruption_condition(&mut next, &eviction.message, now);
         }
         self.submit_status(next)
+    }
+
+    /// Sets the containers' `allocatedResourcesStatus`. It keeps its last value once the devices are released.
+    fn add_device_health(&self, status: &mut PodStatus, old: Option<&PodStatus>) {
+        if !Feature::ResourceHealthStatus.enabled() {
+            return;
+        }
+        let containers = self.pod.spec.iter().flat_map(|spec| &spec.containers);
+        for (container, status) in containers.zip(status.container_statuses.iter_mut().flatten()) {
+            let mut all = self.deps.devices.container_health(&self.uid(), &container.name);
+            all.extend(self.deps.claims.container_health(&self.pod, container));
+            let mut old = old.iter().flat_map(|old| old.container_statuses.iter().flatten());
+            let old = || {
+                old.find(|old| old.name == container.name)?
+                    .allocated_resources_status
+                    .clone()
+            };
+            status.allocated_resources_status = (!all.is_empty()).then_some(all).or_else(old);
+        }
     }
 
     /// Submits a status and returns its phase.

@@ -5,16 +5,59 @@
 //! the applied ones, and the kubelet recovers them from there after a restart.
 
 use crate::runtime::model::ObservedPod;
-use crate::runtime::resources::container_resources;
+use crate::runtime::resources::{container_resources, pod_level_resources};
 use api::core::v1::{Container, Pod, PodCondition, PodSpec, ResourceRequirements};
 use api::meta::Time;
 use jiff::Timestamp;
+use proto::cri;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 pub(crate) const RESIZE_CONDITIONS: [&str; 2] = ["PodResizePending", "PodResizeInProgress"];
 
-/// Applied resources, by container ID.
-pub(crate) type AppliedResources = BTreeMap<String, ResourceRequirements>;
+#[derive(Clone, Debug, Default)]
+pub(crate) struct AppliedResources {
+    /// By container ID.
+    pub containers: BTreeMap<String, AppliedContainerResources>,
+    /// The pod as of its admission or its last complete resize, which its cgroup reflects.
+    pub pod: Option<Arc<Pod>>,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct AppliedContainerResources {
+    pub own: ResourceRequirements,
+    /// The pod-level resources, whose limits a container inherits.
+    pod_level: Option<ResourceRequirements>,
+}
+
+impl AppliedContainerResources {
+    pub(crate) fn new(pod: &Pod, container: &Container) -> Self {
+        Self {
+            own: container.resources.clone().unwrap_or_default(),
+            pod_level: pod_level_resources(pod).cloned(),
+        }
+    }
+
+    /// What the runtime was told.
+    pub(crate) fn to_cri(&self) -> cri::LinuxContainerResources {
+        let container = Container {
+            resources: Some(self.own.clone()),
+            ..Default::default()
+        };
+        let spec = PodSpec {
+            resources: self.pod_level.clone(),
+            ..Default::default()
+        };
+        container_resources(
+            &Pod {
+                spec: Some(spec),
+                ..Default::default()
+            },
+            &container,
+            1,
+        )
+    }
+}
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ResizeProgress {
@@ -71,8 +114,15 @@ fn resizable(spec: &PodSpec) -> impl Iterator<Item = &Container> {
     spec.containers.iter().chain(spec.init_containers.iter().flatten())
 }
 
-fn map_resources(pod: &Pod, resources: impl Fn(&Container) -> Option<ResourceRequirements>) -> Pod {
+fn map_resources(
+    pod: &Pod,
+    pod_level: Option<ResourceRequirements>,
+    resources: impl Fn(&Container) -> Option<ResourceRequirements>,
+) -> Pod {
     let mut pod = pod.clone();
+    if let Some(spec) = &mut pod.spec {
+        spec.resources = pod_level;
+    }
     let containers = pod.spec.iter_mut().flat_map(|spec| {
         spec.containers
             .iter_mut()
@@ -88,7 +138,7 @@ fn map_resources(pod: &Pod, resources: impl Fn(&Container) -> Option<ResourceReq
 
 /// The pod with its resources replaced by those of `granted`.
 pub(crate) fn with_resources_of(pod: &Pod, granted: &Pod) -> Pod {
-    map_resources(pod, |container| {
+    map_resources(pod, pod_level_resources(granted).cloned(), |container| {
         let mut all = granted.spec.iter().flat_map(resizable);
         let same = all.find(|other| other.name == container.name)?;
         Some(same.resources.clone().unwrap_or_default())
@@ -104,7 +154,7 @@ pub(crate) fn as_reported(pod: &Pod) -> Pod {
     let reported: BTreeMap<&str, &ResourceRequirements> = status
         .filter_map(|status| Some((status.name.as_str(), status.resources.as_ref()?)))
         .collect();
-    map_resources(pod, |container| {
+    map_resources(pod, super::pod_level::as_reported(pod), |container| {
         let reported = *reported.get(container.name.as_str())?;
         // Resources in a status do not include claims.
         let claims = container.resources.as_ref().and_then(|own| own.claims.clone());
@@ -115,7 +165,7 @@ pub(crate) fn as_reported(pod: &Pod) -> Pod {
     })
 }
 
-/// Whether two versions of a pod have different container resources.
+/// Whether two versions of a pod have different resources.
 pub(crate) fn differs(one: &Pod, other: &Pod) -> bool {
     let all = |pod: &Pod| -> BTreeMap<String, ResourceRequirements> {
         let containers = pod.spec.iter().flat_map(resizable);
@@ -123,7 +173,7 @@ pub(crate) fn differs(one: &Pod, other: &Pod) -> bool {
             .map(|container| (container.name.clone(), container.resources.clone().unwrap_or_default()))
             .collect()
     };
-    all(one) != all(other)
+    pod_level_resources(one) != pod_level_resources(other) || all(one) != all(other)
 }
 
 /// The actions that give all running containers their allocated resources.
@@ -131,23 +181,16 @@ pub(crate) fn plan(pod: &Pod, observed: &ObservedPod, in_force: &AppliedResource
     let mut steps = Vec::new();
     for container in pod.spec.iter().flat_map(resizable) {
         let seen = observed.running().find(|seen| seen.name == container.name);
-        let Some((seen, has)) = seen.and_then(|seen| Some((seen, in_force.get(&seen.id)?))) else {
+        let Some((seen, has)) = seen.and_then(|seen| Some((seen, in_force.containers.get(&seen.id)?))) else {
             continue;
         };
-        let before = Container {
-            resources: Some(has.clone()),
-            ..container.clone()
-        };
-        let (wanted, had) = (
-            container_resources(pod, container, 1),
-            container_resources(pod, &before, 1),
-        );
+        let (wanted, had) = (container_resources(pod, container, 1), has.to_cri());
         let cpu = (wanted.cpu_shares, wanted.cpu_quota) != (had.cpu_shares, had.cpu_quota);
         let memory = wanted.memory_limit_in_bytes != had.memory_limit_in_bytes;
         let (id, name) = (seen.id.clone(), seen.name.clone());
         if (cpu && restarts_for(container, "cpu")) || (memory && restarts_for(container, "memory")) {
             steps.push(ResizeAction::Restart { id, name });
-        } else if cpu || memory || container.resources.as_ref() != Some(has) {
+        } else if cpu || memory || container.resources.clone().unwrap_or_default() != has.own {
             steps.push(ResizeAction::Update { id, name });
         }
     }
@@ -201,9 +244,34 @@ mod tests {
         }
     }
 
+    fn applied(pod: &Pod) -> AppliedResources {
+        let containers = pod.spec.iter().flat_map(resizable);
+        let containers = containers.map(|container| ("1".to_owned(), AppliedContainerResources::new(pod, container)));
+        AppliedResources {
+            containers: containers.collect(),
+            pod: None,
+        }
+    }
+
+    #[test]
+    fn only_containers_without_their_own_limit_follow_the_pod_level_limit() {
+        let sized = |memory: &str, own: Option<ResourceRequirements>| {
+            let mut pod = pod("1");
+            let spec = pod.spec.get_or_insert_default();
+            (spec.resources, spec.containers[0].resources) = (Some(limits(memory)), own);
+            pod
+        };
+        for (own, updates) in [(None, 1), (Some(limits("16Mi")), 0)] {
+            let (before, after) = (sized("32Mi", own.clone()), sized("64Mi", own));
+            assert!(differs(&before, &after) && !differs(&before, &with_resources_of(&after, &before)));
+            assert_eq!(plan(&before, &running(), &applied(&before)), []);
+            assert_eq!(plan(&after, &running(), &applied(&before)).len(), updates);
+        }
+    }
+
     #[test]
     fn applied_resources_follow_the_allocation() {
-        let in_force: AppliedResources = [("1".to_owned(), limits("32Mi"))].into();
+        let in_force = applied(&pod("32Mi"));
         assert!(plan(&pod("32Mi"), &running(), &in_force).is_empty());
         let (id, name) = ("1".to_owned(), "c".to_owned());
         let update = [ResizeAction::Update {

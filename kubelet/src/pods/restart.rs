@@ -2,9 +2,19 @@
 
 use api::core::v1::{Container, ContainerRestartRule, PodSpec};
 
-pub(crate) fn should_restart(spec: &PodSpec, container: &Container, exit_code: i32) -> bool {
+pub(super) const RESTART_ALL: &str = "RestartAllContainers";
+
+/// The action of the first rule that matches an exit code.
+pub(super) fn matching_action(container: &Container, exit_code: i32) -> Option<&str> {
+    container.restart_policy.as_ref()?;
     let mut rules = container.restart_policy_rules.iter().flatten();
-    if container.restart_policy.is_some() && rules.any(|rule| rule.action == "Restart" && matches(rule, exit_code)) {
+    rules
+        .find(|rule| matches(rule, exit_code))
+        .map(|rule| rule.action.as_str())
+}
+
+pub(crate) fn should_restart(spec: &PodSpec, container: &Container, exit_code: i32) -> bool {
+    if matching_action(container, exit_code).is_some() {
         return true;
     }
     let policy = container.restart_policy.as_deref().or(spec.restart_policy.as_deref());

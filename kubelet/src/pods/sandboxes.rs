@@ -75,17 +75,15 @@ impl PodWorker {
         let made = tokio::task::spawn_blocking(move || cgroups.prepare_pod(&pod, limit)).await;
         timer.observe_duration();
         made.map_err(|error| failed(&error))?.map_err(|error| {
-            let cause = std::error::Error::source(&error)
-                .map(ToString::to_string)
-                .unwrap_or_default();
             (
                 "FailedCreatePodContainer",
-                format!("unable to ensure pod container exists: {error}: {cause}"),
+                format!("unable to ensure pod container exists: {error}"),
             )
         })?;
         tokio::fs::create_dir_all(&config.log_directory)
             .await
             .map_err(|error| failed(&error))?;
+        let _uninterrupted = self.uninterrupted.clone().lock_owned().await;
         match self.deps.runtime.run_sandbox(config, &handler).await {
             Ok(id) => {
                 self.deps.metrics.started_pods.inc();
@@ -107,7 +105,8 @@ impl PodWorker {
         let (pods, uid) = (self.deps.node.root.join("pods"), self.uid());
         let most = units(Some(&self.deps.node.allocatable), "pods");
         let most = most.and_then(|most| u32::try_from(most).ok()).unwrap_or(0);
-        let given = tokio::task::spawn_blocking(move || userns::allocate(&pods, &uid, most)).await;
+        let length = self.deps.node.ids_per_pod;
+        let given = tokio::task::spawn_blocking(move || userns::allocate(&pods, &uid, most, length)).await;
         let given = given.map_err(|error| error.to_string())?;
         given
             .map(Some)

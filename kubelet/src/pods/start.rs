@@ -6,6 +6,7 @@ use super::hooks;
 use super::mounts;
 use super::status::WaitingState;
 use super::worker::PodWorker;
+use crate::backoff::RestartBackoff;
 use crate::devices;
 use crate::devices::cdi::CdiError;
 use crate::devices::wire::ContainerAllocateResponse;
@@ -16,7 +17,7 @@ use crate::runtime::images::PullProgress;
 use crate::runtime::model::ObservedContainerState;
 use crate::runtime::pull_records::RegistryCredentials;
 use crate::runtime::sandbox::format_pod;
-use crate::runtime::userns;
+use crate::runtime::{resources, userns};
 use api::core::v1::{Container, EphemeralContainer};
 use jiff::{SignedDuration, Timestamp};
 use proto::cri;
@@ -29,7 +30,7 @@ const RETRY_INTERVAL: SignedDuration = SignedDuration::from_secs(5);
 const NODE_CREDENTIALS_FILE: &str = "config.json";
 
 /// The waiting reason and message of a container that failed to start.
-struct ContainerStartError(&'static str, String);
+pub(super) struct ContainerStartError(pub &'static str, pub String);
 
 impl PodWorker {
     pub(super) async fn start_container(&mut self, start: &ContainerToStart) {
@@ -50,7 +51,8 @@ impl PodWorker {
         if let Some(ended) = ended
             && self.counted.insert(start.name.clone(), ended.clone()) != Some(ended)
         {
-            let backoff = self.backoffs.entry(start.name.clone()).or_default();
+            let first = RestartBackoff::with_max(self.deps.node.max_restart_period);
+            let backoff = self.backoffs.entry(start.name.clone()).or_insert(first);
             backoff.record_failure(Timestamp::now());
         }
         match self.try_start(&container, start).await {
@@ -108,12 +110,17 @@ impl PodWorker {
         if let Some(users) = &users {
             userns::apply_to_sandbox(&mut sandbox_config, users);
         }
-        let image = self.ensure_image(container, &sandbox_config).await?;
+        let (name, policy) = (
+            container.image.as_deref().unwrap_or_default(),
+            container.image_pull_policy.as_deref(),
+        );
+        let image = self.ensure_image(container, name, policy, &sandbox_config).await?;
         let facts = self.deps.runtime_info(&self.pod, &sandbox.ips);
-        let places = self
+        let mut places = self
             .volume_paths(container)
             .await
             .map_err(|error| config_error(&error))?;
+        let images = self.image_volumes(container, &sandbox_config, &mut places).await?;
         let cluster = self.deps.cluster.clone();
         let env = match env::resolve(cluster.as_ref(), &self.pod, container, &facts, &places).await {
             Ok(env) => env,
@@ -123,7 +130,7 @@ impl PodWorker {
             }
         };
         let mounts = self
-            .mounts(container, &env, &sandbox.ips, &places)
+            .mounts(container, &env, &sandbox.ips, &places, &images)
             .await
             .map_err(|error| {
                 self.record_container_warning(&container.name, "Failed", &format!("Error: {error}"));
@@ -143,6 +150,11 @@ impl PodWorker {
             self.record_container_warning(&container.name, "Failed", &format!("Error: {error}"));
             config_error(&error)
         })?;
+        self.deps.cpus.assign(&self.pod).map_err(|error| {
+            self.record_container_warning(&container.name, "Failed", &format!("Error: {error}"));
+            config_error(&error)
+        })?;
+        let swap = resources::swap_limit(&self.pod, container, self.deps.node.memory, self.deps.node.swap);
         let target_id = self.target_id(start);
         let inputs = ContainerInputs {
             attempt: start.attempt,
@@ -155,7 +167,7 @@ impl PodWorker {
             unified: self
                 .deps
                 .cgroups
-                .container_unified_settings(self.deps.node.single_process_oom_kill),
+                .container_unified_settings(self.deps.node.single_process_oom_kill, swap),
             seccomp: &self.deps.node.seccomp,
             target_id,
         };
@@ -163,6 +175,9 @@ impl PodWorker {
             self.record_container_warning(&container.name, "Failed", &format!("Error: {error}"));
             config_error(&error)
         })?;
+        if let Some(resources) = config.linux.as_mut().and_then(|linux| linux.resources.as_mut()) {
+            self.apply_cpu_policy(&container.name, resources);
+        }
         devices::apply_to_container_config(&mut config, given);
         if let Some(users) = &users {
             userns::apply_to_container(&mut config, users);
@@ -195,6 +210,7 @@ impl PodWorker {
         let name = &container.name;
         let runtime = self.deps.runtime.clone();
         let log = Path::new(&sandbox_config.log_directory).join(&config.log_path);
+        let uninterrupted = self.uninterrupted.clone().lock_owned().await;
         let created = runtime.create_container(sandbox, config, sandbox_config).await;
         let id = created.map_err(|error| {
             self.record_container_warning(&container.name, "Failed", &format!("Error: {error}"));
@@ -215,6 +231,7 @@ impl PodWorker {
         if let Err(error) = links::create(&self.deps.node.log_root, &owner, &log) {
             tracing::warn!(%error, pod = format_pod(&self.pod), container = name, "cannot create the log symlink for log collectors");
         }
+        drop(uninterrupted);
         let hook = container
             .lifecycle
             .as_ref()
@@ -235,18 +252,26 @@ impl PodWorker {
         Ok(())
     }
 
-    async fn ensure_image(
+    /// Ensures the image of a container or of one of its volumes.
+    pub(super) async fn ensure_image(
         &self,
         container: &Container,
+        image: &str,
+        policy: Option<&str>,
         sandbox: &cri::PodSandboxConfig,
     ) -> Result<cri::Image, ContainerStartError> {
-        let image = container.image.as_deref().unwrap_or_default();
-        let policy = match container.image_pull_policy.as_deref() {
+        let policy = match policy {
             Some(policy) => policy,
             None if crate::runtime::images::with_tag(image).ends_with(":latest") => "Always",
             None => "IfNotPresent",
         };
-        let credentials = self.credentials(image).await;
+        let mut credentials = self.credentials(image).await;
+        // A provider may be slow or unreachable, so it is asked only if its credentials can matter.
+        let (providers, images) = (&self.deps.credential_providers, &self.deps.images);
+        if providers.has_match(image) && (policy == "Always" || !images.is_usable(image, &credentials).await) {
+            let (cluster, tokens) = (self.deps.cluster.as_ref(), &self.deps.volumes.tokens);
+            credentials.extend(providers.credentials(cluster, tokens, &self.pod, image).await);
+        }
         let report = |progress: PullProgress| match progress {
             PullProgress::Present => {
                 self.record_container_event(

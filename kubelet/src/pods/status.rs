@@ -1,16 +1,17 @@
 //! Generates a pod's status from the runtime's state: phase, container states and related fields. Pure. Conditions are
 //! in `conditions`.
 
-use super::conditions;
 use super::decide::{is_stranded, timestamp_from_nanos};
 use super::resize::{AppliedResources, ResizeProgress};
 use super::restart::should_restart;
+use super::{conditions, pod_level, restart_all};
 use crate::runtime::model::{ObservedContainer as Seen, ObservedContainerState, ObservedPod};
 use crate::runtime::resources::{QosClass, is_sidecar, qos};
 use api::core::v1::{
     Container, ContainerState, ContainerStateRunning, ContainerStateTerminated, ContainerStateWaiting, ContainerStatus,
     ContainerUser, HostIP, LinuxContainerUser, Pod, PodIP, PodSpec, PodStatus, ResourceRequirements, VolumeMountStatus,
 };
+use api::features::Feature;
 use api::meta::Time;
 use jiff::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
@@ -117,6 +118,13 @@ pub(crate) fn generate(inputs: &PodStatusInputs<'_>) -> PodStatus {
     let generation = pod.metadata.generation;
     let all = conditions::generate(spec, &status, sandbox_ready, generation, inputs.now);
     status.conditions = Some(inputs.resizing.conditions(all, generation, inputs.now));
+    if restart_all::has_rule(pod) {
+        let is_restarting = restart_all::is_in_progress(pod, inputs.observed);
+        conditions::set_restarting_condition(&mut status, is_restarting, inputs.now);
+    }
+    let has_totals = Feature::InPlacePodLevelResourcesVerticalScaling.enabled();
+    status.allocated_resources = pod_level::effective(pod).requests.filter(|_| has_totals);
+    status.resources = has_totals.then(|| pod_level::effective(inputs.in_force.pod.as_deref().unwrap_or(pod)));
     status
 }
 
@@ -159,6 +167,14 @@ impl ContainerStatusBuilder<'_> {
             None => self.missing_status(container, old, waiting_reason),
         };
         self.apply_waiting(container, &mut status, init);
+        let is_superseded = self.inputs.observed.container(name).is_some_and(|seen| seen.superseded);
+        if is_superseded && terminated(&status).is_some() && !self.inputs.over {
+            let waiting = self.inputs.waiting.get(name).cloned().unwrap_or_else(|| WaitingState {
+                reason: restart_all::WAITING_REASON.into(),
+                message: "The container is restarted with all containers of its pod".into(),
+            });
+            set_waiting(&mut status, &waiting);
+        }
         let id = self
             .inputs
             .observed
@@ -185,6 +201,17 @@ impl ContainerStatusBuilder<'_> {
         old: Option<&ContainerStatus>,
     ) -> ContainerStatus {
         let resources = container.resources.as_ref();
+        // A container that does not run shows what it would start with.
+        let unset = ResourceRequirements::default();
+        let applied = self
+            .inputs
+            .in_force
+            .containers
+            .get(&seen.id)
+            .map(|applied| match seen.state {
+                ObservedContainerState::Running => &applied.own,
+                _ => resources.unwrap_or(&unset),
+            });
         ContainerStatus {
             name: container.name.clone(),
             state: Some(state(seen)),
@@ -202,16 +229,11 @@ impl ContainerStatusBuilder<'_> {
             image_id: seen.image_ref.clone(),
             container_id: Some(format!("containerd://{}", seen.id)),
             allocated_resources: resources.and_then(|resources| resources.requests.clone()),
-            resources: self
-                .inputs
-                .in_force
-                .get(&seen.id)
-                .or(resources)
-                .map(|resources| ResourceRequirements {
-                    limits: resources.limits.clone(),
-                    requests: resources.requests.clone(),
-                    ..Default::default()
-                }),
+            resources: applied.or(resources).map(|resources| ResourceRequirements {
+                limits: resources.limits.clone(),
+                requests: resources.requests.clone(),
+                ..Default::default()
+            }),
             user: seen.user.as_ref().map(|(uid, gid, groups)| ContainerUser {
                 linux: Some(LinuxContainerUser {
                     uid: *uid,
@@ -290,24 +312,30 @@ impl ContainerStatusBuilder<'_> {
         if state.terminated.as_ref().is_some_and(done) {
             return;
         }
-        if state.terminated.is_some() {
-            status.last_state = status.state.take();
-        }
-        let waiting = ContainerStateWaiting {
-            reason: Some(waiting.reason.clone()),
-            message: Some(waiting.message.clone()),
-        };
-        status.state = Some(ContainerState {
-            waiting: Some(waiting),
-            ..Default::default()
-        });
+        set_waiting(status, waiting);
     }
+}
+
+/// Makes a container wait, with its termination as the last state.
+fn set_waiting(status: &mut ContainerStatus, waiting: &WaitingState) {
+    if terminated(status).is_some() {
+        status.last_state = status.state.take();
+    }
+    let waiting = ContainerStateWaiting {
+        reason: Some(waiting.reason.clone()),
+        message: Some(waiting.message.clone()),
+    };
+    status.state = Some(ContainerState {
+        waiting: Some(waiting),
+        ..Default::default()
+    });
 }
 
 /// `trees` are the recursively read-only mount points.
 fn mount_statuses(container: &Container, trees: &[String]) -> Option<Vec<VolumeMountStatus>> {
     let mounts = container.volume_mounts.as_ref()?;
     let status = |mount: &api::core::v1::VolumeMount| VolumeMountStatus {
+        volume_status: None,
         name: mount.name.clone(),
         mount_path: mount.mount_path.clone(),
         read_only: mount.read_only.filter(|read_only| *read_only),

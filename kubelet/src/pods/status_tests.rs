@@ -84,7 +84,7 @@ fn status_of(pod: &Pod, containers: Vec<Seen>, waiting: &[(&str, &str)], over: b
         started: Timestamp::UNIX_EPOCH,
         failed: None,
         over,
-        in_force: &AppliedResources::new(),
+        in_force: &AppliedResources::default(),
         resizing: &ResizeProgress::default(),
         now: Timestamp::UNIX_EPOCH,
     })

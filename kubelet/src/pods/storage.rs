@@ -210,6 +210,7 @@ mod tests {
         let volume = Volume {
             name: "scratch".into(),
             empty_dir: Some(EmptyDirVolumeSource {
+                mode: None,
                 medium: medium.map(str::to_owned),
                 size_limit: Some(api::meta::Quantity("1Ki".into())),
             }),

@@ -13,6 +13,12 @@ use tokio::time::Instant;
 
 /// Delay after a failed cleanup.
 const CLEANUP_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// A cgroup stays busy for a moment after the runtime reports that its processes have exited.
+const CGROUP_REMOVAL_PAUSES: [Duration; 3] = [
+    Duration::from_millis(50),
+    Duration::from_millis(250),
+    Duration::from_secs(1),
+];
 /// How long deletion waits for the final status to be written.
 const FINAL_STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -100,14 +106,26 @@ impl PodWorker {
             volume_manager.shut_down().await;
         }
         self.deps.volumes.release(&uid).await?;
-        let (cgroups, path) = (self.deps.cgroups.clone(), self.deps.cgroups.pod_path(&self.pod));
-        let timer = self.deps.metrics.cgroups.with_label_values(&["destroy"]).start_timer();
-        tokio::task::spawn_blocking(move || cgroups.remove(&path)).await??;
-        timer.observe_duration();
+        self.remove_cgroup().await?;
         userns::release(&self.deps.node.root.join("pods"), &uid)?;
         self.deps.claims.release(&uid).await?;
-        self.deps.admission.release(&uid);
+        self.deps.release(&uid);
         Ok(())
+    }
+
+    async fn remove_cgroup(&self) -> anyhow::Result<()> {
+        let _timer = self.deps.metrics.cgroups.with_label_values(&["destroy"]).start_timer();
+        let mut pauses = CGROUP_REMOVAL_PAUSES.into_iter();
+        loop {
+            let (cgroups, path) = (self.deps.cgroups.clone(), self.deps.cgroups.pod_path(&self.pod));
+            match (
+                tokio::task::spawn_blocking(move || cgroups.remove(&path)).await?,
+                pauses.next(),
+            ) {
+                (Err(_), Some(pause)) => tokio::time::sleep(pause).await,
+                (removed, _) => return Ok(removed?),
+            }
+        }
     }
 
     /// The object is deleted only after its final status has been written.

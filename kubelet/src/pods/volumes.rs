@@ -1,5 +1,7 @@
 //! The pod worker's side of volumes: starts the volume manager and waits for the volumes that a container needs.
 
+use super::PodEviction;
+use super::stage::PodStageEvent;
 use super::worker::PodWorker;
 use crate::volumes::manager::VolumeManager;
 use crate::volumes::{self, VolumePaths};
@@ -16,6 +18,25 @@ impl PodWorker {
         self.volume_manager = Some(volume_manager);
     }
 
+    /// Fails a pod that has not started and whose volume the node has no capacity to attach, so that its controller
+    /// replaces it.
+    pub(super) fn exceeds_attachment_limit(&mut self) -> bool {
+        const REASON: &str = "VolumeAttachmentLimitExceeded";
+        let exceeds =
+            self.observed.sandboxes.is_empty() && self.deps.volumes.csi().exceeds_attachment_limit(&self.uid());
+        if exceeds {
+            let message = "Node has reached its volume attachment limit, rejecting pod";
+            self.record_warning(REASON, message);
+            let eviction = PodEviction {
+                reason: REASON.into(),
+                message: message.into(),
+                ..Default::default()
+            };
+            self.transition(PodStageEvent::Evicted(eviction.into()));
+        }
+        exceeds
+    }
+
     /// Whether the sandbox can be created. If not, the worker is woken once it can.
     pub(super) async fn volumes_ready(&self) -> bool {
         match &self.volume_manager {
@@ -29,7 +50,8 @@ impl PodWorker {
         // After a kubelet restart they may still be being set up.
         self.volumes_ready().await;
         let places = self.deps.volumes.paths(&self.uid());
-        let missing = volumes::used_by(container).find(|name| !places.contains_key(*name));
+        let missing = volumes::used_by(container)
+            .find(|name| !places.contains_key(*name) && !volumes::is_image_volume(&self.pod, name));
         match missing {
             Some(name) => Err(format!("volume \"{name}\" is not ready yet: see the pod's events")),
             None => Ok(places),

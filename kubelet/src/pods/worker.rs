@@ -17,6 +17,8 @@ use super::workers::PodUpdate;
 use crate::backoff::RestartBackoff;
 use crate::clock::ClockJumpDetector;
 use crate::cluster::{ClusterApiError, EventKind};
+use crate::config::cpus::CpuSet;
+use crate::cpus::CpuAssignments;
 use crate::eviction::rank::is_critical;
 use crate::pacing::WritePacer;
 use crate::runtime::model::ObservedPod;
@@ -31,8 +33,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
+use traces::{Span, SpanKind};
 
-/// How often a deferred resize is retried, since capacity may have been freed.
+/// How often a deferred resize or an assignment of CPUs is retried, since capacity may have been freed.
 const RESIZE_RETRY_INTERVAL: SignedDuration = SignedDuration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -81,6 +84,14 @@ pub(super) struct PodWorker {
     pub(super) measure_at: Timestamp,
     /// Paces the deletion of the pod's object, from the first attempt on.
     pub(super) deletion: Option<WritePacer>,
+    /// Held while the runtime creates a sandbox or starts a container. Cancelling such a call makes containerd leak a
+    /// shim and report a start error, so termination waits for it.
+    pub(super) uninterrupted: Arc<tokio::sync::Mutex<()>>,
+    /// The CPUs that running containers were last moved to, by container ID.
+    pub(super) cpusets: BTreeMap<String, CpuSet>,
+    cpu_changes: watch::Receiver<CpuAssignments>,
+    /// Signalled by device plugins and by DRA drivers.
+    device_changes: [watch::Receiver<()>; 2],
     /// Whether the start latency has been recorded.
     has_started: bool,
 }
@@ -100,11 +111,14 @@ impl PodWorker {
         let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
         let stage = PodStage::initial(phase);
         Self {
+            cpusets: BTreeMap::new(),
+            cpu_changes: deps.cpus.changes(),
+            device_changes: [deps.devices.changes(), deps.claims.health_changes()],
             deps,
             wanted: pod.clone(),
             pod,
             granted: None,
-            in_force: resize::AppliedResources::new(),
+            in_force: resize::AppliedResources::default(),
             resizing: resize::ResizeProgress::default(),
             trouble: FailureLog::new("cannot run a pod", "see its events and its status"),
             updates,
@@ -127,6 +141,7 @@ impl PodWorker {
                 .checked_add(storage::CHECK_PERIOD)
                 .unwrap_or(Timestamp::MAX),
             deletion: None,
+            uninterrupted: Arc::default(),
             has_started: false,
         }
     }
@@ -222,6 +237,7 @@ impl PodWorker {
 
     async fn observe(&mut self) -> Result<(), crate::runtime::CriError> {
         self.observed = self.deps.runtime.observe(&self.uid(), &self.observed).await?;
+        self.mark_superseded();
         Ok(())
     }
 
@@ -232,10 +248,19 @@ impl PodWorker {
         let changed = self.changed.clone();
         let mut network = self.deps.network_ready.clone();
         network.mark_unchanged();
+        let statuses = self.reporter.last_status().and_then(|status| status.container_statuses);
+        let has_devices = statuses
+            .iter()
+            .flatten()
+            .any(|status| status.allocated_resources_status.is_some());
+        let [plugins, drivers] = &mut self.device_changes;
         tokio::select! {
             () = changed.notified() => {}
             _ = self.updates.changed() => {}
             _ = network.changed() => {}
+            Ok(()) = self.cpu_changes.changed() => {}
+            Ok(()) = plugins.changed(), if has_devices => {}
+            Ok(()) = drivers.changed(), if has_devices => {}
             () = tokio::time::sleep(pause) => {}
         }
     }
@@ -269,6 +294,9 @@ impl PodWorker {
     async fn sync_running(&mut self) -> SyncOutcome {
         self.start_volume_manager();
         let now = Timestamp::now();
+        if self.exceeds_attachment_limit() {
+            return SyncOutcome::Again;
+        }
         let deadline = self.deadline();
         if deadline.is_some_and(|deadline| deadline <= now) {
             let message = "Pod was active on the node longer than the specified deadline";
@@ -286,11 +314,16 @@ impl PodWorker {
         if evicted {
             return SyncOutcome::Again;
         }
+        if let Err(error) = self.restart_all_if_triggered() {
+            self.record_sync_error("record the restart of all containers", &error);
+            return SyncOutcome::Wait(now.checked_add(RETRY_INTERVAL).ok());
+        }
         let ended = self.termination_requested();
         tokio::select! {
             () = self.resize() => {}
             () = ended => return SyncOutcome::Again,
         }
+        let has_cpusets = self.reconcile_cpusets().await;
         self.probes.reconcile(&self.pod, &self.observed, false);
         let plan = self.decide(now);
         self.record_crash_loops(&plan);
@@ -310,8 +343,7 @@ impl PodWorker {
             held,
             self.next_storage_check(),
             self.retry_at.get("").copied(),
-            self.resizing
-                .is_waiting()
+            (self.resizing.is_waiting() || !has_cpusets)
                 .then(|| now.checked_add(RESIZE_RETRY_INTERVAL).ok())
                 .flatten(),
         ];
@@ -432,9 +464,9 @@ impl PodWorker {
         }
     }
 
-    /// Completes when the pod is deleted or evicted.
+    /// Completes when the pod is deleted or evicted, and the worker may be interrupted.
     fn termination_requested(&self) -> impl Future<Output = ()> + use<> {
-        let mut updates = self.updates.clone();
+        let (mut updates, uninterrupted) = (self.updates.clone(), self.uninterrupted.clone());
         async move {
             // The sender lives as long as the worker.
             let _ = updates
@@ -442,14 +474,23 @@ impl PodWorker {
                     update.gone || update.eviction.is_some() || update.pod.metadata.deletion_timestamp.is_some()
                 })
                 .await;
+            drop(uninterrupted.lock().await);
         }
     }
 
     /// Carries out a plan, aborting if the pod is deleted or evicted.
     async fn apply_unless_terminated(&mut self, plan: PodActions) {
         let ended = self.termination_requested();
+        let has_work =
+            plan.stop_all || plan.create_sandbox.is_some() || !plan.kill.is_empty() || !plan.start.is_empty();
+        let mut span = has_work
+            .then(|| Span::start(SpanKind::Internal, None, || "syncPod".into()))
+            .flatten();
+        if let Some(span) = &mut span {
+            span.set_text("k8s.pod", &format_pod(&self.pod));
+        }
         tokio::select! {
-            () = self.apply(plan) => {}
+            () = Span::enclose(span.as_ref(), self.apply(plan)) => {}
             () = ended => {}
         }
     }
@@ -459,10 +500,12 @@ impl PodWorker {
             self.stop_everything(self.spec_grace()).await;
         }
         if let Some(attempt) = plan.create_sandbox {
+            let _span = Span::child(SpanKind::Internal, || "createSandbox".into());
             self.create_sandbox(attempt).await;
         }
         self.kill_containers(&plan.kill).await;
         for start in &plan.start {
+            let _span = Span::child(SpanKind::Internal, || "startContainer".into());
             self.start_container(start).await;
         }
     }

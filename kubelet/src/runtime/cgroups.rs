@@ -10,12 +10,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 #[derive(Debug, thiserror::Error)]
-#[error("cgroup {}: {operation}", .path.display())]
+#[error("cgroup {}: {operation}: {cause}", .path.display())]
 pub struct CgroupError {
     path: PathBuf,
     operation: &'static str,
-    #[source]
-    source: io::Error,
+    cause: io::Error,
 }
 
 type Result<T> = std::result::Result<T, CgroupError>;
@@ -37,6 +36,16 @@ pub struct CgroupManager {
     mounts: Vec<(String, PathBuf)>,
     /// `--cgroup-root`.
     root: PathBuf,
+    quotas: CpuQuotas,
+}
+
+/// Which pods have their CPU limit enforced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CpuQuotas {
+    All,
+    /// Those without exclusive CPUs.
+    Shared,
+    None,
 }
 
 /// `None` leaves a limit unchanged.
@@ -54,6 +63,9 @@ pub(crate) struct CgroupResources {
 
 const CONTROLLERS_V1: [&str; 6] = ["cpu", "cpuacct", "memory", "pids", "cpuset", "hugetlb"];
 const CONTROLLERS_V2: &str = "+cpu +cpuset +memory +pids +io";
+/// The entries of `memory.stat` that the kernel can reclaim.
+const RECLAIMABLE_V1: &[&str] = &["total_active_file", "total_inactive_file"];
+const RECLAIMABLE_V2: &[&str] = &["active_file", "inactive_file", "slab_reclaimable"];
 
 impl CgroupManager {
     /// Finds the mounts below `/sys/fs/cgroup`. `root` is `--cgroup-root` (`/` is the top).
@@ -93,6 +105,7 @@ impl CgroupManager {
                 driver: CgroupDriver::Cgroupfs,
                 mounts: vec![(String::new(), mount)],
                 root,
+                quotas: CpuQuotas::All,
             },
             // runc also creates a directory in the empty v2 hierarchy, which must be removed with the others.
             unified => Self {
@@ -103,12 +116,21 @@ impl CgroupManager {
                     .chain(unified.map(|mount| ("unified".to_owned(), mount)))
                     .collect(),
                 root,
+                quotas: CpuQuotas::All,
             },
         }
     }
 
     pub(crate) fn with_driver(self, driver: CgroupDriver) -> Self {
         Self { driver, ..self }
+    }
+
+    pub fn with_quotas(self, quotas: CpuQuotas) -> Self {
+        Self { quotas, ..self }
+    }
+
+    pub(crate) fn enforces_cpu_limits(&self) -> bool {
+        self.quotas != CpuQuotas::None
     }
 
     pub fn version(&self) -> CgroupVersion {
@@ -208,6 +230,10 @@ impl CgroupManager {
         if let Some(before) = before {
             totals = totals.with_max_limits(resources::pod_totals(before));
         }
+        let has_quota = match self.quotas {
+            CpuQuotas::Shared => resources::all_containers(pod).all(|it| crate::cpus::exclusive_count(pod, it) == 0),
+            quotas => quotas == CpuQuotas::All,
+        };
         let limits = match resources::qos(pod) {
             QosClass::BestEffort => CgroupResources {
                 cpu_shares: Some(2),
@@ -216,7 +242,7 @@ impl CgroupManager {
             },
             _ => CgroupResources {
                 cpu_shares: Some(cpu_shares(totals.cpu_milli)),
-                cpu_quota: totals.cpu_limit_milli.and_then(cpu_quota),
+                cpu_quota: totals.cpu_limit_milli.filter(|_| has_quota).and_then(cpu_quota),
                 memory: totals.memory_limit,
                 pids,
             },
@@ -310,8 +336,12 @@ impl CgroupManager {
     }
 
     /// The cgroup v2 settings of every container beyond requests and limits: an OOM kill hits all its processes unless
-    /// `single_process_oom_kill` is set, and swap is disabled, since it would bypass the memory limit.
-    pub(crate) fn container_unified_settings(&self, single_process_oom_kill: bool) -> HashMap<String, String> {
+    /// `single_process_oom_kill` is set, and it may use `swap_limit` bytes of swap.
+    pub(crate) fn container_unified_settings(
+        &self,
+        single_process_oom_kill: bool,
+        swap_limit: i64,
+    ) -> HashMap<String, String> {
         let mut files = HashMap::new();
         if self.version == CgroupVersion::V2 {
             if !single_process_oom_kill {
@@ -324,7 +354,7 @@ impl CgroupManager {
                 .iter()
                 .any(|directory| directory.join(swap).exists())
             {
-                files.insert(swap.to_owned(), "0".to_owned());
+                files.insert(swap.to_owned(), swap_limit.to_string());
             }
         }
         files
@@ -332,23 +362,28 @@ impl CgroupManager {
 
     /// Rejects (`EBUSY`) a memory limit below the unreclaimable usage. cgroup v1 does that itself; v2 would accept the
     /// limit and OOM-kill.
-    pub(crate) fn check_memory(&self, path: &Path, limit: i64) -> Result<()> {
-        let Some(directory) = self
-            .directory("memory", path)
-            .filter(|_| self.version == CgroupVersion::V2)
-        else {
-            return Ok(());
-        };
-        let read = |file: &str| std::fs::read_to_string(directory.join(file)).unwrap_or_default();
-        let needed = unreclaimable_memory(&read("memory.current"), &read("memory.stat"));
-        if needed > u64::try_from(limit).unwrap_or(u64::MAX) {
+    fn check_memory(&self, path: &Path, limit: i64) -> Result<()> {
+        if self.version == CgroupVersion::V2 && self.memory_in_use(path) > limit {
             return Err(cgroup_error(
-                &directory,
+                path,
                 "limit its memory",
                 io::ErrorKind::ResourceBusy.into(),
             ));
         }
         Ok(())
+    }
+
+    /// A cgroup's unreclaimable memory in bytes; zero if it does not exist.
+    pub(crate) fn memory_in_use(&self, path: &Path) -> i64 {
+        let Some(directory) = self.directory("memory", path) else {
+            return 0;
+        };
+        let read = |file: &str| std::fs::read_to_string(directory.join(file)).unwrap_or_default();
+        let (usage, spare) = match self.version {
+            CgroupVersion::V1 => ("memory.usage_in_bytes", RECLAIMABLE_V1),
+            CgroupVersion::V2 => ("memory.current", RECLAIMABLE_V2),
+        };
+        i64::try_from(unreclaimable_memory(&read(usage), &read("memory.stat"), spare)).unwrap_or(i64::MAX)
     }
 
     /// Uids of pods that have a cgroup here.
@@ -398,10 +433,10 @@ impl CgroupManager {
     }
 }
 
-/// A v2 cgroup's usage in bytes, without page cache and reclaimable slab.
-fn unreclaimable_memory(current: &str, stat: &str) -> u64 {
+/// A cgroup's usage in bytes, without the `reclaimable` entries of its statistics.
+fn unreclaimable_memory(current: &str, stat: &str, reclaimable: &[&str]) -> u64 {
     let spare = stat.lines().filter_map(|line| line.split_once(' '));
-    let spare = spare.filter(|(name, _)| matches!(*name, "active_file" | "inactive_file" | "slab_reclaimable"));
+    let spare = spare.filter(|(name, _)| reclaimable.contains(name));
     let spare: u64 = spare.filter_map(|(_, bytes)| bytes.parse::<u64>().ok()).sum();
     current
         .trim()
@@ -482,7 +517,7 @@ fn cgroup_error(path: &Path, operation: &'static str, source: io::Error) -> Cgro
     CgroupError {
         path: path.to_path_buf(),
         operation,
-        source,
+        cause: source,
     }
 }
 
@@ -544,8 +579,8 @@ mod tests {
     #[test]
     fn page_cache_does_not_block_a_lower_limit() {
         let stat = "anon 100\nfile 60\nactive_file 30\ninactive_file 20\nslab_reclaimable 5\n";
-        assert_eq!(unreclaimable_memory("170\n", stat), 115);
-        assert_eq!(unreclaimable_memory("", ""), 0);
+        assert_eq!(unreclaimable_memory("170\n", stat, RECLAIMABLE_V2), 115);
+        assert_eq!(unreclaimable_memory("", "", RECLAIMABLE_V1), 0);
     }
 
     #[test]

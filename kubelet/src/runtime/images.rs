@@ -1,7 +1,7 @@
 //! Ensures that a container's image is present: pull policies, backoff after failed pulls, and upstream's reasons and
 //! messages.
 
-use super::pull_records::{ImagePullRecords, PullSecretId, RegistryCredentials};
+use super::pull_records::{ImagePullRecords, ImageVerificationPolicy, PullSecretId, RegistryCredentials};
 use super::{CriClient, CriError};
 use crate::backoff::RestartBackoff;
 use crate::clock::monotonic_now;
@@ -47,17 +47,24 @@ pub struct ImagePuller {
 
 impl ImagePuller {
     /// `parallel` is the maximum number of concurrent pulls, and `root` the kubelet's root directory.
-    pub fn new(runtime: CriClient, parallel: usize, root: &Path) -> Arc<Self> {
+    pub fn new(runtime: CriClient, parallel: usize, root: &Path, policy: ImageVerificationPolicy) -> Arc<Self> {
         Arc::new(Self {
             runtime,
             slots: Semaphore::new(parallel.max(1)),
             backoff: Mutex::default(),
-            pulled: ImagePullRecords::new(root),
+            pulled: ImagePullRecords::new(root, policy),
         })
     }
 
     pub(crate) fn pull_records(&self) -> &ImagePullRecords {
         &self.pulled
+    }
+
+    /// Whether the image is on the node and open to a pod with these credentials.
+    pub(crate) async fn is_usable(&self, image: &str, credentials: &[RegistryCredentials]) -> bool {
+        let name = with_tag(image);
+        let present = self.runtime.image(&name).await.ok().flatten();
+        present.is_some_and(|present| self.pulled.is_accessible(&name, &present.id, credentials))
     }
 
     /// Returns the image, pulling it if `policy` requires that or if the registry must verify these credentials. `key`
@@ -193,7 +200,7 @@ impl ImagePuller {
             let auth = attempt.map(|credentials| credentials.auth.clone());
             outcome = self.runtime.pull_image(name, auth, sandbox.clone()).await;
             if outcome.is_ok() {
-                key = attempt.map(|credentials| &credentials.key);
+                key = attempt.filter(|it| !it.is_node_wide).map(|it| &it.key);
                 break;
             }
         }

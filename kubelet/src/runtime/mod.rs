@@ -11,12 +11,13 @@ pub mod images;
 pub(crate) mod labels;
 pub mod model;
 pub(crate) mod node_limit;
-pub(crate) mod pull_records;
+pub mod pull_records;
 pub mod relist;
 pub mod resources;
 pub(crate) mod sandbox;
 pub mod security;
 mod slices;
+pub(crate) mod snapshots;
 pub(crate) mod thermal;
 pub(crate) mod userns;
 
@@ -381,6 +382,24 @@ impl CriClient {
         Ok(())
     }
 
+    /// Writes a checkpoint archive. A `timeout` of 0 seconds selects the default.
+    pub(crate) async fn checkpoint_container(&self, id: &str, archive: &std::path::Path, timeout: u32) -> Result<()> {
+        let limit = if timeout == 0 {
+            REQUEST_TIMEOUT
+        } else {
+            Duration::from_secs(timeout.into())
+        };
+        let request = cri::CheckpointContainerRequest {
+            container_id: id.to_owned(),
+            location: archive.to_string_lossy().into_owned(),
+            timeout: limit.as_secs() as i64,
+        };
+        let mut runtime = self.runtime.clone();
+        self.call("checkpoint_container", limit, runtime.checkpoint_container(request))
+            .await
+            .map(drop)
+    }
+
     /// Makes the runtime reopen a container's log file after it was renamed.
     pub(crate) async fn reopen_log(&self, id: &str) -> Result<()> {
         let request = cri::ReopenContainerLogRequest {
@@ -482,6 +501,19 @@ impl CriClient {
             )
             .await?
             .image)
+    }
+
+    /// The runtime's own description of an image; empty if it has none.
+    async fn image_info(&self, name: &str) -> Result<String> {
+        let request = cri::ImageStatusRequest {
+            image: Some(image_spec(name)),
+            verbose: true,
+        };
+        let mut images = self.images.clone();
+        let mut answer = self
+            .call("image_status", REQUEST_TIMEOUT, images.image_status(request))
+            .await?;
+        Ok(answer.info.remove("info").unwrap_or_default())
     }
 
     pub(crate) async fn list_images(&self) -> Result<Vec<cri::Image>> {

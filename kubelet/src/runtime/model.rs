@@ -73,6 +73,8 @@ pub struct ObservedContainer {
     pub read_only_trees: Vec<String>,
     /// UID, GID and groups of the first process, if the runtime reports them.
     pub user: Option<(i64, i64, Vec<i64>)>,
+    /// Set by the pod worker: a restart of all containers has made it obsolete, whatever its exit code.
+    pub superseded: bool,
 }
 
 impl ObservedPod {
@@ -221,6 +223,7 @@ impl ObservedContainer {
             termination_file,
             read_only_trees,
             user: user.map(|user| (user.uid, user.gid, user.supplemental_groups.clone())),
+            superseded: false,
             image: status.image.map(|image| image.image).unwrap_or_default(),
             image_ref: status.image_ref,
             image_id: status.image_id,

@@ -20,7 +20,7 @@ pub(crate) async fn enforce(cgroups: CgroupManager, memory: i64, stop: Cancellat
         let limited = tokio::task::spawn_blocking(move || pods.set_pods_memory_limit(memory)).await;
         match limited.map_err(anyhow::Error::from) {
             Ok(Ok(())) => return trouble.succeeded(),
-            Ok(Err(error)) => trouble.failed(&format!("{:#}", anyhow::Error::from(error))),
+            Ok(Err(error)) => trouble.failed(&error),
             Err(error) => trouble.failed(&error),
         }
         let pause = tokio::time::sleep(RETRY_INTERVAL);

@@ -1,6 +1,6 @@
 //! Records which pods may use the images that this kubelet pulled: all, if the pull was anonymous; otherwise those with
-//! the same credentials, or whose credentials the registry accepts now. Preloaded images are open to all, as with
-//! upstream's `NeverVerifyPreloadedImages`.
+//! the same credentials, or whose credentials the registry accepts now. Preloaded images are open to all, unless
+//! `imagePullCredentialsVerificationPolicy` says otherwise.
 //!
 //! Persisted, including pulls in progress: a kubelet killed during a pull must not mistake the image for a preloaded
 //! one.
@@ -26,6 +26,31 @@ const MAX_SECRETS_PER_IMAGE: usize = 100;
 pub(crate) struct RegistryCredentials {
     pub auth: cri::AuthConfig,
     pub key: PullSecretId,
+    /// Whether every pod on the node gets these credentials or their successors.
+    pub is_node_wide: bool,
+}
+
+/// Which images on the node need credentials.
+#[derive(Clone, Debug, Default)]
+pub enum ImageVerificationPolicy {
+    Never,
+    /// Those that the kubelet pulled with a pod's credentials.
+    #[default]
+    Pulled,
+    /// Preloaded ones too, except these repositories and prefixes that end in `/*`.
+    Except(Vec<String>),
+}
+
+impl ImageVerificationPolicy {
+    /// Whether a preloaded image is open to all under this name.
+    fn trusts_preloaded(&self, name: &str) -> bool {
+        let Self::Except(allowed) = self else { return true };
+        let name = repository(name);
+        allowed.iter().any(|pattern| match pattern.strip_suffix('*') {
+            Some(prefix) => prefix.ends_with('/') && name.starts_with(prefix),
+            None => repository(pattern) == name,
+        })
+    }
 }
 
 /// Identifies a Secret that was used for a pull.
@@ -37,7 +62,7 @@ pub(crate) struct PullSecretId {
 }
 
 impl RegistryCredentials {
-    /// `uid` is the Secret's.
+    /// `uid` is that of the Secret, or of the ServiceAccount whose token a provider exchanged for them.
     pub(crate) fn new(uid: &str, auth: cri::AuthConfig) -> Self {
         let mut print = Sha256::new();
         for part in [
@@ -54,6 +79,14 @@ impl RegistryCredentials {
         Self {
             auth,
             key: PullSecretId { uid, print },
+            is_node_wide: false,
+        }
+    }
+
+    pub(crate) fn node_wide(auth: cri::AuthConfig) -> Self {
+        Self {
+            is_node_wide: true,
+            ..Self::new("", auth)
         }
     }
 }
@@ -95,11 +128,12 @@ pub(crate) struct PullRecordsSnapshot(u64, BTreeSet<String>);
 pub(crate) struct ImagePullRecords {
     directory: PathBuf,
     state: Mutex<PullRecordState>,
+    policy: ImageVerificationPolicy,
 }
 
 impl ImagePullRecords {
     /// Loads the records from the kubelet's root directory.
-    pub(crate) fn new(root: &Path) -> Self {
+    pub(crate) fn new(root: &Path, policy: ImageVerificationPolicy) -> Self {
         let directory = root.join("image-pulls");
         let state = PullRecordState {
             records: state_file::read(&directory.join(RECORDS_FILE)),
@@ -109,15 +143,19 @@ impl ImagePullRecords {
         Self {
             directory,
             state: Mutex::new(state),
+            policy,
         }
     }
 
     /// Whether a pod with these credentials may use a local image without contacting the registry.
     pub(crate) fn is_accessible(&self, name: &str, id: &str, credentials: &[RegistryCredentials]) -> bool {
+        if matches!(self.policy, ImageVerificationPolicy::Never) {
+            return true;
+        }
         let state = self.state.lock();
         let Some(names) = state.records.get(id) else {
             let pull = state.pulls.get(name);
-            return pull.is_none_or(|pull| pull.before.as_deref() == Some(id));
+            return self.policy.trusts_preloaded(name) && pull.is_none_or(|pull| pull.before.as_deref() == Some(id));
         };
         names.get(&repository(name)).is_some_and(|access| {
             let opened = |own: &RegistryCredentials| {
@@ -161,6 +199,7 @@ impl ImagePullRecords {
             if !state.records.contains_key(&image.id) {
                 // The image may have been preloaded, possibly under other names, which stay open to all.
                 let others = image.repo_tags.iter().filter(|tag| !state.pulls.contains_key(*tag));
+                let others = others.filter(|tag| self.policy.trusts_preloaded(tag));
                 let everybody = ImageAccess {
                     everybody: true,
                     ..Default::default()
@@ -168,7 +207,7 @@ impl ImagePullRecords {
                 let mut names: BTreeMap<String, ImageAccess> =
                     others.map(|tag| (repository(tag), everybody.clone())).collect();
                 let before = state.pulls.get(name).and_then(|pull| pull.before.as_ref());
-                match before == Some(&image.id) {
+                match before == Some(&image.id) && self.policy.trusts_preloaded(name) {
                     true => drop(names.insert(repository(name), everybody)),
                     false => drop(names.remove(&repository(name))),
                 }
@@ -251,7 +290,7 @@ fn allow(access: &mut ImageAccess, key: Option<&PullSecretId>) -> bool {
 }
 
 /// The fully qualified repository of an image name, without tag or digest.
-fn repository(name: &str) -> String {
+pub(crate) fn repository(name: &str) -> String {
     let name = name.split('@').next().unwrap_or_default();
     let slash = name.rfind('/').map_or(0, |at| at + 1);
     let end = name
@@ -294,7 +333,10 @@ mod tests {
     #[test]
     fn other_names_of_a_preloaded_image_stay_open() -> std::io::Result<()> {
         let directory = tempfile::tempdir()?;
-        let (pulled, own) = (ImagePullRecords::new(directory.path()), credentials("s1", "sesame"));
+        let (pulled, own) = (
+            ImagePullRecords::new(directory.path(), Default::default()),
+            credentials("s1", "sesame"),
+        );
         pulled.record_intent(NAME, None)?;
         pulled.record_intent("mirror.io/app:1", None)?;
         let names = image(&["site.io/app:1", "mirror.io/app:1", NAME]);
@@ -304,7 +346,7 @@ mod tests {
         assert!(!is_open("mirror.io/app:1"), "on its way too");
         assert!(!is_open(NAME));
         let directory = tempfile::tempdir()?;
-        let pulled = ImagePullRecords::new(directory.path());
+        let pulled = ImagePullRecords::new(directory.path(), Default::default());
         pulled.record_intent(NAME, Some(&names.id))?;
         pulled.record_outcome(NAME, Some((&names, Some(&own.key))))?;
         assert!(
@@ -318,13 +360,13 @@ mod tests {
     fn pulled_image_requires_matching_credentials() -> std::io::Result<()> {
         let directory = tempfile::tempdir()?;
         let (own, other) = (credentials("s1", "sesame"), credentials("s2", "guess"));
-        let pulled = ImagePullRecords::new(directory.path());
+        let pulled = ImagePullRecords::new(directory.path(), Default::default());
         assert!(pulled.is_accessible(NAME, "sha256:old", &[]), "it came another way");
         pulled.record_intent(NAME, Some("sha256:old"))?;
         assert!(pulled.is_accessible(NAME, "sha256:old", &[]), "it still did");
         assert!(!pulled.is_accessible(NAME, "sha256:new", &[]), "on its way");
         pulled.record_outcome(NAME, Some((&image(&[NAME]), Some(&own.key))))?;
-        for pulled in [&pulled, &ImagePullRecords::new(directory.path())] {
+        for pulled in [&pulled, &ImagePullRecords::new(directory.path(), Default::default())] {
             let is_open = |name: &str, has: &[RegistryCredentials]| pulled.is_accessible(name, "sha256:new", has);
             assert!(is_open(NAME, &[other.clone(), own.clone()]));
             assert!(is_open("reg.io/team/app:2", std::slice::from_ref(&own)));
@@ -352,15 +394,21 @@ mod tests {
         pulled.prune(pulled.snapshot(), &["sha256:new"].into())?;
         assert_eq!(pulled.snapshot().1.len(), 1);
         pulled.prune(pulled.snapshot(), &BTreeSet::new())?;
-        assert_eq!(ImagePullRecords::new(directory.path()).snapshot().1.len(), 0);
+        assert_eq!(
+            ImagePullRecords::new(directory.path(), Default::default())
+                .snapshot()
+                .1
+                .len(),
+            0
+        );
         Ok(())
     }
 
     #[test]
     fn interrupted_pull_is_remembered() -> std::io::Result<()> {
         let directory = tempfile::tempdir()?;
-        ImagePullRecords::new(directory.path()).record_intent(NAME, None)?;
-        let pulled = ImagePullRecords::new(directory.path());
+        ImagePullRecords::new(directory.path(), Default::default()).record_intent(NAME, None)?;
+        let pulled = ImagePullRecords::new(directory.path(), Default::default());
         assert!(!pulled.is_accessible(NAME, "sha256:new", &[]));
         pulled.record_intent(NAME, Some("sha256:new"))?;
         pulled.record_outcome(NAME, None)?;
@@ -384,5 +432,38 @@ mod tests {
         ] {
             assert_eq!(repository(name), expected);
         }
+    }
+
+    #[test]
+    fn policy_decides_on_preloaded_images() -> anyhow::Result<()> {
+        let root = tempfile::tempdir()?;
+        let allowed = ["example.com/team/*", "busybox"].map(str::to_owned).into();
+        let records = ImagePullRecords::new(root.path(), ImageVerificationPolicy::Except(allowed));
+        let names = [
+            "example.com/team/app:1",
+            "docker.io/library/busybox:1",
+            "example.com/teams/app:1",
+        ];
+        assert_eq!(
+            names.map(|name| records.is_accessible(name, "id", &[])),
+            [true, true, false]
+        );
+
+        // A pull with credentials does not open the image to pods without them.
+        let image = cri::Image {
+            id: "id".into(),
+            repo_tags: names.map(str::to_owned).into(),
+            ..Default::default()
+        };
+        let credentials = RegistryCredentials::new("secret", cri::AuthConfig::default());
+        records.record_intent(names[2], Some("id"))?;
+        records.record_outcome(names[2], Some((&image, Some(&credentials.key))))?;
+        assert_eq!(
+            names.map(|name| records.is_accessible(name, "id", &[])),
+            [true, true, false]
+        );
+        assert!(records.is_accessible(names[2], "id", &[credentials]));
+        assert!(ImagePullRecords::new(root.path(), ImageVerificationPolicy::Never).is_accessible(names[2], "id", &[]));
+        Ok(())
     }
 }

@@ -68,7 +68,7 @@ pub(crate) fn all_containers(pod: &Pod) -> impl Iterator<Item = &Container> {
 }
 
 /// The pod-level resources.
-fn pod_level_resources(pod: &Pod) -> Option<&ResourceRequirements> {
+pub(crate) fn pod_level_resources(pod: &Pod) -> Option<&ResourceRequirements> {
     pod.spec.as_ref()?.resources.as_ref()
 }
 
@@ -161,6 +161,18 @@ pub(crate) fn container_resources(pod: &Pod, container: &Container, node_memory:
         hugepage_limits: huge_limits(limits),
         ..Default::default()
     }
+}
+
+/// A container's share of `node_swap` under `LimitedSwap`: its share of the node's memory. Only containers of
+/// Burstable pods that are not critical, and whose memory request is below their limit, get any.
+pub(crate) fn swap_limit(pod: &Pod, container: &Container, node_memory: i64, node_swap: i64) -> i64 {
+    let limit = units(container.resources.as_ref().and_then(|it| it.limits.as_ref()), "memory");
+    let request = memory_request(container);
+    if qos(pod) != QosClass::Burstable || crate::eviction::rank::is_critical(pod) || limit == Some(request) {
+        return 0;
+    }
+    let share = i128::from(request) * i128::from(node_swap) / i128::from(node_memory.max(1));
+    i64::try_from(share).unwrap_or(node_swap)
 }
 
 /// Huge page limits, with sizes named as in cgroups: `2MB`.
@@ -390,5 +402,24 @@ mod tests {
         let told = container_resources(&pod, &container.unwrap_or_default(), 1 << 30);
         assert_eq!((told.memory_limit_in_bytes, told.cpu_quota), (32 << 20, 100_000));
         assert_eq!(told.oom_score_adj, 1000 - 1000 * 32 / 1024);
+    }
+
+    #[test]
+    fn swap_is_shared_in_proportion_to_memory_requests() -> anyhow::Result<()> {
+        use api::Object as _;
+        use serde_json::json;
+        let request = json!({"memory": "1Gi"});
+        for (resources, priority, expected) in [
+            (json!({"requests": request}), 0, 512 << 20),
+            (json!({"requests": request}), 2_000_000_000, 0),
+            (json!({"requests": request, "limits": request}), 0, 0),
+            (json!({}), 0, 0),
+        ] {
+            let pod =
+                Pod::from_value(json!({"spec": {"priority": priority, "containers": [{"resources": resources}]}}))?;
+            let found = all_containers(&pod).map(|container| swap_limit(&pod, container, 8 << 30, 4 << 30));
+            assert_eq!(found.sum::<i64>(), expected, "{resources}");
+        }
+        Ok(())
     }
 }

@@ -1,13 +1,14 @@
 //! User namespaces for pods with `hostUsers: false`, whose root is unprivileged on the node. As upstream, each pod gets
-//! its own range of 65536 host IDs. The range is stored in the pod's directory, so that it survives restarts.
+//! its own range of host IDs. The range is stored in the pod's directory, so that it survives restarts.
 
 use parking_lot::Mutex;
 use proto::cri;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
+/// The default size of a range, and the unit of all sizes.
 const IDS_PER_POD: u32 = 65536;
 /// Upstream's file name, in a pod's directory.
 const MAPPINGS_FILE: &str = "userns";
@@ -51,11 +52,13 @@ struct UsernsMappings {
 struct SubIdRange {
     first: u32,
     pods: u32,
+    /// IDs per pod.
+    length: u32,
 }
 
 impl SubIdRange {
     /// From the subuid and subgid files, or by default the IDs right above the host's own.
-    fn from_subid_files(files: [&str; 2], max_pods: u32) -> Result<Self, String> {
+    fn from_subid_files(files: [&str; 2], max_pods: u32, length: u32) -> Result<Self, String> {
         let [users, groups] = files.map(|text| {
             let mut lines = text
                 .lines()
@@ -72,35 +75,39 @@ impl SubIdRange {
             return Ok(Self {
                 first: IDS_PER_POD,
                 pods: max_pods,
+                length,
             });
         };
         let numbers = text.split_once(':');
         let numbers = numbers.and_then(|(first, count)| Some((first.parse::<u32>().ok()?, count.parse::<u32>().ok()?)));
         let fits = |(first, count): &(u32, u32)| {
-            first % IDS_PER_POD == 0
-                && *first >= IDS_PER_POD
-                && count % IDS_PER_POD == 0
-                && count / IDS_PER_POD >= max_pods
+            first % IDS_PER_POD == 0 && *first >= IDS_PER_POD && count % IDS_PER_POD == 0 && count / length >= max_pods
         };
         let (first, count) = numbers.filter(fits).ok_or_else(|| {
             format!(
                 "{}: {OWNER}:{text}: expected multiples of {IDS_PER_POD}, with a non-zero start and, for {max_pods} pods, a count of at least {}",
                 SUBID_FILES[0],
-                u64::from(max_pods) * u64::from(IDS_PER_POD)
+                u64::from(max_pods) * u64::from(length)
             )
         })?;
         Ok(Self {
             first,
-            pods: count / IDS_PER_POD,
+            pods: count / length,
+            length,
         })
     }
 
-    /// The start of the first unallocated range.
-    fn first_free(self, taken: &BTreeSet<u32>) -> Option<u32> {
-        let all = (0..self.pods).map_while(|pod| self.first.checked_add(pod.checked_mul(IDS_PER_POD)?));
+    /// The start of the first range that overlaps none of `taken`, which may have other lengths.
+    fn first_free(self, taken: &[(u32, u32)]) -> Option<u32> {
+        let all = (0..self.pods).map_while(|pod| self.first.checked_add(pod.checked_mul(self.length)?));
         // The highest ID is invalid.
-        all.take_while(|first| first.checked_add(IDS_PER_POD).is_some())
-            .find(|first| !taken.contains(first))
+        let mut all = all.map_while(|first| Some(first..first.checked_add(self.length)?));
+        let free = all.find(|ids| {
+            taken
+                .iter()
+                .all(|(first, length)| ids.end <= *first || first.saturating_add(*length) <= ids.start)
+        });
+        free.map(|ids| ids.start)
     }
 }
 
@@ -109,26 +116,32 @@ impl SubIdRange {
 /// # Errors
 ///
 /// If no range can be allocated.
-pub(crate) fn allocate(pods: &Path, uid: &str, max_pods: u32) -> Result<cri::UserNamespace, UserNamespaceError> {
+pub(crate) fn allocate(
+    pods: &Path,
+    uid: &str,
+    max_pods: u32,
+    length: Option<u32>,
+) -> Result<cri::UserNamespace, UserNamespaceError> {
     let _turn = ALLOCATION_LOCK.lock();
-    let first = match read(&pods.join(uid))? {
-        Some(first) => first,
+    let (first, length) = match read(&pods.join(uid))? {
+        Some(range) => range,
         None => {
+            let length = length.unwrap_or(IDS_PER_POD);
             let files = SUBID_FILES.map(|path| std::fs::read_to_string(path).unwrap_or_default());
-            let range =
-                SubIdRange::from_subid_files([&files[0], &files[1]], max_pods).map_err(UserNamespaceError::Range)?;
+            let range = SubIdRange::from_subid_files([&files[0], &files[1]], max_pods, length)
+                .map_err(UserNamespaceError::Range)?;
             let directories = std::fs::read_dir(pods).into_iter().flatten().flatten();
-            let taken: Result<Vec<Option<u32>>, _> = directories.map(|directory| read(&directory.path())).collect();
-            let first = range.first_free(&taken?.into_iter().flatten().collect());
+            let taken: Result<Vec<_>, _> = directories.map(|directory| read(&directory.path())).collect();
+            let first = range.first_free(&taken?.into_iter().flatten().collect::<Vec<_>>());
             let first = first.ok_or(UserNamespaceError::None)?;
-            write(&pods.join(uid), first)?;
-            first
+            write(&pods.join(uid), first, length)?;
+            (first, length)
         }
     };
     let mapping = cri::IdMapping {
         host_id: first,
         container_id: 0,
-        length: IDS_PER_POD,
+        length,
     };
     Ok(cri::UserNamespace {
         mode: cri::NamespaceMode::Pod as i32,
@@ -145,7 +158,8 @@ pub(crate) fn release(pods: &Path, uid: &str) -> std::io::Result<()> {
     }
 }
 
-fn read(pod: &Path) -> Result<Option<u32>, UserNamespaceError> {
+/// The first ID and the length.
+fn read(pod: &Path) -> Result<Option<(u32, u32)>, UserNamespaceError> {
     let path = pod.join(MAPPINGS_FILE);
     let text = match std::fs::read(&path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
@@ -155,21 +169,21 @@ fn read(pod: &Path) -> Result<Option<u32>, UserNamespaceError> {
         let mappings: UsernsMappings = serde_json::from_slice(&text)?;
         let [mapping] = mappings.uid_mappings;
         let is_ours = mappings.gid_mappings == [mapping]
-            && (mapping.container_id, mapping.length) == (0, IDS_PER_POD)
+            && (mapping.container_id, mapping.length % IDS_PER_POD) == (0, 0)
             && mapping.host_id >= IDS_PER_POD;
         let foreign = || std::io::Error::other("expected a single pod's ID range, identical for users and groups");
-        is_ours.then_some(mapping.host_id).ok_or_else(foreign)
+        is_ours.then_some((mapping.host_id, mapping.length)).ok_or_else(foreign)
     });
     read.map(Some)
         .map_err(|source| UserNamespaceError::File { path, source })
 }
 
 /// Synced to disk: if it were lost, the pod's files would belong to another range.
-fn write(pod: &Path, first: u32) -> Result<(), UserNamespaceError> {
+fn write(pod: &Path, first: u32, length: u32) -> Result<(), UserNamespaceError> {
     let mapping = UsernsIdMapping {
         host_id: first,
         container_id: 0,
-        length: IDS_PER_POD,
+        length,
     };
     let mappings = UsernsMappings {
         uid_mappings: [mapping],
@@ -215,8 +229,15 @@ mod tests {
 
     #[test]
     fn subid_files_set_the_range() {
-        let range = |first, pods| Ok(SubIdRange { first, pods });
-        let of = |users: &str, groups: &str| SubIdRange::from_subid_files([users, groups], 110).map_err(|_| ());
+        let range = |first, pods| {
+            Ok(SubIdRange {
+                first,
+                pods,
+                length: IDS_PER_POD,
+            })
+        };
+        let of =
+            |users: &str, groups: &str| SubIdRange::from_subid_files([users, groups], 110, IDS_PER_POD).map_err(|_| ());
         let (good, other) = ("root:1:1\nkubelet:131072:7208960\n", "kubelet:65536:7208960\n");
         assert_eq!(of("", ""), range(65536, 110));
         assert_eq!(of("kubelets:1:2\n", ""), range(65536, 110));
@@ -235,21 +256,30 @@ mod tests {
 
     #[test]
     fn pods_get_distinct_ranges() {
-        let range = SubIdRange { first: 65536, pods: 2 };
-        assert_eq!(range.first_free(&[].into()), Some(65536));
-        assert_eq!(range.first_free(&[65536].into()), Some(131_072));
-        assert_eq!(range.first_free(&[65536, 131_072].into()), None);
+        let range = SubIdRange {
+            first: 65536,
+            pods: 2,
+            length: IDS_PER_POD,
+        };
+        assert_eq!(range.first_free(&[]), Some(65536));
+        assert_eq!(range.first_free(&[(65536, 65536)]), Some(131_072));
+        assert_eq!(range.first_free(&[(65536, 131_072)]), None);
+        let larger = SubIdRange {
+            length: 131_072,
+            ..range
+        };
+        assert_eq!(larger.first_free(&[(131_072, 65536)]), Some(196_608));
         let last = SubIdRange {
             first: u32::MAX - IDS_PER_POD + 1,
-            pods: 2,
+            ..range
         };
-        assert_eq!(last.first_free(&[].into()), None);
+        assert_eq!(last.first_free(&[]), None);
     }
 
     #[test]
     fn pod_keeps_its_range_until_released() -> anyhow::Result<()> {
         let pods = tempfile::tempdir()?;
-        let first = |uid: &str| Ok::<_, UserNamespaceError>(allocate(pods.path(), uid, 110)?.uids[0].host_id);
+        let first = |uid: &str| Ok::<_, UserNamespaceError>(allocate(pods.path(), uid, 110, None)?.uids[0].host_id);
         let (one, two) = (first("1")?, first("2")?);
         assert!(one != two && first("1")? == one);
         release(pods.path(), "1")?;

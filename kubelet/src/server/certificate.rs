@@ -20,6 +20,18 @@ pub(crate) fn ensure_self_signed(root: &Path, node: &str, ip: std::net::IpAddr) 
     Ok((certificate, key))
 }
 
+/// The file of the certificate and key for `serverTLSBootstrap`. It starts with the self-signed pair, so that the
+/// kubelet can serve until its request is approved.
+pub(crate) fn ensure_bootstrap_file(settings: &crate::config::KubeletSettings) -> anyhow::Result<PathBuf> {
+    let path = settings.root.join("pki/kubelet-server-current.pem");
+    if !path.exists() {
+        let (certificate, key) = ensure_self_signed(&settings.root, &settings.node_name, settings.node_ip)?;
+        let both = [std::fs::read(certificate)?, std::fs::read(key)?].concat();
+        crate::rotation::replace(&path, &both).with_context(|| format!("cannot write {}", path.display()))?;
+    }
+    Ok(path)
+}
+
 fn write(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
     use std::io::Write as _;
     let mut options = std::fs::OpenOptions::new();

@@ -1,17 +1,21 @@
 //! The kubelet's HTTPS port: `/healthz /livez /readyz`, metrics and stats (`/metrics`, `/metrics/resource`,
-//! `/metrics/cadvisor`, `/metrics/probes`, `/metrics/slis`, `/stats/summary`), `/pods`, `/configz`, and the gRPC Node
-//! service for kube-apiserver.
+//! `/metrics/cadvisor`, `/metrics/probes`, `/metrics/slis`, `/stats/summary`), `/pods`, `/runningpods`, `/configz`,
+//! `/logs/`, `/checkpoint`, and the gRPC Node service for kube-apiserver.
 //!
 //! HTTP endpoints are authorized as subresources of the node; only API servers may call the Node service.
 
 mod attributes;
 pub(crate) mod certificate;
 mod container_logs;
+mod debugging;
 mod endpoints;
 pub(crate) mod health;
+mod log_query;
+pub(crate) mod node_logs;
 mod service;
 
 use crate::config::{KubeletAuthentication, KubeletAuthorization, KubeletAuthorizationMode};
+use api::features::Feature;
 use bytes::Bytes;
 use client::Client;
 use client::reviews::ApiReviewer;
@@ -99,7 +103,7 @@ async fn handle_request(request: Request<Incoming>, admin: &AdminServer, node: A
 }
 
 /// The endpoints other than health.
-const ENDPOINTS: [&str; 10] = [
+const ENDPOINTS: [&str; 12] = [
     "/configz",
     daemon::http::TASKS_PATH,
     "/metrics",
@@ -109,6 +113,8 @@ const ENDPOINTS: [&str; 10] = [
     "/metrics/slis",
     "/pods",
     "/pods/",
+    "/runningpods",
+    "/runningpods/",
     "/stats/summary",
 ];
 
@@ -121,7 +127,11 @@ async fn serve_endpoint(request: Request<Incoming>, admin: &AdminServer, node: &
     };
     let (parts, _) = request.into_parts();
     let path = parts.uri.path();
-    if !ENDPOINTS.contains(&path) {
+    let checkpoint = path
+        .strip_prefix("/checkpoint/")
+        .filter(|_| Feature::ContainerCheckpoint.enabled());
+    let is_listed = ENDPOINTS.contains(&path) || daemon::zpages::paths().any(|served| served == path);
+    if !is_listed && !attributes::is_below(path, "/logs") && checkpoint.is_none() {
         return refuse(StatusCode::NOT_FOUND, "404 page not found\n");
     }
     let subresources = attributes::subresources(path).iter();
@@ -131,11 +141,29 @@ async fn serve_endpoint(request: Request<Incoming>, admin: &AdminServer, node: &
     if let Err(refusal) = admin.access.check(admin.identity(&parts), &parts, &targets).await {
         return refuse(refusal.status, &format!("{}\n", refusal.message));
     }
-    if parts.method != http::Method::GET {
+    let method = if checkpoint.is_some() {
+        http::Method::POST
+    } else {
+        http::Method::GET
+    };
+    if parts.method != method {
         return refuse(StatusCode::METHOD_NOT_ALLOWED, "method not allowed\n");
     }
+    if let Some(page) = daemon::zpages::respond(path, daemon::http::accept(&parts.headers)) {
+        return daemon::http::page_response(page);
+    }
     let path_and_query = parts.uri.path_and_query().map_or(path, |path| path.as_str());
-    match node.render_endpoint(path_and_query).await {
+    let rendered = match checkpoint {
+        Some(container) => {
+            let query = parts.uri.query().unwrap_or_default();
+            match debugging::checkpoint(&node.containers, &node.meter.root, container, query).await {
+                Ok(archives) => Ok((200, "application/json".to_owned(), archives.to_string().into_bytes())),
+                Err((status, message)) => return refuse(status, &format!("{message}\n")),
+            }
+        }
+        None => node.render_endpoint(path_and_query).await,
+    };
+    match rendered {
         Ok((status, content_type, body)) => {
             let mut response = Response::new(Full::from(body));
             let status = u16::try_from(status)

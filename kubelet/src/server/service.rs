@@ -1,7 +1,8 @@
 //! The gRPC Node service: logs, stats, and the kubelet's HTTP endpoints for the node proxy. Exec, attach and
 //! port-forward are in `streams`.
 
-use super::{container_logs, endpoints};
+use super::node_logs::NodeLogs;
+use super::{attributes, container_logs, debugging, endpoints};
 use crate::metrics::Metrics;
 use crate::node::machine_info::{FsSpace, system_info};
 use crate::stats::{StatsDetail, StatsProvider, StatsSnapshot};
@@ -29,6 +30,8 @@ pub struct NodeService {
     pub own_certificate: Arc<ClientTls>,
     /// The effective configuration, for `/configz`.
     pub config: serde_json::Value,
+    /// `None` without `enableSystemLogHandler`.
+    pub node_logs: Option<NodeLogs>,
 }
 
 type Stream<T> = BoxStream<'static, Result<T, Status>>;
@@ -122,10 +125,13 @@ impl NodeService {
     /// Renders an endpoint as status, content type and body. The caller is already authorized.
     pub(super) async fn render_endpoint(&self, path_and_query: &str) -> Result<(u32, String, Vec<u8>), Status> {
         let bad = |error: http::uri::InvalidUri| Status::invalid_argument(error.to_string());
-        let path = path_and_query.split('?').next().unwrap_or_default();
+        let (path, query) = path_and_query.split_once('?').unwrap_or((path_and_query, ""));
         let json = || "application/json".to_owned();
         let plain = || "text/plain; charset=utf-8".to_owned();
         let prometheus = || daemon::metrics::CONTENT_TYPE.to_owned();
+        if let Some((code, content_type, body)) = daemon::zpages::respond(path, "") {
+            return Ok((code.into(), content_type, body));
+        }
         match path {
             // The caller is already authenticated as an API server; the admin endpoint would check again.
             "/metrics" => {
@@ -140,10 +146,7 @@ impl NodeService {
                 let text = daemon::metrics::render(&self.metrics.probes.registry);
                 return Ok((200, prometheus(), text));
             }
-            "/metrics/slis" => {
-                let text = self.metrics.slis.render(&self.admin.health);
-                return Ok((200, prometheus(), text));
-            }
+            "/metrics/slis" => return Ok((200, prometheus(), self.admin.health.render_slis())),
             "/metrics/resource" => {
                 let text = endpoints::resource(&self.collect_stats(StatsDetail::CpuAndMemory).await?);
                 return Ok((200, prometheus(), text.into_bytes()));
@@ -158,6 +161,18 @@ impl NodeService {
                     false => StatsDetail::All,
                 };
                 return Ok((200, json(), self.summary(detail).await?.to_string().into_bytes()));
+            }
+            "/runningpods" | "/runningpods/" => {
+                let list = debugging::running_pods(&self.containers.runtime).await;
+                let list = list.map_err(|error| Status::unavailable(error.to_string()))?;
+                return Ok((200, json(), list.to_string().into_bytes()));
+            }
+            _ if attributes::is_below(path, "/logs") => {
+                let Some(logs) = &self.node_logs else {
+                    return Ok((405, plain(), b"logs endpoint is disabled.\n".to_vec()));
+                };
+                let (status, kind, body) = logs.render(&path["/logs".len()..], query).await;
+                return Ok((status, kind.to_owned(), body));
             }
             "/configz" => {
                 let shown = serde_json::json!({"kubeletconfig": self.config});

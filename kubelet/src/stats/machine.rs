@@ -218,4 +218,11 @@ mod tests {
         assert!(machine.tasks.0 > machine.tasks.1 && machine.tasks.1 > 0);
         assert!(machine.usage.cpu.is_some_and(|cpu| cpu.total > 0));
     }
+
+    #[test]
+    fn reserved_huge_pages_are_not_available() {
+        let text = "MemTotal: 8192 kB\nMemFree: 1024 kB\nHugePages_Total: 2\nHugePages_Free: 2\nHugetlb: 4096 kB\n";
+        let usage = memory_from_meminfo(&StatTable::parse(text), &StatTable::default());
+        assert_eq!(usage.working_set, 7168 * 1024);
+    }
 }

@@ -22,6 +22,10 @@ pub enum VolumeError {
     },
     #[error("failed to fetch token: {source}")]
     Token { account: String, source: ClusterApiError },
+    #[error("clusterTrustBundle: {0}")]
+    TrustBundle(String),
+    #[error("podCertificate: {0}")]
+    Certificate(String),
     #[error(transparent)]
     Field(#[from] FieldRefError),
     #[error(transparent)]
@@ -58,6 +62,8 @@ pub enum VolumeError {
     Unrecorded { claim: String, source: ClusterApiError },
     #[error("subPath {0:?} escapes its volume")]
     SubPath(String),
+    #[error("subPath {0:?} does not exist, and its volume is read-only")]
+    MissingSubPath(PathBuf),
     #[error("volume \"{0}\" is not defined in the pod")]
     NoVolume(String),
     /// mount(8) failed; holds its output.

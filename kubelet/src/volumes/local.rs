@@ -8,6 +8,9 @@ use std::io;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
+/// The kernel's default, which upstream keeps: with the sticky bit, as a directory for temporary files needs.
+pub(super) const TMPFS_MODE: u32 = 0o1777;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum EmptyDirMedium {
     Disk,
@@ -31,7 +34,7 @@ pub(super) fn empty_dir(path: &Path, medium: EmptyDirMedium) -> Result<bool, Vol
     create_dir(path, 0o777)?;
     match medium {
         EmptyDirMedium::Disk => {}
-        EmptyDirMedium::Memory(bytes) => tmpfs(path, Some(bytes), 0o777)?,
+        EmptyDirMedium::Memory(bytes) => tmpfs(path, Some(bytes), TMPFS_MODE)?,
         EmptyDirMedium::HugePages { page, size } if is_new => {
             let size = size.map(|size| format!(",size={size}")).unwrap_or_default();
             let options = format!("mode=777,pagesize={page}{size}");

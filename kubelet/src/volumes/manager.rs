@@ -101,6 +101,14 @@ fn affects_volumes(before: &Pod, now: &Pod) -> bool {
         || before.spec != now.spec
 }
 
+fn has_certificates(pod: &Pod) -> bool {
+    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    let mut sources = volumes
+        .filter_map(|volume| volume.projected.as_ref()?.sources.as_ref())
+        .flatten();
+    sources.any(|source| source.cluster_trust_bundle.is_some() || source.pod_certificate.is_some())
+}
+
 type SetUpOutcome = (String, Result<ReadyVolume, VolumeSetUpError>);
 
 struct VolumeReconciler {
@@ -126,6 +134,8 @@ impl VolumeReconciler {
             self.news.send_replace(());
             self.changed.notify_one();
         }
+        let mut certificates = self.volumes.cluster.certificate_changes();
+        let has_certificates = has_certificates(&self.pod.borrow());
         loop {
             let (pod, now) = (self.pod.borrow().clone(), Instant::now());
             let places = self.volumes.paths(&uid);
@@ -156,6 +166,9 @@ impl VolumeReconciler {
                         self.volumes.cluster.invalidate_cache(namespace);
                     }
                     self.schedule.on_pod_change(Instant::now());
+                }
+                Ok(()) = certificates.changed(), if has_certificates => {
+                    self.schedule.on_certificate_change(Instant::now());
                 }
                 () = time => {}
             }
@@ -197,6 +210,9 @@ impl VolumeReconciler {
             }
             Err(error) => {
                 self.schedule.record_failure(name, Instant::now());
+                if self.volumes.csi.exceeds_attachment_limit(uid) {
+                    self.changed.notify_one();
+                }
                 // A pod's ConfigMaps and Secrets are often deleted along with it, which is not worth reporting.
                 if pod.metadata.deletion_timestamp.is_none() {
                     let text = error.to_string();

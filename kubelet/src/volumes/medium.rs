@@ -58,6 +58,7 @@ mod tests {
     #[test]
     fn memory_volume_is_capped_at_the_pod_limit() -> anyhow::Result<()> {
         let source = |medium: &str, limit: Option<&str>| EmptyDirVolumeSource {
+            mode: None,
             medium: Some(medium.into()),
             size_limit: limit.map(|limit| api::meta::Quantity(limit.into())),
         };

@@ -7,8 +7,11 @@ pub(crate) mod atomic;
 mod bind;
 pub mod creation;
 pub mod csi;
+mod device;
 mod error;
 mod fs_group;
+mod image;
+mod keys;
 mod local;
 mod loop_devices;
 pub(crate) mod manager;
@@ -18,24 +21,27 @@ mod nfs;
 mod on_node;
 mod path_checkpoint;
 mod payload;
+mod pod_certificates;
 pub mod provisioned;
 mod quota;
 mod schedule;
 mod set_up;
 pub(crate) mod source;
 mod subpath;
-mod tokens;
+pub(crate) mod tokens;
+mod trust_bundles;
 
 use crate::cluster::ClusterApi;
 use crate::metrics::Metrics;
 use crate::node::machine_info::FsSpace;
-use crate::runtime::resources;
+use crate::runtime::{CriClient, resources};
 use crate::stats::dir_usage::DiskUsage;
 use api::core::v1::{Container, EnvVar, Pod, VolumeDevice, VolumeMount};
 pub use error::{VolumeError, VolumeSetUpError};
 use local::io_error;
 use nix::mount::{MntFlags, umount2};
 use parking_lot::Mutex;
+use source::PodVolumeSource;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -60,7 +66,10 @@ pub type VolumePaths = BTreeMap<String, PathBuf>;
 pub struct NodeVolumes {
     root: PathBuf,
     cluster: Arc<dyn ClusterApi>,
-    tokens: tokens::TokenManager,
+    pub(crate) tokens: tokens::TokenManager,
+    certificates: pod_certificates::PodCertificateManager,
+    /// Holds the views of image volumes.
+    runtime: CriClient,
     csi: csi::CsiVolumes,
     /// The pod UID and path of each persistent volume in use.
     given: Mutex<BTreeSet<(String, PathBuf)>>,
@@ -74,12 +83,14 @@ pub struct NodeVolumes {
 
 impl NodeVolumes {
     /// `root` is the kubelet's root directory.
-    pub fn new(root: &Path, cluster: Arc<dyn ClusterApi>, metrics: Arc<Metrics>) -> Self {
+    pub fn new(root: &Path, cluster: Arc<dyn ClusterApi>, runtime: CriClient, metrics: Arc<Metrics>) -> Self {
         Self {
             root: root.to_path_buf(),
             csi: csi::CsiVolumes::new(root, cluster.clone()),
             cluster,
             tokens: tokens::TokenManager::default(),
+            certificates: Default::default(),
+            runtime,
             given: Mutex::default(),
             places: Mutex::default(),
             silent: nfs::NfsStatsGuard::default(),
@@ -218,6 +229,7 @@ impl NodeVolumes {
         blocking(move || path_checkpoint::remove(&directory)).await?;
         self.csi.release(uid).await?;
         self.tokens.forget(uid);
+        self.certificates.forget(uid);
         self.places.lock().remove(uid);
         self.given.lock().retain(|(owner, _)| owner != uid);
         let (root, directory) = (self.root.clone(), self.pod_directory(uid));
@@ -225,7 +237,8 @@ impl NodeVolumes {
             unmount_below(&directory)?;
             loop_devices::release(&root, &directory)
         })
-        .await
+        .await?;
+        self.release_images(uid).await
     }
 
     /// Unmounts and removes a terminated pod's volumes. Termination logs are kept.
@@ -233,7 +246,7 @@ impl NodeVolumes {
         self.unmount_all(uid).await?;
         let directory = self.pod_directory(uid);
         blocking(move || {
-            let mut parts = ["volumes", SUB_PATHS_DIR, fs_group::MARKERS_DIR].into_iter();
+            let mut parts = ["volumes", SUB_PATHS_DIR, fs_group::MARKERS_DIR, image::MOUNTS_DIR].into_iter();
             parts.try_for_each(|part| local::remove(&directory.join(part)))
         })
         .await
@@ -258,7 +271,8 @@ impl NodeVolumes {
     }
 }
 
-/// The volumes that a pod's containers use. As upstream, the pod does not wait for others.
+/// The volumes that a pod's containers use. As upstream, the pod does not wait for others. Image volumes are not
+/// included: they are prepared with each container.
 pub(crate) fn used_volumes(pod: &Pod) -> BTreeSet<&str> {
     let spec = pod.spec.iter();
     let debugging = spec.flat_map(|spec| spec.ephemeral_containers.iter().flatten());
@@ -266,7 +280,14 @@ pub(crate) fn used_volumes(pod: &Pod) -> BTreeSet<&str> {
     resources::all_containers(pod)
         .flat_map(used_by)
         .chain(debugging)
+        .filter(|name| !is_image_volume(pod, name))
         .collect()
+}
+
+pub(crate) fn is_image_volume(pod: &Pod, name: &str) -> bool {
+    let mut volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    let volume = volumes.find(|volume| volume.name == name);
+    volume.is_some_and(|volume| matches!(PodVolumeSource::classify(pod, volume), PodVolumeSource::Image(_)))
 }
 
 /// The volumes that a container mounts, uses as a device or reads variables from.

@@ -2,11 +2,13 @@
 
 use super::local::{self, io_error};
 use super::provisioned::ProvisionedVolume;
+use super::set_up::VolumeValidity;
 use super::source::PodVolumeSource;
-use super::{NodeVolumes, VolumeError, bind, blocking, creation, fs_group, loop_devices, path_checkpoint};
+use super::{NodeVolumes, VolumeError, bind, blocking, creation, device, fs_group, loop_devices, path_checkpoint};
 use crate::cluster::EventKind;
+use crate::runtime::resources::units;
 use api::Object as _;
-use api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
+use api::core::v1::{LocalVolumeSource, PersistentVolume, PersistentVolumeClaim, Pod};
 use jiff::Timestamp;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -39,9 +41,14 @@ impl NodeVolumes {
             (None, Some(source)) if spec.volume_mode.as_deref() == Some("Block") => {
                 (PathBuf::from(source.path), "BlockDevice".to_owned())
             }
+            (None, Some(source)) if device::is_block_device(Path::new(&source.path)) => {
+                let options = spec.mount_options.unwrap_or_default();
+                self.mount_device(pod, volume.name(), source, &target, options, read_only)
+                    .await?;
+                return Ok(target);
+            }
             (None, Some(source)) => {
                 let options = bind::BindMountOptions::parse(&spec.mount_options.unwrap_or_default());
-                self.warn_unsupported_options(pod, volume.name(), &options);
                 let source = PathBuf::from(source.path);
                 self.mount_local(pod, volume.name(), &source, &target, &options, read_only)
                     .await?;
@@ -137,6 +144,9 @@ impl NodeVolumes {
         })
         .await?;
         self.given.lock().insert((pod.uid().to_owned(), source.to_owned()));
+        if !is_mounted {
+            self.warn_unsupported_options(pod, name, options);
+        }
         let turn = self.directory_lock(&resolved).lock_owned().await;
         // A pod that uses the PVC twice, once read-only, may already have the mount.
         if !read_only && !options.is_read_only() {
@@ -152,6 +162,67 @@ impl NodeVolumes {
             bind::configure(&target, &options)
         })
         .await
+    }
+
+    /// Mounts the file system on a device, after creating it if the device is empty.
+    async fn mount_device(
+        &self,
+        pod: &Pod,
+        name: &str,
+        source: LocalVolumeSource,
+        target: &Path,
+        options: Vec<String>,
+        read_only: bool,
+    ) -> Result<(), VolumeError> {
+        let path = Path::new(&source.path);
+        let device = path.canonicalize().map_err(io_error("resolve", path))?;
+        let is_writable = !read_only && !bind::BindMountOptions::parse(&options).is_read_only();
+        let (turn, place) = (self.directory_lock(&device).lock_owned().await, target.to_owned());
+        // The lock moves into the task, which finishes even if the pod is deleted while its volume is formatted.
+        let _turn = blocking(move || {
+            if !bind::is_mounted(&place)? {
+                device::mount(&device, &place, source.fs_type.as_deref(), &options, is_writable)?;
+            }
+            Ok(turn)
+        })
+        .await?;
+        match is_writable {
+            true => self.apply_group(pod, name, target, target).await,
+            false => Ok(()),
+        }
+    }
+
+    /// Completes the expansion of a `local` volume whose capacity an administrator has raised, and returns when to check
+    /// again. The built-in provisioner's volumes are expanded without a pod.
+    pub(super) async fn expand_local(
+        &self,
+        claim: &PersistentVolumeClaim,
+        volume: &PersistentVolume,
+        place: &Path,
+    ) -> Result<VolumeValidity, VolumeError> {
+        let spec = volume
+            .spec
+            .as_ref()
+            .filter(|_| ProvisionedVolume::from_volume(volume).is_none());
+        let Some((spec, source)) = spec.and_then(|spec| Some((spec, spec.local.as_ref()?))) else {
+            return Ok(VolumeValidity::Always);
+        };
+        let reported = claim.status.as_ref().and_then(|status| status.capacity.as_ref());
+        let has_grown =
+            units(reported, "storage").is_some_and(|size| Some(size) < units(spec.capacity.as_ref(), "storage"));
+        if let Some(size) = spec
+            .capacity
+            .as_ref()
+            .and_then(|all| all.get("storage"))
+            .filter(|_| has_grown)
+        {
+            let (device, place) = (PathBuf::from(&source.path), place.to_owned());
+            if bind::is_local_volume_path(&place) && device::is_block_device(&device) {
+                blocking(move || device::grow(&device, &place)).await?;
+            }
+            self.cluster.mark_pvc_resized(claim, size).await?;
+        }
+        Ok(VolumeValidity::PERIODIC)
     }
 
     /// Applies the pod's `fsGroup` to `directory`, unless another pod uses the volume: a running database depends on the modes of its files.

@@ -1,10 +1,11 @@
 //! The files of configMap, secret, downwardAPI and projected volumes.
 
-use super::VolumeError;
 use super::atomic::{ProjectedFile, VolumePayload};
+use super::pod_certificates::PodCertificateManager;
 use super::set_up::VolumeValidity;
 use super::source::FileVolumeSource;
 use super::tokens::TokenManager;
+use super::{VolumeError, trust_bundles};
 use crate::cluster::ClusterApi;
 use crate::env::field::{self, PodRuntimeInfo};
 use api::core::v1::{DownwardAPIVolumeFile, KeyToPath, Pod, ServiceAccountTokenProjection, VolumeProjection};
@@ -36,6 +37,9 @@ impl CollectedFiles {
 pub(super) struct PayloadCollector<'a> {
     pub cluster: &'a dyn ClusterApi,
     pub tokens: &'a TokenManager,
+    pub certificates: &'a PodCertificateManager,
+    /// The volume's name.
+    pub volume: &'a str,
     pub pod: &'a Pod,
     pub facts: &'a PodRuntimeInfo,
 }
@@ -71,8 +75,8 @@ impl PayloadCollector<'_> {
             }
             FileVolumeSource::Projected(source) => {
                 let mode = source.default_mode.unwrap_or(DEFAULT_MODE);
-                for part in source.sources.iter().flatten() {
-                    self.projection(part, mode, &mut out).await?;
+                for (index, part) in source.sources.iter().flatten().enumerate() {
+                    self.projection(index, part, mode, &mut out).await?;
                 }
             }
         }
@@ -81,6 +85,7 @@ impl PayloadCollector<'_> {
 
     async fn projection(
         &self,
+        index: usize,
         part: &VolumeProjection,
         mode: i32,
         out: &mut CollectedFiles,
@@ -100,6 +105,30 @@ impl PayloadCollector<'_> {
         }
         if let Some(source) = &part.service_account_token {
             self.token(source, mode, out).await?;
+        }
+        if let Some(source) = &part.cluster_trust_bundle {
+            let anchors = trust_bundles::contents(source, &self.cluster.trust_bundles().await?)?;
+            out.limit_validity(VolumeValidity::CERTIFICATES);
+            self.insert_restricted(out, &source.path, anchors, mode);
+        }
+        if let Some(source) = &part.pod_certificate {
+            let issued = self
+                .certificates
+                .get(self.cluster, self.pod, (self.volume, index), source);
+            let issued = issued.await?;
+            out.limit_validity(VolumeValidity::CERTIFICATES);
+            for (path, text) in [
+                (
+                    &source.credential_bundle_path,
+                    format!("{}{}", issued.key, issued.chain),
+                ),
+                (&source.key_path, issued.key),
+                (&source.certificate_chain_path, issued.chain),
+            ] {
+                if let Some(path) = path.as_ref().filter(|path| !path.is_empty()) {
+                    self.insert_restricted(out, path, text, mode);
+                }
+            }
         }
         Ok(())
     }
@@ -197,17 +226,21 @@ impl PayloadCollector<'_> {
         out.limit_validity(VolumeValidity::For(
             token.renew_at.saturating_duration_since(Instant::now()),
         ));
+        self.insert_restricted(out, &source.path, token.text, mode);
+        Ok(())
+    }
+
+    /// Adds a file that is restricted to the user or group that needs it, if that is known.
+    fn insert_restricted(&self, out: &mut CollectedFiles, path: &str, text: String, mode: i32) {
         let context = self.pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
         let group = context.and_then(|context| context.fs_group);
         let owner = common_user(self.pod);
-        // Restrict the token to the user or group that needs it, if that is known.
         let mode = if owner.is_some() || group.is_some() {
             0o600
         } else {
             mode
         };
-        insert(out, &source.path, token.text.into_bytes(), mode, owner);
-        Ok(())
+        insert(out, path, text.into_bytes(), mode, owner);
     }
 }
 

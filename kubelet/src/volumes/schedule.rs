@@ -76,7 +76,7 @@ impl VolumeSchedule {
             entry.is_at_work = false;
             entry.lasts = Some(lasts);
             entry.backoff = Backoff::new(REFRESH_BACKOFF.0, REFRESH_BACKOFF.1);
-            if let VolumeValidity::For(time) = lasts {
+            if let VolumeValidity::For(time) | VolumeValidity::AsCertificates(time) = lasts {
                 entry.schedule_by(now + time.max(MIN_REFRESH_INTERVAL));
             }
         }
@@ -88,6 +88,13 @@ impl VolumeSchedule {
             let pause = entry.backoff.next_delay();
             entry.schedule_by(now + pause);
         }
+    }
+
+    /// Marks the volumes as due that have certificates or may be waiting for them. The delay merges bursts of changes.
+    pub(super) fn on_certificate_change(&mut self, now: Instant) {
+        let all = self.0.values_mut();
+        all.filter(|entry| matches!(entry.lasts, None | Some(VolumeValidity::AsCertificates(_))))
+            .for_each(|entry| entry.schedule_by(now + MIN_REFRESH_INTERVAL));
     }
 
     /// Marks all volumes that can change as due.

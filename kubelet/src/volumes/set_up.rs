@@ -27,12 +27,17 @@ pub(super) enum VolumeValidity {
     AsPod,
     /// For this long, or until the pod's object changes.
     For(Duration),
+    /// As `For`, or until a ClusterTrustBundle or PodCertificateRequest changes.
+    AsCertificates(Duration),
 }
 
 impl VolumeValidity {
     /// The shorter of the two.
     pub(super) fn min(self, other: Self) -> Self {
         match (self, other) {
+            (Self::AsCertificates(one), Self::AsCertificates(other) | Self::For(other))
+            | (Self::For(other), Self::AsCertificates(one)) => Self::AsCertificates(one.min(other)),
+            (Self::AsCertificates(time), _) | (_, Self::AsCertificates(time)) => Self::AsCertificates(time),
             (Self::For(one), Self::For(other)) => Self::For(one.min(other)),
             (Self::For(time), _) | (_, Self::For(time)) => Self::For(time),
             (Self::AsPod, _) | (_, Self::AsPod) => Self::AsPod,
@@ -42,6 +47,7 @@ impl VolumeValidity {
 
     /// For content from mutable API objects.
     pub(super) const PERIODIC: Self = Self::For(REFRESH_INTERVAL);
+    pub(super) const CERTIFICATES: Self = Self::AsCertificates(REFRESH_INTERVAL);
 }
 
 fn permanent(place: PathBuf) -> ReadyVolume {
@@ -115,6 +121,7 @@ impl NodeVolumes {
                 let export = nfs::NfsMountSpec::new(source, false, Vec::new());
                 export.mount(self.nfs_directory(uid, &volume.name)).await.map(permanent)
             }
+            PodVolumeSource::Image(_) => Err(VolumeError::Unsupported("an image volume without a container")),
             PodVolumeSource::Unsupported(what) => Err(VolumeError::Unsupported(what)),
         }
     }
@@ -139,6 +146,8 @@ impl NodeVolumes {
         let collector = payload::PayloadCollector {
             cluster: self.cluster.as_ref(),
             tokens: &self.tokens,
+            certificates: &self.certificates,
+            volume: name,
             pod,
             facts,
         };
@@ -154,7 +163,7 @@ impl NodeVolumes {
         blocking(move || {
             local::create_dir(&target, 0o777)?;
             if in_memory {
-                local::tmpfs(&target, None, 0o777)?;
+                local::tmpfs(&target, None, local::TMPFS_MODE)?;
             }
             atomic::write(&target, &payload, group)?;
             Ok(())
@@ -208,9 +217,9 @@ impl NodeVolumes {
             let name = volume.metadata.name.as_deref().unwrap_or_default();
             return export.mount(self.nfs_directory(uid, name)).await.map(permanent);
         }
-        self.set_up_node_local(pod, &claim, &volume, read_only)
-            .await
-            .map(permanent)
+        let place = self.set_up_node_local(pod, &claim, &volume, read_only).await?;
+        let lasts = self.expand_local(&claim, &volume, &place).await?;
+        Ok(ReadyVolume { place, lasts })
     }
 }
 

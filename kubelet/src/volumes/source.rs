@@ -2,8 +2,9 @@
 
 use api::core::v1::{
     CSIVolumeSource, ConfigMapVolumeSource, DownwardAPIVolumeSource, EmptyDirVolumeSource, HostPathVolumeSource,
-    NFSVolumeSource, Pod, ProjectedVolumeSource, SecretVolumeSource, Volume,
+    ImageVolumeSource, NFSVolumeSource, Pod, ProjectedVolumeSource, SecretVolumeSource, Volume,
 };
+use api::features::Feature;
 use std::path::Path;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -20,6 +21,7 @@ pub(crate) enum PodVolumeSource<'a> {
     /// An inline CSI volume.
     Csi(&'a CSIVolumeSource),
     Nfs(&'a NFSVolumeSource),
+    Image(&'a ImageVolumeSource),
     Unsupported(&'static str),
 }
 
@@ -76,7 +78,10 @@ impl<'a> PodVolumeSource<'a> {
             }
             Volume { csi: Some(source), .. } => Self::Csi(source),
             Volume { nfs: Some(source), .. } => Self::Nfs(source),
-            Volume { image: Some(_), .. } => Self::Unsupported("image"),
+            Volume {
+                image: Some(source), ..
+            } if Feature::ImageVolume.enabled() => Self::Image(source),
+            Volume { image: Some(_), .. } => Self::Unsupported("image (the feature gate ImageVolume is off)"),
             _ => Self::Unsupported("this volume source"),
         }
     }
@@ -92,6 +97,7 @@ impl<'a> PodVolumeSource<'a> {
             Self::HostPath(_) => "kubernetes.io/host-path",
             Self::Csi(_) => "kubernetes.io/csi",
             Self::Nfs(_) => "kubernetes.io/nfs",
+            Self::Image(_) => "kubernetes.io/image",
             Self::Claim { .. } if place.is_some_and(super::csi::is_csi_volume_path) => "kubernetes.io/csi",
             Self::Claim { .. } if place.is_some_and(super::nfs::is_nfs_volume_path) => "kubernetes.io/nfs",
             Self::Claim { .. } | Self::Unsupported(_) => "kubernetes.io/local-volume",
@@ -100,7 +106,10 @@ impl<'a> PodVolumeSource<'a> {
 
     /// Whether it is read-only regardless of the mount's setting.
     pub(crate) fn is_read_only(&self) -> bool {
-        matches!(self, Self::Files(_) | Self::Claim { read_only: true, .. })
+        matches!(
+            self,
+            Self::Files(_) | Self::Image(_) | Self::Claim { read_only: true, .. }
+        )
     }
 
     /// Whether it counts as local ephemeral storage.
@@ -116,8 +125,12 @@ impl<'a> PodVolumeSource<'a> {
 /// The first unsupported source in a projected volume.
 fn unsupported(source: &ProjectedVolumeSource) -> Option<&'static str> {
     source.sources.iter().flatten().find_map(|part| match () {
-        () if part.cluster_trust_bundle.is_some() => Some("clusterTrustBundle projection"),
-        () if part.pod_certificate.is_some() => Some("podCertificate projection"),
+        () if part.cluster_trust_bundle.is_some() && !Feature::ClusterTrustBundleProjection.enabled() => {
+            Some("clusterTrustBundle projection (the feature gate ClusterTrustBundleProjection is off)")
+        }
+        () if part.pod_certificate.is_some() && !Feature::PodCertificateRequest.enabled() => {
+            Some("podCertificate projection (the feature gate PodCertificateRequest is off)")
+        }
         () => None,
     })
 }
@@ -135,7 +148,7 @@ mod tests {
             json!({"projected": {"sources": [{"podCertificate": {"signerName": "s", "keyType": "ED25519"}}]}});
         let driver = Path::new("/pods/u/volumes/kubernetes.io~csi/pv/mount");
         let server = Path::new("/pods/u/volumes/kubernetes.io~nfs/pv");
-        let table: [(Value, Option<&Path>, &str, bool, bool); 13] = [
+        let table: [(Value, Option<&Path>, &str, bool, bool); 14] = [
             (json!({"configMap": {"name": "c"}}), None, "configmap", true, true),
             (json!({"secret": {"secretName": "s"}}), None, "secret", true, false),
             (json!({"downwardAPI": {}}), None, "downward-api", true, true),
@@ -154,7 +167,8 @@ mod tests {
             (claim.clone(), Some(driver), "csi", true, false),
             (claim, Some(server), "nfs", true, false),
             (json!({"ephemeral": {}}), None, "local-volume", false, false),
-            (certificate, None, "local-volume", false, false),
+            (certificate, None, "projected", true, false),
+            (json!({"image": {"reference": "i"}}), None, "image", true, false),
         ];
         for (source, place, plugin, is_read_only, is_ephemeral) in table {
             let mut volume = source.clone();

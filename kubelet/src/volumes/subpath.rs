@@ -123,6 +123,7 @@ fn open_beneath(volume: &Path, relative: &Path) -> Result<OwnedFd, VolumeError> 
         let is_new = match mkdirat(current.as_fd(), Path::new(name), Mode::from_bits_truncate(0o750)) {
             Ok(()) => true,
             Err(Errno::EEXIST) => false,
+            Err(Errno::EROFS) => return Err(VolumeError::MissingSubPath(relative.to_owned())),
             Err(errno) => return Err(wrap(errno)),
         };
         current = openat2(root.as_fd(), &walked, how()).map_err(wrap)?;

@@ -59,12 +59,9 @@ impl TokenManager {
             return Ok(token.grant.clone());
         }
         let request = TokenRequest {
-            spec: TokenRequestSpec {
-                audiences: if audience.is_empty() {
-                    Vec::new()
-                } else {
-                    vec![audience]
-                },
+            spec: Some(TokenRequestSpec {
+                audiences: (!audience.is_empty()).then(|| vec![audience]),
+                attestations: None,
                 expiration_seconds: Some(life),
                 bound_object_ref: Some(BoundObjectReference {
                     api_version: Some("v1".into()),
@@ -72,7 +69,7 @@ impl TokenManager {
                     name: pod.metadata.name.clone(),
                     uid: Some(uid),
                 }),
-            },
+            }),
             ..Default::default()
         };
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
@@ -83,8 +80,13 @@ impl TokenManager {
             .unwrap_or("default");
         match cluster.token(namespace, account, &request).await {
             Ok(TokenRequest {
-                status: Some(status), ..
-            }) => Ok(self.store(key, status, life)),
+                status:
+                    Some(TokenRequestStatus {
+                        token: Some(text),
+                        expiration_timestamp: Some(expiry),
+                    }),
+                ..
+            }) => Ok(self.store(key, text, expiry.0, life)),
             Ok(_) => Err(VolumeError::Token {
                 account: account.to_owned(),
                 source: crate::cluster::ClusterApiError::Failed("the response has no token".into()),
@@ -103,12 +105,11 @@ impl TokenManager {
         }
     }
 
-    fn store(&self, key: TokenCacheKey, status: TokenRequestStatus, asked: i64) -> IssuedToken {
-        let expires_at = status.expiration_timestamp.0;
+    fn store(&self, key: TokenCacheKey, text: String, expires_at: Timestamp, asked: i64) -> IssuedToken {
         let life = lifetime(expires_at.duration_since(Timestamp::now()), asked);
         let now = Instant::now();
         let grant = IssuedToken {
-            text: status.token,
+            text,
             expires_at,
             renew_at: now + renew_after(life).saturating_sub(RENEWAL_JITTER.mul_f64(rand::random()).min(life / 10)),
         };

@@ -11,8 +11,9 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use kubelet::dra::wire::{
-    Device, NodePrepareResourceResponse, NodePrepareResourcesResponse, NodeResourcesRequest,
-    NodeUnprepareResourceResponse, NodeUnprepareResourcesResponse, VERSIONS,
+    Device, DeviceHealth, DeviceIdentifier, HEALTH_VERSIONS, NodePrepareResourceResponse, NodePrepareResourcesResponse,
+    NodeResourcesRequest, NodeUnprepareResourceResponse, NodeUnprepareResourcesResponse, NodeWatchResourcesResponse,
+    VERSIONS,
 };
 use kubelet::volumes::csi::drivers;
 use kubelet::volumes::csi::wire::{Empty, PluginInfo, RegistrationStatus, method};
@@ -42,7 +43,7 @@ async fn answer(request: Request<Incoming>, calls: &DraCallLog) -> Response<Body
             kind: "DRAPlugin".into(),
             name: NAME.into(),
             endpoint: String::new(),
-            versions: VERSIONS.map(|version| version.name.to_owned()).into(),
+            versions: [newest.name, HEALTH_VERSIONS[0].0].map(str::to_owned).into(),
         };
         return unary(request, |_: Empty| Ok(info.clone())).await;
     }
@@ -53,6 +54,34 @@ async fn answer(request: Request<Incoming>, calls: &DraCallLog) -> Response<Body
         };
         return unary(request, hear).await;
     }
+    if path == HEALTH_VERSIONS[0].1 {
+        // The device fails once the test says so.
+        let calls = calls.clone();
+        let service = tower::service_fn(move |_: tonic::Request<Empty>| {
+            let reports = futures_util::stream::unfold(calls.clone(), |calls| async move {
+                tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+                let device = DeviceHealth {
+                    device: Some(DeviceIdentifier {
+                        pool: "node".into(),
+                        device: "one".into(),
+                    }),
+                    health: if calls.lock().iter().any(|call| call == "fail") {
+                        2
+                    } else {
+                        1
+                    },
+                    ..Default::default()
+                };
+                Some((
+                    Ok::<_, Status>(NodeWatchResourcesResponse { devices: vec![device] }),
+                    calls,
+                ))
+            });
+            async { Ok::<_, Status>(tonic::Response::new(reports)) }
+        });
+        let codec = tonic_prost::ProstCodec::<NodeWatchResourcesResponse, Empty>::default();
+        return tonic::server::Grpc::new(codec).server_streaming(service, request).await;
+    }
     if path == newest.prepare {
         let prepare = |asked: NodeResourcesRequest| {
             note("prepare", &asked);
@@ -61,6 +90,7 @@ async fn answer(request: Request<Incoming>, calls: &DraCallLog) -> Response<Body
                 pool: "node".into(),
                 device: name.into(),
                 named: vec![format!("example.com/toy={name}")],
+                share_id: Some("share".into()),
             };
             let prepared = NodePrepareResourceResponse {
                 devices: vec![device("one"), device("other")],
@@ -152,6 +182,15 @@ async fn pods_get_the_devices_of_their_resource_claims() -> anyhow::Result<()> {
 
     node.apply(pod_with_claim("keeps", "one", "sleep 1000")?);
     node.until("uid-keeps", "readiness", ready).await?;
+    let shows = |pod: &Pod, health: &str| {
+        let expected =
+            json!([{"name": "claim:toy/one", "resources": [{"resourceID": "example.com/toy=one", "health": health}]}]);
+        json!(pod.status)["containerStatuses"][0]["allocatedResourcesStatus"] == expected
+    };
+    node.until("uid-keeps", "health", |pod| shows(pod, "Healthy")).await?;
+    calls.lock().push("fail".into());
+    node.until("uid-keeps", "failure", |pod| shows(pod, "Unhealthy"))
+        .await?;
     let tell = "[ -c /dev/toy ] && echo -n $TOY > /dev/termination-log";
     let is_over = |pod: &Pod| matches!(phase(pod), "Succeeded" | "Failed");
     node.apply(pod_with_claim("tells", "other", tell)?);
@@ -163,6 +202,25 @@ async fn pods_get_the_devices_of_their_resource_claims() -> anyhow::Result<()> {
         (1, 0),
         "pods share it"
     );
+
+    // An extended resource that the scheduler has mapped to a claim.
+    let resource = "deviceclass.resource.kubernetes.io/toy";
+    let container = json!({"name": "main", "command": ["sh", "-c", tell], "resources": {"limits": {resource: "1"}}});
+    let mut mapped = pod("mapped", json!({"restartPolicy": "Never", "containers": [container]}))?;
+    let mapping = json!({"containerName": "main", "resourceName": resource, "requestName": "other"});
+    mapped.status = serde_json::from_value(
+        json!({"extendedResourceClaimStatus": {"resourceClaimName": "own", "requestMappings": [mapping]}}),
+    )?;
+    let claim = json!({"metadata": {"name": "own", "uid": "2", "ownerReferences": [mapped.owner_reference(true)]},
+    "status": {"allocation": {"devices": {"results": [result]}}, "reservedFor": [consumer("mapped")]}});
+    node.memory
+        .resource_claims
+        .lock()
+        .insert("own".into(), ResourceClaim::from_value(claim)?);
+    node.apply(mapped);
+    let over = node.until("uid-mapped", "end", is_over).await?;
+    assert_eq!(message(&over).as_deref(), Some("other"), "{:#?}", over.status);
+    node.delete("uid-mapped", 1).await?;
 
     node.apply(pod_with_claim("stranger", "one", tell)?);
     let refusal = "is not allowed to use ResourceClaim shared";

@@ -41,6 +41,7 @@ struct FakeCsiDriver {
     sizes: BTreeMap<String, i64>,
     calls: Vec<&'static str>,
     faults: Vec<String>,
+    max_volumes: i64,
     /// Whether publish calls hang.
     hangs: bool,
 }
@@ -225,6 +226,7 @@ async fn answer(request: Request<Incoming>, driver: &Mutex<FakeCsiDriver>, endpo
         method::NODE_INFO => {
             let info = NodeGetInfoResponse {
                 node_id: "id-of-node-1".into(),
+                max_volumes: driver.lock().max_volumes,
                 ..Default::default()
             };
             unary(request, |_: Empty| Ok(info.clone())).await
@@ -355,6 +357,7 @@ async fn csi_volumes_follow_the_pod_lifecycle() -> anyhow::Result<()> {
     publishes_block_volume(&node, &claimed).await?;
     attaches_and_expands(&node, &driver, &claimed).await?;
     hung_driver_blocks_nothing_else(&node, &driver).await?;
+    exhausted_attachments_fail_the_pod(&node, &driver, &claimed).await?;
     {
         let driver = driver.lock();
         assert!(driver.faults.is_empty(), "{:#?}", driver.faults);
@@ -403,6 +406,33 @@ async fn hung_driver_blocks_nothing_else(node: &TestKubelet, driver: &Mutex<Fake
     node.delete("uid-g", 1).await?;
     driver.lock().hangs = false;
     Ok(())
+}
+
+async fn exhausted_attachments_fail_the_pod(
+    node: &TestKubelet,
+    driver: &Mutex<FakeCsiDriver>,
+    claimed: &serde_json::Value,
+) -> anyhow::Result<()> {
+    let object =
+        json!({"metadata": {"name": NAME}, "spec": {"attachRequired": true, "nodeAllocatableUpdatePeriodSeconds": 10}});
+    *node.memory.csi_driver.lock() = Some(CSIDriver::from_value(object)?);
+    let attachment = json!({"spec": {}, "status": {"attached": false, "attachError": {"errorCode": 8}}});
+    *node.memory.attachment.lock() = Some(api::storage::v1::VolumeAttachment::from_value(attachment)?);
+    driver.lock().max_volumes = 3;
+    let container = json!({"name": "main", "volumeMounts": [{"name": "v", "mountPath": "/data"}]});
+    node.apply(pod(
+        "surplus",
+        json!({"volumes": [claimed], "containers": [container]}),
+    )?);
+    let failed = node
+        .until("uid-surplus", "failure", |pod| phase(pod) == "Failed")
+        .await?;
+    assert_eq!(json!(failed.status)["reason"], "VolumeAttachmentLimitExceeded");
+    node.eventually("new limit", || {
+        json!(*node.memory.drivers.lock())[0]["allocatable"]["count"] == 3
+    })
+    .await?;
+    node.delete("uid-surplus", 1).await
 }
 
 /// A raw block volume.

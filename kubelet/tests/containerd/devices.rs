@@ -121,8 +121,7 @@ fn pod_with_device(name: &str, command: &str) -> anyhow::Result<Pod> {
 
 /// The pod resources API reports the allocations.
 async fn check_pod_resources_api(node: &TestKubelet) -> anyhow::Result<()> {
-    let (deps, admitted, stop) = (node.deps.clone(), node.meter.admitted.clone(), node.token());
-    tokio::spawn(async move { pod_resources::serve(&deps.node.root, admitted, deps.devices.clone(), stop).await });
+    tokio::spawn(pod_resources::serve(node.deps.clone(), node.token()));
     let path = node.deps.node.root.join("pod-resources/kubelet.sock");
     node.eventually("socket", || path.exists()).await?;
     let socket = PluginClient::new(&path)?;
@@ -167,7 +166,12 @@ async fn containers_get_the_requested_devices() -> anyhow::Result<()> {
     let is_over = |pod: &Pod| matches!(phase(pod), "Succeeded" | "Failed");
 
     node.apply(pod_with_device("keeps", "sleep 1000")?);
-    node.until("uid-keeps", "readiness", ready).await?;
+    let running = node.until("uid-keeps", "readiness", ready).await?;
+    let health = json!([{"name": RESOURCE, "resources": [{"resourceID": "a", "health": "Healthy"}]}]);
+    assert_eq!(
+        json!(running.status)["containerStatuses"][0]["allocatedResourcesStatus"],
+        health
+    );
     node.apply(pod_with_device("second", tell)?);
     let over = node.until("uid-second", "end", is_over).await?;
     assert_eq!(message(&over).as_deref(), Some("b"), "{:#?}", over.status);

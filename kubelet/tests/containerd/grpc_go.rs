@@ -1,29 +1,20 @@
 //! Real grpc-go clients on every Unix socket that the kubelet serves.
 
+use kubelet::devices::pod_resources;
 use kubelet::devices::wire::{RegisterRequest, VERSION, method};
-use kubelet::devices::{DeviceManager, pod_resources};
-use kubelet::pods::AdmittedPods;
-use kubelet::runtime::cgroups::CgroupManager;
 use prost::Message as _;
-use std::path::Path;
-use std::sync::Arc;
 use tokio::process::Command;
-use tokio_util::sync::CancellationToken;
 
 /// Enough for the client to evict `:authority` from its HPACK table several times.
 const CALLS: usize = 40;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_that_send_the_socket_path_as_authority_are_served() -> anyhow::Result<()> {
-    let directory = tempfile::tempdir()?;
-    let (root, client) = (directory.path().to_owned(), testing::tool("grpc-go").join("client"));
-
-    let (devices, stop) = (Arc::new(DeviceManager::new(&root)), CancellationToken::new());
-    let _stop = stop.clone().drop_guard();
-    let admitted = AdmittedPods::new(CgroupManager::detect(Path::new("/keelson-test-unused"))?);
-    tokio::spawn(devices.clone().serve(stop.clone()));
-    let (served, known) = (root.clone(), devices.clone());
-    tokio::spawn(async move { pod_resources::serve(&served, admitted, known, stop).await });
+    let (_containerd, node) = super::kubelet().await?;
+    let (root, client) = (&node.deps.node.root, testing::tool("grpc-go").join("client"));
+    let devices = &node.deps.devices;
+    tokio::spawn(devices.clone().serve(node.token()));
+    tokio::spawn(pod_resources::serve(node.deps.clone(), node.token()));
 
     for authority in ["default", "raw", "scheme"] {
         let resource = format!("example.com/{authority}");

@@ -190,7 +190,12 @@ async fn symlinked_volume_gets_its_options_and_cleanup_preserves_data_and_submou
     // Orphan cleanup, in a kubelet whose root directory is a symlink.
     let alias = root.join("alias");
     std::os::unix::fs::symlink(root, &alias)?;
-    let volumes = kubelet::volumes::NodeVolumes::new(&alias, node.memory.clone(), node.deps.metrics.clone());
+    let volumes = kubelet::volumes::NodeVolumes::new(
+        &alias,
+        node.memory.clone(),
+        node.deps.runtime.clone(),
+        node.deps.metrics.clone(),
+    );
     volumes.tear_down("uid-orphan").await?;
     assert!(!node.deps.volumes.pod_directory("uid-orphan").exists());
     assert!(disk.join("large").exists() && inner.join("file").exists());
@@ -230,5 +235,63 @@ async fn lost_volume_is_rejected_until_explicitly_recreated() -> anyhow::Result<
     assert!(!disk.exists());
     fs::create_dir_all(&data)?;
     assert_eq!(finish(&node, "second").await?, "[]");
+    Ok(())
+}
+
+/// A loop device, detached on drop.
+struct TestDevice(String);
+
+impl TestDevice {
+    fn losetup(arguments: &[&str]) -> anyhow::Result<String> {
+        let output = std::process::Command::new("losetup").args(arguments).output()?;
+        anyhow::ensure!(output.status.success(), "{output:?}");
+        Ok(String::from_utf8(output.stdout)?.trim().to_owned())
+    }
+}
+
+impl Drop for TestDevice {
+    fn drop(&mut self) {
+        let _ = Self::losetup(&["--detach", &self.0]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn device_is_formatted_only_while_it_is_empty() -> anyhow::Result<()> {
+    testing::require_programs(&["losetup", "blkid", "mkfs.ext4"]);
+    let (containerd, node) = kubelet().await?;
+    let file = containerd.directory.path().join("disk");
+    fs::File::create(&file)?.set_len(16 << 20)?;
+    let device = TestDevice(TestDevice::losetup(&["--find", "--show", &file.to_string_lossy()])?);
+    let spec = |fs_type: &str| json!({"capacity": {"storage": "16Mi"}, "local": {"path": device.0, "fsType": fs_type}});
+    bind(&node.memory, "data", "disk", spec("ext4"))?;
+    let command = "echo -n kept > /data/file; stat -c %g /data/file";
+    assert_eq!(run(&node, "writer", 2000, false, command).await?, "2000\n");
+
+    bind(&node.memory, "data", "disk", spec("xfs"))?;
+    node.apply(pod_with_claim("mismatch", 2000, false, "true")?);
+    let is_refused = || {
+        node.event_message("mismatch", "FailedMount")
+            .is_some_and(|it| it.contains("contains ext4, not xfs"))
+    };
+    node.eventually("refusal", is_refused).await?;
+    node.delete("uid-mismatch", 1).await?;
+
+    bind(&node.memory, "data", "disk", spec(""))?;
+    assert_eq!(run(&node, "reader", 2000, true, "cat /data/file").await?, "kept");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn claim_gets_the_raised_capacity_of_its_volume() -> anyhow::Result<()> {
+    let (containerd, node) = kubelet().await?;
+    let data = containerd.directory.path().join("data");
+    fs::create_dir(&data)?;
+    bind(&node.memory, "data", "directory", local(&data))?;
+    if let Some((claim, _)) = node.memory.claims.lock().get_mut("data") {
+        claim.status.get_or_insert_default().capacity = serde_json::from_value(json!({"storage": "1Ki"}))?;
+    }
+    run(&node, "user", 2000, false, "true").await?;
+    let status = json!(node.memory.claims.lock()["data"].0.status);
+    assert_eq!(status["capacity"]["storage"], "1Mi");
     Ok(())
 }

@@ -1,15 +1,18 @@
 //! Pods on a real containerd, with an in-memory API server. Needs root and containerd; `KEELSON_WITHOUT_CONTAINERD=1`
 //! skips these tests.
 
+mod certificates;
 mod claims;
 mod csi;
 mod devices;
 mod grpc_go;
+mod image_volumes;
 mod local_volumes;
 mod pod_features;
 mod pressure;
 mod pulls;
 mod resources;
+mod restart_all;
 mod sandboxes;
 mod static_pods;
 mod statuses;

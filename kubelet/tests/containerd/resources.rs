@@ -1,6 +1,6 @@
 //! Pod-level limits and in-place resizes, as seen in the kernel.
 
-use super::support::TestKubelet;
+use super::support::{FakeCluster, TestContainerd, TestKubelet};
 use super::{kubelet, phase, pod, restart_kubelet};
 use api::core::v1::{Pod, ResourceRequirements};
 use api::meta::Quantity;
@@ -165,4 +165,99 @@ async fn restarts_container_if_resize_policy_requires(node: &TestKubelet) -> any
     assert_ne!(id, container_id(&running));
     assert_eq!(memory_limit(node, &grown, &id), Some(64 << 20));
     node.delete("uid-stubborn", 1).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pod_level_resources_and_a_running_init_container_are_resized() -> anyhow::Result<()> {
+    let (_containerd, node) = kubelet().await?;
+    let sized = |memory: &str| json!({"limits": {"memory": memory}, "requests": {"memory": memory}});
+    let spec = json!({"resources": sized("64Mi"), "terminationGracePeriodSeconds": 1,
+        "initContainers": [{"name": "i", "command": ["sleep", "1000"]}], "containers": [{"name": "c"}]});
+    node.apply(pod("whole", spec)?);
+    let init = |pod: &Pod| pod.status.as_ref()?.init_container_statuses.as_ref()?.first().cloned();
+    let is_running = |pod: &Pod| init(pod).is_some_and(|status| status.started == Some(true));
+    let running = node.until("uid-whole", "start", is_running).await?;
+    let id = init(&running)
+        .and_then(|status| status.container_id)
+        .unwrap_or_default();
+    let id = id.trim_start_matches("containerd://");
+    let resize = |whole: &str, own: Option<&str>| -> anyhow::Result<()> {
+        let mut pod = node.memory.pod("uid-whole");
+        let spec = pod.spec.get_or_insert_default();
+        spec.resources = serde_json::from_value(sized(whole))?;
+        spec.init_containers.get_or_insert_default()[0].resources = serde_json::from_value(own.map(sized).into())?;
+        node.apply(pod);
+        Ok(())
+    };
+    let reports = |pod: &Pod, memory: &str| {
+        pod.status
+            .as_ref()
+            .is_some_and(|it| json!(it.resources) == sized(memory))
+    };
+    for (whole, own, limits) in [
+        ("96Mi", None, [96, 96]),
+        ("48Mi", None, [48, 48]),
+        ("40Mi", Some("32Mi"), [40, 32]),
+    ] {
+        resize(whole, own)?;
+        let resized = node.until("uid-whole", "resize", |pod| reports(pod, whole)).await?;
+        let found = ["", id].map(|cgroup| memory_limit(&node, &resized, cgroup));
+        assert_eq!(found, limits.map(|limit: i64| Some(limit << 20)));
+    }
+
+    resize("4Ki", Some("4Ki"))?;
+    let has_failed = |pod: &Pod| condition(pod, "PodResizeInProgress").as_deref() == Some("Error");
+    assert!(reports(&node.until("uid-whole", "error", has_failed).await?, "40Mi"));
+    let event = node.event_message("whole", "ResizeError").unwrap_or_default();
+    assert!(event.contains("pod memory limit (4096) below current usage"), "{event}");
+    resize("40Mi", Some("32Mi"))?;
+    node.until("uid-whole", "recovery", |pod| !has_failed(pod)).await?;
+    node.delete("uid-whole", 1).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn exclusive_cpu_leaves_the_shared_pool_while_its_pod_runs() -> anyhow::Result<()> {
+    let containerd = TestContainerd::start()?;
+    containerd.import_busybox(super::IMAGE)?;
+    let memory = FakeCluster {
+        has_static_cpus: true,
+        ..Default::default()
+    };
+    let node = TestKubelet::start(&containerd, memory.into(), &containerd.directory.path().join("kubelet")).await?;
+    let start = async |name: &str, cpu: &str| {
+        let container =
+            json!({"name": "c", "command": ["sleep", "1000"], "resources": {"limits": {"cpu": cpu, "memory": "32Mi"}}});
+        node.apply(pod(
+            name,
+            json!({"terminationGracePeriodSeconds": 1, "containers": [container]}),
+        )?);
+        node.until(&format!("uid-{name}"), "start", |pod| phase(pod) == "Running")
+            .await
+    };
+    let cpus = |pod: &Pod| -> Vec<u16> {
+        let cgroups = &node.deps.cgroups;
+        let directory = cgroups.directory("cpuset", &cgroups.pod_path(pod).join(container_id(pod)));
+        let text = std::fs::read_to_string(directory.unwrap_or_default().join("cpuset.cpus")).unwrap_or_default();
+        let range = |part: &str| {
+            let (first, last) = part.split_once('-').unwrap_or((part, part));
+            Some(first.parse().ok()?..=last.parse().ok()?)
+        };
+        text.trim().split(',').filter_map(range).flatten().collect()
+    };
+    let shared = start("shared", "500m").await?;
+    let all = cpus(&shared);
+    let pinned = start("pinned", "1").await?;
+    let [own] = cpus(&pinned)[..] else {
+        anyhow::bail!("not one CPU")
+    };
+    let rest: Vec<u16> = all.iter().copied().filter(|cpu| *cpu != own).collect();
+    node.eventually("smaller pool", || cpus(&shared) == rest).await?;
+    assert_eq!(limit(&node, &shared, &container_id(&shared), "cpu"), Some(50_000));
+    assert_eq!(memory_limit(&node, &shared, &container_id(&shared)), Some(32 << 20));
+    for cgroup in [String::new(), container_id(&pinned)] {
+        assert_eq!(limit(&node, &pinned, &cgroup, "cpu").filter(|quota| *quota > 0), None);
+    }
+    node.delete("uid-pinned", 1).await?;
+    node.eventually("whole pool", || cpus(&shared) == all).await?;
+    node.delete("uid-shared", 1).await
 }

@@ -3,19 +3,23 @@
 use anyhow::{Context as _, bail};
 use api::Object as _;
 use api::authentication::v1::{TokenRequest, TokenRequestStatus};
-use api::core::v1::{ConfigMap, Node as ApiNode, PersistentVolume, PersistentVolumeClaim, Pod, Secret, Service};
+use api::certificates::v1::{ClusterTrustBundle, PodCertificateRequest};
+use api::core::v1::{
+    ConfigMap, Node as ApiNode, PersistentVolume, PersistentVolumeClaim, Pod, Secret, Service, ServiceAccount,
+};
 use api::meta::Quantity;
 use api::resource::v1::ResourceClaim;
 use api::storage::v1::{CSIDriver, CSINodeDriver, VolumeAttachment};
 use async_trait::async_trait;
 use kubelet::cluster::{ClusterApi, ClusterApiError, EventKind};
+use kubelet::cpus::CpuManager;
 use kubelet::eviction::threshold::PressureCondition;
 use kubelet::manifests::mirrors::MirrorPodManager;
 use kubelet::metrics::Metrics;
 use kubelet::pods::{
     AdmittedPods, PodAdmitter, PodManager, PodWorkerDeps, PodWorkers, StaticNodeInfo, status_writer::PodStatusWriter,
 };
-use kubelet::runtime::cgroups::CgroupManager;
+use kubelet::runtime::cgroups::{CgroupManager, CpuQuotas};
 use kubelet::runtime::features::RuntimeFeatures;
 use kubelet::runtime::images::ImagePuller;
 use kubelet::runtime::security::SeccompConfig;
@@ -114,6 +118,11 @@ impl TestContainerd {
 
     /// Imports an image that contains only busybox.
     pub fn import_busybox(&self, name: &str) -> anyhow::Result<()> {
+        self.import_image(name, &[("bin/busybox", &std::fs::read("/bin/busybox")?)])
+    }
+
+    /// Imports an image with these files and links for busybox's applets.
+    pub fn import_image(&self, name: &str, files: &[(&str, &[u8])]) -> anyhow::Result<()> {
         use sha2::Digest as _;
         let hex = |data: &[u8]| {
             sha2::Sha256::digest(data)
@@ -128,7 +137,9 @@ impl TestContainerd {
             archive.append_data(&mut header, path, data)
         };
         let mut layer = tar::Builder::new(Vec::new());
-        append(&mut layer, "bin/busybox", &std::fs::read("/bin/busybox")?, 0o755)?;
+        for (path, data) in files {
+            append(&mut layer, path, data, 0o755)?;
+        }
         for applet in [
             "sh", "sleep", "cat", "echo", "env", "kill", "true", "false", "ls", "httpd", "hostname", "id", "stat", "dd",
         ] {
@@ -228,11 +239,17 @@ pub type BoundClaim = (PersistentVolumeClaim, Option<PersistentVolume>);
 /// An in-memory API server.
 #[derive(Default)]
 pub struct FakeCluster {
+    /// Whether its kubelets have the static CPU manager policy.
+    pub has_static_cpus: bool,
     pub pods: Mutex<HashMap<String, Pod>>,
     pub config_maps: Mutex<HashMap<String, ConfigMap>>,
     pub secrets: Mutex<HashMap<String, Secret>>,
     pub claims: Mutex<HashMap<String, BoundClaim>>,
     pub resource_claims: Mutex<HashMap<String, ResourceClaim>>,
+    pub trust_bundles: Mutex<Vec<Arc<ClusterTrustBundle>>>,
+    /// Each is named by its index.
+    pub certificate_requests: Mutex<Vec<PodCertificateRequest>>,
+    pub certificate_changes: watch::Sender<()>,
     /// The only CSIDriver object.
     pub csi_driver: Mutex<Option<CSIDriver>>,
     /// The attachment of every volume.
@@ -293,13 +310,42 @@ impl ClusterApi for FakeCluster {
     async fn token(&self, _: &str, account: &str, _: &TokenRequest) -> Result<TokenRequest, ClusterApiError> {
         let expiration_timestamp = api::meta::Time(jiff::Timestamp::now() + jiff::SignedDuration::from_hours(1));
         let status = TokenRequestStatus {
-            token: format!("token-of-{account}"),
-            expiration_timestamp,
+            token: Some(format!("token-of-{account}")),
+            expiration_timestamp: Some(expiration_timestamp),
         };
         Ok(TokenRequest {
             status: Some(status),
             ..Default::default()
         })
+    }
+
+    async fn service_account(&self, _: &str, name: &str) -> Result<ServiceAccount, ClusterApiError> {
+        let mut account = ServiceAccount::default();
+        (account.metadata.name, account.metadata.uid) = (Some(name.into()), Some(format!("uid-{name}")));
+        Ok(account)
+    }
+
+    async fn trust_bundles(&self) -> Result<Vec<Arc<ClusterTrustBundle>>, ClusterApiError> {
+        Ok(self.trust_bundles.lock().clone())
+    }
+
+    async fn create_certificate_request(&self, request: &PodCertificateRequest) -> Result<String, ClusterApiError> {
+        let mut all = self.certificate_requests.lock();
+        all.push(request.clone());
+        Ok((all.len() - 1).to_string())
+    }
+
+    async fn certificate_request(
+        &self,
+        _: &str,
+        name: &str,
+    ) -> Result<Option<Arc<PodCertificateRequest>>, ClusterApiError> {
+        let index = name.parse().unwrap_or(usize::MAX);
+        Ok(self.certificate_requests.lock().get(index).cloned().map(Arc::new))
+    }
+
+    fn certificate_changes(&self) -> watch::Receiver<()> {
+        self.certificate_changes.subscribe()
     }
 
     async fn pvc_with_volume(&self, _: &str, name: &str) -> Result<Option<BoundClaim>, ClusterApiError> {
@@ -462,7 +508,14 @@ impl TestKubelet {
         kubelet::pause::ensure(&runtime, root).await?;
         let containerd = Path::new(socket).parent().and_then(Path::file_name).unwrap_or_default();
         let cgroup_root = format!("/keelson-test-{}", containerd.to_string_lossy());
-        let cgroups = CgroupManager::detect(Path::new(&cgroup_root))?;
+        let (cpus, quotas) = match memory.has_static_cpus {
+            true => (
+                CpuManager::with_static_policy(root, Default::default(), 1)?,
+                CpuQuotas::Shared,
+            ),
+            false => (CpuManager::default(), CpuQuotas::All),
+        };
+        let cgroups = CgroupManager::detect(Path::new(&cgroup_root))?.with_quotas(quotas);
         cgroups.prepare_node(2000)?;
         cgroups.set_pods_memory_limit(8 << 30)?;
         let cluster: Arc<dyn ClusterApi> = memory.clone();
@@ -501,8 +554,15 @@ impl TestKubelet {
         let (node, devices) = (Arc::new(node), Arc::new(kubelet::devices::DeviceManager::new(root)));
         let (pod_workers, admitted) = (PodWorkers::new(metrics.clone()), AdmittedPods::new(cgroups.clone()));
         let deps = Arc::new(PodWorkerDeps {
-            images: ImagePuller::new(runtime.clone(), 2, root),
-            volumes: Arc::new(NodeVolumes::new(root, cluster.clone(), metrics.clone())),
+            images: ImagePuller::new(runtime.clone(), 2, root, Default::default()),
+            cpus: Arc::new(cpus),
+            credential_providers: Default::default(),
+            volumes: Arc::new(NodeVolumes::new(
+                root,
+                cluster.clone(),
+                runtime.clone(),
+                metrics.clone(),
+            )),
             cgroups: cgroups.clone(),
             devices: devices.clone(),
             claims: Arc::new(kubelet::dra::DraManager::new(root)),

@@ -99,3 +99,23 @@ async fn volume_with_a_missing_object_does_not_block_other_volumes() -> anyhow::
     );
     node.delete("uid-reads", 1).await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deletion_does_not_interrupt_the_start_of_a_container() -> anyhow::Result<()> {
+    let (_containerd, node) = kubelet().await?;
+    node.apply(pod(
+        "brief",
+        json!({"containers": [{"name": "c", "command": ["sleep", "1000"]}]}),
+    )?);
+    node.eventually("creation", || node.event_message("brief", "Created").is_some())
+        .await?;
+    node.delete("uid-brief", 1).await?;
+    let statuses = node
+        .memory
+        .pod("uid-brief")
+        .status
+        .and_then(|status| status.container_statuses);
+    let state = statuses.and_then(|all| all.first()?.state.clone()?.terminated);
+    assert_eq!(state.map(|state| state.exit_code), Some(137));
+    Ok(())
+}

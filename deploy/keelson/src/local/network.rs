@@ -8,6 +8,7 @@ use anyhow::{Context, Result};
 use ipnet::Ipv4Net;
 use nix::fcntl::{Flock, FlockArg};
 use nix::mount::{MntFlags, umount2};
+use nix::net::if_::{if_nameindex, if_nametoindex};
 use serde_json::Value;
 
 use super::cluster::{LocalCluster, LocalNode};
@@ -98,8 +99,21 @@ fn batch(options: &[&str], commands: &str) -> Result<()> {
     run_with_input("ip", &arguments, commands).map(drop)
 }
 
+/// Asks the kernel, because /sys/class/net shows the network namespace that mounted it, which may be another one.
 fn interface_exists(name: &str) -> bool {
-    Path::new("/sys/class/net").join(name).exists()
+    if_nametoindex(name).is_ok()
+}
+
+/// Fails unless the cluster's bridge is in this network namespace. Without the bridge, requests to the cluster's
+/// addresses would leave by the default route.
+pub fn require_bridge(cluster: &LocalCluster) -> Result<()> {
+    let bridge = cluster.bridge();
+    anyhow::ensure!(
+        interface_exists(&bridge),
+        "the cluster's bridge {bridge} is not in this network namespace; run this command where the cluster was \
+         started, or run `keelson local up` if it is not running"
+    );
+    Ok(())
 }
 
 /// Removes whatever exists of the bridge and namespaces of the cluster `id`.
@@ -110,10 +124,12 @@ pub fn remove(id: &str) -> Result<()> {
         run("ip", &["netns", "delete", namespace])?;
     }
     let cables = format!("kl-{id}");
-    for interface in names_in("/sys/class/net")
+    let interfaces = if_nameindex().context("cannot list the network interfaces")?;
+    let interfaces: Vec<String> = interfaces
         .iter()
-        .filter(|name| name.starts_with(&cables))
-    {
+        .map(|it| it.name().to_string_lossy().into_owned())
+        .collect();
+    for interface in interfaces.iter().filter(|name| name.starts_with(&cables)) {
         // A veth whose namespace is being torn down may already be gone.
         if let Err(e) = run("ip", &["link", "delete", interface])
             && interface_exists(interface)
@@ -171,5 +187,16 @@ mod tests {
         );
         assert!(free_network(0, &["172.16.0.0/12".parse().expect("network")]).is_none());
         assert!(parse_destination("default").is_none());
+    }
+
+    #[test]
+    fn interfaces_are_looked_up_in_the_current_network_namespace_as_root() {
+        let in_new_namespace = std::thread::spawn(|| {
+            nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("a network namespace");
+            batch(&[], "link add kl-unit-test type bridge\n").expect("a bridge");
+            interface_exists("kl-unit-test")
+        });
+        assert!(in_new_namespace.join().expect("no panic"));
+        assert!(!interface_exists("kl-unit-test"));
     }
 }

@@ -5,13 +5,14 @@ use std::path::Path;
 use anyhow::{Result, bail};
 
 use super::cluster::{LocalCluster, LocalNode};
-use super::{daemons, process, up};
+use super::{daemons, network, process, up};
 use crate::console;
 use crate::machine::api::ApiClient;
 
 /// Prints a line for each daemon and node; fails if any is unhealthy.
 pub async fn status(dir: &Path) -> Result<()> {
     let cluster = LocalCluster::existing(dir)?;
+    network::require_bridge(&cluster)?;
     let api = cluster.api()?;
     let mut troubles = 0;
     console::line(format_args!(

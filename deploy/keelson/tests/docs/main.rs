@@ -5,6 +5,7 @@
 
 mod cli;
 mod configuration;
+mod feature_gates;
 mod links;
 mod metrics;
 mod source;

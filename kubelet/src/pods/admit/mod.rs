@@ -12,6 +12,7 @@ use crate::runtime::features::RuntimeFeatures;
 use crate::runtime::resources::{ResourceList, all_containers};
 use crate::shutdown;
 use api::core::v1::{Node, Pod};
+use predicates::declared_features;
 use std::collections::BTreeSet;
 
 /// The reason and message with which the pod's phase becomes Failed.
@@ -71,7 +72,7 @@ pub(crate) fn admit<'a>(
     pressure::check(pod, offer.pressures)?;
     check_os(pod)?;
     check_groups_policy(pod, offer.features)?;
-    check_restart_rules(pod)?;
+    check_declared_features(pod)?;
     check_apparmor(pod, offer.apparmor)?;
     sysctls::check(pod, offer.sysctls)?;
     placement::check_affinity(pod, offer.node)?;
@@ -92,15 +93,22 @@ pub(crate) fn admit_resize<'a>(
     resources::check(pod, &others, allocatable).map_err(|refusal| ("Deferred".to_owned(), refusal.message))
 }
 
-/// This kubelet supports only the `Restart` action in restart rules.
-fn check_restart_rules(pod: &Pod) -> Result<(), AdmissionRejection> {
-    let mut rules = all_containers(pod).flat_map(|container| container.restart_policy_rules.iter().flatten());
-    match rules.any(|rule| rule.action != "Restart") {
-        true => Err(AdmissionRejection::new(
-            "PodFeatureUnsupported",
-            "Pod requires node features that are not available: RestartAllContainersOnContainerExits",
-        )),
-        false => Ok(()),
+fn check_declared_features(pod: &Pod) -> Result<(), AdmissionRejection> {
+    let required = pod
+        .spec
+        .as_ref()
+        .map(declared_features::required_to_run)
+        .unwrap_or_default();
+    let missing = declared_features::missing(&required, &declared_features::declared());
+    let message = || {
+        format!(
+            "Pod requires node features that are not available: {}",
+            missing.join(", ")
+        )
+    };
+    match missing.is_empty() {
+        true => Ok(()),
+        false => Err(AdmissionRejection::new("PodFeatureUnsupported", &message())),
     }
 }
 

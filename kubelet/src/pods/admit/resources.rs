@@ -1,7 +1,8 @@
 //! Admission check for resource requests.
 
 use super::AdmissionRejection;
-use crate::runtime::resources::{ResourceList, milli, requested};
+use crate::dra::extended;
+use crate::runtime::resources::{self, ResourceList, milli};
 use api::core::v1::Pod;
 use predicates::resources::ResourceAmounts;
 
@@ -41,6 +42,15 @@ pub(super) fn check_capacity(pod: &Pod, allocatable: &ResourceList) -> Result<()
             capacity.get(name)
         )),
     }
+}
+
+/// The requests that count against the node's allocatable resources, which those met by a ResourceClaim do not.
+fn requested(pod: &Pod) -> ResourceAmounts {
+    let mut amounts = resources::requested(pod);
+    for mapping in extended::mappings(pod) {
+        amounts.set(&mapping.resource_name, 0);
+    }
+    amounts
 }
 
 fn is_extended(name: &str) -> bool {

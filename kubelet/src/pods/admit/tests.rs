@@ -210,3 +210,14 @@ fn apparmor_profile_needs_kernel_support() {
     assert_eq!(rejection_reason(&profile("Unconfined"), &[]), None);
     assert_eq!(check_apparmor(&profile("RuntimeDefault"), true), Ok(()));
 }
+
+#[test]
+fn restart_of_all_containers_needs_its_feature() -> anyhow::Result<()> {
+    let mut pod = pod("0", None);
+    let rules = serde_json::json!([{"action": "RestartAllContainers"}]);
+    pod.spec.get_or_insert_default().containers[0].restart_policy_rules = serde_json::from_value(rules)?;
+    assert_eq!(rejection_reason(&pod, &[]), None);
+    let _gate = api::features::Feature::RestartAllContainersOnContainerExits.set_for_test(false);
+    assert_eq!(rejection_reason(&pod, &[]).as_deref(), Some("PodFeatureUnsupported"));
+    Ok(())
+}

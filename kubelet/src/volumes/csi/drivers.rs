@@ -7,7 +7,8 @@ use crate::devices::DeviceManager;
 use crate::dra::DraManager;
 use crate::pacing::WritePacer;
 use crate::plugin::PluginClient;
-use api::storage::v1::{CSINodeDriver, VolumeNodeResources};
+use api::features::Feature;
+use api::storage::v1::{CSIDriverSpec, CSINodeDriver, VolumeNodeResources};
 use daemon::failure_log::FailureLog;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,6 +24,10 @@ pub const REGISTRY_DIR: &str = "plugins_registry";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Plugins are registered one at a time, so a slow one delays the rest.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(10);
+/// The API's minimum of `nodeAllocatableUpdatePeriodSeconds`.
+const MIN_UPDATE_PERIOD: Duration = Duration::from_secs(10);
+/// How often a CSIDriver without that field is read again.
+const UPDATE_PERIOD_POLL: Duration = Duration::from_secs(60);
 const CSI_PLUGIN_TYPE: &str = "CSIPlugin";
 const DRA_PLUGIN_TYPE: &str = "DRAPlugin";
 /// For device plugins, such as SR-IOV's, that register here instead of in the device plugin directory.
@@ -37,6 +42,8 @@ pub(super) struct RegisteredCsiDriver {
     /// Values from `wire::capability`.
     pub capabilities: BTreeSet<i32>,
     info: NodeGetInfoResponse,
+    /// When to check whether its volume limit is due for an update.
+    update_at: Instant,
 }
 
 impl RegisteredCsiDriver {
@@ -103,6 +110,7 @@ impl CsiDriverRegistry {
                     }
                 }
             }
+            self.update_volume_limits(cluster).await;
             let all = self.prune(&met);
             let here = claims.retain_drivers(|name| {
                 met.values()
@@ -200,10 +208,40 @@ impl CsiDriverRegistry {
             socket: driver,
             capabilities: kinds.map(|rpc| rpc.kind).collect(),
             info: node,
+            update_at: Instant::now() + MIN_UPDATE_PERIOD,
         };
         self.0.lock().insert(info.name.clone(), driver);
         waiting.push(socket);
         Ok(RegistrationOutcome::Driver(info.name))
+    }
+
+    /// Has a driver asked for its volume limit at the next opportunity.
+    pub(super) fn request_update(&self, name: &str) {
+        if let Some(driver) = self.0.lock().get_mut(name) {
+            driver.update_at = Instant::now();
+        }
+    }
+
+    /// Asks the drivers with `nodeAllocatableUpdatePeriodSeconds` that are due how many volumes the node can have.
+    async fn update_volume_limits(&self, cluster: &dyn ClusterApi) {
+        let all = self.0.lock().clone();
+        for (name, driver) in all.iter().filter(|(_, driver)| driver.update_at <= Instant::now()) {
+            let update = async {
+                let period = update_period(&cluster.csi_driver(name).await.ok()??.spec)?;
+                let info = driver
+                    .socket
+                    .call::<_, NodeGetInfoResponse>(method::NODE_INFO, Empty {})
+                    .await;
+                let info = info.inspect_err(|status| tracing::debug!(%status, name, "cannot update a volume limit"));
+                Some((period, info.ok()))
+            };
+            let update = tokio::time::timeout(REGISTRATION_TIMEOUT, update).await.ok().flatten();
+            let (period, info) = update.unwrap_or((UPDATE_PERIOD_POLL, None));
+            if let Some(driver) = self.0.lock().get_mut(name) {
+                driver.update_at = Instant::now() + period;
+                driver.info.max_volumes = info.map_or(driver.info.max_volumes, |info| info.max_volumes);
+            }
+        }
     }
 
     /// Removes drivers whose socket is gone, and returns the rest for the CSINode.
@@ -224,6 +262,13 @@ impl CsiDriverRegistry {
         let topologies = all.values().filter_map(|driver| driver.info.topology.as_ref());
         topologies.flat_map(|topology| topology.segments.clone()).collect()
     }
+}
+
+pub(super) fn update_period(driver: &CSIDriverSpec) -> Option<Duration> {
+    let seconds = driver
+        .node_allocatable_update_period_seconds
+        .filter(|_| Feature::MutableCSINodeAllocatableCount.enabled())?;
+    Some(Duration::from_secs(u32::try_from(seconds).ok()?.into()).max(MIN_UPDATE_PERIOD))
 }
 
 /// Sends a write unless it is being paced. Returns whether it succeeded.

@@ -5,11 +5,13 @@
 pub mod drivers;
 mod expand;
 mod records;
+mod selinux;
 mod spec;
 mod usage;
 pub mod wire;
 
 use super::local::{self, io_error};
+use super::source::PodVolumeSource;
 use super::tokens::TokenManager;
 use super::{VolumeError, blocking, fs_group};
 use crate::cluster::ClusterApi;
@@ -38,6 +40,8 @@ pub struct CsiVolumes {
     staged: Mutex<BTreeSet<PathBuf>>,
     /// Volumes that must stay attached, by their names in the node's status.
     in_use: Mutex<BTreeSet<String>>,
+    /// UIDs of pods with a volume that the node has no capacity to attach.
+    over_limit: Mutex<BTreeSet<String>>,
     /// A lock per volume.
     turns: Mutex<HashMap<PathBuf, Arc<Turn<()>>>>,
 }
@@ -50,6 +54,7 @@ impl CsiVolumes {
             drivers: CsiDriverRegistry::default(),
             published: Mutex::default(),
             staged: Mutex::default(),
+            over_limit: Mutex::default(),
             in_use: Mutex::new(in_use(root)),
             turns: Mutex::default(),
         }
@@ -81,6 +86,45 @@ impl CsiVolumes {
             .await
     }
 
+    pub(crate) fn exceeds_attachment_limit(&self, uid: &str) -> bool {
+        self.over_limit.lock().contains(uid)
+    }
+
+    /// The SELinux context to mount a volume with. All pods on the node share its mount, so they must agree.
+    fn mount_context(
+        &self,
+        pod: &Pod,
+        wanted: &CsiVolumeSpec,
+        object: Option<&CSIDriverSpec>,
+        directory: &Path,
+    ) -> Result<Option<String>, String> {
+        if !selinux::is_enabled() || wanted.is_device {
+            return Ok(None);
+        }
+        let (own, mut others): (Vec<_>, Vec<_>) = records::all(&self.root)
+            .into_iter()
+            .partition(|(place, _)| place == directory);
+        // The volume of a running pod stays as it is mounted.
+        if let Some((_, record)) = own.into_iter().next() {
+            return Ok(record.selinux_context);
+        }
+        let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+        let volumes = volumes.filter(|volume| match PodVolumeSource::classify(pod, volume) {
+            PodVolumeSource::Claim { name, .. } => Some(name) == wanted.claim,
+            _ => wanted.is_ephemeral && volume.name == wanted.name,
+        });
+        let names: Vec<&str> = volumes.map(|volume| volume.name.as_str()).collect();
+        let context = selinux::mount_context(pod, &names, &wanted.modes, object)?;
+        others.retain(|(_, other)| (&other.driver_name, &other.volume_handle) == (&wanted.driver, &wanted.handle));
+        match others.iter().any(|(_, other)| other.selinux_context != context) {
+            true => Err(format!(
+                "conflicting SELinux labels of volume {}: another pod on this node has it mounted with a different one. Give the pods the same level, or set seLinuxChangePolicy to Recursive in all of them",
+                wanted.name
+            )),
+            false => Ok(context),
+        }
+    }
+
     pub(super) fn requires_republish(&self, place: &Path) -> bool {
         self.published.lock().get(place) == Some(&true)
     }
@@ -106,18 +150,24 @@ impl CsiVolumes {
             return Ok(target);
         }
         let group = fs_group::pod_fs_group(pod);
-        let capability = wanted.capability(&driver, group);
+        let mut capability = wanted.capability(&driver, group);
+        let context = self.mount_context(pod, wanted, object.as_ref(), &directory);
+        let selinux_context = context.map_err(VolumeError::Driver)?;
+        if let Some((mount, context)) = capability.mount.as_mut().zip(selinux_context.as_ref()) {
+            mount.flags.push(format!("context=\"{context}\""));
+        }
         let record = CsiVolumeRecord {
             name: wanted.name.clone(),
             volume_handle: wanted.handle.clone(),
             driver_name: wanted.driver.clone(),
             volume_lifecycle_mode: if wanted.is_ephemeral { "Ephemeral" } else { "Persistent" }.to_owned(),
+            selinux_context,
         };
         // Record it first, or it might never be undone.
         let noted = directory.clone();
         blocking(move || records::write(&noted, &record)).await?;
         let publish_context = match !wanted.is_ephemeral && attachment::is_attach_required(object.as_ref()) {
-            true => self.publish_context(wanted).await?,
+            true => self.publish_context(uid, wanted, object.as_ref()).await?,
             false => BTreeMap::new(),
         };
         let is_staged = driver.has_capability(capability::STAGE) && !wanted.is_ephemeral;
@@ -177,6 +227,7 @@ impl CsiVolumes {
         let mut granted = serde_json::Map::new();
         for asked in object.token_requests.iter().flatten() {
             let source = ServiceAccountTokenProjection {
+                user: None,
                 audience: Some(asked.audience.clone()),
                 expiration_seconds: asked.expiration_seconds,
                 path: String::new(),
@@ -199,6 +250,7 @@ impl CsiVolumes {
 
     /// Unpublishes and, where possible, unstages all of a pod's volumes.
     pub(super) async fn release(&self, uid: &str) -> Result<(), VolumeError> {
+        self.over_limit.lock().remove(uid);
         let directory = self.csi_directory(uid);
         for (place, record) in blocking(move || Ok(records::list_for_pod(&directory))).await? {
             let driver = self.driver(&record.driver_name)?;
@@ -252,7 +304,12 @@ impl CsiVolumes {
     }
 
     /// Marks the volume as in use and returns its attachment metadata; an error if it is not attached yet.
-    async fn publish_context(&self, wanted: &CsiVolumeSpec) -> Result<BTreeMap<String, String>, VolumeError> {
+    async fn publish_context(
+        &self,
+        uid: &str,
+        wanted: &CsiVolumeSpec,
+        object: Option<&CSIDriverSpec>,
+    ) -> Result<BTreeMap<String, String>, VolumeError> {
         let name = attachment::volume_name(&wanted.driver, &wanted.handle);
         self.in_use.lock().insert(name);
         self.report_in_use().await?;
@@ -261,6 +318,13 @@ impl CsiVolumes {
         let found = self.cluster.volume_attachment(&name).await?;
         let found = found.filter(|attachment| attachment.metadata.deletion_timestamp.is_none());
         let status = found.and_then(|attachment| attachment.status);
+        let code = status
+            .as_ref()
+            .and_then(|status| status.attach_error.as_ref()?.error_code);
+        if code == Some(tonic::Code::ResourceExhausted as i32) && object.and_then(drivers::update_period).is_some() {
+            self.drivers.request_update(&wanted.driver);
+            self.over_limit.lock().insert(uid.to_owned());
+        }
         match status.filter(|status| status.attached) {
             Some(status) => Ok(status.attachment_metadata.unwrap_or_default()),
             None => Err(VolumeError::Driver(format!(
@@ -317,6 +381,14 @@ impl CsiVolumes {
 pub(super) fn is_csi_volume_path(place: &Path) -> bool {
     let directory = place.parent().and_then(Path::parent).and_then(Path::file_name);
     directory.is_some_and(|name| name == PLUGIN_DIR)
+}
+
+/// Whether a volume is mounted with an SELinux context, so that its files cannot be relabeled.
+pub(crate) fn has_mount_context(place: &Path) -> bool {
+    let directory = place.parent().filter(|_| is_csi_volume_path(place));
+    directory
+        .and_then(records::read)
+        .is_some_and(|record| record.selinux_context.is_some())
 }
 
 fn text(path: &Path) -> String {

@@ -21,6 +21,8 @@ pub(super) struct CsiVolumeRecord {
     pub volume_handle: String,
     pub driver_name: String,
     pub volume_lifecycle_mode: String,
+    #[serde(rename = "seLinuxMountContext", default, skip_serializing_if = "Option::is_none")]
+    pub selinux_context: Option<String>,
 }
 
 impl CsiVolumeRecord {

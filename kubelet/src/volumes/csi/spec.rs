@@ -17,6 +17,8 @@ pub(super) struct CsiVolumeSpec {
     pub handle: String,
     /// The PersistentVolume's name, or for an inline volume its name in the pod.
     pub name: String,
+    /// The name of the PersistentVolumeClaim.
+    pub claim: Option<String>,
     pub is_ephemeral: bool,
     pub read_only: bool,
     /// The PersistentVolume itself is read-only, by `csi.readOnly` or the mount option `ro`.
@@ -47,6 +49,7 @@ impl CsiVolumeSpec {
             driver: source.driver.clone(),
             handle: source.volume_handle.clone(),
             name: volume.metadata.name.clone()?,
+            claim: spec.claim_ref.as_ref().and_then(|claim| claim.name.clone()),
             is_ephemeral: false,
             read_only,
             is_volume_read_only: source.read_only == Some(true)
