@@ -11,7 +11,7 @@ KEELSON := $(TARGET)/$(PROFILE)/keelson
 RUNNER := PYTHONPATH=.ci python3 -B -m runner
 TOOLS_DIR := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/keelson/tools
 
-.PHONY: help up down status build packages python test test-unit test-full test-tools verify fix docs bench
+.PHONY: help up down status build packages python test test-unit test-full test-tools conformance verify fix generate docs bench
 .PHONY: test-kernel test-upgrade simulate judge rivals beside chaos
 
 help:
@@ -23,6 +23,8 @@ help:
 	@echo 'make test-unit   run the unit tests (no root)'
 	@echo 'make test-full   run the long suites, or one with PART=; CONTRIBUTING.md lists the parts (FILTER= SEED= CASES= ONLY=)'
 	@echo 'make test-tools  install the third-party tools of make test, or those in TOOLS='
+	@echo 'make conformance run the Kubernetes conformance suite on a local cluster (PART= FOCUS=)'
+	@echo 'make generate    regenerate the schema and feature gate tables from the Kubernetes Go modules'
 	@echo 'make verify      check formatting, lints, types and dependencies'
 	@echo 'make fix         format the Rust code and apply the fixes that clippy suggests'
 	@echo 'make docs        build the manual as a searchable site in target/book'
@@ -65,6 +67,7 @@ endif
 ifdef MINUTES
 export SIMULATION_MINUTES := $(MINUTES)
 endif
+export KEELSON_FOCUS = $(value FOCUS)
 export KEELSON_FILTER = $(FILTER)
 
 test: python
@@ -100,6 +103,14 @@ chaos: export KEELSON_CASES ?= 200
 beside chaos: export KEELSON_SEED ?= $(shell date +%s)
 test-kernel test-upgrade rivals judge beside chaos: python
 	@$(RUNNER) full $(PART)
+
+conformance: python
+	cargo build --profile $(PROFILE) --locked
+	@PYTHONPATH=.ci python3 -B -m runner.conformance --programs $(TARGET)/$(PROFILE) $(PART)
+
+# The schema table and the feature gate table, from the Kubernetes modules that integration-tests/upstream/go.mod pins.
+generate:
+	go run -C integration-tests/upstream ./generate $(CURDIR)
 
 docs: python
 	@$(RUNNER) install mdbook

@@ -33,7 +33,7 @@ CLUSTERS = any_of(
     "binary(=cluster) & test(three_node_cluster)",
     "binary(=clients) - test(=console_works_in_chromium)",
 )
-DIFFERENTIAL_API = "binary(=differential) & test(/^api::/)"
+DIFFERENTIAL_API = "binary(=differential) & test(/^(api|encodings)::/)"
 DIFFERENTIAL = f"binary(=differential) - ({DIFFERENTIAL_API})"
 CHAOS = "binary(=chaos)"
 STORE_SIMULATION = "binary_id(=raft::members)"
@@ -47,9 +47,9 @@ FULL: dict[str, Part] = {
         ("old-kubectl", "playwright", "django", "python-clients", "javascript-client", "ansible", "k9s", "prometheus"),
     ),
     "systemd": Part(SYSTEMD, ("debian-host", "debian-host-with-docker", "old-kubectl", "libfaketime")),
-    "differential": Part(DIFFERENTIAL, ("upstream",)),
+    "differential": Part(DIFFERENTIAL, ("kubernetes",)),
     "chaos": Part(CHAOS, ("libfaketime",), env={"KEELSON_CASES": "60"}),
-    "seeds-api": Part(DIFFERENTIAL_API, ("upstream",), new_seed=True, env={"KEELSON_CASES": "10000"}),
+    "seeds-api": Part(DIFFERENTIAL_API, ("kubernetes",), new_seed=True, env={"KEELSON_CASES": "10000"}),
     "seeds-simulation": Part(SIMULATIONS, new_seed=True, env={"KEELSON_CASES": "200", "SIMULATION_MINUTES": "10"}),
     "upgrade": Part(
         UPGRADE,
@@ -62,7 +62,7 @@ FULL: dict[str, Part] = {
 # Everything that no other part takes, so a new test runs in `make test` unless it is moved on purpose.
 MAIN = Part(
     f"all() - {any_of(CLUSTERS, SYSTEMD, DIFFERENTIAL, CHAOS, UPGRADE, KERNEL)}",
-    ("upstream", "playwright", "prometheus", "pebble", "grpc-go", "debian-host"),
+    ("kubernetes", "peers", "playwright", "prometheus", "pebble", "grpc-go", "debian-host"),
     profile="default",
 )
 UNIT = Part(
@@ -82,16 +82,17 @@ SKIPPABLE: dict[str, str] = {
     "grpc-go": "test(/^grpc_go::/)",
     "javascript-client": "test(=clients_work_unchanged)",
     "k9s": "test(=k9s_works_unchanged)",
+    "kubernetes": "binary(=differential)",
     "libfaketime": f"{CHAOS} | ({SYSTEMD})",
     "old-kubectl": any_of(OLD_KUBECTL, SYSTEMD, UPGRADE, KERNEL),
     "pebble": "binary(=cluster) & (test(single_node_cluster_serves_kubectl) | test(/^acme::/))",
+    "peers": "test(/::peers::/)",
     "playwright": "binary(=clients) & test(chromium)",
     "prometheus": "test(=clients_work_unchanged) | test(=console_works_in_chromium)",
     "python-clients": "test(=clients_work_unchanged) | test(=k9s_works_unchanged)",
     "release-2812775": "test(release_2812775_)",
     "release-65358c8": "test(release_65358c8_)",
     "release-f2230b6": "test(release_f2230b6_)",
-    "upstream": "binary(=differential)",
 }
 
 
@@ -99,6 +100,8 @@ def parse_skips(environment: dict[str, str]) -> list[str]:
     names = environment.get("KEELSON_SKIP", "").replace(",", " ").split()
     if "KEELSON_WITHOUT_CONTAINERD" in environment:
         names.append("containerd")
+    # The earlier name of that tool.
+    names = ["kubernetes" if name == "upstream" else name for name in names]
     for name in names:
         if name not in SKIPPABLE:
             raise ValueError(f"KEELSON_SKIP: unknown name {name!r}; choose from {', '.join(SKIPPABLE)}")

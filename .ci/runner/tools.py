@@ -20,7 +20,17 @@ RELEASES = (
     "65358c82e5ee37ff2d496fd3601121ab449587fb",
     "f2230b6b4f4cedd3e6393196dd1aa83c56b9f0c2",
 )
-UPSTREAM_VERSION = "1.34.3"
+UPSTREAM_MODULE = "integration-tests/upstream"
+UPSTREAM_COMMANDS = ("kube-apiserver", "kube-controller-manager", "kube-proxy", "kube-scheduler", "kubectl", "kubelet")
+E2E_IMAGE_COMMANDS = (
+    "agnhost",
+    "nonewprivs",
+    "regression-issue-74839",
+    "resource-consumer",
+    "resource-consumer/consume-cpu",
+    "sample-device-plugin",
+)
+E2E_IMAGE_PACKAGES = "bind9-dnsutils,busybox,conntrack,curl,iperf,iproute2,netcat-openbsd,nftables,nginx-light,stress"
 HOST_PACKAGES = "systemd,systemd-sysv,dbus,iproute2,nftables,containerd,runc,containernetworking-plugins"
 
 
@@ -60,8 +70,26 @@ def npm(packages: str) -> Tool:
     return Tool(f"echo '{{}}' > package.json && npm install --silent --no-audit --no-fund {packages}")
 
 
-def root_file_system(packages: str) -> Tool:
-    return Tool(f"debootstrap --variant=minbase --include={packages} bookworm root")
+def root_file_system(packages: str, release: str = "bookworm") -> Tool:
+    return Tool(f"debootstrap --variant=minbase --include={packages} {release} root")
+
+
+def kubernetes_programs(*packages: str, then: str = "") -> Tool:
+    """Upstream's programs from the modules that integration-tests/upstream pins, static so that images need no libraries."""
+    return Tool(
+        f"""
+        export CGO_ENABLED=0 GOFLAGS='-buildvcs=false -trimpath'
+        module=$REPOSITORY/{UPSTREAM_MODULE}
+        version=$(go list -C "$module" -m -f '{{{{.Version}}}}' k8s.io/kubernetes)
+        stamp=k8s.io/component-base/version
+        # Without inlining and debug information, compiling takes a third less time.
+        flags=(-C "$module" -gcflags='all=-l -dwarf=false'
+            -ldflags="-s -w -X $stamp.gitVersion=$version -X $stamp.gitMajor=1 -X $stamp.gitMinor=$(cut -d. -f2 <<<"$version")")
+        go build "${{flags[@]}}" -o "$PWD/bin/" {" ".join(packages)}
+        {then}
+        """,
+        sources=f"{UPSTREAM_MODULE}/go.*",
+    )
 
 
 def release(commit: str) -> Tool:
@@ -88,6 +116,14 @@ TOOLS: dict[str, Tool] = {
         sources="integration-tests/tests/systemd/virtual_machine.sh",
     ),
     "django": python("django==5.2.7 gunicorn==23.0.0 tzdata==2025.2"),
+    "e2e": kubernetes_programs(
+        "github.com/onsi/ginkgo/v2/ginkgo",
+        "k8s.io/sample-apiserver",
+        *(f"k8s.io/kubernetes/test/images/{name}" for name in E2E_IMAGE_COMMANDS),
+        then='go test "${flags[@]}" -c -vet=off -o "$PWD/bin/e2e.test" k8s.io/kubernetes/test/e2e',
+    ),
+    # Debian 13 has the version of busybox that the suite names.
+    "e2e-root": root_file_system(E2E_IMAGE_PACKAGES, "trixie"),
     "grpc-go": Tool(
         'go build -C "$REPOSITORY/kubelet/tests/grpc_go" -buildvcs=false -o "$PWD/client"',
         sources="kubelet/tests/grpc_go/*",
@@ -95,17 +131,24 @@ TOOLS: dict[str, Tool] = {
     # Later versions need a newer Node.js than Debian 12 has.
     "javascript-client": npm("@kubernetes/client-node@1.3.0"),
     "k9s": conda("k9s=0.50.18"),
+    "kubernetes": kubernetes_programs(
+        *(f"k8s.io/kubernetes/cmd/{name}" for name in UPSTREAM_COMMANDS),
+        then="""
+        go build "${flags[@]}" -o "$PWD/bin/etcd" go.etcd.io/etcd/server/v3
+        ln -s "$(go list -C "$module" -m -f '{{.Dir}}' k8s.io/api)/testdata/HEAD" fixtures
+        """,
+    ),
     "libfaketime": debian("libfaketime"),
     "mdbook": crate("mdbook", "0.5.2"),
     "old-kubectl": debian("kubernetes-client"),
     "pebble": debian("pebble"),
+    "peers": Tool(kubernetes_programs("./peers").script, sources=f"{UPSTREAM_MODULE}/peers/*"),
     "playwright": npm("playwright-core@1.66.1 axe-core@4.14.1"),
     "prometheus": debian("prometheus"),
     # websocket-client has Debian 12's version, whose Origin header begins with http://.
     "python-clients": python("kubernetes==35.0.0 websocket-client==1.2.3 pyte==0.8.2"),
     "python-linters": python("ruff==0.16.9 mypy==1.18.2"),
     "typescript": npm("typescript@5.9.3"),
-    "upstream": conda(f"kubernetes-server={UPSTREAM_VERSION} kubernetes-client={UPSTREAM_VERSION} etcd"),
     **{f"release-{commit[:7]}": release(commit) for commit in RELEASES},
 }
 

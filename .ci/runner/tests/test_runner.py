@@ -34,7 +34,7 @@ class ReportTest(unittest.TestCase):
 class PartsTest(unittest.TestCase):
     def test_only_the_environment_skips(self):
         self.assertEqual(parts.parse_skips({}), [])
-        self.assertEqual(parts.parse_skips({"KEELSON_SKIP": "upstream, k9s"}), ["upstream", "k9s"])
+        self.assertEqual(parts.parse_skips({"KEELSON_SKIP": "upstream, k9s"}), ["kubernetes", "k9s"])
         self.assertEqual(parts.parse_skips({"KEELSON_WITHOUT_CONTAINERD": "1"}), ["containerd"])
         with self.assertRaisesRegex(ValueError, "unknown name 'upsteam'"):
             parts.parse_skips({"KEELSON_SKIP": "upsteam"})

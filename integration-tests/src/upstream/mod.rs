@@ -12,7 +12,7 @@ pub use api_server::{ApiServer, TestPki};
 pub use rest::{RestClient, RestRequest, RestResponse};
 
 /// The upstream version that the differential tests compare with.
-pub const VERSION: &str = "1.34.3";
+pub const VERSION: &str = "1.37.2";
 
 #[derive(Debug, Clone)]
 pub struct Upstream(PathBuf);
@@ -21,10 +21,10 @@ impl Upstream {
     /// # Panics
     /// When the binaries are not installed.
     pub fn find() -> Self {
-        Self(testing::tool("upstream").join("env"))
+        Self(testing::tool("kubernetes"))
     }
 
-    /// One of `kube-apiserver`, `kube-controller-manager`, `kube-scheduler`, `kube-proxy`, `kubelet`, `kubeadm`,
+    /// One of `kube-apiserver`, `kube-controller-manager`, `kube-scheduler`, `kube-proxy`, `kubelet`,
     /// `kubectl` and `etcd`.
     pub fn program(&self, name: &str) -> PathBuf {
         let path = self.0.join("bin").join(name);

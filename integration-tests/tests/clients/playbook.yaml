@@ -47,5 +47,5 @@
           - applied.changed and server_side.changed
           - pods.resources | length == 2
           - "'hello' in said.stdout"
-          - cluster.version.server.kubernetes.gitVersion is match("v1.35")
+          - cluster.version.server.kubernetes.gitVersion is match("v1.37")
     - kubernetes.core.k8s: {state: absent, kind: Namespace, name: ansible, wait: true, wait_timeout: 90}

@@ -112,7 +112,7 @@ def dynamic_client():
 def main():
     config.load_kube_config()
     core, apps = client.CoreV1Api(), client.AppsV1Api()
-    assert client.VersionApi().get_code().git_version.startswith("v1.35")
+    assert client.VersionApi().get_code().git_version.startswith("v1.37")
     core.create_namespace({"metadata": {"name": NAMESPACE}})
     until("the service account", lambda: core.list_namespaced_service_account(NAMESPACE).items)
     pods(core)

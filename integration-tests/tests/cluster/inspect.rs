@@ -6,7 +6,7 @@ use crate::{has, namespace};
 
 pub fn discovery(cluster: &Cluster) {
     let kubectl = cluster.kubectl();
-    has(&kubectl.run("version -o json"), &["serverVersion", "\"v1.35"]);
+    has(&kubectl.run("version -o json"), &["serverVersion", "\"v1.37"]);
     has(&kubectl.run("cluster-info"), &["control plane", "https://"]);
     has(
         &kubectl.run("api-versions"),

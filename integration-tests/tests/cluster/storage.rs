@@ -117,7 +117,7 @@ pub fn devices(cluster: &Cluster) {
     k("delete pod raw");
 
     // The record that the volume existed is in the cluster, not on the node's disk.
-    let condition = k("get pvc disk -o jsonpath={.status.conditions[*].type}");
+    let condition = k(r#"get pvc disk -o 'jsonpath={.status.conditions[?(@.type!="Unused")].type}'"#);
     assert_eq!(condition, "keelson.dev/VolumeCreated");
     let volume = k("get pvc disk -o jsonpath={.spec.volumeName}");
     has(

@@ -140,6 +140,27 @@ fn custom_resource_scales_on_an_external_metric() {
 }
 
 #[test]
+fn target_scales_to_zero_and_back_unless_a_user_stopped_it() {
+    let plane = ControlPlane::start(&["--horizontal-pod-autoscaler-sync-period=200ms"]);
+    let kubectl = plane.kubectl();
+    kubectl.run_with("apply -f -", DEFINITIONS);
+    kubectl.run("wait --for=condition=Established crd --all --timeout=60s");
+    kubectl.run_with("apply -f -", &OBJECTS.replace("minReplicas: 1", "minReplicas: 0"));
+    kubectl.run(r#"patch farm acre --subresource=status --type=merge -p '{"status":{"selector":"farm=acre"}}'"#);
+    let condition = |name: &str| format!("{{.status.conditions[?(@.type==\"{name}\")].reason}}");
+    for (jobs, replicas, reason) in [(0, "0", "ScaledToZero"), (15, "2", "NotScaledToZero")] {
+        kubectl.run(&format!(
+            r#"patch jobs.external.metrics.k8s.io a --type=merge -p '{{"value":"{jobs}"}}'"#
+        ));
+        wait_for_field(&kubectl, "farm/acre", "{.spec.replicas}", replicas);
+        wait_for_field(&kubectl, "hpa/acre", &condition("ScaledToZero"), reason);
+    }
+    kubectl.run("scale farm acre --replicas=0");
+    wait_for_field(&kubectl, "hpa/acre", &condition("ScalingActive"), "ScalingDisabled");
+    assert_eq!(kubectl.run("get farm acre -o jsonpath={.spec.replicas}"), "0");
+}
+
+#[test]
 fn unscalable_target_reports_the_reason() {
     let plane = ControlPlane::start(&["--horizontal-pod-autoscaler-sync-period=1s"]);
     let kubectl = plane.kubectl();

@@ -7,6 +7,8 @@ mod memory;
 mod ownership;
 mod refusals;
 mod retention;
+mod storage_migration;
+mod trust_bundle;
 mod volumes;
 
 use integration_tests::{Kubectl, poll};

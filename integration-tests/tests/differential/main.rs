@@ -10,5 +10,6 @@
 mod api;
 mod controllers;
 mod diff;
+mod encodings;
 mod node;
 mod rules;

@@ -83,7 +83,7 @@ fn only_ours(_: &Exchange, difference: &Difference) -> bool {
     difference.theirs.is_null()
 }
 
-pub fn only_upstream(_: &Exchange, difference: &Difference) -> bool {
+fn only_upstream(_: &Exchange, difference: &Difference) -> bool {
     difference.ours.is_null()
 }
 
@@ -93,18 +93,15 @@ fn both_invalid(exchange: &Exchange, _: &Difference) -> bool {
 
 pub const ACCEPTED: &[Rule<Exchange>] = &[
     Rule {
-        reason: "the servers are different builds of different versions",
+        reason: "the servers are different builds",
         when: always,
         targets: &[
             ("=/version", Leaf("body.buildDate")),
             ("=/version", Leaf("body.compiler")),
-            ("=/version", Leaf("body.emulationMinor")),
             ("=/version", Leaf("body.gitCommit")),
             ("=/version", Leaf("body.gitTreeState")),
             ("=/version", Leaf("body.gitVersion")),
             ("=/version", Leaf("body.goVersion")),
-            ("=/version", Leaf("body.minCompatibilityMinor")),
-            ("=/version", Leaf("body.minor")),
         ],
     },
     Rule {
@@ -116,7 +113,7 @@ pub const ACCEPTED: &[Rule<Exchange>] = &[
         ],
     },
     Rule {
-        reason: "we also serve MutatingAdmissionPolicy, the Gateway API, the metrics API and a KMS readiness check",
+        reason: "we also serve MutatingAdmissionPolicy as v1beta1 for existing clusters, the Gateway API, the metrics API and a KMS readiness check",
         when: only_ours,
         targets: &[
             (
@@ -130,6 +127,7 @@ pub const ACCEPTED: &[Rule<Exchange>] = &[
                 Element(Ours, "body.paths[/apis/gateway.networking.k8s.io/v1beta1]"),
             ),
             ("=/", Element(Ours, "body.paths[/apis/metrics.k8s.io]")),
+            ("=/", Element(Ours, "body.paths[/apis/metrics.k8s.io/v1]")),
             ("=/", Element(Ours, "body.paths[/apis/metrics.k8s.io/v1beta1]")),
             ("=/", Element(Ours, "body.paths[/readyz/kms-providers]")),
             (
@@ -148,6 +146,47 @@ pub const ACCEPTED: &[Rule<Exchange>] = &[
         reason: "these health checks belong to controllers inside upstream's API server",
         when: always,
         targets: &[
+            (
+                "=/",
+                Element(
+                    Upstream,
+                    "body.paths[/healthz/poststarthook/peer-endpoint-reconciler-controller]",
+                ),
+            ),
+            (
+                "=/",
+                Element(Upstream, "body.paths[/healthz/poststarthook/storage-readiness]"),
+            ),
+            (
+                "=/",
+                Element(
+                    Upstream,
+                    "body.paths[/livez/poststarthook/peer-endpoint-reconciler-controller]",
+                ),
+            ),
+            (
+                "=/",
+                Element(Upstream, "body.paths[/livez/poststarthook/storage-readiness]"),
+            ),
+            (
+                "=/",
+                Element(
+                    Upstream,
+                    "body.paths[/readyz/poststarthook/peer-endpoint-reconciler-controller]",
+                ),
+            ),
+            (
+                "=/",
+                Element(Upstream, "body.paths[/readyz/poststarthook/storage-readiness]"),
+            ),
+            (
+                "=/",
+                Element(Upstream, "body.paths[/healthz/loopback-serving-certificate]"),
+            ),
+            (
+                "=/",
+                Element(Upstream, "body.paths[/livez/loopback-serving-certificate]"),
+            ),
             (
                 "=/",
                 Element(
@@ -286,18 +325,52 @@ pub const ACCEPTED: &[Rule<Exchange>] = &[
         ],
     },
     Rule {
-        reason: "the field is set by default since Kubernetes 1.35",
-        when: only_ours,
-        targets: &[("/pods", Leaf("**.status.conditions[PodScheduled].observedGeneration"))],
+        reason: "ReplicaSets can be selected by status.replicas, as upstream's documentation says and earlier releases allowed",
+        when: always,
+        targets: &[("/replicasets?fieldSelector=status.replicas", Code(200, 400))],
     },
     Rule {
-        reason: "Kubernetes 1.35 has no Secrets column, so the age is one cell earlier",
+        reason: "we store the kinds that are new in v1 as v1, and mutating policies as v1beta1, which earlier releases can read",
         when: always,
         targets: &[
-            ("/serviceaccounts", Element(Upstream, "body.columnDefinitions[Secrets]")),
-            ("/serviceaccounts", Leaf("body.rows[0].cells[1]")),
-            ("/serviceaccounts", Leaf("body.rows[0].cells[2]")),
+            (
+                "=/apis/admissionregistration.k8s.io/v1",
+                Leaf("body.resources[mutatingadmissionpolicies].storageVersionHash"),
+            ),
+            (
+                "=/apis/admissionregistration.k8s.io/v1",
+                Leaf("body.resources[mutatingadmissionpolicybindings].storageVersionHash"),
+            ),
+            (
+                "=/apis/certificates.k8s.io/v1",
+                Leaf("body.resources[clustertrustbundles].storageVersionHash"),
+            ),
+            (
+                "=/apis/certificates.k8s.io/v1",
+                Leaf("body.resources[podcertificaterequests].storageVersionHash"),
+            ),
+            (
+                "=/apis/resource.k8s.io/v1",
+                Leaf("body.resources[devicetaintrules].storageVersionHash"),
+            ),
+            (
+                "=/apis/storagemigration.k8s.io/v1",
+                Leaf("body.resources[storageversionmigrations].storageVersionHash"),
+            ),
         ],
+    },
+    Rule {
+        reason: "reinvocationPolicy defaults to Never, as in earlier releases",
+        when: always,
+        targets: &[(
+            "/mutatingadmissionpolicies",
+            Cause(Upstream, "spec.reinvocationPolicy", REQUIRED),
+        )],
+    },
+    Rule {
+        reason: "a binding may name a node that cannot exist, as in earlier releases",
+        when: always,
+        targets: &[("/binding?dryRun=All&fieldManager=unnamed", Code(201, 500))],
     },
     Rule {
         reason: "table columns have our own descriptions",
@@ -337,7 +410,7 @@ pub const ACCEPTED: &[Rule<Exchange>] = &[
         when: is_empty_change,
         targets: &[
             ("/persistentvolumeclaims/", Cause(Upstream, "spec", FORBIDDEN)),
-            ("/storageclasses/", Cause(Upstream, "parameters", FORBIDDEN)),
+            ("/storageclasses/", Cause(Upstream, "parameters", INVALID)),
             ("/configmaps/", Cause(Upstream, "binaryData", FORBIDDEN)),
             ("/pods/", Cause(Upstream, "spec", FORBIDDEN)),
         ],
@@ -419,17 +492,6 @@ pub const ACCEPTED: &[Rule<Exchange>] = &[
         )],
     },
     Rule {
-        reason: "upstream runs with DRAConsumableCapacity here; without that gate, as in Kubernetes 1.35, matchAttribute is required",
-        when: always,
-        targets: &[
-            (
-                "/resourceclaim",
-                Cause(Ours, "**.devices.constraints[*].matchAttribute", REQUIRED),
-            ),
-            ("/resourceclaim", Cause(Upstream, "**.devices.constraints[*]", REQUIRED)),
-        ],
-    },
-    Rule {
         reason: "upstream numbers the volumes of several claim templates in random order",
         when: is_at_other_index,
         targets: &[
@@ -480,11 +542,6 @@ pub const ACCEPTED: &[Rule<Exchange>] = &[
         ],
     },
     Rule {
-        reason: "we warn about a non-standard IP address even if the Service is refused",
-        when: always,
-        targets: &[("fieldManager=zeros", Element(Ours, "warnings[spec.clusterIPs[0]]"))],
-    },
-    Rule {
         reason: "when several bindings allow a request, upstream names any one of them",
         when: |_, difference| {
             [&difference.ours, &difference.theirs]
@@ -492,27 +549,6 @@ pub const ACCEPTED: &[Rule<Exchange>] = &[
                 .all(|reason| reason.as_str().is_some_and(|text| text.starts_with("RBAC: allowed by")))
         },
         targets: &[("accessreviews", Leaf("body.status.reason"))],
-    },
-    Rule {
-        reason: "Kubernetes 1.35 reports a duplicate at the list element, 1.34 at its key",
-        when: both_invalid,
-        targets: &[
-            ("/resourceclaims", Cause(Ours, "status.reservedFor[*]", DUPLICATE)),
-            (
-                "/resourceclaims",
-                Cause(Upstream, "status.reservedFor[*].uid", DUPLICATE),
-            ),
-            ("/resourceclaim", Cause(Ours, "**.firstAvailable[*]", DUPLICATE)),
-            (
-                "/resourceclaim",
-                Cause(Upstream, "**.firstAvailable[*].name", DUPLICATE),
-            ),
-            ("/resourceclaim", Cause(Ours, "**.devices.requests[*]", DUPLICATE)),
-            (
-                "/resourceclaim",
-                Cause(Upstream, "**.devices.requests[*].name", DUPLICATE),
-            ),
-        ],
     },
     Rule {
         reason: "the generation of a PriorityClass counts its changes, like that of other kinds",
@@ -587,33 +623,6 @@ pub const ACCEPTED: &[Rule<Exchange>] = &[
         reason: "upstream also reports an invalid pod CIDR as an internal error",
         when: both_invalid,
         targets: &[("/nodes", Cause(Upstream, "spec.podCIDRs", "InternalError"))],
-    },
-    Rule {
-        reason: "Kubernetes 1.35 does not validate firstAvailable in a request that also has exactly",
-        when: both_invalid,
-        targets: &[
-            (
-                "/resourceclaim",
-                Cause(Upstream, "**.firstAvailable[*].deviceClassName", INVALID),
-            ),
-            (
-                "/resourceclaim",
-                Cause(Upstream, "**.firstAvailable[*].selectors[*].cel", REQUIRED),
-            ),
-            (
-                "/resourceclaim",
-                Cause(
-                    Upstream,
-                    "**.firstAvailable[*].allocationMode",
-                    "FieldValueNotSupported",
-                ),
-            ),
-            (
-                "/resourceclaim",
-                Cause(Upstream, "**.firstAvailable[*].deviceClassName", REQUIRED),
-            ),
-            ("/resourceclaim", Cause(Upstream, "**.firstAvailable[*].name", INVALID)),
-        ],
     },
     Rule {
         reason: "we check the permission for admin access only if the claim is valid",

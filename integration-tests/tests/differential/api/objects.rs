@@ -28,22 +28,8 @@ const RECONCILED: &[(&str, &str)] = &[
     ("FlowSchema", "Dangling"),
     ("APIService", "Available"),
 ];
-/// Fields that are not generated, each with a part of the collection's path, because one server drops them. Most are new in Kubernetes 1.35.
+/// Fields that are not generated, each with a part of the collection's path.
 const EXCLUDED_FIELDS: &[(&str, &str)] = &[
-    ("", "allocationTimestamp"),
-    ("", "consumesCounters"),
-    ("", "errorCode"),
-    ("", "extendedResourceName"),
-    ("", "hostnameOverride"),
-    ("", "perDeviceNodeSelection"),
-    ("", "preferredHolder"),
-    ("", "restartPolicyRules"),
-    ("", "sharedCounters"),
-    ("", "stopSignal"),
-    ("", "terminatingReplicas"),
-    ("", "tolerance"),
-    ("/leases", "strategy"),
-    ("/resourceclaim", "capacity"),
     // Only upstream echoes the status of a TokenReview, and only we echo invalid managers.
     ("/tokenreviews", "status"),
     ("reviews", "managedFields"),
@@ -108,9 +94,7 @@ fn has_excluded_field(collection: &str, value: &Value) -> bool {
         Value::Array(items) => items.iter().any(|item| has_excluded_field(collection, item)),
         Value::Object(fields) => fields.iter().any(|(name, value)| {
             let is_listed = |(scope, field): &(&str, &str)| field == name && collection.contains(scope);
-            // Image volumes are new in Kubernetes 1.35.
-            let is_image_volume = name == "image" && value.is_object();
-            is_image_volume || EXCLUDED_FIELDS.iter().any(is_listed) || has_excluded_field(collection, value)
+            EXCLUDED_FIELDS.iter().any(is_listed) || has_excluded_field(collection, value)
         }),
         _ => false,
     }
@@ -196,11 +180,7 @@ impl Case {
         };
         let mut object = sample.clone();
         let created = edits(&mut object, 3);
-        let mut changed = edits(&mut object, 2);
-        if resource.kind.starts_with("ResourceClaim") {
-            // Kubernetes 1.35 only reports that the spec is immutable, while 1.34 validates it again. The listed requests cover that.
-            changed.retain(|edit| edit.path[0] != "spec");
-        }
+        let changed = edits(&mut object, 2);
         let method = *pick(
             rng,
             &[

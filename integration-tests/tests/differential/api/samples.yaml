@@ -36,6 +36,13 @@
     matchConstraints: {resourceRules: [{apiGroups: [none.example.com], apiVersions: [v1], resources: [none], operations: [CREATE]}]}
     variables: [{name: n, expression: object.metadata.name}]
     validations: [{expression: "variables.n != 'x'", message: m}]
+- apiVersion: admissionregistration.k8s.io/v1
+  kind: MutatingAdmissionPolicy
+  spec:
+    matchConstraints: {resourceRules: [{apiGroups: [none.example.com], apiVersions: [v1], operations: [CREATE], resources: [nones]}]}
+    reinvocationPolicy: Never
+    mutations: [{patchType: JSONPatch, jsonPatch: {expression: "[JSONPatch{op: 'remove', path: '/a'}]"}}]
+- {apiVersion: admissionregistration.k8s.io/v1, kind: MutatingAdmissionPolicyBinding, spec: {policyName: none.example.com}}
 - {apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingAdmissionPolicyBinding, spec: {policyName: none.example.com, validationActions: [Deny]}}
 - apiVersion: apiextensions.k8s.io/v1
   kind: CustomResourceDefinition
@@ -78,6 +85,9 @@
     metrics: [{type: Resource, resource: {name: cpu, target: {type: Utilization, averageUtilization: 50}}}]
 - {apiVersion: batch/v1, kind: CronJob, spec: {schedule: "* * * * *", jobTemplate: {spec: {template: {spec: {restartPolicy: Never, containers: [{name: c, image: i}]}}}}}}
 - {apiVersion: batch/v1, kind: Job, spec: {template: {spec: {restartPolicy: Never, containers: [{name: c, image: i}]}}}}
+- {apiVersion: certificates.k8s.io/v1, kind: ClusterTrustBundle, spec: {trustBundle: "-----BEGIN CERTIFICATE-----\nMIIBLjCB4aADAgECAhR/imKWdGI8GRa8ccKlQ8EK/3cTMzAFBgMrZXAwDDEKMAgG\nA1UEAwwBYTAgFw0yNjEyMjcwMDM4MDNaGA8yMTI2MTIwMzAwMzgwM1owDDEKMAgG\nA1UEAwwBYTAqMAUGAytlcAMhAK29Pj2CBtSIiRE1ODcaUnEtGk/LXF4YIq3awenA\n6horo1MwUTAdBgNVHQ4EFgQUKcNK2QJ6iGmc9iePi8Pw25/KtCQwHwYDVR0jBBgw\nFoAUKcNK2QJ6iGmc9iePi8Pw25/KtCQwDwYDVR0TAQH/BAUwAwEB/zAFBgMrZXAD\nQQBdhoa/LaYzMTcJVZ0vIOGd6BYKto2NrwshLqJVPhR4ubNrFq1H3u4t2uw/ru9p\nxW6nzTpeZN2167DEY5poWV0O\n-----END CERTIFICATE-----\n"}}
+- {apiVersion: certificates.k8s.io/v1, kind: PodCertificateRequest, spec: {signerName: example.com/s, podName: p, podUID: p, serviceAccountName: a, serviceAccountUID: a, nodeName: node, nodeUID: node,
+   stubPKCS10Request: MH8wMwIBADAAMCowBQYDK2VwAyEAaZUiuFRbJb4TrNakKmk2LMld/otliV2Pb+khmATkegCgADAFBgMrZXADQQDiAVHSIwoUH464V39mrjg1jmrYjSI77OjxZGmfWRs6QZd2iOD3Az34tGYeRpnzlCyf//f/fPTFtVtVb+BzIHcJ}}
 - {apiVersion: coordination.k8s.io/v1, kind: Lease, spec: {holderIdentity: a, leaseDurationSeconds: 10}}
 - {apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, addressType: IPv4, endpoints: [{addresses: [10.0.0.1]}], ports: [{name: http, port: 80}]}
 - {apiVersion: events.k8s.io/v1, kind: Event, eventTime: "2131-01-01T00:00:00.000000Z", reportingController: example.com/c, reportingInstance: i, action: Made, reason: Made,
@@ -96,6 +106,7 @@
 - {apiVersion: rbac.authorization.k8s.io/v1, kind: Role, rules: [{apiGroups: [""], resources: [pods], verbs: [get]}]}
 - {apiVersion: rbac.authorization.k8s.io/v1, kind: RoleBinding, roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: none}, subjects: [{kind: ServiceAccount, name: a, namespace: diff}]}
 - {apiVersion: resource.k8s.io/v1, kind: DeviceClass, spec: {selectors: [{cel: {expression: "device.driver == 'example.com'"}}]}}
+- {apiVersion: resource.k8s.io/v1, kind: DeviceTaintRule, spec: {deviceSelector: {driver: example.com}, taint: {key: example.com/k, effect: NoSchedule, timeAdded: "2131-01-01T00:00:00Z"}}}
 - {apiVersion: resource.k8s.io/v1, kind: ResourceClaim, spec: {devices: {requests: [{name: r, exactly: {deviceClassName: c}}]}}}
 - {apiVersion: resource.k8s.io/v1, kind: ResourceClaimTemplate, spec: {spec: {devices: {requests: [{name: r, exactly: {deviceClassName: c}}]}}}}
 - {apiVersion: resource.k8s.io/v1, kind: ResourceSlice, spec: {driver: example.com, nodeName: n, pool: {name: n, generation: 1, resourceSliceCount: 1}, devices: [{name: d, attributes: {a: {int: 1}}}]}}
@@ -106,3 +117,4 @@
 - {apiVersion: storage.k8s.io/v1, kind: StorageClass, provisioner: example.com/p}
 - {apiVersion: storage.k8s.io/v1, kind: VolumeAttachment, spec: {attacher: example.com, nodeName: n, source: {persistentVolumeName: v}}}
 - {apiVersion: storage.k8s.io/v1, kind: VolumeAttributesClass, driverName: example.com, parameters: {iops: "100"}}
+- {apiVersion: storagemigration.k8s.io/v1, kind: StorageVersionMigration, spec: {resource: {group: apps, resource: deployments}}}

@@ -15,15 +15,12 @@ use crate::rules::Rules;
 /// The namespace of the compared objects.
 pub const NAMESPACE: &str = "diff";
 
-/// Upstream 1.34 drops the fields behind these gates by default. We keep them.
-const GATES: &[&str] = &[
-    "ContainerRestartRules",
-    "DRAConsumableCapacity",
-    "DRADeviceBindingConditions",
-    "DRADeviceTaints",
-    "DRAPartitionableDevices",
-    "MaxUnavailableStatefulSet",
-    "MutableCSINodeAllocatableCount",
+/// With these gates left at their default, we only warn about what earlier releases accepted and upstream refuses.
+const STRICT_GATES: &[&str] = &[
+    "DRAResourceClaimGranularStatusAuthorization",
+    "InPlacePodVerticalScalingInitContainers",
+    "ManifestBasedAdmissionControlConfig",
+    "StrictIPCIDRValidation",
 ];
 
 /// Both API servers. Arrays have ours first.
@@ -72,10 +69,10 @@ impl Servers {
     pub fn start() -> Self {
         let programs = Upstream::find();
         let keys = TestPki::make();
-        let gates = format!("--feature-gates={}=true", GATES.join("=true,"));
+        let gates = format!("--feature-gates={}=true", STRICT_GATES.join("=true,"));
         let servers = [
-            ApiServer::ours(&keys, &[]),
-            ApiServer::upstream(&programs, &keys, &[&gates]),
+            ApiServer::ours(&keys, &[&gates]),
+            ApiServer::upstream(&programs, &keys, &[]),
         ];
         let servers = Self {
             rest: servers.each_ref().map(ApiServer::rest),

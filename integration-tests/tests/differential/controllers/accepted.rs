@@ -17,14 +17,6 @@ impl Context for ScenarioName {
 /// Differences that are intended or depend on timing.
 pub const ACCEPTED: &[Rule<ScenarioName>] = &[
     Rule {
-        reason: "the field is new in Kubernetes 1.35",
-        when: |_, difference| difference.theirs.is_null(),
-        targets: &[
-            ("", Leaf("deployments[*].status.terminatingReplicas")),
-            ("", Leaf("replicasets[*].status.terminatingReplicas")),
-        ],
-    },
-    Rule {
         reason: "a Service without endpoints keeps its EndpointSlice, which upstream replaces by one without ports",
         when: |_, difference| difference.theirs.is_null(),
         targets: &[

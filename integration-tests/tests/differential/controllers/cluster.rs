@@ -40,7 +40,19 @@ const fn cluster_scoped(resource: &'static str, kind: &'static str, group: &'sta
     }
 }
 
-pub const KINDS: [Kind; 28] = [
+pub const KINDS: [Kind; 36] = [
+    cluster_scoped("csidrivers", "CSIDriver", "/apis/storage.k8s.io/v1"),
+    cluster_scoped("csinodes", "CSINode", "/apis/storage.k8s.io/v1"),
+    kind("csistoragecapacities", "CSIStorageCapacity", "/apis/storage.k8s.io/v1"),
+    cluster_scoped(
+        "storageversionmigrations",
+        "StorageVersionMigration",
+        "/apis/storagemigration.k8s.io/v1",
+    ),
+    cluster_scoped("deviceclasses", "DeviceClass", "/apis/resource.k8s.io/v1"),
+    cluster_scoped("devicetaintrules", "DeviceTaintRule", "/apis/resource.k8s.io/v1"),
+    cluster_scoped("resourceslices", "ResourceSlice", "/apis/resource.k8s.io/v1"),
+    kind("resourceclaims", "ResourceClaim", "/apis/resource.k8s.io/v1"),
     cluster_scoped("namespaces", "Namespace", "/api/v1"),
     cluster_scoped("nodes", "Node", "/api/v1"),
     cluster_scoped("persistentvolumes", "PersistentVolume", "/api/v1"),

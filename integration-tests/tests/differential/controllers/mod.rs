@@ -4,6 +4,7 @@
 
 mod accepted;
 mod cluster;
+mod devices;
 mod kubelets;
 mod nodes;
 mod restarts;
@@ -104,6 +105,11 @@ fn controllers_match_upstream() {
 #[test]
 fn scheduler_matches_upstream() {
     run_scenarios(&scheduling::nodes(), scheduling::scenarios());
+}
+
+#[test]
+fn device_allocation_matches_upstream() {
+    run_scenarios(&devices::nodes(), devices::scenarios());
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::scenario::Action::{Await, Create, Delete, Patch};
+use super::scenario::Action::{Await, Create, Delete, Patch, PatchSubresource};
 use super::scenario::{Action, Scenario};
 use super::workloads::{bare, workload};
 
@@ -30,11 +30,14 @@ pub fn nodes() -> Vec<(&'static str, &'static str, Value)> {
         ("preferred", "b", json!({"metadata": {"labels": {"disk": "ssd"}}})),
         ("preferred", "c", json!({})),
         ("ports", "a", json!({})),
+        ("features", "a", json!({})),
+        ("capacity", "a", zone("a")),
+        ("capacity", "b", zone("b")),
     ]
 }
 
 /// A pod of a scenario with further fields in its specification.
-fn pod(pool: &str, name: &str, fields: &Value) -> Action {
+pub fn pod(pool: &str, name: &str, fields: &Value) -> Action {
     let Create(mut pod) = bare(name, "runs") else {
         unreachable!("a pod is made")
     };
@@ -111,6 +114,14 @@ pub fn scenarios() -> Vec<Scenario> {
             .then([Patch("pods/gated", json!({"spec": {"schedulingGates": [{"$patch": "delete", "name": "one"}]}}))])
             .then([Patch("pods/gated", json!({"spec": {"schedulingGates": null}}))]),
         volumes(),
+        capacity(),
+        Scenario::new("features")
+            .then([pod("features", "restarting", &json!({"containers": [{"name": "main", "image": "runs", "restartPolicy": "Never",
+                "restartPolicyRules": [{"action": "RestartAllContainers", "exitCodes": {"operator": "In", "values": [42]}}]}]}))])
+            .then([
+                PatchSubresource("nodes/features-a", "/status", json!({"status": {"declaredFeatures": ["RestartAllContainersOnContainerExits"]}})),
+                Await("pods/restarting", json!({"status": {"phase": "Running"}})),
+            ]),
         Scenario::new("refused")
             .then([pod("refused", "large", &json!({"cpu": "2"})), pod("refused", "nowhere", &json!({"nodeSelector": {"pool": "nobodys"}}))])
             .then([
@@ -130,6 +141,63 @@ pub fn scenarios() -> Vec<Scenario> {
             .then([pod("ports", "two", &json!({"port": 8080}))])
             .then([Delete("pods/one", "Background"), Await("pods/two", json!({"status": {"phase": "Running"}}))]),
     ]
+}
+
+/// A driver that has to be installed, and that reports more space on the node `b`.
+fn capacity() -> Scenario {
+    let driver = "capacity.example.com";
+    let storage = |kind: &str, name: &str, mut object: Value| {
+        (object["apiVersion"], object["kind"]) = ("storage.k8s.io/v1".into(), kind.into());
+        object["metadata"] = json!({"name": name, "labels": {"pool": "capacity"}});
+        Create(object)
+    };
+    let space = |node: &str, size: &str| {
+        let topology = json!({"matchLabels": {"kubernetes.io/hostname": node}});
+        storage(
+            "CSIStorageCapacity",
+            node,
+            json!({"storageClassName": "capacity", "nodeTopology": topology, "capacity": size}),
+        )
+    };
+    let install = |node: &str| {
+        storage(
+            "CSINode",
+            node,
+            json!({"spec": {"drivers": [{"name": driver, "nodeID": node}]}}),
+        )
+    };
+    let consumer = |name: &str| {
+        let spec = json!({"accessModes": ["ReadWriteOnce"], "storageClassName": "capacity", "resources": {"requests": {"storage": "9Gi"}}});
+        [
+            Create(
+                json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name}, "spec": spec}),
+            ),
+            pod(
+                "capacity",
+                name,
+                &json!({"volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": name}}]}),
+            ),
+        ]
+    };
+    Scenario::new("capacity")
+        .then([
+            storage(
+                "CSIDriver",
+                driver,
+                json!({"spec": {"storageCapacity": true, "preventPodSchedulingIfMissing": true}}),
+            ),
+            storage(
+                "StorageClass",
+                "capacity",
+                json!({"provisioner": driver, "volumeBindingMode": "WaitForFirstConsumer"}),
+            ),
+            space("capacity-a", "10Gi"),
+            space("capacity-b", "100Gi"),
+        ])
+        .then(consumer("early"))
+        .then([Delete("pods/early", "Background")])
+        .then([install("capacity-a"), install("capacity-b")])
+        .then(consumer("late"))
 }
 
 fn volumes() -> Scenario {

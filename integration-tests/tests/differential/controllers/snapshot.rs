@@ -12,7 +12,8 @@ use crate::diff::{Difference, Location, Path, Side, differences};
 const RANDOM_ALPHABET: &str = "bcdfghjklmnpqrstvwxz2456789";
 
 /// Fields that are random, are times, or depend on the chosen node.
-const VOLATILE_FIELDS: [&str; 6] = [
+const VOLATILE_FIELDS: [&str; 7] = [
+    "shareID",
     "topology.kubernetes.io/zone",
     "resourceVersion",
     "managedFields",
@@ -139,7 +140,9 @@ fn substitutions((resource, _, name): &Key, object: &Arc<Value>) -> Vec<(String,
     }
     let prefix = metadata["generateName"].as_str().unwrap_or_default();
     let generated = name.strip_prefix(prefix).unwrap_or_default();
-    if !prefix.is_empty() && generated.len() == 5 && generated.chars().all(|letter| RANDOM_ALPHABET.contains(letter)) {
+    // Our scheduler derives the suffix of its ResourceClaims from the pod's UID.
+    let is_random = |letter| RANDOM_ALPHABET.contains(letter) || *resource == "resourceclaims";
+    if !prefix.is_empty() && generated.len() == 5 && generated.chars().all(is_random) {
         alias = format!("{prefix}*");
         add(&name.as_str().into(), alias.clone());
     }

@@ -315,6 +315,17 @@ fn jobs() -> Vec<Scenario> {
                 }))),
             ])
             .then([condition("jobs/fail", "Failed"), condition("jobs/ignore", "Failed"), condition("jobs/index", "Failed"), condition("jobs/success", "Complete")]),
+        Scenario::new("resized")
+            .then([create("Job", "work", "runs", &json!({}))])
+            .then([spec("jobs/work", &json!({"suspend": true}))])
+            .then([spec("jobs/work", &json!({"template": {"spec": {"tolerations": [{"key": "any", "operator": "Exists"}],
+                "containers": [{"name": "main", "resources": {"requests": {"cpu": "2"}}}]}}}))])
+            .then([spec("jobs/work", &json!({"suspend": false}))]),
+        Scenario::new("migrated").then([
+            Create(json!({"apiVersion": "storagemigration.k8s.io/v1", "kind": "StorageVersionMigration", "metadata": {"name": "migrated"},
+                "spec": {"resource": {"group": "scheduling.k8s.io", "resource": "priorityclasses"}}})),
+            condition("storageversionmigrations/migrated", "Succeeded"),
+        ]),
         Scenario::new("suspended")
             .then([create("Job", "work", "runs", &json!({"parallelism": 3, "completions": 5, "suspend": true}))])
             .then([spec("jobs/work", &json!({"suspend": false}))])

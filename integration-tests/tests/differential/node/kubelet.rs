@@ -54,7 +54,9 @@ impl UpstreamKubelet {
             ))
             .arg(format!("--hostname-override={node}"))
             .arg(format!("--node-ip={address}"))
-            .args(["--fail-swap-on=false", "--event-qps=0"])
+            .args(["--fail-swap-on=false", "--fail-cgroupv1=false", "--event-qps=0"])
+            // It reports CrashLoopBackOff only at a periodic sync.
+            .arg("--sync-frequency=5s")
             .stdout(Stdio::null())
             .stderr(log)
             .spawn()
@@ -229,6 +231,11 @@ fn normalize(status: &Value) -> Value {
                     ("restartCount", count) if count != 0 => json!("<restarted>"),
                     ("message", Value::String(text)) => mask_back_off(text).into(),
                     ("name", Value::String(text)) if text.starts_with("kube-api-access-") => json!("kube-api-access"),
+                    // On cgroup v1, upstream's kubelet reports the kernel's value for "no limit" as a pod's limit.
+                    ("resources", limits) if *limits == json!({"limits": {"memory": "9007199254740988Ki"}}) => {
+                        json!({})
+                    }
+
                     (_, value) => normalize(value),
                 };
                 (name.clone(), value)

@@ -1,0 +1,1 @@
+"""`make conformance`: upstream's e2e suite against a local cluster."""

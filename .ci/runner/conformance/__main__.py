@@ -1,0 +1,153 @@
+"""Runs parts of the suite, each on a new cluster, in namespaces that have no route to any other host."""
+
+import argparse
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from .. import tools
+from ..paths import ROOT, TOOLS_DIR
+from . import images, registry, specs
+
+EXCLUSIONS = ROOT / tools.UPSTREAM_MODULE / "exclusions.toml"
+REPORTS = ROOT / "target" / "conformance"
+SUITE = TOOLS_DIR / "e2e/bin"
+KUBERNETES = TOOLS_DIR / "kubernetes/bin"
+TIME_LIMIT = "45m"
+INSIDE = "KEELSON_CONFORMANCE_ISOLATED"
+# bash stays as process 1 to reap the daemons. The suite enters that process's mount namespace to act on "the node".
+ISOLATE = (
+    *("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc", "bash", "-ec"),
+    'mount --make-rshared /; mount -t tmpfs none /etc/containerd; ip link set lo up; "$@"; exit',
+    "bash",
+)
+
+
+def fill_registry(directory: Path) -> set[str]:
+    """Returns the registry hosts that the suite names."""
+    built = images.build(TOOLS_DIR / "e2e-root/root", SUITE, KUBERNETES / "etcd", directory)
+    hosts = {"docker.io"}
+    for name in subprocess.check_output([SUITE / "e2e.test", "--list-images"], text=True).split():
+        host, _, path = name.partition("/")
+        repository, _, tag = path.partition(":")
+        hosts.add(host)
+        if repository in built:
+            registry.push(repository, tag, built[repository])
+    return hosts
+
+
+@contextmanager
+def cluster(keelson: Path, directory: Path, hosts: set[str], logs: Path) -> Iterator[Path]:
+    """Yields the kubeconfig."""
+    try:
+        up = [keelson, "local", "up", "--isolated", "--nodes=2", "--timeout=300", "--dir", directory]
+        subprocess.run(up, check=True, stdout=subprocess.DEVNULL)
+        bridge = json.loads(subprocess.check_output(["ip", "-json", "-4", "address", "show", "type", "bridge"]))
+        registry.redirect(hosts, next(each for each in bridge if each)["addr_info"][0]["local"])
+        yield directory / "pki/admin.kubeconfig"
+    finally:
+        for log in directory.glob("*/*/log/*.log"):
+            shutil.copy(log, logs / f"{log.parents[1].name}-{log.name}")
+        subprocess.run([keelson, "local", "down", "--dir", directory], check=False, stdout=subprocess.DEVNULL)
+
+
+def ginkgo(report: Path, kubeconfig: Path, options: list[str]) -> list[specs.Spec]:
+    """Prints a character per spec. The output of the specs is in the report."""
+    command = [
+        *(SUITE / "ginkgo", "--no-color", "--silence-skips", "--succinct", f"--json-report={report.name}"),
+        *(f"--output-dir={report.parent}", *options, SUITE / "e2e.test", "--"),
+        *("--provider=skeleton", "--num-nodes=2", "--disable-log-dump", "--dump-logs-on-failure=false"),
+        *(f"--kubeconfig={kubeconfig}", f"--kubectl-path={KUBERNETES / 'kubectl'}"),
+    ]
+    with report.with_suffix(".log").open("w") as log:
+        process = subprocess.Popen(command, stdout=log, stderr=log)
+        while True:
+            try:
+                process.wait(60)
+                return specs.parse_report(report)
+            except subprocess.TimeoutExpired:
+                print(f"    {Path(log.name).read_text(errors='replace').count('•')} specs done", flush=True)
+
+
+def run_part(name: str, arguments: argparse.Namespace, scratch: Path, hosts: set[str]) -> specs.Tally:
+    reports = REPORTS / name
+    shutil.rmtree(reports, ignore_errors=True)
+    reports.mkdir(parents=True)
+    exclusions = specs.parse_exclusions(EXCLUSIONS.read_text())
+    selection = [f"--label-filter={specs.PARTS.get(name, '')}"]
+    if arguments.focus:
+        selection.append(f"--focus={arguments.focus}")
+        exclusions = [exclusion for exclusion in exclusions if exclusion.cause == "outside"]
+    listed = ginkgo(reports / "selection.json", Path(os.devnull), [*selection, "--dry-run"])
+    selected = {spec.name for spec in listed if spec.state == "passed"}
+    if not selected:
+        raise ValueError(f"no spec of {name} matches FOCUS")
+    print(f"==> {name}: {len(selected)} specs; the log is {reports / 'report.log'}", flush=True)
+    options = [f"--procs={min(arguments.procs, len(selected))}", f"--timeout={TIME_LIMIT}", "--randomize-all"]
+    skips = [f"--skip={exclusion.pattern}" for exclusion in exclusions]
+    with cluster(arguments.programs / "keelson", scratch / "cluster", hosts, reports) as kubeconfig:
+        results = ginkgo(reports / "report.json", kubeconfig, [*selection, *options, *skips])
+    return specs.tally(selected, results, exclusions)
+
+
+def run(arguments: argparse.Namespace) -> bool:
+    scratch = Path(f"/var/tmp/keelson-e2e-{os.urandom(3).hex()}")
+    scratch.mkdir()
+    summary, succeeded = [], True
+    try:
+        with registry.running(scratch):
+            print("==> building the images", flush=True)
+            hosts = fill_registry(scratch)
+            for name in arguments.parts:
+                started = time.monotonic()
+                counts = run_part(name, arguments, scratch, hosts)
+                for word, listed in (("SKIPPED", counts.skipped), ("FAILED", counts.failed)):
+                    for spec in listed:
+                        print(f"{word} {spec.name}\n    {' '.join(spec.message.split())[:300]}")
+                summary.append(f"{name}: {counts} in {(time.monotonic() - started) / 60:.0f} min")
+                print(summary[-1], flush=True)
+                # A cluster that makes a conformance spec skip itself does not conform.
+                succeeded &= not counts.failed and not (name in specs.CONFORMANCE and counts.skipped)
+    finally:
+        subprocess.run(["rm", "-rf", "--one-file-system", scratch], check=False)
+    print("==> results", *summary, sep="\n")
+    return succeeded
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="conformance")
+    parser.add_argument("--programs", type=Path, required=True, help="directory of Keelson's binaries")
+    parser.add_argument("--focus", default=os.environ.get("KEELSON_FOCUS"), help="regular expression for spec names")
+    parser.add_argument("--procs", type=int, default=10, help="specs that run at once")
+    parser.add_argument("parts", nargs="*")
+    arguments = parser.parse_args()
+    arguments.parts = [name for word in arguments.parts for name in word.split(",")]
+    for name in arguments.parts:
+        if name not in specs.PARTS:
+            raise ValueError(f"unknown part {name!r}; choose from {', '.join(specs.PARTS)}")
+    arguments.parts = arguments.parts or (["focus"] if arguments.focus else specs.CONFORMANCE)
+    if INSIDE in os.environ:
+        return 0 if run(arguments) else 1
+    if os.geteuid() != 0:
+        raise ValueError("the suite needs root")
+    subprocess.run([ROOT / "deploy/install-packages", "test"], check=True)
+    for name in ("kubernetes", "e2e", "e2e-root"):
+        tools.install(name)
+    environment = {**os.environ, INSIDE: "1", "PATH": f"{os.environ['PATH']}:/usr/sbin:/sbin"}
+    # After Ctrl-C, wait while the process inside deletes its cluster.
+    signal.signal(signal.SIGINT, lambda *_: None)
+    return subprocess.call([*ISOLATE, sys.executable, *sys.orig_argv[1:]], env=environment)
+
+
+if __name__ == "__main__":
+    try:
+        sys.exit(main())
+    except (ValueError, OSError, subprocess.CalledProcessError, tools.InstallError) as error:
+        sys.exit(f"error: {error}")

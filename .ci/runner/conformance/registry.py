@@ -1,0 +1,78 @@
+"""A registry that takes the place of those that the suite names, so that nodes really pull their images."""
+
+import hashlib
+import json
+import subprocess
+import time
+import urllib.error
+import urllib.request
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from .images import Image
+
+PORT = 5000
+OCI = "application/vnd.oci.image"
+SEARCH_PATH = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+# A proxy in the environment could not reach it.
+OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+
+
+def send(method: str, url: str, body: bytes | None = None, media_type: str = "application/octet-stream") -> str:
+    """Returns the Location header."""
+    with OPENER.open(urllib.request.Request(url, body, {"Content-Type": media_type}, method=method)) as response:
+        return str(response.headers.get("Location"))
+
+
+@contextmanager
+def running(directory: Path) -> Iterator[None]:
+    configuration = directory / "registry.json"
+    storage = {"filesystem": {"rootdirectory": str(directory / "registry")}}
+    configuration.write_text(json.dumps({"version": "0.1", "storage": storage, "http": {"addr": f":{PORT}"}}))
+    with (directory / "registry.log").open("w") as log:
+        process = subprocess.Popen(["docker-registry", "serve", configuration], stdout=log, stderr=log)
+    try:
+        while True:
+            try:
+                send("GET", f"http://127.0.0.1:{PORT}/v2/")
+                break
+            except urllib.error.URLError:
+                if process.poll() is not None:
+                    raise OSError(f"the registry did not start; see {log.name}") from None
+                time.sleep(0.1)
+        yield
+    finally:
+        process.kill()
+        process.wait()
+
+
+def push(repository: str, tag: str, image: Image) -> None:
+    url = f"http://127.0.0.1:{PORT}/v2/{repository}"
+
+    def upload(content: bytes, media_type: str) -> dict[str, object]:
+        digest = f"sha256:{hashlib.sha256(content).hexdigest()}"
+        send("PUT", f"{send('POST', f'{url}/blobs/uploads/')}&digest={digest}", content)
+        return {"mediaType": f"{OCI}.{media_type}", "digest": digest, "size": len(content)}
+
+    layers = [upload(layer, "layer.v1.tar") for layer in image.layers]
+    configuration = {
+        "architecture": "amd64",
+        "os": "linux",
+        # The label gives each tag an image ID of its own.
+        "config": {"Env": [SEARCH_PATH], "Labels": {"name": f"{repository}:{tag}"}, **image.settings},
+        "rootfs": {"type": "layers", "diff_ids": [layer["digest"] for layer in layers]},
+    }
+    config = upload(json.dumps(configuration).encode(), "config.v1+json")
+    manifest = {"schemaVersion": 2, "mediaType": f"{OCI}.manifest.v1+json", "config": config, "layers": layers}
+    send("PUT", f"{url}/manifests/{tag}", json.dumps(manifest).encode(), f"{OCI}.manifest.v1+json")
+
+
+def redirect(hosts: set[str], address: str) -> None:
+    """Points containerd at this registry. /etc/containerd must be private to this mount namespace."""
+    for host in hosts:
+        directory = Path("/etc/containerd/certs.d", host)
+        directory.mkdir(parents=True, exist_ok=True)
+        # containerd 1.6 ignores a file without a host table.
+        url = f"http://{address}:{PORT}"
+        (directory / "hosts.toml").write_text(f'server = "{url}"\n[host."{url}"]\n')

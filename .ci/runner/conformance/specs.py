@@ -1,0 +1,112 @@
+"""Which specs a part runs, and what their results mean."""
+
+import json
+import re
+import tomllib
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+# Features that need only what a local cluster has. A spec with any other is left out.
+FEATURES = (
+    "APIServerIdentity, ComprehensiveNamespaceDraining, DynamicResourceAllocation, EnvFiles, EphemeralStorage, HPA, "
+    "HostAccess, InPlacePodVerticalScaling, NetworkPolicy, NodeAuthorizer, PodLevelResources, PodPriority, "
+    "SchedulerAsyncPreemption, VolumeAttributesClass"
+)
+BEYOND_CONFORMANCE = (
+    f"!Conformance && !Alpha && !Flaky && !Disruptive && Feature: isSubsetOf {{{FEATURES}}}"
+    " && Driver: isSubsetOf {emptydir, hostPath, hostPathSymlink, local}"
+)
+# Ginkgo label filters. Serial specs run alone, after the others of their part.
+PARTS: dict[str, str] = {
+    "parallel": "Conformance && !Serial",
+    "serial": "Conformance && Serial",
+    **{
+        name: f"{BEYOND_CONFORMANCE} && {labels}"
+        for name, labels in {
+            "api-machinery": "sig-api-machinery",
+            "apps": "sig-apps",
+            "auth": "sig-auth",
+            "cli": "sig-cli",
+            "network": "sig-network && !Feature:NetworkPolicy",
+            "network-policy": "sig-network && Feature:NetworkPolicy",
+            "node": "sig-node && !DRA && !FeatureGate:InPlacePodVerticalScaling",
+            "node-devices": "sig-node && DRA",
+            "node-resize": "sig-node && !DRA && FeatureGate:InPlacePodVerticalScaling",
+            "scheduling": "sig-scheduling",
+            "storage": "sig-storage && Driver: isEmpty",
+            "storage-drivers": "sig-storage && !Driver: isEmpty",
+        }.items()
+    },
+}
+CONFORMANCE = ("parallel", "serial")
+CAUSES = ("outside", "machine", "image", "difference", "missing", "bug")
+
+
+@dataclass(frozen=True)
+class Exclusion:
+    # A regular expression that Go and Python read alike.
+    pattern: str
+    cause: str
+    reason: str
+
+
+def parse_exclusions(text: str) -> list[Exclusion]:
+    groups = tomllib.loads(text)["exclude"]
+    for group in groups:
+        if group["cause"] not in CAUSES:
+            raise ValueError(f"exclusion {group['reason']!r}: cause must be one of {', '.join(CAUSES)}")
+    return [Exclusion(pattern, group["cause"], group["reason"]) for group in groups for pattern in group["specs"]]
+
+
+@dataclass(frozen=True)
+class Spec:
+    name: str
+    # Ginkgo's word: passed, skipped, failed, timedout, ...
+    state: str
+    message: str
+
+
+def parse_report(path: Path) -> list[Spec]:
+    """The specs of a Ginkgo JSON report, and its setup steps if they failed."""
+
+    def spec(report: dict[str, Any]) -> Spec:
+        texts = [*(report["ContainerHierarchyTexts"] or []), report["LeafNodeText"] or report["LeafNodeType"]]
+        return Spec(" ".join(texts), report["State"], report.get("Failure", {}).get("Message", ""))
+
+    suites = json.loads(path.read_text())
+    if not suites:
+        raise ValueError(f"the suite ended without results; see {path.with_suffix('.log')}")
+    reports = suites[0]["SpecReports"]
+    return [spec(each) for each in reports if each["LeafNodeType"] == "It" or each["State"] != "passed"]
+
+
+@dataclass
+class Tally:
+    passed: list[Spec] = field(default_factory=list)
+    failed: list[Spec] = field(default_factory=list)
+    # By the suite itself, which gives a reason.
+    skipped: list[Spec] = field(default_factory=list)
+    excluded: list[Spec] = field(default_factory=list)
+
+    def __str__(self) -> str:
+        return ", ".join(f"{len(specs)} {name}" for name, specs in vars(self).items())
+
+
+def tally(selected: set[str], results: list[Spec], exclusions: list[Exclusion]) -> Tally:
+    """A selected spec that never started, because time ran out, counts as failed."""
+    counts = Tally()
+    for spec in results:
+        if spec.state == "passed":
+            counts.passed.append(spec)
+        elif spec.state not in ("skipped", "pending"):
+            counts.failed.append(spec)
+        elif spec.name not in selected:
+            continue
+        elif any(re.search(exclusion.pattern, spec.name) for exclusion in exclusions):
+            counts.excluded.append(spec)
+        elif spec.message:
+            counts.skipped.append(spec)
+        else:
+            counts.failed.append(Spec(spec.name, spec.state, "did not start before the time limit"))
+    return counts
