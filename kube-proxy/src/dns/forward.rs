@@ -13,7 +13,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 
 use super::DnsTransport;
-use super::response_cache::DnsResponseCache;
+use super::response_cache::{DnsResponseCache, without_cookie};
 
 /// Per resolver and query.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -100,6 +100,8 @@ impl DnsForwarder {
     /// Returns a resolver's response with the ID of `packet`, or `None` if all time out. SERVFAIL or REFUSED is
     /// returned only if no resolver does better.
     pub(crate) async fn query(&self, packet: &[u8], transport: DnsTransport) -> Option<Vec<u8>> {
+        let stripped = without_cookie(packet);
+        let packet = stripped.as_deref().unwrap_or(packet);
         if let Some(answer) = self.answers.get(packet, transport, Instant::now()) {
             return Some(answer);
         }

@@ -3,6 +3,8 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
+use hickory_proto::op::Message;
+use hickory_proto::rr::rdata::opt::EdnsCode;
 use parking_lot::Mutex;
 
 use super::DnsTransport;
@@ -65,6 +67,20 @@ impl DnsResponseCache {
             all.insert((transport, question.get(2..).unwrap_or_default().to_vec()), kept);
         }
     }
+}
+
+/// The query without its EDNS cookie, or `None` if it has none. A cookie is for one hop (RFC 7873), and clients such as dig
+/// send a new one each time, which would defeat the cache.
+pub(super) fn without_cookie(packet: &[u8]) -> Option<Vec<u8>> {
+    let mut message = Message::from_vec(packet).ok()?;
+    let options = message.edns.as_mut()?.options_mut();
+    options.get(EdnsCode::Cookie)?;
+    options.remove(EdnsCode::Cookie);
+    // A second additional record may be a signature over the packet.
+    message
+        .to_vec()
+        .ok()
+        .filter(|_| packet.get(10..HEADER_LEN) == Some(&[0, 1]))
 }
 
 /// The offsets of a response's TTL fields, and its lifetime. `None` if it is not cacheable.
@@ -130,7 +146,7 @@ fn read_u32(packet: &[u8], at: usize) -> Option<u32> {
 mod tests {
     use std::net::Ipv4Addr;
 
-    use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
+    use hickory_proto::op::{Edns, MessageType, OpCode, Query, ResponseCode};
     use hickory_proto::rr::rdata::{A, SOA};
     use hickory_proto::rr::{Name, RData, Record, RecordType};
 
@@ -216,5 +232,14 @@ mod tests {
         for length in 0..whole.len() {
             assert_eq!(parse_ttls(&whole[..length]), None, "{length}");
         }
+    }
+
+    #[test]
+    fn queries_that_differ_in_their_cookie_become_equal() {
+        let (plain, mut asked) = (question(1).to_vec().unwrap(), question(1));
+        let cookie = hickory_proto::rr::rdata::opt::EdnsOption::Unknown(10, vec![7; 8]);
+        asked.edns.as_mut().unwrap().options_mut().insert(cookie);
+        assert_eq!(without_cookie(&plain), None);
+        assert_eq!(without_cookie(&asked.to_vec().unwrap()), Some(plain));
     }
 }
