@@ -24,9 +24,14 @@ use super::cluster::{LocalCluster, LocalNode};
 use super::network;
 use crate::host;
 
+/// Where device plugins and DRA drivers look for the kubelet's sockets.
+const KUBELET_DIR: &str = "/var/lib/kubelet";
+
 /// Host directories that each node has a private copy of, with their paths under the node's root. Third-party software
 /// writes to them and cannot always be configured to use another path.
-pub const PRIVATE_DIRS: [(&str, &str); 3] = [
+pub const PRIVATE_DIRS: [(&str, &str); 5] = [
+    ("/run/cdi", "run/cdi"),
+    (KUBELET_DIR, "var/lib/kubelet"),
     (network::NETNS_DIR, "run/netns"),
     ("/run/containerd", "run/containerd"),
     ("/var/lib/cni", "var/lib/cni"),
@@ -83,6 +88,10 @@ fn make_mount_namespace(node: &LocalNode) -> Result<()> {
         let own = node.path(own);
         mount(Some(&own), host, none, MsFlags::MS_BIND | MsFlags::MS_REC, none)
             .with_context(|| format!("cannot mount {} over {host}", own.display()))?;
+    }
+    // The kubelet uses the path under the node's root, and must not find a second copy of each volume mount here.
+    for flag in [MsFlags::MS_PRIVATE, MsFlags::MS_SHARED] {
+        mount(none, KUBELET_DIR, none, flag, none).context("cannot set mount propagation")?;
     }
     // A resolver on the host's loopback is unreachable from the node's network namespace.
     if let Some(real) = host::upstream_resolv_conf() {

@@ -1,6 +1,6 @@
 //! The manual lists the gates that can be configured.
 
-use api::features::Feature;
+use features::Feature;
 
 #[test]
 fn page_lists_exactly_the_configurable_gates() {
@@ -14,7 +14,7 @@ fn page_lists_exactly_the_configurable_gates() {
         .filter_map(|line| line.strip_prefix("| `")?.split_once("` | "));
     let listed: Vec<_> = rows.map(|(name, since)| (name, since.to_owned())).collect();
     let since = |gate: &Feature| {
-        api::features::LEVELS
+        features::LEVELS
             .into_iter()
             .find(|level| gate.enabled_by_default(*level))
     };
