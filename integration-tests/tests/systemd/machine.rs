@@ -168,10 +168,29 @@ impl Machine {
                 "name",
                 "host0",
             ]);
-            machine.run(["ip", "address", "add", &format!("{address}/24"), "dev", "host0"]);
-            machine.run(["ip", "link", "set", "host0", "up"]);
-            machine.run(["ip", "link", "set", "lo", "up"]);
+            machine.set_address(address);
         }
+    }
+
+    /// Connects other hosts to a bridge in this one, and gives each host a /24 address.
+    pub fn connect_all(&self, address: &str, others: &[(&Self, &str)]) {
+        self.run("ip link add host0 address 02:00:00:00:00:01 type bridge".split(' '));
+        self.set_address(address);
+        for (i, (other, address)) in others.iter().enumerate() {
+            let add = format!(
+                "ip link add port{i} netns {} type veth peer name host0 netns {}",
+                self.init, other.init
+            );
+            host(&Vec::from_iter(add.split(' ')));
+            self.run(format!("ip link set port{i} master host0 up").split(' '));
+            other.set_address(address);
+        }
+    }
+
+    fn set_address(&self, address: &str) {
+        self.run(["ip", "address", "add", &format!("{address}/24"), "dev", "host0"]);
+        self.run(["ip", "link", "set", "host0", "up"]);
+        self.run(["ip", "link", "set", "lo", "up"]);
     }
 
     pub fn write(&self, path: &str, content: &[u8]) {

@@ -11,6 +11,7 @@ mod joining;
 mod kernel;
 mod machine;
 mod manual;
+mod mixed_versions;
 mod operator;
 mod packages;
 mod power_cuts;

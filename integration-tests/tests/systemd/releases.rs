@@ -39,7 +39,7 @@ fn copy_stripped(from: &Path, to: &Path) {
 }
 
 /// Fails unless the daemon runs the binary in this directory.
-fn check(machine: &Machine, daemon: &str, directory: &str) {
+pub fn check(machine: &Machine, daemon: &str, directory: &str) {
     wait_until_active(machine, daemon);
     let program = format!("/proc/{}/exe", machine.property(daemon, "MainPID"));
     machine.run(["cmp", &program, &format!("/keelson/{directory}/{daemon}")]);
@@ -63,7 +63,8 @@ fn release_f2230b6_upgrades_and_rolls_back() {
     upgrade_and_roll_back(&testing::tool("release-f2230b6"));
 }
 
-fn upgrade_and_roll_back(release: &Path) {
+/// The directory that the hosts see as `/keelson`.
+pub fn stage(release: &Path) -> tempfile::TempDir {
     let directory = tempfile::tempdir().expect("temporary folder");
     let place = |name: &str| {
         let place = directory.path().join(name);
@@ -74,6 +75,11 @@ fn upgrade_and_roll_back(release: &Path) {
     copy_stripped(&build_dir(), &place("new"));
     copy_kubectl(directory.path());
     traffic::copy_sample(directory.path());
+    directory
+}
+
+fn upgrade_and_roll_back(release: &Path) {
+    let directory = stage(release);
     let boot = |label| Machine::boot(label, &[(directory.path(), "/keelson")]);
     let (one, two) = (boot("first"), boot("node"));
     Machine::connect([(&one, ADDRESS), (&two, SECOND)]);

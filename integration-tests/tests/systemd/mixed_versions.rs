@@ -1,0 +1,125 @@
+//! Control planes of Kubernetes 1.35 and 1.37 in one cluster, under load.
+
+use std::time::Instant;
+
+use serde_json::{Value, json};
+
+use crate::joining::join_commands;
+use crate::machine::{Machine, poll};
+use crate::releases::{check, stage};
+use crate::traffic::ClientTraffic;
+use crate::{ADDRESS, DAEMONS, TIMEOUT, kubectl};
+
+const NODES: [(&str, &str); 3] = [("one", ADDRESS), ("two", "192.0.2.2"), ("three", "192.0.2.3")];
+
+/// What the release accepted, and upstream 1.37 does not.
+fn legacy_objects() -> Value {
+    let rule = json!({"apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["configmaps"]});
+    let mutation = json!({"patchType": "ApplyConfiguration", "applyConfiguration": {"expression": "Object{data: {'by': 'policy'}}"}});
+    let (version, metadata) = ("admissionregistration.k8s.io/v1beta1", json!({"name": "legacy"}));
+    let namespaces = json!({"matchLabels": {"kubernetes.io/metadata.name": "default"}});
+    json!({"apiVersion": "v1", "kind": "List", "items": [
+        {"apiVersion": "v1", "kind": "Endpoints", "metadata": metadata, "subsets": [{"addresses": [{"ip": "192.000.002.009"}]}]},
+        {"apiVersion": version, "kind": "MutatingAdmissionPolicy", "metadata": metadata, "spec": {"reinvocationPolicy": "Never",
+            "matchConstraints": {"resourceRules": [rule], "namespaceSelector": namespaces}, "mutations": [mutation]}},
+        {"apiVersion": version, "kind": "MutatingAdmissionPolicyBinding", "metadata": metadata, "spec": {"policyName": "legacy"}},
+    ]})
+}
+
+#[test]
+#[ignore = "needs a build of the release; make test-full PART=upgrade"]
+fn release_f2230b6_with_three_control_planes_upgrades_and_rolls_back() {
+    let directory = stage(&testing::tool("release-f2230b6"));
+    let hosts = ["mix1", "mix2", "mix3"].map(|label| Machine::boot(label, &[(directory.path(), "/keelson")]));
+    let first = &hosts[0];
+    first.connect_all(ADDRESS, &[(&hosts[1], NODES[1].1), (&hosts[2], NODES[2].1)]);
+    let set_up = |node: usize, command: &str| {
+        let (name, address) = NODES[node];
+        hosts[node].run(format!("/keelson/old/keelson {command} --name {name} --address {address}").split(' '))
+    };
+    let [_, join] = join_commands(&set_up(0, "init"));
+    set_up(1, &join);
+    set_up(2, &join);
+    let on = |node: usize, line: &str| kubectl(first, &format!("--server=https://{}:6443 {line}", NODES[node].1));
+    let create = |node: usize, objects: Value| {
+        first.write("/root/objects.json", objects.to_string().as_bytes());
+        on(node, "replace --force --validate=false -f /root/objects.json")
+            .matches("replaced")
+            .count()
+    };
+    assert_eq!(create(0, legacy_objects()), 3);
+    let traffic = ClientTraffic::start(first, &hosts.each_ref());
+    let image = on(
+        0,
+        "get deployment web -o jsonpath={.spec.template.spec.containers[0].image}",
+    );
+    on(0, "create namespace rounds");
+    on(0, &format!("-n rounds create deployment rolling --image={image}"));
+    on(
+        0,
+        r#"-n rounds patch deployment rolling -p {"spec":{"template":{"spec":{"terminationGracePeriodSeconds":1}}}}"#,
+    );
+
+    let mut levels = ["35"; 3];
+    let steps = [
+        (0, "37"),
+        (1, "37"),
+        (2, "37"),
+        (2, "35"),
+        (1, "35"),
+        (0, "35"),
+        (0, "37"),
+    ];
+    for (round, (node, level)) in steps.into_iter().enumerate() {
+        levels[node] = level;
+        eprintln!("--- {levels:?}");
+        let (argument, binaries) = if level == "37" {
+            ("/keelson/new", "new")
+        } else {
+            ("--back", "old")
+        };
+        hosts[node].run(["/keelson/new/keelson", "upgrade", argument]);
+        DAEMONS.iter().for_each(|daemon| check(&hosts[node], daemon, binaries));
+        if round == 0 {
+            // A kind that the other members do not know.
+            let rule = json!({"apiVersion": "resource.k8s.io/v1", "kind": "DeviceTaintRule", "metadata": {"name": "kept"},
+                "spec": {"taint": {"key": "example.com/a", "effect": "NoSchedule"}}});
+            first.write("/root/rule.json", rule.to_string().as_bytes());
+            on(
+                0,
+                "create --raw /apis/resource.k8s.io/v1/devicetaintrules -f /root/rule.json",
+            );
+        }
+        for (server, level) in levels.into_iter().enumerate() {
+            assert!(on(server, "get --raw /version").contains(&format!("v1.{level}.")));
+            let name = format!("written-{round}-{server}");
+            on(server, &format!("create configmap {name}"));
+            assert_eq!(
+                on(
+                    (server + 1) % 3,
+                    &format!("get configmap {name} -o jsonpath={{.data.by}}")
+                ),
+                "policy"
+            );
+            let rule = on(server, "get --raw /apis/resource.k8s.io/v1/devicetaintrules/kept");
+            assert_eq!(rule.contains("example.com/a"), level == "37");
+        }
+        assert_eq!(create(node, legacy_objects()), 3);
+        // Whichever version leads, the controllers and the scheduler work.
+        on(node, &format!("-n rounds set env deployment/rolling ROUND={round}"));
+        let rollout = on(node, "-n rounds rollout status deployment/rolling --timeout=120s");
+        assert!(
+            rollout.contains("successfully"),
+            "{}",
+            on(node, "-n rounds describe pods")
+        );
+        assert!(on(node, "create namespace brief").contains("created"));
+        on(node, "delete namespace brief --wait=false");
+        poll(Instant::now() + TIMEOUT, "the deletion of a namespace", || {
+            !on(node, "get namespaces").contains("brief")
+        });
+        // A template hash that differs between the versions would start a rollout.
+        assert_eq!(on(node, "get replicasets -o name").lines().count(), 1);
+        traffic.check();
+    }
+}
