@@ -73,6 +73,7 @@ impl ApiPodSource {
             provisioned::run_reconciler(self.client.clone(), self.node, self.volumes, self.shutdown.clone());
         tasks::spawn_critical("the node's volumes", looking_after);
         cache.synced().await;
+        self.pods.mark_synced();
         let is_there = |pod: &Pod| cache.get(&pod.key()).is_some_and(|known| known.uid() == pod.uid());
         for pod in earlier.iter().filter(|pod| !is_there(pod)) {
             self.pods.handle_deletion(pod);
@@ -115,6 +116,9 @@ fn resume_from_checkpoint(remembered: &ObjectCheckpoint, pods: &Arc<PodManager>)
         );
     }
     earlier.iter().for_each(|pod| pods.update(from_api(pod)));
+    if !earlier.is_empty() {
+        pods.mark_synced();
+    }
     earlier
 }
 

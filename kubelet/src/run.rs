@@ -5,7 +5,6 @@ use crate::api_pods::ApiPodSource;
 use crate::checkpoint::ObjectCheckpoint;
 use crate::cluster::ClusterApi;
 use crate::config::KubeletSettings;
-use crate::cpus::CpuManager;
 use crate::credential_providers::CredentialProviders;
 use crate::devices::cdi::CdiRegistry;
 use crate::devices::{DeviceManager, pod_resources};
@@ -16,6 +15,7 @@ use crate::logs::rotate;
 use crate::manifests::{StaticPodSource, mirrors::MirrorPodManager};
 use crate::metrics::Metrics;
 use crate::node::{kernel_tunables, lease, machine_info::MachineCapacity, report::NodeStatusReporter};
+use crate::pinning::PinningManager;
 use crate::pod_files::{DnsSettings, ResolvConf};
 use crate::pods::admit::sysctls;
 use crate::pods::status_writer::PodStatusWriter;
@@ -186,7 +186,7 @@ async fn serve_until(
         &settings.root,
         settings.policies.image_verification.clone(),
     );
-    let cpus = Arc::new(cpu_manager(&settings, &machine)?);
+    let pinning = Arc::new(pinning_manager(&settings, &machine)?);
     let volumes = Arc::new(NodeVolumes::new(
         &settings.root,
         cluster.clone(),
@@ -197,7 +197,8 @@ async fn serve_until(
     let mirrors = MirrorPodManager::new(statuses.clone());
     let (pod_workers, admitted) = (PodWorkers::new(metrics.clone()), AdmittedPods::new(cgroups.clone()));
     let deps = Arc::new(PodWorkerDeps {
-        cpus: cpus.clone(),
+        pinning: pinning.clone(),
+        pods_api: Arc::default(),
         credential_providers: CredentialProviders::new(settings.credential_providers.clone()),
         runtime: runtime.clone(),
         images: images.clone(),
@@ -233,7 +234,7 @@ async fn serve_until(
         rates: Default::default(),
     });
     let places = GcTargets {
-        cpus,
+        pinning,
         runtime: runtime.clone(),
         volumes: volumes.clone(),
         devices: devices.clone(),
@@ -259,7 +260,7 @@ async fn serve_until(
                 .await;
         }
     });
-    serve_devices(&deps, &stop);
+    serve_sockets(&deps, &stop);
     tasks::spawn_critical(
         "runtime events",
         events::watch(runtime.clone(), relist.trigger(), stop.clone()),
@@ -366,8 +367,16 @@ async fn serve_until(
     writer.await.context("cannot write the final pod statuses")
 }
 
-/// Serves device plugin registration and the pod resources API.
-fn serve_devices(deps: &Arc<PodWorkerDeps>, stop: &CancellationToken) {
+/// Serves device plugin registration, the pod resources API and the Pods API.
+fn serve_sockets(deps: &Arc<PodWorkerDeps>, stop: &CancellationToken) {
+    if Feature::PodsAPI.enabled() {
+        let (api, root, stop) = (deps.pods_api.clone(), deps.node.root.clone(), stop.clone());
+        tasks::spawn_critical("Pods API", async move {
+            if let Err(error) = api.serve(&root, stop).await {
+                tracing::error!(%error, "cannot serve the Pods API");
+            }
+        });
+    }
     tasks::spawn_critical("device plugins", {
         let (devices, stop) = (deps.devices.clone(), stop.clone());
         async move {
@@ -406,6 +415,9 @@ fn warn_unsupported_settings(settings: &KubeletSettings, cgroups: CgroupVersion)
     if settings.policies.has_limited_swap && cgroups == CgroupVersion::V1 {
         keys.push("memorySwap (LimitedSwap needs cgroup v2)".into());
     }
+    if settings.policies.memory_qos != Default::default() && cgroups == CgroupVersion::V1 {
+        keys.push("memoryThrottlingFactor and memoryReservationPolicy (they need cgroup v2)".into());
+    }
     if settings.file.server_tls_bootstrap && !bootstraps_serving_certificate(settings) {
         keys.push("serverTLSBootstrap (tlsCertFile is set, or RotateKubeletServerCertificate is off)".into());
     }
@@ -423,16 +435,19 @@ fn warn_unsupported_settings(settings: &KubeletSettings, cgroups: CgroupVersion)
     }
 }
 
-fn cpu_manager(settings: &KubeletSettings, machine: &MachineCapacity) -> anyhow::Result<CpuManager> {
-    if !settings.policies.has_static_cpus {
-        return Ok(CpuManager::default());
-    }
+fn pinning_manager(settings: &KubeletSettings, machine: &MachineCapacity) -> anyhow::Result<PinningManager> {
     let listed = crate::config::cpus::parse(&settings.file.reserved_system_cpus).unwrap_or_default();
     // The reservation, rounded up to whole CPUs.
     let count = machine
         .cpus
         .saturating_sub(machine.pods_limit(settings).0.unsigned_abs() / 1000);
-    CpuManager::with_static_policy(&settings.root, listed, count as usize).context("cannot read the CPU topology")
+    PinningManager::new(
+        &settings.root,
+        settings.policies.pinning.clone(),
+        &listed,
+        count as usize,
+    )
+    .context("cannot read the CPU topology")
 }
 
 fn bootstraps_serving_certificate(settings: &KubeletSettings) -> bool {
@@ -487,12 +502,15 @@ async fn set_up_cgroups(
     if let Some(disagreement) = disagreement {
         tracing::warn!("{disagreement}");
     }
-    let quotas = match (settings.file.cpu_cfs_quota, settings.policies.has_static_cpus) {
+    let quotas = match (settings.file.cpu_cfs_quota, settings.policies.pinning.static_cpus) {
         (false, _) => CpuQuotas::None,
         (true, true) => CpuQuotas::Shared,
         (true, false) => CpuQuotas::All,
     };
-    let cgroups = cgroups.with_driver(driver).with_quotas(quotas);
+    let cgroups = cgroups
+        .with_driver(driver)
+        .with_quotas(quotas)
+        .with_memory_qos(settings.policies.memory_qos);
     let (cpu, memory) = machine.pods_limit(settings);
     cgroups.prepare_node(cpu).context("cannot create the pods' cgroup")?;
     let memory = i64::try_from(memory).unwrap_or(i64::MAX);

@@ -129,6 +129,18 @@ pub struct KubeletConfiguration {
     pub cpu_cfs_quota: bool,
     /// `none` or `static`.
     pub cpu_manager_policy: String,
+    pub cpu_manager_policy_options: Map<String, Value>,
+    /// `None` or `Static`.
+    pub memory_manager_policy: String,
+    /// Entries with `numaNode` and `limits`.
+    pub reserved_memory: Vec<Value>,
+    pub topology_manager_policy: String,
+    pub topology_manager_policy_options: Map<String, Value>,
+    /// `container` or `pod`.
+    pub topology_manager_scope: String,
+    /// `None` or `TieredReservation`.
+    pub memory_reservation_policy: String,
+    pub memory_throttling_factor: Option<f64>,
     pub crash_loop_back_off: CrashLoopBackOffConfig,
     /// Whether `/logs/` is served.
     pub enable_system_log_handler: bool,
@@ -329,6 +341,14 @@ impl Default for KubeletConfiguration {
             image_maximum_gc_age: Duration::ZERO,
             cpu_cfs_quota: true,
             cpu_manager_policy: "none".into(),
+            cpu_manager_policy_options: Map::new(),
+            memory_manager_policy: "None".into(),
+            reserved_memory: Vec::new(),
+            topology_manager_policy: "none".into(),
+            topology_manager_policy_options: Map::new(),
+            topology_manager_scope: "container".into(),
+            memory_reservation_policy: "None".into(),
+            memory_throttling_factor: None,
             crash_loop_back_off: CrashLoopBackOffConfig::default(),
             enable_system_log_handler: true,
             enable_system_log_query: false,

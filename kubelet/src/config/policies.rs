@@ -2,6 +2,8 @@
 //! reported and has its default, instead of keeping the kubelet from starting.
 
 use super::KubeletConfiguration;
+use crate::pinning::PinningPolicy;
+use crate::runtime::memory_qos::MemoryQos;
 use crate::runtime::pull_records::ImageVerificationPolicy;
 use api::features::Feature;
 use std::time::Duration;
@@ -11,7 +13,8 @@ const ID_UNIT: u32 = 65536;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NodePolicies {
-    pub has_static_cpus: bool,
+    pub pinning: PinningPolicy,
+    pub memory_qos: MemoryQos,
     pub has_limited_swap: bool,
     pub max_restart_period: Option<Duration>,
     pub ids_per_pod: Option<u32>,
@@ -21,24 +24,20 @@ pub(crate) struct NodePolicies {
 impl NodePolicies {
     /// Adds the keys that it has to ignore to `ignored`, each with what was expected.
     pub(super) fn new(file: &KubeletConfiguration, ignored: &mut Vec<String>) -> Self {
-        let mut policies = Self::default();
-        let mut ignore = |what: &str| ignored.push(what.to_owned());
-        let reserves_cpu = |amounts: &std::collections::BTreeMap<String, String>| {
-            let amount = amounts
-                .get("cpu")
-                .and_then(|text| api::quantity::Quantity::parse(text).ok());
-            amount.is_some_and(|amount| amount.as_milli() > 0)
+        let mut policies = Self {
+            pinning: PinningPolicy::new(file, ignored),
+            ..Self::default()
         };
-        let has_reservation = !file.reserved_system_cpus.is_empty()
-            || reserves_cpu(&file.system_reserved)
-            || reserves_cpu(&file.kube_reserved);
-        match file.cpu_manager_policy.as_str() {
-            "" | "none" => {}
-            "static" if has_reservation => policies.has_static_cpus = true,
-            "static" => {
-                ignore("cpuManagerPolicy (static needs reservedSystemCPUs, or CPU in systemReserved or kubeReserved)")
-            }
-            _ => ignore("cpuManagerPolicy (expected none or static)"),
+        let mut ignore = |what: &str| ignored.push(what.to_owned());
+        match file.memory_throttling_factor {
+            None | Some(0.0) => {}
+            factor @ Some(0.0..=1.0) if Feature::MemoryQoS.enabled() => policies.memory_qos.throttling_factor = factor,
+            _ => ignore("memoryThrottlingFactor (expected a number from 0 to 1, and the feature gate MemoryQoS)"),
+        }
+        match file.memory_reservation_policy.as_str() {
+            "" | "None" => {}
+            "TieredReservation" if Feature::MemoryQoS.enabled() => policies.memory_qos.protects_requests = true,
+            _ => ignore("memoryReservationPolicy (expected None, or TieredReservation and the feature gate MemoryQoS)"),
         }
         match file.memory_swap.swap_behavior.as_str() {
             "" | "NoSwap" => {}
@@ -88,7 +87,7 @@ mod tests {
             let mut ignored = Vec::new();
             let it = NodePolicies::new(&serde_json::from_value(file).unwrap(), &mut ignored);
             (
-                it.has_static_cpus,
+                it.pinning.static_cpus,
                 it.has_limited_swap,
                 it.max_restart_period,
                 it.ids_per_pod,

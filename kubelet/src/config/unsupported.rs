@@ -12,7 +12,6 @@ const UNSUPPORTED_KEYS: &[(&str, &str)] = &[
     ("containerLogMonitorInterval", r#""10s""#),
     ("contentType", r#""application/vnd.kubernetes.protobuf""#),
     ("cpuCFSQuotaPeriod", r#""100ms""#),
-    ("cpuManagerPolicyOptions", "null"),
     ("cpuManagerReconcilePeriod", r#""10s""#),
     ("draManagerReconcilePeriod", r#""1m0s""#),
     ("enableContentionProfiling", "null"),
@@ -42,9 +41,6 @@ const UNSUPPORTED_KEYS: &[(&str, &str)] = &[
     ),
     ("makeIPTablesUtilChains", "true"),
     ("maxOpenFiles", "1000000"),
-    ("memoryManagerPolicy", r#""None""#),
-    ("memoryReservationPolicy", r#""None""#),
-    ("memoryThrottlingFactor", "0.9"),
     ("nodeStatusMaxImages", "50"),
     ("oomScoreAdj", "-999"),
     ("podCIDR", "null"),
@@ -53,7 +49,6 @@ const UNSUPPORTED_KEYS: &[(&str, &str)] = &[
     ("readOnlyPort", "null"),
     ("registryBurst", "10"),
     ("registryPullQPS", "5"),
-    ("reservedMemory", "null"),
     ("runOnce", "null"),
     ("runtimeRequestTimeout", r#""2m0s""#),
     ("showHiddenMetricsForVersion", "null"),
@@ -62,9 +57,6 @@ const UNSUPPORTED_KEYS: &[(&str, &str)] = &[
     ("systemCgroups", "null"),
     ("systemReservedCgroup", "null"),
     ("tlsCurvePreferences", "null"),
-    ("topologyManagerPolicy", r#""none""#),
-    ("topologyManagerPolicyOptions", "null"),
-    ("topologyManagerScope", r#""container""#),
     (
         "volumePluginDir",
         r#""/usr/libexec/kubernetes/kubelet-plugins/volume/exec/""#,
@@ -117,9 +109,8 @@ mod tests {
         };
         let quiet = serde_json::json!({"cgroupsPerQOS": true, "eventBurst": 0, "podCIDR": "", "maxPods": 10});
         assert_eq!(asked(quiet), (Vec::new(), 1));
-        let loud =
-            serde_json::json!({"podCIDR": "10.0.0.0/8", "cgroupsPerQOS": false, "memoryManagerPolicy": "Static"});
-        let names = ["cgroupsPerQOS", "memoryManagerPolicy", "podCIDR"].map(str::to_owned);
+        let loud = serde_json::json!({"podCIDR": "10.0.0.0/8", "cgroupsPerQOS": false, "hairpinMode": "none"});
+        let names = ["cgroupsPerQOS", "hairpinMode", "podCIDR"].map(str::to_owned);
         assert_eq!(asked(loud), (names.to_vec(), 0));
     }
 

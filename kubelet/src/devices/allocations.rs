@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The devices of one resource allocated to a container.
 #[derive(Clone, Debug, Default, Deserialize, Serialize, PartialEq, Eq)]
-pub(super) struct DeviceAllocation {
+pub(crate) struct DeviceAllocation {
     pub ids: Vec<String>,
     /// The plugin's encoded `ContainerAllocateResponse`.
     needs: Vec<u8>,
@@ -48,6 +48,15 @@ impl DeviceCheckpoint {
     ) -> impl Iterator<Item = (&String, &DeviceAllocation)> {
         let containers = self.pods.get(uid).and_then(|containers| containers.get(container));
         containers.into_iter().flatten()
+    }
+
+    pub(super) fn held_by_other_pods(&self, uid: &str, resource: &str) -> BTreeSet<&String> {
+        let others = self.pods.iter().filter(|(pod, _)| *pod != uid);
+        let containers = others.flat_map(|(_, containers)| containers.values());
+        containers
+            .filter_map(|all| all.get(resource))
+            .flat_map(|it| &it.ids)
+            .collect()
     }
 
     pub(super) fn insert(&mut self, (uid, container): DeviceOwner, resource: &str, grant: DeviceAllocation) {

@@ -7,6 +7,7 @@ pub mod pod_resources;
 mod registration;
 pub mod wire;
 
+use crate::pinning::{NumaDevice, NumaSet};
 use crate::plugin::PluginClient;
 use crate::runtime::resources::{ResourceList, is_sidecar, units};
 use crate::state_file;
@@ -115,7 +116,40 @@ impl DeviceManager {
         &self,
         pod: &Pod,
         container: &Container,
+        nodes: &NumaSet,
     ) -> Result<Vec<ContainerAllocateResponse>, DeviceError> {
+        let mut all = Vec::new();
+        for (name, allocation) in self.reserve(pod, container, nodes).await? {
+            let (socket, options) = self.plugin(&name)?;
+            all.push(allocation.response());
+            if options.prepares {
+                let prepared = socket
+                    .call(method::PRE_START_CONTAINER, DeviceIds { ids: allocation.ids })
+                    .await;
+                let _: Empty = prepared.map_err(|status| DeviceError::Plugin {
+                    resource: name,
+                    status: Box::new(status),
+                })?;
+            }
+        }
+        Ok(all)
+    }
+
+    fn plugin(&self, name: &str) -> Result<(PluginClient, DevicePluginOptions), DeviceError> {
+        let plugins = self.plugins.lock();
+        let plugin = plugins.get(name).filter(|plugin| plugin.gone.is_none());
+        plugin
+            .map(|plugin| (plugin.socket.clone(), plugin.options))
+            .ok_or_else(|| DeviceError::NoPlugin(name.to_owned()))
+    }
+
+    /// Allocates devices, on the given NUMA nodes if possible, without preparing them for a start.
+    pub(crate) async fn reserve(
+        &self,
+        pod: &Pod,
+        container: &Container,
+        nodes: &NumaSet,
+    ) -> Result<Vec<(String, DeviceAllocation)>, DeviceError> {
         let limits = container
             .resources
             .as_ref()
@@ -128,7 +162,10 @@ impl DeviceManager {
                 .iter()
                 .any(|it| it.resource_name == *name);
             if count > 0 && has_plugin && !is_claimed {
-                all.push(self.allocate_resource(pod, container, name, count).await?);
+                all.push((
+                    name.clone(),
+                    self.allocate_resource(pod, container, name, count, nodes).await?,
+                ));
             }
         }
         Ok(all)
@@ -140,16 +177,11 @@ impl DeviceManager {
         container: &Container,
         name: &str,
         count: usize,
-    ) -> Result<ContainerAllocateResponse, DeviceError> {
+        nodes: &NumaSet,
+    ) -> Result<DeviceAllocation, DeviceError> {
         let _turn = self.turn.lock().await;
         let owner: DeviceOwner = (pod.metadata.uid.clone().unwrap_or_default(), container.name.clone());
-        let plugin = self
-            .plugins
-            .lock()
-            .get(name)
-            .filter(|plugin| plugin.gone.is_none())
-            .map(|plugin| (plugin.socket.clone(), plugin.options));
-        let (socket, options) = plugin.ok_or_else(|| DeviceError::NoPlugin(name.to_owned()))?;
+        let (socket, options) = self.plugin(name)?;
         let refused = |status| DeviceError::Plugin {
             resource: name.to_owned(),
             status: Box::new(status),
@@ -158,7 +190,7 @@ impl DeviceManager {
         let grant = match had {
             Some(grant) => grant,
             None => {
-                let free = self.available_devices(pod, &owner, name);
+                let free = self.prefer_local(name, self.available_devices(pod, &owner, name), nodes, count);
                 if free.len() < count {
                     return Err(DeviceError::TooFew {
                         resource: name.to_owned(),
@@ -179,11 +211,38 @@ impl DeviceManager {
                 grant
             }
         };
-        if options.prepares {
-            let ids = DeviceIds { ids: grant.ids.clone() };
-            let _: Empty = socket.call(method::PRE_START_CONTAINER, ids).await.map_err(refused)?;
+        Ok(grant)
+    }
+
+    /// The devices with a known NUMA node. Those of the pod `uid` count as free.
+    pub(crate) fn numa_devices(&self, uid: &str) -> Vec<NumaDevice> {
+        let (plugins, given) = (self.plugins.lock(), self.given.lock());
+        let mut all = Vec::new();
+        for (resource, plugin) in plugins.iter() {
+            let taken = given.held_by_other_pods(uid, resource);
+            all.extend(plugin.devices.iter().map(|(id, state)| NumaDevice {
+                resource: resource.clone(),
+                nodes: state.numa_nodes(),
+                is_free: state.is_usable && !taken.contains(id),
+            }));
         }
-        Ok(grant.response())
+        all.retain(|device| !device.nodes.is_empty());
+        all
+    }
+
+    /// Keeps the devices on `nodes`, and only as many others as are needed to have `count`.
+    fn prefer_local(&self, name: &str, free: Vec<String>, nodes: &NumaSet, count: usize) -> Vec<String> {
+        let plugins = self.plugins.lock();
+        let state = |id: &String| plugins.get(name)?.devices.get(id);
+        let is_local = |id: &String| state(id).is_some_and(|state| !state.numa_nodes().is_disjoint(nodes));
+        let (mut local, remote): (Vec<_>, Vec<_>) = free.into_iter().partition(is_local);
+        let missing = if local.is_empty() {
+            remote.len()
+        } else {
+            count.saturating_sub(local.len())
+        };
+        local.extend(remote.into_iter().take(missing));
+        local
     }
 
     fn available_devices(&self, pod: &Pod, owner: &DeviceOwner, name: &str) -> Vec<String> {
@@ -259,6 +318,13 @@ impl DeviceManager {
         }
         drop(plugins);
         self.changed.send_replace(());
+    }
+}
+
+impl DeviceState {
+    fn numa_nodes(&self) -> NumaSet {
+        let nodes = self.topology.iter().flat_map(|topology| &topology.nodes);
+        nodes.filter_map(|node| u16::try_from(node.id).ok()).collect()
     }
 }
 

@@ -1,11 +1,11 @@
-//! Upstream's pod resources API `v1`, for device monitoring agents. Memory is never assigned exclusively here, so it
-//! is not reported.
+//! Upstream's pod resources API `v1`, for device monitoring agents.
 
 use super::DeviceManager;
-use super::wire::{CdiDevice, Empty, TopologyInfo};
+use super::wire::{CdiDevice, Empty, NumaNode, TopologyInfo};
 use crate::config::cpus::CpuSet;
 use crate::dra::ClaimedDevices;
-use crate::plugin;
+use crate::pinning::{MemoryAmounts, NumaSet};
+use crate::plugin::{self, unary};
 use crate::pods::PodWorkerDeps;
 use crate::runtime::resources::is_sidecar;
 use api::Object as _;
@@ -70,6 +70,8 @@ pub struct ContainerResources {
     /// Its exclusive CPUs.
     #[prost(int64, repeated, tag = "3")]
     pub cpus: Vec<i64>,
+    #[prost(message, repeated, tag = "4")]
+    pub memory: Vec<ContainerMemory>,
     #[prost(message, repeated, tag = "5")]
     pub claims: Vec<DynamicResource>,
 }
@@ -105,6 +107,18 @@ pub struct AllocatableResourcesResponse {
     pub devices: Vec<ContainerDevices>,
     #[prost(int64, repeated, tag = "2")]
     pub cpus: Vec<i64>,
+    #[prost(message, repeated, tag = "3")]
+    pub memory: Vec<ContainerMemory>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct ContainerMemory {
+    #[prost(string, tag = "1")]
+    pub resource: String,
+    #[prost(uint64, tag = "2")]
+    pub size: u64,
+    #[prost(message, optional, tag = "3")]
+    pub topology: Option<TopologyInfo>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -160,6 +174,16 @@ impl DeviceManager {
     }
 }
 
+fn memory_entries(amounts: &MemoryAmounts, nodes: &NumaSet) -> Vec<ContainerMemory> {
+    let nodes: Vec<_> = nodes.iter().map(|id| NumaNode { id: (*id).into() }).collect();
+    let entry = |(resource, bytes): (&String, &i64)| ContainerMemory {
+        resource: resource.clone(),
+        size: bytes.unsigned_abs(),
+        topology: Some(TopologyInfo { nodes: nodes.clone() }),
+    };
+    amounts.iter().map(entry).filter(|entry| entry.size > 0).collect()
+}
+
 fn cpu_ids(cpus: CpuSet) -> Vec<i64> {
     cpus.into_iter().map(i64::from).collect()
 }
@@ -187,10 +211,12 @@ fn resources(deps: &PodWorkerDeps, pod: &Pod) -> PodResources {
         .chain(others)
         .map(|container| {
             let claims = deps.claims.claimed_devices(pod, container).into_iter();
+            let assigned = deps.pinning.assignment(pod.uid(), &container.name);
             ContainerResources {
                 name: container.name.clone(),
                 devices: deps.devices.container_devices(pod.uid(), &container.name),
-                cpus: cpu_ids(deps.cpus.exclusive(pod.uid(), &container.name).unwrap_or_default()),
+                memory: memory_entries(&assigned.memory, &assigned.nodes),
+                cpus: cpu_ids(assigned.cpus),
                 claims: claims
                     .map(|claimed| dynamic_resource(pod.namespace(), claimed))
                     .collect(),
@@ -227,8 +253,16 @@ async fn handle_request(request: Request<Incoming>, deps: &PodWorkerDeps) -> Res
             unary(request, |Empty {}| Ok(ListPodResourcesResponse { pods })).await
         }
         method::ALLOCATABLE => {
-            let (devices, cpus) = (deps.devices.allocatable(), cpu_ids(deps.cpus.allocatable()));
-            unary(request, |Empty {}| Ok(AllocatableResourcesResponse { devices, cpus })).await
+            let (devices, cpus) = (deps.devices.allocatable(), cpu_ids(deps.pinning.allocatable_cpus()));
+            let memory = deps
+                .pinning
+                .allocatable_memory()
+                .flat_map(|(id, amounts)| memory_entries(amounts, &[id].into()))
+                .collect();
+            unary(request, |Empty {}| {
+                Ok(AllocatableResourcesResponse { devices, cpus, memory })
+            })
+            .await
         }
         method::GET => unary(request, |asked| get_pod_resources(&pods, deps, &asked)).await,
         _ => Status::unimplemented("unknown method").into_http(),
@@ -251,25 +285,8 @@ fn get_pod_resources(
     })
 }
 
-async fn unary<I, O>(request: Request<Incoming>, answer: impl FnOnce(I) -> Result<O, Status>) -> Response<Body>
-where
-    I: Message + Default + 'static,
-    O: Message + 'static,
-{
-    let mut answer = Some(answer);
-    let service = tower::service_fn(|request: tonic::Request<I>| {
-        // A unary service is called only once.
-        let answer = answer.take().map(|answer| answer(request.into_inner()));
-        let answer = answer.unwrap_or_else(|| Err(Status::internal("unary handler called twice")));
-        async { answer.map(tonic::Response::new) }
-    });
-    let codec = tonic_prost::ProstCodec::<O, I>::default();
-    tonic::server::Grpc::new(codec).unary(service, request).await
-}
-
 #[cfg(test)]
 mod tests {
-    use super::super::wire::NumaNode;
     use super::*;
 
     #[test]

@@ -4,11 +4,11 @@ mod failures;
 mod images;
 
 use crate::cluster::ClusterApi;
-use crate::cpus::CpuManager;
 use crate::devices::DeviceManager;
 use crate::dra::DraManager;
 use crate::logs::links;
 use crate::metrics::Metrics;
+use crate::pinning::PinningManager;
 use crate::pods::PodWorkers;
 use crate::runtime::cgroups::CgroupManager;
 use crate::runtime::images::ImagePuller as Puller;
@@ -44,7 +44,7 @@ pub struct GcTargets {
     pub volumes: Arc<NodeVolumes>,
     pub devices: Arc<DeviceManager>,
     pub claims: Arc<DraManager>,
-    pub cpus: Arc<CpuManager>,
+    pub pinning: Arc<PinningManager>,
     pub cgroups: CgroupManager,
     /// Holds the cached API objects.
     pub cluster: Arc<dyn ClusterApi>,
@@ -170,7 +170,7 @@ async fn collect_pods(pods: &PodWorkers, places: &GcTargets) -> anyhow::Result<(
     let current = pods.uids();
     let keeps = |uid: &str| current.contains(uid) || in_use.iter().any(|used| used.as_str() == uid);
     places.devices.retain_pods(keeps);
-    places.cpus.retain_pods(keeps);
+    places.pinning.retain_pods(keeps);
     for uid in places.claims.pods() {
         if !known.contains(&uid) && !in_use.contains(&uid) {
             // Its driver may be gone; the next round retries.

@@ -26,7 +26,7 @@ pub(crate) struct MachineCapacity {
 const HUGE_PAGES_DIR: &str = "/sys/kernel/mm/hugepages";
 
 /// The reserved huge pages. The common sizes are always listed, even if zero.
-fn huge_pages(directory: &Path) -> BTreeMap<String, u64> {
+pub(crate) fn huge_pages(directory: &Path) -> BTreeMap<String, u64> {
     let usual = ["hugepages-1Gi", "hugepages-2Mi"].map(|name| (name.to_owned(), 0));
     let mut found = BTreeMap::from(usual);
     for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {

@@ -1,6 +1,11 @@
-//! The static CPU manager policy: containers of Guaranteed pods that request whole CPUs get exclusive ones, and all
-//! other containers share the rest. A pod keeps its CPUs until it terminates, also across kubelet restarts.
+//! The CPU, memory and topology managers: containers of Guaranteed pods get exclusive CPUs and memory on the NUMA nodes
+//! of their devices, and all other containers share the rest. A pod keeps its assignment until it terminates, also
+//! across kubelet restarts. `plan` decides.
 
+mod plan;
+mod policy;
+#[cfg(test)]
+mod tests;
 mod topology;
 
 use crate::config::cpus::CpuSet;
@@ -8,212 +13,208 @@ use crate::runtime::resources::{QosClass, all_containers, pod_level_resources, q
 use crate::state_file;
 use api::Object as _;
 use api::core::v1::{Container, Pod};
-use api::requests::ContainerLifetime;
-use predicates::requests::containers_in_start_order;
+use plan::PinningPlanner;
+pub(crate) use plan::{NumaDevice, PinningError};
+pub use policy::{PinningPolicy, TopologyPolicy};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use tokio::sync::watch;
-use topology::CpuTopology;
+use topology::Topology;
+pub(crate) use topology::{MemoryAmounts, NumaSet};
 
 /// In the kubelet's root directory.
-const CHECKPOINT_FILE: &str = "cpus.json";
+const CHECKPOINT_FILE: &str = "pinning.json";
 
-/// By pod UID and container name.
-pub(crate) type CpuAssignments = BTreeMap<String, BTreeMap<String, CpuSet>>;
+/// By pod UID, with the containers in start order.
+pub(crate) type Assignments = BTreeMap<String, Vec<ContainerAssignment>>;
 
-/// The default is the policy `none`, which leaves cpusets alone.
-#[derive(Debug, Default)]
-pub struct CpuManager {
-    policy: Option<StaticPolicy>,
-    assignments: watch::Sender<CpuAssignments>,
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub(crate) struct ContainerAssignment {
+    name: String,
+    /// Whether it is an init container whose resources go to the containers after it.
+    exits: bool,
+    /// Its exclusive CPUs.
+    pub cpus: CpuSet,
+    pub nodes: NumaSet,
+    /// What is set aside for it on `nodes`. If empty, it may use the memory of all nodes.
+    pub memory: MemoryAmounts,
 }
 
-#[derive(Debug)]
-struct StaticPolicy {
-    topology: CpuTopology,
-    /// Never exclusive, so that the shared pool is never empty.
-    reserved: CpuSet,
+/// The default leaves cpusets alone.
+#[derive(Debug, Default)]
+pub struct PinningManager {
+    planner: PinningPlanner,
     file: PathBuf,
+    assignments: watch::Sender<Assignments>,
+    /// Held from planning a pod until its devices are allocated.
+    pub(crate) turn: tokio::sync::Mutex<()>,
+}
+
+fn is_eligible(pod: &Pod) -> bool {
+    qos(pod) == QosClass::Guaranteed && pod_level_resources(pod).is_none()
 }
 
 /// The number of exclusive CPUs that the static policy gives a container.
 pub(crate) fn exclusive_count(pod: &Pod, container: &Container) -> usize {
-    let is_eligible = qos(pod) == QosClass::Guaranteed && pod_level_resources(pod).is_none();
-    let milli = request_milli(container.resources.as_ref(), "cpu").filter(|milli| is_eligible && milli % 1000 == 0);
+    let milli =
+        request_milli(container.resources.as_ref(), "cpu").filter(|milli| is_eligible(pod) && milli % 1000 == 0);
     usize::try_from(milli.unwrap_or(0) / 1000).unwrap_or(0)
 }
 
-impl CpuManager {
+impl PinningManager {
     /// `reserved` is `reservedSystemCPUs`; if it is empty, `count` CPUs are reserved instead.
     ///
     /// # Errors
     ///
     /// If the node's topology cannot be read.
-    pub fn with_static_policy(root: &Path, reserved: CpuSet, count: usize) -> io::Result<Self> {
-        let topology = CpuTopology::read(Path::new("/sys/devices/system/cpu"))?;
-        Ok(Self::with_topology(topology, root, reserved, count))
-    }
-
-    fn with_topology(topology: CpuTopology, root: &Path, reserved: CpuSet, count: usize) -> Self {
-        let (all, file) = (topology.all(), root.join(CHECKPOINT_FILE));
-        let reserved = Some(&reserved & &all).filter(|listed| !listed.is_empty());
-        let reserved = reserved.unwrap_or_else(|| topology.choose(&all, count.max(1)));
-        // A pod whose CPUs are now reserved or offline gets new ones.
-        let (mut assignments, usable): (CpuAssignments, _) = (state_file::read(&file), &all - &reserved);
-        assignments.retain(|_, containers| containers.values().all(|cpus| cpus.is_subset(&usable)));
-        Self {
-            policy: Some(StaticPolicy {
-                topology,
-                reserved,
-                file,
-            }),
-            assignments: watch::Sender::new(assignments),
+    pub fn new(root: &Path, policy: PinningPolicy, reserved: &CpuSet, count: usize) -> io::Result<Self> {
+        if !policy.is_active() {
+            return Ok(Self::default());
         }
+        let topology = Topology::read(Path::new("/sys/devices/system"))?;
+        Ok(Self::with_topology(topology, root, policy, reserved, count))
     }
 
-    pub(crate) fn is_static(&self) -> bool {
-        self.policy.is_some()
+    fn with_topology(
+        mut topology: Topology,
+        root: &Path,
+        policy: PinningPolicy,
+        reserved: &CpuSet,
+        count: usize,
+    ) -> Self {
+        for (id, amounts) in &policy.reserved_memory {
+            let Some(node) = topology.numa.get_mut(id) else {
+                tracing::warn!(node = id, "ignoring reservedMemory of a NUMA node that does not exist");
+                continue;
+            };
+            for (resource, bytes) in &mut node.memory {
+                *bytes = (*bytes - amounts.get(resource).unwrap_or(&0)).max(0);
+            }
+        }
+        let (all, file) = (topology.all(), root.join(CHECKPOINT_FILE));
+        let listed = Some(reserved & &all).filter(|listed| !listed.is_empty());
+        let reserved_cpus = listed.unwrap_or_else(|| topology.choose(&all, count.max(1), false));
+        let mut assignments: Assignments = state_file::read(&file);
+        let manager = Self {
+            planner: PinningPlanner {
+                policy,
+                topology,
+                reserved_cpus,
+            },
+            file,
+            ..Self::default()
+        };
+        // A pod whose assignment no longer fits the hardware or the policy gets a new one.
+        let (usable, planner) = (manager.allocatable_cpus(), &manager.planner);
+        let is_valid = |it: &ContainerAssignment| {
+            it.cpus.is_subset(&usable)
+                && planner.topology.nodes(&it.nodes).count() == it.nodes.len()
+                && (it.memory.is_empty() || planner.policy.static_memory)
+        };
+        assignments.retain(|_, containers| containers.iter().all(is_valid));
+        manager.assignments.send_replace(assignments);
+        manager
+    }
+
+    pub(crate) fn policy(&self) -> &PinningPolicy {
+        &self.planner.policy
     }
 
     /// Signalled when the shared pool changes.
-    pub(crate) fn changes(&self) -> watch::Receiver<CpuAssignments> {
+    pub(crate) fn changes(&self) -> watch::Receiver<Assignments> {
         self.assignments.subscribe()
     }
 
     /// The CPUs that can be exclusive, assigned or not.
-    pub(crate) fn allocatable(&self) -> CpuSet {
-        let policy = self.policy.as_ref();
-        policy.map_or_else(CpuSet::new, |policy| &policy.topology.all() - &policy.reserved)
+    pub(crate) fn allocatable_cpus(&self) -> CpuSet {
+        match self.policy().static_cpus {
+            true => &self.planner.topology.all() - &self.planner.reserved_cpus,
+            false => CpuSet::new(),
+        }
     }
 
-    pub(crate) fn exclusive(&self, uid: &str, container: &str) -> Option<CpuSet> {
-        self.assignments.borrow().get(uid)?.get(container).cloned()
+    /// The memory that can be set aside on each NUMA node, assigned or not.
+    pub(crate) fn allocatable_memory(&self) -> impl Iterator<Item = (u16, &MemoryAmounts)> {
+        let nodes = self
+            .planner
+            .topology
+            .numa
+            .iter()
+            .filter(|_| self.policy().static_memory);
+        nodes.map(|(id, node)| (*id, &node.memory))
     }
 
-    /// The CPUs that a container may run on; `None` with the policy `none`.
-    pub(crate) fn cpuset(&self, uid: &str, container: &str) -> Option<CpuSet> {
-        let all = self.policy.as_ref()?.topology.all();
-        let own = self.exclusive(uid, container);
-        Some(own.unwrap_or_else(|| &all - &assigned(&self.assignments.borrow())))
+    /// Empty for a container that is not pinned.
+    pub(crate) fn assignment(&self, uid: &str, container: &str) -> ContainerAssignment {
+        let all = self.assignments.borrow();
+        all.get(uid)
+            .into_iter()
+            .flatten()
+            .find(|it| it.name == container)
+            .cloned()
+            .unwrap_or_default()
     }
 
-    /// Assigns CPUs to all of a pod's containers, unless it has them.
-    pub(crate) fn assign(&self, pod: &Pod) -> Result<(), String> {
-        let is_wanted = all_containers(pod).any(|container| exclusive_count(pod, container) > 0);
-        let Some(policy) = self.policy.as_ref().filter(|_| is_wanted) else {
-            return Ok(());
+    /// The CPUs that a container may run on; empty unless the CPU policy is static.
+    pub(crate) fn cpuset(&self, uid: &str, container: &str) -> CpuSet {
+        let own = self.assignment(uid, container).cpus;
+        if !own.is_empty() || !self.policy().static_cpus {
+            return own;
+        }
+        let pool = match self.policy().strict_reservation {
+            true => self.allocatable_cpus(),
+            false => self.planner.topology.all(),
+        };
+        &pool - &assigned_cpus(&self.assignments.borrow())
+    }
+
+    /// Whether a resize leaves the pinned amounts as they are.
+    pub(crate) fn allows_resize(&self, old: &Pod, new: &Pod) -> bool {
+        let demands = |pod| all_containers(pod).map(move |it| self.planner.demand(pod, it, &[]));
+        demands(old).eq(demands(new))
+    }
+
+    /// Pins all of a pod's containers, unless they are pinned. Returns whether the assignment is new.
+    pub(crate) fn assign(&self, pod: &Pod, devices: Vec<NumaDevice>) -> Result<bool, PinningError> {
+        let attempt = |all: &mut Assignments| {
+            if all.contains_key(pod.uid()) {
+                return Ok(false);
+            }
+            let own = self.planner.plan(pod, all, devices)?;
+            if own.is_empty() {
+                return Ok(false);
+            }
+            all.insert(pod.uid().to_owned(), own);
+            state_file::write(&self.file, all).map(|()| true).map_err(|error| {
+                all.remove(pod.uid());
+                PinningError::Checkpoint(format!("{}: {error}", self.file.display()))
+            })
         };
         let mut outcome = Ok(false);
         self.assignments.send_if_modified(|all| {
-            outcome = policy.assign(all, pod, &self.allocatable() - &assigned(all));
+            outcome = attempt(all);
             outcome == Ok(true)
         });
-        outcome.map(drop)
+        outcome
     }
 
-    /// Releases the CPUs of pods for which `keeps` is false.
+    /// Releases the assignments of pods for which `keeps` is false.
     pub(crate) fn retain_pods(&self, keeps: impl Fn(&str) -> bool) {
-        let Some(policy) = &self.policy else { return };
         self.assignments.send_if_modified(|all| {
             let count = all.len();
             all.retain(|uid, _| keeps(uid));
             if all.len() < count
-                && let Err(error) = state_file::write(&policy.file, all)
+                && let Err(error) = state_file::write(&self.file, all)
             {
-                tracing::warn!(%error, file = %policy.file.display(), "cannot checkpoint released CPUs");
+                tracing::warn!(%error, file = %self.file.display(), "cannot checkpoint released CPUs and memory");
             }
             all.len() < count
         });
     }
 }
 
-impl StaticPolicy {
-    /// Returns whether the assignment is new.
-    fn assign(&self, all: &mut CpuAssignments, pod: &Pod, mut free: CpuSet) -> Result<bool, String> {
-        if all.contains_key(pod.uid()) {
-            return Ok(false);
-        }
-        // The CPUs of an init container that has exited go to the containers after it.
-        let (mut reusable, mut own) = (CpuSet::new(), BTreeMap::new());
-        for (lifetime, container) in pod.spec.iter().flat_map(containers_in_start_order) {
-            let count = exclusive_count(pod, container);
-            let mut cpus = self.topology.choose(&reusable, count);
-            cpus.extend(self.topology.choose(&free, count - cpus.len()));
-            if cpus.len() < count {
-                let available = cpus.len();
-                return Err(format!(
-                    "not enough cpus available to satisfy request: requested={count}, available={available}"
-                ));
-            }
-            free = &free - &cpus;
-            reusable = match lifetime {
-                ContainerLifetime::InItsTurn => &reusable | &cpus,
-                _ => &reusable - &cpus,
-            };
-            own.extend((count > 0).then(|| (container.name.clone(), cpus)));
-        }
-        all.insert(pod.uid().to_owned(), own);
-        state_file::write(&self.file, all).map(|()| true).map_err(|error| {
-            all.remove(pod.uid());
-            format!("cannot write {}: {error}", self.file.display())
-        })
-    }
-}
-
-fn assigned(all: &CpuAssignments) -> CpuSet {
-    all.values().flat_map(BTreeMap::values).flatten().copied().collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::config::cpus;
-    use serde_json::json;
-
-    fn pod(uid: &str, init: &str, main: &[&str]) -> Pod {
-        let container =
-            |name: &str, cpu: &str| json!({"name": name, "resources": {"limits": {"cpu": cpu, "memory": "1Gi"}}});
-        let main: Vec<_> = ["a", "b"]
-            .iter()
-            .zip(main)
-            .map(|(name, cpu)| container(name, cpu))
-            .collect();
-        let spec = json!({"initContainers": [container("i", init)], "containers": main});
-        Pod::from_value(json!({"metadata": {"uid": uid}, "spec": spec})).unwrap()
-    }
-
-    #[test]
-    fn whole_cpus_are_exclusive_until_released_even_across_a_restart() -> anyhow::Result<()> {
-        let root = tempfile::tempdir()?;
-        let start = |reserved: &[u16]| {
-            CpuManager::with_topology(
-                topology::tests::eight_cpus(),
-                root.path(),
-                reserved.iter().copied().collect(),
-                1,
-            )
-        };
-        let of = |manager: &CpuManager, uid, name| {
-            manager
-                .cpuset(uid, name)
-                .map(|it| cpus::format(&it))
-                .unwrap_or_default()
-        };
-        let manager = start(&[]);
-        assert_eq!(manager.assign(&pod("1", "2", &["3", "1500m"])), Ok(()));
-        assert_eq!(
-            ["i", "a", "b"].map(|name| of(&manager, "1", name)),
-            ["1,5", "1,4,5", "0,2,3,6,7"]
-        );
-
-        let (manager, large) = (start(&[]), pod("2", "100m", &["3", "2"]));
-        assert!(manager.assign(&large).is_err() && manager.exclusive("2", "a").is_none());
-        manager.retain_pods(|uid| uid != "1");
-        assert_eq!(manager.assign(&large), Ok(()));
-        assert_eq!(of(&start(&[]), "other", "a"), of(&manager, "2", "i"));
-        assert_eq!(start(&[1, 2, 3]).exclusive("2", "a"), None);
-        assert_eq!(CpuManager::default().cpuset("2", "a"), None);
-        Ok(())
-    }
+fn assigned_cpus(all: &Assignments) -> CpuSet {
+    all.values().flatten().flat_map(|it| &it.cpus).copied().collect()
 }

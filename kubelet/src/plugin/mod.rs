@@ -118,3 +118,23 @@ where
     }
     Ok(())
 }
+
+/// Answers a unary call.
+pub(crate) async fn unary<I, O>(
+    request: HttpRequest<Incoming>,
+    answer: impl FnOnce(I) -> Result<O, Status>,
+) -> Response<Body>
+where
+    I: Message + Default + 'static,
+    O: Message + 'static,
+{
+    let mut answer = Some(answer);
+    let service = tower::service_fn(|request: tonic::Request<I>| {
+        // A unary service is called only once.
+        let answer = answer.take().map(|answer| answer(request.into_inner()));
+        let answer = answer.unwrap_or_else(|| Err(Status::internal("unary handler called twice")));
+        async { answer.map(tonic::Response::new) }
+    });
+    let codec = tonic_prost::ProstCodec::<O, I>::default();
+    tonic::server::Grpc::new(codec).unary(service, request).await
+}

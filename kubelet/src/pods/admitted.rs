@@ -1,8 +1,8 @@
 //! The admitted, non-terminated pods, which count against the node's resources.
 
-use super::burstable_weight::BurstableCpuWeight;
-use crate::runtime::cgroups::CgroupManager;
-use crate::runtime::resources::{QosClass, pod_totals, qos};
+use super::qos_cgroups::QosCgroupUpdater;
+use crate::runtime::cgroups::{CgroupManager, QosRequests};
+use crate::runtime::resources::{PodTotals, QosClass, pod_totals, qos};
 use api::Object as _;
 use api::core::v1::Pod;
 use std::collections::HashMap;
@@ -15,17 +15,15 @@ type PodsByUid = HashMap<String, Arc<Pod>>;
 #[derive(Clone)]
 pub struct AdmittedPods {
     pods: watch::Sender<PodsByUid>,
-    weight: BurstableCpuWeight,
-    cgroups: CgroupManager,
+    qos_cgroups: Arc<QosCgroupUpdater>,
 }
 
 impl AdmittedPods {
-    /// The burstable pods determine the CPU weight of their QoS cgroup.
+    /// The pods' requests determine the settings of their QoS cgroups.
     pub fn new(cgroups: CgroupManager) -> Self {
         Self {
             pods: watch::Sender::default(),
-            weight: BurstableCpuWeight::default(),
-            cgroups,
+            qos_cgroups: QosCgroupUpdater::new(cgroups),
         }
     }
 
@@ -79,9 +77,16 @@ impl AdmittedPods {
         self.pods.send_if_modified(|pods| {
             let has_changed = change(pods);
             if has_changed {
-                let burstable = pods.values().filter(|pod| qos(pod) == QosClass::Burstable);
-                let requests = burstable.map(|pod| pod_totals(pod).cpu_milli);
-                self.weight.set(&self.cgroups, requests.fold(0, i64::saturating_add));
+                let totals: Vec<_> = pods.values().map(|pod| (qos(pod), pod_totals(pod))).collect();
+                let sum = |class, amount: fn(&PodTotals) -> i64| {
+                    let of_class = totals.iter().filter(|(own, _)| *own == class);
+                    of_class.map(|(_, totals)| amount(totals)).fold(0, i64::saturating_add)
+                };
+                self.qos_cgroups.set(QosRequests {
+                    burstable_cpu_milli: sum(QosClass::Burstable, |it| it.cpu_milli),
+                    burstable_memory: sum(QosClass::Burstable, |it| it.memory),
+                    guaranteed_memory: sum(QosClass::Guaranteed, |it| it.memory),
+                });
             }
             has_changed
         });

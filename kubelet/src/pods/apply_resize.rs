@@ -5,8 +5,7 @@ use super::decide::{ContainerRole, ContainerToKill, ContainerToStart};
 use super::resize::{self, AppliedContainerResources, ResizeAction};
 use super::worker::PodWorker;
 use crate::cluster::EventKind;
-use crate::cpus::exclusive_count;
-use crate::runtime::resources::{all_containers, container_resources, pod_totals};
+use crate::runtime::resources::{container_resources, pod_totals};
 use api::core::v1::Pod;
 use std::path::Path;
 use std::sync::Arc;
@@ -47,17 +46,12 @@ impl PodWorker {
         if !resize::differs(&self.wanted, &self.pod) {
             return;
         }
-        let exclusive = |pod: &Pod| {
-            all_containers(pod)
-                .map(|it| exclusive_count(pod, it))
-                .collect::<Vec<_>>()
-        };
-        let admitted = match self.deps.cpus.is_static() && exclusive(&self.wanted) != exclusive(&self.pod) {
-            true => Err((
+        let admitted = match self.deps.pinning.allows_resize(&self.pod, &self.wanted) {
+            true => self.deps.admission.admit_resize(&self.wanted),
+            false => Err((
                 "Infeasible".to_owned(),
-                "The static CPU manager policy cannot change exclusive CPUs".to_owned(),
+                "Exclusive CPUs and pinned memory cannot be resized".to_owned(),
             )),
-            false => self.deps.admission.admit_resize(&self.wanted),
         };
         match admitted {
             Ok(()) => {
@@ -172,7 +166,7 @@ impl PodWorker {
             return Ok(());
         };
         let mut linux = container_resources(&self.pod, &container, self.deps.node.memory);
-        self.apply_cpu_policy(name, &mut linux);
+        self.apply_node_policies(&container, &mut linux);
         let cgroups = &self.deps.cgroups;
         let (owner, cgroup) = (
             format!("container \"{name}\""),

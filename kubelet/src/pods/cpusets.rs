@@ -1,35 +1,63 @@
-//! The pod worker's side of the CPU manager and of `cpuCFSQuota`.
+//! The pod worker's side of CPU and memory pinning, memory QoS and `cpuCFSQuota`.
 
 use super::worker::PodWorker;
 use crate::config::cpus;
+use crate::pinning::{PinningError, TopologyPolicy};
+use crate::runtime::resources::{all_containers, units};
+use api::core::v1::Container;
 use proto::cri;
 
 impl PodWorker {
-    /// Applies the node's CPU settings to a container's resources.
-    pub(super) fn apply_cpu_policy(&self, container: &str, resources: &mut cri::LinuxContainerResources) {
-        let (manager, uid) = (&self.deps.cpus, self.uid());
-        resources.cpuset_cpus = manager
-            .cpuset(&uid, container)
-            .map(|it| cpus::format(&it))
-            .unwrap_or_default();
+    /// Assigns NUMA nodes, CPUs and memory to the pod's containers, unless they have them.
+    pub(super) async fn pin(&self) -> Result<(), PinningError> {
+        let (manager, devices, uid) = (&self.deps.pinning, &self.deps.devices, self.uid());
+        if !manager.policy().is_active() {
+            return Ok(());
+        }
+        let _turn = manager.turn.lock().await;
+        let is_new = manager.assign(&self.pod, devices.numa_devices(&uid))?;
+        if is_new && manager.policy().topology != TopologyPolicy::None {
+            // Otherwise the next pod would be planned with the same devices. A failure is retried at the start.
+            for container in all_containers(&self.pod).collect::<Vec<_>>() {
+                let nodes = manager.assignment(&uid, &container.name).nodes;
+                if let Err(error) = devices.reserve(&self.pod, container, &nodes).await {
+                    self.record_sync_error("allocate devices", &error);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies the node's CPU and memory settings to a container's resources.
+    pub(super) fn apply_node_policies(&self, container: &Container, resources: &mut cri::LinuxContainerResources) {
+        let (manager, cgroups, uid) = (&self.deps.pinning, &self.deps.cgroups, self.uid());
+        let assigned = manager.assignment(&uid, &container.name);
+        resources.cpuset_cpus = cpus::format(&manager.cpuset(&uid, &container.name));
+        if !assigned.memory.is_empty() {
+            resources.cpuset_mems = cpus::format(&assigned.nodes);
+        }
         // A quota only adds latency to a container whose CPUs are its own.
-        if !self.deps.cgroups.enforces_cpu_limits() || manager.exclusive(&uid, container).is_some() {
+        if !cgroups.enforces_cpu_limits() || !assigned.cpus.is_empty() {
             (resources.cpu_quota, resources.cpu_period) = (0, 0);
         }
+        let allocatable = units(Some(&self.deps.node.allocatable), "memory").unwrap_or(0);
+        resources
+            .unified
+            .extend(cgroups.memory_qos_files(&self.pod, container, allocatable));
     }
 
     /// Moves running containers to their current CPUs. Returns whether all are there.
     pub(super) async fn reconcile_cpusets(&mut self) -> bool {
-        if !self.deps.cpus.is_static() {
+        if !self.deps.pinning.policy().static_cpus {
             return true;
         }
         // A pod that started under another policy has no assignment yet.
-        let mut outcome = self.deps.cpus.assign(&self.pod);
+        let mut outcome = self.pin().await.map_err(|error| error.to_string());
         let (observed, uid) = (&self.observed, self.uid());
         self.cpusets
             .retain(|id, _| observed.running().any(|seen| seen.id == *id));
         for seen in observed.running() {
-            let wanted = self.deps.cpus.cpuset(&uid, &seen.name).unwrap_or_default();
+            let wanted = self.deps.pinning.cpuset(&uid, &seen.name);
             if self.cpusets.get(&seen.id) == Some(&wanted) {
                 continue;
             }

@@ -8,7 +8,6 @@ mod admission;
 pub(crate) mod admit;
 mod admitted;
 mod apply_resize;
-mod burstable_weight;
 pub(crate) mod conditions;
 mod cpusets;
 pub(crate) mod credentials;
@@ -25,6 +24,7 @@ pub(crate) mod own_status;
 mod pod_level;
 pub(crate) mod probes;
 mod publish;
+mod qos_cgroups;
 pub(crate) mod resize;
 pub(crate) mod restart;
 mod restart_all;
@@ -45,7 +45,6 @@ mod workers;
 
 use crate::cluster::ClusterApi;
 use crate::config::SecondaryNodeIp;
-use crate::cpus::CpuManager;
 use crate::credential_providers::CredentialProviders;
 use crate::devices::DeviceManager;
 use crate::devices::cdi::CdiRegistry;
@@ -54,7 +53,9 @@ use crate::env::field::PodRuntimeInfo;
 use crate::manifests::mirrors::MirrorPodManager;
 use crate::metrics::Metrics;
 use crate::node::address;
+use crate::pinning::PinningManager;
 use crate::pod_files::DnsSettings;
+use crate::pods_api::PodsApi;
 use crate::runtime::CriClient;
 use crate::runtime::cgroups::CgroupManager;
 use crate::runtime::images::ImagePuller;
@@ -128,7 +129,8 @@ pub struct PodWorkerDeps {
     pub devices: Arc<DeviceManager>,
     pub claims: Arc<DraManager>,
     pub cdi: CdiRegistry,
-    pub cpus: Arc<CpuManager>,
+    pub pods_api: Arc<PodsApi>,
+    pub pinning: Arc<PinningManager>,
     pub credential_providers: CredentialProviders,
     pub cgroups: CgroupManager,
     pub cluster: Arc<dyn ClusterApi>,
@@ -144,7 +146,7 @@ pub struct PodWorkerDeps {
 impl PodWorkerDeps {
     /// Releases a terminated pod's CPUs, devices and share of the node.
     fn release(&self, uid: &str) {
-        self.cpus.retain_pods(|other| other != uid);
+        self.pinning.retain_pods(|other| other != uid);
         self.admission.release(uid);
     }
 
@@ -193,6 +195,7 @@ impl PodManager {
         let Some((updates, changed)) = self.pod_workers.update(pod.clone()) else {
             return;
         };
+        self.deps.pods_api.set(&pod);
         let (pods, uid) = (self.clone(), pod.uid().to_owned());
         // A restarted worker finds the pod's containers just as after a kubelet restart.
         daemon::tasks::spawn_restartable("pods", format_pod(&pod), move || {
@@ -202,10 +205,16 @@ impl PodManager {
                 let run: BoxFuture<'static, ()> = worker.run().boxed();
                 if pods.stop.run_until_cancelled(run).await.is_some() {
                     pods.deps.release(&uid);
+                    pods.deps.pods_api.remove(&uid);
                     pods.pod_workers.remove(&uid);
                 }
             }
         });
+    }
+
+    /// Records that all of the node's pods have been passed to [`Self::update`].
+    pub(crate) fn mark_synced(&self) {
+        self.deps.pods_api.mark_synced();
     }
 
     /// Uids of all pods that have a worker.

@@ -1,45 +1,38 @@
-//! The CPU weight of the burstable QoS cgroup, which follows the sum of its pods' requests.
+//! Keeps the CPU weight and memory protection of the QoS cgroups at the sum of their pods' requests.
 
-use crate::runtime::cgroups::CgroupManager;
+use crate::runtime::cgroups::{CgroupManager, QosRequests};
 use daemon::failure_log::FailureLog;
 use parking_lot::Mutex;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
 
-/// Applied on a blocking thread, because systemd can be slow.
-#[derive(Clone, Debug)]
-pub(crate) struct BurstableCpuWeight(Arc<BurstableWeightState>);
-
+/// Writes on a blocking thread, because systemd can be slow.
 #[derive(Debug)]
-struct BurstableWeightState {
-    /// In millicores.
-    newest: AtomicI64,
-    setting: Mutex<FailureLog>,
+pub(super) struct QosCgroupUpdater {
+    cgroups: CgroupManager,
+    newest: Mutex<QosRequests>,
+    failures: Mutex<FailureLog>,
 }
 
-impl Default for BurstableCpuWeight {
-    fn default() -> Self {
-        let trouble = FailureLog::new(
-            "set the CPU weight of burstable pods",
-            "check that their cgroup is writable",
-        );
-        Self(Arc::new(BurstableWeightState {
-            newest: AtomicI64::new(0),
-            setting: Mutex::new(trouble),
-        }))
+impl QosCgroupUpdater {
+    pub(super) fn new(cgroups: CgroupManager) -> Arc<Self> {
+        let failures = FailureLog::new("update the cgroups of the QoS classes", "check that they are writable");
+        Arc::new(Self {
+            cgroups,
+            newest: Mutex::default(),
+            failures: Mutex::new(failures),
+        })
     }
-}
 
-impl BurstableCpuWeight {
-    pub(super) fn set(&self, cgroups: &CgroupManager, cpu_milli: i64) {
-        self.0.newest.store(cpu_milli, Ordering::Release);
-        let (state, cgroups) = (self.0.clone(), cgroups.clone());
+    pub(super) fn set(self: &Arc<Self>, requests: QosRequests) {
+        *self.newest.lock() = requests;
+        let updater = self.clone();
         tokio::task::spawn_blocking(move || {
             // Serialized, and each write uses the latest value, so that the last request wins.
-            let trouble = state.setting.lock();
-            match cgroups.set_burstable_weight(state.newest.load(Ordering::Acquire)) {
-                Ok(()) => trouble.succeeded(),
-                Err(error) => trouble.failed(&format!("{:#}", anyhow::Error::from(error))),
+            let failures = updater.failures.lock();
+            let newest = *updater.newest.lock();
+            match updater.cgroups.set_qos_requests(newest) {
+                Ok(()) => failures.succeeded(),
+                Err(error) => failures.failed(&error),
             }
         });
     }

@@ -137,20 +137,21 @@ impl PodWorker {
                 config_error(&error)
             })?;
         let devices = mounts::devices(&self.pod, container, &places).map_err(|error| config_error(&error))?;
+        self.pin().await.map_err(|error| {
+            self.record_container_warning(&container.name, "Failed", &format!("Error: {error}"));
+            config_error(&error)
+        })?;
+        let nodes = self.deps.pinning.assignment(&self.uid(), &container.name).nodes;
         let given = self
             .deps
             .devices
-            .allocate(&self.pod, container)
+            .allocate(&self.pod, container, &nodes)
             .await
             .map_err(|error| {
                 self.record_container_warning(&container.name, "Failed", &format!("Error: {error}"));
                 config_error(&error)
             })?;
         let given = self.resolve_devices(container, given).map_err(|error| {
-            self.record_container_warning(&container.name, "Failed", &format!("Error: {error}"));
-            config_error(&error)
-        })?;
-        self.deps.cpus.assign(&self.pod).map_err(|error| {
             self.record_container_warning(&container.name, "Failed", &format!("Error: {error}"));
             config_error(&error)
         })?;
@@ -176,7 +177,7 @@ impl PodWorker {
             config_error(&error)
         })?;
         if let Some(resources) = config.linux.as_mut().and_then(|linux| linux.resources.as_mut()) {
-            self.apply_cpu_policy(&container.name, resources);
+            self.apply_node_policies(container, resources);
         }
         devices::apply_to_container_config(&mut config, given);
         if let Some(users) = &users {

@@ -7,6 +7,7 @@ use super::probes::ProbeResults;
 use super::source;
 use super::status_writer::PodStatusWriter;
 use crate::manifests::mirrors::MirrorPodManager;
+use crate::pods_api::PodsApi;
 use crate::runtime::resources::is_sidecar;
 use api::core::v1::{Pod, PodStatus};
 use jiff::Timestamp;
@@ -22,15 +23,17 @@ struct LastReport {
 pub(super) struct StatusReporter {
     statuses: Arc<PodStatusWriter>,
     mirrors: Arc<MirrorPodManager>,
+    pods_api: Arc<PodsApi>,
     pub(super) board: ProbeResults,
     last: Mutex<Option<LastReport>>,
 }
 
 impl StatusReporter {
-    pub(super) fn new(statuses: Arc<PodStatusWriter>, mirrors: Arc<MirrorPodManager>) -> Self {
+    pub(super) fn new(statuses: Arc<PodStatusWriter>, mirrors: Arc<MirrorPodManager>, pods_api: Arc<PodsApi>) -> Self {
         Self {
             statuses,
             mirrors,
+            pods_api,
             board: ProbeResults::default(),
             last: Mutex::default(),
         }
@@ -54,6 +57,8 @@ impl StatusReporter {
         };
         if is_wanting {
             self.submit(pod, status.clone());
+        } else if last.as_ref().is_none_or(|last| !Arc::ptr_eq(&last.pod, pod)) {
+            self.pods_api.set(&with_status(pod, status.clone()));
         }
         *last = Some(LastReport {
             pod: pod.clone(),
@@ -77,6 +82,7 @@ impl StatusReporter {
 
     fn submit(&self, pod: &Pod, status: PodStatus) {
         let pod = with_status(pod, status);
+        self.pods_api.set(&pod);
         match source::is_static(&pod) {
             true => self.mirrors.report_status(pod),
             false => self.statuses.set(pod),

@@ -18,9 +18,9 @@ use crate::backoff::RestartBackoff;
 use crate::clock::ClockJumpDetector;
 use crate::cluster::{ClusterApiError, EventKind};
 use crate::config::cpus::CpuSet;
-use crate::cpus::CpuAssignments;
 use crate::eviction::rank::is_critical;
 use crate::pacing::WritePacer;
+use crate::pinning::Assignments;
 use crate::runtime::model::ObservedPod;
 use crate::runtime::sandbox::format_pod;
 use crate::shutdown;
@@ -89,7 +89,7 @@ pub(super) struct PodWorker {
     pub(super) uninterrupted: Arc<tokio::sync::Mutex<()>>,
     /// The CPUs that running containers were last moved to, by container ID.
     pub(super) cpusets: BTreeMap<String, CpuSet>,
-    cpu_changes: watch::Receiver<CpuAssignments>,
+    cpu_changes: watch::Receiver<Assignments>,
     /// Signalled by device plugins and by DRA drivers.
     device_changes: [watch::Receiver<()>; 2],
     /// Whether the start latency has been recorded.
@@ -99,7 +99,11 @@ pub(super) struct PodWorker {
 impl PodWorker {
     pub(super) fn new(deps: Arc<PodWorkerDeps>, updates: watch::Receiver<PodUpdate>, changed: Arc<Notify>) -> Self {
         let pod = updates.borrow().pod.clone();
-        let reporter = Arc::new(StatusReporter::new(deps.statuses.clone(), deps.mirrors.clone()));
+        let reporter = Arc::new(StatusReporter::new(
+            deps.statuses.clone(),
+            deps.mirrors.clone(),
+            deps.pods_api.clone(),
+        ));
         let probes = PodProbeManager::new(
             reporter.clone(),
             deps.runtime.clone(),
@@ -112,7 +116,7 @@ impl PodWorker {
         let stage = PodStage::initial(phase);
         Self {
             cpusets: BTreeMap::new(),
-            cpu_changes: deps.cpus.changes(),
+            cpu_changes: deps.pinning.changes(),
             device_changes: [deps.devices.changes(), deps.claims.health_changes()],
             deps,
             wanted: pod.clone(),
@@ -394,6 +398,13 @@ impl PodWorker {
                 self.deps.metrics.preemptions.with_label_values(&[&lack]).inc();
                 outcome = self.deps.admission.admit(&self.wanted, &node);
             }
+        }
+        if outcome.is_ok()
+            && let Err(error) = self.pin().await
+            && let Some(reason) = error.rejection_reason()
+        {
+            self.deps.release(&self.uid());
+            outcome = Err(AdmissionRejection::new(reason, &error.to_string()));
         }
         if outcome.is_ok() {
             self.granted = Some(self.wanted.clone());

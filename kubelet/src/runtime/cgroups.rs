@@ -1,10 +1,11 @@
 //! Pod cgroups: `kubepods`, `kubepods/burstable`, `kubepods/besteffort` and one per pod, on cgroup v1 and v2, created
 //! directly (`cgroupfs` driver) or as systemd slices. The runtime owns the container cgroups below them.
 
+use super::memory_qos::{MemoryProtection, MemoryQos};
 use super::resources::{self, QosClass, cpu_quota, cpu_shares};
 use super::slices;
 use crate::config::CgroupDriver;
-use api::core::v1::Pod;
+use api::core::v1::{Container, Pod};
 use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -37,6 +38,7 @@ pub struct CgroupManager {
     /// `--cgroup-root`.
     root: PathBuf,
     quotas: CpuQuotas,
+    memory_qos: MemoryQos,
 }
 
 /// Which pods have their CPU limit enforced.
@@ -59,6 +61,15 @@ pub(crate) struct CgroupResources {
     pub memory: Option<i64>,
     /// Processes.
     pub pids: Option<i64>,
+    pub protection: Option<MemoryProtection>,
+}
+
+/// The sums of the admitted pods' requests.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct QosRequests {
+    pub burstable_cpu_milli: i64,
+    pub burstable_memory: i64,
+    pub guaranteed_memory: i64,
 }
 
 const CONTROLLERS_V1: [&str; 6] = ["cpu", "cpuacct", "memory", "pids", "cpuset", "hugetlb"];
@@ -106,6 +117,7 @@ impl CgroupManager {
                 mounts: vec![(String::new(), mount)],
                 root,
                 quotas: CpuQuotas::All,
+                memory_qos: MemoryQos::default(),
             },
             // runc also creates a directory in the empty v2 hierarchy, which must be removed with the others.
             unified => Self {
@@ -117,6 +129,7 @@ impl CgroupManager {
                     .collect(),
                 root,
                 quotas: CpuQuotas::All,
+                memory_qos: MemoryQos::default(),
             },
         }
     }
@@ -127,6 +140,18 @@ impl CgroupManager {
 
     pub fn with_quotas(self, quotas: CpuQuotas) -> Self {
         Self { quotas, ..self }
+    }
+
+    /// Has no effect on cgroup v1.
+    pub(crate) fn with_memory_qos(self, memory_qos: MemoryQos) -> Self {
+        match self.version {
+            CgroupVersion::V1 => self,
+            CgroupVersion::V2 => Self { memory_qos, ..self },
+        }
+    }
+
+    pub(crate) fn memory_qos_files(&self, pod: &Pod, container: &Container, allocatable: i64) -> Vec<(String, String)> {
+        self.memory_qos.container_files(pod, container, allocatable)
     }
 
     pub(crate) fn enforces_cpu_limits(&self) -> bool {
@@ -208,15 +233,29 @@ impl CgroupManager {
         self.apply(&self.kubepods(), &limits)
     }
 
-    /// Sets the burstable cgroup's CPU weight from its pods' total requests.
-    pub(crate) fn set_burstable_weight(&self, cpu_milli: i64) -> Result<()> {
-        self.apply(
-            &self.qos_path(QosClass::Burstable),
-            &CgroupResources {
-                cpu_shares: Some(cpu_shares(cpu_milli)),
-                ..Default::default()
-            },
-        )
+    /// Sets the burstable cgroup's CPU weight, and the memory protection of the pods' ancestors, which caps their own.
+    pub(crate) fn set_qos_requests(&self, requests: QosRequests) -> Result<()> {
+        let burstable = CgroupResources {
+            cpu_shares: Some(cpu_shares(requests.burstable_cpu_milli)),
+            protection: self
+                .memory_qos
+                .protection(QosClass::Burstable, requests.burstable_memory),
+            ..Default::default()
+        };
+        if let Some(MemoryProtection { low, .. }) = burstable.protection {
+            let protection = Some(MemoryProtection {
+                min: requests.guaranteed_memory.saturating_add(low),
+                low,
+            });
+            self.apply(
+                &self.kubepods(),
+                &CgroupResources {
+                    protection,
+                    ..Default::default()
+                },
+            )?;
+        }
+        self.apply(&self.qos_path(QosClass::Burstable), &burstable)
     }
 
     /// Creates or updates the pod's cgroup.
@@ -231,7 +270,7 @@ impl CgroupManager {
             totals = totals.with_max_limits(resources::pod_totals(before));
         }
         let has_quota = match self.quotas {
-            CpuQuotas::Shared => resources::all_containers(pod).all(|it| crate::cpus::exclusive_count(pod, it) == 0),
+            CpuQuotas::Shared => resources::all_containers(pod).all(|it| crate::pinning::exclusive_count(pod, it) == 0),
             quotas => quotas == CpuQuotas::All,
         };
         let limits = match resources::qos(pod) {
@@ -240,7 +279,8 @@ impl CgroupManager {
                 pids,
                 ..Default::default()
             },
-            _ => CgroupResources {
+            class => CgroupResources {
+                protection: self.memory_qos.protection(class, totals.memory),
                 cpu_shares: Some(cpu_shares(totals.cpu_milli)),
                 cpu_quota: totals.cpu_limit_milli.filter(|_| has_quota).and_then(cpu_quota),
                 memory: totals.memory_limit,
@@ -330,6 +370,9 @@ impl CgroupManager {
                 &directory.join("cpu.max"),
                 &format!("{quota} {}", resources::cpu_period()),
             )?;
+        }
+        for (file, bytes) in limits.protection.into_iter().flat_map(MemoryProtection::files) {
+            write(&directory.join(file), &bytes.to_string())?;
         }
         write_some(&directory.join("memory.max"), limits.memory)?;
         write_some(&directory.join("pids.max"), limits.pids)

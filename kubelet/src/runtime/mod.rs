@@ -9,6 +9,7 @@ pub mod events;
 pub mod features;
 pub mod images;
 pub(crate) mod labels;
+pub(crate) mod memory_qos;
 pub mod model;
 pub(crate) mod node_limit;
 pub mod pull_records;

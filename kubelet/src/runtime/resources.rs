@@ -188,7 +188,7 @@ fn huge_limits(limits: Option<&ResourceList>) -> Vec<cri::HugepageLimit> {
     names.filter_map(limit).collect()
 }
 
-fn memory_request(container: &Container) -> i64 {
+pub(super) fn memory_request(container: &Container) -> i64 {
     let resources = container.resources.as_ref();
     units(resources.and_then(|resources| resources.requests.as_ref()), "memory").unwrap_or(0)
 }

@@ -54,6 +54,12 @@ fn properties(limits: &CgroupResources, version: CgroupVersion) -> Vec<UnitPrope
         properties.push(("CPUQuotaPerSecUSec", UnitPropertyValue::Large(quota)));
     }
     properties.extend(limits.memory.map(|memory| ("MemoryMax", amount(memory))));
+    if let Some(protection) = limits.protection {
+        properties.extend([
+            ("MemoryMin", amount(protection.min)),
+            ("MemoryLow", amount(protection.low)),
+        ]);
+    }
     properties.extend(limits.pids.map(|pids| ("TasksMax", amount(pids))));
     properties
 }
@@ -189,11 +195,14 @@ mod tests {
             cpu_quota: Some(12_345),
             memory: Some(64 << 20),
             pids: Some(100),
+            protection: Some(crate::runtime::memory_qos::MemoryProtection { min: 1, low: 2 }),
         };
         let expected = vec![
             ("CPUWeight", UnitPropertyValue::Large(39)),
             ("CPUQuotaPerSecUSec", UnitPropertyValue::Large(130_000)),
             ("MemoryMax", UnitPropertyValue::Large(64 << 20)),
+            ("MemoryMin", UnitPropertyValue::Large(1)),
+            ("MemoryLow", UnitPropertyValue::Large(2)),
             ("TasksMax", UnitPropertyValue::Large(100)),
         ];
         assert_eq!(properties(&limits, CgroupVersion::V2), expected);

@@ -9,6 +9,7 @@ mod grpc_go;
 mod image_volumes;
 mod local_volumes;
 mod pod_features;
+mod pods_api;
 mod pressure;
 mod pulls;
 mod resources;

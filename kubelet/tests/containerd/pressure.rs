@@ -16,7 +16,7 @@ const MEBIBYTE: u64 = 1 << 20;
 fn collector(node: &TestKubelet) -> Arc<GarbageCollector> {
     let deps = &node.deps;
     let places = gc::GcTargets {
-        cpus: node.deps.cpus.clone(),
+        pinning: node.deps.pinning.clone(),
         runtime: deps.runtime.clone(),
         volumes: deps.volumes.clone(),
         devices: deps.devices.clone(),

@@ -4,6 +4,7 @@ use super::support::{FakeCluster, TestContainerd, TestKubelet};
 use super::{kubelet, phase, pod, restart_kubelet};
 use api::core::v1::{Pod, ResourceRequirements};
 use api::meta::Quantity;
+use kubelet::pinning::{PinningPolicy, TopologyPolicy};
 use kubelet::runtime::cgroups::CgroupVersion;
 use serde_json::json;
 use std::path::Path;
@@ -220,7 +221,12 @@ async fn exclusive_cpu_leaves_the_shared_pool_while_its_pod_runs() -> anyhow::Re
     let containerd = TestContainerd::start()?;
     containerd.import_busybox(super::IMAGE)?;
     let memory = FakeCluster {
-        has_static_cpus: true,
+        pinning: PinningPolicy {
+            static_cpus: true,
+            static_memory: true,
+            topology: TopologyPolicy::SingleNumaNode,
+            ..Default::default()
+        },
         ..Default::default()
     };
     let node = TestKubelet::start(&containerd, memory.into(), &containerd.directory.path().join("kubelet")).await?;

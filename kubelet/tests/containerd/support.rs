@@ -12,10 +12,10 @@ use api::resource::v1::ResourceClaim;
 use api::storage::v1::{CSIDriver, CSINodeDriver, VolumeAttachment};
 use async_trait::async_trait;
 use kubelet::cluster::{ClusterApi, ClusterApiError, EventKind};
-use kubelet::cpus::CpuManager;
 use kubelet::eviction::threshold::PressureCondition;
 use kubelet::manifests::mirrors::MirrorPodManager;
 use kubelet::metrics::Metrics;
+use kubelet::pinning::{PinningManager, PinningPolicy};
 use kubelet::pods::{
     AdmittedPods, PodAdmitter, PodManager, PodWorkerDeps, PodWorkers, StaticNodeInfo, status_writer::PodStatusWriter,
 };
@@ -239,8 +239,8 @@ pub type BoundClaim = (PersistentVolumeClaim, Option<PersistentVolume>);
 /// An in-memory API server.
 #[derive(Default)]
 pub struct FakeCluster {
-    /// Whether its kubelets have the static CPU manager policy.
-    pub has_static_cpus: bool,
+    /// The policy of its kubelets.
+    pub pinning: PinningPolicy,
     pub pods: Mutex<HashMap<String, Pod>>,
     pub config_maps: Mutex<HashMap<String, ConfigMap>>,
     pub secrets: Mutex<HashMap<String, Secret>>,
@@ -508,12 +508,11 @@ impl TestKubelet {
         kubelet::pause::ensure(&runtime, root).await?;
         let containerd = Path::new(socket).parent().and_then(Path::file_name).unwrap_or_default();
         let cgroup_root = format!("/keelson-test-{}", containerd.to_string_lossy());
-        let (cpus, quotas) = match memory.has_static_cpus {
-            true => (
-                CpuManager::with_static_policy(root, Default::default(), 1)?,
-                CpuQuotas::Shared,
-            ),
-            false => (CpuManager::default(), CpuQuotas::All),
+        let pinning = PinningManager::new(root, memory.pinning.clone(), &Default::default(), 1)?;
+        let quotas = if memory.pinning.static_cpus {
+            CpuQuotas::Shared
+        } else {
+            CpuQuotas::All
         };
         let cgroups = CgroupManager::detect(Path::new(&cgroup_root))?.with_quotas(quotas);
         cgroups.prepare_node(2000)?;
@@ -555,7 +554,8 @@ impl TestKubelet {
         let (pod_workers, admitted) = (PodWorkers::new(metrics.clone()), AdmittedPods::new(cgroups.clone()));
         let deps = Arc::new(PodWorkerDeps {
             images: ImagePuller::new(runtime.clone(), 2, root, Default::default()),
-            cpus: Arc::new(cpus),
+            pinning: Arc::new(pinning),
+            pods_api: Arc::default(),
             credential_providers: Default::default(),
             volumes: Arc::new(NodeVolumes::new(
                 root,

@@ -24,7 +24,7 @@ pub(crate) struct AdmissionRejection {
 }
 
 impl AdmissionRejection {
-    fn new(reason: &str, message: &str) -> Self {
+    pub(super) fn new(reason: &str, message: &str) -> Self {
         Self {
             reason: reason.to_owned(),
             message: message.to_owned(),
