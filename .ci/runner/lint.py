@@ -62,7 +62,11 @@ def linters() -> None:
         "runner tests": ["python3", "-B", "-m", "unittest", "discover", "-q", "-s", ".ci/runner/tests", "-t", ".ci"],
     }
     for module in files("*go.mod"):
-        checks[f"go vet {Path(module).parent}"] = ["go", "vet", "-C", Path(module).parent, "./..."]
+        checks[f"go vet {Path(module).parent}"] = [
+            *("env", "CGO_ENABLED=0", "go", "vet", "-C", Path(module).parent),
+            # The flags of the tools' builds, so that Kubernetes is not compiled a second time.
+            *("-trimpath", f"-gcflags={tools.GO_COMPILER_FLAGS}", "./..."),
+        ]
     failed = [name for name, command in checks.items() if not passes(name, command)]
     if failed:
         raise LintError(f"problems reported by {', '.join(failed)}")

@@ -62,7 +62,7 @@ FULL: dict[str, Part] = {
 # Everything that no other part takes, so a new test runs in `make test` unless it is moved on purpose.
 MAIN = Part(
     f"all() - {any_of(CLUSTERS, SYSTEMD, DIFFERENTIAL, CHAOS, UPGRADE, KERNEL)}",
-    ("kubernetes", "peers", "playwright", "prometheus", "pebble", "grpc-go", "debian-host"),
+    ("kubernetes", "peers", "pods-client", "playwright", "prometheus", "pebble", "grpc-go", "debian-host"),
     profile="default",
 )
 UNIT = Part(
@@ -88,6 +88,7 @@ SKIPPABLE: dict[str, str] = {
     "pebble": "binary(=cluster) & (test(single_node_cluster_serves_kubectl) | test(/^acme::/))",
     "peers": "test(/::peers::/)",
     "playwright": "binary(=clients) & test(chromium)",
+    "pods-client": "test(/^pods_api::/)",
     "prometheus": "test(=clients_work_unchanged) | test(=console_works_in_chromium)",
     "python-clients": "test(=clients_work_unchanged) | test(=k9s_works_unchanged)",
     "release-2812775": "test(release_2812775_)",

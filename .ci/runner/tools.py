@@ -21,6 +21,7 @@ RELEASES = (
     "f2230b6b4f4cedd3e6393196dd1aa83c56b9f0c2",
 )
 UPSTREAM_MODULE = "integration-tests/upstream"
+GO_COMPILER_FLAGS = "all=-l -dwarf=false"
 UPSTREAM_COMMANDS = ("kube-apiserver", "kube-controller-manager", "kube-proxy", "kube-scheduler", "kubectl", "kubelet")
 E2E_IMAGE_COMMANDS = (
     "agnhost",
@@ -83,13 +84,18 @@ def kubernetes_programs(*packages: str, then: str = "") -> Tool:
         version=$(go list -C "$module" -m -f '{{{{.Version}}}}' k8s.io/kubernetes)
         stamp=k8s.io/component-base/version
         # Without inlining and debug information, compiling takes a third less time.
-        flags=(-C "$module" -gcflags='all=-l -dwarf=false'
+        flags=(-C "$module" -gcflags='{GO_COMPILER_FLAGS}'
             -ldflags="-s -w -X $stamp.gitVersion=$version -X $stamp.gitMajor=1 -X $stamp.gitMinor=$(cut -d. -f2 <<<"$version")")
         go build "${{flags[@]}}" -o "$PWD/bin/" {" ".join(packages)}
         {then}
         """,
         sources=f"{UPSTREAM_MODULE}/go.*",
     )
+
+
+def go_program(name: str) -> Tool:
+    """One of our own programs in that module."""
+    return Tool(kubernetes_programs(f"./{name}").script, sources=f"{UPSTREAM_MODULE}/{name}/*")
 
 
 def release(commit: str) -> Tool:
@@ -142,12 +148,14 @@ TOOLS: dict[str, Tool] = {
     "mdbook": crate("mdbook", "0.5.2"),
     "old-kubectl": debian("kubernetes-client"),
     "pebble": debian("pebble"),
-    "peers": Tool(kubernetes_programs("./peers").script, sources=f"{UPSTREAM_MODULE}/peers/*"),
+    "peers": go_program("peers"),
     "playwright": npm("playwright-core@1.66.1 axe-core@4.14.1"),
+    "pods-client": go_program("podsclient"),
     "prometheus": debian("prometheus"),
     # websocket-client has Debian 12's version, whose Origin header begins with http://.
     "python-clients": python("kubernetes==35.0.0 websocket-client==1.2.3 pyte==0.8.2"),
     "python-linters": python("ruff==0.16.9 mypy==1.18.2"),
+    "socket-relay": go_program("socketrelay"),
     "typescript": npm("typescript@5.9.3"),
     **{f"release-{commit[:7]}": release(commit) for commit in RELEASES},
 }

@@ -32,7 +32,7 @@ ISOLATE = (
 
 def fill_registry(directory: Path) -> set[str]:
     """Returns the registry hosts that the suite names."""
-    built = images.build(TOOLS_DIR / "e2e-root/root", SUITE, KUBERNETES / "etcd", directory)
+    built = images.build(TOOLS_DIR, directory)
     hosts = {"docker.io"}
     for name in subprocess.check_output([SUITE / "e2e.test", "--list-images"], text=True).split():
         host, _, path = name.partition("/")
@@ -84,14 +84,14 @@ def run_part(name: str, arguments: argparse.Namespace, scratch: Path, hosts: set
     selection = [f"--label-filter={specs.PARTS.get(name, '')}"]
     if arguments.focus:
         selection.append(f"--focus={arguments.focus}")
-        exclusions = [exclusion for exclusion in exclusions if exclusion.cause == "outside"]
+        exclusions = [exclusion for exclusion in exclusions if exclusion.cause == "outside" or exclusion.is_skip]
     listed = ginkgo(reports / "selection.json", Path(os.devnull), [*selection, "--dry-run"])
     selected = {spec.name for spec in listed if spec.state == "passed"}
     if not selected:
         raise ValueError(f"no spec of {name} matches FOCUS")
     print(f"==> {name}: {len(selected)} specs; the log is {reports / 'report.log'}", flush=True)
     options = [f"--procs={min(arguments.procs, len(selected))}", f"--timeout={TIME_LIMIT}", "--randomize-all"]
-    skips = [f"--skip={exclusion.pattern}" for exclusion in exclusions]
+    skips = [f"--skip={exclusion.pattern}" for exclusion in exclusions if not exclusion.is_skip]
     with cluster(arguments.programs / "keelson", scratch / "cluster", hosts, reports) as kubeconfig:
         results = ginkgo(reports / "report.json", kubeconfig, [*selection, *options, *skips])
     return specs.tally(selected, results, exclusions)
@@ -108,9 +108,8 @@ def run(arguments: argparse.Namespace) -> bool:
             for name in arguments.parts:
                 started = time.monotonic()
                 counts = run_part(name, arguments, scratch, hosts)
-                for word, listed in (("SKIPPED", counts.skipped), ("FAILED", counts.failed)):
-                    for spec in listed:
-                        print(f"{word} {spec.name}\n    {' '.join(spec.message.split())[:300]}")
+                for spec in counts.failed:
+                    print(f"FAILED {spec.name}\n    {' '.join(spec.message.split())[:300]}")
                 summary.append(f"{name}: {counts} in {(time.monotonic() - started) / 60:.0f} min")
                 print(summary[-1], flush=True)
                 # A cluster that makes a conformance spec skip itself does not conform.
@@ -138,7 +137,7 @@ def main() -> int:
     if os.geteuid() != 0:
         raise ValueError("the suite needs root")
     subprocess.run([ROOT / "deploy/install-packages", "test"], check=True)
-    for name in ("kubernetes", "e2e", "e2e-root"):
+    for name in ("kubernetes", "e2e", "e2e-root", "socket-relay"):
         tools.install(name)
     environment = {**os.environ, INSIDE: "1", "PATH": f"{os.environ['PATH']}:/usr/sbin:/sbin"}
     # After Ctrl-C, wait while the process inside deletes its cluster.

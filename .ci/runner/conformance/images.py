@@ -105,8 +105,9 @@ def agnhost_layer(root: Path, programs: Path, scratch: Path) -> bytes:
     return layer.copy("/localhost.key", key, 0o644).copy("/localhost.crt", certificate, 0o644).archive()
 
 
-def build(root: Path, programs: Path, etcd: Path, scratch: Path) -> dict[str, Image]:
+def build(tools: Path, scratch: Path) -> dict[str, Image]:
     """The images by repository. The suite's tags all name the same image."""
+    root, programs = tools / "e2e-root/root", tools / "e2e/bin"
     base = busybox_layer(root)
     agnhost = agnhost_layer(root, programs, scratch)
 
@@ -145,6 +146,8 @@ def build(root: Path, programs: Path, etcd: Path, scratch: Path) -> dict[str, Im
     return {
         **{f"e2e-test-images/{name}": each for name, each in test_images.items()},
         "build-image/distroless-iptables": image(Layer(root).programs("/usr/sbin/conntrack", "/usr/sbin/nft")),
-        "etcd": image(Layer(root).copy("/usr/local/bin/etcd", etcd), Cmd=["etcd"]),
+        "etcd": image(Layer(root).copy("/usr/local/bin/etcd", tools / "kubernetes/bin/etcd"), Cmd=["etcd"]),
         "pause": image(Layer(root).text("/pause", PAUSE, 0o755), Entrypoint=["/pause"], User="65535:65535"),
+        # Not a CSI driver: only the relay mode of this image, which the DRA specs use.
+        "sig-storage/hostpathplugin": image(Layer(root).copy("/hostpathplugin", tools / "socket-relay/bin/socketrelay")),
     }

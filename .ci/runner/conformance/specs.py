@@ -7,16 +7,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-# Features that need only what a local cluster has. A spec with any other is left out.
-FEATURES = (
-    "APIServerIdentity, ComprehensiveNamespaceDraining, DynamicResourceAllocation, EnvFiles, EphemeralStorage, HPA, "
-    "HostAccess, InPlacePodVerticalScaling, NetworkPolicy, NodeAuthorizer, PodLevelResources, PodPriority, "
-    "SchedulerAsyncPreemption, VolumeAttributesClass"
-)
-BEYOND_CONFORMANCE = (
-    f"!Conformance && !Alpha && !Flaky && !Disruptive && Feature: isSubsetOf {{{FEATURES}}}"
-    " && Driver: isSubsetOf {emptydir, hostPath, hostPathSymlink, local}"
-)
+BEYOND_CONFORMANCE = "!Conformance && !Alpha && !Feature:OffByDefault"
+RESIZE = "(/InPlacePod/ || Feature:PodLevelResources)"
 # Ginkgo label filters. Serial specs run alone, after the others of their part.
 PARTS: dict[str, str] = {
     "parallel": "Conformance && !Serial",
@@ -30,9 +22,9 @@ PARTS: dict[str, str] = {
             "cli": "sig-cli",
             "network": "sig-network && !Feature:NetworkPolicy",
             "network-policy": "sig-network && Feature:NetworkPolicy",
-            "node": "sig-node && !DRA && !FeatureGate:InPlacePodVerticalScaling",
+            "node": f"sig-node && !DRA && !{RESIZE}",
             "node-devices": "sig-node && DRA",
-            "node-resize": "sig-node && !DRA && FeatureGate:InPlacePodVerticalScaling",
+            "node-resize": f"sig-node && !DRA && {RESIZE}",
             "scheduling": "sig-scheduling",
             "storage": "sig-storage && Driver: isEmpty",
             "storage-drivers": "sig-storage && !Driver: isEmpty",
@@ -40,7 +32,7 @@ PARTS: dict[str, str] = {
     },
 }
 CONFORMANCE = ("parallel", "serial")
-CAUSES = ("outside", "machine", "image", "difference", "missing", "bug")
+CAUSES = ("outside", "provider", "machine", "image", "difference", "missing", "bug")
 
 
 @dataclass(frozen=True)
@@ -49,6 +41,8 @@ class Exclusion:
     pattern: str
     cause: str
     reason: str
+    # Whether the pattern is for the message with which a spec skips itself, and not for its name.
+    is_skip: bool = False
 
 
 def parse_exclusions(text: str) -> list[Exclusion]:
@@ -56,7 +50,7 @@ def parse_exclusions(text: str) -> list[Exclusion]:
     for group in groups:
         if group["cause"] not in CAUSES:
             raise ValueError(f"exclusion {group['reason']!r}: cause must be one of {', '.join(CAUSES)}")
-    return [Exclusion(pattern, group["cause"], group["reason"]) for group in groups for pattern in group["specs"]]
+    return [Exclusion(pattern, group["cause"], group["reason"], key == "skips") for group in groups for key in ("specs", "skips") for pattern in group.get(key, [])]
 
 
 @dataclass(frozen=True)
@@ -85,7 +79,7 @@ def parse_report(path: Path) -> list[Spec]:
 class Tally:
     passed: list[Spec] = field(default_factory=list)
     failed: list[Spec] = field(default_factory=list)
-    # By the suite itself, which gives a reason.
+    # By the suite itself, for a listed reason.
     skipped: list[Spec] = field(default_factory=list)
     excluded: list[Spec] = field(default_factory=list)
 
@@ -94,7 +88,7 @@ class Tally:
 
 
 def tally(selected: set[str], results: list[Spec], exclusions: list[Exclusion]) -> Tally:
-    """A selected spec that never started, because time ran out, counts as failed."""
+    """A selected spec that never started, or that skipped itself for a reason that is not listed, counts as failed."""
     counts = Tally()
     for spec in results:
         if spec.state == "passed":
@@ -103,10 +97,10 @@ def tally(selected: set[str], results: list[Spec], exclusions: list[Exclusion]) 
             counts.failed.append(spec)
         elif spec.name not in selected:
             continue
-        elif any(re.search(exclusion.pattern, spec.name) for exclusion in exclusions):
+        elif any(re.search(each.pattern, spec.name) for each in exclusions if not each.is_skip):
             counts.excluded.append(spec)
-        elif spec.message:
+        elif any(re.search(each.pattern, spec.message) for each in exclusions if each.is_skip):
             counts.skipped.append(spec)
         else:
-            counts.failed.append(Spec(spec.name, spec.state, "did not start before the time limit"))
+            counts.failed.append(Spec(spec.name, spec.state, f"skipped: {spec.message or 'the time limit was reached'}"))
     return counts

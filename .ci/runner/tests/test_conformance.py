@@ -1,0 +1,33 @@
+import re
+import unittest
+
+from runner.conformance import specs
+from runner.conformance.__main__ import EXCLUSIONS
+from runner.conformance.specs import Exclusion, Spec
+from runner.paths import ROOT
+
+
+class ConformanceTest(unittest.TestCase):
+    def test_only_listed_specs_may_not_pass(self):
+        for spec, expected in [
+            (Spec("a", "passed", ""), ["passed"]),
+            (Spec("a", "timedout", "late"), ["failed"]),
+            (Spec("a", "skipped", ""), ["failed"]),
+            (Spec("a", "skipped", "needs a provider"), ["skipped"]),
+            (Spec("a", "skipped", "needs a StorageClass"), ["failed"]),
+            (Spec("listed", "skipped", ""), ["excluded"]),
+            (Spec("not selected", "skipped", ""), []),
+            (Spec("SynchronizedBeforeSuite", "failed", "no nodes"), ["failed"]),
+        ]:
+            counts = specs.tally({"a", "listed"}, [spec], [Exclusion("^list", "machine", "why"), Exclusion("provider", "provider", "why", True)])
+            self.assertEqual([name for name, found in vars(counts).items() if found], expected, spec)
+
+    def test_exclusions_have_a_cause_and_a_reason(self):
+        for exclusion in specs.parse_exclusions(EXCLUSIONS.read_text()):
+            self.assertTrue(exclusion.reason and not re.search(exclusion.pattern, ""), exclusion)
+        with self.assertRaisesRegex(ValueError, "cause must be one of"):
+            specs.parse_exclusions('[[exclude]]\ncause = "flaky"\nreason = "r"\nspecs = ["a"]')
+
+    def test_manual_has_a_result_for_every_part(self):
+        rows = re.findall(r"^\| `([a-z-]+)` \|", (ROOT / "docs/upstream/conformance.md").read_text(), re.MULTILINE)
+        self.assertLessEqual(set(specs.PARTS), set(rows))
