@@ -1,14 +1,16 @@
 //! Parses YAML into the equivalent JSON, and writes YAML in upstream's layout.
 
 use super::{Error, whole_numbers};
-use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
+use serde::de::{Deserialize, DeserializeOwned, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
-use serde_saphyr::{DuplicateKeyPolicy, Options, Spanned};
+use serde_saphyr::{DuplicateKeyPolicy, NonFiniteFloatPolicy, Options, Spanned};
 use std::collections::HashSet;
 
 /// Alias expansion budget: parser events per input byte, plus a fixed allowance. Guards against "billion laughs" input.
 const ALIAS_EVENTS_PER_BYTE: usize = 10;
 const BASE_ALIAS_EVENTS: usize = 1_000;
+/// Appended to a scalar to make the parser read it as a string. Unicode reserves this character for internal use.
+const STRING_MARK: char = '\u{fdd0}';
 
 /// Parses one YAML document. As in upstream's YAML 1.1 parser, `yes`, `no`, `on` and `off` are booleans and `0644` is
 /// octal. The last of duplicate keys wins, `3.0` is 3, and aliases and depth are bounded.
@@ -16,10 +18,69 @@ pub fn parse_yaml(bytes: &[u8]) -> Result<Value, Error> {
     let text = utf8(bytes)?;
     let mut value = match plain_json(text) {
         Some(value) => value,
-        None => serde_saphyr::from_str_with_options(text, options(text)).map_err(|error| malformed(&error))?,
+        None => single_document(text)?,
     };
     whole_numbers(&mut value);
     Ok(value)
+}
+
+fn single_document(text: &str) -> Result<Value, Error> {
+    let parse = |text: &str| documents::<Value>(text, NonFiniteFloatPolicy::Reject);
+    let parsed = match parse(text) {
+        // Upstream reads a number that overflows, such as the commit hash `1234e567`, as a string. No option of the
+        // library preserves its text.
+        Err(error)
+            if matches!(cause(&error), serde_saphyr::Error::NonFiniteFloat { .. }) && !text.contains(STRING_MARK) =>
+        {
+            parse(&mark_overflowing_numbers(text)).map(|all| all.into_iter().map(without_marks).collect())
+        }
+        parsed => parsed,
+    };
+    let mut all = parsed.map_err(|error| malformed(&error, text))?;
+    match all.len() {
+        0 | 1 => Ok(all.pop().unwrap_or_default()),
+        count => Err(Error::Yaml(format!("expected one document, found {count}"))),
+    }
+}
+
+/// The only document, or those that are not empty.
+fn documents<T: DeserializeOwned>(
+    text: &str,
+    non_finite: NonFiniteFloatPolicy,
+) -> Result<Vec<T>, Box<serde_saphyr::Error>> {
+    match serde_saphyr::from_str_with_options(text, options(text, non_finite)) {
+        Err(error) if matches!(cause(&error), serde_saphyr::Error::MultipleDocuments { .. }) => Ok(
+            serde_saphyr::from_str_multiple_with_options::<T, Vec<T>>(text, options(text, non_finite))?,
+        ),
+        single => Ok(vec![single?]),
+    }
+}
+
+fn mark_overflowing_numbers(text: &str) -> String {
+    let is_delimiter = |c: char| c.is_ascii_whitespace() || ",:[]{}".contains(c);
+    let mut marked = String::with_capacity(text.len());
+    for piece in text.split_inclusive(is_delimiter) {
+        let word = piece.trim_end_matches(is_delimiter);
+        marked.push_str(word);
+        if word.parse().is_ok_and(f64::is_infinite) {
+            marked.push(STRING_MARK);
+        }
+        marked.push_str(&piece[word.len()..]);
+    }
+    marked
+}
+
+fn without_marks(value: Value) -> Value {
+    let plain = |text: String| text.replace(STRING_MARK, "");
+    match value {
+        Value::String(text) => plain(text).into(),
+        Value::Array(items) => items.into_iter().map(without_marks).collect(),
+        Value::Object(members) => members
+            .into_iter()
+            .map(|(key, value)| (plain(key), without_marks(value)))
+            .collect(),
+        other => other,
+    }
 }
 
 /// Fast path: most YAML that programs send is JSON. Duplicate keys fall back to the YAML parser for its error message.
@@ -30,10 +91,11 @@ fn plain_json(text: &str) -> Option<Value> {
     doubled.is_empty().then_some(value)
 }
 
-fn options(text: &str) -> Options {
+fn options(text: &str, non_finite: NonFiniteFloatPolicy) -> Options {
     let aliased = BASE_ALIAS_EVENTS + ALIAS_EVENTS_PER_BYTE * text.len();
     serde_saphyr::options! {
         legacy_octal_numbers: true,
+        non_finite_float_policy: non_finite,
         duplicate_keys: DuplicateKeyPolicy::LastWins,
         alias_limits: serde_saphyr::alias_limits! { max_total_replayed_events: aliased },
         budget: serde_saphyr::budget! { enforce_alias_anchor_ratio: false },
@@ -46,8 +108,8 @@ pub fn yaml_duplicates(bytes: &[u8]) -> Vec<String> {
     let Some(text) = utf8(bytes).ok().filter(|text| plain_json(text).is_none()) else {
         return Vec::new();
     };
-    let found: Result<Duplicates, _> = serde_saphyr::from_str_with_options(text, options(text));
-    found.map(|found| found.0).unwrap_or_default()
+    let found = documents::<Duplicates>(text, NonFiniteFloatPolicy::PassThrough).unwrap_or_default();
+    found.into_iter().flat_map(|found| found.0).collect()
 }
 
 /// The duplicate keys in a value, in parse order.
@@ -119,17 +181,35 @@ fn utf8(bytes: &[u8]) -> Result<&str, Error> {
     std::str::from_utf8(bytes).map_err(|_| Error::Yaml("control characters are not allowed".into()))
 }
 
-/// Drops the source snippet that the library appends to its message.
-fn malformed(error: &serde_saphyr::Error) -> Error {
-    use serde_saphyr::Error::{AliasError, AliasReplayLimitExceeded, WithSnippet};
-    let mut cause = error;
-    while let AliasError { error, .. } | WithSnippet { error, .. } = cause {
-        cause = error;
+fn cause(mut outer: &serde_saphyr::Error) -> &serde_saphyr::Error {
+    use serde_saphyr::Error::{AliasError, WithSnippet};
+    while let AliasError { error, .. } | WithSnippet { error, .. } = outer {
+        outer = error;
     }
-    if matches!(cause, AliasReplayLimitExceeded { .. }) {
-        return Error::Yaml("document contains excessive aliasing".into());
-    }
-    Error::Yaml(error.to_string().lines().next().unwrap_or_default().to_string())
+    outer
+}
+
+fn malformed(error: &serde_saphyr::Error, text: &str) -> Error {
+    use serde_saphyr::Error::{AliasReplayLimitExceeded, NonFiniteFloat};
+    Error::Yaml(match cause(error) {
+        AliasReplayLimitExceeded { .. } => "document contains excessive aliasing".into(),
+        NonFiniteFloat { value, .. } => format!("{value} is not a finite number; put it in quotes"),
+        // The library appends a source snippet to its message.
+        _ => error.to_string().lines().next().unwrap_or_default().to_owned() + &no_break_space_hint(text),
+    })
+}
+
+/// Text copied from a web page has these in place of spaces, and the parser then reports another line.
+fn no_break_space_hint(text: &str) -> String {
+    let is_affected =
+        |line: &str| line.contains(":\u{a0}") || line.trim_start_matches([' ', '-']).starts_with('\u{a0}');
+    let hint = |index| {
+        format!(
+            " (line {} has a no-break space, U+00A0; replace it with a space)",
+            index + 1
+        )
+    };
+    text.lines().position(is_affected).map(hint).unwrap_or_default()
 }
 
 /// Writes a value as a YAML document: block style, keys sorted, lists not indented within their key.
@@ -315,6 +395,39 @@ mod tests {
                 yaml_duplicates(text.as_bytes()).len(),
                 yaml_duplicates(commented.as_bytes()).len()
             );
+        }
+    }
+
+    #[test]
+    fn overflowing_number_is_a_string() {
+        let text = b"a: 1234e567\nb: [-1e999, 1e3, 'x 1e999 y']\n2e999: {c: &c 3e999, d: *c}\ne: |\n  1e999\n";
+        assert_eq!(
+            parse_yaml(text).unwrap(),
+            json!({"a": "1234e567", "b": ["-1e999", 1000, "x 1e999 y"], "2e999": {"c": "3e999", "d": "3e999"}, "e": "1e999\n"})
+        );
+        assert_eq!(yaml_duplicates(b"a: 1e999\na: 1\n").len(), 1);
+    }
+
+    #[test]
+    fn empty_documents_are_skipped() {
+        for text in ["a: 0\na: 1\n---", "---\n---\na: 0\na: 1\n---\n# end\n"] {
+            assert_eq!(parse_yaml(text.as_bytes()).unwrap(), json!({"a": 1}));
+            assert_eq!(yaml_duplicates(text.as_bytes()).len(), 1);
+        }
+    }
+
+    #[test]
+    fn errors_say_what_to_change() {
+        for (text, end) in [
+            ("a: 1\n---\nb: 2\n", "expected one document, found 2"),
+            ("a: .inf", ".inf is not a finite number; put it in quotes"),
+            (
+                "a:\n  b:\u{a0}1\n  c: 2\n",
+                "(line 2 has a no-break space, U+00A0; replace it with a space)",
+            ),
+        ] {
+            let message = parse_yaml(text.as_bytes()).unwrap_err().to_string();
+            assert!(message.ends_with(end), "{message}");
         }
     }
 
