@@ -155,14 +155,18 @@ impl requests::SummableAmounts for ResourceList {
 
 pub(super) fn constraints(pod: &Value, hard: &ResourceList) -> Result<(), String> {
     let mut missing: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    let specified = |holder: &Value| {
+        let of = |field: &str| amounts(holder["resources"].get(field));
+        quota_names(&of("requests"), &of("limits"))
+    };
+    let pod_level = specified(&pod["spec"]);
     for container in list(pod, "/spec/containers")
         .iter()
         .chain(list(pod, "/spec/initContainers"))
     {
-        let of = |field: &str| amounts(container.at("/resources").and_then(|r| r.get(field)));
-        let has = quota_names(&of("requests"), &of("limits"));
+        let has = specified(container);
         for name in REQUIRED_RESOURCES {
-            if hard.contains_key(name) && !has.contains_key(name) {
+            if hard.contains_key(name) && !has.contains_key(name) && !pod_level.contains_key(name) {
                 missing.entry(name).or_default().insert(text(container, "/name"));
             }
         }
@@ -250,5 +254,16 @@ mod tests {
             let cpu = pod_totals(&pod, "requests").get("cpu").copied();
             assert_eq!(cpu, Quantity::parse(expected).ok(), "{reason}");
         }
+    }
+
+    #[test]
+    fn pod_level_resources_stand_in_for_those_of_containers() {
+        let pod = serde_json::json!({"spec": {"resources": {"requests": {"cpu": "1"}}, "containers": [{"name": "c"}]}});
+        let hard = |name: &str| amounts(Some(&serde_json::json!({name: "1"})));
+        assert_eq!(constraints(&pod, &hard("requests.cpu")), Ok(()));
+        assert_eq!(
+            constraints(&pod, &hard("limits.cpu")),
+            Err("must specify limits.cpu for: c".into())
+        );
     }
 }
