@@ -302,3 +302,31 @@ async fn kube_proxy_sees_only_redacted_pods() {
     assert!(whole.to_string().contains("hidden"));
     server.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn constrained_impersonation_gets_no_page_ticket() {
+    let (server, admin) = TestApiServer::start().await;
+    let rule = json!({"apiGroups": ["authentication.k8s.io"], "resources": ["users", "selfsubjectreviews"],
+        "verbs": ["impersonate:user-info", "impersonate-on:user-info:create"]});
+    let role = json!({"metadata": {"name": "r"}, "rules": [rule]});
+    let binding = json!({"metadata": {"name": "r"}, "roleRef": {"kind": "ClusterRole", "name": "r"},
+        "subjects": [{"kind": "User", "name": "bob"}]});
+    for (resource, object) in [("clusterroles", role), ("clusterrolebindings", binding)] {
+        admin
+            .create(&format!("/apis/rbac.authorization.k8s.io/v1/{resource}"), object)
+            .await;
+    }
+    let as_amy = async |client: &TestClient, path: &str| {
+        let headers = [("content-type", "application/json"), ("impersonate-user", "amy")];
+        client.send_with(Method::POST, path, &headers, json!({})).await.status()
+    };
+    let (bob, review) = (
+        server.client("bob"),
+        "/apis/authentication.k8s.io/v1/selfsubjectreviews",
+    );
+    eventually("bob may review amy", async || as_amy(&bob, review).await.is_success()).await;
+    let ticket = format!("/console/pages?target={PODS}/p/proxy");
+    assert_eq!(as_amy(&bob, &ticket).await, StatusCode::FORBIDDEN);
+    assert_eq!(as_amy(&admin, &ticket).await, StatusCode::CREATED);
+    server.stop().await;
+}

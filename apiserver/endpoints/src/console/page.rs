@@ -48,6 +48,10 @@ const STRIPPED_HEADERS: [HeaderName; 5] = [
 #[derive(Clone)]
 pub(crate) struct PageUser(pub Arc<UserInfo>);
 
+/// Marks the review whose user a ticket will stand for.
+#[derive(Clone)]
+pub(crate) struct TicketReview;
+
 /// The path under which the browser sees a proxied target, without the trailing slash.
 #[derive(Clone)]
 pub(crate) struct PagePrefix(pub String);
@@ -120,6 +124,7 @@ impl PageProxy {
             return Err(Error::bad_request("target: expected the proxy of a pod or a service"));
         }
         *request.uri_mut() = Uri::from_static(REVIEW);
+        request.extensions_mut().insert(TicketReview);
         request
             .headers_mut()
             .insert(header::ACCEPT, HeaderValue::from_static("application/json"));

@@ -73,8 +73,9 @@ pub(crate) async fn impersonation(
     next: Next,
 ) -> Result<Response, Error> {
     let (asking, info) = (user(&request), info(&request));
-    // The path of a gRPC call does not say what the call does.
-    let attributes = (!is_grpc(&request)).then_some(&info.attributes);
+    // The path of a gRPC call does not say what the call does, and a ticket allows more than the review that issues it.
+    let is_ticket = request.extensions().get::<console::page::TicketReview>().is_some();
+    let attributes = (!is_grpc(&request) && !is_ticket).then_some(&info.attributes);
     if let Some(other) = impersonate(request.headers(), &asking, attributes, state.registry.authorizer()).await? {
         audit::impersonated(&other.user, other.constraint.as_deref());
         request.extensions_mut().insert(Arc::new(other.user));
