@@ -29,6 +29,10 @@ const ACTING_CODE: &[&str] = &[
     "libs/predicates/src",
     "scheduler/src",
 ];
+/// Files in those directories that only list fields.
+const NOT_ACTING: &[&str] = &["apiserver/types/src/enums.rs", "kubelet/src/pods/fields.rs"];
+/// Fields whose whole effect is in the strategy of their kind.
+const HANDLED_BY_STRATEGY: &[&str] = &["JobSpec.manualSelector", "Secret.stringData"];
 
 /// The same for `hostIPC` and `host_ipc`.
 fn fold(name: &str) -> String {
@@ -37,7 +41,7 @@ fn fold(name: &str) -> String {
 
 fn collect_words(path: &Path, words: &mut HashSet<String>) {
     let name = path.file_name().unwrap().to_string_lossy();
-    if name.contains("test") || name.starts_with("gated_fields") || name == "enums.rs" {
+    if name.contains("test") || name.starts_with("gated_fields") || NOT_ACTING.iter().any(|file| path.ends_with(file)) {
         return;
     }
     if path.is_dir() {
@@ -56,20 +60,28 @@ fn collect_words(path: &Path, words: &mut HashSet<String>) {
     }
 }
 
-fn collect_unused(message: &'static Message, words: &HashSet<String>, unused: &mut BTreeSet<String>) {
+fn collect_unused(message: &'static Message, words: &HashSet<String>, page: &str, unused: &mut BTreeSet<String>) {
     // A status is written by whoever acts on the object.
     for field in message.json_fields().filter(|field| field.json != "status") {
         let value = match field.ty {
             FieldType::Map(value) => *value,
             value => value,
         };
-        if gate_of(message, field.json).is_some_and(|gate| !gate.enabled()) {
+        let name = match message.short_name() {
+            // Both have the same volume types, which the page lists once.
+            "Volume" | "PersistentVolumeSpec" => field.json.to_owned(),
+            message => format!("{message}.{}", field.json),
+        };
+        if page.contains(&format!("`{name}`"))
+            || HANDLED_BY_STRATEGY.contains(&name.as_str())
+            || gate_of(message, field.json).is_some_and(|gate| !gate.enabled())
+        {
             continue;
         }
         if !words.contains(&fold(field.json.trim_start_matches('$'))) {
-            unused.insert(format!("{}.{}", message.short_name(), field.json));
+            unused.insert(name);
         } else if let Some(inner) = value.message().filter(|inner| *inner != message) {
-            collect_unused(inner, words, unused);
+            collect_unused(inner, words, page, unused);
         }
     }
 }
@@ -81,11 +93,10 @@ fn every_served_field_is_acted_on_or_listed_as_ignored() {
     for directory in ACTING_CODE {
         collect_words(&root.join(directory), &mut words);
     }
-    for resource in api::resources::all() {
-        collect_unused(resource.message, &words, &mut unused);
-    }
     let page = std::fs::read_to_string(root.join(PAGE)).unwrap();
-    unused.retain(|field| !page.contains(&format!("`{field}`")));
+    for resource in api::resources::all() {
+        collect_unused(resource.message, &words, &page, &mut unused);
+    }
     assert!(
         unused.is_empty(),
         "implement these fields, or list them in {PAGE}: {unused:#?}"
