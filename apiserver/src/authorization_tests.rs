@@ -189,6 +189,7 @@ impl InMemoryServer {
                 outgoing.proxied(egress::tls::config(&TrustRoots::Unchecked, None).unwrap()),
             ),
             outgoing,
+            peers: endpoints::aggregation::peers::PeerProxy::new(&prometheus::Registry::new()).unwrap(),
             usage: endpoints::usage::UsageCollector::default(),
             tokens: Arc::new(ServiceAccountTokens::new(
                 TokenOptions::default(),

@@ -3,6 +3,7 @@
 //!
 //! Everything goes through the registry as `system:apiserver`. Existing objects are updated, never replaced.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -185,6 +186,22 @@ pub(crate) async fn read(
         Err(error) if error.is_not_found() => Ok(None),
         Err(error) => Err(error),
     }
+}
+
+/// The addresses of the API servers whose Lease has not expired.
+pub(crate) async fn live_servers(registry: &Registry) -> Result<Vec<SocketAddr>, Error> {
+    let attributes = RequestAttributes::for_resource("list", LEASES).named("kube-system", "");
+    let list = registry.authorize_loopback(attributes).await?;
+    let options = ListOptions {
+        label_selector: format!("{IDENTITY}=kube-apiserver"),
+        ..ListOptions::default()
+    };
+    let now = Timestamp::now();
+    let mut live = Vec::new();
+    for entry in registry.list(&list, &options).await?.entries {
+        live.extend(live_address(&list.kind.value(&entry)?, now));
+    }
+    Ok(live)
 }
 
 /// Writes a cluster's initial objects.
@@ -472,16 +489,12 @@ impl Bootstrap<'_> {
     }
 
     async fn write_endpoints(&self) -> Result<(), Error> {
-        let list = self.access("list", LEASES, "kube-system", "").await?;
-        let options = ListOptions {
-            label_selector: format!("{IDENTITY}=kube-apiserver"),
-            ..ListOptions::default()
-        };
-        let now = Timestamp::now();
-        let mut live = Vec::new();
-        for entry in self.registry.list(&list, &options).await?.entries {
-            live.extend(live_address(&list.kind.value(&entry)?, now));
-        }
+        let ips = live_servers(self.registry)
+            .await?
+            .into_iter()
+            .map(|address| address.ip());
+        // Loopback addresses are not valid endpoints.
+        let mut live = Vec::from_iter(ips.filter(|ip| !ip.is_loopback()).map(|ip| ip.to_string()));
         live.sort();
         let ports = json!([{"name": "https", "port": self.config.advertise.port(), "protocol": "TCP"}]);
         let metadata = |labels: Value| json!({"name": "kubernetes", "namespace": "default", "labels": labels});
@@ -542,18 +555,17 @@ fn with_missing_labels(existing: &Value, wanted: &Value) -> Option<Value> {
     (new != *existing).then_some(new)
 }
 
-/// The IP of a server with an unexpired Lease. Loopback addresses are not valid endpoints.
-fn live_address(lease: &Value, now: Timestamp) -> Option<String> {
+/// The address of a server with an unexpired Lease.
+fn live_address(lease: &Value, now: Timestamp) -> Option<SocketAddr> {
     let renewed: Timestamp = lease.at("/spec/renewTime")?.as_str()?.parse().ok()?;
     let life = lease.at("/spec/leaseDurationSeconds")?.as_i64()?;
-    let address: std::net::SocketAddr = lease
+    let address: SocketAddr = lease
         .at("/metadata/annotations")?
         .get(ADDRESS)?
         .as_str()?
         .parse()
         .ok()?;
-    (now.duration_since(renewed) < SignedDuration::from_secs(life) && !address.ip().is_loopback())
-        .then(|| address.ip().to_string())
+    (now.duration_since(renewed) < SignedDuration::from_secs(life)).then_some(address)
 }
 
 #[cfg(test)]
@@ -590,7 +602,7 @@ mod tests {
         let lease = json!({"metadata": {"annotations": {ADDRESS: "10.0.0.1:6443"}},
             "spec": {"renewTime": "2026-01-01T00:00:00.000000Z", "leaseDurationSeconds": 30}});
         let at = |time: &str| live_address(&lease, time.parse().unwrap());
-        assert_eq!(at("2026-01-01T00:00:29Z").as_deref(), Some("10.0.0.1"));
+        assert_eq!(at("2026-01-01T00:00:29Z"), "10.0.0.1:6443".parse().ok());
         assert_eq!(at("2026-01-01T00:00:31Z"), None);
     }
 }

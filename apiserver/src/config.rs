@@ -11,6 +11,7 @@ use admission::config::AdmissionConfig;
 use daemon::cli::LogOptions;
 use daemon::config::{ConfigError, parse_duration_flag};
 use daemon::tls::{TlsFiles, TlsOptions};
+use egress::EgressSelector;
 use endpoints::aggregation::config::{AggregationConfig, AggregationSettings};
 use endpoints::flowcontrol;
 use ipnet::{IpNet, Ipv4Net};
@@ -101,6 +102,9 @@ pub struct ServerSettings {
     /// TracingConfiguration file: where to send OpenTelemetry traces [default: none].
     #[arg(long, value_name = "FILE")]
     pub tracing_config_file: Option<PathBuf>,
+    /// EgressSelectorConfiguration file: proxies for outbound connections, such as Konnectivity [default: none].
+    #[arg(long, value_name = "FILE")]
+    pub egress_selector_config_file: Option<PathBuf>,
     /// CSV file of bearer tokens, one per line: token,user,uid,"group1,group2" [default: none].
     #[arg(long, value_name = "FILE")]
     pub token_auth_file: Option<PathBuf>,
@@ -250,6 +254,7 @@ pub struct Config {
     /// The socket of an external signer, which takes the place of both kinds of key.
     pub signing_endpoint: Option<String>,
     pub tracing_file: Option<PathBuf>,
+    pub egress_selector: EgressSelector,
     /// Static bearer tokens.
     pub static_tokens: Option<PathBuf>,
     pub admission: AdmissionConfig,
@@ -369,6 +374,10 @@ impl Config {
             signing_key,
             signing_endpoint: s.service_account_signing_endpoint,
             tracing_file: s.tracing_config_file,
+            egress_selector: match &s.egress_selector_config_file {
+                Some(path) => EgressSelector::load(path)?,
+                None => EgressSelector::default(),
+            },
             static_tokens: s.token_auth_file,
             admission: AdmissionConfig::new(
                 &s.enable_admission_plugins,
@@ -473,6 +482,7 @@ impl ServerSettings {
                 .service_account_signing_endpoint
                 .or(file.service_account_signing_endpoint),
             tracing_config_file: self.tracing_config_file.or(file.tracing_config_file),
+            egress_selector_config_file: self.egress_selector_config_file.or(file.egress_selector_config_file),
             runtime_config: self.runtime_config.or(file.runtime_config),
             event_ttl: self.event_ttl.or(file.event_ttl),
             enable_console: self.enable_console.or(file.enable_console),

@@ -25,7 +25,7 @@ use daemon::{Shutdown, critical};
 use egress::Egress;
 use egress::kubeconfig::KubeconfigClient;
 use egress::tls::{ClientIdentity, TrustRoots};
-use endpoints::aggregation::Aggregator;
+use endpoints::aggregation::{Aggregator, peers};
 use endpoints::console::{Console, OidcLogin};
 use endpoints::flowcontrol::FlowControl;
 use endpoints::http::metrics::ServerMetrics;
@@ -42,11 +42,13 @@ use store::{MemoryStore, RevisionStamper, Store};
 mod authorization_tests;
 mod backups;
 mod bootstrap;
+mod cluster_ip_metrics;
 pub mod config;
 pub mod encryption;
 mod external_signer;
 mod flow_schemas;
 mod gateway_api;
+mod peer_refresh;
 mod reviews;
 mod storage_quota;
 mod token_setup;
@@ -140,7 +142,7 @@ async fn serve_until(config: Config, listener: std::net::TcpListener, shutdown: 
 
     let tokens = Arc::new(token_setup::service_account_tokens(&config, store.clone(), &shutdown).await?);
     let authorizers = Authorizers::default();
-    let outgoing = Egress::new(store.clone());
+    let outgoing = Egress::new(store.clone()).with_selector(config.egress_selector.clone());
     let catalog = Arc::new(CustomKindCatalog::new(outgoing.clone()));
     authz::config::start(&config.authorization, &authorizers, &outgoing, &shutdown)?;
     let chain = token_chain(&config, &outgoing, tokens.clone(), &store, &shutdown)?;
@@ -152,6 +154,7 @@ async fn serve_until(config: Config, listener: std::net::TcpListener, shutdown: 
         webhooks: AdmissionWebhooks::new(outgoing.clone(), &metrics.registry)?,
         decoded: admission::decoded::DecodedObjectCache::default(),
         checks: admission::policy::metrics::PolicyMetrics::new(&metrics.registry)?,
+        manifests: admission::manifest_metrics::ManifestMetrics::new(&metrics.registry, &config.advertise.to_string())?,
     };
     let registry = Registry::new(
         store.clone(),
@@ -184,10 +187,20 @@ async fn serve_until(config: Config, listener: std::net::TcpListener, shutdown: 
     let started = Arc::new(AtomicBool::new(false));
     let aggregator =
         Arc::new(Aggregator::new(config.aggregation.clone(), outgoing.clone())?.with_metrics(&metrics.registry)?);
+    if config.aggregation.peer_ca.is_some() {
+        // Refuse an unusable CA file now, rather than when another server appears.
+        peers::client(&aggregator, config.advertise).map_err(ConfigError::Usage)?;
+    }
     // As upstream: the serving certificates of upstream kubelets are not verified, and this server presents its client
     // certificate.
     let identity = ClientIdentity::from_files(&config.peer.certificate, &config.peer.key)?;
     let stock = outgoing.proxied(egress::tls::config(&TrustRoots::Unchecked, Some(identity))?);
+    let kubelets: ChannelFactory = match outgoing.kubelet_tunnel(peer.config(&["h2"])?) {
+        Some(tunnel) => {
+            Arc::new(move |address| Ok(raft::endpoint(address)?.connect_with_connector_lazy(tunnel.clone())))
+        }
+        None => connect,
+    };
     let state = Arc::new(http::ServerState {
         registry: registry.clone(),
         authenticator: Arc::new(
@@ -197,6 +210,7 @@ async fn serve_until(config: Config, listener: std::net::TcpListener, shutdown: 
         auditor: config.audit.start(&outgoing, &metrics.registry, &shutdown)?,
         started: started.clone(),
         health: health(raft.clone(), started, kms),
+        peers: peers::PeerProxy::new(&metrics.registry)?,
         metrics,
         flow: flow.clone(),
         documents: discovery::openapi::OpenApiCache::default(),
@@ -206,7 +220,7 @@ async fn serve_until(config: Config, listener: std::net::TcpListener, shutdown: 
         proxied: outgoing.proxied(egress::tls::config(&TrustRoots::Unchecked, None)?),
         outgoing,
         aggregator,
-        nodes: http::logs::KubeletClients::new(connect, stock),
+        nodes: http::logs::KubeletClients::new(kubelets, stock),
         usage: endpoints::usage::UsageCollector::default(),
         tokens,
         console,
@@ -236,6 +250,8 @@ async fn serve_until(config: Config, listener: std::net::TcpListener, shutdown: 
     }
     let follow = backups::export_metric(registry.clone(), &state.metrics.registry, shutdown.clone())?;
     critical::spawn("time of the last backup", follow);
+    let follow = cluster_ip_metrics::export(store.clone(), &state.metrics.registry, shutdown.clone())?;
+    critical::spawn("usage of cluster IPs", follow);
     tokio::select! {
         ended = &mut serving => return ended.context("serve")?.context("serve"),
         why = wait_for_store_failure(raft.as_deref()) => anyhow::bail!("the store has stopped: {why}"),
@@ -331,6 +347,10 @@ async fn start(
         });
     }
     critical::spawn("counts of objects", count_objects(state.clone(), shutdown.clone()));
+    if config.aggregation.peer_ca.is_some() {
+        let refresh = peer_refresh::run(state.clone(), config.advertise, shutdown.clone());
+        critical::spawn("resources of other API servers", refresh);
+    }
     if state.flow.is_fair() {
         let (flow, registry) = (state.flow.clone(), registry.clone());
         critical::spawn(

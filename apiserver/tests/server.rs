@@ -57,7 +57,8 @@ impl<'a> TestPki<'a> {
 
     /// Issues a certificate whose files trust the CA named `ca`.
     fn issue(&self, name: &str, group: &str) -> TlsFiles {
-        let mut leaf = CertificateParams::new(vec!["localhost".to_owned(), "127.0.0.1".to_owned()]).unwrap();
+        let names = ["localhost", "127.0.0.1", "kubernetes.default.svc"].map(String::from);
+        let mut leaf = CertificateParams::new(names).unwrap();
         leaf.distinguished_name.push(DnType::CommonName, name);
         leaf.distinguished_name.push(DnType::OrganizationName, group);
         let key = KeyPair::generate().unwrap();

@@ -19,6 +19,7 @@ mod extended_resources;
 mod external_ips;
 mod image_policy;
 mod limit_ranger;
+pub mod manifest_metrics;
 pub mod metrics;
 mod mirrors;
 mod namespace_exists;
@@ -115,6 +116,7 @@ pub struct PluginContext {
     pub decoded: decoded::DecodedObjectCache,
     /// Metrics of policies and match conditions.
     pub checks: policy::metrics::PolicyMetrics,
+    pub manifests: manifest_metrics::ManifestMetrics,
 }
 
 impl PluginContext {

@@ -19,6 +19,9 @@ use types::meta;
 use types::options::FieldValidation;
 use types::strategy::WriteContext;
 
+use crate::PluginContext;
+use crate::manifest_metrics::ManifestMetrics;
+
 const GROUP: &str = "admissionregistration.k8s.io";
 const SETTING: &str = "staticManifestsDir";
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -35,6 +38,10 @@ struct Source<F> {
     resources: &'static [&'static str],
     store: Arc<dyn Store>,
     compile: F,
+    plugin: &'static str,
+    metrics: ManifestMetrics,
+    /// Of the files in effect.
+    hash: String,
 }
 
 impl<T: Send + Sync + 'static> StaticManifests<T> {
@@ -44,18 +51,22 @@ impl<T: Send + Sync + 'static> StaticManifests<T> {
     /// # Errors
     /// One line that names the file and its fault.
     pub(crate) fn load(
+        plugin: &'static str,
         config: &Value,
         resources: &'static [&'static str],
-        store: &Arc<dyn Store>,
+        cx: &PluginContext,
         compile: impl Fn(&[Value]) -> T + Send + 'static,
     ) -> Result<Self, String> {
         let Some(directory) = directory(config)? else {
             return Ok(Self(Arc::new(Mutex::new(Arc::new(compile(&[]))))));
         };
-        let source = Source {
+        let mut source = Source {
             directory,
             resources,
-            store: store.clone(),
+            store: cx.store.clone(),
+            plugin,
+            metrics: cx.manifests.clone(),
+            hash: String::new(),
             compile,
         };
         let files = read(&source.directory)?;
@@ -70,13 +81,16 @@ impl<T: Send + Sync + 'static> StaticManifests<T> {
 }
 
 impl<T, F: Fn(&[Value]) -> T> Source<F> {
-    fn build(&self, files: &Files) -> Result<Arc<T>, String> {
+    fn build(&mut self, files: &Files) -> Result<Arc<T>, String> {
         let objects = parse(files, self.resources, &*self.store)?;
+        let texts = files.iter().map(|(_, text)| text).filter(|text| !text.is_empty());
+        let content = String::from_iter(texts.flat_map(|text| [text.as_str(), "\0"]));
+        self.hash = self.metrics.record_content(self.plugin, &self.hash, &content);
         Ok(Arc::new((self.compile)(&objects)))
     }
 
     /// Reloads the files when they change, until the plugin is dropped.
-    async fn follow(self, files: Files, current: Weak<Mutex<Arc<T>>>) {
+    async fn follow(mut self, files: Files, current: Weak<Mutex<Arc<T>>>) {
         let mut seen = Ok(files);
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -85,7 +99,9 @@ impl<T, F: Fn(&[Value]) -> T> Source<F> {
             if now == seen {
                 continue;
             }
-            match now.as_ref().map_err(String::clone).and_then(|files| self.build(files)) {
+            let built = now.as_ref().map_err(String::clone).and_then(|files| self.build(files));
+            self.metrics.record_reload(self.plugin, built.is_ok());
+            match built {
                 Ok(compiled) => {
                     *current.lock() = compiled;
                     tracing::info!(directory = %self.directory.display(), "reloaded admission manifests");
@@ -322,6 +338,12 @@ items:
                 assert!(refused.unwrap_err().message.ends_with(expected), "{resource}");
             }
         }
+        let metrics = String::from_utf8(daemon::metrics::render(&fixture.metrics)).unwrap();
+        for status in ["success", "failure"] {
+            let line = format!("plugin=\"ValidatingAdmissionPolicy\",status=\"{status}\"}} 1\n");
+            assert!(metrics.contains(&line), "{metrics}");
+        }
+        assert_eq!(metrics.matches("last_config_info{").count(), 1);
     }
 
     #[tokio::test]

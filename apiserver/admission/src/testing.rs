@@ -19,6 +19,7 @@ use super::{AdmissionPlugin, PluginContext, key};
 pub(crate) struct PluginFixture {
     pub cx: PluginContext,
     pub user: UserInfo,
+    pub metrics: prometheus::Registry,
     pub subresource: &'static str,
     pub warnings: parking_lot::Mutex<Vec<String>>,
 }
@@ -34,11 +35,13 @@ impl Default for PluginFixture {
                 webhooks: super::webhook::AdmissionWebhooks::new(outgoing, &registry).unwrap(),
                 decoded: super::decoded::DecodedObjectCache::default(),
                 checks: super::policy::metrics::PolicyMetrics::new(&registry).unwrap(),
+                manifests: super::manifest_metrics::ManifestMetrics::new(&registry, "").unwrap(),
                 store,
                 authorizers: Authorizers::default(),
             },
             user: UserInfo::apiserver(),
             subresource: "",
+            metrics: registry,
             warnings: Default::default(),
         }
     }

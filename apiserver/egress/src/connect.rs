@@ -20,10 +20,11 @@ use tokio_rustls::TlsConnector;
 
 use super::ServiceReference;
 use super::resolve::{ResolveError, ServiceResolver};
+use super::tunnel::TunnelProxy;
 use super::web_proxy::WebProxy;
 
 /// Timeout for one connection attempt, and for the handshake.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How many addresses of one name are tried.
 const ATTEMPTS: usize = 3;
 
@@ -37,6 +38,10 @@ pub(super) enum EgressRoute {
     Proxied,
     /// To this Service, regardless of the host in the request.
     Service(ServiceReference),
+    /// To this address, regardless of the host in the request.
+    Address(SocketAddr),
+    /// To the host in the request, always with TLS. tonic needs the scheme `http` if its connector handles TLS.
+    Grpc,
 }
 
 #[derive(Debug, Clone, thiserror::Error)]
@@ -60,15 +65,22 @@ pub enum ConnectError {
 
 /// Makes connections for a pool.
 #[derive(Clone)]
-pub(super) struct EgressConnector {
+pub struct EgressConnector {
     route: EgressRoute,
     pooled: Arc<ClientConfig>,
     plain: Arc<ClientConfig>,
     resolver: ServiceResolver,
+    tunnel: Option<Arc<TunnelProxy>>,
+    preferred: Option<SocketAddr>,
 }
 
 impl EgressConnector {
-    pub(super) fn new(route: EgressRoute, config: Arc<ClientConfig>, resolver: ServiceResolver) -> Self {
+    pub(super) fn new(
+        route: EgressRoute,
+        config: Arc<ClientConfig>,
+        resolver: ServiceResolver,
+        tunnel: Option<Arc<TunnelProxy>>,
+    ) -> Self {
         let with = |protocols: &[&str]| {
             let mut config = (*config).clone();
             config.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
@@ -79,52 +91,95 @@ impl EgressConnector {
             pooled: with(&["h2", "http/1.1"]),
             plain: with(&["http/1.1"]),
             resolver,
+            tunnel,
+            preferred: None,
         }
     }
 
     /// A connection for a request to this URI; HTTP/2 only if `offer_h2`.
     pub(super) async fn connect(&self, uri: &Uri, offer_h2: bool) -> Result<EgressConnection, ConnectError> {
-        let tls = uri.scheme_str() != Some("http");
+        let tls = uri.scheme_str() != Some("http") || matches!(self.route, EgressRoute::Grpc);
         let host = uri.host().unwrap_or("").trim_start_matches('[').trim_end_matches(']');
         let port = uri.port_u16().unwrap_or(if tls { 443 } else { 80 });
         let proxy = match &self.route {
             EgressRoute::Through(proxy) if tls && proxy.is_for(host, port) => Some(proxy),
             _ => None,
         };
-        let addresses = match (&self.route, proxy) {
+        let mut stream = match proxy {
+            Some(proxy) => self.open(&proxy.host, proxy.port).await?,
+            None => self.open(host, port).await?,
+        };
+        if let Some(proxy) = proxy {
+            let tunnel = tokio::time::timeout(CONNECT_TIMEOUT, proxy.tunnel(&mut *stream, host, port)).await;
+            tunnel.map_err(|_| ConnectError::Proxy("i/o timeout".into()))??;
+        }
+        match tls {
+            true => handshake(stream, host, if offer_h2 { &self.pooled } else { &self.plain }).await,
+            false => Ok(EgressConnection { io: stream, h2: false }),
+        }
+    }
+
+    /// Connects to the first address of the route that accepts.
+    async fn open(&self, host: &str, port: u16) -> Result<Box<dyn ByteStream>, ConnectError> {
+        let mut addresses = match (&self.route, &self.tunnel) {
             (EgressRoute::Service(service), _) => self.resolver.service(service).await?,
-            (_, Some(proxy)) => self.resolver.name(&proxy.host, proxy.port).await?,
-            _ => self.resolver.name(host, port).await?,
+            (EgressRoute::Address(address), _) => vec![*address],
+            // A user-chosen name is resolved here even with a tunnel, so that its addresses can be checked.
+            (EgressRoute::Proxied, _) | (_, None) => self.resolver.name(host, port).await?,
+            (_, Some(tunnel)) => return tunnel.open(host, port).await,
         };
         if matches!(self.route, EgressRoute::Proxied) && !addresses.iter().all(|address| is_proxyable(address.ip())) {
             return Err(ConnectError::NotAllowed);
         }
-        let mut tcp = dial(&addresses).await?;
-        if let Some(proxy) = proxy {
-            let tunnel = tokio::time::timeout(CONNECT_TIMEOUT, proxy.tunnel(&mut tcp, host, port)).await;
-            tunnel.map_err(|_| ConnectError::Proxy("i/o timeout".into()))??;
+        addresses.sort_by_key(|address| Some(*address) != self.preferred);
+        let mut outcome = Err(ConnectError::Resolve(ResolveError::NoAddress));
+        for address in addresses.into_iter().take(ATTEMPTS) {
+            outcome = match &self.tunnel {
+                Some(tunnel) => tunnel.open(&address.ip().to_string(), address.port()).await,
+                None => dial(address).await,
+            };
+            if outcome.is_ok() {
+                break;
+            }
         }
-        if !tls {
-            return Ok(EgressConnection {
-                io: Box::new(tcp),
-                h2: false,
-            });
-        }
-        let name = ServerName::try_from(host.to_owned())
-            .map_err(|_| ConnectError::Tls(format!("tls: {host:?} is no server name")))?;
-        let config = if offer_h2 { &self.pooled } else { &self.plain };
-        let handshake = TlsConnector::from(config.clone()).connect(name, tcp);
-        let stream = match tokio::time::timeout(CONNECT_TIMEOUT, handshake).await {
-            Ok(Ok(stream)) => stream,
-            Ok(Err(error)) => return Err(ConnectError::Tls(handshake_error(&error, host))),
-            Err(_) => return Err(ConnectError::Tls("net/http: TLS handshake timeout".into())),
-        };
-        let h2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
-        Ok(EgressConnection {
-            io: Box::new(stream),
-            h2,
-        })
+        outcome
     }
+
+    /// Empty unless the route is a Service that can be resolved.
+    pub(super) async fn ready_endpoints(&self) -> Vec<SocketAddr> {
+        match &self.route {
+            EgressRoute::Service(service) => self.resolver.service(service).await.unwrap_or_default(),
+            _ => Vec::new(),
+        }
+    }
+
+    /// A connector that tries this endpoint first, so that a call still succeeds if the endpoint has just stopped.
+    pub(super) fn preferring(&self, endpoint: SocketAddr) -> Self {
+        Self {
+            preferred: Some(endpoint),
+            ..self.clone()
+        }
+    }
+}
+
+pub(super) async fn handshake(
+    stream: Box<dyn ByteStream>,
+    host: &str,
+    config: &Arc<ClientConfig>,
+) -> Result<EgressConnection, ConnectError> {
+    let name = ServerName::try_from(host.to_owned())
+        .map_err(|_| ConnectError::Tls(format!("tls: {host:?} is no server name")))?;
+    let handshake = TlsConnector::from(config.clone()).connect(name, stream);
+    let stream = match tokio::time::timeout(CONNECT_TIMEOUT, handshake).await {
+        Ok(Ok(stream)) => stream,
+        Ok(Err(error)) => return Err(ConnectError::Tls(handshake_error(&error, host))),
+        Err(_) => return Err(ConnectError::Tls("net/http: TLS handshake timeout".into())),
+    };
+    let h2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
+    Ok(EgressConnection {
+        io: Box::new(stream),
+        h2,
+    })
 }
 
 /// Whether the proxy may connect to an address: not loopback, link-local, multicast, broadcast or unspecified.
@@ -137,22 +192,17 @@ pub fn is_proxyable(address: IpAddr) -> bool {
     }
 }
 
-/// Connects to the first address that accepts.
-async fn dial(addresses: &[SocketAddr]) -> Result<TcpStream, ConnectError> {
-    let mut last = ConnectError::Resolve(ResolveError::NoAddress);
-    for address in addresses.iter().take(ATTEMPTS) {
-        let why = match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
-            Ok(Ok(stream)) => {
-                // Send small requests without delay.
-                let _ = stream.set_nodelay(true);
-                return Ok(stream);
-            }
-            Ok(Err(error)) => dial_error(&error),
-            Err(_) => "i/o timeout".to_owned(),
-        };
-        last = ConnectError::Dial { address: *address, why };
-    }
-    Err(last)
+async fn dial(address: SocketAddr) -> Result<Box<dyn ByteStream>, ConnectError> {
+    let why = match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
+        Ok(Ok(stream)) => {
+            // Send small requests without delay.
+            let _ = stream.set_nodelay(true);
+            return Ok(Box::new(stream));
+        }
+        Ok(Err(error)) => dial_error(&error),
+        Err(_) => "i/o timeout".to_owned(),
+    };
+    Err(ConnectError::Dial { address, why })
 }
 
 fn dial_error(error: &io::Error) -> String {
@@ -235,7 +285,7 @@ impl tower::Service<Uri> for EgressConnector {
     }
 }
 
-trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
+pub(super) trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
 
 /// A connection, with or without TLS.
@@ -268,7 +318,7 @@ impl AsyncWrite for EgressConnection {
     }
 }
 
-pub(super) struct PooledConnection {
+pub struct PooledConnection {
     io: TokioIo<EgressConnection>,
     h2: bool,
 }

@@ -18,6 +18,8 @@ pub enum TargetError {
     /// `caBundle` is not valid base64, or contains no certificate.
     #[error("unable to load root certificates: unable to parse bytes as PEM block")]
     Bundle,
+    #[error("egressSelectorType: expected controlplane or cluster from --egress-selector-config-file, found {0:?}")]
+    Selection(String),
     /// Rejected by rustls.
     #[error("TLS configuration: {0}")]
     Tls(#[from] rustls::Error),

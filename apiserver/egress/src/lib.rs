@@ -5,26 +5,32 @@
 //! [`Egress`] creates a [`EgressClient`] per target (a webhook's `clientConfig`, an APIService). Keep it while the
 //! target is unchanged, since it owns the connections.
 
+mod balance;
 mod connect;
 mod error;
 pub mod failure_latch;
 pub mod kubeconfig;
 mod resolve;
+mod selector;
 #[cfg(test)]
 mod tests;
 pub mod tls;
+mod tunnel;
 mod web_proxy;
 
+use std::net::SocketAddr;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
 use api::At;
+use api::features::Feature;
+use balance::EndpointPools;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-pub use connect::is_proxyable;
-use connect::{EgressConnector, EgressRoute};
+use connect::EgressRoute;
+pub use connect::{EgressConnector, is_proxyable};
 pub use error::{CallError, TargetError};
 use futures_util::future::BoxFuture;
 use http::uri::{Authority, Scheme, Uri};
@@ -35,6 +41,8 @@ use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 pub use resolve::{ResolveError, ServiceResolver, host_port};
 use rustls::ClientConfig;
+pub use selector::EgressSelector;
+use selector::TrafficClass;
 use serde_json::Value;
 use store::Store;
 use tls::{ClientIdentity, TrustRoots};
@@ -134,6 +142,9 @@ pub struct Egress {
     resolver: ServiceResolver,
     /// Used for URL destinations.
     proxy: Option<Arc<WebProxy>>,
+    selector: EgressSelector,
+    /// The class of URL destinations; `None` bypasses the selector.
+    url_class: Option<TrafficClass>,
 }
 
 impl Egress {
@@ -142,7 +153,58 @@ impl Egress {
         Self {
             resolver: ServiceResolver::new(store),
             proxy: WebProxy::from_env().map(Arc::new),
+            selector: EgressSelector::default(),
+            url_class: Some(TrafficClass::ControlPlane),
         }
+    }
+
+    pub fn with_selector(self, selector: EgressSelector) -> Self {
+        Self { selector, ..self }
+    }
+
+    /// The egress for an OIDC issuer with this `egressSelectorType`.
+    ///
+    /// # Errors
+    ///
+    /// The egress selector configuration lacks that selection.
+    pub fn for_issuer(&self, selection: &str) -> Result<Self, TargetError> {
+        let is_usable = |class: &TrafficClass| *class != TrafficClass::Etcd && self.selector.0.contains_key(class);
+        let url_class = TrafficClass::parse(selection).filter(is_usable);
+        if url_class.is_none() && !selection.is_empty() {
+            if !self.selector.0.is_empty() {
+                return Err(TargetError::Selection(selection.to_owned()));
+            }
+            // Released versions accept the key without any selector.
+            tracing::warn!("egressSelectorType has no effect without --egress-selector-config-file");
+        }
+        Ok(Self {
+            url_class,
+            ..self.clone()
+        })
+    }
+
+    fn connector(&self, route: EgressRoute, config: Arc<ClientConfig>) -> EgressConnector {
+        let class = match route {
+            EgressRoute::Direct | EgressRoute::Through(_) => self.url_class,
+            EgressRoute::Proxied | EgressRoute::Service(_) | EgressRoute::Grpc => Some(TrafficClass::Cluster),
+            EgressRoute::Address(_) => None,
+        };
+        let tunnel = class.and_then(|class| self.selector.proxy(class));
+        EgressConnector::new(route, config, self.resolver.clone(), tunnel)
+    }
+
+    /// The connector for gRPC channels to kubelets, if they are reached through a proxy.
+    pub fn kubelet_tunnel(&self, config: Arc<ClientConfig>) -> Option<EgressConnector> {
+        self.selector
+            .proxy(TrafficClass::Cluster)
+            .map(|_| self.connector(EgressRoute::Grpc, config))
+    }
+
+    /// A client for another API server. The certificate is checked for the API's name, because the same CA also signs
+    /// certificates for the addresses of nodes.
+    pub fn api_server(&self, address: SocketAddr, config: Arc<ClientConfig>) -> EgressClient {
+        let base = Uri::from_static("https://kubernetes.default.svc/");
+        EgressClient::new(base, self.connector(EgressRoute::Address(address), config))
     }
 
     pub fn resolver(&self) -> &ServiceResolver {
@@ -163,14 +225,14 @@ impl Egress {
                     return Err(TargetError::Url(url.clone()));
                 }
                 let route = self.proxy.clone().map_or(EgressRoute::Direct, EgressRoute::Through);
-                Ok(EgressClient::new(base, route, config, self.resolver.clone()))
+                Ok(EgressClient::new(base, self.connector(route, config)))
             }
             Destination::Service(service, path) => {
                 let path = path.trim_start_matches('/');
                 let url = format!("https://{}:{}/{path}", service.host(), service.port);
                 let base = url.parse().map_err(|_| TargetError::Url(url.clone()))?;
                 let route = EgressRoute::Service(service.clone());
-                Ok(EgressClient::new(base, route, config, self.resolver.clone()))
+                Ok(EgressClient::new(base, self.connector(route, config)))
             }
         }
     }
@@ -187,7 +249,7 @@ impl Egress {
 
     fn anywhere(&self, route: EgressRoute, config: Arc<ClientConfig>) -> EgressClient {
         let base = Uri::from_static("https://localhost/");
-        EgressClient::new(base, route, config, self.resolver.clone())
+        EgressClient::new(base, self.connector(route, config))
     }
 }
 
@@ -220,22 +282,32 @@ pub struct EgressClient {
 
 struct ClientInner {
     connector: EgressConnector,
-    client: Client<EgressConnector, Body>,
+    pool: ConnectionPool,
+    endpoints: EndpointPools,
+}
+
+type ConnectionPool = Client<EgressConnector, Body>;
+
+fn new_pool(connector: EgressConnector) -> ConnectionPool {
+    Client::builder(TokioExecutor::new())
+        .timer(TokioTimer::new())
+        .pool_timer(TokioTimer::new())
+        .pool_idle_timeout(IDLE_TIMEOUT)
+        .pool_max_idle_per_host(MAX_IDLE_PER_HOST)
+        .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
+        .build(connector)
 }
 
 impl EgressClient {
-    fn new(base: Uri, route: EgressRoute, config: Arc<ClientConfig>, resolver: ServiceResolver) -> Self {
-        let connector = EgressConnector::new(route, config, resolver);
-        let client = Client::builder(TokioExecutor::new())
-            .timer(TokioTimer::new())
-            .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(IDLE_TIMEOUT)
-            .pool_max_idle_per_host(MAX_IDLE_PER_HOST)
-            .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
-            .build(connector.clone());
+    fn new(base: Uri, connector: EgressConnector) -> Self {
+        let inner = ClientInner {
+            pool: new_pool(connector.clone()),
+            endpoints: EndpointPools::default(),
+            connector,
+        };
         Self {
             base,
-            ways: Arc::new(Box::new(ClientInner { connector, client })),
+            ways: Arc::new(Box::new(inner)),
         }
     }
 
@@ -333,7 +405,12 @@ impl EgressClient {
                 .or_insert(HeaderValue::from_static("application/json, */*"));
         }
         let request = request.body(full(body)).map_err(CallError::request)?;
-        let response = self.send(request).await?;
+        let balanced = match method == Method::POST && Feature::WebhookRoundTripLoadBalancing.enabled() {
+            true => self.ways.endpoints.next(&self.ways.connector).await,
+            false => None,
+        };
+        let sent = balanced.as_ref().unwrap_or(&self.ways.pool).request(request).await;
+        let response = sent.map_err(|error| CallError::sent(method.clone(), url, &error))?;
         let status = response.status();
         let body = match Limited::new(response.into_body(), limit).collect().await {
             Ok(collected) => collected.to_bytes(),
@@ -355,7 +432,7 @@ impl EgressClient {
     pub fn send(&self, request: http::Request<Body>) -> ResponseFuture<'_, http::Response<Incoming>> {
         let (method, url) = (request.method().clone(), request.uri().to_string());
         Box::pin(async move {
-            let outcome = self.ways.client.request(request).await;
+            let outcome = self.ways.pool.request(request).await;
             outcome.map_err(|error| CallError::sent(method, &url, &error))
         })
     }

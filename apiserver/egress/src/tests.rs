@@ -216,3 +216,94 @@ async fn a_service_is_reached_through_its_endpoints() {
     .await;
     assert_eq!(post(&caller, seconds(30)).await.as_deref(), Ok("HTTP/2.0 /a"));
 }
+
+/// A client for a Service that has one endpoint on each of these loopback ports.
+async fn service_client(outgoing: &Egress, store: &Arc<dyn Store>, ports: &[u16]) -> EgressClient {
+    let service = json!({"spec": {"ports": [{"port": 443}]}});
+    put(store, "", "services", "core/services/a/hook", service).await;
+    let subset = |port| json!({"addresses": [{"ip": "127.0.0.1"}], "ports": [{"port": port}]});
+    let endpoints = json!({"subsets": Vec::from_iter(ports.iter().map(subset))});
+    put(store, "", "endpoints", "core/endpoints/a/hook", endpoints).await;
+    unverified_client(outgoing, &json!({"service": {"namespace": "a", "name": "hook"}}))
+}
+
+fn unverified_client(outgoing: &Egress, config: &Value) -> EgressClient {
+    let mut target = EgressTarget::from_client_config(config).unwrap();
+    target.roots = TrustRoots::Unchecked;
+    outgoing.client(&target).unwrap()
+}
+
+#[tokio::test]
+async fn webhook_calls_are_spread_over_endpoints() {
+    for (enabled, expected) in [(true, [1, 1]), (false, [0, 1])] {
+        let _gate = Feature::WebhookRoundTripLoadBalancing.set_for_test(enabled);
+        let servers = [serve("a", true).await, serve("b", true).await];
+        let (outgoing, store) = outgoing();
+        let caller = service_client(&outgoing, &store, &servers.each_ref().map(|s| s.address.port())).await;
+        for _ in 0..6 {
+            post(&caller, seconds(30)).await.unwrap();
+        }
+        let mut connections = servers.map(|server| server.connections.load(Ordering::Relaxed));
+        connections.sort_unstable();
+        assert_eq!(connections, expected);
+    }
+}
+
+#[tokio::test]
+async fn stopped_endpoint_fails_no_call() {
+    let (server, stopped) = (serve("a", true).await, tokio::net::TcpSocket::new_v4().unwrap());
+    stopped.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let (outgoing, store) = outgoing();
+    let ports = [server.address.port(), stopped.local_addr().unwrap().port()];
+    let caller = service_client(&outgoing, &store, &ports).await;
+    for _ in ports {
+        assert_eq!(post(&caller, seconds(30)).await.as_deref(), Ok("HTTP/2.0 /"));
+    }
+}
+
+/// No proxy listens, so each error shows which one was tried, and that no call falls back to a direct connection.
+#[tokio::test]
+async fn each_destination_uses_the_proxy_of_its_class() {
+    let (server, directory) = (serve("a", true).await, tempfile::tempdir().unwrap());
+    let selection = |name| {
+        let proxy = tunnel::TunnelProxy::Unix(directory.path().join(name));
+        (TrafficClass::parse(name).unwrap(), Some(Arc::new(proxy)))
+    };
+    let (plain, store) = outgoing();
+    let outgoing = plain
+        .clone()
+        .with_selector(EgressSelector(["cluster", "controlplane"].map(selection).into()));
+    let url = json!({"url": format!("https://{}", server.address)});
+    let issuer = |outgoing: &Egress, name| unverified_client(&outgoing.for_issuer(name).unwrap(), &url);
+    for (caller, expected) in [
+        (
+            service_client(&outgoing, &store, &[server.address.port()]).await,
+            "/cluster: ",
+        ),
+        (unverified_client(&outgoing, &url), "/controlplane: "),
+        (issuer(&outgoing, "cluster"), "/cluster: "),
+        (issuer(&outgoing, "controlplane"), "/controlplane: "),
+        (issuer(&outgoing, ""), "HTTP/2.0"),
+        (issuer(&plain, "cluster"), "HTTP/2.0"),
+    ] {
+        let (Ok(outcome) | Err(outcome)) = post(&caller, seconds(30)).await;
+        assert!(outcome.contains(expected), "{outcome}");
+    }
+    assert!(outgoing.for_issuer("etcd").is_err());
+
+    let proxied = outgoing.proxied(tls::config(&TrustRoots::Unchecked, None).unwrap());
+    let request = http::Request::get(format!("https://{}", server.address)).body(full(""));
+    assert!(proxied.send(request.unwrap()).await.unwrap_err().is_not_allowed());
+}
+
+#[tokio::test]
+async fn peer_needs_a_certificate_for_the_api() {
+    for (name, is_trusted) in [("kubernetes.default.svc", true), ("node-1", false)] {
+        let server = serve(name, true).await;
+        let roots = TrustRoots::Bundle(STANDARD.decode(&server.bundle).unwrap());
+        let caller = outgoing()
+            .0
+            .api_server(server.address, tls::config(&roots, None).unwrap());
+        assert_eq!(post(&caller, seconds(30)).await.is_ok(), is_trusted, "{name}");
+    }
+}

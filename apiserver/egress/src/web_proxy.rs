@@ -6,13 +6,9 @@ use std::net::IpAddr;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use http::Uri;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
-use super::connect::ConnectError;
-
-/// Maximum size of the proxy's response to CONNECT, in bytes.
-const MAX_RESPONSE_HEAD: usize = 8 << 10;
+use super::connect::{ByteStream, ConnectError};
+use super::tunnel::request_tunnel;
 
 /// A proxy and its exclusions.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -78,33 +74,8 @@ impl WebProxy {
     }
 
     /// Opens a tunnel to the host through the proxy.
-    pub(super) async fn tunnel(&self, stream: &mut TcpStream, host: &str, port: u16) -> Result<(), ConnectError> {
-        let broken = |error: std::io::Error| ConnectError::Proxy(error.to_string());
-        let host = if host.contains(':') {
-            format!("[{host}]")
-        } else {
-            host.to_owned()
-        };
-        let credentials = self.credentials.as_ref();
-        let credentials = credentials
-            .map(|own| format!("Proxy-Authorization: Basic {own}\r\n"))
-            .unwrap_or_default();
-        let request = format!("CONNECT {host}:{port} HTTP/1.1\r\nHost: {host}:{port}\r\n{credentials}\r\n");
-        stream.write_all(request.as_bytes()).await.map_err(broken)?;
-        let mut head = Vec::new();
-        // Do not read past the header: the following bytes come from the target.
-        while !head.ends_with(b"\r\n\r\n") {
-            if head.len() == MAX_RESPONSE_HEAD {
-                return Err(ConnectError::Proxy("the response header is too large".into()));
-            }
-            head.push(stream.read_u8().await.map_err(broken)?);
-        }
-        let line = String::from_utf8_lossy(&head);
-        let line = line.lines().next().unwrap_or_default();
-        match line.split(' ').nth(1) {
-            Some("200") => Ok(()),
-            _ => Err(ConnectError::Proxy(line.to_owned())),
-        }
+    pub(super) async fn tunnel(&self, stream: &mut dyn ByteStream, host: &str, port: u16) -> Result<(), ConnectError> {
+        request_tunnel(stream, host, port, self.credentials.as_deref()).await
     }
 }
 
@@ -185,7 +156,8 @@ fn decoded(text: &str) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use tokio::net::TcpListener;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
 

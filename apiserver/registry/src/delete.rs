@@ -15,7 +15,7 @@ use types::strategy::{Strategy, TxnExtras, WriteContext};
 
 use super::create::{MAX_WRITE_ATTEMPTS, WriteResult, dry_run_entry};
 use super::update::{AttemptOutcome, conflict_error};
-use super::{AuthorizedRequest, ListPage, Registry, evict};
+use super::{AuthorizedRequest, ListPage, Registry, evict, unsafe_delete};
 use crate::admission::{AdmissionOperation, AdmissionOptions};
 
 const ORPHAN: &str = "orphan";
@@ -264,6 +264,9 @@ impl Registry {
         list: &ListOptions,
         options: &DeleteOptions,
     ) -> Result<ListPage, Error> {
+        if options.ignore_read_errors {
+            return Err(unsafe_delete::collection_error());
+        }
         let page = self.list(access, list).await?;
         for entry in &page.entries {
             let mut one = access.clone();

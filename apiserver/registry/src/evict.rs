@@ -40,6 +40,9 @@ impl Registry {
         let wish = eviction.get("deleteOptions").cloned().unwrap_or_else(|| json!({}));
         let mut wish = DeleteOptions::from_value(&wish)
             .map_err(|faults| Error::invalid(&GroupKind::new("policy", "Eviction"), name, faults))?;
+        if wish.ignore_read_errors {
+            return Err(crate::unsafe_delete::eviction_error(name));
+        }
         wish.dry_run |= dry_run;
         self.evict(access, &wish).await
     }

@@ -52,6 +52,7 @@ mod select;
 pub mod served;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
+mod unsafe_delete;
 mod update;
 pub mod watch;
 

@@ -296,6 +296,11 @@ async fn metric_names_match_upstream() {
     admin.get("/api/v1/namespaces/default/pods").await;
     admin.get("/api/v1/namespaces/default/pods/nothing").await;
     admin.get("/api/v1/endpoints").await;
+    let account = json!({"metadata": {"name": "default"}});
+    admin
+        .create("/api/v1/namespaces/default/serviceaccounts", account)
+        .await;
+    admin.create("/api/v1/namespaces/default/pods", crate::pod("p")).await;
     let (_, _, body) = get(&admin, "/metrics", &[]).await;
     let text = String::from_utf8(body).unwrap();
     for line in [
@@ -310,11 +315,13 @@ async fn metric_names_match_upstream() {
         "apiserver_request_sli_duration_seconds_bucket",
         "apiserver_response_sizes_bucket",
         "apiserver_current_inflight_requests",
+        "apiserver_current_inqueue_requests",
         "authentication_attempts",
         "authenticated_user_requests",
         "authentication_duration_seconds_count",
         "authorization_attempts_total",
         "kubernetes_build_info",
+        "pod_security_evaluations_total{decision=\"allow\",mode=\"enforce\"",
         "process_start_time_seconds",
     ] {
         assert!(text.lines().any(|line| line.starts_with(name)), "{name}");

@@ -124,3 +124,17 @@ async fn huge_number_of_empty_items_is_rejected() {
         assert_eq!((code, status["message"].as_str()), (413, Some(expected)), "{kind}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn patch_that_copies_too_much_is_told_the_limit() {
+    let (server, admin) = TestApiServer::start().await;
+    let object = json!({"metadata": {"name": "m"}, "data": {"a": "x".repeat(500_000)}});
+    admin.create(MAPS, object).await;
+    let patch = json!(vec![json!({"op": "copy", "from": "/data/a", "path": "/data/b"}); 7]);
+    let path = format!("{}/m", MAPS);
+    let (_, refused) = admin
+        .call(Method::PATCH, &path, "application/json-patch+json", patch)
+        .await;
+    assert!(refused["message"].to_string().contains("limit 3145728"), "{refused}");
+    server.stop().await;
+}

@@ -127,7 +127,11 @@ pub struct DeleteOptions {
     pub resource_version: Option<String>,
     /// Do everything but persist.
     pub dry_run: bool,
+    /// Delete an object that cannot be decoded.
+    pub ignore_read_errors: bool,
 }
+
+pub const IGNORE_READ_ERRORS: &str = "ignoreStoreReadErrorWithClusterBreakingPotential";
 
 impl DeleteOptions {
     /// Parses a `DeleteOptions` object, with upstream's validation errors.
@@ -168,7 +172,11 @@ impl DeleteOptions {
             errors.push(fault);
             false
         });
-        errors.extend(validate_force_delete(value));
+        let ignore_read_errors =
+            value[IGNORE_READ_ERRORS] == true && api::features::Feature::AllowUnsafeMalformedObjectDeletion.enabled();
+        if ignore_read_errors {
+            errors.extend(validate_force_delete(value));
+        }
         if errors.is_empty() {
             Ok(Self {
                 grace_period_seconds: value.get("gracePeriodSeconds").and_then(Value::as_i64),
@@ -176,6 +184,7 @@ impl DeleteOptions {
                 uid: text("/preconditions/uid"),
                 resource_version: text("/preconditions/resourceVersion"),
                 dry_run,
+                ignore_read_errors,
             })
         } else {
             Err(errors)
@@ -223,14 +232,9 @@ pub fn dry_run(values: &[&str]) -> Result<bool, FieldError> {
     Err(FieldError::not_supported("dryRun", found, &["All"]))
 }
 
-/// Force-deleting an unreadable object excludes all other options.
+/// Force-deleting an unreadable object excludes all other options but a dry run.
 fn validate_force_delete(value: &Value) -> Vec<FieldError> {
-    const FIELD: &str = "ignoreStoreReadErrorWithClusterBreakingPotential";
-    if value.get(FIELD).and_then(Value::as_bool) != Some(true) {
-        return Vec::new();
-    }
     let others = [
-        "dryRun",
         "propagationPolicy",
         "orphanDependents",
         "gracePeriodSeconds",
@@ -241,7 +245,13 @@ fn validate_force_delete(value: &Value) -> Vec<FieldError> {
             .get(**field)
             .is_some_and(|v| v.as_array().is_none_or(|list| !list.is_empty()))
     };
-    let fault = |field: &&str| FieldError::invalid(FIELD, true, format!("cannot be set together with .{field}"));
+    let fault = |field: &&str| {
+        FieldError::invalid(
+            IGNORE_READ_ERRORS,
+            true,
+            format!("cannot be set together with .{field}"),
+        )
+    };
     others.iter().filter(is_set).map(fault).collect()
 }
 

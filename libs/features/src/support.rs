@@ -7,6 +7,7 @@ pub(crate) const ON_AT_EVERY_LEVEL: &[Feature] = &[DRADeviceTaints, MaxUnavailab
 
 /// The gates that Keelson's code consults. Any other gate can only be set to its default.
 pub(crate) const CONFIGURABLE: &[Feature] = &[
+    AllowUnsafeMalformedObjectDeletion,
     ClusterTrustBundle,
     ClusterTrustBundleProjection,
     ComponentFlagz,
@@ -52,6 +53,8 @@ pub(crate) const CONFIGURABLE: &[Feature] = &[
     StorageCapacityScoring,
     StorageVersionMigrator,
     StrictIPCIDRValidation,
+    UnknownVersionInteroperabilityProxy,
     VolumeLimitScaling,
     WatchListCompression,
+    WebhookRoundTripLoadBalancing,
 ];

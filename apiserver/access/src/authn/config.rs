@@ -70,6 +70,8 @@ pub(crate) struct IssuerConfig {
     pub discovery_url: Option<String>,
     /// CA bundle (PEM) of the issuer's server; `None` for the system roots.
     pub authority: Option<String>,
+    /// The egress selection through which the issuer is reached; empty for none.
+    pub egress: String,
     /// A token must have one of these audiences.
     pub audiences: Vec<String>,
     /// Accepted signature algorithms; empty for all supported ones.
@@ -128,8 +130,7 @@ struct IssuerFile {
     certificate_authority: String,
     audiences: Vec<String>,
     audience_match_policy: String,
-    #[serde(rename = "egressSelectorType")]
-    _egress: Option<String>,
+    egress_selector_type: String,
 }
 
 #[derive(Deserialize, Default)]
@@ -253,6 +254,7 @@ fn from_flags(s: &AuthenticationSettings) -> Result<Vec<IssuerConfig>, ConfigErr
     }
     Ok(vec![IssuerConfig {
         discovery_url: None,
+        egress: String::new(),
         authority: authority.transpose()?,
         audiences: vec![client],
         algorithms: match s.oidc_signing_algs.as_slice() {
@@ -357,6 +359,7 @@ impl JwtAuthenticatorFile {
         let config = IssuerConfig {
             url: issuer.url.clone(),
             discovery_url: issuer.discovery_url.clone(),
+            egress: issuer.egress_selector_type.clone(),
             authority,
             audiences: issuer.audiences.clone(),
             algorithms: Vec::new(),

@@ -37,6 +37,31 @@ pub struct RequestHeaderConfig {
     pub extra_prefixes: Vec<String>,
 }
 
+impl RequestHeaderConfig {
+    /// Removes the headers that assert an identity. A server that gets them with the proxy's certificate trusts them.
+    pub fn strip(&self, headers: &mut HeaderMap) {
+        for name in self
+            .username_headers
+            .iter()
+            .chain(&self.uid_headers)
+            .chain(&self.group_headers)
+        {
+            headers.remove(name);
+        }
+        for prefix in self.extra_prefixes.iter().map(|prefix| prefix.to_ascii_lowercase()) {
+            let extras = Vec::from_iter(
+                headers
+                    .keys()
+                    .filter(|name| name.as_str().starts_with(&prefix))
+                    .cloned(),
+            );
+            for name in extras {
+                headers.remove(name);
+            }
+        }
+    }
+}
+
 pub(crate) struct FrontProxy {
     authority: PathBuf,
     verifier: Mutex<(FileStamps, Arc<dyn ClientCertVerifier>)>,

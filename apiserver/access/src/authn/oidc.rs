@@ -33,7 +33,7 @@ impl OidcIssuers {
     ///
     /// # Errors
     ///
-    /// An issuer's CA bundle has no certificate.
+    /// An issuer's CA bundle has no certificate, or its egress selection does not exist.
     pub(crate) fn new(config: &AuthenticationConfig, outgoing: &Egress) -> Result<OidcIssuers, TargetError> {
         let issuers = config
             .issuers
@@ -87,7 +87,12 @@ impl OidcIssuer {
         // Reject an empty CA bundle at startup.
         egress::tls::config(&roots, None)?;
         Ok(OidcIssuer {
-            keys: RemoteKeySet::new(&config.url, config.discovery_url.clone(), outgoing.clone(), roots),
+            keys: RemoteKeySet::new(
+                &config.url,
+                config.discovery_url.clone(),
+                outgoing.for_issuer(&config.egress)?,
+                roots,
+            ),
             others: Mutex::default(),
             config,
         })

@@ -33,7 +33,7 @@ pub(crate) struct MutatingAdmissionPolicies {
 impl MutatingAdmissionPolicies {
     pub(crate) fn new(config: &Value, cx: &PluginContext) -> Result<Self, String> {
         let resources = &["mutatingadmissionpolicies", "mutatingadmissionpolicybindings"];
-        let sets = PolicySets::new(config, cx, resources, MutatingPolicy::new)?;
+        let sets = PolicySets::new("MutatingAdmissionPolicy", config, cx, resources, MutatingPolicy::new)?;
         Ok(Self { sets })
     }
 }

@@ -28,6 +28,7 @@ pub(super) struct PolicySets<P> {
 impl<P: Send + Sync + 'static> PolicySets<P> {
     /// `resources` are those of the policies and of the bindings.
     pub(super) fn new(
+        plugin: &'static str,
         config: &Value,
         cx: &PluginContext,
         resources: &'static [&'static str; 2],
@@ -42,7 +43,7 @@ impl<P: Send + Sync + 'static> PolicySets<P> {
             }
         };
         Ok(Self {
-            manifests: StaticManifests::load(config, resources, &cx.store, compile_all)?,
+            manifests: StaticManifests::load(plugin, config, resources, cx, compile_all)?,
             policies: CompiledCache::new(resources[0], compile),
             bindings: CompiledCache::new(resources[1], PolicyBinding::new),
         })

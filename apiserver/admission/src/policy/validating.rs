@@ -36,7 +36,13 @@ pub(crate) struct ValidatingAdmissionPolicies {
 impl ValidatingAdmissionPolicies {
     pub(crate) fn new(config: &Value, cx: &PluginContext) -> Result<Self, String> {
         let resources = &["validatingadmissionpolicies", "validatingadmissionpolicybindings"];
-        let sets = PolicySets::new(config, cx, resources, ValidatingPolicy::new)?;
+        let sets = PolicySets::new(
+            "ValidatingAdmissionPolicy",
+            config,
+            cx,
+            resources,
+            ValidatingPolicy::new,
+        )?;
         Ok(Self { sets })
     }
 }

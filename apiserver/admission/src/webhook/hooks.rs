@@ -134,7 +134,11 @@ pub(super) fn from_manifests(
 ) -> Result<StaticManifests<Webhooks>, String> {
     let outgoing = cx.webhooks.outgoing.clone();
     let compile = move |configurations: &[Value]| parse_all(configurations, phase, &outgoing, &[]);
-    StaticManifests::load(config, phase.resource(), &cx.store, compile)
+    let plugin = match phase {
+        WebhookPhase::Mutating => "MutatingAdmissionWebhook",
+        WebhookPhase::Validating => "ValidatingAdmissionWebhook",
+    };
+    StaticManifests::load(plugin, config, phase.resource(), cx, compile)
 }
 
 /// The webhooks of one phase at one store revision.

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use access::authn::front_proxy::RequestHeaderConfig;
 use access::settings::AuthenticationSettings;
+use api::features::Feature;
 use daemon::config::ConfigError;
 use egress::tls::read_pem;
 use serde::Deserialize;
@@ -18,6 +19,9 @@ pub struct AggregationSettings {
     /// Private key of the proxy client certificate.
     #[arg(long, value_name = "FILE")]
     pub proxy_client_key_file: Option<PathBuf>,
+    /// CA (PEM) of the other API servers. With it, a request for a built-in resource that only they serve is forwarded [default: none].
+    #[arg(long, value_name = "FILE")]
+    pub peer_ca_file: Option<PathBuf>,
 }
 
 impl AggregationSettings {
@@ -25,6 +29,7 @@ impl AggregationSettings {
         Self {
             proxy_client_cert_file: self.proxy_client_cert_file.or(file.proxy_client_cert_file),
             proxy_client_key_file: self.proxy_client_key_file.or(file.proxy_client_key_file),
+            peer_ca_file: self.peer_ca_file.or(file.peer_ca_file),
         }
     }
 }
@@ -34,13 +39,15 @@ pub struct AggregationConfig {
     /// Certificate and key.
     pub proxy_client: Option<(PathBuf, PathBuf)>,
     pub request_header: Option<RequestHeaderConfig>,
+    /// Verifies the API servers that requests are forwarded to.
+    pub peer_ca: Option<PathBuf>,
 }
 
 impl AggregationConfig {
     /// Fills in the defaults.
     ///
     /// # Errors
-    /// When only one of certificate and key is given.
+    /// When only one of certificate and key is given, or `--peer-ca-file` cannot take effect.
     pub fn new(settings: &AggregationSettings, authentication: &AuthenticationSettings) -> Result<Self, ConfigError> {
         let (s, a) = (settings.clone(), authentication);
         let proxy_client = match (s.proxy_client_cert_file, s.proxy_client_key_file) {
@@ -73,7 +80,22 @@ impl AggregationConfig {
                 group_headers: names(&a.requestheader_group_headers, "X-Remote-Group"),
                 extra_prefixes: names(&a.requestheader_extra_headers_prefix, "X-Remote-Extra-"),
             });
+        if s.peer_ca_file.is_some() {
+            for (is_met, needed) in [
+                (
+                    Feature::UnknownVersionInteroperabilityProxy.enabled(),
+                    "the feature gate UnknownVersionInteroperabilityProxy",
+                ),
+                (proxy_client.is_some(), "--proxy-client-cert-file"),
+                (request_header.is_some(), "--requestheader-client-ca-file"),
+            ] {
+                if !is_met {
+                    return Err(ConfigError::Usage(format!("--peer-ca-file needs {needed}")));
+                }
+            }
+        }
         Ok(Self {
+            peer_ca: s.peer_ca_file,
             proxy_client,
             request_header,
         })

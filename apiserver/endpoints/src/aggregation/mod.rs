@@ -6,6 +6,8 @@ pub mod config;
 mod controller;
 pub(crate) mod discovery;
 pub(crate) mod local;
+mod peer_discovery;
+pub mod peers;
 
 use std::sync::Arc;
 
@@ -245,27 +247,36 @@ impl Aggregator {
 /// Proxies a request to an extension server. Errors are plain text, as in upstream's aggregator.
 pub(crate) async fn serve(state: &Arc<ServerState>, remote: &RemoteApiService, request: Request) -> Response {
     let unavailable = |why: &str| build_response(StatusCode::SERVICE_UNAVAILABLE, TEXT, full(format!("{why}\n")));
-    let caller = match &remote.caller {
-        Ok(caller) if remote.is_available() => caller.clone(),
-        _ => return unavailable("service unavailable"),
-    };
+    match &remote.caller {
+        Ok(caller) if remote.is_available() => {
+            let passed = forward_as_user(state, caller.clone(), request, HeaderMap::new()).await;
+            passed.unwrap_or_else(|error| unavailable(&error.message))
+        }
+        _ => unavailable("service unavailable"),
+    }
+}
+
+/// Forwards a request as a front proxy, with additional headers.
+async fn forward_as_user(
+    state: &Arc<ServerState>,
+    caller: EgressClient,
+    mut request: Request,
+    mut headers: HeaderMap,
+) -> Result<Response, Error> {
+    let failed = |error: http::Error| Error::service_unavailable(format!("error trying to reach service: {error}"));
     let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
-    let Ok(uri) = caller.at(path) else {
-        return unavailable("service unavailable");
-    };
-    let headers = match identity_headers(&user(&request)) {
-        Ok(headers) => headers,
-        Err(error) => return unavailable(&format!("error trying to reach service: {error}")),
-    };
-    let info = info(&request);
+    let uri = caller.at(path).map_err(failed)?;
+    headers.extend(identity_headers(&user(&request)).map_err(failed)?);
+    if let Some(trusted) = &state.aggregator.config.request_header {
+        trusted.strip(request.headers_mut());
+    }
     let hop = ProxyTarget {
         caller,
         uri,
         headers,
         rewrite: None,
     };
-    let passed: Result<Response, Error> = forward(state, &info, request, hop).await;
-    passed.unwrap_or_else(|error| unavailable(&error.message))
+    forward(state, &info(&request), request, hop).await
 }
 
 /// The user as front proxy headers.

@@ -39,6 +39,13 @@ pub(crate) struct FlowSchemaMetrics {
 /// Counts a request as queued until dropped.
 pub(crate) struct QueuedGuard(IntGauge);
 
+impl QueuedGuard {
+    pub(crate) fn new(gauge: &IntGauge) -> Self {
+        gauge.inc();
+        Self(gauge.clone())
+    }
+}
+
 impl Drop for QueuedGuard {
     fn drop(&mut self) {
         self.0.dec();
@@ -161,8 +168,7 @@ impl FlowControlMetrics {
 
 impl FlowSchemaMetrics {
     pub(crate) fn queued(&self) -> QueuedGuard {
-        self.queued.inc();
-        QueuedGuard(self.queued.clone())
+        QueuedGuard::new(&self.queued)
     }
 
     pub(crate) fn record_rejected(&self, why: RejectReason, waited: Duration) {

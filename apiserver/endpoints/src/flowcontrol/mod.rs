@@ -18,11 +18,12 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
+use prometheus::{IntGauge, IntGaugeVec, Opts};
 use types::access::{RequestAttributes, UserInfo};
 
 use dispatch::LimitResponse;
 use level::{PriorityLevel, Seat};
-use metrics::{FlowControlMetrics, FlowSchemaMetrics};
+use metrics::{FlowControlMetrics, FlowSchemaMetrics, QueuedGuard};
 use schema::{FlowSchema, PriorityLevelConfig};
 use shares::{LevelShare, SeatBounds};
 
@@ -58,6 +59,8 @@ pub struct FlowControl {
     table: ArcSwap<FlowTable>,
     levels: Mutex<HashMap<String, Arc<PriorityLevel>>>,
     metrics: FlowControlMetrics,
+    /// Queued writes and reads.
+    queued: [IntGauge; 2],
 }
 
 #[derive(Default)]
@@ -113,7 +116,14 @@ impl FlowControl {
     ///
     /// If a metric is registered twice.
     pub fn new(limits: InflightLimits, registry: &prometheus::Registry) -> Result<Self, prometheus::Error> {
+        let options = Opts::new(
+            "apiserver_current_inqueue_requests",
+            "Requests currently waiting in any queue.",
+        );
+        let queued = IntGaugeVec::new(options, &["request_kind"])?;
+        registry.register(Box::new(queued.clone()))?;
         let control = Self {
+            queued: ["mutating", "readOnly"].map(|kind| queued.with_label_values(&[kind])),
             limits,
             table: ArcSwap::default(),
             levels: Mutex::default(),
@@ -237,7 +247,8 @@ impl FlowControl {
         } else {
             let width = width(entry.level.nominal());
             let hash = shuffle::hash(&entry.schema.name, entry.schema.distinguisher(user, attributes));
-            let queued = entry.flow.queued();
+            let of_kind = &self.queued[usize::from(is_read(&attributes.verb))];
+            let queued = (entry.flow.queued(), QueuedGuard::new(of_kind));
             let seat = entry.level.seat(hash, width).await;
             drop(queued);
             match seat {

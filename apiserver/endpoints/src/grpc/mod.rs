@@ -205,6 +205,7 @@ impl ClusterService {
             uid: Some(preconditions.uid).filter(|u| !u.is_empty()),
             resource_version: Some(preconditions.resource_version).filter(|v| !v.is_empty()),
             dry_run: r.dry_run,
+            ignore_read_errors: false,
         };
         let removed = self.registry.delete(&access, &options).await?;
         Ok(DeleteReply {

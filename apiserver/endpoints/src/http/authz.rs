@@ -45,7 +45,8 @@ pub(crate) async fn authorize(state: Arc<ServerState>, mut request: Request, nex
     let start = Instant::now();
     let a = &info.attributes;
     let elsewhere = state.aggregator.remote(&a.group, &a.version).is_some() || usage::is_metrics_request(&state, a);
-    let judged = if a.is_resource && !elsewhere {
+    let peer = state.peers.route(a, request.headers()).filter(|_| !elsewhere);
+    let judged = if a.is_resource && !elsewhere && peer.is_none() {
         let access = state.registry.authorize(user, info.attributes.clone()).await;
         access.map(|access| drop(request.extensions_mut().insert(access)))
     } else {
@@ -55,5 +56,8 @@ pub(crate) async fn authorize(state: Arc<ServerState>, mut request: Request, nex
     let denied = judged.as_ref().is_err_and(Error::is_forbidden);
     state.metrics.authorized(!denied, start);
     judged?;
+    if let Some(peer) = peer {
+        request.extensions_mut().insert(peer);
+    }
     next.oneshot(request).await
 }

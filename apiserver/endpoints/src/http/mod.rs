@@ -40,6 +40,7 @@ pub(crate) mod upstream_kubelet;
 mod watch;
 
 use crate::aggregation::Aggregator;
+use crate::aggregation::peers::PeerProxy;
 use crate::console::Console;
 use crate::flowcontrol::FlowControl;
 use crate::grpc::GrpcServices;
@@ -71,6 +72,8 @@ pub struct ServerState {
     pub proxied: EgressClient,
     /// Extension API servers.
     pub aggregator: Arc<Aggregator>,
+    /// API servers of other versions.
+    pub peers: PeerProxy,
     /// Connections to kubelets.
     pub nodes: logs::KubeletClients,
     /// Resource usage of nodes and pods.

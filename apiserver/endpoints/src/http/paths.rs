@@ -119,6 +119,9 @@ fn groups(state: &ServerState, headers: &HeaderMap, core: bool) -> Result<Respon
     for clause in accept.flat_map(|value| value.split(',')).map(str::trim) {
         if let Some((form, protobuf)) = AggregatedVersion::parse(clause) {
             let mut list = discovery::aggregated(&kinds, core, form);
+            if !clause.split(';').any(|parameter| parameter.trim() == "profile=nopeer") {
+                state.peers.add_to_discovery(&mut list, core);
+            }
             if !core {
                 extensions::add_aggregated(&state.aggregator.table(), &mut list);
             }

@@ -376,6 +376,11 @@ impl RestCall {
     async fn delete(&self, state: &ServerState) -> Result<Response, Error> {
         let wish = self.raw_delete_options()?;
         let options = self.delete_options(&wish)?;
+        if options.ignore_read_errors {
+            state.registry.delete_unreadable(&self.access, options.dry_run).await?;
+            let details = json!({"name": self.access.attributes.name, "kind": self.kind().info.kind});
+            return render::success(details, self.format, StatusCode::OK);
+        }
         let DeleteResult { entry, gone, warnings } = state.registry.delete(&self.access, &options).await?;
         let response = if gone && !returns_deleted(&self.kind().info) {
             let object = self.kind().stored_value(&entry)?;
@@ -491,7 +496,7 @@ fn options_from_query(query: &Query) -> Result<Value, Error> {
     if let Some(grace) = query.integer("gracePeriodSeconds")? {
         value["gracePeriodSeconds"] = grace.into();
     }
-    for field in ["orphanDependents", "ignoreStoreReadErrorWithClusterBreakingPotential"] {
+    for field in ["orphanDependents", options::IGNORE_READ_ERRORS] {
         if let Some(flag) = query.flag(field) {
             value[field] = flag.into();
         }

@@ -43,6 +43,9 @@ pub(crate) async fn route(state: Arc<ServerState>, mut request: Request) -> Resu
         let response = grpc::receive::call(&state, request).await?;
         return Ok(response.map(|body| body.map_err(BodyError::from).boxed_unsync()));
     }
+    if let Some(peer) = request.extensions_mut().remove::<aggregation::peers::PeerRoute>() {
+        return peer.forward(&state, &info(&request).attributes, request).await;
+    }
     match request.extensions_mut().remove::<AuthorizedRequest>() {
         Some(access) => rest::handle(state, access, request).await,
         None => match state.aggregator.remote_for_path(request.uri().path()) {

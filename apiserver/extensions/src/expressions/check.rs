@@ -416,6 +416,19 @@ mod tests {
     }
 
     #[test]
+    fn object_name_costs_no_more_than_its_longest_form() {
+        for (text, is_accepted) in [
+            ("self.metadata.name", true),
+            ("self.metadata.generateName", true),
+            ("self.kind", false),
+        ] {
+            let schema =
+                json!({"type": "object", "x-kubernetes-validations": [{"rule": format!("{text}.contains({text})")}]});
+            assert_eq!(check(&schema, "schema", &[]).is_empty(), is_accepted, "{text}");
+        }
+    }
+
+    #[test]
     fn old_self_must_be_correlatable() {
         let items = |kind: &str| {
             json!({"l": {"type": "array", "maxItems": 5, "x-kubernetes-list-type": kind, "x-kubernetes-list-map-keys": ["k"],

@@ -143,6 +143,36 @@ pub(super) async fn ranges(store: &dyn Store, at: ReadAt) -> Result<Vec<IpNet>, 
     Ok(out)
 }
 
+#[derive(Debug, PartialEq, Eq)]
+pub struct RangeUsage {
+    pub range: IpNet,
+    pub allocated: u128,
+    pub available: u128,
+}
+
+/// The usage of each range that addresses are allocated from.
+///
+/// # Errors
+///
+/// When the store is unavailable.
+pub async fn range_usage(store: &dyn Store) -> Result<Vec<RangeUsage>, Error> {
+    let entries = list_all(store, PREFIX, ReadAt::Any).await?;
+    let used: Vec<IpAddr> = entries
+        .iter()
+        .filter_map(|entry| entry.key.strip_prefix(PREFIX)?.parse().ok())
+        .collect();
+    let usage = |range: IpNet| {
+        let size: u128 = bands(&range).iter().map(|band| band.end - band.start).sum();
+        let allocated = used.iter().filter(|ip| usable(&range, **ip)).count() as u128;
+        RangeUsage {
+            range,
+            allocated,
+            available: size.saturating_sub(allocated),
+        }
+    };
+    Ok(ranges(store, ReadAt::Any).await?.into_iter().map(usage).collect())
+}
+
 /// Whether the address is in the range and is neither its first nor, for IPv4, its last address.
 pub(super) fn usable(range: &IpNet, ip: IpAddr) -> bool {
     range.contains(&ip) && ip != range.network() && !(ip.is_ipv4() && ip == range.broadcast())

@@ -24,7 +24,7 @@ use types::strategy::{TxnExtras, WriteContext};
 
 use crate::service::{has_cluster_ip, is_headless, needs_health_port};
 
-pub use addresses::{ensure_service_cidr, families};
+pub use addresses::{ensure_service_cidr, families, range_usage};
 pub use ports::ensure_node_ports;
 pub use repair::{AddressWatch, RepairFinding, repair};
 
@@ -282,6 +282,8 @@ mod tests {
         let store = store();
         ensure_service_cidr(&store, &["10.96.0.0/29".parse().map_err(Error::internal)?]).await?;
         for i in 0..6 {
+            let usage = range_usage(&store).await?;
+            assert_eq!((usage[0].allocated, usage[0].available), (i, 6 - i));
             assert!(write(&store, &mut node_port_service(&format!("s{i}")), None).await?);
         }
         let full = write(&store, &mut node_port_service("more"), None)
