@@ -187,8 +187,8 @@ async fn creates_are_refused_with_upstreams_causes() {
             "runtimeclasses",
             json!({"handler": "a", "scheduling": {"tolerations": [{}, {}]}}),
             &[
-                "scheduling.tolerations.tolerations[0].operator Invalid",
-                "scheduling.tolerations.tolerations[1].operator Invalid",
+                "scheduling.tolerations[0].operator Invalid",
+                "scheduling.tolerations[1].operator Invalid",
                 "scheduling.tolerations[1] Duplicate",
             ],
         ),

@@ -190,7 +190,7 @@ pub(crate) fn warn_ip(field: &FieldCursor<'_>, warnings: &mut Vec<String>) {
     let Some(address) = parse(text) else { return };
     if text.parse::<IpAddr>().is_err() || is_mapped(text) {
         warnings.push(format!(
-            "{field}: non-standard IP address {text:?} will be considered invalid in a future Kubernetes release: use \"{address}\""
+            "{field}: non-standard IP address {text:?} is invalid: use \"{address}\""
         ));
     } else if address.is_ipv6() && address.to_string() != text {
         warnings.push(format!(
@@ -216,7 +216,7 @@ pub(crate) fn warn_cidr(field: &FieldCursor<'_>, warnings: &mut Vec<String>) {
     let strict = api::names::cidr(text).is_empty();
     if !strict {
         warnings.push(format!(
-            "{field}: non-standard CIDR value {text:?} will be considered invalid in a future Kubernetes release: use \"{first}/{length}\""
+            "{field}: non-standard CIDR value {text:?} is invalid: use \"{first}/{length}\""
         ));
     }
     if warnings.len() == before && address.is_ipv6() && format!("{address}/{length}") != text {
@@ -288,15 +288,11 @@ mod tests {
         assert_eq!(said("10.0.0.1"), Vec::<String>::new());
         assert_eq!(
             said("010.0.0.1"),
-            [
-                "f: non-standard IP address \"010.0.0.1\" will be considered invalid in a future Kubernetes release: use \"10.0.0.1\""
-            ]
+            ["f: non-standard IP address \"010.0.0.1\" is invalid: use \"10.0.0.1\""]
         );
         assert_eq!(
             said("::ffff:10.0.0.1"),
-            [
-                "f: non-standard IP address \"::ffff:10.0.0.1\" will be considered invalid in a future Kubernetes release: use \"10.0.0.1\""
-            ]
+            ["f: non-standard IP address \"::ffff:10.0.0.1\" is invalid: use \"10.0.0.1\""]
         );
         assert_eq!(
             said("2001:DB8::1"),

@@ -240,10 +240,11 @@ fn validate_common_update(root: &FieldCursor<'_>, old: &Value, errors: &mut Erro
     }
     let provider = text(old, "/spec/providerID");
     if !provider.is_empty() && spec.get("providerID").str() != provider {
-        spec.get("providerID").forbidden(
-            errors,
-            "node updates may not change providerID except from \"\" to valid",
-        );
+        let id = spec.get("providerID");
+        match id.is_empty() {
+            true => id.invalid_as(errors, Value::Null, "field cannot be cleared once set"),
+            false => id.invalid_as(errors, Value::Null, "field cannot be modified once set"),
+        }
     }
 }
 

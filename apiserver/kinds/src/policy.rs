@@ -132,15 +132,11 @@ pub(crate) static RUNTIME_CLASS: SimpleStrategy = SimpleStrategy {
         super::pod::resources::overhead(&overhead, errors);
         let scheduling = root.get("scheduling");
         labels(&scheduling.get("nodeSelector"), errors);
-        // Upstream's error paths repeat the field name.
-        let tolerations = FieldCursor::root(
-            "scheduling.tolerations.tolerations",
-            scheduling.get("tolerations").value,
-        );
+        let tolerations = scheduling.get("tolerations");
         for toleration in tolerations.items() {
             super::pod::placement::toleration(&toleration, errors);
         }
-        crate::common::no_duplicates(&scheduling.get("tolerations"), "", errors);
+        crate::common::no_duplicates(&tolerations, "", errors);
     },
     validate_update: |root, old, errors| root.get("handler").immutable(errors, &old["handler"]),
     columns: &[TableColumn::NAME, TableColumn::text("Handler"), TableColumn::AGE],
@@ -280,10 +276,7 @@ mod tests {
             errors.iter().map(|error| error.field.clone()).collect::<Vec<_>>()
         };
         assert_eq!(changed(class("NoExecute", "runc")), Vec::<String>::new());
-        assert_eq!(
-            changed(class("Bogus", "runc")),
-            ["scheduling.tolerations.tolerations[0].effect"]
-        );
+        assert_eq!(changed(class("Bogus", "runc")), ["scheduling.tolerations[0].effect"]);
         assert_eq!(changed(class("NoSchedule", "kata")), ["handler"]);
     }
 }

@@ -183,9 +183,9 @@ pub(crate) static CSI_NODE: SimpleStrategy = SimpleStrategy {
             remove(&mut driver, "allocatable");
             driver
         };
-        let now = types::field::by_name(list(drivers.value, ""));
-        for was in list(old, "/spec/drivers") {
-            if let Some(driver) = now.get(text(was, "/name")) {
+        let before = types::field::by_name(list(old, "/spec/drivers"));
+        for driver in list(drivers.value, "") {
+            if let Some(was) = before.get(text(driver, "/name")) {
                 let now = lasting(driver);
                 drivers.with_value(&now).immutable(errors, &lasting(was));
             }
@@ -253,6 +253,14 @@ pub(crate) static CSI_DRIVER: SimpleStrategy = SimpleStrategy {
                 "serviceAccountTokenInSecrets is set but no tokenRequests are specified",
             );
         }
+    },
+    warnings: |root, old| {
+        const ADVICE: &str = "spec.serviceAccountTokenInSecrets is unset; if supported by this CSI driver, set to true to prevent possible logging of tokens in volume attributes";
+        let spec = root.get("spec");
+        let tokens = spec.get("tokenRequests");
+        let is_changed = old.is_none_or(|old| !semantically_equal(tokens.value, &old["spec"]["tokenRequests"]));
+        let applies = is_changed && !tokens.is_empty() && !spec.get("serviceAccountTokenInSecrets").exists();
+        Vec::from_iter(applies.then(|| ADVICE.to_owned()))
     },
     validate_create: |root, errors| {
         crate::common::no_duplicates(&root.get("spec").get("tokenRequests"), "audience", errors)

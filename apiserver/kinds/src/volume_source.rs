@@ -285,7 +285,7 @@ fn azure_disk(source: &FieldCursor<'_>, errors: &mut ErrorList) {
 /// Validates a CSI driver name.
 pub(crate) fn driver_name(name: &FieldCursor<'_>, errors: &mut ErrorList) {
     if name.is_empty() {
-        name.required(errors, "");
+        return name.required(errors, "");
     }
     if name.str().len() > DRIVER_LIMIT {
         name.too_long(errors, DRIVER_LIMIT);

@@ -35,20 +35,23 @@ pub(super) async fn update_managed_fields(
     let writer = writer(access, manager, &api_version, &now);
     let conversions = ConversionCache::default();
     let served = ServedVersions(&access.kind, &conversions);
-    // The write itself is valid, so as upstream a tracking failure does not fail it.
-    let fail = |error: &dyn std::fmt::Display| {
+    // The write itself is valid, so as upstream a tracking failure does not fail it, and the managers stay.
+    let fail = |new: &mut Value, error: &dyn std::fmt::Display| {
+        if let (Some(old), Some(metadata)) = (old, new.get_mut("metadata")) {
+            types::strategy::restore(metadata, &old["metadata"], "managedFields");
+        }
         tracing::warn!(key = %access.key(), %error, "cannot update managed fields");
     };
     if !conversion_cache::may_be_needed(&access.kind) {
         if let Err(error) = apply::update(&served, old, new, writer) {
-            fail(&error);
+            fail(new, &error);
         }
         return;
     }
     loop {
         let mut tracked = new.clone();
         if let Err(error) = apply::update(&served, old, &mut tracked, writer) {
-            return fail(&error);
+            return fail(new, &error);
         }
         match conversions.convert_pending(webhooks, &access.kind).await {
             Ok(true) => {}
@@ -56,7 +59,7 @@ pub(super) async fn update_managed_fields(
                 *new = tracked;
                 return;
             }
-            Err(error) => return fail(&error.message),
+            Err(error) => return fail(new, &error.message),
         }
     }
 }

@@ -47,6 +47,19 @@ enum ChainedAuthorizer {
     Webhook(Arc<WebhookAuthorizer>),
 }
 
+impl ChainedAuthorizer {
+    fn name(&self) -> &'static str {
+        match self {
+            Self::Node => "node",
+            Self::Rbac => "rbac",
+            Self::AlwaysAllow => "alwaysallow",
+            Self::AlwaysDeny => "alwaysdeny",
+            Self::Abac(_) => "abac",
+            Self::Webhook(_) => "webhook",
+        }
+    }
+}
+
 /// A user's permissions in a namespace.
 #[derive(Debug, Default)]
 pub(crate) struct ResolvedRules {
@@ -106,12 +119,7 @@ impl Authorizers {
                 }
                 // The kubelet may have seen its pod before this index did.
                 tokio::time::sleep(GRAPH_CATCH_UP_DELAY).await;
-                match self.node.decide(user, attributes) {
-                    AuthorizationDecision::NoOpinion(reason) => {
-                        AuthorizationDecision::NoOpinion(format!("node: {reason}"))
-                    }
-                    decided => decided,
-                }
+                self.node.decide(user, attributes)
             }
         }
     }
@@ -144,11 +152,7 @@ impl Authorizers {
                 ChainedAuthorizer::AlwaysDeny => {}
                 ChainedAuthorizer::Node if node::node_of(user).is_none() && !gateway::is_gateway(user) => {}
                 ChainedAuthorizer::Node | ChainedAuthorizer::Webhook(_) => {
-                    let name = if matches!(link, ChainedAuthorizer::Node) {
-                        "node"
-                    } else {
-                        "webhook"
-                    };
+                    let name = link.name();
                     out.incomplete = true;
                     out.faults
                         .push(format!("{name} authorizer does not support user rule resolution"));
@@ -188,7 +192,7 @@ impl Authorizer for Authorizers {
         for link in links.iter() {
             match self.authorize_with(link, user, attributes).await {
                 AuthorizationDecision::NoOpinion(reason) if reason.is_empty() => {}
-                AuthorizationDecision::NoOpinion(reason) => reasons.push(reason),
+                AuthorizationDecision::NoOpinion(reason) => reasons.push(format!("{}: {reason}", link.name())),
                 decided => return decided,
             }
         }

@@ -259,7 +259,7 @@ mod tests {
         let missing = "clusterrole.rbac.authorization.k8s.io \"gone\" not found";
         assert_eq!(
             status("delete").await,
-            json!({"allowed": false, "reason": format!("RBAC: {missing}")})
+            json!({"allowed": false, "reason": format!("rbac: RBAC: {missing}")})
         );
         let namespace = || json!({"metadata": {"labels": {"a": "b"}}, "spec": {"namespace": "dev"}});
         let rules = ask("amy", "selfsubjectrulesreviews", "", namespace()).await.unwrap();

@@ -25,9 +25,8 @@ pub(crate) fn pod(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
         .get("supplementalGroups")
         .items()
         .for_each(|group| id(&group, errors));
-    // Upstream keeps the field in the security context.
     if spec.get("shareProcessNamespace").bool() && spec.get("hostPID").bool() {
-        context.get("shareProcessNamespace").invalid_as(
+        spec.get("shareProcessNamespace").invalid_as(
             errors,
             true,
             "ShareProcessNamespace and HostPID cannot both be enabled",

@@ -50,9 +50,8 @@ pub(crate) fn service(root: &FieldCursor<'_>, errors: &mut ErrorList) {
         addresses(&spec, errors);
     }
     for address in spec.get("externalIPs").items() {
-        if ip::parse(address.str()).is_none() {
-            ip::ip(&address, errors);
-        } else {
+        ip::ip(&address, errors);
+        if ip::parse(address.str()).is_some() {
             ip::not_special(&address, errors);
         }
     }
@@ -172,8 +171,8 @@ pub(crate) fn addresses(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
                 broken = true;
                 many.invalid(errors, "'None' must be the first and only value");
             }
-        } else if ip::parse(address.str()).is_none() {
-            broken = true;
+        } else {
+            broken |= ip::parse(address.str()).is_none();
             ip::ip(&address, errors);
         }
     }

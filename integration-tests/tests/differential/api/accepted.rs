@@ -373,6 +373,48 @@ pub const ACCEPTED: &[Rule<Exchange>] = &[
         targets: &[("/binding?dryRun=All&fieldManager=unnamed", Code(201, 500))],
     },
     Rule {
+        reason: "a mutating policy may match deletions, which it never changes, as in earlier releases",
+        when: |_, difference| difference.theirs.to_string().contains("DELETE"),
+        targets: &[(
+            "/mutatingadmissionpolic",
+            Cause(Upstream, "**.resourceRules.operations", "FieldValueNotSupported"),
+        )],
+    },
+    Rule {
+        reason: "distinctAttribute is not validated beside matchAttribute, as in earlier releases",
+        when: |exchange, _| exchange.sent.to_string().contains("matchAttribute"),
+        targets: &[(
+            "/resourceclaim",
+            Cause(Upstream, "**.constraints[*].distinctAttribute", INVALID),
+        )],
+    },
+    Rule {
+        reason: "a resize that leaves the init containers alone needs no declared feature, so it still works on older kubelets",
+        when: always,
+        targets: &[("/pods/placed/resize?dryRun=All", Code(200, 403))],
+    },
+    Rule {
+        reason: "a binding to a missing role names that role's resource",
+        when: |exchange, _| exchange.call.method == "POST" && exchange.codes == [404, 404],
+        targets: &[
+            ("rolebindings", Leaf("body.details.kind")),
+            ("rolebindings", Leaf("body.message")),
+        ],
+    },
+    Rule {
+        reason: "the limits of a priority level of an unknown type are refused as a whole",
+        when: |exchange, _| exchange.codes == [422, 422] && exchange.sent["spec"]["type"] != "Limited",
+        targets: &[(
+            "/prioritylevelconfigurations",
+            Cause(Upstream, "spec.limited.limitResponse.queuing", FORBIDDEN),
+        )],
+    },
+    Rule {
+        reason: "an empty resize policy is the same as none",
+        when: |exchange, _| exchange.history.is_empty("resizePolicy"),
+        targets: &[("", Cause(Upstream, "**.ephemeralContainers[*].resizePolicy", FORBIDDEN))],
+    },
+    Rule {
         reason: "table columns have our own descriptions",
         when: always,
         targets: &[("", Leaf("body.columnDefinitions[*].description"))],
@@ -568,7 +610,10 @@ pub const ACCEPTED: &[Rule<Exchange>] = &[
     Rule {
         reason: "upstream checks the metadata of this kind only if the rest is valid; we report both",
         when: both_invalid,
-        targets: &[("/poddisruptionbudgets", Cause(Ours, "metadata.name", REQUIRED))],
+        targets: &[
+            ("/poddisruptionbudgets", Cause(Ours, "metadata.name", REQUIRED)),
+            ("/poddisruptionbudgets", Cause(Ours, "metadata.annotations", INVALID)),
+        ],
     },
     Rule {
         reason: "a client cannot choose the status of a TokenReview",
