@@ -17,7 +17,7 @@ use tokio::sync::Mutex;
 use types::field::{ensure, set, text};
 use types::objects::decode;
 
-use super::{AdmissionPlugin, PluginContext, config, creates, forbidden, writes};
+use super::{AdmissionPlugin, PluginContext, config, creates, forbidden, is_resource, writes};
 
 /// Number of locks that namespaces are hashed onto.
 const LOCK_SHARDS: usize = 64;
@@ -126,6 +126,7 @@ impl AdmissionPlugin for ResourceQuota {
         let (r, a) = (request.resource, request.attributes);
         let handled = match (&*r.group, &*r.resource, a.subresource.as_str()) {
             ("", "pods", "resize") => request.operation == AdmissionOperation::Update,
+            ("", "pods", "") => writes(request),
             ("", "services", "") => writes(request),
             ("", "persistentvolumeclaims", "" | "status") => writes(request),
             ("", "events", _) => false,
@@ -145,6 +146,12 @@ impl AdmissionPlugin for ResourceQuota {
         again: bool,
         reservation: &mut AdmissionReservation,
     ) -> Result<(), Error> {
+        // Without a resize, an update can only move a pod into the scope Terminating.
+        let has_deadline = |pod: &Value| !pod["spec"]["activeDeadlineSeconds"].is_null();
+        if is_resource(request, "", "pods") && request.old.is_some_and(|old| has_deadline(old) == has_deadline(object))
+        {
+            return Ok(());
+        }
         let namespace = &request.attributes.namespace;
         if self.limited.is_empty() && quotas(cx, namespace, ReadAt::Any).await?.is_empty() {
             return Ok(());

@@ -354,3 +354,36 @@ async fn image_policy_webhook_is_enforced() {
     );
     server.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pod_that_gets_a_deadline_is_charged_as_terminating() {
+    let (server, admin) = TestApiServer::start().await;
+    let path = |rest: &str| format!("/api/v1/namespaces/default/{rest}");
+    let patch = async |rest: &str, body: Value| {
+        admin
+            .call(Method::PATCH, &path(rest), "application/merge-patch+json", body)
+            .await
+            .0
+    };
+    admin
+        .create(&path("serviceaccounts"), json!({"metadata": {"name": "default"}}))
+        .await;
+    let quota = json!({"metadata": {"name": "q"}, "spec": {"hard": {"pods": "1"}, "scopes": ["Terminating"]}});
+    admin.create(&path("resourcequotas"), quota).await;
+    patch(
+        "resourcequotas/q/status",
+        json!({"status": {"hard": {"pods": "1"}, "used": {"pods": "0"}}}),
+    )
+    .await;
+    for name in ["a", "b"] {
+        admin.create(&path("pods"), crate::pod(name)).await;
+    }
+    for (name, seconds, code) in [("pods/a", 9, 200), ("pods/a", 8, 200), ("pods/b", 9, 403)] {
+        assert_eq!(
+            patch(name, json!({"spec": {"activeDeadlineSeconds": seconds}})).await,
+            code,
+            "{name}"
+        );
+    }
+    server.stop().await;
+}
