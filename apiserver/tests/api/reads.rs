@@ -337,7 +337,7 @@ async fn every_kind_is_served_as_table_and_metadata() {
             );
             if form == "Table" {
                 let columns = body["columnDefinitions"].as_array().unwrap();
-                assert!(columns.iter().any(|column| column["format"] == "name"), "{path}");
+                assert!(columns.iter().any(|column| column["name"] == "Name"), "{path}");
                 for row in body["rows"].as_array().unwrap() {
                     assert_eq!(row["cells"].as_array().unwrap().len(), columns.len(), "{path}");
                 }
@@ -448,19 +448,23 @@ async fn endpoints_without_tables_reject_table_requests() {
         .await;
     assert_eq!(parts.status.as_u16(), 406);
 
-    // A watch that replaces a list has none either, but may fall back.
+    // A watch that replaces a list marks the end of the initial rows in a bookmark.
     let list = format!(
         "{MAPS}?watch=1&sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true&timeoutSeconds=1"
     );
-    let (parts, _) = http.get(&list, &[("accept", TABLE)]).await;
-    assert_eq!(parts.status.as_u16(), 406);
-    let (parts, body) = http
-        .get(&list, &[("accept", &format!("{TABLE},application/json"))])
-        .await;
-    assert_eq!(
-        (parts.status.as_u16(), &events(&body)[0]["object"]["kind"]),
-        (200, &json!("ConfigMap"))
-    );
+    for (include, kind) in [("Object", "ConfigMap"), ("None", "PartialObjectMetadata")] {
+        let (_, body) = http
+            .get(&format!("{list}&includeObject={include}"), &[("accept", TABLE)])
+            .await;
+        let events = events(&body);
+        assert_eq!(events[0]["object"]["kind"], "Table");
+        let is_end = |object: &&Value| object["metadata"]["annotations"]["k8s.io/initial-events-end"] == "true";
+        let end = events
+            .iter()
+            .map(|event| &event["object"]["rows"][0]["object"])
+            .find(is_end);
+        assert_eq!(end.unwrap()["kind"], kind);
+    }
 
     // A scale has columns of its own.
     let set = json!({"metadata": {"name": "web"}, "spec": {"replicas": 2, "selector": {"a": "1"}, "template":

@@ -91,7 +91,7 @@ pub(crate) async fn handle(
         request.headers(),
         info.query.get("pretty"),
         SupportedFormats {
-            tables: has_tables(&access, &info.query),
+            tables: has_tables(&access),
             protobuf: access.kind.custom().is_none() || access.attributes.subresource == "scale",
         },
     )?;
@@ -143,14 +143,10 @@ fn deprecation(resource: &ResourceInfo) -> Option<&'static str> {
     }
 }
 
-/// Whether tables are supported: not for reviews, action subresources or watch lists.
-fn has_tables(access: &AuthorizedRequest, query: &Query) -> bool {
-    let a = &access.attributes;
-    let stands_for_list = a.verb == "watch"
-        && query.flag("sendInitialEvents") == Some(true)
-        && query.flag("allowWatchBookmarks") == Some(true);
-    let stored = access.kind.info.allows("get") && !matches!(a.subresource.as_str(), "binding" | "eviction" | "token");
-    stored && !stands_for_list
+/// Whether tables are supported: not for reviews or action subresources.
+fn has_tables(access: &AuthorizedRequest) -> bool {
+    access.kind.info.allows("get")
+        && !matches!(access.attributes.subresource.as_str(), "binding" | "eviction" | "token")
 }
 
 impl RestCall {

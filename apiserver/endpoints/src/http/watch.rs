@@ -294,6 +294,9 @@ impl WatchEncoder {
         }
         let (api_version, kind) = match self.format.form {
             ResponseForm::Metadata(api_version) => (api_version.to_owned(), "PartialObjectMetadata"),
+            ResponseForm::Table(api_version) if self.include != IncludeObject::Object => {
+                (api_version.to_owned(), "PartialObjectMetadata")
+            }
             _ => (self.kind.api_version(), &*self.kind.info.kind),
         };
         let object = json!({"kind": kind, "apiVersion": api_version, "metadata": metadata});
