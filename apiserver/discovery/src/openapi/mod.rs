@@ -1,6 +1,7 @@
 //! OpenAPI documents: one Swagger 2.0 document for everything, and one OpenAPI 3.0 document per group version. Built on
 //! demand, cached compressed, and rebuilt when their kinds change.
 
+use std::cell::OnceCell;
 use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
@@ -56,7 +57,12 @@ impl OpenApiCache {
     ///
     /// Compression fails (out of memory).
     pub fn swagger(&self, kinds: &[Arc<ServedResource>], encoding: DocumentEncoding) -> io::Result<OpenApiDocument> {
-        self.get((OpenApiDialect::V2, String::new(), encoding), kinds, &pages(kinds))
+        self.get(
+            (OpenApiDialect::V2, String::new(), encoding),
+            kinds,
+            &pages(kinds),
+            &OnceCell::new(),
+        )
     }
 
     /// The document of a group and version (`apis/apps/v1`) or of another path (`apis/apps`), in OpenAPI 3.0; `None` if it is not served.
@@ -69,6 +75,16 @@ impl OpenApiCache {
         path: &str,
         encoding: DocumentEncoding,
     ) -> io::Result<Option<OpenApiDocument>> {
+        self.version_with(kinds, path, encoding, &OnceCell::new())
+    }
+
+    fn version_with(
+        &self,
+        kinds: &[Arc<ServedResource>],
+        path: &str,
+        encoding: DocumentEncoding,
+        texts: &OnceCell<Descriptions>,
+    ) -> io::Result<Option<OpenApiDocument>> {
         let of: Vec<Arc<ServedResource>> = kinds.iter().filter(|kind| root(&kind.info) == path).cloned().collect();
         let page: Vec<NonResourcePath> = match of[..] {
             [] => pages(kinds).into_iter().filter(|page| page.root == path).collect(),
@@ -77,7 +93,7 @@ impl OpenApiCache {
         if of.is_empty() && page.is_empty() {
             return Ok(None);
         }
-        self.get((OpenApiDialect::V3, path.to_owned(), encoding), &of, &page)
+        self.get((OpenApiDialect::V3, path.to_owned(), encoding), &of, &page, texts)
             .map(Some)
     }
 
@@ -95,9 +111,11 @@ impl OpenApiCache {
         self.kept
             .lock()
             .retain(|(dialect, root, _), _| *dialect == OpenApiDialect::V2 || roots.contains(root));
+        // Shared, because the index builds dozens of documents.
+        let texts = OnceCell::new();
         let mut paths = Map::new();
         for root in roots {
-            if let Some(document) = self.version(kinds, &root, DocumentEncoding::Json)? {
+            if let Some(document) = self.version_with(kinds, &root, DocumentEncoding::Json, &texts)? {
                 let url = format!("/openapi/v3/{root}?hash={}", document.etag);
                 paths.insert(root, json!({"serverRelativeURL": url}));
             }
@@ -125,6 +143,7 @@ impl OpenApiCache {
         key: DocumentKey,
         of: &[Arc<ServedResource>],
         pages: &[NonResourcePath],
+        texts: &OnceCell<Descriptions>,
     ) -> io::Result<OpenApiDocument> {
         if let Some(document) = self.cached(&key, of) {
             return Ok(document);
@@ -133,12 +152,11 @@ impl OpenApiCache {
         if let Some(document) = self.cached(&key, of) {
             return Ok(document);
         }
-        let texts = Descriptions::unpack();
         let source = DocumentSource {
             dialect: key.0,
             kinds: of,
             pages,
-            texts: &texts,
+            texts: texts.get_or_init(Descriptions::unpack),
         };
         let of_json = (key.0, key.1.clone(), DocumentEncoding::Json);
         let json = match self.cached(&of_json, of) {
