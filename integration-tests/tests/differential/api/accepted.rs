@@ -155,10 +155,6 @@ pub const ACCEPTED: &[Rule<Exchange>] = &[
             ),
             (
                 "=/",
-                Element(Upstream, "body.paths[/healthz/poststarthook/storage-readiness]"),
-            ),
-            (
-                "=/",
                 Element(
                     Upstream,
                     "body.paths[/livez/poststarthook/peer-endpoint-reconciler-controller]",
@@ -166,18 +162,10 @@ pub const ACCEPTED: &[Rule<Exchange>] = &[
             ),
             (
                 "=/",
-                Element(Upstream, "body.paths[/livez/poststarthook/storage-readiness]"),
-            ),
-            (
-                "=/",
                 Element(
                     Upstream,
                     "body.paths[/readyz/poststarthook/peer-endpoint-reconciler-controller]",
                 ),
-            ),
-            (
-                "=/",
-                Element(Upstream, "body.paths[/readyz/poststarthook/storage-readiness]"),
             ),
             (
                 "=/",
