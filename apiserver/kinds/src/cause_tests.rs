@@ -188,8 +188,8 @@ async fn creates_are_refused_with_upstreams_causes() {
             json!({"handler": "a", "scheduling": {"tolerations": [{}, {}]}}),
             &[
                 "scheduling.tolerations[0].operator Invalid",
-                "scheduling.tolerations[1].operator Invalid",
                 "scheduling.tolerations[1] Duplicate",
+                "scheduling.tolerations[1].operator Invalid",
             ],
         ),
         (
@@ -230,7 +230,7 @@ async fn updates_are_refused_with_upstreams_causes() {
             "statefulsets",
             set("a", json!([])),
             set("x y", json!([{"metadata": {"name": "a"}, "spec": {}}])),
-            &["spec Forbidden"],
+            &["spec.serviceName Invalid", "spec.volumeClaimTemplates Invalid"],
         ),
         (
             "controllerrevisions",

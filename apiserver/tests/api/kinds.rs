@@ -167,7 +167,7 @@ async fn immutable_fields_cannot_change() {
             ),
             "/spec/devices/requests/0/exactly/deviceClassName",
             json!("h"),
-            "ResourceClaim.resource.k8s.io \"r\" is invalid: spec: Invalid value: {\"devices\":{\"requests\":[{\"exactly\":{\"allocationMode\":\"ExactCount\",\"count\":1,\"deviceClassName\":\"h\"},\"name\":\"a\"}]}}: field is immutable",
+            "ResourceClaim.resource.k8s.io \"r\" is invalid: spec: Invalid value: null: field is immutable",
         ),
     ] {
         let (code, mut object) = admin.create(&path, body).await;

@@ -105,6 +105,19 @@ const COLUMNS: &[(&str, &str)] = &[
         "apis/certificates.k8s.io/v1/certificatesigningrequests",
         "#Name|Age|SignerName|Requestor|RequestedDuration|Condition",
     ),
+    ("apis/certificates.k8s.io/v1/clustertrustbundles", "#Name|SignerName"),
+    (
+        "apis/certificates.k8s.io/v1/podcertificaterequests",
+        "#Name|PodName|ServiceAccountName|NodeName|SignerName|State|UnverifiedUserAnnotations",
+    ),
+    (
+        "apis/resource.k8s.io/v1/devicetaintrules",
+        "#Name|Key|Value|Effect|TimeAdded|Age",
+    ),
+    (
+        "apis/storagemigration.k8s.io/v1/storageversionmigrations",
+        "Name|Resource|Status",
+    ),
     ("apis/coordination.k8s.io/v1/leases", "#Name|Holder|Age"),
     (
         "apis/storage.k8s.io/v1/storageclasses",
@@ -160,7 +173,7 @@ const COLUMNS: &[(&str, &str)] = &[
     ("apis/resource.k8s.io/v1/resourceslices", "#Name|Node|Driver|Pool|Age"),
     (
         "apis/apiextensions.k8s.io/v1/customresourcedefinitions",
-        "#Name|@Created At",
+        "#Name|Scope|Versions|@Created At|Group*|Kind*|ShortNames*|?Established*",
     ),
     (
         "apis/apiregistration.k8s.io/v1/apiservices",

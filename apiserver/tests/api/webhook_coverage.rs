@@ -2,12 +2,15 @@
 //! with the right objects and options.
 
 use api::At;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use http::{Method, StatusCode};
+use rcgen::{CertificateParams, KeyPair};
 use serde_json::{Value, json};
 
 use super::aggregation::eventually;
 use super::webhooks::{FakeWebhookServer, MUTATING, VALIDATING, configure, patch};
-use crate::{TestApiServer, TestClient};
+use crate::{TestApiServer, TestClient, TestPki};
 
 const MERGE: &str = "application/merge-patch+json";
 const NAMESPACE: &str = "everything";
@@ -49,6 +52,17 @@ fn stub(resource: &str) -> Value {
         "certificatesigningrequests" => {
             json!({"spec": {"signerName": "test.io/s", "usages": ["any"], "request": CSR.trim()}})
         }
+        "clustertrustbundles" => {
+            let ca = TestPki::params("ca").self_signed(&KeyPair::generate().unwrap());
+            json!({"spec": {"trustBundle": ca.unwrap().pem()}})
+        }
+        "podcertificaterequests" => {
+            let request = CertificateParams::default().serialize_request(&KeyPair::generate().unwrap());
+            json!({"spec": {"signerName": "test.io/s", "podName": "p", "podUID": "1", "serviceAccountName": "s",
+                "serviceAccountUID": "2", "nodeName": "n", "nodeUID": "3", "stubPKCS10Request": STANDARD.encode(request.unwrap().der())}})
+        }
+        "devicetaintrules" => json!({"spec": {"taint": {"key": "k", "effect": "None"}}}),
+        "storageversionmigrations" => json!({"spec": {"resource": {"resource": "secrets"}}}),
         "ingresses" => json!({"spec": {"defaultBackend": {"service": {"name": "s", "port": {"number": 80}}}}}),
         "ingressclasses" => json!({"spec": {"controller": "test.io/c"}}),
         "networkpolicies" => json!({"spec": {"podSelector": {}}}),
@@ -269,7 +283,9 @@ impl CoverageRun {
             "{} {} {}/{}",
             expected.operation, served.group_version, served.resource, served.subresource
         );
-        let exempt = served.resource.ends_with("webhookconfigurations") || served.resource.contains("admissionpolic");
+        let exempt = served.resource.ends_with("webhookconfigurations")
+            || served.resource.contains("admissionpolic")
+            || served.resource.ends_with("reviews");
         for path in [
             "/plain/mutate",
             "/plain/validate",

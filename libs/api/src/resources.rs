@@ -464,7 +464,13 @@ mod tests {
         for (group, version, kind, message) in schema::kinds() {
             let is_object = message.field("metadata").is_some() && !kind.ends_with("List");
             let stable = !version.contains("alpha") && !version.contains("beta");
-            let internal = ["PartialObjectMetadata", "RangeAllocation", "Status"].contains(kind);
+            let internal = [
+                "APIGroupDiscovery",
+                "PartialObjectMetadata",
+                "RangeAllocation",
+                "Status",
+            ]
+            .contains(kind);
             if is_object && stable && !internal && !elsewhere.contains(kind) {
                 assert!(find_kind(group, version, kind).is_some(), "{group}/{version} {kind}");
             }

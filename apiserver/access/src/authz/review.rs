@@ -286,15 +286,11 @@ mod tests {
     async fn reviews_are_validated() {
         let path = json!({"path": "/", "verb": "get"});
         for (resource, review, want) in [
-            (
-                "subjectaccessreviews",
-                json!({"spec": {}}),
-                &["spec.resourceAttributes", "spec.user"][..],
-            ),
+            ("subjectaccessreviews", json!({"spec": {}}), &["spec", "spec.user"][..]),
             (
                 "selfsubjectaccessreviews",
                 json!({"metadata": {"name": "x"}, "spec": {"nonResourceAttributes": path, "resourceAttributes": {"verb": "get"}}}),
-                &["spec.nonResourceAttributes", "metadata"],
+                &["spec", "metadata"],
             ),
             (
                 "localsubjectaccessreviews",

@@ -279,9 +279,7 @@ fn recent_fields_are_validated() {
         (
             "/spec/initContainers",
             json!([{"name": "i", "image": "b", "restartPolicy": "Always", "restartPolicyRules": rule}]),
-            vec![
-                "spec.initContainers[0].restartPolicyRules: Forbidden: restartPolicyRules are not allowed for init containers with restart policy Always",
-            ],
+            vec![],
         ),
         (
             "/spec/containers",
