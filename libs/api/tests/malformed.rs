@@ -133,11 +133,11 @@ fn missing_and_null_fields_match_go() {
             json!({"metadata": {}, "spec": {"dataSource": {"apiGroup": null, "kind": "Snapshot", "name": "a"}, "resources": {}}, "status": {}}),
         ),
         (
-            "coordination.k8s.io",
-            "v1beta1",
-            "LeaseCandidate",
-            json!({"spec": {"leaseName": "", "binaryVersion": "", "emulationVersion": ""}}),
-            json!({"metadata": {}, "spec": {"leaseName": "", "binaryVersion": ""}}),
+            "certificates.k8s.io",
+            "v1",
+            "ClusterTrustBundle",
+            json!({"spec": {"signerName": "", "trustBundle": ""}}),
+            json!({"metadata": {}, "spec": {"trustBundle": ""}}),
         ),
     ] {
         let message = schema::for_kind(group, version, kind).unwrap();

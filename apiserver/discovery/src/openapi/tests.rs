@@ -70,6 +70,7 @@ fn every_kind_has_descriptions() {
     // Upstream has no description for these either.
     let silent = [
         ".WatchEvent.",
+        ".GroupResource.",
         ".JSONSchemaProps.",
         ".ExternalDocumentation.",
         ".IngressRule.http ",
