@@ -1,6 +1,7 @@
 //! Dynamic resource allocation (DRA). Before a pod starts, drivers prepare its ResourceClaims and its containers get
 //! the CDI devices they return. A claim is unprepared when its last pod terminates.
 
+pub(crate) mod drivers;
 pub(crate) mod extended;
 mod health;
 mod prepared;
@@ -8,22 +9,20 @@ pub mod wire;
 
 use crate::cluster::{ClusterApi, ClusterApiError};
 use crate::devices::wire::{CdiDevice as Device, ContainerAllocateResponse};
-use crate::plugin::PluginClient;
 use crate::state_file;
 use api::Object as _;
 use api::core::v1::{Container, Pod, ResourceHealth, ResourceStatus};
 use api::features::Feature;
-use health::DriverHealth;
+use drivers::DriverInstance;
 use parking_lot::Mutex;
 use predicates::claim::{self, PodClaimRef};
 use prepared::{ClaimCheckpoint, ClaimInfo};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use tokio::sync::{Mutex as Turn, watch};
-use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::Status;
-use wire::{DraApiVersion, NodeResourcesRequest as Request, NodeUnprepareResourcesResponse, VERSIONS};
+use wire::{NodeResourcesRequest as Request, NodeUnprepareResourcesResponse};
 
 const FILE: &str = "claims.json";
 
@@ -45,15 +44,6 @@ pub(crate) enum DraError {
     Io(#[from] std::io::Error),
 }
 
-#[derive(Clone, Debug)]
-struct RegisteredDraDriver {
-    socket: PluginClient,
-    version: DraApiVersion,
-    health: Arc<DriverHealth>,
-    /// Ends the health stream.
-    _watching: Arc<DropGuard>,
-}
-
 /// The devices that a container gets through one reference to a claim.
 pub(crate) struct ClaimedDevices {
     /// The ResourceClaim's name.
@@ -67,10 +57,11 @@ pub(crate) struct ClaimedDevices {
 #[derive(Debug)]
 pub struct DraManager {
     file: PathBuf,
-    drivers: Mutex<BTreeMap<String, RegisteredDraDriver>>,
+    /// Oldest first.
+    drivers: Mutex<Vec<Weak<DriverInstance>>>,
     prepared: Mutex<ClaimCheckpoint>,
-    /// Serializes pods, because they can share claims.
-    turn: Turn<()>,
+    /// By claim UID.
+    turns: Mutex<BTreeMap<String, Arc<Turn<()>>>>,
     /// Signalled when the health of a device changes.
     changed: watch::Sender<()>,
 }
@@ -83,64 +74,20 @@ impl DraManager {
             prepared: Mutex::new(state_file::read(&file)),
             file,
             drivers: Mutex::default(),
-            turn: Turn::default(),
+            turns: Mutex::default(),
             changed: watch::Sender::default(),
         }
-    }
-
-    /// Registers a driver with the newest API version that both sides support.
-    ///
-    /// # Errors
-    ///
-    /// If there is no common version.
-    pub(crate) fn register(&self, name: &str, socket: PluginClient, versions: &[String]) -> Result<(), String> {
-        let mut ours = VERSIONS.into_iter();
-        let is_spoken = |ours: &DraApiVersion| versions.iter().any(|theirs| theirs == ours.name);
-        let version = ours.find(is_spoken).ok_or_else(|| {
-            let known = VERSIONS.map(|version| version.name).join(", ");
-            format!("none of the versions {versions:?} is supported: expected one of {known}")
-        })?;
-        tracing::info!(driver = name, version = version.name, "registered DRA driver");
-        let (health, stop) = (
-            Arc::new(DriverHealth::new(self.changed.clone())),
-            CancellationToken::new(),
-        );
-        let mut services = wire::HEALTH_VERSIONS
-            .into_iter()
-            .filter(|_| Feature::ResourceHealthStatus.enabled());
-        if let Some((_, method)) = services.find(|(ours, _)| versions.iter().any(|theirs| theirs == ours)) {
-            let (health, socket, stop) = (health.clone(), socket.clone(), stop.clone());
-            daemon::spawn(async move { stop.run_until_cancelled(health.watch(&socket, method)).await });
-        }
-        let driver = RegisteredDraDriver {
-            socket,
-            version,
-            health,
-            _watching: Arc::new(stop.drop_guard()),
-        };
-        self.drivers.lock().insert(name.to_owned(), driver);
-        self.changed.send_replace(());
-        Ok(())
     }
 
     pub(crate) fn health_changes(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
     }
 
-    /// Removes drivers that are gone and returns the names of the rest.
-    pub(crate) fn retain_drivers(&self, is_here: impl Fn(&str) -> bool) -> BTreeSet<String> {
-        let mut drivers = self.drivers.lock();
-        let count = drivers.len();
-        drivers.retain(|name, _| is_here(name));
-        if drivers.len() < count {
-            self.changed.send_replace(());
-        }
-        drivers.keys().cloned().collect()
-    }
-
-    fn driver(&self, name: &str) -> Result<RegisteredDraDriver, DraError> {
-        let driver = self.drivers.lock().get(name).cloned();
-        driver.ok_or_else(|| DraError::NoDriver(name.to_owned()))
+    /// Serializes the pods that share a claim. Others go on, even if the claim's driver hangs.
+    fn claim_lock(&self, uid: &str) -> Arc<Turn<()>> {
+        let mut turns = self.turns.lock();
+        turns.retain(|_, turn| Arc::strong_count(turn) > 1);
+        turns.entry(uid.to_owned()).or_default().clone()
     }
 
     /// Prepares a pod's claims, unless they are already prepared.
@@ -153,10 +100,6 @@ impl DraManager {
             .map(|entry| PodClaimRef::resolve(pod, entry))
             .collect();
         claims.extend(extended::claim_name(pod).cloned().map(PodClaimRef::Made));
-        if claims.is_empty() {
-            return Ok(());
-        }
-        let _turn = self.turn.lock().await;
         let mut wanted = Vec::new();
         for named in claims {
             let name = match &named {
@@ -186,18 +129,25 @@ impl DraManager {
                 )));
             }
             let entry = ClaimInfo::new(&found);
+            // Drivers may know a claim by its name, so its predecessor has to be unprepared first.
+            let is_predecessor = |(uid, old): &(&String, &ClaimInfo)| {
+                *uid != found.uid() && (&old.namespace, &old.name) == (&entry.namespace, &entry.name)
+            };
+            if let Some((uid, _)) = self.prepared.lock().0.iter().find(is_predecessor) {
+                return Err(DraError::Claim(format!(
+                    "old ResourceClaim with same name {name} and different UID {uid} still exists (previous pod force-deleted?!)"
+                )));
+            }
             // Check before checkpointing, so that a pod whose driver never registered can be deleted without it.
             entry.drivers().try_for_each(|driver| self.driver(driver).map(drop))?;
             wanted.push((found.uid().to_owned(), entry));
         }
-        let uids: Vec<String> = wanted.iter().map(|(uid, _)| uid.clone()).collect();
-        self.update_checkpoint(|prepared| {
-            for (uid, entry) in wanted {
-                let entry = prepared.0.entry(uid).or_insert(entry);
+        for (uid, entry) in wanted {
+            let _turn = self.claim_lock(&uid).lock_owned().await;
+            self.update_checkpoint(|prepared| {
+                let entry = prepared.0.entry(uid.clone()).or_insert(entry);
                 entry.pods.insert(pod.uid().to_owned());
-            }
-        })?;
-        for uid in uids {
+            })?;
             let entry = self.prepared.lock().0.get(&uid).cloned().unwrap_or_default();
             for driver in entry.pending_drivers() {
                 self.prepare_one(&uid, &entry, &driver).await?;
@@ -313,12 +263,9 @@ impl DraManager {
     ///
     /// If a driver fails; the caller must retry.
     pub(crate) async fn release(&self, pod: &str) -> Result<(), DraError> {
-        if self.prepared.lock().claims_of_pod(pod).is_empty() {
-            return Ok(());
-        }
-        let _turn = self.turn.lock().await;
         let used = self.prepared.lock().claims_of_pod(pod);
         for uid in used {
+            let _turn = self.claim_lock(&uid).lock_owned().await;
             let entry = self.prepared.lock().0.get(&uid).cloned().unwrap_or_default();
             if entry.pods.len() == 1 {
                 for name in entry.drivers() {

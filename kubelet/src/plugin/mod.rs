@@ -12,9 +12,11 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use prost::Message;
 use std::convert::Infallible;
 use std::io;
-use std::path::Path;
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tokio::net::UnixListener;
+use tokio::net::{UnixListener, UnixStream};
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tonic::client::Grpc;
@@ -25,6 +27,20 @@ use tonic_prost::ProstCodec;
 /// Same value as upstream.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// The size of `sun_path`, without its terminator.
+const MAX_SOCKET_PATH: usize = 107;
+
+/// Reaches a socket whose path is short in the plugin's container, but too long below the kubelet's root directory.
+async fn connect_by_descriptor(path: PathBuf) -> io::Result<TokioIo<UnixStream>> {
+    let socket = std::fs::File::options()
+        .read(true)
+        .custom_flags(libc::O_PATH)
+        .open(path)?;
+    UnixStream::connect(format!("/proc/self/fd/{}", socket.as_raw_fd()))
+        .await
+        .map(TokioIo::new)
+}
+
 /// Connects on first use, and again after the plugin restarts.
 #[derive(Clone, Debug)]
 pub struct PluginClient(Channel);
@@ -34,9 +50,24 @@ impl PluginClient {
     ///
     /// If the path is not a valid socket endpoint.
     pub fn new(path: &Path) -> Result<Self, Status> {
+        if path.as_os_str().len() > MAX_SOCKET_PATH {
+            let path = path.to_owned();
+            let connector = tower::service_fn(move |_| connect_by_descriptor(path.clone()));
+            return Ok(Self(
+                Endpoint::from_static("http://localhost").connect_with_connector_lazy(connector),
+            ));
+        }
         let endpoint = Endpoint::from_shared(format!("unix://{}", path.display()));
         let endpoint = endpoint.map_err(|error| Status::invalid_argument(format!("{}: {error}", path.display())))?;
         Ok(Self(endpoint.connect_lazy()))
+    }
+
+    /// Whether a gRPC server is at the other end. Most plugins answer that they do not implement this call.
+    pub(crate) async fn responds(&self) -> bool {
+        let answer = self.call::<(), ()>("/grpc.health.v1.Health/Check", ()).await;
+        answer
+            .err()
+            .is_none_or(|status| matches!(status.code(), tonic::Code::Unimplemented | tonic::Code::NotFound))
     }
 
     /// Makes a unary call.
@@ -137,4 +168,20 @@ where
     });
     let codec = tonic_prost::ProstCodec::<O, I>::default();
     tonic::server::Grpc::new(codec).unary(service, request).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn socket_with_a_long_path_is_reached() {
+        let directory = tempfile::tempdir().unwrap();
+        let (short, long) = (directory.path().join("s"), directory.path().join("s".repeat(120)));
+        let answer = |_| async { Status::unimplemented("unknown method").into_http() };
+        tokio::spawn(serve(listen(&short).unwrap(), CancellationToken::new(), answer));
+        std::fs::rename(&short, &long).unwrap();
+        assert!(PluginClient::new(&long).unwrap().responds().await);
+        assert!(!PluginClient::new(&short).unwrap().responds().await);
+    }
 }

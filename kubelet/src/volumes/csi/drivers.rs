@@ -5,24 +5,26 @@ use super::wire::{Empty, NodeGetCapabilitiesResponse, NodeGetInfoResponse, Plugi
 use crate::cluster::{ClusterApi, ClusterApiError};
 use crate::devices::DeviceManager;
 use crate::dra::DraManager;
+use crate::dra::drivers::{DriverInstance, SliceWipeSchedule};
 use crate::pacing::WritePacer;
 use crate::plugin::PluginClient;
 use api::features::Feature;
 use api::storage::v1::{CSIDriverSpec, CSINodeDriver, VolumeNodeResources};
 use daemon::failure_log::FailureLog;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 /// The socket directory, under the kubelet's root.
 pub const REGISTRY_DIR: &str = "plugins_registry";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Plugins are registered one at a time, so a slow one delays the rest.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// The API's minimum of `nodeAllocatableUpdatePeriodSeconds`.
 const MIN_UPDATE_PERIOD: Duration = Duration::from_secs(10);
@@ -32,9 +34,6 @@ const CSI_PLUGIN_TYPE: &str = "CSIPlugin";
 const DRA_PLUGIN_TYPE: &str = "DRAPlugin";
 /// For device plugins, such as SR-IOV's, that register here instead of in the device plugin directory.
 const DEVICE_PLUGIN_TYPE: &str = "DevicePlugin";
-/// How long a DRA driver may be absent before its ResourceSlices are deleted, since it may be upgrading. Same as
-/// upstream.
-const SLICE_WIPE_DELAY: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Debug)]
 pub(super) struct RegisteredCsiDriver {
@@ -56,14 +55,14 @@ impl RegisteredCsiDriver {
 #[derive(Default)]
 pub struct CsiDriverRegistry(Mutex<BTreeMap<String, RegisteredCsiDriver>>);
 
-/// A socket's path and inode, so that a recreated socket counts as new.
-type PluginSocketId = (PathBuf, u64);
+/// A socket's path, inode and time of creation, so that a recreated socket counts as new even if it reuses the inode.
+type PluginSocketId = (PathBuf, u64, Option<SystemTime>);
 
 enum RegistrationOutcome {
-    /// A CSI driver.
-    Driver(String),
+    /// A CSI driver and its registration socket.
+    Driver(String, PluginClient),
     /// A DRA driver.
-    Devices(String),
+    Devices { _instance: Arc<DriverInstance> },
     /// A device plugin, which the device manager tracks.
     Plugin,
     /// Rejected; the plugin has been notified.
@@ -83,27 +82,40 @@ impl CsiDriverRegistry {
         (claims, devices): (&DraManager, &Arc<DeviceManager>),
         stop: CancellationToken,
     ) {
-        let trouble = FailureLog::new("register a CSI driver", "see the log of the driver's pod");
+        let trouble = FailureLog::new("register a plugin", "see the log of the plugin's pod");
         let (mut met, mut told) = (BTreeMap::new(), None);
+        // CSI drivers are notified once the CSINode lists them.
         let mut waiting = Vec::new();
         let (mut withdrawals, mut announcements) = (WritePacer::default(), WritePacer::default());
-        // Drivers from before the kubelet started also get time to register again.
-        let (mut of_devices, mut forget_at) = (BTreeSet::new(), Some(Instant::now() + SLICE_WIPE_DELAY));
+        let mut wipes = SliceWipeSchedule::new(Instant::now());
+        // Concurrent, so that a socket that does not respond delays no other plugin.
+        let (mut attempts, mut attempted) = (FuturesUnordered::new(), BTreeSet::new());
+        let handlers = (claims, devices, &stop);
+        let attempt = |place: PluginSocketId| async move {
+            let registration = self.register_plugin(&place.0, handlers);
+            let outcome = tokio::time::timeout(REGISTRATION_TIMEOUT, registration).await;
+            (
+                place,
+                outcome.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out"))),
+            )
+        };
         while !stop.is_cancelled() {
             let there = sockets(directory);
             met.retain(|place, _| there.contains(place));
-            let mut failed = false;
-            for place in there {
-                if met.contains_key(&place) {
-                    continue;
-                }
-                let meeting = tokio::time::timeout(
-                    REGISTRATION_TIMEOUT,
-                    self.register_plugin(&place.0, (claims, devices, &stop), &mut waiting),
-                );
-                let late = |_| Err(Status::deadline_exceeded("timed out"));
-                match meeting.await.unwrap_or_else(late) {
-                    Ok(outcome) => drop(met.insert(place, outcome)),
+            let new = there
+                .into_iter()
+                .filter(|place| !met.contains_key(place) && attempted.insert(place.clone()));
+            attempts.extend(new.map(attempt));
+            let (next_poll, mut failed) = (tokio::time::Instant::now() + POLL_INTERVAL, false);
+            while let Ok(Some((place, outcome))) = tokio::time::timeout_at(next_poll, attempts.next()).await {
+                attempted.remove(&place);
+                match outcome {
+                    Ok(outcome) => {
+                        if let RegistrationOutcome::Driver(_, socket) = &outcome {
+                            waiting.push(socket.clone());
+                        }
+                        met.insert(place, outcome);
+                    }
                     Err(status) => {
                         failed = true;
                         trouble.failed(&format!("{}: {}", place.0.display(), status.message()));
@@ -112,23 +124,9 @@ impl CsiDriverRegistry {
             }
             self.update_volume_limits(cluster).await;
             let all = self.prune(&met);
-            let here = claims.retain_drivers(|name| {
-                met.values()
-                    .any(|met| matches!(met, RegistrationOutcome::Devices(known) if known == name))
-            });
-            if !of_devices.is_subset(&here) {
-                forget_at = Some(Instant::now() + SLICE_WIPE_DELAY);
-            }
-            of_devices = here;
-            if forget_at.is_some_and(|at| at <= Instant::now()) {
-                match paced_write(
-                    &mut withdrawals,
-                    &trouble,
-                    cluster.delete_stale_resource_slices(&of_devices),
-                )
-                .await
-                {
-                    true => forget_at = None,
+            if let Some(kept) = wipes.observe(claims.reachable_drivers(), Instant::now()) {
+                match paced_write(&mut withdrawals, &trouble, cluster.delete_stale_resource_slices(&kept)).await {
+                    true => wipes.record_deletion(),
                     false => failed = true,
                 }
             }
@@ -142,33 +140,32 @@ impl CsiDriverRegistry {
                 )
                 .await
                 {
-                    true => told = Some(all),
+                    true => told = Some(all.clone()),
                     false => failed = true,
                 }
             }
-            if !failed {
-                trouble.succeeded();
-                for socket in waiting.drain(..) {
-                    notify(&socket, String::new()).await;
-                }
+            if told.as_ref() == Some(&all) {
+                waiting.drain(..).for_each(|socket| notify(&socket, String::new()));
             }
-            let pause = tokio::time::sleep(POLL_INTERVAL);
+            if !failed && attempts.is_empty() {
+                trouble.succeeded();
+            }
+            let pause = tokio::time::sleep_until(next_poll);
             stop.run_until_cancelled(pause).await;
         }
     }
 
-    /// Registers the plugin at `path`. Accepted plugins are added to `waiting`, to be notified later.
+    /// Registers the plugin at `path`.
     async fn register_plugin(
         &self,
         path: &Path,
         (claims, devices, stop): (&DraManager, &Arc<DeviceManager>, &CancellationToken),
-        waiting: &mut Vec<PluginClient>,
     ) -> Result<RegistrationOutcome, Status> {
         let socket = PluginClient::new(path)?;
         let info: PluginInfo = socket.call(method::GET_INFO, Empty {}).await?;
         if let Some(problem) = rejection_reason(&info) {
             tracing::warn!(socket = %path.display(), problem, "rejected plugin registration");
-            notify(&socket, problem).await;
+            notify(&socket, problem);
             return Ok(RegistrationOutcome::Refused);
         }
         let driver = match info.endpoint.as_str() {
@@ -178,7 +175,7 @@ impl CsiDriverRegistry {
         let taken = match info.kind.as_str() {
             DRA_PLUGIN_TYPE => claims
                 .register(&info.name, driver.clone(), &info.versions)
-                .map(|()| RegistrationOutcome::Devices(info.name.clone())),
+                .map(|instance| RegistrationOutcome::Devices { _instance: instance }),
             DEVICE_PLUGIN_TYPE => devices
                 .register_discovered(&info.name, driver.clone(), &info.versions, stop)
                 .await?
@@ -188,12 +185,12 @@ impl CsiDriverRegistry {
         match taken {
             Ok(RegistrationOutcome::Refused) => {}
             Ok(met) => {
-                waiting.push(socket);
+                notify(&socket, String::new());
                 return Ok(met);
             }
             Err(problem) => {
                 tracing::warn!(socket = %path.display(), problem, "rejected plugin registration");
-                notify(&socket, problem).await;
+                notify(&socket, problem);
                 return Ok(RegistrationOutcome::Refused);
             }
         }
@@ -211,8 +208,7 @@ impl CsiDriverRegistry {
             update_at: Instant::now() + MIN_UPDATE_PERIOD,
         };
         self.0.lock().insert(info.name.clone(), driver);
-        waiting.push(socket);
-        Ok(RegistrationOutcome::Driver(info.name))
+        Ok(RegistrationOutcome::Driver(info.name, socket))
     }
 
     /// Has a driver asked for its volume limit at the next opportunity.
@@ -248,7 +244,7 @@ impl CsiDriverRegistry {
     fn prune(&self, met: &BTreeMap<PluginSocketId, RegistrationOutcome>) -> Vec<CSINodeDriver> {
         let is_here = |name: &str| {
             met.values()
-                .any(|met| matches!(met, RegistrationOutcome::Driver(known) if known == name))
+                .any(|met| matches!(met, RegistrationOutcome::Driver(known, _) if known == name))
         };
         let mut all = self.0.lock();
         all.retain(|name, _| is_here(name));
@@ -286,15 +282,17 @@ async fn paced_write(
 }
 
 /// Sends the registration status. A registrar that does not receive it retries.
-async fn notify(socket: &PluginClient, error: String) {
+fn notify(socket: &PluginClient, error: String) {
     let status = RegistrationStatus {
         is_registered: error.is_empty(),
         error,
     };
-    let outcome: Result<Empty, Status> = socket.call(method::NOTIFY, status).await;
-    if let Err(status) = outcome {
-        tracing::debug!(%status, "cannot notify a driver of its registration");
-    }
+    let socket = socket.clone();
+    daemon::spawn(async move {
+        if let Err(status) = socket.call::<_, Empty>(method::NOTIFY, status).await {
+            tracing::debug!(%status, "cannot notify a driver of its registration");
+        }
+    });
 }
 
 fn rejection_reason(info: &PluginInfo) -> Option<String> {
@@ -330,7 +328,7 @@ fn sockets(directory: &Path) -> BTreeSet<PluginSocketId> {
     let sockets = entries.filter_map(|entry| {
         let meta = entry.metadata().ok()?;
         let is_hidden = entry.file_name().as_encoded_bytes().starts_with(b".");
-        (meta.file_type().is_socket() && !is_hidden).then(|| (entry.path(), meta.ino()))
+        (meta.file_type().is_socket() && !is_hidden).then(|| (entry.path(), meta.ino(), meta.modified().ok()))
     });
     sockets.collect()
 }
