@@ -1,5 +1,7 @@
 //! Exponential backoff: 10 s, doubling up to 5 min, reset after 10 min without a failure. Pure: time is passed in.
 
+use crate::runtime::resources::all_containers;
+use api::core::v1::Pod;
 use daemon::backoff::BackoffSchedule;
 use jiff::{SignedDuration, Timestamp};
 use std::time::Duration;
@@ -52,6 +54,14 @@ impl RestartBackoff {
     }
 }
 
+/// The containers that got another image or other resources, which may be the fix for their failure.
+pub(crate) fn reset_by_update<'a>(old: &'a Pod, new: &'a Pod) -> impl Iterator<Item = &'a str> {
+    let pairs = all_containers(old).zip(all_containers(new));
+    pairs
+        .filter(|(old, new)| old.image != new.image || old.resources != new.resources)
+        .map(|(_, new)| new.name.as_str())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -81,5 +91,15 @@ mod tests {
                 assert_eq!(backoff.delay(), Some(SignedDuration::from_secs(expected)));
             }
         }
+    }
+
+    #[test]
+    fn new_image_or_resources_reset_the_backoff() {
+        let pod = |value: &str| -> Pod {
+            let containers = serde_json::json!([{"name": "a", "image": value}, {"name": "b"},
+                {"name": "c", "resources": {"limits": {"memory": value}}}]);
+            api::Object::from_value(serde_json::json!({"spec": {"containers": containers}})).unwrap()
+        };
+        assert_eq!(Vec::from_iter(reset_by_update(&pod("1"), &pod("2"))), ["a", "c"]);
     }
 }

@@ -114,6 +114,10 @@ impl PodWorker {
                 self.start_container(&start).await;
             }
         }
+        // The status that reports the resize as complete must show the new containers.
+        if !kills.is_empty() {
+            self.observe().await.map_err(|error| error.to_string())?;
+        }
         error.map_or(Ok(()), Err)
     }
 

@@ -61,8 +61,9 @@ pub(crate) fn generate(
     let own = |condition: &&PodCondition| !result.iter().any(|new| new.type_ == condition.type_);
     let foreign: Vec<PodCondition> = old.iter().filter(own).cloned().collect();
     result.extend(foreign);
-    if !result.iter().any(|condition| condition.type_ == "PodScheduled") {
-        result.push(to_condition(ConditionValue::met("PodScheduled"), old, generation, now));
+    match result.iter_mut().find(|condition| condition.type_ == "PodScheduled") {
+        Some(scheduled) => scheduled.observed_generation = generation,
+        None => result.push(to_condition(ConditionValue::met("PodScheduled"), old, generation, now)),
     }
     result
 }

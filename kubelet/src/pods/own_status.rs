@@ -41,6 +41,7 @@ pub(super) fn to_write(ours: &Pod, stored: &Pod) -> Option<Pod> {
         match present {
             None if own.type_ == "PodScheduled" || is_own_eviction(own) => conditions.push(own.clone()),
             Some(at) if is_own_eviction(own) && conditions[at].status != "True" => conditions[at] = own.clone(),
+            Some(at) if own.type_ == "PodScheduled" => conditions[at].observed_generation = own.observed_generation,
             _ => {}
         }
     }

@@ -5,7 +5,7 @@
 //! the applied ones, and the kubelet recovers them from there after a restart.
 
 use crate::runtime::model::ObservedPod;
-use crate::runtime::resources::{container_resources, pod_level_resources};
+use crate::runtime::resources::{container_resources, pod_level_resources, request_milli};
 use api::core::v1::{Container, Pod, PodCondition, PodSpec, ResourceRequirements};
 use api::meta::Time;
 use jiff::Timestamp;
@@ -186,7 +186,9 @@ pub(crate) fn plan(pod: &Pod, observed: &ObservedPod, in_force: &AppliedResource
         };
         let (wanted, had) = (container_resources(pod, container, 1), has.to_cri());
         let cpu = (wanted.cpu_shares, wanted.cpu_quota) != (had.cpu_shares, had.cpu_quota);
-        let memory = wanted.memory_limit_in_bytes != had.memory_limit_in_bytes;
+        let request = |own: Option<&ResourceRequirements>| request_milli(own, "memory");
+        let memory = wanted.memory_limit_in_bytes != had.memory_limit_in_bytes
+            || request(container.resources.as_ref()) != request(Some(&has.own));
         let (id, name) = (seen.id.clone(), seen.name.clone());
         if (cpu && restarts_for(container, "cpu")) || (memory && restarts_for(container, "memory")) {
             steps.push(ResizeAction::Restart { id, name });
@@ -286,9 +288,15 @@ mod tests {
                 restart_policy: "RestartContainer".into(),
             }]);
         }
+        let restart = [ResizeAction::Restart { id, name }];
+        assert_eq!(plan(&stubborn, &running(), &in_force), restart);
+        let before = applied(&stubborn);
+        let resources = &mut stubborn.spec.get_or_insert_default().containers[0].resources;
+        resources.get_or_insert_default().requests = limits("16Mi").limits;
         assert_eq!(
-            plan(&stubborn, &running(), &in_force),
-            [ResizeAction::Restart { id, name }]
+            plan(&stubborn, &running(), &before),
+            restart,
+            "only the request changed"
         );
         assert!(plan(&pod("64Mi"), &ObservedPod::default(), &in_force).is_empty());
     }

@@ -225,6 +225,10 @@ impl PodWorker {
     }
 
     fn update_pod(&mut self, object: Arc<Pod>) {
+        for name in crate::backoff::reset_by_update(&self.wanted, &object) {
+            self.backoffs.remove(name);
+            self.retry_at.remove(name);
+        }
         self.pod = match &self.granted {
             Some(granted) if resize::differs(&object, granted) => Arc::new(resize::with_resources_of(&object, granted)),
             _ => object.clone(),
@@ -239,7 +243,7 @@ impl PodWorker {
         self.pod.metadata.deletion_timestamp.is_some()
     }
 
-    async fn observe(&mut self) -> Result<(), crate::runtime::CriError> {
+    pub(super) async fn observe(&mut self) -> Result<(), crate::runtime::CriError> {
         self.observed = self.deps.runtime.observe(&self.uid(), &self.observed).await?;
         self.mark_superseded();
         Ok(())
