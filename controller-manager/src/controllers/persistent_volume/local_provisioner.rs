@@ -41,6 +41,13 @@ pub(crate) fn volume(
     node: &Node,
 ) -> Result<PersistentVolume, String> {
     let spec = claim.spec.clone().unwrap_or_default();
+    // An empty volume would pass for the restored data. A volume populator binds a volume of its own.
+    if spec.data_source.is_some() || spec.data_source_ref.is_some() {
+        return Err(
+            "a node-local volume cannot be cloned or restored: remove dataSource, or use a CSI driver's StorageClass"
+                .into(),
+        );
+    }
     let modes = spec.access_modes.unwrap_or_default();
     if let Some(mode) = modes
         .iter()
@@ -234,5 +241,13 @@ mod tests {
             let refusal = result.unwrap_err();
             assert!(refusal.contains(word), "{refusal}");
         }
+    }
+
+    #[test]
+    fn claim_with_a_data_source_gets_no_empty_volume() {
+        let mut claim = PersistentVolumeClaim::default();
+        claim.spec.get_or_insert_default().data_source = Some(Default::default());
+        let refusal = volume(&claim, &StorageClass::default(), &Node::default()).unwrap_err();
+        assert!(refusal.contains("remove dataSource"), "{refusal}");
     }
 }
