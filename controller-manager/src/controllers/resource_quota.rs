@@ -139,7 +139,8 @@ fn has_same_usage(old: &Pod, new: &Pod) -> bool {
             .clone()
             .flat_map(|status| status.container_statuses.iter().flatten());
         let sidecars = status.flat_map(|status| status.init_container_statuses.iter().flatten());
-        containers.chain(sidecars).map(|container| &container.resources)
+        let each = containers.chain(sidecars).map(|container| &container.resources);
+        each.chain(pod.status.iter().map(|status| &status.resources))
     }
     let deadline = |pod: &Pod| pod.spec.as_ref().and_then(|spec| spec.active_deadline_seconds);
     deadline(old) == deadline(new)

@@ -53,7 +53,15 @@ pub(super) fn usage(pod: &Value, now: Timestamp) -> ResourceList {
     if !is_alive(pod, now) {
         return ResourceList::new();
     }
-    let mut out = quota_names(&pod_totals(pod, "requests"), &pod_totals(pod, "limits"));
+    let [requests, limits] = ["requests", "limits"].map(|field| {
+        // A pod-level downsize frees quota only once the kubelet has applied it.
+        let mut applied = amounts(pod["status"]["resources"].get(field));
+        applied.retain(|name, _| pod["spec"]["resources"][field].get(name).is_some());
+        let mut total = pod_totals(pod, field);
+        requests::SummableAmounts::raise_to(&mut total, &applied);
+        total
+    });
+    let mut out = quota_names(&requests, &limits);
     out.insert("pods".to_owned(), Quantity::units(1));
     out
 }
@@ -265,5 +273,14 @@ mod tests {
             constraints(&pod, &hard("limits.cpu")),
             Err("must specify limits.cpu for: c".into())
         );
+    }
+
+    #[test]
+    fn pod_level_downsize_counts_once_it_is_applied() {
+        for (wanted, applied, expected) in [("1", "2", 2), ("1", "1", 1), ("3", "1", 3)] {
+            let cpu = |amount| serde_json::json!({"resources": {"limits": {"cpu": amount}}});
+            let pod = serde_json::json!({"spec": cpu(wanted), "status": cpu(applied)});
+            assert_eq!(usage(&pod, Timestamp::UNIX_EPOCH)["limits.cpu"].as_i64(), expected);
+        }
     }
 }
