@@ -2,8 +2,13 @@
 
 use crate::Feature::{self, *};
 
-/// Releases at level 1.35 already had these features, so emulating that level must not take them away.
-pub(crate) const ON_AT_EVERY_LEVEL: &[Feature] = &[DRADeviceTaints, MaxUnavailableStatefulSet];
+/// Releases at level 1.35 already had these features or stored their fields, so emulating that level keeps them.
+pub(crate) const ON_AT_EVERY_LEVEL: &[Feature] = &[
+    DRADeviceBindingConditions,
+    DRADeviceTaints,
+    DRAPartitionableDevices,
+    MaxUnavailableStatefulSet,
+];
 
 /// The gates that Keelson's code consults. Any other gate can only be set to its default.
 pub(crate) const CONFIGURABLE: &[Feature] = &[
