@@ -46,7 +46,7 @@ pub fn run(command: IngressCommand) -> Result<()> {
             let mut all = Vec::new();
             for file in files {
                 let text = daemon::text::read(file).with_context(|| format!("cannot read {}", file.display()))?;
-                let documents: Vec<Value> = serde_saphyr::from_multiple(&text)
+                let documents = unstructured::codec::parse_yaml_documents(&text)
                     .with_context(|| format!("{} is not valid YAML", file.display()))?;
                 let (ingresses, others): (Vec<_>, Vec<_>) =
                     documents.into_iter().flat_map(objects).partition(is_ingress);

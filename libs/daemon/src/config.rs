@@ -195,7 +195,8 @@ pub fn deserialize_lenient<T: DeserializeOwned>(value: Value) -> Result<T, Strin
 fn parse_yaml(text: &str) -> Result<Value, String> {
     let options = serde_saphyr::options! { legacy_octal_numbers: true };
     let text = strip_trailing_separators(text);
-    serde_saphyr::from_str_with_options(text, options).map_err(|error| first_line(&error.to_string()))
+    serde_saphyr::from_str_with_options(text, options)
+        .map_err(|error| first_line(&error.to_string()) + &unstructured::codec::no_break_space_hint(text))
 }
 
 /// Strips trailing `---` lines, which start no document.
@@ -411,5 +412,11 @@ mod tests {
             assert_eq!(read(&text).unwrap_err(), expected, "{text}");
         }
         assert!(!read(&format!("{head}maxPods: [\n")).unwrap_err().contains('\n'));
+    }
+
+    #[test]
+    fn no_break_space_is_named() {
+        let error = parse_yaml("a:\u{a0}1\nb: 2\n").unwrap_err();
+        assert!(error.contains("line 1 has a no-break space"), "{error}");
     }
 }

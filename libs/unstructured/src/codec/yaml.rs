@@ -24,7 +24,8 @@ pub fn parse_yaml(bytes: &[u8]) -> Result<Value, Error> {
     Ok(value)
 }
 
-fn single_document(text: &str) -> Result<Value, Error> {
+/// Parses a file of manifests, which may have several documents.
+pub fn parse_yaml_documents(text: &str) -> Result<Vec<Value>, Error> {
     let parse = |text: &str| documents::<Value>(text, NonFiniteFloatPolicy::Reject);
     let parsed = match parse(text) {
         // Upstream reads a number that overflows, such as the commit hash `1234e567`, as a string. No option of the
@@ -36,7 +37,11 @@ fn single_document(text: &str) -> Result<Value, Error> {
         }
         parsed => parsed,
     };
-    let mut all = parsed.map_err(|error| malformed(&error, text))?;
+    parsed.map_err(|error| malformed(&error, text))
+}
+
+fn single_document(text: &str) -> Result<Value, Error> {
+    let mut all = parse_yaml_documents(text)?;
     match all.len() {
         0 | 1 => Ok(all.pop().unwrap_or_default()),
         count => Err(Error::Yaml(format!("expected one document, found {count}"))),
@@ -200,7 +205,7 @@ fn malformed(error: &serde_saphyr::Error, text: &str) -> Error {
 }
 
 /// Text copied from a web page has these in place of spaces, and the parser then reports another line.
-fn no_break_space_hint(text: &str) -> String {
+pub fn no_break_space_hint(text: &str) -> String {
     let is_affected =
         |line: &str| line.contains(":\u{a0}") || line.trim_start_matches([' ', '-']).starts_with('\u{a0}');
     let hint = |index| {
