@@ -9,7 +9,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from .. import tools
@@ -34,13 +34,22 @@ def fill_registry(directory: Path) -> set[str]:
     """Returns the registry hosts that the suite names."""
     built = images.build(TOOLS_DIR, directory)
     hosts = {"docker.io"}
+    uploaded: dict[str, str] = {}
     for name in subprocess.check_output([SUITE / "e2e.test", "--list-images"], text=True).split():
         host, _, path = name.partition("/")
         repository, _, tag = path.partition(":")
         hosts.add(host)
         if repository in built:
-            registry.push(repository, tag, built[repository])
+            registry.push(repository, tag, built[repository], uploaded)
     return hosts
+
+
+def prioritize_daemons() -> None:
+    """On a small host, hundreds of starting containers would otherwise starve the daemons until their Leases expire."""
+    for pid in subprocess.check_output(["pgrep", "^kube"], text=True).split():
+        for thread in Path("/proc", pid, "task").iterdir():
+            with suppress(ProcessLookupError):
+                os.setpriority(os.PRIO_PROCESS, int(thread.name), -10)
 
 
 @contextmanager
@@ -48,7 +57,8 @@ def cluster(keelson: Path, directory: Path, hosts: set[str], logs: Path) -> Iter
     """Yields the kubeconfig."""
     try:
         up = [keelson, "local", "up", "--isolated", "--nodes=2", "--timeout=300", "--dir", directory]
-        subprocess.run(up, check=True, stdout=subprocess.DEVNULL)
+        subprocess.run(up, check=True, stdout=subprocess.DEVNULL, start_new_session=True)
+        prioritize_daemons()
         bridge = json.loads(subprocess.check_output(["ip", "-json", "-4", "address", "show", "type", "bridge"]))
         registry.redirect(hosts, next(each for each in bridge if each)["addr_info"][0]["local"])
         yield directory / "pki/admin.kubeconfig"

@@ -119,6 +119,8 @@ def build(tools: Path, scratch: Path) -> dict[str, Image]:
 
     def picture_server(name: str) -> Image:
         data = Layer(root).text("/data.json", json.dumps({"image": f"{name}.jpg"})).text(f"/{name}.jpg", name)
+        # The image volume spec reads this file through the volume, and looks for the name of the original's base image.
+        data.text("/etc/os-release", 'NAME="Stand-in for an Alpine Linux image"\n')
         return Image([base, agnhost, data.archive()], {"Entrypoint": ["/agnhost"], "Cmd": ["test-webserver"]})
 
     nginx = Layer(root).programs("/usr/sbin/nginx", "/usr/bin/curl").directory("/var/lib/nginx")

@@ -47,12 +47,18 @@ def running(directory: Path) -> Iterator[None]:
         process.wait()
 
 
-def push(repository: str, tag: str, image: Image) -> None:
+def push(repository: str, tag: str, image: Image, uploaded: dict[str, str]) -> None:
+    """`uploaded` has a repository for each digest that was pushed before."""
     url = f"http://127.0.0.1:{PORT}/v2/{repository}"
 
     def upload(content: bytes, media_type: str) -> dict[str, object]:
         digest = f"sha256:{hashlib.sha256(content).hexdigest()}"
-        send("PUT", f"{send('POST', f'{url}/blobs/uploads/')}&digest={digest}", content)
+        # Most layers are shared, and the registry can link one that it has.
+        if digest in uploaded:
+            send("POST", f"{url}/blobs/uploads/?mount={digest}&from={uploaded[digest]}")
+        else:
+            send("PUT", f"{send('POST', f'{url}/blobs/uploads/')}&digest={digest}", content)
+            uploaded[digest] = repository
         return {"mediaType": f"{OCI}.{media_type}", "digest": digest, "size": len(content)}
 
     layers = [upload(layer, "layer.v1.tar") for layer in image.layers]
