@@ -70,7 +70,7 @@ impl Registry {
         self.check_growth(access, &object, None)?;
         let mut access = access.clone();
         let mut object = convert::to_storage(&access.kind, object);
-        prepare_metadata(&mut access, &mut object)?;
+        ensure_namespace(&access, &mut object)?;
         access.attributes.name = meta::text(&object, "name").to_owned();
         if !access.attributes.name.is_empty() || meta::text(&object, "generateName").is_empty() {
             return self.create_once(&access, object, options).await;
@@ -113,6 +113,10 @@ impl Registry {
         let prefix = meta::text(&object, "generateName").to_owned();
         let mut request = access.admission_request(AdmissionOperation::Create, None, AdmissionOptions::Write(options));
         request.generate_name = &prefix;
+        // As upstream, an unparsable resource version is ignored, and any other is refused only after admission.
+        let has_revision = meta::text(&object, "resourceVersion")
+            .parse()
+            .is_ok_and(|revision: u64| revision != 0);
         meta::wipe_system_fields(&mut object);
         let mut warnings = add_warnings(meta::deduplicate_owners(&mut object));
         kind.strategy.default(&mut object);
@@ -142,6 +146,11 @@ impl Registry {
         }
         warnings.extend(add_warnings(kind.strategy.warnings(&object, None)));
         self.admission.validate(&request, &object).await?;
+        if has_revision {
+            return Err(Error::bad_request(
+                "resourceVersion should not be set on objects to be created",
+            ));
+        }
         let entry = self.insert(access, &cx, &request, object, options, now).await?;
         warnings.extend(request.take_warnings());
         let written = WriteResult {
@@ -260,20 +269,6 @@ fn resolve_name(access: &AuthorizedRequest, object: &mut Value) -> Result<Option
     let mut named = access.clone();
     named.attributes.name = name.to_owned();
     Ok(Some(named))
-}
-
-/// Rejects a resource version and reconciles the object's namespace with the request's.
-fn prepare_metadata(access: &mut AuthorizedRequest, object: &mut Value) -> Result<(), Error> {
-    // As upstream, an unparsable resource version is ignored.
-    if meta::text(object, "resourceVersion")
-        .parse()
-        .is_ok_and(|revision: u64| revision != 0)
-    {
-        return Err(Error::bad_request(
-            "resourceVersion should not be set on objects to be created",
-        ));
-    }
-    ensure_namespace(access, object)
 }
 
 /// Sets the object's namespace from the request. For cluster-scoped kinds it is removed, since users often set one on

@@ -48,6 +48,7 @@ async fn object_identity_must_match_path() {
     };
     for (method, path, body, code, message) in [
         (Method::POST, MAPS, with("resourceVersion", json!("5")), 400, "resourceVersion should not be set on objects to be created".to_owned()),
+        (Method::POST, "/api/v1/namespaces/none/configmaps", with("resourceVersion", json!("5")), 404, "namespaces \"none\" not found".into()),
         (Method::POST, MAPS, with("namespace", json!("other")), 400, "the namespace of the provided object does not match the namespace sent on the request".into()),
         (Method::PUT, &one, with("namespace", json!("other")), 400, "the namespace of the object (other) does not match the namespace on the request (default)".into()),
         (Method::PUT, &one, with("name", json!("two")), 400, "the name of the object (two) does not match the name on the URL (one)".into()),
