@@ -105,7 +105,8 @@ pub(crate) fn merge(old: &NodeStatus, ours: NodeStatus) -> NodeStatus {
     conditions.extend(foreign);
     let mut capacity = old.capacity.unwrap_or_default();
     capacity.extend(ours.capacity.unwrap_or_default());
-    let mut allocatable = old.allocatable.unwrap_or_default();
+    // An administrator advertises an extended resource by adding it to the capacity.
+    let mut allocatable = capacity.clone();
     allocatable.extend(ours.allocatable.unwrap_or_default());
     NodeStatus {
         conditions: Some(conditions),
@@ -207,5 +208,16 @@ mod tests {
         assert!(events(&well, &well).is_empty());
         assert_eq!(events(&well, &ill), ["NodeHasDiskPressure", "NodeNotReady"]);
         assert_eq!(events(&ill, &well), ["NodeHasNoDiskPressure", "NodeReady"]);
+    }
+
+    #[test]
+    fn allocatable_follows_the_capacity_that_others_advertise() {
+        let one = |name: &str| Some([(name.to_owned(), api::meta::Quantity("1".into()))].into());
+        let old = NodeStatus {
+            capacity: one("example.com/added"),
+            allocatable: one("example.com/removed"),
+            ..Default::default()
+        };
+        assert_eq!(merge(&old, NodeStatus::default()).allocatable, old.capacity);
     }
 }
