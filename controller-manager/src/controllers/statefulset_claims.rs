@@ -32,7 +32,7 @@ fn refers_to(reference: &OwnerReference, kind: &str, name: &str) -> bool {
     reference.kind == kind && reference.name == name
 }
 
-/// The desired owners of a pod's PVC, or `None` if unchanged. A PVC with another controller is left alone.
+/// The desired owners of a pod's PVC, or `None` if unchanged. A PVC with another controller is released to it.
 pub(crate) fn owners(
     set: &StatefulSet,
     claim: &PersistentVolumeClaim,
@@ -42,16 +42,18 @@ pub(crate) fn owners(
 ) -> Option<Vec<OwnerReference>> {
     let is_ours =
         |owner: &OwnerReference| refers_to(owner, "StatefulSet", set.name()) || refers_to(owner, "Pod", pod.name());
-    if claim.controller().is_some_and(|owner| !is_ours(owner)) {
-        return None;
-    }
     let before = claim.metadata.owner_references.clone().unwrap_or_default();
     let wanted = match () {
+        () if claim.controller().is_some_and(|owner| !is_ours(owner)) => None,
         () if is_surplus && retention.with_surplus => Some(pod.owner_reference(true)),
         () if retention.with_set => Some(set.owner_reference(true)),
         () => None,
     };
-    let has = |wanted: &OwnerReference| before.iter().any(|owner| owner.uid == wanted.uid);
+    let has = |wanted: &OwnerReference| {
+        before
+            .iter()
+            .any(|owner| owner.uid == wanted.uid && owner.controller == Some(true))
+    };
     let ours = before.iter().filter(|owner| is_ours(owner)).count();
     if ours == usize::from(wanted.is_some()) && wanted.as_ref().is_none_or(has) {
         return None;
@@ -107,6 +109,18 @@ mod tests {
                 false,
                 policy(true, true),
                 Some(vec![by_set.clone()]),
+            ),
+            (
+                vec![set.owner_reference(false)],
+                false,
+                policy(true, false),
+                Some(vec![by_set.clone()]),
+            ),
+            (
+                vec![by_other.clone(), set.owner_reference(false)],
+                false,
+                policy(true, false),
+                Some(vec![by_other.clone()]),
             ),
             (vec![by_other.clone()], true, policy(true, true), None),
         ] {
