@@ -44,6 +44,20 @@ def fill_registry(directory: Path) -> set[str]:
     return hosts
 
 
+def add_test_handler(directory: Path) -> None:
+    """Puts a containerd on the PATH that first adds the runtime handler that RuntimeClass specs expect."""
+    table = (
+        '[plugins."io.containerd.grpc.v1.cri".containerd.runtimes.test-handler]\nruntime_type = "io.containerd.runc.v2"'
+    )
+    wrapper = directory / "containerd"
+    wrapper.write_text(f"""#!/bin/sh
+[ "$1" != --config ] || echo '{table}' >> "$2"
+exec {shutil.which("containerd")} "$@"
+""")
+    wrapper.chmod(0o755)
+    os.environ["PATH"] = f"{directory}:{os.environ['PATH']}"
+
+
 def prioritize_daemons() -> None:
     """On a small host, hundreds of starting containers would otherwise starve the daemons until their Leases expire."""
     for pid in subprocess.check_output(["pgrep", "^kube"], text=True).split():
@@ -87,7 +101,7 @@ def ginkgo(report: Path, kubeconfig: Path, options: list[str]) -> list[specs.Spe
 
 
 def run_part(name: str, arguments: argparse.Namespace, scratch: Path, hosts: set[str]) -> specs.Tally:
-    reports = REPORTS / name
+    reports = REPORTS / (f"{name}-focus" if arguments.focus and name in specs.PARTS else name)
     shutil.rmtree(reports, ignore_errors=True)
     reports.mkdir(parents=True)
     exclusions = specs.parse_exclusions(EXCLUSIONS.read_text())
@@ -110,6 +124,7 @@ def run_part(name: str, arguments: argparse.Namespace, scratch: Path, hosts: set
 def run(arguments: argparse.Namespace) -> bool:
     scratch = Path(f"/var/tmp/keelson-e2e-{os.urandom(3).hex()}")
     scratch.mkdir()
+    add_test_handler(scratch)
     summary, succeeded = [], True
     try:
         with registry.running(scratch):

@@ -1,5 +1,6 @@
 """Stand-ins for the images of the e2e suite, made from upstream's Go programs and Debian's packages."""
 
+import hashlib
 import io
 import json
 import re
@@ -8,6 +9,8 @@ import tarfile
 from dataclasses import dataclass, field
 from pathlib import Path
 
+OCI = "application/vnd.oci.image"
+SEARCH_PATH = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 PASSWD = """\
 root:x:0:0:root:/root:/bin/sh
 www-data:x:33:33:www-data:/var/www:/bin/false
@@ -85,6 +88,41 @@ class Image:
     # The `config` member of an OCI image configuration.
     settings: dict[str, object] = field(default_factory=dict)
 
+    def encode(self, name: str) -> tuple[bytes, dict[str, bytes]]:
+        """The manifest, and the blobs by digest."""
+        blobs = {}
+
+        def describe(content: bytes, media_type: str) -> dict[str, object]:
+            digest = digest_of(content)
+            blobs[digest] = content
+            return {"mediaType": f"{OCI}.{media_type}", "digest": digest, "size": len(content)}
+
+        layers = [describe(layer, "layer.v1.tar") for layer in self.layers]
+        configuration = {
+            "architecture": "amd64",
+            "os": "linux",
+            # The label gives each tag an image ID of its own.
+            "config": {"Env": [SEARCH_PATH], "Labels": {"name": name}, **self.settings},
+            "rootfs": {"type": "layers", "diff_ids": [layer["digest"] for layer in layers]},
+        }
+        config = describe(json.dumps(configuration).encode(), "config.v1+json")
+        manifest = {"schemaVersion": 2, "mediaType": f"{OCI}.manifest.v1+json", "config": config, "layers": layers}
+        return json.dumps(manifest).encode(), blobs
+
+
+def digest_of(content: bytes) -> str:
+    return f"sha256:{hashlib.sha256(content).hexdigest()}"
+
+
+def private_registry_layer(root: Path, pause: Image) -> bytes:
+    """The files from which agnhost's registry serves pause:testing."""
+    manifest, blobs = pause.encode("pause:testing")
+    layer = Layer(root).text("/var/registry/pause/manifests/testing", digest_of(manifest))
+    layer.text(f"/var/registry/pause/manifests/{digest_of(manifest)}", manifest.decode())
+    for digest, content in blobs.items():
+        layer.add(f"/var/registry/pause/blobs/{digest}", tarfile.REGTYPE, 0o644, content)
+    return layer.archive()
+
 
 def busybox_layer(root: Path) -> bytes:
     layer = Layer(root).programs("/bin/busybox").directory("/tmp", 0o1777).directory("/root").directory("/run")
@@ -100,7 +138,12 @@ def agnhost_layer(root: Path, programs: Path, scratch: Path) -> bytes:
     request = ["req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=localhost", "-days", "30"]
     subprocess.run(["openssl", *request, "-keyout", key, "-out", certificate], check=True, capture_output=True)
     layer = Layer(root).copy("/agnhost", programs / "agnhost").link("/agnhost-2", "agnhost").directory("/uploads")
-    layer.programs(*(f"/usr/bin/{name}" for name in ("bash", "curl", "dig", "getent", "ip", "iperf", "ipcs", "nc", "ss")))
+    layer.programs(
+        *(
+            f"/usr/bin/{name}"
+            for name in ("bash", "curl", "dig", "getent", "ip", "iperf", "ipcs", "nc", "printenv", "ss")
+        )
+    )
     layer.link("/bin/bash", "/usr/bin/bash")
     return layer.copy("/localhost.key", key, 0o644).copy("/localhost.crt", certificate, 0o644).archive()
 
@@ -130,8 +173,11 @@ def build(tools: Path, scratch: Path) -> dict[str, Image]:
     consumer.copy("/consume-cpu/consume-cpu", programs / "consume-cpu")
     # Debian's busybox drops environment variables such as data-1, which specs print with `sh -c env`.
     shell = image(Layer(root).programs("/usr/bin/bash").link("/usr/bin/sh", "bash"), Cmd=["sh"])
+    pause = image(Layer(root).text("/pause", PAUSE, 0o755), Entrypoint=["/pause"], User="65535:65535")
     test_images = {
-        "agnhost": Image([base, agnhost], {"Entrypoint": ["/agnhost"], "Cmd": ["pause"]}),
+        "agnhost": Image(
+            [base, agnhost, private_registry_layer(root, pause)], {"Entrypoint": ["/agnhost"], "Cmd": ["pause"]}
+        ),
         "busybox": shell,
         "glibc-dns-testing": Image([base, agnhost], {"Cmd": ["bash"]}),
         "ipc-utils": image(Layer(root).programs("/usr/bin/ipcs", "/usr/bin/ipcmk"), Cmd=["sh"]),
@@ -149,7 +195,9 @@ def build(tools: Path, scratch: Path) -> dict[str, Image]:
         **{f"e2e-test-images/{name}": each for name, each in test_images.items()},
         "build-image/distroless-iptables": image(Layer(root).programs("/usr/sbin/conntrack", "/usr/sbin/nft")),
         "etcd": image(Layer(root).copy("/usr/local/bin/etcd", tools / "kubernetes/bin/etcd"), Cmd=["etcd"]),
-        "pause": image(Layer(root).text("/pause", PAUSE, 0o755), Entrypoint=["/pause"], User="65535:65535"),
+        "pause": pause,
         # Not a CSI driver: only the relay mode of this image, which the DRA specs use.
-        "sig-storage/hostpathplugin": image(Layer(root).copy("/hostpathplugin", tools / "socket-relay/bin/socketrelay")),
+        "sig-storage/hostpathplugin": image(
+            Layer(root).copy("/hostpathplugin", tools / "socket-relay/bin/socketrelay")
+        ),
     }

@@ -1,6 +1,5 @@
 """A registry that takes the place of those that the suite names, so that nodes really pull their images."""
 
-import hashlib
 import json
 import subprocess
 import time
@@ -10,11 +9,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from .images import Image
+from .images import OCI, Image
 
 PORT = 5000
-OCI = "application/vnd.oci.image"
-SEARCH_PATH = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 # A proxy in the environment could not reach it.
 OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
@@ -51,27 +48,15 @@ def push(repository: str, tag: str, image: Image, uploaded: dict[str, str]) -> N
     """`uploaded` has a repository for each digest that was pushed before."""
     url = f"http://127.0.0.1:{PORT}/v2/{repository}"
 
-    def upload(content: bytes, media_type: str) -> dict[str, object]:
-        digest = f"sha256:{hashlib.sha256(content).hexdigest()}"
+    manifest, blobs = image.encode(f"{repository}:{tag}")
+    for digest, content in blobs.items():
         # Most layers are shared, and the registry can link one that it has.
         if digest in uploaded:
             send("POST", f"{url}/blobs/uploads/?mount={digest}&from={uploaded[digest]}")
         else:
             send("PUT", f"{send('POST', f'{url}/blobs/uploads/')}&digest={digest}", content)
             uploaded[digest] = repository
-        return {"mediaType": f"{OCI}.{media_type}", "digest": digest, "size": len(content)}
-
-    layers = [upload(layer, "layer.v1.tar") for layer in image.layers]
-    configuration = {
-        "architecture": "amd64",
-        "os": "linux",
-        # The label gives each tag an image ID of its own.
-        "config": {"Env": [SEARCH_PATH], "Labels": {"name": f"{repository}:{tag}"}, **image.settings},
-        "rootfs": {"type": "layers", "diff_ids": [layer["digest"] for layer in layers]},
-    }
-    config = upload(json.dumps(configuration).encode(), "config.v1+json")
-    manifest = {"schemaVersion": 2, "mediaType": f"{OCI}.manifest.v1+json", "config": config, "layers": layers}
-    send("PUT", f"{url}/manifests/{tag}", json.dumps(manifest).encode(), f"{OCI}.manifest.v1+json")
+    send("PUT", f"{url}/manifests/{tag}", manifest, f"{OCI}.manifest.v1+json")
 
 
 def redirect(hosts: set[str], address: str) -> None:

@@ -50,7 +50,12 @@ def parse_exclusions(text: str) -> list[Exclusion]:
     for group in groups:
         if group["cause"] not in CAUSES:
             raise ValueError(f"exclusion {group['reason']!r}: cause must be one of {', '.join(CAUSES)}")
-    return [Exclusion(pattern, group["cause"], group["reason"], key == "skips") for group in groups for key in ("specs", "skips") for pattern in group.get(key, [])]
+    return [
+        Exclusion(pattern, group["cause"], group["reason"], key == "skips")
+        for group in groups
+        for key in ("specs", "skips")
+        for pattern in group.get(key, [])
+    ]
 
 
 @dataclass(frozen=True)
@@ -102,5 +107,7 @@ def tally(selected: set[str], results: list[Spec], exclusions: list[Exclusion]) 
         elif any(re.search(each.pattern, spec.message) for each in exclusions if each.is_skip):
             counts.skipped.append(spec)
         else:
-            counts.failed.append(Spec(spec.name, spec.state, f"skipped: {spec.message or 'the time limit was reached'}"))
+            counts.failed.append(
+                Spec(spec.name, spec.state, f"skipped: {spec.message or 'the time limit was reached'}")
+            )
     return counts

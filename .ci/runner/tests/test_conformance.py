@@ -19,7 +19,11 @@ class ConformanceTest(unittest.TestCase):
             (Spec("not selected", "skipped", ""), []),
             (Spec("SynchronizedBeforeSuite", "failed", "no nodes"), ["failed"]),
         ]:
-            counts = specs.tally({"a", "listed"}, [spec], [Exclusion("^list", "machine", "why"), Exclusion("provider", "provider", "why", True)])
+            counts = specs.tally(
+                {"a", "listed"},
+                [spec],
+                [Exclusion("^list", "machine", "why"), Exclusion("provider", "provider", "why", True)],
+            )
             self.assertEqual([name for name, found in vars(counts).items() if found], expected, spec)
 
     def test_exclusions_have_a_cause_and_a_reason(self):
