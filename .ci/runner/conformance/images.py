@@ -129,6 +129,7 @@ def busybox_layer(root: Path) -> bytes:
     for applet in layer.in_root("busybox", "--list").decode().split():
         if applet != "busybox":
             layer.link(f"/bin/{applet}", "busybox")
+    layer.directory("/var/tmp", 0o1777)
     layer.link("/var/run", "../run").link("/usr/bin/env", "/bin/busybox").directory("/var/log")
     return layer.text("/etc/passwd", PASSWD).text("/etc/group", GROUP).archive()
 

@@ -1,5 +1,6 @@
 //! Compares the codecs with the test data of k8s.io/api, which has every kind with all fields set, in both encodings.
 
+use api::At as _;
 use api::codec::{proto_to_json, proto_to_value, unwrap, value_to_proto};
 use serde_json::Value;
 
@@ -20,7 +21,7 @@ fn every_kind_converts_between_protobuf_and_json_as_upstream() {
         let mut expected: Value = serde_json::from_slice(&std::fs::read(path.with_extension("json")).unwrap()).unwrap();
         // A server's conversion adds these two members, and the test data is not converted.
         for claim in expected
-            .pointer_mut("/spec/volumeClaimTemplates")
+            .at_mut("/spec/volumeClaimTemplates")
             .and_then(Value::as_array_mut)
             .into_iter()
             .flatten()
