@@ -41,6 +41,9 @@ def fill_registry(directory: Path) -> set[str]:
         hosts.add(host)
         if repository in built:
             registry.push(repository, tag, built[repository], uploaded)
+    # A manifest of the suite has another tag than its list of images.
+    plugin = "e2e-test-images/sample-device-plugin"
+    registry.push(plugin, "1.8.0", built[plugin], uploaded)
     return hosts
 
 

@@ -118,9 +118,10 @@ def private_registry_layer(root: Path, pause: Image) -> bytes:
     """The files from which agnhost's registry serves pause:testing."""
     manifest, blobs = pause.encode("pause:testing")
     layer = Layer(root).text("/var/registry/pause/manifests/testing", digest_of(manifest))
-    layer.text(f"/var/registry/pause/manifests/{digest_of(manifest)}", manifest.decode())
-    for digest, content in blobs.items():
-        layer.add(f"/var/registry/pause/blobs/{digest}", tarfile.REGTYPE, 0o644, content)
+    for kind, contents in (("manifests", [manifest]), ("blobs", list(blobs.values()))):
+        for content in contents:
+            name = digest_of(content).removeprefix("sha256:")
+            layer.add(f"/var/registry/pause/{kind}/sha256/{name[:2]}/{name}/data", tarfile.REGTYPE, 0o644, content)
     return layer.archive()
 
 
