@@ -73,7 +73,7 @@ def prioritize_daemons() -> None:
 def cluster(keelson: Path, directory: Path, hosts: set[str], logs: Path) -> Iterator[Path]:
     """Yields the kubeconfig."""
     try:
-        up = [keelson, "local", "up", "--isolated", "--nodes=2", "--timeout=300", "--dir", directory]
+        up: list[str | Path] = [keelson, "local", "up", "--isolated", "--nodes=2", "--timeout=300", "--dir", directory]
         subprocess.run(up, check=True, stdout=subprocess.DEVNULL, start_new_session=True)
         prioritize_daemons()
         bridge = json.loads(subprocess.check_output(["ip", "-json", "-4", "address", "show", "type", "bridge"]))
@@ -87,7 +87,7 @@ def cluster(keelson: Path, directory: Path, hosts: set[str], logs: Path) -> Iter
 
 def ginkgo(report: Path, kubeconfig: Path, options: list[str]) -> list[specs.Spec]:
     """Prints a character per spec. The output of the specs is in the report."""
-    command = [
+    command: list[str | Path] = [
         *(SUITE / "ginkgo", "--no-color", "--silence-skips", "--succinct", f"--json-report={report.name}"),
         *(f"--output-dir={report.parent}", *options, SUITE / "e2e.test", "--"),
         *("--provider=skeleton", "--num-nodes=2", "--disable-log-dump", "--dump-logs-on-failure=false"),
