@@ -178,6 +178,7 @@ mod tests {
             ..Default::default()
         });
         theirs.capacity = Some([("example.com/dongle".to_owned(), api::meta::Quantity("4".into()))].into());
+        theirs.allocatable = theirs.capacity.clone();
         let merged = merge(&theirs, status(&NodeConditionInputs::default()));
         assert!(!differs(&theirs, &merged));
         assert_eq!(merged.capacity, theirs.capacity);
