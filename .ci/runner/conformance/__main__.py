@@ -89,7 +89,7 @@ def ginkgo(report: Path, kubeconfig: Path, options: list[str]) -> list[specs.Spe
     """Prints a character per spec. The output of the specs is in the report."""
     command: list[str | Path] = [
         *(SUITE / "ginkgo", "--no-color", "--silence-skips", "--succinct", f"--json-report={report.name}"),
-        *(f"--output-dir={report.parent}", *options, SUITE / "e2e.test", "--"),
+        *(f"--output-dir={report.parent}", *options, str(SUITE / "e2e.test"), "--"),
         *("--provider=skeleton", "--num-nodes=2", "--disable-log-dump", "--dump-logs-on-failure=false"),
         *(f"--kubeconfig={kubeconfig}", f"--kubectl-path={KUBERNETES / 'kubectl'}"),
     ]
