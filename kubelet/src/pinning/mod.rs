@@ -176,6 +176,13 @@ impl PinningManager {
         demands(old).eq(demands(new))
     }
 
+    /// Whether the pod is not pinned yet, and its placement depends on which of `devices` are free.
+    pub(crate) fn awaits_devices(&self, pod: &Pod, devices: &[NumaDevice]) -> bool {
+        let demand = |container, devices| self.planner.demand(pod, container, devices);
+        !self.assignments.borrow().contains_key(pod.uid())
+            && all_containers(pod).any(|it| demand(it, devices) != demand(it, &[]))
+    }
+
     /// Pins all of a pod's containers, unless they are pinned. Returns whether the assignment is new.
     pub(crate) fn assign(&self, pod: &Pod, devices: Vec<NumaDevice>) -> Result<bool, PinningError> {
         let attempt = |all: &mut Assignments| {

@@ -162,3 +162,23 @@ fn closest_numa_nodes_come_first_if_preferred() {
         ["0,1", "0,2"]
     );
 }
+
+#[test]
+fn only_new_pods_with_aligned_devices_wait_for_other_pods() {
+    let gpus = vec![NumaDevice {
+        resource: "example.com/gpu".to_owned(),
+        nodes: [1].into(),
+        is_free: true,
+    }];
+    for (words, containers, expected) in [
+        ("single", "a:1:1:1", true),
+        ("single", "a:1:1", false),
+        ("", "a:1:1:1", false),
+    ] {
+        let (root, pod) = (tempfile::tempdir().unwrap(), pod("1", containers));
+        let manager = PinningManager::with_topology(eight_cpus(), root.path(), policy(words), &CpuSet::new(), 1);
+        assert_eq!(manager.awaits_devices(&pod, &gpus), expected, "{words}: {containers}");
+        manager.assign(&pod, gpus.clone()).unwrap();
+        assert!(!manager.awaits_devices(&pod, &gpus));
+    }
+}

@@ -1,9 +1,9 @@
-//! The pod worker's side of CPU and memory pinning, memory QoS and `cpuCFSQuota`.
+//! The pod worker's side of CPU and memory pinning, memory QoS, swap and `cpuCFSQuota`.
 
 use super::worker::PodWorker;
 use crate::config::cpus;
-use crate::pinning::{PinningError, TopologyPolicy};
-use crate::runtime::resources::{all_containers, units};
+use crate::pinning::PinningError;
+use crate::runtime::resources::{all_containers, swap_limit, units};
 use api::core::v1::Container;
 use proto::cri;
 
@@ -14,9 +14,12 @@ impl PodWorker {
         if !manager.policy().is_active() {
             return Ok(());
         }
+        if !manager.awaits_devices(&self.pod, &devices.numa_devices(&uid)) {
+            return manager.assign(&self.pod, Vec::new()).map(drop);
+        }
+        // A device plugin can hang while this is held, so only new pods that compete for devices wait for it.
         let _turn = manager.turn.lock().await;
-        let is_new = manager.assign(&self.pod, devices.numa_devices(&uid))?;
-        if is_new && manager.policy().topology != TopologyPolicy::None {
+        if manager.assign(&self.pod, devices.numa_devices(&uid))? {
             // Otherwise the next pod would be planned with the same devices. A failure is retried at the start.
             for container in all_containers(&self.pod).collect::<Vec<_>>() {
                 let nodes = manager.assignment(&uid, &container.name).nodes;
@@ -40,7 +43,12 @@ impl PodWorker {
         if !cgroups.enforces_cpu_limits() || !assigned.cpus.is_empty() {
             (resources.cpu_quota, resources.cpu_period) = (0, 0);
         }
-        let allocatable = units(Some(&self.deps.node.allocatable), "memory").unwrap_or(0);
+        let node = &self.deps.node;
+        let swap = swap_limit(&self.pod, container, node.memory, node.swap);
+        resources
+            .unified
+            .extend(cgroups.container_unified_settings(node.single_process_oom_kill, swap));
+        let allocatable = units(Some(&node.allocatable), "memory").unwrap_or(0);
         resources
             .unified
             .extend(cgroups.memory_qos_files(&self.pod, container, allocatable));

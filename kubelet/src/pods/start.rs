@@ -17,7 +17,7 @@ use crate::runtime::images::PullProgress;
 use crate::runtime::model::ObservedContainerState;
 use crate::runtime::pull_records::RegistryCredentials;
 use crate::runtime::sandbox::format_pod;
-use crate::runtime::{resources, userns};
+use crate::runtime::userns;
 use api::core::v1::{Container, EphemeralContainer};
 use jiff::{SignedDuration, Timestamp};
 use proto::cri;
@@ -28,6 +28,8 @@ const RETRY_INTERVAL: SignedDuration = SignedDuration::from_secs(5);
 
 /// A Docker configuration file in the kubelet's root directory, as written by `docker login`.
 const NODE_CREDENTIALS_FILE: &str = "config.json";
+
+const CONFIG_ERROR: &str = "CreateContainerConfigError";
 
 /// The waiting reason and message of a container that failed to start.
 pub(super) struct ContainerStartError(pub &'static str, pub String);
@@ -104,8 +106,7 @@ impl PodWorker {
             ));
         };
         let mut sandbox_config = self.sandbox_config(sandbox.attempt);
-        let config_error =
-            |error: &dyn std::fmt::Display| ContainerStartError("CreateContainerConfigError", error.to_string());
+        let config_error = |error: &dyn std::fmt::Display| ContainerStartError(CONFIG_ERROR, error.to_string());
         let users = self.user_namespace().await.map_err(|error| config_error(&error))?;
         if let Some(users) = &users {
             userns::apply_to_sandbox(&mut sandbox_config, users);
@@ -122,40 +123,26 @@ impl PodWorker {
             .map_err(|error| config_error(&error))?;
         let images = self.image_volumes(container, &sandbox_config, &mut places).await?;
         let cluster = self.deps.cluster.clone();
-        let env = match env::resolve(cluster.as_ref(), &self.pod, container, &facts, &places).await {
-            Ok(env) => env,
-            Err(error) => {
-                self.record_container_warning(&container.name, "Failed", &format!("Error: {error}"));
-                return Err(config_error(&error));
-            }
-        };
+        let env = env::resolve(cluster.as_ref(), &self.pod, container, &facts, &places).await;
+        let env = env.map_err(|error| self.start_failed(container, CONFIG_ERROR, &error))?;
         let mounts = self
             .mounts(container, &env, &sandbox.ips, &places, &images)
             .await
-            .map_err(|error| {
-                self.record_container_warning(&container.name, "Failed", &format!("Error: {error}"));
-                config_error(&error)
-            })?;
+            .map_err(|error| self.start_failed(container, CONFIG_ERROR, &error))?;
         let devices = mounts::devices(&self.pod, container, &places).map_err(|error| config_error(&error))?;
-        self.pin().await.map_err(|error| {
-            self.record_container_warning(&container.name, "Failed", &format!("Error: {error}"));
-            config_error(&error)
-        })?;
+        self.pin()
+            .await
+            .map_err(|error| self.start_failed(container, CONFIG_ERROR, &error))?;
         let nodes = self.deps.pinning.assignment(&self.uid(), &container.name).nodes;
         let given = self
             .deps
             .devices
             .allocate(&self.pod, container, &nodes)
             .await
-            .map_err(|error| {
-                self.record_container_warning(&container.name, "Failed", &format!("Error: {error}"));
-                config_error(&error)
-            })?;
-        let given = self.resolve_devices(container, given).map_err(|error| {
-            self.record_container_warning(&container.name, "Failed", &format!("Error: {error}"));
-            config_error(&error)
-        })?;
-        let swap = resources::swap_limit(&self.pod, container, self.deps.node.memory, self.deps.node.swap);
+            .map_err(|error| self.start_failed(container, CONFIG_ERROR, &error))?;
+        let given = self
+            .resolve_devices(container, given)
+            .map_err(|error| self.start_failed(container, CONFIG_ERROR, &error))?;
         let target_id = self.target_id(start);
         let inputs = ContainerInputs {
             attempt: start.attempt,
@@ -165,17 +152,11 @@ impl PodWorker {
             mounts,
             devices,
             node_memory: self.deps.node.memory,
-            unified: self
-                .deps
-                .cgroups
-                .container_unified_settings(self.deps.node.single_process_oom_kill, swap),
             seccomp: &self.deps.node.seccomp,
             target_id,
         };
-        let mut config = container::config(&self.pod, container, inputs).map_err(|error| {
-            self.record_container_warning(&container.name, "Failed", &format!("Error: {error}"));
-            config_error(&error)
-        })?;
+        let mut config = container::config(&self.pod, container, inputs)
+            .map_err(|error| self.start_failed(container, CONFIG_ERROR, &error))?;
         if let Some(resources) = config.linux.as_mut().and_then(|linux| linux.resources.as_mut()) {
             self.apply_node_policies(container, resources);
         }
@@ -185,6 +166,17 @@ impl PodWorker {
         }
         self.create_and_start(container, &sandbox.id, config, sandbox_config)
             .await
+    }
+
+    /// Records the failure as an event.
+    fn start_failed(
+        &self,
+        container: &Container,
+        reason: &'static str,
+        error: &dyn std::fmt::Display,
+    ) -> ContainerStartError {
+        self.record_container_warning(&container.name, "Failed", &format!("Error: {error}"));
+        ContainerStartError(reason, error.to_string())
     }
 
     /// Adds the devices from ResourceClaims to those from plugins, and resolves their CDI names.
@@ -213,15 +205,12 @@ impl PodWorker {
         let log = Path::new(&sandbox_config.log_directory).join(&config.log_path);
         let uninterrupted = self.uninterrupted.clone().lock_owned().await;
         let created = runtime.create_container(sandbox, config, sandbox_config).await;
-        let id = created.map_err(|error| {
-            self.record_container_warning(&container.name, "Failed", &format!("Error: {error}"));
-            ContainerStartError("CreateContainerError", error.to_string())
-        })?;
+        let id = created.map_err(|error| self.start_failed(container, "CreateContainerError", &error))?;
         self.record_container_event(&container.name, "Created", &format!("Created container: {name}"));
-        runtime.start_container(&id).await.map_err(|error| {
-            self.record_container_warning(&container.name, "Failed", &format!("Error: {error}"));
-            ContainerStartError("RunContainerError", error.to_string())
-        })?;
+        runtime
+            .start_container(&id)
+            .await
+            .map_err(|error| self.start_failed(container, "RunContainerError", &error))?;
         self.record_container_event(&container.name, "Started", &format!("Started container {name}"));
         let owner = links::LogOwner {
             namespace: self.pod.metadata.namespace.as_deref().unwrap_or_default(),

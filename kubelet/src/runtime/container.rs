@@ -4,7 +4,7 @@ use super::{labels, resources, security};
 use crate::env::expand;
 use api::core::v1::{Container, Pod};
 use proto::cri;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
 pub(crate) struct ContainerInputs<'a> {
     /// The number of earlier containers with this name.
@@ -19,8 +19,6 @@ pub(crate) struct ContainerInputs<'a> {
     pub devices: Vec<cri::Device>,
     /// The node's memory in bytes.
     pub node_memory: i64,
-    /// Additional cgroup v2 files and their values.
-    pub unified: HashMap<String, String>,
     pub seccomp: &'a security::SeccompConfig,
     /// The ID of an ephemeral container's `targetContainerName`.
     pub target_id: Option<String>,
@@ -80,10 +78,7 @@ pub(crate) fn config(
         stdin_once: container.stdin_once == Some(true),
         tty: container.tty == Some(true),
         linux: Some(cri::LinuxContainerConfig {
-            resources: Some(cri::LinuxContainerResources {
-                unified: inputs.unified,
-                ..resources::container_resources(pod, container, inputs.node_memory)
-            }),
+            resources: Some(resources::container_resources(pod, container, inputs.node_memory)),
             security_context: Some(context),
         }),
         windows: None,
