@@ -301,8 +301,16 @@ pub(crate) fn system_info(runtime_name: &str, runtime_version: &str) -> NodeSyst
         machine_id,
         operating_system: "linux".into(),
         os_image: os_image(&read("/etc/os-release")),
+        running_in_user_namespace: api::features::Feature::KubeletInUserNamespace
+            .enabled()
+            .then(|| is_user_namespace(&read("/proc/self/uid_map"))),
         ..Default::default()
     }
+}
+
+/// The initial namespace maps every ID to itself. A kernel without user namespaces has no map.
+fn is_user_namespace(uid_map: &str) -> bool {
+    !uid_map.is_empty() && uid_map.split_whitespace().ne(["0", "0", "4294967295"])
 }
 
 /// Go's name of this machine's architecture.
@@ -458,5 +466,11 @@ mod tests {
             "Debian GNU/Linux 12"
         );
         assert!(FsSpace::read(Path::new("/")).is_ok_and(|disk| disk.total > 0));
+    }
+
+    #[test]
+    fn user_namespace_is_recognized_by_its_uid_map() {
+        let maps = ["", "0    0 4294967295", "0 1000 1\n1 100000 65536"];
+        assert_eq!(maps.map(is_user_namespace), [false, false, true]);
     }
 }
