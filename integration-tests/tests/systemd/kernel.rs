@@ -50,9 +50,30 @@ cat memory.max cpu.max $scope/memory.max $scope/cpu.max
 systemctl show --value --property=MemoryMax $slice
 "#;
 
-#[test]
-#[ignore = "takes up to twenty minutes; make test-full PART=kernel"]
-fn a_node_on_cgroup_v2_has_systemd_hold_pods_to_their_limits() {
+const RESIZE_WITH_SWAP: &str = r#"set -e
+mkdir /etc/kubernetes/kubelet.d
+cat > /etc/kubernetes/kubelet.d/memory.conf <<END
+apiVersion: kubelet.config.k8s.io/v1beta1
+kind: KubeletConfiguration
+memorySwap: {swapBehavior: LimitedSwap}
+memoryThrottlingFactor: 0.5
+memoryReservationPolicy: TieredReservation
+END
+sed -i 's|^KUBELET_ARGS="\?|&--config-dir=/etc/kubernetes/kubelet.d |' /etc/kubernetes/kubelet.env
+systemctl restart kubelet
+kubectl get --raw /api/v1/namespaces/default/pods/web | sed 's/32Mi/48Mi/g; s/"resourceVersion":"[0-9]*",//' > /tmp/pod
+kubectl replace --raw /api/v1/namespaces/default/pods/web/resize -f /tmp/pod
+"#;
+
+/// Swap is a little over a third of the VM's memory.
+const RESIZED: &str = r#"set -ex
+container=$(kubectl get pod web -o 'jsonpath={.status.containerStatuses[0].containerID}')
+cd /sys/fs/cgroup/kubepods.slice/*/*/cri-containerd-${container#containerd://}.scope
+(($(cat memory.low) == 48 << 20 && $(cat memory.high) == 56 << 20 && $(cat memory.swap.max) >> 20 == 16))
+"#;
+
+/// A one-node cluster with swap and the sample image.
+fn boot_cluster() -> VirtualMachine {
     let directory = tempfile::tempdir().expect("temporary folder");
     copy_binaries(directory.path());
     copy_kubectl(directory.path());
@@ -64,6 +85,11 @@ fn a_node_on_cgroup_v2_has_systemd_hold_pods_to_their_limits() {
     run(Command::new(build_dir().join("keelson"))
         .args(["image", "build-web", "--output"])
         .arg(image));
+    fs::write(
+        directory.path().join("network_storage.sh"),
+        include_str!("network_storage.sh"),
+    )
+    .expect("write the script");
     let mut machine = VirtualMachine::boot(directory.path());
 
     eprintln!("--- the machine has swap, and becomes a cluster");
@@ -77,12 +103,19 @@ fn a_node_on_cgroup_v2_has_systemd_hold_pods_to_their_limits() {
         echo KUBE_SCHEDULER_ARGS=--leader-elect=false > /etc/kubernetes/kube-scheduler.env",
     );
     machine.run(&format!("keelson init --name one --address {ADDRESS}"));
+    machine.run("ctr --namespace=k8s.io images import /usr/local/bin/web.tar");
+    machine
+}
+
+#[test]
+#[ignore = "takes up to twenty minutes; make test-full PART=kernel"]
+fn a_node_on_cgroup_v2_has_systemd_hold_pods_to_their_limits() {
+    let mut machine = boot_cluster();
     let driver = machine
         .run("grep -h -e cgroupDriver -e SystemdCgroup /etc/kubernetes/kubelet.yaml /etc/containerd/config.toml");
     assert!(driver.contains("\"systemd\"") && driver.contains("= true"), "{driver}");
 
     eprintln!("--- one that takes too much memory ends as a whole, and its status says why");
-    machine.run("ctr --namespace=k8s.io images import /usr/local/bin/web.tar");
     machine.run(&format!("kubectl apply --validate=false -f - <<'END'\n{PODS}\nEND"));
     let reason = "jsonpath={.status.phase} {.status.containerStatuses[0].state.terminated.reason}";
     machine.until(
@@ -110,12 +143,34 @@ fn a_node_on_cgroup_v2_has_systemd_hold_pods_to_their_limits() {
     let kept = machine.until("its data", "kubectl exec web -- cat /data/file");
     assert_eq!(kept, "kept");
 
+    eprintln!("--- memory QoS and the swap limit follow a resize");
+    machine.run(RESIZE_WITH_SWAP);
+    machine.until("the new settings", RESIZED);
+
     eprintln!("--- a pod that is deleted leaves no slice");
     machine.run("kubectl delete pod web greedy");
     machine.until(
         "the slices' end",
         "! systemctl list-units --all --plain --no-legend 'kubepods*pod*' | grep .",
     );
+}
+
+#[test]
+#[ignore = "takes up to twenty minutes; make test-full PART=kernel"]
+fn pods_use_iscsi_and_nfs_servers() {
+    let mut machine = boot_cluster();
+    for step in [
+        "start_servers",
+        "wrong_password_is_reported",
+        "pods_share_sessions_and_a_multipath_device",
+        "last_pod_disconnects_after_a_kubelet_restart",
+        "read_only_lun_stays_unchanged",
+        "lun_is_found_by_wwid",
+        "nfs_versions_share_an_export",
+    ] {
+        eprintln!("--- {step}");
+        machine.run(&format!("bash /usr/local/bin/network_storage.sh {step}"));
+    }
 }
 
 /// Runs the kubelet's `quotas` test binary, because many hosts' kernels are built without project quotas.

@@ -8,6 +8,10 @@ root=$folder/root
 cp -a "$base" "$root"
 cp /etc/resolv.conf "$root/etc/resolv.conf"
 
+# Packages must not start their servers on the host that builds the disk.
+printf '#!/bin/sh\nexit 101\n' > "$root/usr/sbin/policy-rc.d"
+chmod +x "$root/usr/sbin/policy-rc.d"
+
 # An initial file system with just what reaches the disk is unpacked sooner.
 mkdir -p "$root/etc/initramfs-tools/conf.d"
 printf 'MODULES=list\nCOMPRESS=lz4\nRESUME=none\n' > "$root/etc/initramfs-tools/conf.d/small"
@@ -19,7 +23,7 @@ unshare --mount bash -euc '
     chroot "$0" apt-get update -qq
     chroot "$0" apt-get install -y -qq --no-install-recommends -o Dpkg::Options::=--force-unsafe-io \
         -o Dpkg::Options::=--force-confold linux-image-cloud-amd64 initramfs-tools lz4 zstd udev apparmor \
-        e2fsprogs xfsprogs quota
+        e2fsprogs xfsprogs quota open-iscsi tgt multipath-tools nfs-kernel-server
 ' "$root" >/dev/null
 
 # Answers commands on the second serial port: a line with a script in base64 in; a line with what it said and its status out.
@@ -59,6 +63,8 @@ UNIT
 chroot "$root" systemctl --quiet enable agent.service address.service
 # Nothing that could take the processors away in the middle of a test.
 chroot "$root" systemctl --quiet mask apt-daily.timer apt-daily-upgrade.timer dpkg-db-backup.timer e2scrub_all.timer fstrim.timer
+# The storage test starts these.
+chroot "$root" systemctl --quiet disable open-iscsi tgt multipathd nfs-server rpcbind
 echo 'LABEL=programs /usr/local/bin ext4 ro 0 0' > "$root/etc/fstab"
 echo one > "$root/etc/hostname"
 rm -rf "$root"/var/cache/apt/archives/*.deb "$root"/var/lib/apt/lists/*

@@ -99,7 +99,7 @@ fn format(device: &Path, fs_type: &str) -> Result<(), VolumeError> {
     if !fs_type.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
         return Err(VolumeError::Mount(format!("invalid fsType {fs_type:?}")));
     }
-    tracing::info!(device = %device.display(), fs_type, "formatting an empty local volume");
+    tracing::info!(device = %device.display(), fs_type, "formatting an empty volume");
     let mut command = Command::new(format!("mkfs.{fs_type}"));
     if fs_type.starts_with("ext") {
         // No blocks are reserved for root.
@@ -108,7 +108,7 @@ fn format(device: &Path, fs_type: &str) -> Result<(), VolumeError> {
     run(command.arg(device))
 }
 
-fn run(command: &mut Command) -> Result<(), VolumeError> {
+pub(super) fn run(command: &mut Command) -> Result<(), VolumeError> {
     let output = output(command)?;
     check(&command.get_program().to_string_lossy(), &output)
 }

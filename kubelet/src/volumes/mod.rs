@@ -1,7 +1,7 @@
 //! Pod volumes: set up before the containers start, updated while they run, and torn down afterwards.
 //!
-//! Owns `volumes`, `volumes.json`, `volume-groups` and `volume-subpaths` in `pods/<uid>` under the root directory.
-//! `keeper` schedules the work, `source` classifies a volume, and `set_up` creates it.
+//! Owns `volumes`, `volumes.json`, `san-volumes`, `volume-groups` and `volume-subpaths` in `pods/<uid>` under the root directory.
+//! `manager` schedules the work, `source` classifies a volume, and `set_up` creates it.
 
 pub(crate) mod atomic;
 mod bind;
@@ -24,6 +24,7 @@ mod payload;
 mod pod_certificates;
 pub mod provisioned;
 mod quota;
+mod san;
 mod schedule;
 mod set_up;
 pub(crate) mod source;
@@ -238,6 +239,7 @@ impl NodeVolumes {
             loop_devices::release(&root, &directory)
         })
         .await?;
+        self.release_san(uid).await?;
         self.release_images(uid).await
     }
 

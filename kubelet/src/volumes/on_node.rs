@@ -58,7 +58,7 @@ impl NodeVolumes {
             }
             (None, None) => {
                 return Err(VolumeError::Unsupported(
-                    "a persistent volume that is not hostPath, local, nfs or csi",
+                    "a persistent volume that is not hostPath, local, nfs, iscsi, fc or csi",
                 ));
             }
         };
@@ -165,7 +165,7 @@ impl NodeVolumes {
     }
 
     /// Mounts the file system on a device, after creating it if the device is empty.
-    async fn mount_device(
+    pub(super) async fn mount_device(
         &self,
         pod: &Pod,
         name: &str,
@@ -253,7 +253,7 @@ impl NodeVolumes {
     }
 
     /// Serializes the setup of a directory, so that exactly one pod is its first user.
-    fn directory_lock(&self, directory: &Path) -> Arc<tokio::sync::Mutex<()>> {
+    pub(super) fn directory_lock(&self, directory: &Path) -> Arc<tokio::sync::Mutex<()>> {
         let mut turns = self.turns.lock();
         turns.retain(|_, turn| Arc::strong_count(turn) > 1);
         turns.entry(directory.to_owned()).or_default().clone()

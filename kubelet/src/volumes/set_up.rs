@@ -183,7 +183,7 @@ impl NodeVolumes {
         .await
     }
 
-    /// Sets up a PVC that is bound to a node-local, NFS or CSI volume.
+    /// Sets up a PVC that is bound to a node-local, NFS, SAN or CSI volume.
     async fn set_up_pvc(&self, pod: &Pod, name: &str, read_only: bool) -> Result<ReadyVolume, VolumeError> {
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
         let found = self.cluster.pvc_with_volume(namespace, name).await?;
@@ -216,6 +216,9 @@ impl NodeVolumes {
             let uid = pod.metadata.uid.as_deref().unwrap_or_default();
             let name = volume.metadata.name.as_deref().unwrap_or_default();
             return export.mount(self.nfs_directory(uid, name)).await.map(permanent);
+        }
+        if volume.spec.as_ref().is_some_and(predicates::attachment::is_san) {
+            return self.set_up_san(pod, &volume, read_only).await.map(permanent);
         }
         let place = self.set_up_node_local(pod, &claim, &volume, read_only).await?;
         let lasts = self.expand_local(&claim, &volume, &place).await?;

@@ -82,6 +82,10 @@ impl<'a> PodVolumeSource<'a> {
                 image: Some(source), ..
             } if Feature::ImageVolume.enabled() => Self::Image(source),
             Volume { image: Some(_), .. } => Self::Unsupported("image (the feature gate ImageVolume is off)"),
+            // A pod could name any LUN that the node can reach, and the baseline Pod Security Standard would allow it.
+            Volume { iscsi: Some(_), .. } | Volume { fc: Some(_), .. } => {
+                Self::Unsupported("iscsi or fc in a pod; use a PersistentVolume")
+            }
             _ => Self::Unsupported("this volume source"),
         }
     }

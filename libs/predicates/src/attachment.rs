@@ -1,5 +1,6 @@
 //! The names of CSI volume attachments, shared by the components that create, await and count them.
 
+use api::core::v1::PersistentVolumeSpec;
 use api::storage::v1::CSIDriverSpec;
 use sha2::{Digest as _, Sha256};
 
@@ -33,6 +34,21 @@ pub fn volume_name(driver: &str, handle: &str) -> String {
 /// Whether the driver's volumes must be attached before a node can use them. The default is yes.
 pub fn is_attach_required(driver: Option<&CSIDriverSpec>) -> bool {
     driver.and_then(|driver| driver.attach_required) != Some(false)
+}
+
+/// Takes the place of a driver for iSCSI and Fibre Channel volumes, whose handle is the PersistentVolume's name.
+pub const SAN_ATTACHER: &str = "san.keelson.dev";
+
+/// Whether the kubelet connects the volume itself, over iSCSI or Fibre Channel.
+pub fn is_san(volume: &PersistentVolumeSpec) -> bool {
+    volume.iscsi.is_some() || volume.fc.is_some()
+}
+
+/// Whether no node writes to an iSCSI or Fibre Channel volume, whatever its pods ask for.
+pub fn is_read_only_san(volume: &PersistentVolumeSpec) -> bool {
+    volume.iscsi.as_ref().is_some_and(|it| it.read_only == Some(true))
+        || volume.fc.as_ref().is_some_and(|it| it.read_only == Some(true))
+        || volume.access_modes.iter().flatten().all(|mode| mode == "ReadOnlyMany")
 }
 
 #[cfg(test)]

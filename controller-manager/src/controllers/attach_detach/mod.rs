@@ -1,4 +1,4 @@
-//! Attaches CSI volumes to the nodes whose pods need them, and detaches them afterwards.
+//! Attaches CSI, iSCSI and Fibre Channel volumes to the nodes whose pods need them, and detaches them afterwards.
 //!
 //! It creates and deletes VolumeAttachments; the driver's attacher acts on them and the kubelet waits for the result. A
 //! node lists the volumes in use in its status, and they stay attached until it releases them.
@@ -181,6 +181,7 @@ impl AttachDetachController {
                 }
             }
         }
+        self.complete_san_attachments(&attachments).await?;
         if !plan.detach.is_empty() {
             // The node may have started using a volume, or come back.
             let now = disrupt::get_live_node(&self.client, name).await?;
@@ -204,6 +205,27 @@ impl AttachDetachController {
             Some(VOLUME_BUSY_RETRY_INTERVAL)
         };
         Ok(again.map_or(Action::Done, Action::RequeueAfter))
+    }
+
+    /// iSCSI and Fibre Channel volumes have no attacher: the attachment only reserves them for a node.
+    async fn complete_san_attachments(&self, attachments: &[Arc<VolumeAttachment>]) -> Result<(), Error> {
+        let own = attachments
+            .iter()
+            .filter(|it| it.spec.attacher == predicates::attachment::SAN_ATTACHER);
+        for attachment in own.filter(|it| !it.status.as_ref().is_some_and(|status| status.attached)) {
+            let (api, patch) = (
+                self.client.api::<VolumeAttachment>(),
+                Patch::Merge(json!({"status": {"attached": true}})),
+            );
+            if let Err(error) = api.patch("", attachment.name(), "status", &patch).await
+                && !error.is_not_found()
+            {
+                return Err(Error::client(format!("update VolumeAttachment {}", attachment.name()))(
+                    error,
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// Determines whether a pending attachment was created.

@@ -58,8 +58,11 @@ pub(crate) fn desired_volumes(
     wanted
 }
 
-/// A CSI volume's driver and handle.
+/// A CSI volume's driver and handle, or their counterparts for an iSCSI or Fibre Channel volume.
 pub(crate) fn csi_source(volume: &PersistentVolume) -> Option<(&str, &str)> {
+    if attachment::is_san(volume.spec.as_ref()?) {
+        return Some((attachment::SAN_ATTACHER, volume.name()));
+    }
     let csi = volume.spec.as_ref()?.csi.as_ref()?;
     Some((&csi.driver, &csi.volume_handle))
 }
@@ -133,14 +136,17 @@ pub(crate) fn plan(
         if is_wanted || attachment.is_deleting() || !attachment::is_hashed_name(attachment.name()) {
             continue;
         }
+        // No driver revokes the node's access to a LUN, so a timeout could give a file system two writers.
+        let has_let_go = |node| !is_in_use(node, attachment) || has_out_of_service_taint(node);
+        if attachment.spec.attacher == attachment::SAN_ATTACHER && !seen.node.or(seen.last).is_some_and(has_let_go) {
+            continue;
+        }
         let left = match (seen.node, seen.last) {
             (Some(node), _) if is_in_use(node, attachment) => {
                 time_until_force_detach(node, unused_for(attachment.name()))
             }
             (Some(_), _) => Some(Duration::ZERO),
-            (None, Some(last)) if !is_in_use(last, attachment) || has_out_of_service_taint(last) => {
-                Some(Duration::ZERO)
-            }
+            (None, Some(last)) if has_let_go(last) => Some(Duration::ZERO),
             // Deleting the Node object stops nothing on the host.
             (None, _) => Some(FORCE_DETACH_TIMEOUT.saturating_sub(unused_for(attachment.name()))),
         };
@@ -161,9 +167,14 @@ pub(crate) fn volume_of(attachment: &VolumeAttachment) -> Option<&str> {
 /// Whether the volume can be attached to only one node at a time.
 fn is_exclusive(volume: &PersistentVolume) -> bool {
     let modes = volume.spec.iter().flat_map(|spec| spec.access_modes.iter().flatten());
+    // Nothing but the kubelet keeps a node from writing to a LUN.
+    let is_writable_lun = volume
+        .spec
+        .iter()
+        .any(|it| attachment::is_san(it) && !attachment::is_read_only_san(it));
     !modes
         .into_iter()
-        .any(|mode| mode == "ReadWriteMany" || mode == "ReadOnlyMany")
+        .any(|mode| mode == "ReadWriteMany" || (mode == "ReadOnlyMany" && !is_writable_lun))
 }
 
 fn is_in_use(node: &Node, attachment: &VolumeAttachment) -> bool {
@@ -414,5 +425,78 @@ mod tests {
             attachments: &attachments,
         };
         assert_eq!(plan(&seen, |_| vec![], |_| Duration::MAX), AttachDetachPlan::default());
+    }
+
+    fn lun(modes: &[&str], read_only: bool) -> PersistentVolume {
+        let spec = serde_json::json!({"accessModes": modes, "fc": {"wwids": ["1"], "readOnly": read_only}});
+        PersistentVolume::from_value(serde_json::json!({"metadata": {"name": "lun"}, "spec": spec})).unwrap()
+    }
+
+    #[test]
+    fn writable_lun_is_shared_only_with_read_write_many() {
+        for (modes, read_only, expected) in [
+            (&["ReadWriteOnce"][..], false, true),
+            (&["ReadWriteOnce", "ReadOnlyMany"], false, true),
+            (&["ReadWriteOnce", "ReadOnlyMany"], true, false),
+            (&["ReadOnlyMany"], false, false),
+            (&["ReadWriteMany"], false, false),
+        ] {
+            assert_eq!(is_exclusive(&lun(modes, read_only)), expected, "{modes:?} {read_only}");
+        }
+    }
+
+    #[test]
+    fn lun_moves_only_after_its_node_released_it_or_is_out_of_service() {
+        let volume = DesiredVolume {
+            volume: Arc::new(lun(&["ReadWriteOnce"], false)),
+            pods: Vec::new(),
+        };
+        let (wanted, released) = ([("lun".to_owned(), volume)].into(), node("True", false, Vec::new()));
+        let seen = NodeVolumeState {
+            name: "n",
+            node: Some(&released),
+            last: None,
+            wanted: &wanted,
+            attachments: &[],
+        };
+        assert_eq!(plan(&seen, |_| vec!["other".into()], |_| Duration::ZERO).taken, ["lun"]);
+        let attachments = [Arc::new(
+            plan(&seen, |_| Vec::new(), |_| Duration::ZERO).attach.remove(0),
+        )];
+        let [lost, fenced] = ["other", "node.kubernetes.io/out-of-service"].map(|key| {
+            let mut node = node(
+                "Unknown",
+                false,
+                vec![Taint {
+                    key: key.into(),
+                    effect: "NoExecute".into(),
+                    ..Default::default()
+                }],
+            );
+            node.status.as_mut().unwrap().volumes_in_use =
+                Some(vec![attachment::volume_name(attachment::SAN_ATTACHER, "lun")]);
+            node
+        });
+        for (node, last, expected) in [
+            (Some(&released), None, 1),
+            (Some(&lost), None, 0),
+            (Some(&fenced), None, 1),
+            (None, Some(&lost), 0),
+            (None, Some(&released), 1),
+            (None, None, 0),
+        ] {
+            let seen = NodeVolumeState {
+                name: "n",
+                node,
+                last,
+                wanted: &BTreeMap::new(),
+                attachments: &attachments,
+            };
+            assert_eq!(
+                plan(&seen, |_| Vec::new(), |_| FORCE_DETACH_TIMEOUT).detach.len(),
+                expected,
+                "{seen:?}"
+            );
+        }
     }
 }

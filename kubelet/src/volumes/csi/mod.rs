@@ -16,7 +16,7 @@ use super::tokens::TokenManager;
 use super::{VolumeError, blocking, fs_group};
 use crate::cluster::ClusterApi;
 use api::core::v1::{CSIVolumeSource, PersistentVolume, Pod, ServiceAccountTokenProjection};
-use api::storage::v1::CSIDriverSpec;
+use api::storage::v1::{CSIDriverSpec, VolumeAttachment};
 use drivers::{CsiDriverRegistry, RegisteredCsiDriver};
 use parking_lot::Mutex;
 use predicates::attachment;
@@ -280,9 +280,9 @@ impl CsiVolumes {
             // The record is needed up to this point.
             let file = place.join(RECORD_FILE);
             blocking(move || std::fs::remove_file(&file).map_err(io_error("remove", &file))).await?;
-            let name = attachment::volume_name(&record.driver_name, &record.volume_handle);
-            if is_last && self.in_use.lock().remove(&name) {
-                self.report_in_use().await?;
+            if is_last {
+                self.release_attachment(&record.driver_name, &record.volume_handle)
+                    .await?;
             }
         }
         Ok(())
@@ -303,6 +303,37 @@ impl CsiVolumes {
         Ok(self.cluster.report_volumes_in_use(names).await?)
     }
 
+    fn attachment_name(&self, driver: &str, handle: &str) -> String {
+        attachment::name(
+            handle,
+            driver,
+            self.cluster.node().metadata.name.as_deref().unwrap_or_default(),
+        )
+    }
+
+    /// Keeps a volume from being detached, and then returns its attachment to this node.
+    pub(super) async fn claim_attachment(
+        &self,
+        driver: &str,
+        handle: &str,
+    ) -> Result<Option<VolumeAttachment>, VolumeError> {
+        self.in_use.lock().insert(attachment::volume_name(driver, handle));
+        self.report_in_use().await?;
+        let found = self
+            .cluster
+            .volume_attachment(&self.attachment_name(driver, handle))
+            .await?;
+        Ok(found.filter(|attachment| attachment.metadata.deletion_timestamp.is_none()))
+    }
+
+    /// Allows a volume to be detached.
+    pub(super) async fn release_attachment(&self, driver: &str, handle: &str) -> Result<(), VolumeError> {
+        if self.in_use.lock().remove(&attachment::volume_name(driver, handle)) {
+            self.report_in_use().await?;
+        }
+        Ok(())
+    }
+
     /// Marks the volume as in use and returns its attachment metadata; an error if it is not attached yet.
     async fn publish_context(
         &self,
@@ -310,13 +341,7 @@ impl CsiVolumes {
         wanted: &CsiVolumeSpec,
         object: Option<&CSIDriverSpec>,
     ) -> Result<BTreeMap<String, String>, VolumeError> {
-        let name = attachment::volume_name(&wanted.driver, &wanted.handle);
-        self.in_use.lock().insert(name);
-        self.report_in_use().await?;
-        let node = self.cluster.node().metadata.name.clone().unwrap_or_default();
-        let name = attachment::name(&wanted.handle, &wanted.driver, &node);
-        let found = self.cluster.volume_attachment(&name).await?;
-        let found = found.filter(|attachment| attachment.metadata.deletion_timestamp.is_none());
+        let found = self.claim_attachment(&wanted.driver, &wanted.handle).await?;
         let status = found.and_then(|attachment| attachment.status);
         let code = status
             .as_ref()
@@ -328,13 +353,14 @@ impl CsiVolumes {
         match status.filter(|status| status.attached) {
             Some(status) => Ok(status.attachment_metadata.unwrap_or_default()),
             None => Err(VolumeError::Driver(format!(
-                "volume {} is not attached to this node yet: waiting for volumeattachment {name:?}",
-                wanted.name
+                "volume {} is not attached to this node yet: waiting for volumeattachment {:?}",
+                wanted.name,
+                self.attachment_name(&wanted.driver, &wanted.handle)
             ))),
         }
     }
 
-    async fn secrets(&self, reference: Option<&SecretRef>) -> Result<BTreeMap<String, String>, VolumeError> {
+    pub(super) async fn secrets(&self, reference: Option<&SecretRef>) -> Result<BTreeMap<String, String>, VolumeError> {
         let Some((namespace, name)) = reference else {
             return Ok(BTreeMap::new());
         };

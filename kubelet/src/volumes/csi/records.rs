@@ -67,5 +67,7 @@ pub fn in_use(root: &Path) -> BTreeSet<String> {
     let records = all(root).into_iter().filter(|(_, record)| !record.is_ephemeral());
     let name =
         |(_, record): (PathBuf, CsiVolumeRecord)| attachment::volume_name(&record.driver_name, &record.volume_handle);
-    records.map(name).collect()
+    let luns = crate::volumes::san::recorded_volumes(root).into_iter();
+    let luns = luns.map(|volume| attachment::volume_name(attachment::SAN_ATTACHER, &volume));
+    records.map(name).chain(luns).collect()
 }
