@@ -2,7 +2,7 @@
 //! its service account token.
 
 pub(crate) mod config;
-mod pattern;
+pub(crate) mod pattern;
 
 use crate::cluster::ClusterApi;
 use crate::runtime::images::registry;

@@ -1,10 +1,12 @@
 //! Registry credentials from a pod's imagePullSecrets.
 
+use crate::credential_providers::pattern;
 use crate::runtime::images;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use proto::cri;
 use serde_json::Value;
+use std::path::Path;
 
 /// Credentials for `image` in a docker configuration (`.dockerconfigjson` or the older `.dockercfg`); the longest match of a registry path first.
 pub(crate) fn for_image(image: &str, docker_config: &[u8]) -> Vec<cri::AuthConfig> {
@@ -18,29 +20,26 @@ pub(crate) fn for_image(image: &str, docker_config: &[u8]) -> Vec<cri::AuthConfi
     } else {
         format!("{registry}/{image}")
     };
-    let mut found: Vec<(usize, cri::AuthConfig)> = Vec::new();
+    let mut found = Vec::new();
     for (key, entry) in entries.as_object().into_iter().flatten() {
-        let key = key.trim_start_matches("https://").trim_start_matches("http://");
-        let key = key
-            .trim_end_matches('/')
-            .trim_end_matches("/v1")
-            .trim_end_matches("/v2");
-        let key = if key == "index.docker.io" { "docker.io" } else { key };
-        let covers = full == key || full.strip_prefix(key).is_some_and(|rest| rest.starts_with('/'));
-        if covers || matches_wildcard(key, registry) {
-            found.extend(parse_auth(entry).map(|auth| (key.len(), auth)));
+        let (host, _, path) = pattern::split(key);
+        let path = Path::new(path);
+        // `docker login` may record the registry's API path.
+        let short = path
+            .strip_prefix("v1")
+            .or_else(|_| path.strip_prefix("v2"))
+            .unwrap_or(path);
+        let repository = Path::new(pattern::split(&full).2);
+        let bare = path
+            .parent()
+            .filter(|_| path.ends_with("v1") || path.ends_with("v2"))
+            .unwrap_or(path);
+        if pattern::matches_registry(key, &full) && [short, bare].iter().any(|it| repository.starts_with(it)) {
+            found.extend(parse_auth(entry).map(|auth| ((short.iter().count(), !host.contains('*')), auth)));
         }
     }
-    found.sort_by_key(|(length, _)| std::cmp::Reverse(*length));
+    found.sort_by_key(|(rank, _)| std::cmp::Reverse(*rank));
     found.into_iter().map(|(_, auth)| auth).collect()
-}
-
-fn matches_wildcard(key: &str, registry: &str) -> bool {
-    key.strip_prefix("*.").is_some_and(|suffix| {
-        registry
-            .strip_suffix(suffix)
-            .is_some_and(|head| head.ends_with('.') && !head.trim_end_matches('.').contains('.'))
-    })
 }
 
 fn parse_auth(entry: &Value) -> Option<cri::AuthConfig> {
@@ -82,5 +81,25 @@ mod tests {
         let found = for_image("127.0.0.1:5000/app:1", old);
         assert_eq!(found.len(), 1, "the form of .dockercfg");
         assert!(found.iter().all(|auth| auth.server_address.is_empty()));
+    }
+
+    #[test]
+    fn keys_may_have_globs_and_an_api_path() {
+        let image = "eu.corp.test/team/app:1";
+        for (key, image, expected) in [
+            ("*.corp.test/team", image, true),
+            ("eu.*.test", image, true),
+            ("e*.corp.test", image, true),
+            ("https://eu.corp.test/v2/team", image, true),
+            ("eu.corp.test/team/v2/", image, true),
+            ("eu.corp.test/team/app", image, true),
+            ("https://index.docker.io/v1/", "busybox", true),
+            ("*.corp.test/other", image, false),
+            ("eu.corp.test:5000", image, false),
+            ("*.test", image, false),
+        ] {
+            let config = serde_json::json!({"auths": {key: {"username": "a", "password": "1"}}}).to_string();
+            assert_eq!(!for_image(image, config.as_bytes()).is_empty(), expected, "{key}");
+        }
     }
 }
