@@ -97,13 +97,15 @@ pub(crate) fn write(dir: &Path, conflist: &Value) -> Result<CniWriteOutcome, Cni
     let is_first = |name: &&str| others.first().is_none_or(|other| dir.join(name) < *other);
     let [usual, early] = FILE_NAMES;
     let name = FILE_NAMES.into_iter().find(is_first).unwrap_or(usual);
-    let (path, text) = (dir.join(name), format!("{conflist:#}\n"));
-    let is_right = std::fs::read_to_string(&path).is_ok_and(|found| found == text);
+    let (path, old) = (dir.join(name), dir.join(if name == usual { early } else { usual }));
+    let found = read(&path);
+    let wanted = with_chained_plugins(conflist, &found.clone().or_else(|| read(&old)).unwrap_or_default());
+    // Compared as JSON, because whoever adds a plugin also reformats the file. The runtime cannot read a BOM.
+    let is_right = found.as_ref() == Some(&wanted) && std::fs::read(&path).is_ok_and(|bytes| bytes.starts_with(b"{"));
     if !is_right {
-        write_atomically(dir, name, &text).map_err(fail(&path))?;
+        write_atomically(dir, name, &format!("{wanted:#}\n")).map_err(fail(&path))?;
     }
     // A duplicate under the other name would be harmless, but a stale one would not.
-    let old = dir.join(if name == usual { early } else { usual });
     match std::fs::remove_file(&old) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(fail(&old)(error)),
         _ => (),
@@ -113,6 +115,22 @@ pub(crate) fn write(dir: &Path, conflist: &Value) -> Result<CniWriteOutcome, Cni
         None if is_right => Ok(CniWriteOutcome::Before),
         None => Ok(CniWriteOutcome::Now),
     }
+}
+
+fn read(path: &Path) -> Option<Value> {
+    serde_json::from_str(&daemon::text::read(path).ok()?).ok()
+}
+
+/// Keeps the plugins that a service mesh or an administrator has appended to the list.
+fn with_chained_plugins(own: &Value, found: &Value) -> Value {
+    let mut merged = own.clone();
+    if let Some(plugins) = merged["plugins"].as_array_mut() {
+        let types: Vec<Value> = plugins.iter().map(|plugin| plugin["type"].clone()).collect();
+        // The first plugin creates the interface, whatever its type.
+        let chained = found["plugins"].as_array().into_iter().flatten().skip(1);
+        plugins.extend(chained.filter(|plugin| !types.contains(&plugin["type"])).cloned());
+    }
+    merged
 }
 
 fn write_atomically(dir: &Path, name: &str, text: &str) -> std::io::Result<()> {
@@ -148,8 +166,7 @@ fn foreign_configs(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
 /// Whether a configuration uses a non-standard plugin or allocates from the pod CIDRs, in which case running pods may
 /// have its addresses. False if it cannot be read.
 fn is_cluster_network(path: &Path, pods: &[IpNet]) -> bool {
-    let text = daemon::text::read(path).unwrap_or_default();
-    let configuration: Value = serde_json::from_str(&text).unwrap_or_default();
+    let configuration = read(path).unwrap_or_default();
     let overlap = |a: &IpNet, b: &IpNet| a.contains(b) || b.contains(a);
     let has_theirs = |subnet: &IpNet| pods.iter().any(|pods| overlap(subnet, pods));
     if subnets(&configuration).iter().any(has_theirs) {
@@ -312,5 +329,29 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let error = write(&file.path().join("x"), &json!({})).unwrap_err();
         assert!(error.to_string().contains(file.path().to_str().unwrap()), "{error}");
+    }
+
+    #[test]
+    fn chained_plugins_are_kept() {
+        let dir = tempfile::tempdir().unwrap();
+        let own = |mtu| conflist(&["10.244.1.0/24".parse().unwrap()], Some(mtu));
+        let chained = |mtu| {
+            let mut list = own(mtu);
+            list["plugins"]
+                .as_array_mut()
+                .unwrap()
+                .push(json!({"type": "bandwidth"}));
+            list
+        };
+        let path = dir.path().join(FILE_NAMES[0]);
+        for (start, mtu, expected) in [
+            ("", 1500, CniWriteOutcome::Before),
+            ("", 1450, CniWriteOutcome::Now),
+            ("\u{feff}", 1500, CniWriteOutcome::Now),
+        ] {
+            std::fs::write(&path, format!("{start}{}", chained(1500))).unwrap();
+            assert_eq!(write(dir.path(), &own(mtu)).unwrap(), expected);
+            assert_eq!(read(&path), Some(chained(mtu)));
+        }
     }
 }
