@@ -96,6 +96,7 @@ disabled_plugins = [{disabled}]
 [plugins."io.containerd.grpc.v1.cri"]
   sandbox_image = {pause}
   restrict_oom_score_adj = {restrict}
+  enable_cdi = true
 
   # Mirrors and authorities of registries: a folder a registry, with a file hosts.toml.
   [plugins."io.containerd.grpc.v1.cri".registry]
@@ -148,6 +149,7 @@ mod tests {
         for line in [
             r#"root = "/with \"quote/containerd""#,
             r#"conf_dir = "/n/cni""#,
+            "enable_cdi = true",
             r#"bin_dir = "/opt/cni/bin""#,
             r#"sandbox_image = "keelson.dev/pause:1""#,
             r#"snapshotter = "native""#,

@@ -31,7 +31,9 @@ pub(crate) enum CdiError {
     #[error("unresolvable CDI devices {0}: not defined in /etc/cdi or /var/run/cdi")]
     Unknown(String),
     /// The device needs runtime support for CDI, which this runtime lacks.
-    #[error("CDI device {0} needs hooks or groups, which require containerd 1.7 or later with enable_cdi: upgrade it")]
+    #[error(
+        "CDI device {0} needs hooks or groups, which require containerd 1.7 or later with enable_cdi = true in /etc/containerd/config.toml"
+    )]
     NeedsRuntime(String),
 }
 

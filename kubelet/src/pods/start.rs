@@ -18,6 +18,7 @@ use crate::runtime::model::ObservedContainerState;
 use crate::runtime::pull_records::RegistryCredentials;
 use crate::runtime::sandbox::format_pod;
 use crate::runtime::userns;
+use crate::volumes::supplemental_groups;
 use api::core::v1::{Container, EphemeralContainer};
 use jiff::{SignedDuration, Timestamp};
 use proto::cri;
@@ -142,6 +143,7 @@ impl PodWorker {
             .map_err(|error| self.start_failed(container, CONFIG_ERROR, &error))?;
         let given = self
             .resolve_devices(container, given)
+            .await
             .map_err(|error| self.start_failed(container, CONFIG_ERROR, &error))?;
         let target_id = self.target_id(start);
         let inputs = ContainerInputs {
@@ -159,6 +161,12 @@ impl PodWorker {
             .map_err(|error| self.start_failed(container, CONFIG_ERROR, &error))?;
         if let Some(resources) = config.linux.as_mut().and_then(|linux| linux.resources.as_mut()) {
             self.apply_node_policies(container, resources);
+        }
+        if let Some(context) = config.linux.as_mut().and_then(|linux| linux.security_context.as_mut()) {
+            let directory = self.deps.volumes.pod_directory(&self.uid());
+            context
+                .supplemental_groups
+                .extend(supplemental_groups::recorded(&directory));
         }
         devices::apply_to_container_config(&mut config, given);
         if let Some(users) = &users {
@@ -180,7 +188,7 @@ impl PodWorker {
     }
 
     /// Adds the devices from ResourceClaims to those from plugins, and resolves their CDI names.
-    fn resolve_devices(
+    async fn resolve_devices(
         &self,
         container: &Container,
         mut given: Vec<ContainerAllocateResponse>,
@@ -190,7 +198,14 @@ impl PodWorker {
         let info = node.status.as_ref().and_then(|status| status.node_info.as_ref());
         let runtime = info.map_or("", |info| info.container_runtime_version.as_str());
         let resolved = given.into_iter().map(|needs| self.deps.cdi.resolve(needs, runtime));
-        resolved.collect()
+        let resolved: Vec<_> = resolved.collect::<Result<_, _>>()?;
+        // Such a runtime would start the container without the device.
+        if let Some(device) = resolved.iter().find_map(|needs| needs.named.first())
+            && self.deps.runtime.has_cdi_disabled().await
+        {
+            return Err(CdiError::NeedsRuntime(device.name.clone()));
+        }
+        Ok(resolved)
     }
 
     async fn create_and_start(

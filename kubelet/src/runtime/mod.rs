@@ -176,10 +176,22 @@ impl CriClient {
         {
             return Some(driver::from_runtime_config(&linux));
         }
+        driver::from_containerd_config(&self.containerd_config().await?)
+    }
+
+    /// The configuration of containerd's CRI plugin, as JSON.
+    async fn containerd_config(&self) -> Option<String> {
         let request = cri::StatusRequest { verbose: true };
-        let asked = runtime.status(request);
-        let answer = self.call("status", REQUEST_TIMEOUT, asked).await.ok()?;
-        driver::from_containerd_config(answer.info.get("config")?)
+        let answer = self
+            .call("status", REQUEST_TIMEOUT, self.runtime.clone().status(request))
+            .await;
+        answer.ok()?.info.remove("config")
+    }
+
+    /// This is the default of containerd 1.7.
+    pub(crate) async fn has_cdi_disabled(&self) -> bool {
+        let config = self.containerd_config().await.unwrap_or_default();
+        serde_json::from_str::<serde_json::Value>(&config).is_ok_and(|config| config["enableCDI"] == false)
     }
 
     /// Returns the sandbox ID.

@@ -29,6 +29,7 @@ mod schedule;
 mod set_up;
 pub(crate) mod source;
 mod subpath;
+pub(crate) mod supplemental_groups;
 pub(crate) mod tokens;
 mod trust_bundles;
 

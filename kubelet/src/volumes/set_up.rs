@@ -2,7 +2,10 @@
 
 use super::local::EmptyDirMedium;
 use super::source::{FileVolumeSource, PodVolumeSource};
-use super::{NodeVolumes, VolumeError, VolumeSetUpError, atomic, blocking, fs_group, local, medium, nfs, payload};
+use super::{
+    NodeVolumes, VolumeError, VolumeSetUpError, atomic, blocking, fs_group, local, medium, nfs, payload,
+    supplemental_groups,
+};
 use crate::env::field::PodRuntimeInfo;
 use api::core::v1::{PersistentVolumeClaim, Pod, Volume};
 use std::path::PathBuf;
@@ -200,6 +203,10 @@ impl NodeVolumes {
         }
         let volume = volume.filter(|_| is_bound(&claim));
         let volume = volume.ok_or_else(|| VolumeError::Unbound(name.to_owned()))?;
+        if let Some(group) = supplemental_groups::of_volume(&volume) {
+            let directory = self.pod_directory(pod.metadata.uid.as_deref().unwrap_or_default());
+            blocking(move || supplemental_groups::record(&directory, group)).await?;
+        }
         if let Some(place) = self
             .csi
             .publish_persistent(pod, &volume, read_only, &self.tokens)

@@ -17,7 +17,7 @@ pub(super) fn bind(volume: &Path, sub: &str, place: PathBuf) -> Result<PathBuf, 
     if is_mount_point(&place)? {
         return Ok(place);
     }
-    let found = open_beneath(volume, Path::new(sub))?;
+    let found = open_sub_path(volume, Path::new(sub))?;
     let source = proc_fd_path(&found);
     let is_dir = std::fs::metadata(&source).map_err(io_error("stat", &source))?.is_dir();
     if is_dir {
@@ -34,6 +34,36 @@ pub(super) fn bind(volume: &Path, sub: &str, place: PathBuf) -> Result<PathBuf, 
     Ok(place)
 }
 
+/// The kernel refuses every absolute link, even one that stays in the volume. Such a link is replaced with its relative
+/// form, and the kernel checks the result again.
+fn open_sub_path(volume: &Path, sub: &Path) -> Result<OwnedFd, VolumeError> {
+    let mut path = sub.to_owned();
+    for _ in 0..MAX_ABSOLUTE_LINKS {
+        match open_beneath(volume, &path) {
+            Err(VolumeError::SubPath(_)) => {
+                path = replace_absolute_link(volume, &path).ok_or_else(|| escape_error(sub))?
+            }
+            other => return other,
+        }
+    }
+    Err(escape_error(sub))
+}
+
+/// Looks at nothing outside the volume, so that a pod cannot probe the node's files.
+fn replace_absolute_link(volume: &Path, path: &Path) -> Option<PathBuf> {
+    path.ancestors().find_map(|link| {
+        let directory = open_beneath(volume, link.parent()?).ok()?;
+        let target = proc_fd_path(&directory).join(link.file_name()?).read_link().ok()?;
+        let real = volume.canonicalize().ok()?;
+        let inside = target
+            .strip_prefix(volume)
+            .or_else(|_| target.strip_prefix(&real))
+            .ok()?;
+        Some(inside.iter().chain(path.strip_prefix(link).ok()?).collect())
+    })
+}
+
+const MAX_ABSOLUTE_LINKS: usize = 8;
 const MAX_FILE_SIZE: u64 = 64 << 10;
 
 /// Reads a text file in a volume; `None` if it does not exist.
@@ -193,6 +223,35 @@ mod tests {
         assert_eq!(read(&volume, "none")?, None);
         for wrong in ["out", "far", "../secret", "/etc/passwd", "."] {
             assert!(read(&volume, wrong).is_err(), "{wrong}");
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn absolute_links_are_followed_only_inside_the_volume() -> anyhow::Result<()> {
+        let directory = tempfile::tempdir()?;
+        let volume = directory.path().canonicalize()?.join("v");
+        std::fs::create_dir_all(volume.join("releases/1"))?;
+        for (link, target) in [
+            ("current", "releases/1"),
+            ("up", ".."),
+            ("out", "/etc"),
+            ("loop", "loop"),
+        ] {
+            std::os::unix::fs::symlink(volume.join(target), volume.join(link))?;
+        }
+        for (sub, expected) in [
+            ("current", Some("releases/1")),
+            ("current/new", Some("releases/1/new")),
+            ("up", None),
+            ("up/v/current", None),
+            ("out/passwd", None),
+            ("loop", None),
+        ] {
+            let found = open_sub_path(&volume, Path::new(sub))
+                .ok()
+                .and_then(|it| proc_fd_path(&it).read_link().ok());
+            assert_eq!(found, expected.map(|it| volume.join(it)), "{sub}");
         }
         Ok(())
     }

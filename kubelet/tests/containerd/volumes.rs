@@ -157,3 +157,28 @@ async fn nfs_export_is_mounted_per_pod() -> anyhow::Result<()> {
     assert!(umount2(&first, MntFlags::MNT_DETACH).is_err());
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn gid_annotation_adds_a_group() -> anyhow::Result<()> {
+    let (_containerd, node) = kubelet().await?;
+    let directory = tempfile::tempdir()?;
+    let mut volume = bind(
+        &node.memory,
+        "data",
+        "data",
+        json!({"hostPath": {"path": directory.path()}}),
+    )?;
+    volume.metadata.annotations = Some([("pv.beta.kubernetes.io/gid".to_owned(), "4321".to_owned())].into());
+    node.memory
+        .claims
+        .lock()
+        .entry("data".into())
+        .and_modify(|bound| bound.1 = Some(volume));
+    let spec = json!({"restartPolicy": "Never", "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}],
+        "containers": [{"name": "main", "command": ["sh", "-c", "id -G > /dev/termination-log"],
+            "volumeMounts": [{"name": "v", "mountPath": "/data"}]}]});
+    node.apply(pod("groups", spec)?);
+    let over = node.until("uid-groups", "end", is_terminal).await?;
+    assert_eq!(message(&over).as_deref(), Some("0 4321\n"));
+    node.delete("uid-groups", 1).await
+}

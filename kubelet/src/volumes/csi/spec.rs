@@ -103,7 +103,11 @@ impl CsiVolumeSpec {
     /// Whether the kubelet applies `fsGroup`, for a driver that does not.
     pub(super) fn needs_fs_group(&self, object: Option<&CSIDriverSpec>) -> bool {
         let policy = object.and_then(|object| object.fs_group_policy.as_deref());
-        let is_once = self.modes.iter().any(|mode| mode == "ReadWriteOnce");
+        let is_once = self.is_ephemeral
+            || self
+                .modes
+                .iter()
+                .any(|mode| matches!(mode.as_str(), "ReadWriteOnce" | "ReadWriteOncePod"));
         match policy.unwrap_or("ReadWriteOnceWithFSType") {
             _ if self.is_device || self.read_only || self.is_volume_read_only => false,
             "None" => false,
@@ -224,6 +228,23 @@ mod tests {
         ] {
             let is_given = wanted(false, fs_type).needs_fs_group(Some(&object(None, policy)));
             assert_eq!(is_given, expected, "{fs_type:?} {policy:?}");
+        }
+    }
+
+    #[test]
+    fn fs_group_applies_to_all_single_node_volumes() {
+        for (mode, expected) in [
+            (Some("ReadWriteOncePod"), true),
+            (Some("ReadWriteMany"), false),
+            (None, true),
+        ] {
+            let volume = CsiVolumeSpec {
+                is_ephemeral: mode.is_none(),
+                fs_type: "ext4".into(),
+                modes: mode.into_iter().map(String::from).collect(),
+                ..Default::default()
+            };
+            assert_eq!(volume.needs_fs_group(None), expected, "{mode:?}");
         }
     }
 }
