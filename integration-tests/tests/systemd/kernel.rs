@@ -96,9 +96,10 @@ fn boot_cluster() -> VirtualMachine {
     machine.run(
         "fallocate -l 1G /swap && chmod 600 /swap && mkswap /swap && echo '/swap none swap sw 0 0' >> /etc/fstab && swapon -a && grep /swap /proc/swaps",
     );
-    // On emulated CPUs a lease expires before it can be renewed.
+    // On emulated CPUs a lease or a watchdog expires before it can be renewed.
     machine.run(
-        "mkdir -p /etc/kubernetes
+        "mkdir -p /etc/kubernetes /etc/systemd/system/service.d
+        printf '[Service]\\nWatchdogSec=0\\nTimeoutStartSec=600\\n' > /etc/systemd/system/service.d/slow.conf
         echo KUBE_CONTROLLER_MANAGER_ARGS=--leader-elect=false > /etc/kubernetes/kube-controller-manager.env
         echo KUBE_SCHEDULER_ARGS=--leader-elect=false > /etc/kubernetes/kube-scheduler.env",
     );

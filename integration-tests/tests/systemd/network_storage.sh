@@ -88,7 +88,7 @@ pods_share_sessions_and_a_multipath_device() {
         pod raw raw 'volumeDevices: [{name: data, devicePath: /dev/data}]'
     } | create
     ready second raw
-    kubectl exec first -- sh -c 'echo kept > /data/file; grep "^/dev/mapper/.* /data ext4" /proc/mounts'
+    kubectl exec first -- sh -c 'echo kept > /data/file; grep -E "^/dev/(mapper/|dm-).* /data ext4" /proc/mounts'
     [ "$(kubectl exec second -- stat -c %g /data/file)" = 2000 ]
     kubectl exec raw -- sh -c 'echo block > /dev/data; sync'
     [ "$(head -c 5 /srv/lun2)" = block ]
