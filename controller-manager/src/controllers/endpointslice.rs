@@ -15,6 +15,7 @@ use controller::{Action, Error, Expectations};
 
 use super::admitted_labels::AdmittedLabels;
 use super::service_pods::{self, HEADLESS, TRIGGER_TIME};
+use super::topology_hints::{self, ZoneCpus};
 use crate::cached_pod::CachedPod;
 use crate::setup::{ControllerSetup, NODE, OWNER};
 use crate::{pods, semantic};
@@ -24,7 +25,7 @@ const MAX_ENDPOINTS: usize = 100;
 pub(crate) const SERVICE_NAME: &str = "kubernetes.io/service-name";
 const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 const MANAGER: &str = "endpointslice-controller.k8s.io";
-const ZONE: &str = "topology.kubernetes.io/zone";
+pub(super) const ZONE: &str = "topology.kubernetes.io/zone";
 
 pub(crate) struct EndpointSliceState<'a> {
     /// The Service, which has a selector.
@@ -33,6 +34,8 @@ pub(crate) struct EndpointSliceState<'a> {
     pub pods: &'a [Arc<CachedPod>],
     /// The nodes of those pods, by name.
     pub nodes: &'a HashMap<String, Arc<Node>>,
+    /// Empty unless the Service asks for topology-aware routing.
+    pub zones: ZoneCpus,
     /// The slices of the service that this controller manages.
     pub slices: &'a [Arc<EndpointSlice>],
 }
@@ -122,6 +125,8 @@ fn desired(observed: &EndpointSliceState<'_>, family: &str) -> Vec<(Ports, BTree
             None => groups.push((ports, BTreeMap::from([(addresses, endpoint)]))),
         }
     }
+    let endpoints = groups.iter_mut().flat_map(|(_, endpoints)| endpoints.values_mut());
+    topology_hints::assign(&observed.zones, endpoints.collect());
     groups
 }
 
@@ -152,7 +157,7 @@ fn endpoint(service: &Service, pod: &CachedPod, node: &Node, addresses: Vec<Stri
         node_name: Some(node.name().to_owned()),
         zone: node.labels().get(ZONE).cloned(),
         target_ref: Some(service_pods::reference(pod)),
-        hints: hints(service, node).filter(|_| ready),
+        hints: hints(service, node).filter(|_| ready && !topology_hints::is_requested(service)),
         ..Default::default()
     }
 }
@@ -302,6 +307,13 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
         setup.informers.services.lazy_cache(),
     );
     setup.informers.nodes.on_event(move |event| {
+        if !matches!(event, Event::Updated { old, new } if topology_hints::weight(old) == topology_hints::weight(new)) {
+            let concerned = services
+                .list()
+                .into_iter()
+                .filter(|service| topology_hints::is_requested(service));
+            concerned.for_each(|service| waking.add(service.key()));
+        }
         // A pod may be cached before its node, and a zone label may be added late.
         let zone = |node: &Node| node.labels().get(ZONE).cloned();
         if !matches!(event, Event::Updated { old, new } if zone(old) == zone(new)) {
@@ -375,7 +387,12 @@ impl EndpointSliceController {
         let names: std::collections::BTreeSet<&str> = pods.iter().map(|pod| pods::node(pod)).collect();
         let node = |name: &str| Some((name.to_owned(), self.nodes.get(&ObjectKey::new("", name))?));
         let nodes: HashMap<_, _> = names.into_iter().filter_map(node).collect();
+        let zones = match topology_hints::is_requested(&service) {
+            true => topology_hints::zone_cpus(self.nodes.list().iter().map(|node| &**node)),
+            false => ZoneCpus::new(),
+        };
         let changes = plan(&EndpointSliceState {
+            zones,
             service: &service,
             pods: &pods,
             nodes: &nodes,
@@ -443,6 +460,7 @@ mod tests {
         let pods: Vec<_> = pods.iter().map(cached).collect();
         let slices: Vec<_> = slices.iter().cloned().map(Arc::new).collect();
         plan(&EndpointSliceState {
+            zones: ZoneCpus::new(),
             service,
             pods: &pods,
             nodes: &nodes,

@@ -56,6 +56,7 @@ pub(crate) mod storage_protection;
 pub(crate) mod taint_eviction;
 pub(crate) mod token_cleaner;
 pub(crate) mod token_secrets;
+mod topology_hints;
 pub(crate) mod trust_bundle_publisher;
 pub(crate) mod ttl;
 pub(crate) mod ttl_after_finished;
