@@ -15,6 +15,8 @@ use super::{
 
 const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 const SERVICE_PROXY_NAME_LABEL: &str = "service.kubernetes.io/service-proxy-name";
+/// The older form of `loadBalancerSourceRanges`.
+const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
 const DEFAULT_AFFINITY_SECONDS: i32 = 10_800;
 
@@ -249,9 +251,31 @@ impl<'a> ServicePlan<'a> {
     }
 
     fn restrict_sources(&self, frontend: ServiceFrontend, rules: &mut ServiceRuleSet) {
-        let ranges = self.spec.load_balancer_source_ranges.iter().flatten();
-        let ranges: Vec<IpNet> = ranges.filter_map(|r| r.trim().parse().ok()).collect();
-        if ranges.is_empty()
+        let mut listed: Vec<&str> = self
+            .spec
+            .load_balancer_source_ranges
+            .iter()
+            .flatten()
+            .map(|r| r.trim())
+            .collect();
+        if listed.is_empty() {
+            let annotation = self
+                .service
+                .metadata
+                .annotations
+                .as_ref()
+                .and_then(|all| all.get(SOURCE_RANGES_ANNOTATION));
+            listed.extend(
+                annotation
+                    .into_iter()
+                    .flat_map(|text| text.split(','))
+                    .map(str::trim)
+                    .filter(|r| !r.is_empty()),
+            );
+        }
+        // A range that cannot be parsed allows nobody.
+        let ranges: Vec<IpNet> = listed.iter().filter_map(|r| r.parse().ok()).collect();
+        if listed.is_empty()
             || ranges
                 .iter()
                 .any(|r| r.prefix_len() == 0 && is_ipv6(r) == frontend.ip.is_ipv6())

@@ -303,6 +303,19 @@ fn source_ranges_restrict_access_to_the_load_balancer_address() {
         net.client.ask("192.0.2.1:30080").is_ok(),
         "node ports are not guarded by the ranges"
     );
+    for (ranges, expected) in [
+        ("192.0.2.16/28, 192.0.2.0/28", true),
+        ("192.0.2.16/28", false),
+        ("", true),
+        ("invalid", false),
+    ] {
+        let mut annotated = Service::clone(&with(""));
+        annotated.spec.as_mut().unwrap().load_balancer_source_ranges = None;
+        let key = "service.beta.kubernetes.io/load-balancer-source-ranges";
+        annotated.metadata.annotations = Some([(key.to_owned(), ranges.to_owned())].into());
+        net.apply(&[Arc::new(annotated)], &[endpoints(BOTH)]);
+        assert_eq!(net.client.ask("198.51.100.7:80").is_ok(), expected, "{ranges}");
+    }
 }
 
 #[test]
