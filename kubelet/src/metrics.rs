@@ -41,6 +41,10 @@ pub struct Metrics {
     pub started_pods: prometheus::IntCounter,
     /// `kubelet_started_pods_errors_total`.
     pub started_pods_errors: prometheus::IntCounter,
+    /// `kubelet_started_user_namespaced_pods_total`.
+    pub started_user_namespaced_pods: prometheus::IntCounter,
+    /// `kubelet_started_user_namespaced_pods_errors_total`.
+    pub started_user_namespaced_pods_errors: prometheus::IntCounter,
     /// `kubelet_pleg_relist_interval_seconds`.
     pub relist_interval: prometheus::Histogram,
     /// `kubelet_cgroup_manager_duration_seconds{operation_type}`.
@@ -177,6 +181,14 @@ impl Metrics {
             started_pods_errors: counter(
                 "kubelet_started_pods_errors_total",
                 "Number of pod sandboxes that could not be started.",
+            )?,
+            started_user_namespaced_pods: counter(
+                "kubelet_started_user_namespaced_pods_total",
+                "Number of pod sandboxes started in a user namespace.",
+            )?,
+            started_user_namespaced_pods_errors: counter(
+                "kubelet_started_user_namespaced_pods_errors_total",
+                "Number of pod sandboxes that could not be started in a user namespace.",
             )?,
             relist_interval: histogram("kubelet_pleg_relist_interval_seconds", "Time between two relists.")?,
             cgroups: histograms(

@@ -63,6 +63,7 @@ impl PodWorker {
         })?;
         let mut config = self.sandbox_config(attempt);
         let users = self.user_namespace().await.map_err(|error| failed(&error))?;
+        let user_namespaces = u64::from(users.is_some());
         if let Some(users) = users {
             userns::apply_to_sandbox(&mut config, &users);
         }
@@ -87,11 +88,16 @@ impl PodWorker {
         match self.deps.runtime.run_sandbox(config, &handler).await {
             Ok(id) => {
                 self.deps.metrics.started_pods.inc();
+                self.deps.metrics.started_user_namespaced_pods.inc_by(user_namespaces);
                 tracing::debug!(pod = format_pod(&self.pod), id, "sandbox started");
                 Ok(())
             }
             Err(error) => {
                 self.deps.metrics.started_pods_errors.inc();
+                self.deps
+                    .metrics
+                    .started_user_namespaced_pods_errors
+                    .inc_by(user_namespaces);
                 Err(failed(&error))
             }
         }

@@ -5,7 +5,6 @@ use super::local::{create_dir, is_mount_point};
 use super::{VolumeError, blocking};
 use crate::node::machine_info::FsSpace;
 use crate::stats::dir_usage::DiskUsage;
-use api::Object as _;
 use api::core::v1::{NFSVolumeSource, PersistentVolume};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -16,8 +15,6 @@ use tokio::process::Command;
 
 /// The directory of a pod's NFS volumes, under its volumes directory.
 pub(super) const PLUGIN_DIR: &str = "kubernetes.io~nfs";
-/// The legacy annotation for mount options.
-const MOUNT_OPTIONS_ANNOTATION: &str = "volume.beta.kubernetes.io/mount-options";
 /// Where mount(8) looks for its NFS helper.
 const HELPERS: [&str; 2] = ["/sbin/mount.nfs", "/usr/sbin/mount.nfs"];
 /// Short, because other volumes' stats wait for it.
@@ -50,13 +47,11 @@ impl NfsMountSpec {
     /// `None` if it is not an NFS volume.
     pub(super) fn persistent(volume: &PersistentVolume, read_only: bool) -> Option<Self> {
         let spec = volume.spec.as_ref()?;
-        let older = volume.annotations().get(MOUNT_OPTIONS_ANNOTATION);
-        let options = match older {
-            Some(text) => text.split(',').map(|option| option.trim().to_owned()).collect(),
-            None => spec.mount_options.clone().unwrap_or_default(),
-        };
-        let options = options.into_iter().filter(|option| !option.is_empty()).collect();
-        Some(Self::new(spec.nfs.as_ref()?, read_only, options))
+        Some(Self::new(
+            spec.nfs.as_ref()?,
+            read_only,
+            super::source::mount_options(volume),
+        ))
     }
 
     fn arguments(&self, target: &Path) -> Vec<String> {
@@ -157,6 +152,8 @@ impl NfsStatsGuard {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::volumes::source::MOUNT_OPTIONS_ANNOTATION;
+    use api::Object as _;
     use serde_json::json;
     use std::os::unix::process::ExitStatusExt as _;
 

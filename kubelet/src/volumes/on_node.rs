@@ -3,7 +3,7 @@
 use super::local::{self, io_error};
 use super::provisioned::ProvisionedVolume;
 use super::set_up::VolumeValidity;
-use super::source::PodVolumeSource;
+use super::source::{PodVolumeSource, mount_options};
 use super::{NodeVolumes, VolumeError, bind, blocking, creation, device, fs_group, loop_devices, path_checkpoint};
 use crate::cluster::EventKind;
 use crate::runtime::resources::units;
@@ -42,13 +42,13 @@ impl NodeVolumes {
                 (PathBuf::from(source.path), "BlockDevice".to_owned())
             }
             (None, Some(source)) if device::is_block_device(Path::new(&source.path)) => {
-                let options = spec.mount_options.unwrap_or_default();
+                let options = mount_options(volume);
                 self.mount_device(pod, volume.name(), source, &target, options, read_only)
                     .await?;
                 return Ok(target);
             }
             (None, Some(source)) => {
-                let options = bind::BindMountOptions::parse(&spec.mount_options.unwrap_or_default());
+                let options = bind::BindMountOptions::parse(&mount_options(volume));
                 let source = PathBuf::from(source.path);
                 self.mount_local(pod, volume.name(), &source, &target, &options, read_only)
                     .await?;

@@ -2,10 +2,12 @@
 
 use api::core::v1::{
     CSIVolumeSource, ConfigMapVolumeSource, DownwardAPIVolumeSource, EmptyDirVolumeSource, HostPathVolumeSource,
-    ImageVolumeSource, NFSVolumeSource, Pod, ProjectedVolumeSource, SecretVolumeSource, Volume,
+    ImageVolumeSource, NFSVolumeSource, PersistentVolume, Pod, ProjectedVolumeSource, SecretVolumeSource, Volume,
 };
 use api::features::Feature;
 use std::path::Path;
+
+pub(super) const MOUNT_OPTIONS_ANNOTATION: &str = "volume.beta.kubernetes.io/mount-options";
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum PodVolumeSource<'a> {
@@ -124,6 +126,20 @@ impl<'a> PodVolumeSource<'a> {
             _ => false,
         }
     }
+}
+
+/// The mount options of an in-tree volume. As upstream, the legacy annotation takes precedence.
+pub(super) fn mount_options(volume: &PersistentVolume) -> Vec<String> {
+    let mut options: Vec<String> = match api::Object::annotations(volume).get(MOUNT_OPTIONS_ANNOTATION) {
+        Some(text) => text.split(',').map(|option| option.trim().to_owned()).collect(),
+        None => volume
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.mount_options.clone())
+            .unwrap_or_default(),
+    };
+    options.retain(|option| !option.is_empty());
+    options
 }
 
 /// The first unsupported source in a projected volume.

@@ -129,7 +129,7 @@ impl NodeVolumes {
                 .and_then(|it| it.fs_type)
                 .or(spec.fc.and_then(|it| it.fs_type)),
         };
-        let mut options = spec.mount_options.unwrap_or_default();
+        let mut options = super::source::mount_options(volume);
         options.extend(is_read_only.then(|| "ro".to_owned()));
         let target = self.volume_directory(pod.uid(), "local-volume", name);
         self.mount_device(pod, name, source, &target, options, claim_read_only)
