@@ -134,6 +134,12 @@ pub(super) fn devices(pod: &Pod, container: &Container, places: &VolumePaths) ->
         .map(|device| {
             let place = places.get(&device.name);
             let place = place.ok_or_else(|| anyhow::anyhow!("volume \"{}\" is not defined in the pod", device.name))?;
+            // containerd would grant access to every device node in a directory, and a pod can create those. An
+            // ephemeral container may be added after the volume's mode was checked.
+            anyhow::ensure!(
+                !place.is_dir(),
+                crate::volumes::VolumeError::NotBlock(device.name.clone())
+            );
             Ok(cri::Device {
                 container_path: device.device_path.clone(),
                 host_path: place.to_string_lossy().into_owned(),
@@ -287,6 +293,18 @@ mod tests {
             Some("/dev/loop7")
         );
         assert!(devices(&Pod::default(), &container, &VolumePaths::new()).is_err());
+        Ok(())
+    }
+
+    #[test]
+    fn directory_is_not_passed_as_a_device() -> anyhow::Result<()> {
+        let container = serde_json::json!({"name": "a", "volumeDevices": [{"name": "v", "devicePath": "/dev/v"}]});
+        let places = [("v".to_owned(), std::env::temp_dir())].into();
+        let error = devices(&Pod::default(), &serde_json::from_value(container)?, &places).unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            "volume v has volumeMode Filesystem, but is specified in volumeDevices"
+        );
         Ok(())
     }
 }

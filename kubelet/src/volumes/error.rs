@@ -39,6 +39,10 @@ pub enum VolumeError {
     Pages(String),
     #[error("persistentvolumeclaim \"{0}\" is not bound")]
     Unbound(String),
+    #[error("volume {0} has volumeMode Block, but is specified in volumeMounts")]
+    NotFilesystem(String),
+    #[error("volume {0} has volumeMode Filesystem, but is specified in volumeDevices")]
+    NotBlock(String),
     /// A CSI driver is missing or returned an error.
     #[error("kubernetes.io/csi: {0}")]
     Driver(String),

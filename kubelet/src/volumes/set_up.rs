@@ -7,7 +7,7 @@ use super::{
     supplemental_groups,
 };
 use crate::env::field::PodRuntimeInfo;
-use api::core::v1::{PersistentVolumeClaim, Pod, Volume};
+use api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, Volume};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -108,7 +108,7 @@ impl NodeVolumes {
                 blocking(move || local::host_path(&checked, &kind)).await?;
                 Ok(permanent(path))
             }
-            PodVolumeSource::Claim { name, read_only } => self.set_up_pvc(pod, &name, read_only).await,
+            PodVolumeSource::Claim { name, read_only } => self.set_up_pvc(pod, &volume.name, &name, read_only).await,
             PodVolumeSource::Csi(source) => {
                 let place = self
                     .csi
@@ -187,7 +187,13 @@ impl NodeVolumes {
     }
 
     /// Sets up a PVC that is bound to a node-local, NFS, SAN or CSI volume.
-    async fn set_up_pvc(&self, pod: &Pod, name: &str, read_only: bool) -> Result<ReadyVolume, VolumeError> {
+    async fn set_up_pvc(
+        &self,
+        pod: &Pod,
+        name_in_pod: &str,
+        name: &str,
+        read_only: bool,
+    ) -> Result<ReadyVolume, VolumeError> {
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
         let found = self.cluster.pvc_with_volume(namespace, name).await?;
         let (claim, volume) = found.ok_or_else(|| VolumeError::Missing {
@@ -203,6 +209,7 @@ impl NodeVolumes {
         }
         let volume = volume.filter(|_| is_bound(&claim));
         let volume = volume.ok_or_else(|| VolumeError::Unbound(name.to_owned()))?;
+        check_volume_mode(pod, name_in_pod, &volume)?;
         if let Some(group) = supplemental_groups::of_volume(&volume) {
             let directory = self.pod_directory(pod.metadata.uid.as_deref().unwrap_or_default());
             blocking(move || supplemental_groups::record(&directory, group)).await?;
@@ -233,6 +240,43 @@ impl NodeVolumes {
     }
 }
 
+fn check_volume_mode(pod: &Pod, name: &str, volume: &PersistentVolume) -> Result<(), VolumeError> {
+    let is_block = volume.spec.as_ref().and_then(|spec| spec.volume_mode.as_deref()) == Some("Block");
+    let mut containers = crate::runtime::resources::all_containers(pod);
+    if is_block && containers.any(|it| it.volume_mounts.iter().flatten().any(|mount| mount.name == name)) {
+        return Err(VolumeError::NotFilesystem(name.to_owned()));
+    }
+    if !is_block && containers.any(|it| it.volume_devices.iter().flatten().any(|device| device.name == name)) {
+        return Err(VolumeError::NotBlock(name.to_owned()));
+    }
+    Ok(())
+}
+
 fn is_bound(claim: &PersistentVolumeClaim) -> bool {
     claim.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Bound")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use api::Object as _;
+    use serde_json::json;
+
+    #[test]
+    fn containers_must_use_a_volume_in_its_mode() {
+        for (mode, list, expected) in [
+            (None, "volumeMounts", true),
+            (None, "volumeDevices", false),
+            (Some("Block"), "volumeMounts", false),
+            (Some("Block"), "volumeDevices", true),
+        ] {
+            let pod = Pod::from_value(json!({"spec": {"containers": [{"name": "a", list: [{"name": "v"}]}]}})).unwrap();
+            let volume = PersistentVolume::from_value(json!({"spec": {"volumeMode": mode}})).unwrap();
+            assert_eq!(
+                check_volume_mode(&pod, "v", &volume).is_ok(),
+                expected,
+                "{mode:?} {list}"
+            );
+        }
+    }
 }
