@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use api::core::v1::{Node, Service};
 use api::discovery::v1::EndpointSlice;
@@ -14,9 +15,13 @@ use tokio::sync::Notify;
 
 use crate::dns::ServiceLookup;
 use crate::metrics::ProxyMetrics;
+use crate::snapshot::ClusterSnapshot;
+use crate::wireguard::{self, PublicKey};
 
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
 const TRIGGER_TIME: &str = "endpoints.kubernetes.io/last-change-trigger-time";
+/// How long a rebooted node waits for an API server before it uses the snapshot.
+const SNAPSHOT_DELAY: Duration = Duration::from_secs(3);
 
 /// Notifies the sync loops of pending work.
 #[derive(Debug, Default)]
@@ -29,6 +34,8 @@ pub struct SyncSignals {
     pub triggers: Mutex<Vec<jiff::Timestamp>>,
     /// Like `nodes`, for the network policy loop.
     pub policies: Notify,
+    /// The snapshot is out of date.
+    pub snapshot: Notify,
     /// The API VIP and, while it is ready, the local API server behind it.
     pub api: Mutex<Option<(SocketAddr, SocketAddr)>>,
 }
@@ -39,12 +46,14 @@ pub struct ProxyCaches {
     pub services: Cache<Service>,
     pub slices: Cache<EndpointSlice>,
     pub nodes: Cache<Node>,
+    pub(crate) snapshot: Arc<ClusterSnapshot>,
 }
 
 impl ProxyCaches {
     /// Starts the informers. Relevant changes are signalled on `wakes`.
     pub(crate) fn start(
         client: &Client,
+        snapshot: ClusterSnapshot,
         wakes: &Arc<SyncSignals>,
         metrics: &ProxyMetrics,
         shutdown: &Shutdown,
@@ -58,6 +67,7 @@ impl ProxyCaches {
                 counted.service_changes.inc();
                 counted.record_sync_queued();
                 woken.rules.notify_one();
+                woken.snapshot.notify_one();
             })
             .start(shutdown);
         let (woken, counted, started) = (Arc::clone(wakes), metrics.clone(), jiff::Timestamp::now());
@@ -82,6 +92,7 @@ impl ProxyCaches {
                     .lock()
                     .extend(trigger_time(event).filter(|at| *at > started));
                 woken.rules.notify_one();
+                woken.snapshot.notify_one();
             })
             .start(shutdown);
         let woken = Arc::clone(wakes);
@@ -93,6 +104,7 @@ impl ProxyCaches {
                     woken.nodes.notify_one();
                     woken.policies.notify_one();
                     woken.rules.notify_one();
+                    woken.snapshot.notify_one();
                 }
             })
             .start(shutdown);
@@ -100,6 +112,7 @@ impl ProxyCaches {
             services,
             slices,
             nodes,
+            snapshot: Arc::new(snapshot),
         }
     }
 
@@ -110,7 +123,51 @@ impl ProxyCaches {
         self.nodes.synced().await;
     }
 
+    /// Completes when the lookups below can be used for rules and routes.
+    pub(crate) async fn usable(&self) {
+        match self.fallback() {
+            Some(_) => _ = tokio::time::timeout(SNAPSHOT_DELAY, self.synced()).await,
+            None => self.synced().await,
+        }
+    }
+
+    /// The snapshot, from a reboot until the informers have synced.
+    pub(crate) fn fallback(&self) -> Option<&ClusterSnapshot> {
+        let has_synced = || self.services.has_synced() && self.slices.has_synced() && self.nodes.has_synced();
+        (self.snapshot.is_from_earlier_boot && !has_synced()).then_some(&self.snapshot)
+    }
+
+    pub(crate) fn all_services(&self) -> Vec<Arc<Service>> {
+        self.fallback().map_or_else(
+            || self.services.list(),
+            |saved| saved.services.values().cloned().collect(),
+        )
+    }
+
+    pub(crate) fn all_slices(&self) -> Vec<Arc<EndpointSlice>> {
+        self.fallback().map_or_else(
+            || self.slices.list(),
+            |saved| saved.slices.values().flatten().cloned().collect(),
+        )
+    }
+
+    fn all_nodes(&self) -> Vec<Arc<Node>> {
+        self.fallback()
+            .map_or_else(|| self.nodes.list(), |saved| saved.nodes.values().cloned().collect())
+    }
+
+    /// All nodes except `own`, sorted by name.
+    pub(crate) fn other_nodes(&self, own: &str) -> Vec<NodeNetworkInfo> {
+        let mut nodes = self.all_nodes();
+        nodes.retain(|node| node.name() != own);
+        nodes.sort_by(|a, b| a.name().cmp(b.name()));
+        nodes.iter().map(|node| node_network_info(node)).collect()
+    }
+
     pub(crate) fn node(&self, name: &str) -> Option<Arc<Node>> {
+        if let Some(saved) = self.fallback() {
+            return saved.nodes.get(name).cloned();
+        }
         self.nodes.get(&ObjectKey {
             namespace: String::new(),
             name: name.to_string(),
@@ -122,8 +179,7 @@ impl ProxyCaches {
         match configured {
             [] => IpNet::aggregate(
                 &self
-                    .nodes
-                    .list()
+                    .all_nodes()
                     .iter()
                     .flat_map(|node| node_network_info(node).pod_cidrs)
                     .collect(),
@@ -141,6 +197,7 @@ pub(crate) struct NodeNetworkInfo {
     pub pod_cidrs: Vec<IpNet>,
     /// Label `topology.kubernetes.io/zone`.
     pub zone: String,
+    pub wireguard_key: Option<PublicKey>,
 }
 
 /// Skips values that do not parse.
@@ -160,6 +217,10 @@ pub(crate) fn node_network_info(node: &Node) -> NodeNetworkInfo {
     NodeNetworkInfo {
         addresses,
         pod_cidrs: first.into_iter().chain(cidrs).filter_map(|c| c.parse().ok()).collect(),
+        wireguard_key: node
+            .annotations()
+            .get(wireguard::KEY_ANNOTATION)
+            .and_then(|key| PublicKey::parse(key)),
         zone: node
             .labels()
             .get("topology.kubernetes.io/zone")

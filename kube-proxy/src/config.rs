@@ -1,6 +1,9 @@
 //! Flags and the KubeProxyConfiguration file, validated and merged into [`Config`]. Flags override the file.
 
+pub mod dns;
+
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::num::NonZeroU16;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -15,6 +18,8 @@ const API_VERSION: &str = "kubeproxy.config.k8s.io/v1alpha1";
 const KIND: &str = "KubeProxyConfiguration";
 /// Upstream's default.
 const HEALTHZ_PORT: u16 = 10256;
+const WIREGUARD_PORT: NonZeroU16 = NonZeroU16::new(51820).unwrap();
+const MIN_KEY_ROTATION_PERIOD: Duration = Duration::from_secs(10);
 
 /// Node networking: Service IPs, node ports, cluster DNS, the pod network and its CNI configuration.
 #[derive(clap::Parser, Clone, Debug)]
@@ -68,6 +73,9 @@ pub struct Flags {
     /// Report other firewalls on this host that drop pod traffic, then exit.
     #[arg(long)]
     pub check_firewalls: bool,
+    /// Validate the configuration file, then exit.
+    #[arg(long, requires = "config")]
+    pub check_config: bool,
     /// Logging options.
     #[command(flatten)]
     pub log: LogOptions,
@@ -110,11 +118,19 @@ pub struct NodeNetworkConfig {
     pub cni_conf_dir: PathBuf,
     pub mode: NetworkMode,
     pub vxlan_port: u16,
+    pub wireguard: WireguardConfig,
+    /// Masquerade traffic that leaves the pod network.
+    pub masquerade_pods: bool,
+    pub service_proxy: bool,
+    pub network_policy: bool,
+    /// Announce the addresses of LoadBalancer Services.
+    pub load_balancer: bool,
     /// Addresses to serve DNS on, added to `lo`. Empty disables DNS.
     pub dns_addresses: Vec<IpAddr>,
     pub cluster_domain: String,
     /// Lists the upstream resolvers for all other domains.
     pub resolv_conf: PathBuf,
+    pub dns: dns::DnsConfig,
 }
 
 impl Default for NodeNetworkConfig {
@@ -123,10 +139,65 @@ impl Default for NodeNetworkConfig {
             cni_conf_dir: "/etc/cni/net.d".into(),
             mode: NetworkMode::Auto,
             vxlan_port: 4789,
+            wireguard: WireguardConfig::default(),
+            masquerade_pods: true,
+            service_proxy: true,
+            network_policy: true,
+            load_balancer: true,
             dns_addresses: vec![IpAddr::from([10, 96, 0, 10])],
             cluster_domain: "cluster.local".to_string(),
             resolv_conf: "/etc/resolv.conf".into(),
+            dns: dns::DnsConfig::default(),
         }
+    }
+}
+
+impl NodeNetworkConfig {
+    /// The error starts with the key.
+    fn validate(&self) -> Result<(), String> {
+        if self.load_balancer && !self.service_proxy {
+            return Err("loadBalancer: must be false if serviceProxy is false".to_owned());
+        }
+        if self
+            .wireguard
+            .rotation_period()
+            .is_some_and(|period| period < MIN_KEY_ROTATION_PERIOD)
+        {
+            return Err(format!(
+                "wireguard.keyRotationPeriod: expected at least {MIN_KEY_ROTATION_PERIOD:?}, or 0s to keep the key"
+            ));
+        }
+        if self.dns_addresses.is_empty() && self.dns != dns::DnsConfig::default() {
+            return Err("dns: cluster DNS is off, because dnsAddresses is empty".to_owned());
+        }
+        self.dns
+            .validate(&self.cluster_domain, &self.dns_addresses)
+            .map_err(|error| format!("dns.{error}"))
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct WireguardConfig {
+    pub(crate) port: NonZeroU16,
+    key_rotation_period: GoDuration,
+    /// Credentials that may annotate this Node.
+    pub(crate) kubeconfig: Option<PathBuf>,
+}
+
+impl Default for WireguardConfig {
+    fn default() -> Self {
+        Self {
+            port: WIREGUARD_PORT,
+            key_rotation_period: GoDuration(Duration::from_hours(7 * 24)),
+            kubeconfig: None,
+        }
+    }
+}
+
+impl WireguardConfig {
+    pub(crate) fn rotation_period(&self) -> Option<Duration> {
+        Some(self.key_rotation_period.0).filter(|period| !period.is_zero())
     }
 }
 
@@ -139,6 +210,8 @@ pub enum NetworkMode {
     Auto,
     /// VXLAN to every node.
     Vxlan,
+    /// WireGuard to every node.
+    Wireguard,
     /// Left to another component.
     None,
 }
@@ -268,6 +341,24 @@ struct NftablesConfig {
     sync_period: Option<GoDuration>,
 }
 
+/// Validates the file as the daemon does, without requiring credentials.
+///
+/// # Errors
+///
+/// If the file is invalid.
+pub fn check(flags: &Flags) -> Result<(), ConfigError> {
+    let mut flags = flags.clone();
+    for path in [
+        &mut flags.kubeconfig,
+        &mut flags.tls_cert_file,
+        &mut flags.tls_private_key_file,
+        &mut flags.client_ca_file,
+    ] {
+        path.get_or_insert_default();
+    }
+    Config::load(&flags).map(drop)
+}
+
 /// Loads only the DNS addresses, without requiring the daemon's other settings.
 ///
 /// # Errors
@@ -326,13 +417,16 @@ impl Config {
         }
         let bit = file.nftables.masquerade_bit.unwrap_or(14);
         if bit > 15 {
-            // The upper half of the mark holds session affinity IDs.
+            // Calico and Cilium use the upper half of the mark.
             return Err(ConfigError::Usage(format!(
                 "nftables.masqueradeBit: expected 0 to 15, found {bit}"
             )));
         }
         let node_ports = flags.nodeport_addresses.as_ref().unwrap_or(&file.node_port_addresses);
         let mut network = file.node_network;
+        network
+            .validate()
+            .map_err(|error| ConfigError::Usage(format!("nodeNetwork.{error}")))?;
         if let Some(dir) = &flags.cni_conf_dir {
             network.cni_conf_dir.clone_from(dir);
         }
@@ -545,6 +639,16 @@ mod tests {
                 &["--config=proxy.yaml"],
                 json!({"mode": "ipvs"}),
                 "proxy.yaml: mode: expected nftables, found \"ipvs\"",
+            ),
+            (
+                &[],
+                json!({"nodeNetwork": {"serviceProxy": false}}),
+                "nodeNetwork.loadBalancer: must be false if serviceProxy is false",
+            ),
+            (
+                &[],
+                json!({"nodeNetwork": {"wireguard": {"keyRotationPeriod": "1s"}}}),
+                "nodeNetwork.wireguard.keyRotationPeriod: expected at least 10s, or 0s to keep the key",
             ),
             (
                 &["--cluster-cidr=x"],

@@ -10,11 +10,12 @@ use std::net::{IpAddr, SocketAddr};
 
 use netlink_packet_netfilter::conntrack::Protocol as TrackedProtocol;
 use netlink_packet_netfilter::conntrack::{ConntrackAttribute, ConntrackMessage, IPTuple, ProtoTuple, Tuple};
-use netlink_packet_netfilter::{NetfilterMessageInner, NetfilterProtoFamily};
+use netlink_packet_netfilter::{NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily};
 use rtnetlink::packet_core::{NLM_F_ACK, NetlinkPayload};
 use rtnetlink::sys::Socket;
 
-use crate::netfilter::{self, receive, send};
+use crate::netfilter::{self, send};
+use crate::netlink::receive;
 use crate::rules::{ServiceFrontend, ServiceRuleSet};
 
 /// For every UDP frontend, the endpoints that its flows may go to.
@@ -100,7 +101,7 @@ fn delete(socket: &Socket, family: NetfilterProtoFamily, tuple: Vec<Tuple>) -> i
         ConntrackMessage::Delete(vec![ConntrackAttribute::CtaTupleOrig(tuple)]),
     )?;
     let mut existed = true;
-    receive(socket, |payload| match payload {
+    receive(socket, |payload: NetlinkPayload<NetfilterMessage>| match payload {
         NetlinkPayload::Error(error) if error.code.is_none() => Ok(true),
         NetlinkPayload::Error(error) if error.to_io().raw_os_error() == Some(libc::ENOENT) => {
             existed = false;

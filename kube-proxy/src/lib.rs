@@ -5,8 +5,8 @@
 //! keeps the host's other firewalls open for that traffic ([`tables`], [`firewall`]), and announces virtual IPs
 //! together with the other nodes ([`addresses`]).
 //!
-//! It writes no API objects except the Leases of those IPs, never reads back its nftables tables, and leaves everything
-//! in place when it stops.
+//! It writes no API objects except the Leases of those IPs and its Node's WireGuard key, never reads back its nftables
+//! tables, and leaves everything in place when it stops.
 
 pub mod addresses;
 mod cache;
@@ -18,15 +18,19 @@ mod firewall;
 mod health_check;
 mod metrics;
 mod netfilter;
+mod netlink;
 mod netlink_monitor;
 pub mod network;
 mod node_health;
 mod pod_network;
 pub mod policy;
 pub mod rules;
+mod snapshot;
+mod state_file;
 mod sync;
 mod sysctl;
 pub mod tables;
+mod wireguard;
 
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -43,8 +47,9 @@ use daemon::tls::{ClientAuth, ServerTls};
 
 use cache::{ProxyCaches, SyncSignals};
 use config::Config;
-use dns::{CacheSyncGate, ClusterZone, DnsForwarder, DnsServer, DnsSockets, ServiceSnapshot};
+use dns::{CacheSyncGate, ClusterZone, DnsForwarder, DnsServer, DnsSockets};
 use network::NetlinkClient;
+use snapshot::ClusterSnapshot;
 use sync::{RuleSyncStatus, ServiceRuleSyncer};
 use tables::NftTableWatcher;
 use tokio::sync::watch;
@@ -77,7 +82,17 @@ async fn serve_until(config: Config, admin: TcpListener, shutdown: Shutdown) -> 
     let client = Client::new(target.clone())?;
     let access = client::reviews::delegated_access(&client).with_node_user(format!("system:node:{}", config.node_name));
     let wakes = Arc::new(SyncSignals::default());
-    let caches = ProxyCaches::start(&client, &wakes, &metrics, &shutdown);
+    let state = config.state.as_deref();
+    let snapshot = state.and_then(|directory| ClusterSnapshot::read(directory, &config.node_name));
+    let caches = ProxyCaches::start(&client, snapshot.unwrap_or_default(), &wakes, &metrics, &shutdown);
+    let snapshots = async {
+        if shutdown.run_until(caches.synced()).await.is_some() {
+            // Replaces what was planned from the snapshot.
+            wakes.rules.notify_one();
+            wakes.nodes.notify_one();
+            snapshot::run_writer(&caches, &wakes, state, &shutdown).await;
+        }
+    };
     let kernel = NetlinkClient::open()?;
     let tables = NftTableWatcher::default();
 
@@ -106,7 +121,7 @@ async fn serve_until(config: Config, admin: TcpListener, shutdown: Shutdown) -> 
         shutdown.clone(),
     );
     let addresses = addresses::run(
-        config.node_name.clone(),
+        Arc::clone(&config),
         target,
         client.clone(),
         caches.clone(),
@@ -123,7 +138,13 @@ async fn serve_until(config: Config, admin: TcpListener, shutdown: Shutdown) -> 
         shutdown.clone(),
     );
     let firewalls = firewall::run(Arc::clone(&config), caches.clone(), tables.clone(), shutdown.clone());
-    let names = serve_dns(Arc::clone(&config), caches, kernel, dns_metrics, shutdown.clone());
+    let names = serve_dns(
+        Arc::clone(&config),
+        caches.clone(),
+        kernel,
+        dns_metrics,
+        shutdown.clone(),
+    );
     let admin = AdminServer {
         health,
         metrics: registry,
@@ -132,17 +153,23 @@ async fn serve_until(config: Config, admin: TcpListener, shutdown: Shutdown) -> 
     }
     .serve(admin, shutdown.clone());
     daemon::notify::ready(&shutdown);
-    let kernel_news = tables.watch(shutdown);
+    let kernel_news = tables.watch(shutdown.clone());
+    let service_tasks = async {
+        // The proxy that replaces this one needs the health port.
+        if config.network.service_proxy {
+            tokio::join!(answers, addresses);
+        }
+    };
     let (served, ..) = tokio::join!(
         admin,
         rules,
         pods,
-        addresses,
+        service_tasks,
         policies,
         names,
         firewalls,
         kernel_news,
-        answers
+        snapshots
     );
     served
 }
@@ -184,14 +211,15 @@ async fn serve_dns(
         )?;
         let serial = u32::try_from(jiff::Timestamp::now().as_second()).unwrap_or(u32::MAX);
         let zone = ClusterZone::new(&network.cluster_domain, network.dns_addresses.clone(), serial)
-            .context("nodeNetwork.clusterDomain")?;
+            .context("nodeNetwork.clusterDomain")?
+            .with_overrides(&network.dns);
         let own = network.dns_addresses.clone();
-        let forwarder = DnsForwarder::new(network.resolv_conf.clone(), DNS_PORT, own);
+        let forwarder = DnsForwarder::new(network.resolv_conf.clone(), DNS_PORT, own).with_zones(&network.dns);
         let server = DnsServer {
             zone,
             directory: Arc::new(caches.clone()),
             known: CacheSyncGate::new(known.clone()),
-            earlier: config.state.as_deref().and_then(ServiceSnapshot::read),
+            earlier: Some(caches.snapshot.clone()),
             forwarder,
             metrics: metrics.clone(),
         };
@@ -199,20 +227,12 @@ async fn serve_dns(
         trouble.succeeded();
         server.run(bound, shutdown.clone()).await.context("serve")
     };
-    let keep = async {
-        if let Some(state_dir) = config.state.clone() {
-            dns::run_snapshot_writer(&caches, state_dir, &shutdown).await;
+    while !shutdown.is_requested() {
+        if let Err(error) = serve().await {
+            trouble.failed(&format!("{error:#}"));
+            shutdown.run_until(tokio::time::sleep(DNS_RETRY)).await;
         }
-    };
-    let serve_on = async {
-        while !shutdown.is_requested() {
-            if let Err(error) = serve().await {
-                trouble.failed(&format!("{error:#}"));
-                shutdown.run_until(tokio::time::sleep(DNS_RETRY)).await;
-            }
-        }
-    };
-    tokio::join!(keep, serve_on);
+    }
 }
 
 /// An error with its causes, on one line.

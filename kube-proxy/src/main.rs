@@ -9,6 +9,9 @@ use kube_proxy::config::{Config, Flags, dns_addresses, pod_networks};
 fn main() -> ExitCode {
     let flags: Flags = cli::parse();
     cli::run("kube-proxy", &flags.log.clone(), |shutdown| async move {
+        if flags.check_config {
+            return Ok(kube_proxy::config::check(&flags)?);
+        }
         if flags.cleanup {
             return kube_proxy::cleanup(&dns_addresses(&flags)?).await;
         }

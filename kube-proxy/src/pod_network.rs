@@ -1,22 +1,23 @@
 //! Reconciles the node's pod network: the CNI configuration and the routes to other nodes' pods.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::Object;
 use daemon::Shutdown;
 use daemon::backoff::Backoff;
 use daemon::failure_log::FailureLog;
+use ipnet::IpNet;
 use rtnetlink::MulticastGroup;
 use rtnetlink::sys::protocols::NETLINK_ROUTE;
 
 use crate::cache::{NodeNetworkInfo, ProxyCaches, SyncSignals, node_network_info};
-use crate::cni::{self, CniError, CniWriteOutcome};
+use crate::cni::{self, CniWriteOutcome};
 use crate::config::{Config, NetworkMode};
 use crate::netlink_monitor::NetlinkMonitor;
-use crate::network::{NetlinkClient, NetworkError, NextHop, PeerNode, TUNNEL_OVERHEAD, VxlanEndpoint, plan_routes};
+use crate::network::{NetlinkClient, NextHop, PeerNode, TUNNEL_DEVICE, VxlanEndpoint, plan_routes};
 use crate::sysctl::SysctlManager;
+use crate::wireguard::{self, WireguardMesh};
 
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
@@ -40,14 +41,6 @@ const NETLINK_MESSAGE_TYPES: [u16; 5] = [
     libc::RTM_DELROUTE,
 ];
 
-#[derive(Debug, thiserror::Error)]
-enum PodNetworkError {
-    #[error(transparent)]
-    Network(#[from] NetworkError),
-    #[error(transparent)]
-    Cni(#[from] CniError),
-}
-
 /// Reconciles on node and kernel changes until shutdown. Leaves the network in place on exit.
 pub(crate) async fn run(
     config: Arc<Config>,
@@ -67,9 +60,10 @@ pub(crate) async fn run(
         caches,
         kernel,
         settings: SysctlManager::default(),
+        mesh: (config.network.mode == NetworkMode::Wireguard).then(|| WireguardMesh::new(&config)),
         told: None,
     };
-    if shutdown.run_until(network.caches.nodes.synced()).await.is_none() {
+    if shutdown.run_until(network.caches.usable()).await.is_none() {
         return;
     }
     loop {
@@ -78,7 +72,7 @@ pub(crate) async fn run(
         let has_failed = done.is_err();
         match done {
             Ok(()) => trouble.succeeded(),
-            Err(error) => trouble.failed(&crate::error_chain(&error)),
+            Err(error) => trouble.failed(&format!("{error:#}")),
         }
         let wait = async {
             if has_failed {
@@ -96,13 +90,16 @@ pub(crate) async fn run(
             }
             backoff.reset();
             tokio::select! {
-                () = wakes.nodes.notified() => (),
+                () = network.rotation_due() => (),
                 // Restarting the host's network removes kube-proxy's routes and addresses.
                 () = news.wait_for_change(config.sync_period) => tokio::time::sleep(SETTLE_DELAY).await,
             }
         };
-        if shutdown.run_until(wait).await.is_none() {
-            return;
+        tokio::select! {
+            () = shutdown.cancelled() => return,
+            // Never delayed: traffic to a node with a new key stops until the next sync.
+            () = wakes.nodes.notified() => (),
+            () = wait => (),
         }
     }
 }
@@ -112,53 +109,74 @@ struct PodNetworkReconciler {
     caches: ProxyCaches,
     kernel: NetlinkClient,
     settings: SysctlManager,
+    mesh: Option<WireguardMesh>,
     /// The last logged outcome of writing the CNI configuration.
     told: Option<CniWriteOutcome>,
 }
 
 impl PodNetworkReconciler {
-    async fn sync(&mut self) -> Result<(), PodNetworkError> {
+    async fn sync(&mut self) -> anyhow::Result<()> {
         let config = Arc::clone(&self.config);
         let network = &config.network;
+        self.kernel.add_loopback_addresses(&network.dns_addresses).await?;
         // Nothing to do until the controller assigns a pod CIDR, which triggers another sync.
-        let Some(own) = self
-            .caches
-            .node(&self.config.node_name)
-            .map(|n| node_network_info(&n))
-            .filter(|own| !own.pod_cidrs.is_empty())
-        else {
+        let own = self.caches.node(&config.node_name).map(|node| node_network_info(&node));
+        let Some(own) = own.filter(|own| !own.pod_cidrs.is_empty()) else {
             return Ok(());
         };
         let has = |ipv6| own.pod_cidrs.iter().any(|cidr| cidr.addr().is_ipv6() == ipv6);
-        self.settings.apply(has(false), has(true), &self.config.conntrack);
-        self.kernel.add_loopback_addresses(&network.dns_addresses).await?;
-        let mut others = self.caches.nodes.list();
-        others.retain(|node| node.name() != self.config.node_name);
-        others.sort_by(|a, b| a.name().cmp(b.name()));
-        let peers: Vec<PeerNode> = others
-            .iter()
-            .map(|node| node_network_info(node))
-            .map(PeerNode::from)
-            .collect();
-        let routes = plan_routes(&peers, &self.kernel.links().await?, network.mode);
-        let tunnel = local_vxlan_endpoint(&own);
-        let tunnels = network.mode == NetworkMode::Vxlan || routes.values().any(|hop| matches!(hop, NextHop::Vxlan(_)));
+        self.settings.apply(has(false), has(true), &config.conntrack);
+
+        let others = self.caches.other_nodes(&config.node_name);
+        let peers: Vec<PeerNode> = others.iter().map(PeerNode::from).collect();
+        let tunnel = VxlanEndpoint::new(&own.addresses, own.pod_cidrs[0]);
+        let mut routes = plan_routes(&peers, &self.kernel.links().await?, network.mode);
+        // A VXLAN device uses one IP family.
+        routes.retain(|_, hop| match (hop, tunnel) {
+            (NextHop::Vxlan(peer), Some(own)) => peer.node.is_ipv6() == own.node.is_ipv6(),
+            _ => true,
+        });
+        let uses_vxlan =
+            network.mode == NetworkMode::Vxlan || routes.values().any(|hop| matches!(hop, NextHop::Vxlan(_)));
+        let mtu = match tunnel {
+            Some(own) if self.mesh.is_some() => self.kernel.tunnel_mtu(own.node, wireguard::OVERHEAD).await?,
+            Some(own) if uses_vxlan => self.kernel.tunnel_mtu(own.node, own.overhead()).await?,
+            _ => None,
+        };
         if !network.cni_conf_dir.as_os_str().is_empty() {
-            let mtu = match tunnel.filter(|_| tunnels) {
-                Some(own) => self
-                    .kernel
-                    .underlay_mtu(own.node)
-                    .await?
-                    .map(|mtu| mtu.saturating_sub(TUNNEL_OVERHEAD)),
-                None => None,
-            };
             let written = cni::write(&network.cni_conf_dir, &cni::conflist(&own.pod_cidrs, mtu))?;
             self.log_cni_outcome(written);
         }
-        if network.mode != NetworkMode::None {
-            self.kernel.apply_routes(&routes, tunnel, network.vxlan_port).await?;
+        if network.mode == NetworkMode::None {
+            return Ok(self.kernel.remove_routes().await?);
+        }
+
+        let (device, unused) = match self.mesh {
+            Some(_) => (wireguard::DEVICE, TUNNEL_DEVICE),
+            None => (TUNNEL_DEVICE, wireguard::DEVICE),
+        };
+        self.kernel.remove_device(unused).await?;
+        if let Some(mesh) = &mut self.mesh {
+            self.kernel.ensure_wireguard_device(mtu).await?;
+            mesh.configure(&config, &own, &others)?;
+        }
+        self.kernel.apply_routes(&routes, tunnel, network.vxlan_port).await?;
+        // With these source addresses, replies to the node's own traffic return through the tunnel.
+        let inner: Vec<IpAddr> = own.pod_cidrs.iter().map(IpNet::network).collect();
+        self.kernel.add_addresses(device, &inner).await?;
+        if let Some(mesh) = self.mesh.as_mut().filter(|_| self.caches.fallback().is_none()) {
+            mesh.publish(&config, &own).await?;
         }
         Ok(())
+    }
+
+    /// Completes when the WireGuard key is due for rotation.
+    async fn rotation_due(&self) {
+        match self.mesh.as_ref().and_then(|mesh| mesh.time_to_rotation(&self.config)) {
+            // It stays due while the Node is unknown.
+            Some(left) => tokio::time::sleep(left.max(SETTLE_DELAY)).await,
+            None => std::future::pending().await,
+        }
     }
 
     fn log_cni_outcome(&mut self, written: CniWriteOutcome) {
@@ -184,23 +202,11 @@ impl PodNetworkReconciler {
     }
 }
 
-fn local_vxlan_endpoint(own: &NodeNetworkInfo) -> Option<VxlanEndpoint> {
-    let ipv4 = |ip: &IpAddr| match ip {
-        IpAddr::V4(ip) => Some(*ip),
-        IpAddr::V6(_) => None,
-    };
-    let node: Ipv4Addr = own.addresses.iter().find_map(ipv4)?;
-    Some(VxlanEndpoint {
-        node,
-        inner: own.pod_cidrs.first()?.network(),
-    })
-}
-
-impl From<NodeNetworkInfo> for PeerNode {
-    fn from(node: NodeNetworkInfo) -> Self {
+impl From<&NodeNetworkInfo> for PeerNode {
+    fn from(node: &NodeNetworkInfo) -> Self {
         Self {
-            addresses: node.addresses,
-            pod_cidrs: node.pod_cidrs,
+            addresses: node.addresses.clone(),
+            pod_cidrs: node.pod_cidrs.clone(),
         }
     }
 }

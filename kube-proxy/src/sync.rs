@@ -12,7 +12,7 @@ use daemon::failure_log::FailureLog;
 use tokio::time::Instant;
 
 use crate::cache::{NodeNetworkInfo, ProxyCaches, SyncSignals, node_network_info};
-use crate::config::Config;
+use crate::config::{Config, NetworkMode};
 use crate::conntrack::{self, AllowedUdpEndpoints};
 use crate::dns::ServiceLookup;
 use crate::health_check::{self, HealthCheckServers};
@@ -22,6 +22,7 @@ use crate::rules::{
     LocalNodeInfo, NftError, NftFamily, NoEndpointsAction, RuleApplier, ServiceRuleSet, TABLE, plan_rules,
 };
 use crate::tables::{LoadedTable, NftTableWatcher};
+use crate::wireguard;
 
 /// A periodic full reload undoes external changes to the tables.
 const RELOAD_PERIOD: Duration = Duration::from_secs(3600);
@@ -97,7 +98,10 @@ impl ServiceRuleSyncer {
         status: RuleSyncStatus,
     ) -> Self {
         let families = supported_families();
-        let applier = RuleApplier::new(families.clone(), config.masquerade_mark);
+        let applier = match config.network.service_proxy {
+            true => RuleApplier::new(families.clone(), config.masquerade_mark),
+            false => RuleApplier::without_services(families.clone()),
+        };
         let loaded = LoadedTable::new(tables, TABLE, families.clone());
         Self {
             config,
@@ -119,8 +123,11 @@ impl ServiceRuleSyncer {
     pub(crate) async fn run(mut self, shutdown: Shutdown) {
         let mut backoff = Backoff::new(INITIAL_BACKOFF, self.config.sync_period);
         let trouble = FailureLog::new("apply the service rules", SYNC_REMEDY);
-        if shutdown.run_until(self.caches.synced()).await.is_none() {
+        if shutdown.run_until(self.caches.usable()).await.is_none() {
             return;
+        }
+        if self.caches.fallback().is_some() {
+            tracing::info!("no API server is reachable yet; using the Services and Nodes saved before the reboot");
         }
         loop {
             let began = Instant::now();
@@ -191,8 +198,15 @@ impl ServiceRuleSyncer {
         Ok(())
     }
 
+    fn services(&self) -> Vec<Arc<api::core::v1::Service>> {
+        match self.config.network.service_proxy {
+            true => self.caches.all_services(),
+            false => Vec::new(),
+        }
+    }
+
     async fn sync_health_checks(&mut self) {
-        let services = self.caches.services.list();
+        let services = self.services();
         let check = |service: &Arc<api::core::v1::Service>| {
             // Cheap test first: few Services have a health check port.
             service.spec.as_ref()?.health_check_node_port?;
@@ -205,9 +219,16 @@ impl ServiceRuleSyncer {
 
     async fn plan(&self) -> Result<ServiceRuleSet, RuleSyncError> {
         let node = self.local_node().await?;
-        let (mut services, slices) = (self.caches.services.list(), self.caches.slices.list());
+        let (mut services, slices) = (self.services(), self.caches.all_slices());
         services.sort_by(|a, b| (a.namespace(), a.name()).cmp(&(b.namespace(), b.name())));
         let mut rules = plan_rules(&services, &slices, &node);
+        if !self.config.network.masquerade_pods {
+            rules.local_pods.clear();
+        }
+        if self.config.network.mode == NetworkMode::Wireguard {
+            let networks = wireguard::encrypted_networks(&node.pod_cidrs, &self.caches.other_nodes(&node.name));
+            rules.encrypted = networks.into_iter().map(|cidr| (cidr, ())).collect();
+        }
         if let Some((address, server)) = *self.wakes.api.lock() {
             rules.forward(address, server);
         }
@@ -224,6 +245,7 @@ impl ServiceRuleSyncer {
             addresses,
             pod_cidrs,
             zone,
+            ..
         } = own.unwrap_or_default();
         let own_vips = self.config.network.dns_addresses.clone();
         let addresses = match &self.config.node_port_addresses {
@@ -245,7 +267,6 @@ impl ServiceRuleSyncer {
             pod_cidrs,
             cluster_cidrs,
             own_vips,
-            masquerade_mark: self.config.masquerade_mark,
             masquerade_all: self.config.masquerade_all,
         })
     }

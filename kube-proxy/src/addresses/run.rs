@@ -22,6 +22,7 @@ use super::election::{LeaseAction, LeaseSnapshot, VipElection};
 use super::frames::Mac;
 use super::link::{AnnounceDevice, L2Announcer};
 use crate::cache::{ProxyCaches, SyncSignals, node_network_info};
+use crate::config::Config;
 use crate::dns::ServiceLookup;
 use crate::network::{self, NetlinkClient, NetworkError};
 
@@ -48,7 +49,7 @@ const ANNOUNCE_INTERVAL_TICKS: u32 = 30;
 
 /// Takes part in the VIP election until shutdown. `target` is the configuration of `client`.
 pub async fn run(
-    node: String,
+    config: Arc<Config>,
     target: client::Config,
     client: Client,
     caches: ProxyCaches,
@@ -56,6 +57,7 @@ pub async fn run(
     kernel: NetlinkClient,
     shutdown: Shutdown,
 ) {
+    let node = config.node_name.clone();
     let (namespace, name) = SETTINGS_CONFIG_MAP;
     let params = ListParams::namespace(namespace).fields(&format!("metadata.name={name}"));
     let settings = Informer::<ConfigMap>::new(&client, &params).start(&shutdown);
@@ -71,6 +73,7 @@ pub async fn run(
         leases: Client::with_fast_failover(target.clone()).unwrap_or(client).api(),
         server: LocalApiServerProbe::new(target),
         node,
+        announces_services: config.network.load_balancer,
         caches,
         wakes,
         kernel,
@@ -132,6 +135,7 @@ async fn wait_for_conflict(link: Option<&L2Announcer>) {
 
 struct VipAnnouncer {
     node: String,
+    announces_services: bool,
     leases: Api<Lease>,
     events: EventRecorder,
     /// The conflicts that have been recorded as events, while any lasts.
@@ -384,7 +388,10 @@ impl VipAnnouncer {
     async fn candidates(&mut self) -> VipCandidates {
         let nodes = self.caches.nodes.list();
         let slices = |service: &api::core::v1::Service| self.caches.slices(service.namespace(), service.name());
-        let mut places = candidates::for_services(&self.caches.services.list(), &nodes, slices);
+        let mut places = match self.announces_services {
+            true => candidates::for_services(&self.caches.services.list(), &nodes, slices),
+            false => VipCandidates::new(),
+        };
         let address = self.api_address();
         let slices = match address {
             Some(_) => self.caches.slices("default", "kubernetes"),

@@ -1,53 +1,53 @@
-//! Forwards raw DNS packets to the host's resolvers.
+//! Forwards raw DNS packets to the resolvers of their zone, or else to the host's.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
+use std::net::{IpAddr, SocketAddr, SocketAddrV6};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use daemon::file_watch::FileStamps;
+use hickory_proto::op::Message;
+use hickory_proto::rr::Name;
 use parking_lot::Mutex;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::time::timeout;
 
 use super::DnsTransport;
+use super::resolved::{self, STUB_ADDRESS, StubOutcome, UPSTREAM_RESOLV_CONF};
 use super::response_cache::{DnsResponseCache, without_cookie};
+use super::upstream::ResolverGroup;
+use crate::config::dns::DnsConfig;
 
-/// Per resolver and query.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often the first resolver is probed while another one is preferred.
-const PRIMARY_PROBE_INTERVAL: Duration = Duration::from_secs(30);
-/// Rounds over all resolvers.
-const ROUNDS: usize = 2;
 /// The same limit as glibc.
 const MAX_RESOLVERS: usize = 3;
 /// Further queries are rejected, so that a dead resolver cannot exhaust memory.
 const MAX_IN_FLIGHT: usize = 1000;
-/// systemd-resolved's stub listens on loopback only; this file lists its upstream resolvers.
-const SYSTEMD_RESOLV_CONF: &str = "/run/systemd/resolve/resolv.conf";
+/// So that a zone whose resolvers are down leaves room for other names.
+const MAX_IN_FLIGHT_PER_ZONE: usize = 250;
 
-/// Queries the resolver that last responded, and fails over to the next on a timeout, SERVFAIL or REFUSED.
 #[derive(Debug)]
 pub struct DnsForwarder {
     path: PathBuf,
     port: u16,
     /// This server's own addresses, skipped to avoid forwarding loops.
     own: Vec<IpAddr>,
-    loaded: Mutex<(FileStamps, Vec<UpstreamResolver>)>,
-    favourite: Arc<Mutex<PreferredResolver>>,
+    host: Mutex<(FileStamps, Arc<HostResolvers>)>,
+    zones: Vec<ForwardedZone>,
     permits: Semaphore,
     answers: DnsResponseCache,
 }
 
-/// The resolver to query first.
+#[derive(Debug)]
+struct ForwardedZone {
+    apex: Name,
+    resolvers: ResolverGroup,
+    permits: Semaphore,
+}
+
 #[derive(Debug, Default)]
-struct PreferredResolver {
-    /// `None` means the first one in the file.
-    resolver: Option<UpstreamResolver>,
-    /// When to probe the file's first resolver again.
-    look_at: Option<Instant>,
+struct HostResolvers {
+    /// systemd-resolved, if the host uses it.
+    stub: Option<SocketAddr>,
+    direct: ResolverGroup,
 }
 
 /// A resolver's address, with its interface if the address is link-local.
@@ -85,11 +85,28 @@ impl DnsForwarder {
             path,
             port,
             own,
-            loaded: Mutex::default(),
-            favourite: Arc::default(),
+            host: Mutex::default(),
+            zones: Vec::new(),
             permits: Semaphore::new(MAX_IN_FLIGHT),
             answers: DnsResponseCache::default(),
         }
+    }
+
+    pub(crate) fn with_zones(mut self, config: &DnsConfig) -> Self {
+        for forwarder in &config.forwarders {
+            let apex = forwarder.zone.name.clone();
+            let limit = if apex.is_root() {
+                MAX_IN_FLIGHT
+            } else {
+                MAX_IN_FLIGHT_PER_ZONE
+            };
+            self.zones.push(ForwardedZone {
+                apex,
+                resolvers: ResolverGroup::new(forwarder.servers.iter().map(|server| server.0)),
+                permits: Semaphore::new(limit),
+            });
+        }
+        self
     }
 
     /// Reserves an in-flight slot; `None` at the limit.
@@ -111,75 +128,44 @@ impl DnsForwarder {
     }
 
     async fn query_uncached(&self, packet: &[u8], transport: DnsTransport) -> Option<Vec<u8>> {
-        let named = self.resolvers();
-        let first = *named.first()?;
-        let favourite = self
-            .favourite
-            .lock()
-            .resolver
-            .filter(|resolver| named.contains(resolver));
-        let begin = favourite.unwrap_or(first);
-        self.probe_primary(first, begin, packet);
-        let others = named.iter().copied().filter(|resolver| *resolver != begin);
-        let order: Vec<UpstreamResolver> = std::iter::once(begin).chain(others).collect();
-        let mut helpless = None;
-        for _ in 0..ROUNDS {
-            for resolver in &order {
-                let Some(answer) = exchange(resolver.socket_addr(self.port), packet, transport).await else {
-                    continue;
-                };
-                if should_try_next_resolver(&answer) {
-                    helpless.get_or_insert(answer);
-                    continue;
-                }
-                if *resolver != begin {
-                    *self.favourite.lock() = PreferredResolver {
-                        resolver: Some(*resolver),
-                        look_at: Some(Instant::now() + PRIMARY_PROBE_INTERVAL),
-                    };
-                }
-                return Some(answer);
-            }
-            if helpless.is_some() {
-                break;
+        let request = Message::from_vec(packet).ok()?;
+        let name = request.queries.first()?.name();
+        let zones = self.zones.iter().filter(|zone| zone.apex.zone_of(name));
+        if let Some(zone) = zones.max_by_key(|zone| zone.apex.num_labels()) {
+            let _permit = zone.permits.try_acquire().ok()?;
+            return zone.resolvers.query(packet, transport).await;
+        }
+        let host = self.host_resolvers();
+        if let Some(stub) = host.stub {
+            match resolved::query(stub, name, packet, transport).await {
+                StubOutcome::Answer(answer) => return Some(answer),
+                StubOutcome::Timeout => return None,
+                StubOutcome::Bypass => (),
             }
         }
-        helpless
-    }
-
-    /// Occasionally probes the file's first resolver in the background while another one is preferred.
-    fn probe_primary(&self, first: UpstreamResolver, favourite: UpstreamResolver, packet: &[u8]) {
-        let mut state = self.favourite.lock();
-        let now = Instant::now();
-        if favourite == first || state.look_at.is_some_and(|at| at > now) {
-            return;
-        }
-        state.look_at = Some(now + PRIMARY_PROBE_INTERVAL);
-        let (address, packet, known) = (first.socket_addr(self.port), packet.to_vec(), self.favourite.clone());
-        daemon::spawn(async move {
-            let answer = exchange(address, &packet, DnsTransport::Udp).await;
-            if answer.is_some_and(|answer| !should_try_next_resolver(&answer)) {
-                *known.lock() = PreferredResolver::default();
-            }
-        });
+        host.direct.query(packet, transport).await
     }
 
     /// Reloaded whenever either file changes; checking both is cheap compared with a query.
-    fn resolvers(&self) -> Vec<UpstreamResolver> {
-        let mut loaded = self.loaded.lock();
-        if loaded.0.refresh(&[self.path.as_path(), SYSTEMD_RESOLV_CONF.as_ref()]) {
+    fn host_resolvers(&self) -> Arc<HostResolvers> {
+        let mut loaded = self.host.lock();
+        if loaded.0.refresh(&[self.path.as_path(), UPSTREAM_RESOLV_CONF.as_ref()]) {
             // Comments may be in another encoding.
             let read = |path: &Path| String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned();
             let mut found = parse_resolvers(&read(&self.path));
-            if found.iter().any(|resolver| resolver.ip == Ipv4Addr::new(127, 0, 0, 53)) {
-                found = parse_resolvers(&read(SYSTEMD_RESOLV_CONF.as_ref()));
+            let has_stub = found.iter().any(|resolver| resolver.ip == STUB_ADDRESS);
+            if has_stub {
+                found = parse_resolvers(&read(UPSTREAM_RESOLV_CONF.as_ref()));
             }
+            let would_loop = found.iter().any(|resolver| self.own.contains(&resolver.ip));
+            let stub = (has_stub && !would_loop).then(|| (STUB_ADDRESS, self.port).into());
             found.retain(|resolver| !self.own.contains(&resolver.ip));
             found.truncate(MAX_RESOLVERS);
-            if found.is_empty() {
+            if found.is_empty() && stub.is_none() {
                 tracing::warn!(path = %self.path.display(), "no nameserver is configured, so pods cannot resolve names outside the cluster; add a line `nameserver ADDRESS`");
             }
-            loaded.1 = found;
+            let direct = ResolverGroup::new(found.iter().map(|resolver| resolver.socket_addr(self.port)));
+            loaded.1 = Arc::new(HostResolvers { stub, direct });
         }
         loaded.1.clone()
     }
@@ -192,80 +178,6 @@ pub fn parse_resolvers(text: &str) -> Vec<UpstreamResolver> {
     };
     // Some editors write a byte order mark.
     text.trim_start_matches('\u{feff}').lines().filter_map(server).collect()
-}
-
-/// On SERVFAIL and REFUSED the next resolver is tried, as in glibc.
-fn should_try_next_resolver(answer: &[u8]) -> bool {
-    answer.get(3).is_some_and(|flags| matches!(flags & 15, 2 | 5))
-}
-
-/// Queries one resolver; `None` on error or timeout.
-async fn exchange(address: SocketAddr, packet: &[u8], transport: DnsTransport) -> Option<Vec<u8>> {
-    let answer = async {
-        match transport {
-            DnsTransport::Udp => exchange_udp(address, packet).await,
-            DnsTransport::Tcp => exchange_tcp(address, packet).await,
-        }
-    };
-    match timeout(QUERY_TIMEOUT, answer).await {
-        Ok(Ok(answer)) => return Some(answer),
-        Ok(Err(error)) => tracing::debug!(%address, %error, "resolver"),
-        Err(_) => tracing::debug!(%address, "resolver timed out"),
-    }
-    None
-}
-
-async fn exchange_udp(resolver: SocketAddr, packet: &[u8]) -> std::io::Result<Vec<u8>> {
-    let any: IpAddr = if resolver.is_ipv4() {
-        Ipv4Addr::UNSPECIFIED.into()
-    } else {
-        Ipv6Addr::UNSPECIFIED.into()
-    };
-    // A random port and ID protect against spoofed responses.
-    let socket = UdpSocket::bind((any, 0)).await?;
-    socket.connect(resolver).await?;
-    let id: [u8; 2] = rand::random();
-    let mut sent = packet.to_vec();
-    sent[..2].copy_from_slice(&id);
-    socket.send(&sent).await?;
-    let mut buffer = vec![0; 4096];
-    loop {
-        let size = socket.recv(&mut buffer).await?;
-        let answer = &buffer[..size];
-        if size >= 12 && answer[..2] == id && answer[2] & 0x80 != 0 && question_bytes(answer) == question_bytes(packet)
-        {
-            buffer.truncate(size);
-            buffer[..2].copy_from_slice(&packet[..2]);
-            return Ok(buffer);
-        }
-    }
-}
-
-async fn exchange_tcp(resolver: SocketAddr, packet: &[u8]) -> std::io::Result<Vec<u8>> {
-    let mut stream = TcpStream::connect(resolver).await?;
-    let size = u16::try_from(packet.len()).map_err(std::io::Error::other)?;
-    stream.write_all(&[&size.to_be_bytes(), packet].concat()).await?;
-    let size = stream.read_u16().await?;
-    let mut answer = vec![0; usize::from(size)];
-    stream.read_exact(&mut answer).await?;
-    if answer.len() < 12 || answer[..2] != packet[..2] {
-        return Err(std::io::ErrorKind::InvalidData.into());
-    }
-    Ok(answer)
-}
-
-/// The bytes of the first question; None if there is none.
-fn question_bytes(packet: &[u8]) -> Option<&[u8]> {
-    let mut end = 12;
-    loop {
-        match *packet.get(end)? {
-            0 => break,
-            // The first name in a packet cannot be compressed.
-            label @ 1..=63 => end += usize::from(label) + 1,
-            _ => return None,
-        }
-    }
-    packet.get(12..end + 5)
 }
 
 #[cfg(test)]
@@ -311,7 +223,33 @@ mod tests {
             assert_eq!(answer.get(3), Some(&0));
         }
         let asked = [&silent, &helpless, &good].map(|count| count.load(Ordering::Relaxed));
-        assert_eq!(asked, [1, 1, 3]);
+        assert_eq!(
+            asked,
+            [1, 3, 3],
+            "a resolver that responds with SERVFAIL keeps its place"
+        );
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn only_the_longest_matching_zone_is_queried() -> anyhow::Result<()> {
+        let mut forwarders = Vec::new();
+        for (zone, code) in [("corp.example", 0), ("lab.corp.example", 2), (".", 3)] {
+            let (port, _) = resolver("127.0.0.1", 0, Some(code))?;
+            forwarders.push(serde_json::json!({"zone": zone, "servers": [format!("127.0.0.1:{port}")]}));
+        }
+        let config = serde_json::from_value(serde_json::json!({"forwarders": forwarders}))?;
+        let forwarder = DnsForwarder::new(PathBuf::new(), 0, Vec::new()).with_zones(&config);
+        for (name, code) in [
+            ("corp.example.", 0),
+            ("a.CORP.example.", 0),
+            ("a.lab.corp.example.", 2),
+            ("xcorp.example.", 3),
+        ] {
+            let packet = crate::dns::tests::packet(name, hickory_proto::rr::RecordType::A);
+            let answer = forwarder.query(&packet, DnsTransport::Udp).await.unwrap_or_default();
+            assert_eq!(answer.get(3), Some(&code), "{name}");
+        }
         Ok(())
     }
 }

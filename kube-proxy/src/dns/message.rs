@@ -99,8 +99,13 @@ fn answer(mut response: Message, limit: usize, zone: &ClusterZone, directory: &d
         return DnsAction::Forward;
     }
     response.metadata.authoritative = true;
+    let mut may_rewrite = true;
     for aliases in 0..=MAX_ALIASES {
-        match zone.answer(directory, question.name(), question.query_type()) {
+        let (name, kind) = (question.name(), question.query_type());
+        let overridden = zone.overrides.answer(name, kind, &zone.apex, may_rewrite);
+        // Only once, because the target of `*.example -> *.internal.example` would match again.
+        may_rewrite &= overridden.is_none();
+        match overridden.unwrap_or_else(|| zone.answer(directory, name, kind)) {
             ZoneAnswer::Foreign if aliases == 0 => return DnsAction::Forward,
             ZoneAnswer::Foreign => {
                 return DnsAction::Resolve(Box::new(ExternalAlias {
@@ -110,7 +115,7 @@ fn answer(mut response: Message, limit: usize, zone: &ClusterZone, directory: &d
                 }));
             }
             ZoneAnswer::Records { answers, additionals } => {
-                if answers.is_empty() {
+                if answers.is_empty() && zone.apex.zone_of(name) {
                     response.add_authority(zone.soa());
                 }
                 response.add_answers(shuffled(answers)).add_additionals(additionals);

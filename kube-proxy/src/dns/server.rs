@@ -12,7 +12,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::message::{DnsAction, DnsTransport, respond, respond_from_snapshot, servfail};
-use super::{ClusterZone, DnsForwarder, ServiceLookup, ServiceSnapshot};
+use super::{ClusterZone, DnsForwarder, ServiceLookup};
 
 const MAX_CONNECTIONS: usize = 256;
 /// For a client to send its next query or read its response.
@@ -119,7 +119,7 @@ pub struct DnsServer {
     /// Whether `directory` has synced.
     pub known: CacheSyncGate,
     /// The fallback until it has.
-    pub earlier: Option<ServiceSnapshot>,
+    pub earlier: Option<Arc<dyn ServiceLookup>>,
     pub forwarder: DnsForwarder,
     pub metrics: DnsMetrics,
 }
@@ -191,8 +191,7 @@ impl DnsServer {
             outcome = match permit.is_some() && self.known.wait_for_sync().await {
                 true => self.respond(packet, transport),
                 false => {
-                    let earlier = self.earlier.as_ref().filter(|_| permit.is_some());
-                    let earlier = earlier.map(|earlier| earlier as &dyn ServiceLookup);
+                    let earlier = self.earlier.as_deref().filter(|_| permit.is_some());
                     respond_from_snapshot(packet, transport, &self.zone, earlier)
                 }
             };

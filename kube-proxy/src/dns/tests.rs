@@ -103,7 +103,7 @@ fn zone() -> ClusterZone {
     ClusterZone::new("cluster.local", vec!["10.96.0.10".parse().unwrap()], 1).unwrap()
 }
 
-fn packet(name: &str, kind: RecordType) -> Vec<u8> {
+pub(super) fn packet(name: &str, kind: RecordType) -> Vec<u8> {
     let mut message = Message::new(7, MessageType::Query, OpCode::Query);
     message.metadata.recursion_desired = true;
     message.add_query(Query::query(Name::from_ascii(name).unwrap(), kind));
@@ -409,4 +409,57 @@ fn service_name_may_begin_with_a_digit() {
         answer("8.0.96.10.in-addr.arpa.", RecordType::PTR),
         "1st.default.svc.cluster.local."
     );
+}
+
+#[test]
+fn static_hosts_and_rewrites_take_precedence() {
+    use RecordType::{A, AAAA, MX, PTR};
+    let config = json!({
+        "hosts": [
+            {"ip": "192.0.2.7", "hostnames": ["*.local", "Git.example", "www.example.com", "fixed.apps.example"]},
+            {"ip": "2001:db8::7", "hostnames": ["git.example"]},
+        ],
+        "rewrites": [
+            {"from": "shop.example", "to": "web.default.svc.cluster.local"},
+            {"from": "old.example", "to": "git.example"},
+            {"from": "*.apps.example", "to": "*.default.svc.cluster.local"},
+            {"from": "*.corp.example", "to": "*.internal.corp.example"},
+            {"from": "*.site.example", "to": "www.site.example"},
+        ],
+    });
+    let zone = zone().with_overrides(&serde_json::from_value(config).unwrap());
+    for (name, kind, expected) in [
+        ("GIT.example.", A, "192.0.2.7"),
+        ("git.example.", AAAA, "2001:db8::7"),
+        ("git.example.", MX, ""),
+        ("sub.git.example.", A, "forward"),
+        ("7.2.0.192.in-addr.arpa.", PTR, "git.example."),
+        ("a.b.local.", A, "192.0.2.7"),
+        ("web.default.svc.cluster.local.", A, "10.96.0.7"),
+        ("outside.default.svc.cluster.local.", A, "www.example.com. 192.0.2.7"),
+        ("shop.example.", A, "web.default.svc.cluster.local. 10.96.0.7"),
+        ("old.example.", A, "git.example. 192.0.2.7"),
+        (
+            "db-0.db.apps.example.",
+            A,
+            "db-0.db.default.svc.cluster.local. 10.244.1.2",
+        ),
+        ("fixed.apps.example.", A, "192.0.2.7"),
+        ("apps.example.", A, "forward"),
+        ("a.corp.example.", A, "resolve a.internal.corp.example."),
+        ("a.site.example.", A, "resolve www.site.example."),
+        ("www.site.example.", A, "forward"),
+    ] {
+        let found = match respond(&packet(name, kind), DnsTransport::Udp, &zone, &objects()) {
+            DnsAction::Reply(reply) => {
+                let reply = Message::from_vec(&reply).unwrap();
+                assert_eq!(reply.metadata.response_code, ResponseCode::NoError, "{name}");
+                Vec::from_iter(reply.answers.iter().map(|record| record.data.to_string())).join(" ")
+            }
+            DnsAction::Resolve(alias) => format!("resolve {}", alias.target.name()),
+            DnsAction::Forward => "forward".to_owned(),
+            DnsAction::Ignore => "ignore".to_owned(),
+        };
+        assert_eq!(found, expected, "{name} {kind}");
+    }
 }

@@ -10,6 +10,8 @@ use hickory_proto::rr::rdata::{A, AAAA, CNAME, NS, PTR, SOA, SRV, TXT};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 
 use super::TTL;
+use super::overrides::NameOverrides;
+use crate::config::dns::DnsConfig;
 
 const DNS_SPEC_VERSION: &str = "1.1.0";
 
@@ -40,7 +42,7 @@ pub enum ZoneAnswer {
 }
 
 impl ZoneAnswer {
-    fn records(answers: Vec<Record>) -> Self {
+    pub(super) fn records(answers: Vec<Record>) -> Self {
         Self::Records {
             answers,
             additionals: Vec::new(),
@@ -58,7 +60,8 @@ impl ZoneAnswer {
 
 #[derive(Clone, Debug)]
 pub struct ClusterZone {
-    apex: Name,
+    pub(super) apex: Name,
+    pub(super) overrides: NameOverrides,
     /// Addresses of the name server itself.
     servers: Vec<IpAddr>,
     /// The SOA serial; only indicates when the zone was loaded.
@@ -78,7 +81,18 @@ impl ClusterZone {
     pub fn new(domain: &str, servers: Vec<IpAddr>, serial: u32) -> Result<Self, hickory_proto::ProtoError> {
         let mut apex = Name::from_ascii(domain)?.to_lowercase();
         apex.set_fqdn(true);
-        Ok(Self { apex, servers, serial })
+        Ok(Self {
+            apex,
+            overrides: NameOverrides::default(),
+            servers,
+            serial,
+        })
+    }
+
+    /// Adds the static hosts and rewrites.
+    pub(crate) fn with_overrides(mut self, config: &DnsConfig) -> Self {
+        self.overrides = NameOverrides::new(config);
+        self
     }
 
     /// Answers one query of class IN.

@@ -31,7 +31,7 @@ pub async fn run(config: Arc<Config>, caches: ProxyCaches, tables: NftTableWatch
     if network.mode == NetworkMode::None && network.cni_conf_dir.as_os_str().is_empty() {
         return;
     }
-    if shutdown.run_until(caches.nodes.synced()).await.is_none() {
+    if shutdown.run_until(caches.usable()).await.is_none() {
         return;
     }
     let mut watch = FirewallMonitor::default();

@@ -6,20 +6,19 @@ use std::net::{IpAddr, Ipv4Addr};
 use futures_util::TryStreamExt;
 use ipnet::IpNet;
 use rtnetlink::packet_route::AddressFamily;
-use rtnetlink::packet_route::address::AddressAttribute;
+use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags};
 use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags};
 use rtnetlink::packet_route::neighbour::{NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState};
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteProtocol};
-use rtnetlink::{Handle, LinkUnspec, LinkVxlan, RouteMessageBuilder};
+use rtnetlink::{Handle, LinkUnspec, LinkVxlan, LinkWireguard, RouteMessageBuilder};
 
 use super::routes::{ConnectedNetwork, NextHop, VxlanEndpoint};
+use crate::wireguard;
 
 /// Marks kube-proxy's routes: one of the few unregistered numbers below 128.
 const ROUTE_PROTOCOL: RouteProtocol = RouteProtocol::Other(75);
-const TUNNEL_DEVICE: &str = "keelson-vxlan";
+pub(crate) const TUNNEL_DEVICE: &str = "keelson-vxlan";
 const VXLAN_VNI: u32 = 75;
-/// Outer Ethernet, IPv4, UDP and VXLAN headers.
-pub(crate) const TUNNEL_OVERHEAD: u32 = 50;
 
 #[derive(Debug, thiserror::Error)]
 pub enum NetworkError {
@@ -63,7 +62,10 @@ impl NetlinkClient {
 
     /// The directly connected networks, with this node's address in each. Excludes loopback and the tunnel device.
     pub async fn links(&self) -> Result<Vec<ConnectedNetwork>, NetworkError> {
-        let tunnel = self.device_index(TUNNEL_DEVICE).await?;
+        let tunnels = [
+            self.device_index(TUNNEL_DEVICE).await?,
+            self.device_index(wireguard::DEVICE).await?,
+        ];
         let messages: Vec<_> = self
             .handle
             .address()
@@ -84,7 +86,8 @@ impl NetlinkClient {
             });
             let network = IpNet::new(local.or(address)?, message.header.prefix_len).ok()?;
             let device = message.header.index;
-            (!network.addr().is_loopback() && Some(device) != tunnel).then_some(ConnectedNetwork { device, network })
+            (!network.addr().is_loopback() && !tunnels.contains(&Some(device)))
+                .then_some(ConnectedNetwork { device, network })
         };
         Ok(messages.iter().filter_map(link).collect())
     }
@@ -107,18 +110,27 @@ impl NetlinkClient {
 
     /// Adds missing addresses to `lo`, where they are local and not advertised to any network.
     pub async fn add_loopback_addresses(&self, addresses: &[IpAddr]) -> Result<(), NetworkError> {
-        let Some(lo) = self.device_index("lo").await? else {
+        self.add_addresses("lo", addresses).await
+    }
+
+    /// Adds missing addresses to the device, if it exists.
+    pub(crate) async fn add_addresses(&self, name: &str, addresses: &[IpAddr]) -> Result<(), NetworkError> {
+        let Some(device) = self.device_index(name).await? else {
             return Ok(());
         };
         for ip in addresses {
-            if self.has_address(lo, *ip).await? {
+            if self.has_address(device, *ip).await? {
                 continue;
             }
-            let add = self.handle.address().add(lo, *ip, max_prefix(ip));
+            let mut add = self.handle.address().add(device, *ip, max_prefix(ip));
+            if ip.is_ipv6() {
+                // The address would be unusable during duplicate address detection.
+                add.message_mut().header.flags |= AddressHeaderFlags::Nodad;
+            }
             add.replace()
                 .execute()
                 .await
-                .map_err(netlink_error(format!("cannot add address {ip} to lo")))?;
+                .map_err(netlink_error(format!("cannot add address {ip} to {name}")))?;
         }
         Ok(())
     }
@@ -171,7 +183,7 @@ impl NetlinkClient {
             .values()
             .filter_map(|hop| match hop {
                 NextHop::Vxlan(end) => Some(*end),
-                NextHop::Direct { .. } => None,
+                NextHop::Direct { .. } | NextHop::Wireguard => None,
             })
             .collect();
         let tunnel = match own {
@@ -181,10 +193,11 @@ impl NetlinkClient {
         if let Some(tunnel) = tunnel {
             self.apply_neighbours(tunnel, &tunnels).await?;
         }
+        let wireguard = self.device_index(wireguard::DEVICE).await?;
         let existing = self.our_routes().await?;
         let mut kept = HashSet::new();
         for (cidr, hop) in routes {
-            let Some(wanted) = route_message(*cidr, hop, tunnel) else {
+            let Some(wanted) = route_message(*cidr, hop, tunnel, wireguard) else {
                 continue;
             };
             if existing
@@ -216,15 +229,29 @@ impl NetlinkClient {
     /// Removes kube-proxy's routes and the tunnel device.
     pub async fn remove_routes(&self) -> Result<(), NetworkError> {
         self.apply_routes(&BTreeMap::new(), None, 0).await?;
-        if let Some(device) = self.device_index(TUNNEL_DEVICE).await? {
-            self.handle
-                .link()
-                .del(device)
-                .execute()
-                .await
-                .map_err(netlink_error("cannot remove the tunnel device"))?;
+        self.remove_device(TUNNEL_DEVICE).await?;
+        self.remove_device(wireguard::DEVICE).await
+    }
+
+    pub(crate) async fn remove_device(&self, name: &str) -> Result<(), NetworkError> {
+        let Some(device) = self.device_index(name).await? else {
+            return Ok(());
+        };
+        let removed = self.handle.link().del(device).execute().await;
+        removed.map_err(netlink_error(format!("cannot remove the device {name}")))
+    }
+
+    pub(crate) async fn ensure_wireguard_device(&self, mtu: Option<u32>) -> Result<(), NetworkError> {
+        if self.device_index(wireguard::DEVICE).await?.is_none() {
+            let add = self.handle.link().add(LinkWireguard::new(wireguard::DEVICE).build());
+            add.execute().await.map_err(netlink_error(
+                "cannot create the WireGuard device, which needs the kernel module `wireguard`",
+            ))?;
         }
-        Ok(())
+        match self.device_index(wireguard::DEVICE).await? {
+            Some(device) => self.bring_up(device, mtu).await,
+            None => Ok(()),
+        }
     }
 
     async fn our_routes(&self) -> Result<BTreeMap<IpNet, RouteMessage>, NetworkError> {
@@ -263,9 +290,12 @@ impl NetlinkClient {
         }
         let message = LinkVxlan::new(TUNNEL_DEVICE, VXLAN_VNI)
             .port(port)
-            .local(own.node)
             .learning(false)
             .address(own.mac().to_vec());
+        let message = match own.node {
+            IpAddr::V4(ip) => message.local(ip),
+            IpAddr::V6(ip) => message.local6(ip),
+        };
         let made = self.handle.link().add(message.build()).execute().await;
         made.map_err(netlink_error("cannot create the tunnel device"))?;
         let Some(device) = self.device_index(TUNNEL_DEVICE).await? else {
@@ -278,19 +308,16 @@ impl NetlinkClient {
         Ok(device)
     }
 
-    /// Sets the tunnel device's address, MTU and state. Skips values that are already correct, which would trigger a
-    /// change notification.
     async fn prepare_tunnel(&self, device: u32, own: VxlanEndpoint) -> Result<(), NetworkError> {
+        self.bring_up(device, self.tunnel_mtu(own.node, own.overhead()).await?)
+            .await?;
+        self.add_addresses(TUNNEL_DEVICE, &[own.inner]).await
+    }
+
+    /// Sets a tunnel device's MTU and state. Skips values that are already correct, which would trigger a change
+    /// notification.
+    async fn bring_up(&self, device: u32, mtu: Option<u32>) -> Result<(), NetworkError> {
         let link = self.device_info(device).await?;
-        if !self.has_address(device, own.inner).await? {
-            let add = self.handle.address().add(device, own.inner, max_prefix(&own.inner));
-            add.replace()
-                .execute()
-                .await
-                .map_err(netlink_error("cannot assign the tunnel device's address"))?;
-        }
-        let mtu = self.underlay_mtu(own.node).await?;
-        let mtu = mtu.map(|mtu| mtu.saturating_sub(TUNNEL_OVERHEAD));
         if let Some(mtu) = mtu.filter(|mtu| link.mtu != Some(*mtu)) {
             let message = LinkUnspec::new_with_index(device).mtu(mtu).build();
             self.handle
@@ -329,13 +356,17 @@ impl NetlinkClient {
         Ok(self.device_info(device).await?.mac.and_then(|mac| mac.try_into().ok()))
     }
 
-    /// The MTU of the device that has the node's own address.
-    pub(crate) async fn underlay_mtu(&self, own: Ipv4Addr) -> Result<Option<u32>, NetworkError> {
+    /// The MTU of the device that has the node's own address, less `overhead`.
+    pub(crate) async fn tunnel_mtu(&self, own: IpAddr, overhead: u32) -> Result<Option<u32>, NetworkError> {
         let links = self.links().await?;
-        let Some(link) = links.iter().find(|link| link.network.addr() == IpAddr::V4(own)) else {
+        let Some(link) = links.iter().find(|link| link.network.addr() == own) else {
             return Ok(None);
         };
-        Ok(self.device_info(link.device).await?.mtu)
+        Ok(self
+            .device_info(link.device)
+            .await?
+            .mtu
+            .map(|mtu| mtu.saturating_sub(overhead)))
     }
 
     /// Reconciles the tunnel's neighbour entries (inner address to MAC) and FDB entries (MAC to node).
@@ -349,7 +380,7 @@ impl NetlinkClient {
                 .execute()
                 .await;
             inner.map_err(netlink_error(format!("cannot add neighbour {}", end.inner)))?;
-            let outer = neighbours.add_bridge(device, &end.mac()).destination(end.node.into());
+            let outer = neighbours.add_bridge(device, &end.mac()).destination(end.node);
             let outer = outer.flags(NeighbourFlags::Own).replace().execute().await;
             outer.map_err(netlink_error(format!("cannot add the tunnel to {}", end.node)))?;
         }
@@ -393,13 +424,14 @@ fn is_errno(error: &rtnetlink::Error, errno: i32) -> bool {
 }
 
 /// None for a tunnel route without a tunnel device.
-fn route_message(cidr: IpNet, hop: &NextHop, tunnel: Option<u32>) -> Option<RouteMessage> {
+fn route_message(cidr: IpNet, hop: &NextHop, tunnel: Option<u32>, wireguard: Option<u32>) -> Option<RouteMessage> {
     let builder = RouteMessageBuilder::<IpAddr>::new().protocol(ROUTE_PROTOCOL);
     let builder = builder.destination_prefix(cidr.network(), cidr.prefix_len()).ok()?;
     let builder = match hop {
         NextHop::Direct { gateway, device } => builder.gateway(*gateway).ok()?.output_interface(*device),
         // The gateway lies inside the route's own destination, so it must be marked on-link.
         NextHop::Vxlan(end) => builder.gateway(end.inner).ok()?.output_interface(tunnel?).onlink(),
+        NextHop::Wireguard => builder.output_interface(wireguard?),
     };
     Some(builder.build())
 }

@@ -6,7 +6,7 @@
 mod kernel;
 mod routes;
 
-pub(crate) use kernel::TUNNEL_OVERHEAD;
+pub(crate) use kernel::TUNNEL_DEVICE;
 pub use kernel::{NetlinkClient, NetworkError};
 pub use routes::{ConnectedNetwork, NextHop, PeerNode, VxlanEndpoint, plan_routes};
 

@@ -1,9 +1,10 @@
 //! Plans the routes to other nodes' pod CIDRs.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 
 use ipnet::IpNet;
+use sha2::{Digest, Sha256};
 
 use crate::config::NetworkMode;
 
@@ -29,22 +30,46 @@ pub enum NextHop {
     Direct { gateway: IpAddr, device: u32 },
     /// Through the VXLAN tunnel.
     Vxlan(VxlanEndpoint),
+    /// Through the WireGuard device, which selects the peer.
+    Wireguard,
 }
 
 /// A VXLAN tunnel endpoint. Derived entirely from the node's address and pod CIDR, so nodes need not exchange anything.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VxlanEndpoint {
     /// The node's address.
-    pub node: Ipv4Addr,
+    pub node: IpAddr,
     /// Address of the tunnel device: the first in the pod CIDR, which is never assigned to a pod.
     pub inner: IpAddr,
 }
 
 impl VxlanEndpoint {
-    /// MAC address of the tunnel device: a locally administered prefix followed by the node's address.
+    /// The tunnel runs over IPv4 if the node has such an address.
+    pub(crate) fn new(addresses: &[IpAddr], pod_cidr: IpNet) -> Option<Self> {
+        let node = *addresses.iter().min_by_key(|ip| ip.is_ipv6())?;
+        Some(Self {
+            node,
+            inner: pod_cidr.network(),
+        })
+    }
+
+    /// Outer Ethernet, IP, UDP and VXLAN headers.
+    pub(crate) fn overhead(&self) -> u32 {
+        if self.node.is_ipv4() { 50 } else { 70 }
+    }
+
+    /// MAC address of the tunnel device: a locally administered prefix followed by the node's address or its hash.
     pub(crate) fn mac(&self) -> [u8; 6] {
-        let [a, b, c, d] = self.node.octets();
-        [0x0a, 0x4b, a, b, c, d]
+        match self.node {
+            IpAddr::V4(ip) => {
+                let [a, b, c, d] = ip.octets();
+                [0x0a, 0x4b, a, b, c, d]
+            }
+            IpAddr::V6(ip) => {
+                let [a, b, c, d, e, ..]: [u8; 32] = Sha256::digest(ip.octets()).into();
+                [0x0e, a, b, c, d, e]
+            }
+        }
     }
 }
 
@@ -55,6 +80,7 @@ pub fn plan_routes(peers: &[PeerNode], links: &[ConnectedNetwork], mode: Network
         for cidr in peer.pod_cidrs.iter().map(IpNet::trunc) {
             let hop = match mode {
                 NetworkMode::None => None,
+                NetworkMode::Wireguard => Some(NextHop::Wireguard),
                 NetworkMode::Vxlan => tunnel_hop(peer, cidr),
                 NetworkMode::Auto => direct_hop(peer, cidr, links).or_else(|| tunnel_hop(peer, cidr)),
             };
@@ -81,12 +107,5 @@ fn direct_hop(peer: &PeerNode, cidr: IpNet, links: &[ConnectedNetwork]) -> Optio
 }
 
 fn tunnel_hop(peer: &PeerNode, cidr: IpNet) -> Option<NextHop> {
-    let node = peer.addresses.iter().find_map(|ip| match ip {
-        IpAddr::V4(ip) => Some(*ip),
-        IpAddr::V6(_) => None,
-    })?;
-    Some(NextHop::Vxlan(VxlanEndpoint {
-        node,
-        inner: cidr.network(),
-    }))
+    VxlanEndpoint::new(&peer.addresses, cidr).map(NextHop::Vxlan)
 }

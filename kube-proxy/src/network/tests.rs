@@ -41,8 +41,8 @@ fn on_link_nodes_get_direct_routes_and_others_a_tunnel() {
         })
     );
     assert_eq!(hop("10.244.3.0/24"), Some(tunnel("198.51.100.2", "10.244.3.0")));
-    assert_eq!(hop("10.244.5.0/24"), None, "no address that a tunnel could go to");
-    assert_eq!(routes.len(), 3);
+    assert_eq!(hop("10.244.5.0/24"), Some(tunnel("2001:db8::1", "10.244.5.0")));
+    assert_eq!(routes.len(), 4);
     let all = plan_routes(&peers[..2], &links, NetworkMode::Vxlan);
     assert_eq!(
         all.get(&"10.244.2.0/24".parse().unwrap()),

@@ -48,7 +48,7 @@ impl BootRules {
             return;
         };
         let done = match &text {
-            Some(text) => write_atomically(path, text),
+            Some(text) => crate::state_file::write(path, text.as_bytes()),
             None => std::fs::remove_file(path),
         };
         match done {
@@ -59,12 +59,6 @@ impl BootRules {
             Err(error) => self.trouble.failed(&error),
         }
     }
-}
-
-fn write_atomically(path: &Path, text: &str) -> std::io::Result<()> {
-    let temporary = path.with_extension("new");
-    std::fs::write(&temporary, text)?;
-    std::fs::rename(&temporary, path)
 }
 
 #[cfg(test)]

@@ -35,6 +35,14 @@ pub async fn run(
     shutdown: Shutdown,
 ) {
     let mut closed = BootRules::new(config.state.as_deref());
+    if !config.network.network_policy {
+        closed.save(None);
+        match run_nft(&super::remove(&supported_families())).await {
+            Ok(()) => tracing::info!("nodeNetwork.networkPolicy is false: kube-proxy does not enforce NetworkPolicy"),
+            Err(error) => tracing::warn!(%error, "cannot remove the network policy rules"),
+        }
+        return;
+    }
     closed.load().await;
     let changed = Arc::new(Notify::new());
     let policies = start_informer::<NetworkPolicy>(&client, &changed, |old, new| old.spec != new.spec, &shutdown);

@@ -28,7 +28,8 @@ pub enum NftError {
 #[derive(Debug)]
 pub struct RuleApplier {
     families: Vec<NftFamily>,
-    mark: u32,
+    /// `None` if another proxy serves the Services.
+    mark: Option<u32>,
     /// The applied rules; `None` if unknown (at startup, after an error).
     current: Option<ServiceRuleSet>,
 }
@@ -38,7 +39,16 @@ impl RuleApplier {
     pub fn new(families: Vec<NftFamily>, mark: u32) -> Self {
         Self {
             families,
-            mark,
+            mark: Some(mark),
+            current: None,
+        }
+    }
+
+    /// Writes only the rules of the pod network.
+    pub(crate) fn without_services(families: Vec<NftFamily>) -> Self {
+        Self {
+            families,
+            mark: None,
             current: None,
         }
     }

@@ -98,7 +98,7 @@ pub(crate) const LOCAL_SLOT_OFFSET: u32 = 1 << 15;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AffinityKey {
     pub frontend: ServiceFrontend,
-    /// A packet mark: the endpoint ID in the upper 16 bits, the masquerade bit in the lower.
+    /// A packet priority: the endpoint ID in the upper 16 bits. The lower ones, which select a queue, are zero.
     pub id: u32,
 }
 
@@ -134,6 +134,8 @@ pub struct ServiceRuleSet {
     pub pod_network: BTreeMap<IpNet, ()>,
     /// Addresses of this node's pods: masqueraded when they leave the pod network.
     pub local_pods: BTreeMap<IpNet, ()>,
+    /// Pod CIDRs whose traffic may pass only through WireGuard.
+    pub encrypted: BTreeMap<IpNet, ()>,
 }
 
 impl ServiceRuleSet {
@@ -171,8 +173,6 @@ pub struct LocalNodeInfo {
     pub cluster_cidrs: Vec<IpNet>,
     /// Addresses that the node serves itself (DNS), which must never be translated.
     pub own_vips: Vec<IpAddr>,
-    /// The mark bit that requests masquerading (upstream's `iptables.masqueradeBit`, 14 by default).
-    pub masquerade_mark: u32,
     pub masquerade_all: bool,
 }
 

@@ -192,7 +192,7 @@ impl<'a> ServicePlan<'a> {
             rules.masquerade.insert(frontend, ());
         }
         let chosen = if local { &selection.local } else { &selection.cluster };
-        match self.add_endpoint_list(frontend, local, mark, chosen, rules) {
+        match self.add_endpoint_list(frontend, local, chosen, rules) {
             Some(balance) => _ = rules.services.insert(frontend, balance),
             None => {
                 let refusal = if selection.any {
@@ -205,7 +205,7 @@ impl<'a> ServicePlan<'a> {
         }
         if reach == FrontendKind::External
             && local
-            && let Some(balance) = self.add_endpoint_list(frontend, false, mark, &selection.cluster, rules)
+            && let Some(balance) = self.add_endpoint_list(frontend, false, &selection.cluster, rules)
         {
             rules.internal.insert(frontend, balance);
         }
@@ -217,7 +217,6 @@ impl<'a> ServicePlan<'a> {
         &self,
         frontend: ServiceFrontend,
         local: bool,
-        mark: bool,
         chosen: &[SocketAddr],
         rules: &mut ServiceRuleSet,
     ) -> Option<BalanceChain> {
@@ -237,7 +236,7 @@ impl<'a> ServicePlan<'a> {
             match ids.get((index - first) as usize) {
                 None => _ = rules.endpoints.insert(slot, *endpoint),
                 Some(id) => {
-                    let id = (first | id) << 16 | if mark { self.node.masquerade_mark } else { 0 };
+                    let id = (first | id) << 16;
                     rules.sticky_slots.insert(slot, id);
                     rules.sticky_endpoints.insert(AffinityKey { frontend, id }, *endpoint);
                 }

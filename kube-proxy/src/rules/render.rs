@@ -43,8 +43,9 @@ impl NftFamily {
 }
 
 /// A script that replaces the contents of the tables of `families` with `rules`. `keep_affinity` preserves the kernel's
-/// session affinity entries; that fails on tables of another version.
-pub fn reload(rules: &ServiceRuleSet, families: &[NftFamily], mark: u32, keep_affinity: bool) -> String {
+/// session affinity entries; that fails on tables of another version. Without a masquerade `mark`, only the pod
+/// network gets rules: those for Services would also act on the connections of another proxy.
+pub fn reload(rules: &ServiceRuleSet, families: &[NftFamily], mark: Option<u32>, keep_affinity: bool) -> String {
     let mut text = String::new();
     for family in families.iter().copied() {
         let (name, replace) = (family.name(), !keep_affinity);
@@ -98,6 +99,7 @@ pub fn update(old: &ServiceRuleSet, new: &ServiceRuleSet, families: &[NftFamily]
         elements.difference("restricted", &old.restricted, &new.restricted);
         elements.difference("pod-network", &old.pod_network, &new.pod_network);
         elements.difference("local-pods", &old.local_pods, &new.local_pods);
+        elements.difference("encrypted", &old.encrypted, &new.encrypted);
         text.push_str(&elements.deleted);
         text.push_str(&elements.added);
     }
@@ -137,22 +139,22 @@ const SETS: &[(&str, &str, &str)] = &[
     (
         "map",
         "sticky-slots",
-        "typeof IP daddr . meta l4proto . th dport . numgen random mod 2 : meta mark;",
+        "typeof IP daddr . meta l4proto . th dport . numgen random mod 2 : meta priority;",
     ),
     (
         "map",
         "sticky-endpoints",
-        "type ADDR . inet_proto . inet_service . mark : ADDR . inet_service;",
+        "type ADDR . inet_proto . inet_service . classid : ADDR . inet_service;",
     ),
     (
         "map",
         "affinity",
-        "type ADDR . ADDR . inet_proto . inet_service : mark; flags dynamic, timeout; size 262144;",
+        "type ADDR . ADDR . inet_proto . inet_service : classid; flags dynamic, timeout; size 262144;",
     ),
     (
         "map",
         "hashed-affinity",
-        "type mark : mark; flags dynamic, timeout; size 262144;",
+        "type classid : classid; flags dynamic, timeout; size 262144;",
     ),
     ("map", "refused", "type ADDR . inet_proto . inet_service : verdict;"),
     ("set", "masqueraded", "type ADDR . inet_proto . inet_service;"),
@@ -169,6 +171,7 @@ const SETS: &[(&str, &str, &str)] = &[
         "type ADDR . inet_service . ADDR; flags interval;",
     ),
     ("set", "pod-network", "type ADDR; flags interval;"),
+    ("set", "encrypted", "type ADDR; flags interval;"),
     ("set", "local-pods", "type ADDR; flags interval;"),
 ];
 
@@ -271,8 +274,25 @@ const BASE_CHAINS: &[(&str, &str, &[&str])] = &[
             "ct status & dnat == dnat IP saddr . IP daddr @hairpin masquerade fully-random",
             "ct status & dnat == dnat fib saddr type local masquerade fully-random",
             "ct status & dnat == dnat IP saddr != @pod-network ct original IP daddr @cluster-ips masquerade fully-random",
-            "IP saddr @local-pods IP daddr != @pod-network fib daddr type != local masquerade fully-random",
         ],
+    ),
+    ("restrict-postrouting", "type filter hook postrouting priority 0;", &[]),
+];
+
+/// (chain, rule), appended to the base chains.
+const POD_NETWORK_RULES: [(&str, &str); 3] = [
+    (
+        "nat-postrouting",
+        "IP saddr @local-pods IP daddr != @pod-network fib daddr type != local masquerade fully-random",
+    ),
+    // Otherwise any host on the link could pose as a pod, and a missing route would send plain text to the router.
+    (
+        "restrict-prerouting",
+        r#"IP saddr @encrypted iifname != "WIREGUARD" drop"#,
+    ),
+    (
+        "restrict-postrouting",
+        r#"IP daddr @encrypted oifname != "WIREGUARD" drop"#,
     ),
 ];
 
@@ -280,7 +300,7 @@ fn frontend_key(family: NftFamily) -> String {
     format!("{} daddr . meta l4proto . th dport", family.name())
 }
 
-fn base_chains(text: &mut String, family: NftFamily, mark: u32) {
+fn base_chains(text: &mut String, family: NftFamily, mark: Option<u32>) {
     let ip = family.name();
     for (chain, hook, _) in BASE_CHAINS {
         match *hook {
@@ -288,15 +308,18 @@ fn base_chains(text: &mut String, family: NftFamily, mark: u32) {
             hook => _ = writeln!(text, "add chain {ip} {TABLE} {chain} {{ {hook} }}"),
         }
     }
-    let (key, mark) = (frontend_key(family), format!("{mark:#x}"));
-    for (chain, _, rules) in BASE_CHAINS {
-        for rule in *rules {
-            let rule = rule
-                .replace("FRONTEND", &key)
-                .replace("IP ", &format!("{ip} "))
-                .replace("MARK", &mark);
-            _ = writeln!(text, "add rule {ip} {TABLE} {chain} {rule}");
-        }
+    let service_rules = BASE_CHAINS
+        .iter()
+        .filter(|_| mark.is_some())
+        .flat_map(|(chain, _, rules)| rules.iter().map(|rule| (*chain, *rule)));
+    let (key, mark) = (frontend_key(family), format!("{:#x}", mark.unwrap_or_default()));
+    for (chain, rule) in service_rules.chain(POD_NETWORK_RULES) {
+        let rule = rule
+            .replace("FRONTEND", &key)
+            .replace("IP ", &format!("{ip} "))
+            .replace("MARK", &mark)
+            .replace("WIREGUARD", crate::wireguard::DEVICE);
+        _ = writeln!(text, "add rule {ip} {TABLE} {chain} {rule}");
     }
 }
 
@@ -338,6 +361,8 @@ fn balance_chains(text: &mut String, family: NftFamily, old: &ServiceRuleSet, ne
     }
 }
 
+/// With affinity, the endpoint ID passes from one lookup to the next in the priority of the connection's first packet.
+/// The mark is no place for it: policy routing and other network plugins depend on all its bits.
 fn balance_rules(family: NftFamily, balance: &BalanceChain) -> Vec<String> {
     let (ip, key) = (family.name(), frontend_key(family));
     let offset = if balance.local {
@@ -358,20 +383,20 @@ fn balance_rules(family: NftFamily, balance: &BalanceChain) -> Vec<String> {
     let client = format!("{ip} saddr . {key}");
     let (client, map, recall) = match family {
         NftFamily::V4 => {
-            let recall = vec![format!("meta mark set {client} map @affinity")];
+            let recall = vec![format!("meta priority set {client} map @affinity")];
             (client, "affinity", recall)
         }
         NftFamily::V6 => {
             let client = format!("jhash {client} mod {} seed 1", u32::MAX);
             let recall = vec![
-                format!("meta mark set {client}"),
-                "meta mark set meta mark map @hashed-affinity".to_string(),
+                format!("meta priority set {client}"),
+                "meta priority set meta priority map @hashed-affinity".to_string(),
             ];
             (client, "hashed-affinity", recall)
         }
     };
-    let remember = format!("update @{map} {{ {client} timeout {seconds}s : meta mark }}");
-    let go = format!("dnat {ip} to {key} . meta mark map @sticky-endpoints");
+    let remember = format!("update @{map} {{ {client} timeout {seconds}s : meta priority }}");
+    let go = format!("dnat {ip} to {key} . meta priority map @sticky-endpoints");
     let mut rules = recall;
     if let Some(last) = rules.last_mut() {
         *last = format!("{last} {remember}");
@@ -379,8 +404,8 @@ fn balance_rules(family: NftFamily, balance: &BalanceChain) -> Vec<String> {
     rules.extend([
         go.clone(),
         // The recorded endpoint is gone, and an update would not replace it.
-        format!("delete @{map} {{ {client} : meta mark }}"),
-        format!("meta mark set {key} . {draw} map @sticky-slots"),
+        format!("delete @{map} {{ {client} : meta priority }}"),
+        format!("meta priority set {key} . {draw} map @sticky-slots"),
         remember,
         go,
     ]);

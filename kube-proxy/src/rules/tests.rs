@@ -16,7 +16,6 @@ fn node() -> LocalNodeInfo {
         pod_cidrs: vec!["10.244.1.0/24".parse().unwrap()],
         cluster_cidrs: vec!["10.244.0.0/16".parse().unwrap()],
         own_vips: vec!["10.96.0.10".parse().unwrap()],
-        masquerade_mark: 0x4000,
         masquerade_all: false,
     }
 }

@@ -78,7 +78,6 @@ fn pods_of_one_node_reach_each_other_through_a_service() {
         name: "n1".to_string(),
         pod_cidrs: vec!["10.244.1.0/24".parse().unwrap()],
         cluster_cidrs: vec!["10.244.0.0/16".parse().unwrap()],
-        masquerade_mark: 0x4000,
         ..LocalNodeInfo::default()
     };
     node.run(move || {

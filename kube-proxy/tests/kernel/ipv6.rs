@@ -83,7 +83,6 @@ fn this_node() -> LocalNodeInfo {
         addresses: vec![ip("fd00:2::1")],
         pod_cidrs: vec!["fd00:1:1::/64".parse().unwrap()],
         cluster_cidrs: vec!["fd00:1::/32".parse().unwrap()],
-        masquerade_mark: 0x4000,
         ..LocalNodeInfo::default()
     }
 }
@@ -215,14 +214,16 @@ fn dual_stack_pods_reach_other_nodes_directly_and_over_vxlan() {
     // Nodes that report only an IPv4 address send IPv6 through the tunnel.
     let both = |n: u8| vec![IpAddr::from([192, 0, 2, n]), ip(&format!("fd00:2::{n}"))];
     let one_family = |n: u8| both(n)[..1].to_vec();
-    let cases: [(NetworkMode, &dyn Fn(u8) -> Vec<IpAddr>); 3] = [
+    let only_ipv6 = |n: u8| both(n)[1..].to_vec();
+    let cases: [(NetworkMode, &dyn Fn(u8) -> Vec<IpAddr>); 4] = [
         (NetworkMode::Auto, &both),
         (NetworkMode::Auto, &one_family),
         (NetworkMode::Vxlan, &both),
+        (NetworkMode::Vxlan, &only_ipv6),
     ];
     for (mode, addresses) in cases {
         for (host, n) in [(&one, 1), (&two, 2)] {
-            let other = 3 - n;
+            let (node, other) = (addresses(n)[0], 3 - n);
             let cidrs = [format!("10.244.{other}.0/24"), format!("fd00:1:{other}::/64")];
             let peer = PeerNode {
                 addresses: addresses(other),
@@ -232,7 +233,7 @@ fn dual_stack_pods_reach_other_nodes_directly_and_over_vxlan() {
                 let routes = network::plan_routes(&[peer], &kernel.links().await.unwrap(), mode);
                 assert_eq!(routes.len(), 2);
                 let own = VxlanEndpoint {
-                    node: [192, 0, 2, n].into(),
+                    node,
                     inner: [10, 244, n, 0].into(),
                 };
                 kernel.apply_routes(&routes, Some(own), 4789).await.unwrap();

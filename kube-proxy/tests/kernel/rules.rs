@@ -87,7 +87,6 @@ fn this_node() -> LocalNodeInfo {
         addresses: vec!["192.0.2.1".parse().unwrap()],
         pod_cidrs: vec!["10.244.1.0/24".parse().unwrap()],
         cluster_cidrs: vec!["10.244.0.0/16".parse().unwrap()],
-        masquerade_mark: MARK,
         ..LocalNodeInfo::default()
     }
 }
@@ -431,4 +430,34 @@ fn udp_client_with_fixed_port_follows_endpoint_changes() {
     assert_eq!(sync(&["10.244.1.3"]), 1);
     assert_eq!(client.ask(), "b");
     assert_eq!(sync(&["10.244.1.3"]), 0, "flows to endpoints that exist stay");
+}
+
+#[test]
+fn affinity_preserves_the_packet_mark() {
+    let net = RulesTestNetwork::new();
+    net.apply(&[web(json!({"sessionAffinity": "ClientIP"}))], &[endpoints(BOTH)]);
+    net.node.sh("nft 'add table ip other
+        add chain ip other before { type filter hook prerouting priority -150; meta mark set 0xabcd0100; }
+        add chain ip other after { type filter hook postrouting priority 200; meta mark != 0xabcd0100 drop; }'");
+    assert_eq!(count_responders(&net.client, "192.0.2.1:30080", 20).len(), 1);
+}
+
+#[test]
+fn encrypted_networks_are_blocked_outside_wireguard() {
+    let net = RulesTestNetwork::new();
+    net.apply_rules(ServiceRuleSet {
+        encrypted: [("10.244.1.3/32".parse().unwrap(), ())].into(),
+        ..ServiceRuleSet::default()
+    });
+    for (from, to, address) in [(0, 1, "10.244.1.3:8080"), (1, 0, "10.244.1.2:8080")] {
+        net.pods[to].sh("nft 'add table ip t; add chain ip t c { type filter hook input priority 0; counter; }'");
+        assert!(net.pods[from].ask(address).is_err());
+        assert!(
+            net.pods[to].sh("nft list table ip t").contains("packets 0 "),
+            "{address}"
+        );
+    }
+    net.node
+        .sh("ip link set veth-b down; ip link set veth-b name keelson-wg up; ip route add 10.244.1.3 dev keelson-wg");
+    assert_eq!(net.pods[0].ask("10.244.1.3:8080").unwrap().0, "b");
 }
