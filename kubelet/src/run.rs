@@ -43,7 +43,7 @@ use daemon::config::ConfigError;
 use daemon::failure_log::FailureLog;
 use daemon::health::{HealthChecks, HealthScope};
 use daemon::http::AdminServer;
-use daemon::tls::{ClientAuth, ServerTls, TlsFiles};
+use daemon::tls::{ClientAuth, ServerTls, TlsFiles, TlsOptions};
 use daemon::{Shutdown, tasks};
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -56,7 +56,26 @@ const DEFAULT_PARALLEL_PULLS: usize = 8;
 const RUNTIME_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 pub fn listen(settings: &KubeletSettings) -> Result<std::net::TcpListener, ConfigError> {
-    daemon::cli::listen((settings.file.address, settings.file.port).into())
+    let has_ipv6 = settings.node_ip.is_ipv6() || settings.second_ip.is_some_and(|second| second.is_given);
+    // Upstream's default, 0.0.0.0, means both families in Go.
+    let address = match settings.file.address {
+        any if any.is_unspecified() && has_ipv6 => std::net::Ipv6Addr::UNSPECIFIED.into(),
+        address => address,
+    };
+    daemon::cli::listen((address, settings.file.port).into())
+}
+
+/// Released versions started with any value of these keys. An invalid value is skipped, and the others still apply.
+fn tls_options(min_version: &str, suites: &[String]) -> TlsOptions {
+    let is_valid = |version: Option<&str>, suites: &[String]| {
+        TlsOptions::new(version, suites)
+            .inspect_err(|why| tracing::warn!(why, "ignoring a value of tlsMinVersion or tlsCipherSuites"))
+            .is_ok()
+    };
+    let min_version = Some(min_version).filter(|version| is_valid(Some(version), &[]));
+    let mut suites = suites.to_vec();
+    suites.retain(|suite| is_valid(None, std::slice::from_ref(suite)));
+    TlsOptions::new(min_version, &suites).unwrap_or_default()
 }
 
 /// Runs until shutdown. Pods keep running afterwards.
@@ -106,6 +125,9 @@ async fn serve_until(
     let runtime = CriClient::new(&settings.file.container_runtime_endpoint, metrics.clone())?;
     let cgroups = CgroupManager::detect(Path::new(&settings.file.cgroup_root))?;
     warn_unsupported_settings(&settings, cgroups.version());
+    if settings.file.protect_kernel_defaults {
+        tasks::spawn_critical("kernel tunables", kernel_tunables::monitor(shutdown.clone()));
+    }
     let machine = MachineCapacity::read(&settings.root).context("cannot read the node's capacity")?;
     machine.validate_reservations(&settings)?;
 
@@ -422,10 +444,6 @@ fn warn_unsupported_settings(settings: &KubeletSettings, cgroups: CgroupVersion)
     if settings.file.server_tls_bootstrap && !bootstraps_serving_certificate(settings) {
         keys.push("serverTLSBootstrap (tlsCertFile is set, or RotateKubeletServerCertificate is off)".into());
     }
-    let tunables = kernel_tunables::missing(Path::new("/proc/sys")).join(" ");
-    if settings.file.protect_kernel_defaults && !tunables.is_empty() {
-        tracing::warn!(tunables, "protectKernelDefaults: set these kernel tunables with sysctl");
-    }
     let shared = sysctls::non_namespaced(&settings.file.allowed_unsafe_sysctls);
     keys.extend(shared.map(|name| format!("allowedUnsafeSysctls {name} (not namespaced)")));
     if !keys.is_empty() {
@@ -553,11 +571,7 @@ fn admin(
         key,
         ca: settings.file.authentication.x509.client_ca_file.clone(),
     };
-    let min_version = Some(settings.file.tls_min_version.as_str()).filter(|version| !version.is_empty());
-    // Released versions started with any value of these keys.
-    let options = daemon::tls::TlsOptions::new(min_version, &settings.file.tls_cipher_suites)
-        .inspect_err(|why| tracing::warn!(why, "ignoring tlsMinVersion and tlsCipherSuites"))
-        .unwrap_or_default();
+    let options = tls_options(&settings.file.tls_min_version, &settings.file.tls_cipher_suites);
     let tls = ServerTls::load_with_options(files, ClientAuth::Requested, options)?;
     let mut health = HealthChecks::new();
     health.add("pleg", HealthScope::Ready, move || relist.healthy());

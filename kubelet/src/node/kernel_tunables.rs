@@ -1,6 +1,12 @@
 //! The check of `protectKernelDefaults`. This kubelet never changes kernel tunables.
 
 use std::path::Path;
+use std::time::Duration;
+
+use daemon::Shutdown;
+use daemon::failure_log::FailureLog;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The values that upstream's kubelet requires.
 const EXPECTED: [(&str, &str); 6] = [
@@ -12,8 +18,24 @@ const EXPECTED: [(&str, &str); 6] = [
     ("kernel.keys.root_maxbytes", "25000000"),
 ];
 
+/// Reports a failure, which `keelson status` shows, while a tunable differs. Upstream refuses to start instead, but that
+/// would take down nodes that ran with earlier versions.
+pub(crate) async fn monitor(shutdown: Shutdown) {
+    let failure = FailureLog::new(
+        "satisfy protectKernelDefaults",
+        "set these kernel tunables in /etc/sysctl.d",
+    );
+    while !shutdown.is_requested() {
+        match missing(Path::new("/proc/sys")).as_slice() {
+            [] => failure.succeeded(),
+            tunables => failure.failed(&format!("expected {}", tunables.join(" "))),
+        }
+        shutdown.run_until(tokio::time::sleep(CHECK_INTERVAL)).await;
+    }
+}
+
 /// The settings that the node lacks, as `name=value`. `directory` is `/proc/sys`.
-pub(crate) fn missing(directory: &Path) -> Vec<String> {
+fn missing(directory: &Path) -> Vec<String> {
     let differs = |(name, value): &(&str, &str)| {
         std::fs::read_to_string(directory.join(name.replace('.', "/"))).is_ok_and(|found| found.trim() != *value)
     };
