@@ -8,6 +8,7 @@ use daemon::http_client::{PooledHttpClient, ResponseLimits};
 use http_body_util::Full;
 use hyper::body::Bytes;
 use hyper::{Request, StatusCode, Uri};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, PercentEncode, utf8_percent_encode};
 use rustls::ClientConfig;
 
 /// Time and size limits for a response.
@@ -38,4 +39,10 @@ pub async fn send(
     tls.alpn_protocols.clear();
     let (head, body) = PooledHttpClient::new(tls, LIMITS).send(request).await?.into_parts();
     Ok((head.status, body))
+}
+
+/// Encodes a path segment or query value, leaving only the unreserved characters of RFC 3986.
+pub fn percent_encode(text: &str) -> PercentEncode<'_> {
+    const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+    utf8_percent_encode(text, RESERVED)
 }

@@ -11,6 +11,7 @@ mod ingress;
 mod kubeconfig;
 mod local;
 mod machine;
+mod manifests;
 #[cfg(test)]
 mod manual;
 mod member;
@@ -73,6 +74,9 @@ enum Command {
     Why(why::WhyCommand),
     /// Collect diagnostics into a single file, without secrets.
     SupportBundle(support::SupportBundleArguments),
+    /// Apply the manifests in /etc/kubernetes/addons. Run on a control plane node.
+    #[command(subcommand)]
+    Manifests(manifests::ManifestsCommand),
     /// Migrate Ingresses written for ingress-nginx.
     #[command(subcommand)]
     Ingress(ingress::IngressCommand),
@@ -100,6 +104,7 @@ fn main() -> ExitCode {
         Command::Console(arguments) => browser::run(&arguments),
         Command::Why(question) => why::why(question),
         Command::SupportBundle(arguments) => support::run(arguments),
+        Command::Manifests(command) => manifests::run(&command),
         Command::Ingress(command) => ingress::run(command),
         Command::Image(command) => image::run(command),
     };

@@ -21,19 +21,9 @@ pub struct SystemdTimer {
 }
 
 impl SystemdTimer {
-    /// Installs the units, pointing them at the node's installed `keelson` binary.
     pub fn install(&self) -> Result<()> {
-        let timer = format!("{}.timer", self.name);
-        if !Path::new(PACKAGE_UNIT_DIR).join(&timer).exists() {
-            let program = KEELSON_PATHS.iter().find(|program| Path::new(program).is_file());
-            let program = program.context("this host is not part of a cluster; create one with `keelson init`")?;
-            let service = self.service.replace(KEELSON_PATHS[0], program);
-            for (name, text) in [(format!("{}.service", self.name), &*service), (timer, self.timer)] {
-                let path = Path::new(LOCAL_UNIT_DIR).join(name);
-                fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))?;
-            }
-        }
-        host::run("systemctl", &["daemon-reload"]).map(drop)
+        let [service, timer] = ["service", "timer"].map(|kind| format!("{}.{kind}", self.name));
+        install_units([(&service, self.service), (&timer, self.timer)])
     }
 
     /// Enables and starts the timer.
@@ -46,4 +36,18 @@ impl SystemdTimer {
         let timer = format!("{}.timer", self.name);
         host::run("systemctl", &["disable", "--quiet", "--now", &timer]).map(drop)
     }
+}
+
+/// Installs a service and its trigger, unless a package has. They use the node's installed `keelson` binary.
+pub fn install_units(units: [(&str, &str); 2]) -> Result<()> {
+    for (name, text) in units {
+        if !Path::new(PACKAGE_UNIT_DIR).join(name).exists() {
+            let program = KEELSON_PATHS.iter().find(|program| Path::new(program).is_file());
+            let program = program.context("this host is not part of a cluster; create one with `keelson init`")?;
+            let path = Path::new(LOCAL_UNIT_DIR).join(name);
+            fs::write(&path, text.replace(KEELSON_PATHS[0], program))
+                .with_context(|| format!("cannot write {}", path.display()))?;
+        }
+    }
+    host::run("systemctl", &["daemon-reload"]).map(drop)
 }

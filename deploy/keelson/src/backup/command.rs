@@ -1,15 +1,16 @@
 //! The command line of `keelson backup`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use super::archive::{self, BackupContents};
 use super::passphrase::Passphrase;
+use super::s3::{self, S3Arguments};
 use super::schedule::{self, EnableArguments};
-use super::take::{TakeArguments, take_backup};
+use super::take::{DEFAULT_BACKUP_DIR, TakeArguments, list_local, take_backup};
 use crate::console;
 
 /// Back up the running cluster to a single file. Run on a control plane node.
@@ -26,6 +27,8 @@ pub struct BackupArguments {
 enum BackupCommand {
     /// Verify a backup and show its contents.
     Check(BackupSource),
+    /// List the backups in S3, or else those of the daily backups on this node.
+    List(S3Arguments),
     /// Take a backup now and schedule daily backups.
     Enable(EnableArguments),
     /// Stop taking daily backups. Existing backups are kept.
@@ -35,15 +38,31 @@ enum BackupCommand {
 /// The backup to read.
 #[derive(clap::Args)]
 pub struct BackupSource {
-    /// The backup file.
+    /// The backup file, the s3:// URL of a backup, or s3://BUCKET/PREFIX for the newest one there.
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
     /// File containing the passphrase of an encrypted backup.
     #[arg(long, value_name = "FILE")]
     passphrase_file: Option<PathBuf>,
+    /// YAML file with the S3 endpoint and credentials.
+    #[arg(long, value_name = "FILE")]
+    s3_config: Option<PathBuf>,
 }
 
 impl BackupSource {
+    /// Calls `read` with the backup as a local file, which for S3 exists only during the call.
+    pub fn with_file<T>(&self, read: impl FnOnce(&Path) -> Result<T>) -> Result<T> {
+        match (
+            self.file.to_str().filter(|text| text.starts_with("s3://")),
+            &self.s3_config,
+        ) {
+            (None, None) => read(&self.file),
+            (Some(url), Some(config)) => read(s3::download(url, config)?.path()),
+            (Some(_), None) => bail!("add --s3-config FILE, with the S3 endpoint and credentials"),
+            (None, Some(_)) => bail!("--s3-config needs a backup URL that starts with s3://"),
+        }
+    }
+
     pub fn passphrase(&self) -> Result<Option<Passphrase>> {
         self.passphrase_file.as_deref().map(Passphrase::read).transpose()
     }
@@ -53,13 +72,34 @@ pub fn run(arguments: BackupArguments) -> Result<()> {
     match arguments.command {
         None => take_backup(&arguments.take),
         Some(BackupCommand::Check(source)) => {
-            let contents = archive::read(&source.file, source.passphrase()?.as_ref(), |_| Ok(()))?;
+            let contents = source.with_file(|file| archive::read(file, source.passphrase()?.as_ref(), |_| Ok(())))?;
             describe(&contents).into_iter().for_each(console::line);
             Ok(())
         }
+        Some(BackupCommand::List(remote)) => list(&remote),
         Some(BackupCommand::Enable(arguments)) => schedule::enable(&arguments),
         Some(BackupCommand::Disable) => schedule::disable(),
     }
+}
+
+fn list(remote: &S3Arguments) -> Result<()> {
+    let (location, backups) = match remote.s3.as_ref().zip(remote.open()?) {
+        Some((url, folder)) => (url.to_string(), folder.list()?),
+        None => {
+            let folder = schedule::setting("--folder").unwrap_or_else(|| DEFAULT_BACKUP_DIR.to_owned());
+            (
+                format!("{}/", folder.trim_end_matches('/')),
+                list_local(folder.as_ref())?,
+            )
+        }
+    };
+    if backups.is_empty() {
+        console::line(format_args!("no backups in {location}"));
+    }
+    for (name, size) in backups {
+        console::line(format_args!("{location}{name}  {} kB", size.div_ceil(1000)));
+    }
+    Ok(())
 }
 
 /// The time of the store snapshot, in RFC 3339.
@@ -110,6 +150,9 @@ mod tests {
             ("backup --output a --folder /srv", false),
             ("backup --output a --keep 3", false),
             ("backup --keep 0", false),
+            ("backup --s3 s3://b/p --s3-config f --keep 3", true),
+            ("backup --s3 s3://b/p", false),
+            ("backup --s3 s3://b/p --s3-config f --output a", false),
             ("backup check", false),
             ("backup check a --passphrase-file b", true),
             ("backup --keep 3 check a", false),

@@ -12,6 +12,7 @@ mod passphrase;
 pub mod record;
 mod restore;
 mod retention;
+mod s3;
 mod schedule;
 mod store;
 mod take;

@@ -117,7 +117,11 @@ fn choose_mode(
 
 pub fn restore(arguments: &RestoreArguments) -> Result<()> {
     ensure!(nix::unistd::geteuid().is_root(), "this command must be run as root");
-    let (root, path) = (Path::new("/"), &arguments.source.file);
+    arguments.source.with_file(|path| restore_from(path, arguments))
+}
+
+fn restore_from(path: &Path, arguments: &RestoreArguments) -> Result<()> {
+    let root = Path::new("/");
     let passphrase = arguments.source.passphrase()?;
     let mut kept = BTreeMap::new();
     let contents = archive::read(path, passphrase.as_ref(), |item| {
@@ -160,7 +164,7 @@ pub fn restore(arguments: &RestoreArguments) -> Result<()> {
         taken_at(&contents)
     ));
     // Write the snapshot, which may run out of disk space, before stopping anything.
-    write_snapshot(&store, arguments, &contents)?;
+    write_snapshot(&store, path, arguments, &contents)?;
     stop_control_plane()?;
     let aside = format!("replaced-{}", retention::timestamp(now));
     let mut moved = move_store_aside(&store, &aside)?;
@@ -247,7 +251,7 @@ fn ensure_peers_stopped(others: &[(String, String)], kept: &BTreeMap<PathBuf, Ba
 }
 
 /// Writes the snapshot next to the store.
-fn write_snapshot(store: &Path, arguments: &RestoreArguments, contents: &BackupContents) -> Result<()> {
+fn write_snapshot(store: &Path, backup: &Path, arguments: &RestoreArguments, contents: &BackupContents) -> Result<()> {
     let path = store.join(PARTIAL_SNAPSHOT_FILE);
     let describe = || format!("cannot write {}", path.display());
     DirBuilder::new()
@@ -262,17 +266,13 @@ fn write_snapshot(store: &Path, arguments: &RestoreArguments, contents: &BackupC
         .mode(0o600)
         .open(&path);
     let mut file = BufWriter::new(file.with_context(describe)?);
-    let again = archive::read(
-        &arguments.source.file,
-        arguments.source.passphrase()?.as_ref(),
-        |item| {
-            if let BackupEntry::Part(part) = item {
-                file.write_all(&part.encode_length_delimited_to_vec())
-                    .with_context(describe)?;
-            }
-            Ok(())
-        },
-    );
+    let again = archive::read(backup, arguments.source.passphrase()?.as_ref(), |item| {
+        if let BackupEntry::Part(part) = item {
+            file.write_all(&part.encode_length_delimited_to_vec())
+                .with_context(describe)?;
+        }
+        Ok(())
+    });
     let written = again.and_then(|again| {
         ensure!(
             again == *contents,

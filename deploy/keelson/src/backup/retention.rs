@@ -32,7 +32,7 @@ pub fn expired_backups(names: impl IntoIterator<Item = String>, keep: usize) -> 
     backups
 }
 
-fn is_backup(name: &str) -> bool {
+pub fn is_backup(name: &str) -> bool {
     let time = |suffix| name.strip_prefix(PREFIX)?.strip_suffix(suffix);
     SUFFIXES.iter().filter_map(time).any(|time: &str| {
         let digits = |c: char| if c.is_ascii_digit() { '0' } else { c };

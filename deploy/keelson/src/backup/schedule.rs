@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 
+use super::s3::S3Arguments;
 use super::take::{self, DEFAULT_BACKUP_DIR};
 use crate::machine::arguments::{self, FlagSetting};
 use crate::timer::SystemdTimer;
@@ -33,6 +34,11 @@ pub struct EnableArguments {
     /// without it.
     #[arg(long, alias = "encrypt", value_name = "FILE")]
     passphrase_file: Option<PathBuf>,
+    #[command(flatten)]
+    remote: S3Arguments,
+    /// Stop uploading backups to S3.
+    #[arg(long, conflicts_with = "s3")]
+    no_s3: bool,
 }
 
 impl EnableArguments {
@@ -56,6 +62,12 @@ impl EnableArguments {
         if let Some(file) = &self.passphrase_file {
             wanted.push(path("--passphrase-file", file)?);
         }
+        if let (Some(url), Some(config)) = (&self.remote.s3, &self.remote.s3_config) {
+            wanted.extend([("--s3", FlagSetting::Is(url.to_string())), path("--s3-config", config)?]);
+        }
+        if self.no_s3 {
+            wanted.extend([("--s3", FlagSetting::Not), ("--s3-config", FlagSetting::Not)]);
+        }
         Ok(wanted)
     }
 }
@@ -69,10 +81,10 @@ pub fn is_enabled() -> bool {
     .is_ok()
 }
 
-/// The passphrase file of the daily backups.
-pub fn passphrase_file() -> Option<String> {
+/// The value of a flag of the daily backups.
+pub fn setting(flag: &str) -> Option<String> {
     let settings = daemon::text::read(Path::new(ENV_FILE)).ok()?;
-    arguments::get(&settings, ARGS_VARIABLE, "--passphrase-file")
+    arguments::get(&settings, ARGS_VARIABLE, flag)
 }
 
 pub fn enable(arguments: &EnableArguments) -> Result<()> {
@@ -81,6 +93,10 @@ pub fn enable(arguments: &EnableArguments) -> Result<()> {
         machine::this_node().is_some(),
         "this host is not part of a cluster; create one with `keelson init`"
     );
+    // A typo must not replace settings that work.
+    if let Some(remote) = arguments.remote.open()? {
+        remote.list()?;
+    }
     let settings = Path::new(ENV_FILE);
     let present = if settings.exists() {
         daemon::text::read(settings).with_context(|| format!("cannot read {ENV_FILE}"))?
@@ -100,7 +116,7 @@ pub fn enable(arguments: &EnableArguments) -> Result<()> {
         );
     }
     UNITS.enable()?;
-    let folder = arguments::get(&merged, ARGS_VARIABLE, "--folder");
+    let folder = setting("--s3").or_else(|| setting("--folder"));
     let folder = folder.as_deref().unwrap_or(DEFAULT_BACKUP_DIR);
     take::update_backup_record(folder).context("the backup succeeded, but recording it in the cluster failed")?;
     console::line(format_args!(

@@ -14,6 +14,7 @@ use time::OffsetDateTime;
 
 use super::archive::{self, BackupContents, BackupWriter, ControlPlanePeer};
 use super::passphrase::Passphrase;
+use super::s3::S3Arguments;
 use super::store::{SnapshotSummary, SnapshotVerifier};
 use super::{files, record, retention, schedule};
 use crate::console;
@@ -31,12 +32,12 @@ const PARTIAL_FILE: &str = ".keelson-backup.part";
 #[command(args_override_self = true)]
 pub struct TakeArguments {
     /// File to write the backup to.
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["folder", "keep"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["folder", "keep", "s3"])]
     output: Option<PathBuf>,
     /// Directory to write a timestamped backup to [default: /var/backups/keelson].
     #[arg(long, value_name = "DIR")]
     folder: Option<PathBuf>,
-    /// Keep this many backups in the directory and delete older ones.
+    /// Keep this many backups in the directory, and in S3, and delete older ones.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     keep: Option<u16>,
     /// Encrypt the backup with the passphrase in this file. Keep a copy elsewhere: the backup cannot be restored
@@ -46,6 +47,8 @@ pub struct TakeArguments {
     /// Back up only the API objects of this kubeconfig's cluster, without this host's keys and configuration.
     #[arg(long, value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
+    #[command(flatten)]
+    remote: S3Arguments,
 }
 
 pub fn take_backup(arguments: &TakeArguments) -> Result<()> {
@@ -57,7 +60,7 @@ pub fn take_backup(arguments: &TakeArguments) -> Result<()> {
             .folder
             .as_deref()
             .unwrap_or(DEFAULT_BACKUP_DIR.as_ref())
-            .join(name),
+            .join(&name),
     };
     let folder = path.parent().context("--output must name a file")?;
     if arguments.output.is_none() {
@@ -86,23 +89,33 @@ pub fn take_backup(arguments: &TakeArguments) -> Result<()> {
         contents.store.head.revision,
         size.div_ceil(1000)
     ));
-    if contents.note.machine.is_some() {
-        if passphrase.is_none() {
-            console::line(UNENCRYPTED_WARNING);
-            if let Some(file) = schedule::passphrase_file() {
-                console::line(format_args!(
-                    "the daily backups are encrypted; add --passphrase-file {file} to encrypt manual backups too"
-                ));
-            }
-        }
-        if arguments.output.is_none()
-            && schedule::is_enabled()
-            && let Err(error) = update_backup_record(&folder.to_string_lossy())
-        {
-            console::line(format_args!("cannot record this backup in the cluster: {error:#}"));
+    let has_keys = contents.note.machine.is_some();
+    if has_keys && passphrase.is_none() {
+        console::line(UNENCRYPTED_WARNING);
+        if let Some(file) = schedule::setting("--passphrase-file") {
+            console::line(format_args!(
+                "the daily backups are encrypted; add --passphrase-file {file} to encrypt manual backups too"
+            ));
         }
     }
-    arguments.keep.map_or(Ok(()), |keep| remove_old(folder, keep.into()))
+    let uploaded = arguments
+        .remote
+        .open()
+        .and_then(|remote| remote.map_or(Ok(()), |remote| remote.upload(&path, &name, arguments.keep)));
+    let url = arguments.remote.s3.as_ref().map(ToString::to_string);
+    // A local backup must not silence the alert for failing uploads.
+    let is_complete = uploaded.is_ok() && (url.is_some() || schedule::setting("--s3").is_none());
+    if has_keys
+        && is_complete
+        && arguments.output.is_none()
+        && schedule::is_enabled()
+        && let Err(error) = update_backup_record(&url.unwrap_or_else(|| folder.display().to_string()))
+    {
+        console::line(format_args!("cannot record this backup in the cluster: {error:#}"));
+    }
+    // Also after a failed upload, so that an S3 outage does not fill the disk.
+    let removed = arguments.keep.map_or(Ok(()), |keep| remove_old(folder, keep.into()));
+    uploaded.and(removed)
 }
 
 pub(super) fn update_backup_record(folder: &str) -> Result<()> {
@@ -210,11 +223,19 @@ fn verify_backup(path: &Path, passphrase: Option<&Passphrase>, written: &Snapsho
     Ok(contents)
 }
 
-fn remove_old(folder: &Path, keep: usize) -> Result<()> {
+/// The names and sizes of the backups in a directory, oldest first.
+pub(super) fn list_local(folder: &Path) -> Result<Vec<(String, u64)>> {
     let entries = fs::read_dir(folder).with_context(|| format!("cannot read {}", folder.display()))?;
-    let names = entries
+    let files = entries
         .flatten()
-        .filter_map(|entry| entry.file_name().into_string().ok());
+        .filter_map(|entry| Some((entry.file_name().into_string().ok()?, entry.metadata().ok()?.len())));
+    let mut backups = Vec::from_iter(files.filter(|(name, _)| retention::is_backup(name)));
+    backups.sort();
+    Ok(backups)
+}
+
+fn remove_old(folder: &Path, keep: usize) -> Result<()> {
+    let names = list_local(folder)?.into_iter().map(|(name, _)| name);
     for name in retention::expired_backups(names, keep) {
         let path = folder.join(name);
         fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;

@@ -227,7 +227,7 @@ fn certificate_advice(error: &anyhow::Error) -> &'static str {
 }
 
 /// Uses the message of a `Status` response, or else the body.
-fn status_error(code: u16, body: &[u8]) -> ApiStatusError {
+pub fn status_error(code: u16, body: &[u8]) -> ApiStatusError {
     let status: Value = serde_json::from_slice(body).unwrap_or_default();
     let message = status["message"].as_str().map(str::to_owned);
     ApiStatusError {

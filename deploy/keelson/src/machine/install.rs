@@ -73,6 +73,9 @@ pub async fn install(bundle: &JoinBundle, gateway: GatewayAction) -> Result<()> 
     gateway.apply();
     renewal::TIMER.install()?;
     renewal::TIMER.enable()?;
+    if machine.raft_id.is_some() {
+        crate::manifests::enable()?;
+    }
     report_firewalls(&programs);
     Ok(())
 }

@@ -46,6 +46,6 @@ pub use units::restart_one;
 pub use virtual_address::{VirtualAddressArguments, virtual_address};
 
 /// Where a control plane node stores the CA and the node list.
-const CLUSTER_DIR: &str = "/var/lib/keelson/cluster";
+pub const CLUSTER_DIR: &str = "/var/lib/keelson/cluster";
 /// The administrator's kubeconfig, on the cluster's first node.
 pub const ADMIN_KUBECONFIG: &str = "/var/lib/keelson/cluster/pki/admin.kubeconfig";

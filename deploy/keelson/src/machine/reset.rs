@@ -31,13 +31,15 @@ const RESET_MARKER: &str = "/var/lib/keelson/reset";
 const DAEMON_USERS: [&str; 3] = ["kube-apiserver", "kube-scheduler", "kube-controller-manager"];
 
 /// Files and directories that are removed entirely.
-const OWNED_PATHS: [&str; 19] = [
+const OWNED_PATHS: [&str; 21] = [
     "/etc/kubernetes/pki",
     "/etc/kubernetes/kubelet.yaml",
     "/etc/kubernetes/kube-proxy.yaml",
     "/etc/kubernetes/keelson-backup.env",
     "/etc/systemd/system/keelson-backup.service",
     "/etc/systemd/system/keelson-backup.timer",
+    "/etc/systemd/system/keelson-manifests.path",
+    "/etc/systemd/system/keelson-manifests.service",
     "/etc/systemd/system/keelson-renew.service",
     "/etc/systemd/system/keelson-renew.timer",
     "/etc/sysusers.d/keelson.conf",
@@ -53,7 +55,8 @@ const OWNED_PATHS: [&str; 19] = [
     CLUSTER_DIR,
 ];
 /// Directories that other software may use too; removed only if empty.
-const SHARED_DIRS: [&str; 5] = [
+const SHARED_DIRS: [&str; 6] = [
+    crate::manifests::FOLDER,
     CONFIG_DIR,
     "/var/lib/keelson",
     "/var/log/pods",
@@ -211,7 +214,7 @@ fn own_files(root: &Path) -> Vec<PathBuf> {
 fn stop_units() -> Result<()> {
     let daemons = UNITS.iter().rev().map(|(name, _)| format!("{name}.service"));
     let timers = ["backup", "renew"].map(|name| format!("keelson-{name}.timer"));
-    for unit in daemons.chain(timers) {
+    for unit in daemons.chain(timers).chain(["keelson-manifests.path".to_owned()]) {
         if host::run("systemctl", &["cat", &unit]).is_ok() {
             host::run("systemctl", &["disable", "--quiet", "--now", &unit])?;
         }

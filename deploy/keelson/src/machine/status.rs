@@ -42,6 +42,7 @@ pub fn status() -> Result<()> {
     if machine.raft_id.is_some() {
         let mut register = NodeList::load(Path::new(CLUSTER_DIR))?;
         troubles += block_on(report_cluster(&mut register))?;
+        troubles += crate::manifests::report_status();
     }
     troubles += report_certificates(OffsetDateTime::now_utc())?;
     for advice in preflight::warnings(machine.raft_id.is_some())? {

@@ -22,6 +22,11 @@ impl SecretScrubber {
             // JSON Web Tokens of service accounts and users.
             (r"\beyJ[\w-]{8,}\.[\w-]+\.[\w-]*", REMOVED),
             (r"(?i)\b(bearer|basic) +[\w+/=.~-]{8,}", "$1 <removed>"),
+            // S3 keys, which may start with a slash like a path.
+            (
+                r#"(?i)(secret_?access_?key["']?\s*[:=]\s*)([|>]-?\s+)?[^\n]+"#,
+                "$1<removed>",
+            ),
             // Join tokens.
             (r"\b[a-z0-9]{6}\.[a-z0-9]{16}\b[\w.-]*", REMOVED),
             (r"://[^/\s:@]+:[^/\s@]+@", "://<removed>@"),
@@ -64,6 +69,10 @@ mod tests {
             (
                 r#"{"auth": "dXNlcjpw", "server": "r"}"#,
                 r#"{"auth": <removed>, "server": "r"}"#,
+            ),
+            (
+                "secretAccessKey: /a+b\nregion: r",
+                "secretAccessKey: <removed>\nregion: r",
             ),
             ("--token=abc --v=4", "--token=<removed> --v=4"),
             ("registry_password: hunter2", "registry_password: <removed>"),
