@@ -5,6 +5,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
+use std::os::fd::AsRawFd;
+use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,8 +45,28 @@ pub(crate) struct ClusterSnapshot {
     pub is_from_earlier_boot: bool,
 }
 
+/// A node in a system container reboots without its kernel, but gets a new network namespace.
 fn boot_id() -> Vec<u8> {
-    std::fs::read("/proc/sys/kernel/random/boot_id").unwrap_or_default()
+    let mut id = std::fs::read("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+    id.extend(network_namespace_cookie().unwrap_or_default());
+    id
+}
+
+/// `None` before Linux 5.14.
+fn network_namespace_cookie() -> Option<[u8; 8]> {
+    let socket = UnixDatagram::unbound().ok()?;
+    let (mut cookie, mut length) = ([0u8; 8], 8);
+    // SAFETY: the buffer is live and has the given length.
+    let status = unsafe {
+        libc::getsockopt(
+            socket.as_raw_fd(),
+            libc::SOL_SOCKET,
+            libc::SO_NETNS_COOKIE,
+            cookie.as_mut_ptr().cast(),
+            &mut length,
+        )
+    };
+    (status == 0).then_some(cookie)
 }
 
 impl ClusterSnapshot {
