@@ -14,7 +14,7 @@ use crate::gc::{GarbageCollector, GcTargets};
 use crate::logs::rotate;
 use crate::manifests::{StaticPodSource, mirrors::MirrorPodManager};
 use crate::metrics::Metrics;
-use crate::node::{kernel_tunables, lease, machine_info::MachineCapacity, report::NodeStatusReporter};
+use crate::node::{csi_node, kernel_tunables, lease, machine_info::MachineCapacity, report::NodeStatusReporter};
 use crate::pinning::PinningManager;
 use crate::pod_files::{DnsSettings, ResolvConf};
 use crate::pods::admit::sysctls;
@@ -425,6 +425,7 @@ async fn register_and_report(client: Client, reporter: NodeStatusReporter, stop:
     };
     let life = reporter.settings.file.node_lease_duration_seconds;
     tokio::join!(
+        stop.run_until_cancelled(csi_node::ensure(client.clone(), node.clone())),
         lease::run(client, node.clone(), life, stop.clone()),
         reporter.run(node, stop.clone())
     );

@@ -130,7 +130,7 @@ impl CsiDriverRegistry {
                     false => failed = true,
                 }
             }
-            // A node that never had a driver does not publish a CSINode.
+            // After a restart, the CSINode keeps its drivers until the first one has registered.
             if told.as_ref().map_or(!all.is_empty(), |told| *told != all) {
                 let labels = self.topology_labels();
                 match paced_write(
