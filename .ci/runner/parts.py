@@ -48,7 +48,18 @@ FULL: dict[str, Part] = {
         CLUSTERS,
         ("old-kubectl", "playwright", "django", "python-clients", "javascript-client", "ansible", "k9s", "prometheus"),
     ),
-    "systemd": Part(SYSTEMD, ("debian-host", "debian-host-with-docker", "old-kubectl", "libfaketime")),
+    "systemd": Part(
+        SYSTEMD,
+        (
+            "debian-host",
+            "debian-host-with-docker",
+            "old-kubectl",
+            "libfaketime",
+            "coredns",
+            "s3-server",
+            "systemd-resolved",
+        ),
+    ),
     "differential": Part(DIFFERENTIAL, ("kubernetes",)),
     "gateway": Part(
         any_of(GATEWAY_APPLICATIONS, NGINX_COMPARISON, "binary(=routing) & test(/^malformed::/)"),
@@ -83,7 +94,7 @@ UNIT = Part(
 SKIPPABLE: dict[str, str] = {
     "ansible": "test(=clients_work_unchanged)",
     "containerd": "binary(=containerd) | binary(=local) | binary(=cluster) | binary(=clients) | binary(=chaos)",
-    "coredns": "test(/^applications::dns_/)",
+    "coredns": "test(/^(applications|node_network)::dns_/)",
     "debian-host": "binary(=systemd)",
     "debian-host-with-docker": "binary(=systemd) & test(docker)",
     "debian-vm": KERNEL,
@@ -107,6 +118,8 @@ SKIPPABLE: dict[str, str] = {
     "release-2812775": "test(release_2812775_)",
     "release-65358c8": "test(release_65358c8_)",
     "release-f2230b6": "test(release_f2230b6_)",
+    "s3-server": "binary(=systemd) & test(/^s3::/)",
+    "systemd-resolved": "test(/^node_network::dns_/)",
 }
 
 

@@ -187,7 +187,9 @@ TOOLS: dict[str, Tool] = {
     # websocket-client has Debian 12's version, whose Origin header begins with http://.
     "python-clients": python("kubernetes==35.0.0 websocket-client==1.2.3 pyte==0.8.2"),
     "python-linters": python("ruff==0.16.9 mypy==1.18.2"),
+    "s3-server": conda("minio-server=2025.01.20.14.49.07"),
     "socket-relay": go_program("socketrelay"),
+    "systemd-resolved": debian("systemd-resolved"),
     "typescript": npm("typescript@5.9.3"),
     **{f"release-{commit[:7]}": release(commit) for commit in RELEASES},
 }

@@ -174,6 +174,40 @@ fn pods_use_iscsi_and_nfs_servers() {
     }
 }
 
+#[test]
+#[ignore = "boots a kernel under emulation; make test-full PART=kernel"]
+fn wireguard_encrypts_pod_traffic_and_rotates_keys() {
+    let directory = tempfile::tempdir().expect("temporary directory");
+    copy_binaries(directory.path());
+    copy_kubectl(directory.path());
+    let files = [
+        "/bin/busybox",
+        "tests/systemd/wireguard.sh",
+        "../deploy/systemd/kube-proxy.service",
+    ];
+    assert!(
+        Command::new("cp")
+            .args(files)
+            .arg(directory.path())
+            .status()
+            .expect("run cp")
+            .success()
+    );
+    let mut machine = VirtualMachine::boot(directory.path());
+    for step in [
+        "start_cluster",
+        "node_without_a_key_is_unreachable",
+        "pods_connect_encrypted",
+        "lost_device_leaks_nothing_and_returns_with_its_key",
+        "connection_survives_rotations",
+        "rotation_waits_for_the_api",
+        "vxlan_replaces_wireguard",
+    ] {
+        eprintln!("--- {step}");
+        machine.run(&format!("bash /usr/local/bin/wireguard.sh {step}"));
+    }
+}
+
 /// Runs the kubelet's `quotas` test binary, because many hosts' kernels are built without project quotas.
 #[test]
 #[ignore = "boots a kernel under emulation; make test-full PART=kernel"]

@@ -252,6 +252,11 @@ impl Machine {
         text(&output.stdout)
     }
 
+    /// Runs a shell script on the host, which must succeed.
+    pub fn sh(&self, script: &str) -> String {
+        self.run(["bash", "-ec", script])
+    }
+
     /// Translates a PID from the host's PID namespace to ours.
     pub fn process(&self, inside: &str) -> u32 {
         let space = |pid: &str| fs::read_link(format!("/proc/{pid}/ns/pid")).ok();

@@ -9,7 +9,10 @@ use crate::machine::Machine;
 
 const PROGRAMS: [&str; 4] = ["keelson ", "kubectl ", "systemctl ", "rm "];
 /// Commands that are not run where the manual has them.
-const SKIPPED: [&str; 4] = [
+const SKIPPED: [&str; 6] = [
+    // These need an S3 server, and have their own test.
+    "keelson backup enable --s3 ",
+    "keelson restore s3://",
     // It needs a browser, and has its own tests.
     "keelson console",
     // The upgrade tests cover it.
@@ -26,7 +29,7 @@ const ON_SECOND: [&str; 4] = [
     "systemctl start kube-apiserver",
 ];
 /// Every page that has commands to run, in order.
-const ORDER: [&str; 18] = [
+const ORDER: [&str; 19] = [
     "docs/install/requirements.md",
     // These create the cluster, and add beta first as a worker and then as a control-plane node.
     "README.md",
@@ -36,6 +39,7 @@ const ORDER: [&str; 18] = [
     "docs/operate/nodes.md",
     "docs/operate/troubleshooting.md",
     "docs/operate/backup-restore.md",
+    "docs/operate/manifests.md",
     "docs/operate/console.md",
     "docs/networking/migrate-from-ingress-nginx.md",
     "docs/networking/ingress.md",

@@ -43,7 +43,7 @@ pub fn run(command: &ManifestsCommand) -> Result<()> {
                 "found {} problem(s), see above",
                 state.problems.len()
             );
-            console::line(format_args!("{FOLDER}: {} objects applied", state.objects.len()));
+            console::line(format_args!("{FOLDER}: {} object(s) applied", state.objects.len()));
         }
         ManifestsCommand::Watch => service::watch(),
         ManifestsCommand::Enable => {
@@ -77,7 +77,10 @@ pub fn report_status() -> usize {
             .problems
             .push("the folder is not watched; run `keelson manifests enable`".to_owned());
     }
-    console::line(format_args!("\nmanifests in {FOLDER}: {} objects", state.objects.len()));
+    console::line(format_args!(
+        "\nmanifests in {FOLDER}: {} object(s)",
+        state.objects.len()
+    ));
     for problem in &state.problems {
         console::line(format_args!("  {problem}"));
     }

@@ -1,0 +1,213 @@
+//! kube-proxy on real hosts: DNS beside systemd-resolved, parts that are switched off, and a reboot without the API.
+
+use std::fs;
+
+use integration_tests::{eventually, poll};
+use serde_json::{Value, json};
+
+use crate::joining::join_commands;
+use crate::machine::Machine;
+use crate::{ADDRESS, copy_binaries, copy_kubectl, keelson, kubectl};
+
+const SECOND: &str = "192.0.2.2";
+const SERVICE: &str = "apiVersion: v1
+kind: Service
+metadata: {name: web}
+spec: {type: NodePort, clusterIP: 10.96.0.80, selector: {app: web}, ports: [{port: 8080, nodePort: 30080}]}";
+const DENY_ALL: &str = "apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: deny}
+spec: {podSelector: {}}";
+
+/// Three CoreDNS servers that answer every name with their own address. The second is the resolver of a link's domain.
+const START_RESOLVERS: &str = r#"
+for n in 51 52 53; do
+    ip link add dns$n up type veth peer name peer$n
+    ip link set peer$n up
+    ip address add 198.51.100.$n dev dns$n
+    printf '. {\nbind %s\ntemplate IN A {\nanswer "{{ .Name }} 0 IN A %s"\nauthority ". 0 IN NS ns."\n}\n}\n' \
+        198.51.100.$n 198.51.100.$n >> /root/Corefile
+done
+systemd-run /coredns/coredns -conf /root/Corefile
+dpkg --install --force-depends /resolved/*.deb
+systemctl reload dbus
+printf 'DNS=198.51.100.51\nFallbackDNS=\nLLMNR=no\nMulticastDNS=no\n' >> /etc/systemd/resolved.conf
+echo 127.0.1.1 one.example >> /etc/hosts
+systemctl restart systemd-resolved
+resolvectl dns dns52 198.51.100.52
+resolvectl domain dns52 '~vpn.example' '~vpn.local'
+"#;
+
+fn programs() -> tempfile::TempDir {
+    let directory = tempfile::tempdir().expect("temporary folder");
+    copy_binaries(directory.path());
+    copy_kubectl(directory.path());
+    fs::copy("/bin/busybox", directory.path().join("busybox")).expect("copy busybox");
+    directory
+}
+
+fn create(one: &Machine, manifest: &str) {
+    one.write("/root/object.yaml", manifest.as_bytes());
+    eventually(manifest, || {
+        !kubectl(one, "create --validate=false -f /root/object.yaml").is_empty()
+    });
+}
+
+/// Starts a pod that is named after its node, and returns its IP.
+fn start_pod(one: &Machine, node: &Machine, name: &str) -> String {
+    node.sh("keelson image build-web --busybox /keelson/busybox --output web.tar; keelson image load web.tar");
+    let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"app": "web"}},
+        "spec": {"nodeName": name, "containers": [{"name": "web", "image": "keelson.dev/web:1"}]}});
+    create(one, &pod.to_string());
+    poll("the pod", || {
+        let is_running = kubectl(one, &format!("get pod {name}")).contains("Running");
+        is_running.then_some(()).ok_or_else(|| kubectl(one, "get events"))
+    });
+    kubectl(one, &format!("get pod {name} -o jsonpath={{.status.podIP}}"))
+}
+
+/// Sets keys of `nodeNetwork`, and restarts kube-proxy.
+fn configure(machine: &Machine, keys: &Value) {
+    const FILE: &str = "/etc/kubernetes/kube-proxy.yaml";
+    let mut config: Value = serde_json::from_str(&machine.run(["cat", FILE])).expect("JSON");
+    for (key, value) in keys.as_object().expect("a map") {
+        config["nodeNetwork"][key] = value.clone();
+    }
+    machine.write(FILE, config.to_string().as_bytes());
+    machine.sh(&format!(
+        "kube-proxy --config {FILE} --check-config; systemctl restart kube-proxy"
+    ));
+}
+
+/// The name of the pod that responds, or an empty string.
+fn responder(machine: &Machine, ip: &str, port: u16) -> String {
+    let request = format!(r#"exec 3<>/dev/tcp/{ip}/{port} && printf "GET / HTTP/1.0\r\n\r\n" >&3 && cat <&3"#);
+    let page = machine.sh(&format!("timeout 5 bash -c '{request}' || true"));
+    page.split_whitespace().last().unwrap_or_default().to_owned()
+}
+
+fn assert_resolves(machine: &Machine, name: &str, address: &str) {
+    poll(name, || {
+        let output = machine.sh(&format!(
+            "/keelson/busybox nslookup -type=a {name}. 10.96.0.10 2>&1 || true"
+        ));
+        output
+            .contains(&format!("Address: {address}\n"))
+            .then_some(())
+            .ok_or(output)
+    });
+}
+
+#[test]
+fn dns_follows_the_configuration_and_systemd_resolved() {
+    let (programs, coredns) = (programs(), testing::tool("coredns").join("env/bin"));
+    let resolved = testing::tool("systemd-resolved");
+    let one = Machine::boot(
+        "dns",
+        &[
+            (programs.path(), "/keelson"),
+            (&coredns, "/coredns"),
+            (&resolved, "/resolved"),
+        ],
+    );
+    one.connect_all(ADDRESS, &[]);
+    one.sh(START_RESOLVERS);
+    keelson(&one, &format!("init --name one --address {ADDRESS}")).expect("a cluster");
+    configure(
+        &one,
+        &json!({"resolvConf": "/run/systemd/resolve/stub-resolv.conf", "dns": {
+            "forwarders": [{"zone": "corp.example", "servers": ["198.51.100.53"]}],
+            "hosts": [{"ip": "192.0.2.7", "hostnames": ["git.corp.example"]}],
+            "rewrites": [
+                {"from": "api.example", "to": "kubernetes.default.svc.cluster.local"},
+                {"from": "*.old.example", "to": "*.corp.example"},
+            ],
+        }}),
+    );
+    for (name, address) in [
+        ("www.example", "198.51.100.51"),
+        ("db.vpn.example", "198.51.100.52"),
+        ("db.vpn.local", "198.51.100.52"),
+        ("db.corp.example", "198.51.100.53"),
+        ("db.old.example", "198.51.100.53"),
+        ("git.corp.example", "192.0.2.7"),
+        ("api.example", "10.96.0.1"),
+        // systemd-resolved does not forward these three.
+        ("one.example", "198.51.100.51"),
+        ("printer.office.local", "198.51.100.51"),
+        ("intranet", "198.51.100.51"),
+    ] {
+        assert_resolves(&one, name, address);
+    }
+    one.sh("systemctl stop systemd-resolved");
+    assert_resolves(&one, "later.example", "198.51.100.51");
+}
+
+#[test]
+fn services_survive_a_reboot_without_the_api_and_can_be_switched_off() {
+    let programs = programs();
+    let [one, mut two] =
+        ["net-one", "net-two"].map(|label| Machine::with_disk(label, &[(programs.path(), "/keelson")]));
+    Machine::connect([(&one, ADDRESS), (&two, SECOND)]);
+    for machine in [&one, &two] {
+        // Their disks are as full as the real host's.
+        machine.sh("mkdir /etc/kubernetes; echo 'KUBELET_ARGS=--eviction-hard=nodefs.available<1Mi' > /etc/kubernetes/kubelet.env");
+    }
+    let [join, _] = join_commands(&keelson(&one, &format!("init --name one --address {ADDRESS}")).expect("a cluster"));
+    keelson(&two, &format!("{join} --name two")).expect("joined");
+    create(&one, SERVICE);
+    let pods = [start_pod(&one, &one, "one"), start_pod(&one, &two, "two")];
+    eventually("the snapshot", || {
+        pods.iter().all(|ip| {
+            two.try_run(["grep", "-qF", ip, "/var/lib/kube-proxy/services"])
+                .status
+                .success()
+        })
+    });
+
+    eprintln!("--- the node forwards to the pod that still runs");
+    one.sh("systemctl stop kube-apiserver; ip link delete host0");
+    two.cut_power();
+    Machine::connect([(&one, ADDRESS), (&two, SECOND)]);
+    two.sh(&format!("ip route add 10.96.0.0/16 via {ADDRESS}"));
+    poll("the node port", || {
+        (responder(&one, SECOND, 30080) == "one")
+            .then_some(())
+            .ok_or_else(|| two.sh("journalctl -b -o cat -u kube-proxy; ip route"))
+    });
+    for _ in 0..10 {
+        assert_eq!(
+            [responder(&one, SECOND, 30080), responder(&two, "10.96.0.80", 8080)],
+            ["one"; 2]
+        );
+    }
+    assert_resolves(&two, "web.default.svc.cluster.local", "10.96.0.80");
+    assert_ne!(one.property("kube-apiserver", "ActiveState"), "active");
+    one.sh("systemctl start kube-apiserver");
+    eventually("its own pod to return", || responder(&one, SECOND, 30080) == "two");
+
+    eprintln!("--- each part leaves the others running when it is switched off");
+    let has_rule = |text: &str| one.sh("nft list ruleset").contains(text);
+    create(&one, DENY_ALL);
+    eventually("the policy", || responder(&two, &pods[0], 8080).is_empty());
+    configure(&one, &json!({"networkPolicy": false}));
+    eventually("no policy", || {
+        responder(&two, &pods[0], 8080) == "one" && !has_rule("keelson-policy")
+    });
+    one.sh("test ! -e /var/lib/kube-proxy/policies.nft");
+
+    configure(&one, &json!({"serviceProxy": false, "loadBalancer": false}));
+    eventually("no Service rules", || !has_rule("dnat") && !has_rule("10.96.0.80"));
+    assert_eq!(one.sh("ss -Hltn sport 10256"), "");
+    assert_eq!(responder(&two, &pods[0], 8080), "one");
+    assert!(has_rule("10.244.0.0/24"), "pods are still masqueraded");
+
+    configure(
+        &one,
+        &json!({"mode": "none", "cniConfDir": "", "masqueradePods": false}),
+    );
+    eventually("no pod network", || {
+        one.sh("ip route show proto 75").is_empty() && !has_rule("10.244.0.0/24")
+    });
+    assert_resolves(&one, "web.default.svc.cluster.local", "10.96.0.80");
+}
