@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
@@ -134,7 +135,9 @@ pub(super) fn removed(
         .flat_map(|text| text.split(|c: char| c.is_whitespace() || "\"',{}[]".contains(c)));
     let words: BTreeSet<&str> = words.collect();
     let is_kept = |AppliedObject { id, file }: &AppliedObject| {
-        present.contains_key(id) || faulty.contains_key(file) || words.contains(id.name.as_str())
+        // The faulty entry may be a link that has replaced a directory.
+        let is_faulty = faulty.keys().any(|entry| Path::new(file).starts_with(entry));
+        present.contains_key(id) || is_faulty || words.contains(id.name.as_str())
     };
     let mut removed = Vec::from_iter(applied.iter().filter(|object| !is_kept(object)).cloned());
     removed.sort_by_key(|object| std::cmp::Reverse(object.id.rank()));
@@ -204,6 +207,7 @@ mod tests {
         let applied = [
             ("Secret", "moved", "a"),
             ("Secret", "own", "bad"),
+            ("Secret", "below", "bad/a"),
             ("Secret", "named", "a"),
             ("Namespace", "n", "a"),
             ("Pod", "p", "a"),

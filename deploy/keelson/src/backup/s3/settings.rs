@@ -134,7 +134,7 @@ mod tests {
             ("endpoint: s3.example", "must be a URL"),
             ("endpoint: https://s3.example/b", "must be a URL"),
             ("endpoint: https://s3.example\nregoin: x", "regoin"),
-            ("\tendpoint: https://s3.example", "line 3"),
+            ("\tendpoint: https://s3.example", "found a tab"),
             ("", "endpoint"),
         ] {
             std::fs::write(
