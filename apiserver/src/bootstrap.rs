@@ -23,7 +23,7 @@ use types::errors::store_error;
 use types::meta;
 use types::options::{DeleteOptions, ListOptions, WriteOptions};
 
-use crate::config::{Config, StorageBackend};
+use crate::config::{Config, DefaultObjects, StorageBackend};
 use crate::flow_schemas;
 
 const NAMESPACES: &[&str] = &["default", "kube-system", "kube-public", "kube-node-lease"];
@@ -228,14 +228,18 @@ impl Bootstrap<'_> {
                 .await?;
         }
         self.ensure_administrators().await?;
-        self.default_storage().await?;
+        if !self.config.skipped_objects.contains(&DefaultObjects::StorageClass) {
+            self.default_storage().await?;
+        }
         self.ensure(("", "v1", "configmaps"), legacy::tracking()).await?;
         allocators::ensure_service_cidr(&**self.registry.store(), &self.config.service_cidrs).await?;
         allocators::ensure_node_ports(&**self.registry.store(), self.config.node_ports).await?;
         self.report(allocators::repair(&**self.registry.store()).await?).await;
         self.ensure_kubernetes_service().await?;
-        self.reconcile(("", "v1", "services"), self.dns_service(), with_missing_labels)
-            .await?;
+        if !self.config.skipped_objects.contains(&DefaultObjects::Dns) {
+            self.reconcile(("", "v1", "services"), self.dns_service(), with_missing_labels)
+                .await?;
+        }
         self.endpoints().await
     }
 

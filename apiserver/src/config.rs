@@ -25,6 +25,18 @@ pub(crate) const API_VERSION: &str = "apiserver.config.keelson.dev/v1";
 /// `kind` of the file.
 pub(crate) const KIND: &str = "KubeApiserverConfiguration";
 
+/// The objects that the API server creates for an optional component.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum DefaultObjects {
+    /// The Service kube-dns.
+    Dns,
+    /// The Gateway API CRDs, and the IngressClass and GatewayClass keelson.
+    Gateway,
+    /// The StorageClass standard.
+    StorageClass,
+}
+
 /// The command line.
 #[derive(clap::Parser, Debug)]
 #[command(
@@ -154,6 +166,9 @@ pub struct ServerSettings {
     /// Serve the web console at `/console/` [default: true].
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     pub enable_console: Option<bool>,
+    /// Default objects not to create, comma-separated, so that an add-on can provide its own.
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    pub skip_default_objects: Vec<DefaultObjects>,
     /// OIDC client ID for console login; must be an audience of a configured issuer [default: none, log in with a
     /// token].
     #[arg(long, value_name = "ID")]
@@ -273,6 +288,7 @@ pub struct Config {
     pub event_ttl: Duration,
     pub runtime_config: RuntimeConfig,
     pub has_console: bool,
+    pub skipped_objects: Vec<DefaultObjects>,
     /// The console's OIDC client ID and scopes.
     pub console_login: Option<(String, String)>,
     /// How long to keep serving, unready, after shutdown is requested.
@@ -400,6 +416,7 @@ impl Config {
                 .map_err(|why| ConfigError::Usage(format!("--runtime-config: {why}")))?,
             event_ttl: parse_duration_flag("event-ttl", s.event_ttl.as_deref().unwrap_or("1h"))?,
             has_console: s.enable_console != Some(false),
+            skipped_objects: s.skip_default_objects,
             console_login: console_login(s.console_client_id, &s.console_scopes)?,
             delay: Duration::from_secs(s.shutdown_delay_duration.unwrap_or(0)),
             compaction: parse_duration_flag(
@@ -486,6 +503,7 @@ impl ServerSettings {
             runtime_config: self.runtime_config.or(file.runtime_config),
             event_ttl: self.event_ttl.or(file.event_ttl),
             enable_console: self.enable_console.or(file.enable_console),
+            skip_default_objects: flag_or_file(self.skip_default_objects, file.skip_default_objects),
             console_client_id: self.console_client_id.or(file.console_client_id),
             console_scopes: flag_or_file(self.console_scopes, file.console_scopes),
             shutdown_delay_duration: self.shutdown_delay_duration.or(file.shutdown_delay_duration),

@@ -18,7 +18,7 @@ use types::errors::store_error;
 use types::meta;
 
 use crate::bootstrap::{Bootstrap, Gvr, read};
-use crate::config::Config;
+use crate::config::{Config, DefaultObjects};
 
 /// CustomResourceDefinitions, one per YAML document.
 const CRD_MANIFESTS: &str = include_str!("gateway_api/definitions.yaml");
@@ -62,6 +62,9 @@ pub(crate) async fn install(registry: Arc<Registry>, config: Config, shutdown: S
 }
 
 async fn once(boot: &Bootstrap<'_>) -> Result<(), Error> {
+    if boot.config.skipped_objects.contains(&DefaultObjects::Gateway) {
+        return Ok(());
+    }
     ingress_class(boot).await?;
     // One failure must not block the other CRDs.
     let mut outcome = Ok(());

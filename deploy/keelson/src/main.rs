@@ -1,7 +1,9 @@
 //! `keelson`, the operator CLI: certificates, multi-node and local clusters, backups, upgrades and diagnostics.
 
+mod apply;
 mod backup;
 mod browser;
+mod cluster_config;
 mod configuration;
 mod console;
 mod host;
@@ -42,9 +44,14 @@ enum Command {
     #[command(subcommand)]
     Local(local::LocalCommand),
     /// Check whether this host meets the requirements for a cluster node, and warn about likely problems.
-    Preflight,
+    Preflight(machine::config::ConfigFlags),
     /// Create a new cluster with this host as its first control plane node.
     Init(machine::InitArguments),
+    /// View and change the cluster configuration.
+    #[command(subcommand)]
+    Config(machine::config::ConfigCommand),
+    /// Install, join, reconfigure and upgrade the hosts of a cluster configuration over SSH.
+    Apply(apply::ApplyArguments),
     /// Add and remove nodes. Run on a control plane node.
     #[command(subcommand)]
     Node(machine::NodeCommand),
@@ -89,8 +96,10 @@ fn main() -> ExitCode {
     let outcome = match daemon::cli::parse::<Cli>().command {
         Command::Pki(command) => pki::run(command),
         Command::Local(command) => local::run(command),
-        Command::Preflight => machine::preflight(),
+        Command::Preflight(flags) => flags.check_networks().and_then(|()| machine::preflight()),
         Command::Init(arguments) => machine::init(&arguments),
+        Command::Config(command) => machine::config::run(&command),
+        Command::Apply(arguments) => apply::apply(&arguments),
         Command::Node(command) => machine::node(&command),
         Command::Backup(arguments) => backup::run(arguments),
         Command::Restore(arguments) => backup::restore(&arguments),

@@ -12,9 +12,14 @@ pub fn local_command(line: &str) -> Command {
 
 /// A shell command on another host, as root or with sudo. Never prompts for a password.
 pub fn remote_command(user: &str, address: IpAddr, line: &str) -> Command {
+    command_with_options(&[], user, &address.to_string(), line)
+}
+
+/// Like [`remote_command`], with further options for ssh.
+pub fn command_with_options(options: &[String], user: &str, host: &str, line: &str) -> Command {
     let mut ssh = Command::new("ssh");
     ssh.args(["-o", "BatchMode=yes", "-l", user])
-        .arg(address.to_string())
+        .args(options).arg(host)
         .arg("--");
     let sudo = if user == "root" { "" } else { "sudo -n " };
     ssh.arg(format!("{sudo}sh -c {}", quote(line)));

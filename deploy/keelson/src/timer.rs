@@ -39,7 +39,7 @@ impl SystemdTimer {
 }
 
 /// Installs a service and its trigger, unless a package has. They use the node's installed `keelson` binary.
-pub fn install_units(units: [(&str, &str); 2]) -> Result<()> {
+pub fn install_units<const N: usize>(units: [(&str, &str); N]) -> Result<()> {
     for (name, text) in units {
         if !Path::new(PACKAGE_UNIT_DIR).join(name).exists() {
             let program = KEELSON_PATHS.iter().find(|program| Path::new(program).is_file());

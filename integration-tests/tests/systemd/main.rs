@@ -1,6 +1,8 @@
 //! The daemons as units of a real systemd: start, readiness notification, watchdog, restart and stop.
 
 mod backup;
+mod cluster_apply;
+mod cluster_config;
 mod cluster_upgrade;
 mod coexistence;
 mod faults;

@@ -17,7 +17,7 @@ pub struct MarkedBuilds {
 
 impl MarkedBuilds {
     /// One directory of binaries per marker, and packages of them.
-    fn with_packages(marks: &[&str]) -> Self {
+    pub fn with_packages(marks: &[&str]) -> Self {
         let versions = Self::with_binaries(marks);
         for (number, mark) in marks.iter().enumerate() {
             let directory = versions.directory.path();

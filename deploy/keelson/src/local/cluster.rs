@@ -11,7 +11,6 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::daemons;
-use crate::configuration::{DOMAIN, SERVICE_CIDR};
 use crate::machine::api::ApiClient;
 use crate::pki;
 
@@ -205,8 +204,7 @@ impl LocalCluster {
             nodes: self.nodes().into_iter().map(node).collect(),
             other_servers: Vec::new(),
             virtual_address: None,
-            domain: DOMAIN.into(),
-            kubernetes_address: pki::first_address(SERVICE_CIDR.parse().unwrap_or_default()),
+            api_names: pki::ApiNames::default(),
         }
     }
 }

@@ -8,6 +8,8 @@ use std::ops::Range;
 pub enum FlagSetting {
     /// Always set to this value, because it identifies the node.
     Is(String),
+    /// Like `Is`, but further comma-separated values may follow.
+    StartsWith(String),
     /// A default, which the operator may override.
     Usually(String),
     /// The flag must be absent.
@@ -30,12 +32,13 @@ pub fn merge(text: &str, variable: &str, wanted: &[(&str, FlagSetting)]) -> Stri
         let present = find_flag(&text, value.clone(), flag);
         match (present, wanted) {
             (Some(_), FlagSetting::Usually(_)) | (None, FlagSetting::Not) => (),
-            (Some(present), FlagSetting::Is(wanted)) => text.replace_range(present, &format!("{flag}={wanted}")),
+            (Some(_), FlagSetting::StartsWith(wanted)) if get(&text, variable, flag).is_some_and(|list| list.starts_with(&format!("{wanted},"))) => (),
+            (Some(present), FlagSetting::Is(wanted) | FlagSetting::StartsWith(wanted)) => text.replace_range(present, &format!("{flag}={wanted}")),
             (Some(present), FlagSetting::Not) => {
                 let gap = text[present.end..].len() - text[present.end..].trim_start_matches(' ').len();
                 text.replace_range(present.start..present.end + gap, "");
             }
-            (None, FlagSetting::Is(wanted) | FlagSetting::Usually(wanted)) => {
+            (None, FlagSetting::Is(wanted) | FlagSetting::StartsWith(wanted) | FlagSetting::Usually(wanted)) => {
                 let end = append_position(&text, &value);
                 let is_first = text[value.start..end].trim_matches(is_separator).is_empty();
                 let gap = if is_first { "" } else { " " };

@@ -9,10 +9,13 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
 
+use super::config::store::Revision;
+use crate::cluster_config::render::NodeIdentity;
 use crate::pki;
 
 /// The name of the node description in a bundle.
 const DESCRIPTION_FILE: &str = "machine.json";
+const REVISION_FILE: &str = "revision.json";
 /// Limits for parsing; real credentials are much smaller.
 const MAX_FILE_SIZE: u64 = 1 << 20;
 const MAX_FILES: usize = 64;
@@ -37,11 +40,19 @@ pub struct NodeDescription {
     pub raft_peers: Vec<String>,
 }
 
+impl NodeDescription {
+    pub fn identity(&self) -> NodeIdentity<'_> {
+        NodeIdentity { name: &self.name, address: self.address, control_plane: self.raft_id.is_some() }
+    }
+}
+
 /// A node's description and the files of its `/etc/kubernetes/pki`.
 pub struct JoinBundle {
     pub machine: NodeDescription,
     /// Its credentials, by file name.
     pub credentials: BTreeMap<String, Vec<u8>>,
+    /// The cluster configuration to install, if the cluster has one.
+    pub revision: Option<Revision>,
 }
 
 impl JoinBundle {
@@ -60,7 +71,7 @@ impl JoinBundle {
                 fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?,
             );
         }
-        Ok(Self { machine, credentials })
+        Ok(Self { machine, credentials, revision: None })
     }
 
     /// Writes the bundle to a file that only its owner can read.
@@ -68,6 +79,8 @@ impl JoinBundle {
         let mut archive = tar::Builder::new(Vec::new());
         let description = serde_json::to_vec_pretty(&self.machine)?;
         let files = self.credentials.iter().map(|(name, content)| (name.as_str(), content));
+        let revision = self.revision.as_ref().map(serde_json::to_vec).transpose()?;
+        let files = files.chain(revision.iter().map(|revision| (REVISION_FILE, revision)));
         for (name, content) in files.chain([(DESCRIPTION_FILE, &description)]) {
             let mut header = tar::Header::new_gnu();
             header.set_mode(0o600);
@@ -143,6 +156,7 @@ impl JoinBundle {
             .context("the node description (machine.json) is missing")?;
         Ok(Self {
             machine: serde_json::from_slice(&description)?,
+ revision: credentials.remove(REVISION_FILE).map(|text| serde_json::from_slice(&text)).transpose()?,
             credentials,
         })
     }

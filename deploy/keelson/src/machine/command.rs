@@ -14,7 +14,7 @@ use super::node_list::NodeList;
 use super::token::JoinToken;
 use super::token_join::JoiningNode;
 use super::{
-    CLUSTER_DIR, cluster_nodes, gateway, install, load_balancing, preflight, removal, renewal, token_command, units,
+    CLUSTER_DIR, cluster_nodes, config, gateway, install, load_balancing, preflight, removal, renewal, token_command, units,
     virtual_address,
 };
 use crate::backup::record;
@@ -29,18 +29,23 @@ const TWO_CONTROL_PLANES_WARNING: &str =
 /// Create a new cluster with this host as its first control plane node.
 #[derive(clap::Args)]
 pub struct InitArguments {
-    /// Node name of this host.
+    /// Node name of this host [default: the hostname].
     #[arg(long, value_parser = node_name)]
-    name: String,
-    /// Address at which other nodes reach this host.
+    name: Option<String>,
+    /// Address at which other nodes reach this host [default: the source address of the default route].
     #[arg(long, value_name = "IP")]
-    address: IpAddr,
+    address: Option<IpAddr>,
     /// Virtual IP for the API: an unused address on the same network, held by a ready control plane node.
     #[arg(long, value_name = "IP")]
     virtual_address: Option<IpAddr>,
     /// Do not run the gateway (Ingress and Gateway API) on this node.
     #[arg(long)]
     without_gateway: bool,
+    /// Create no join tokens. Used by `keelson apply`.
+    #[arg(long, hide = true)]
+    without_tokens: bool,
+    #[command(flatten)]
+    config: config::ConfigFlags,
 }
 
 /// Join this host to a cluster, with a join token or a bundle from `keelson node add`.
@@ -108,19 +113,27 @@ fn duration(text: &str) -> Result<Duration, String> {
 
 pub fn init(arguments: &InitArguments) -> Result<()> {
     preflight::check(true)?;
-    preflight::check_address(arguments.address)?;
+    let revision = arguments.config.revision()?;
+    let wanted = revision.clone().unwrap_or_default().config;
+    let (name, address) = config::init::identity(arguments.name.clone(), arguments.address, &wanted)?;
+    preflight::check_address(address)?;
+    config::overlap::check(&wanted, Some(address))?;
+    let virtual_address = arguments.virtual_address.or(wanted.api.virtual_address);
+    ensure!(wanted.api.virtual_address.is_none_or(|own| Some(own) == virtual_address), "--virtual-address differs from api.virtualAddress; give only one of them");
+    ensure!(virtual_address.is_none() || wanted.components.service_proxy, "--virtual-address needs components.serviceProxy");
+    ensure!(virtual_address != Some(address), "{address} is this host's address; the virtual IP must not belong to any node");
     let cluster = Path::new(CLUSTER_DIR);
     let mut register = NodeList::load(cluster)?;
     match register.local_node() {
         Some(own) => ensure!(
-            own.name == arguments.name,
+            own.name == name,
             "this host is already set up as node {}; to reconfigure it, run `keelson init --name {}`",
             own.name,
             own.name
         ),
         None => {
             let found = HostState::read(Path::new("/"));
-            if let InitMode::TakeOver(machine) = found.init_mode(&arguments.name, arguments.address)? {
+            if let InitMode::TakeOver(machine) = found.init_mode(&name, address)? {
                 let keys = Path::new(install::CONFIG_DIR).join("pki");
                 register.take_over(&keys, machine, OffsetDateTime::now_utc())?;
                 console::line(format_args!(
@@ -134,13 +147,19 @@ pub fn init(arguments: &InitArguments) -> Result<()> {
     let _ = sync_node_list(&mut register)?;
     let has_moved = register
         .local_node()
-        .is_some_and(|own| own.address != arguments.address);
-    if arguments.virtual_address.is_some() {
-        register.set_virtual_address(arguments.virtual_address)?;
+        .is_some_and(|own| own.address != address);
+    if virtual_address.is_some() {
+        register.set_virtual_address(virtual_address)?;
     }
-    let bundle = register.add(&arguments.name, arguments.address, true)?;
+    config::init::begin()?;
+    register.set_api_names(wanted.api_names())?;
+    let bundle = JoinBundle { revision, ..register.add(&name, address, true)? };
     install_bundle(&bundle, arguments.without_gateway)?;
-    if let Some(address) = arguments.virtual_address {
+    if let Some(revision) = &bundle.revision {
+        block_on(config::init::finish(&register.api()?, revision))??;
+    }
+    config::enable()?;
+    if let Some(address) = virtual_address {
         virtual_address::publish(&register, address)?;
     }
     if has_moved {
@@ -162,7 +181,7 @@ pub fn init(arguments: &InitArguments) -> Result<()> {
         "export KUBECONFIG={}",
         cluster.join("pki/admin.kubeconfig").display()
     ));
-    if let Err(error) = token_command::print_join_commands(&register) {
+    if !arguments.without_tokens && let Err(error) = token_command::print_join_commands(&register) {
         console::line(format_args!(
             "cannot create a join token ({error:#}); retry with `keelson token create`"
         ));
@@ -180,7 +199,11 @@ pub fn join(arguments: JoinArguments) -> Result<()> {
         );
         let bundle = JoinBundle::read(file)?;
         preflight::check(bundle.machine.raft_id.is_some())?;
-        return install_bundle(&bundle, arguments.without_gateway);
+        if let Some(revision) = &bundle.revision {
+            config::overlap::check(&revision.config, Some(bundle.machine.address))?;
+        }
+        install_bundle(&bundle, arguments.without_gateway)?;
+        return config::enable();
     };
     preflight::check(arguments.control_plane)?;
     let newcomer = JoiningNode {
@@ -193,6 +216,7 @@ pub fn join(arguments: JoinArguments) -> Result<()> {
     };
     let bundle = block_on(newcomer.join())??;
     install_bundle(&bundle, arguments.without_gateway)?;
+    config::enable()?;
     if bundle.machine.raft_peers.len() == 1 {
         console::line(TWO_CONTROL_PLANES_WARNING);
     }
@@ -220,7 +244,8 @@ pub fn node(command: &NodeCommand) -> Result<()> {
 }
 
 fn add(register: &mut NodeList, name: &str, address: IpAddr, control_plane: bool, output: &Path) -> Result<()> {
-    register.add(name, address, control_plane)?.write(output)?;
+    let bundle = JoinBundle { revision: config::local::applied()?, ..register.add(name, address, control_plane)? };
+    bundle.write(output)?;
     // The node may have been removed earlier. If the cluster is unreachable, it cannot have been removed recently
     // either.
     let _ = block_on(async { removal::unblock_registration(&register.api()?, name).await })?;
@@ -313,7 +338,11 @@ fn rejoin_commands(machine: &NodeDescription) -> String {
 }
 
 fn install_bundle(bundle: &JoinBundle, without_gateway: bool) -> Result<()> {
-    let gateway = gateway::GatewayAction::detect(without_gateway);
+    let is_off = bundle.revision.as_ref().is_some_and(|revision| !revision.config.components.gateway);
+    if is_off && without_gateway {
+        config::local::remember_no_gateway(true)?;
+    }
+    let gateway = gateway::GatewayAction::detect(without_gateway || is_off);
     block_on(install::install(bundle, gateway))??;
     console::line(format_args!("{} is running", bundle.machine.name));
     Ok(())

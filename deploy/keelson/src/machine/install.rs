@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 
 use super::bundle::{JoinBundle, NodeDescription};
 use super::gateway::{self, GATEWAY, GatewayAction};
-use super::{containerd, host_state, preflight, renewal, settings, units};
+use super::{config, containerd, host_state, preflight, renewal, settings, units};
 use crate::configuration::CgroupDriver;
 use crate::{console, host, pki, upgrade};
 
@@ -47,6 +47,7 @@ pub async fn install(bundle: &JoinBundle, gateway: GatewayAction) -> Result<()> 
     let machine = &bundle.machine;
     preflight::check_address(machine.address)?;
     check_encryption_key(bundle, Path::new("/"))?;
+    config::stop();
     let programs = install_binaries(machine)?;
     for (kind, text) in [("sysusers.d", SYSUSERS_CONF), ("tmpfiles.d", TMPFILES_CONF)] {
         let name = format!("{kind}/keelson.conf");
@@ -68,6 +69,9 @@ pub async fn install(bundle: &JoinBundle, gateway: GatewayAction) -> Result<()> 
             fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
         }
     }
+    if let Some(revision) = &bundle.revision {
+ config::local::install(machine, revision)?;
+}
     containerd::prepare(&programs, cgroups).await?;
     units::start(machine, gateway.unit())?;
     gateway.apply();
@@ -181,12 +185,13 @@ fn install_binaries(machine: &NodeDescription) -> Result<PathBuf> {
     Ok(directory)
 }
 
-/// Writes a world-readable file, creating parent directories.
+/// Writes a file, creating parent directories. A new file is world-readable.
 pub(super) fn write(path: &Path, text: &str) -> Result<()> {
     let put = || {
         path.parent().map_or(Ok(()), fs::create_dir_all)?;
+        let mode = fs::metadata(path).map_or(0o644, |file| file.permissions().mode());
         fs::write(path, text)?;
-        fs::set_permissions(path, fs::Permissions::from_mode(0o644))
+        fs::set_permissions(path, fs::Permissions::from_mode(mode))
     };
     put().with_context(|| format!("cannot write {}", path.display()))
 }
@@ -214,6 +219,7 @@ mod tests {
                 raft_peers: Vec::new(),
             },
             credentials: [("encryption.key".to_owned(), b"new".to_vec())].into(),
+revision: None,
         };
         let put = |path: &str, text: &str| write(&root.path().join(path), text).expect("written");
         put("etc/kubernetes/pki/encryption.key", "old");

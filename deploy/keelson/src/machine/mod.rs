@@ -9,6 +9,7 @@ pub mod arguments;
 mod bundle;
 pub mod cluster_nodes;
 mod command;
+pub mod config;
 mod containerd;
 mod csr;
 pub mod gateway;

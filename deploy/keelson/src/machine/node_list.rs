@@ -16,7 +16,6 @@ use time::OffsetDateTime;
 use super::api::ApiClient;
 use super::bundle::{JoinBundle, NodeDescription};
 use super::cluster_nodes::ClusterNode;
-use crate::configuration::{DOMAIN, SERVICE_CIDR};
 use crate::{kubeconfig, pki};
 
 /// The contents of `machines.json`.
@@ -36,11 +35,15 @@ pub struct NodeList {
     #[serde(skip)]
     virtual_address: Option<IpAddr>,
     #[serde(skip)]
+    api_names: pki::ApiNames,
+    #[serde(skip)]
     folder: PathBuf,
 }
 
 /// The file next to the list that holds the API's virtual IP.
 const VIRTUAL_ADDRESS_FILE: &str = "virtual-address";
+/// Kept apart from the list, which earlier releases must still be able to read.
+const API_NAMES_FILE: &str = "api-names.json";
 
 impl NodeList {
     /// Loads the list in `folder`; empty if there is none.
@@ -57,7 +60,22 @@ impl NodeList {
         register.others = register.servers_from_kubeconfig();
         let address = fs::read_to_string(folder.join(VIRTUAL_ADDRESS_FILE));
         register.virtual_address = address.ok().and_then(|text| text.trim().parse().ok());
+        let path = folder.join(API_NAMES_FILE);
+        if path.exists() {
+            let read = || anyhow::Ok(serde_json::from_slice(&fs::read(&path)?)?);
+            register.api_names = read().with_context(|| format!("cannot read {}", path.display()))?;
+        }
         Ok(register)
+    }
+
+    /// Sets the names of future API server certificates, and returns whether they changed.
+    pub fn set_api_names(&mut self, names: pki::ApiNames) -> Result<bool> {
+        if names == self.api_names {
+            return Ok(false);
+        }
+        pki::write_private(&self.folder.join(API_NAMES_FILE), &serde_json::to_vec(&names)?)?;
+        self.api_names = names;
+        Ok(true)
     }
 
     pub fn virtual_address(&self) -> Option<IpAddr> {
@@ -361,8 +379,7 @@ impl NodeList {
             nodes: self.machines.iter().map(node).collect(),
             other_servers: self.others.clone(),
             virtual_address: self.virtual_address,
-            domain: DOMAIN.into(),
-            kubernetes_address: pki::first_address(SERVICE_CIDR.parse().unwrap_or_default()),
+            api_names: self.api_names.clone(),
         }
     }
 }

@@ -146,6 +146,7 @@ pub fn load_or_create_node_list(
         })?,
     };
     register.init_with_shared_keys(&keys, machine, now)?;
+    register.set_api_names(super::config::local::applied()?.unwrap_or_default().config.api_names())?;
     // Issues the administrator certificate needed to query the cluster.
     register.refresh()?;
     let heard = sync_node_list(&mut register)?;
@@ -194,7 +195,7 @@ pub async fn renew_node() -> Result<()> {
     }
     let client = csr::request_node_client_certificate(&api, &machine.name).await?;
     let credentials = csr::node_credentials(&machine, &client, &authority, &servers).await?;
-    install::install_credentials(&JoinBundle { machine, credentials })?;
+    install::install_credentials(&JoinBundle { machine, credentials, revision: None })?;
     if file != csr::KUBELET_CLIENT {
         // The daemons were using as a client certificate the one that is now only for serving.
         units::restart_node()?;
@@ -220,8 +221,7 @@ mod tests {
             nodes: vec![node("a", true), node("b", false)],
             other_servers: Vec::new(),
             virtual_address: None,
-            domain: "cluster.local".into(),
-            kubernetes_address: [10, 96, 0, 1].into(),
+            api_names: pki::ApiNames::default(),
         };
         pki::ensure_cluster(directory.path(), &cluster, now).expect("issued");
         for machine in ["a", "b"] {

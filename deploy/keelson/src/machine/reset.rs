@@ -12,7 +12,7 @@ use super::command::block_on;
 use super::host_state::HostState;
 use super::install::{CONFIG_DIR, UNITS};
 use super::wipe::wipe;
-use super::{CLUSTER_DIR, containerd};
+use super::{CLUSTER_DIR, config, containerd};
 use crate::configuration::PAUSE_IMAGE;
 use crate::local::CgroupHierarchies;
 use crate::member::MembershipClient;
@@ -31,7 +31,11 @@ const RESET_MARKER: &str = "/var/lib/keelson/reset";
 const DAEMON_USERS: [&str; 3] = ["kube-apiserver", "kube-scheduler", "kube-controller-manager"];
 
 /// Files and directories that are removed entirely.
-const OWNED_PATHS: [&str; 21] = [
+const OWNED_PATHS: [&str; 25] = [
+    config::local::STATE_DIR,
+    crate::cluster_config::render::GENERATED_DIR,
+    "/etc/systemd/system/keelson-config.service",
+    "/var/lib/keelson/apply",
     "/etc/kubernetes/pki",
     "/etc/kubernetes/kubelet.yaml",
     "/etc/kubernetes/kube-proxy.yaml",
@@ -55,10 +59,11 @@ const OWNED_PATHS: [&str; 21] = [
     CLUSTER_DIR,
 ];
 /// Directories that other software may use too; removed only if empty.
-const SHARED_DIRS: [&str; 6] = [
+const SHARED_DIRS: [&str; 7] = [
     crate::manifests::FOLDER,
     CONFIG_DIR,
     "/var/lib/keelson",
+    "/var/log/kube-apiserver",
     "/var/log/pods",
     "/var/log/containers",
     "/var/lib/cni/networks",
@@ -105,6 +110,7 @@ pub fn reset(arguments: &ResetArguments) -> Result<()> {
     };
     step("cannot stop the pods", remove_pods());
     step("cannot remove the nftables rules and routes", clean_kernel());
+    step("cannot remove the registry and hardening files", found.machine.as_ref().map_or(Ok(()), config::local::uninstall));
     for path in own_files(root) {
         let kept = wipe(&path, Path::new(VOLUMES_DIR));
         for mount in kept.iter().flatten() {
@@ -214,6 +220,8 @@ fn own_files(root: &Path) -> Vec<PathBuf> {
 fn stop_units() -> Result<()> {
     let daemons = UNITS.iter().rev().map(|(name, _)| format!("{name}.service"));
     let timers = ["backup", "renew"].map(|name| format!("keelson-{name}.timer"));
+    // The agent goes first, because it restarts daemons.
+    let daemons = [config::UNIT.to_owned()].into_iter().chain(daemons);
     for unit in daemons.chain(timers).chain(["keelson-manifests.path".to_owned()]) {
         if host::run("systemctl", &["cat", &unit]).is_ok() {
             host::run("systemctl", &["disable", "--quiet", "--now", &unit])?;

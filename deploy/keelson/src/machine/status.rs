@@ -44,6 +44,7 @@ pub fn status() -> Result<()> {
         troubles += block_on(report_cluster(&mut register))?;
         troubles += crate::manifests::report_status();
     }
+    troubles += super::config::report_status();
     troubles += report_certificates(OffsetDateTime::now_utc())?;
     for advice in preflight::warnings(machine.raft_id.is_some())? {
         console::line(format_args!("\nthis host: {advice}"));

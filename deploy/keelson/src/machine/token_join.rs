@@ -13,6 +13,8 @@ use tokio::time::Instant;
 use super::api::{self, ApiClient, ApiCredentials};
 use super::bundle::{JoinBundle, NodeDescription};
 use super::cluster_nodes::{self, ClusterNode};
+use super::config::overlap;
+use super::config::store::{Revision, StoredConfig};
 use super::csr::IssuedCertificate;
 use super::host_state::HostState;
 use super::install::CONFIG_DIR;
@@ -77,24 +79,38 @@ impl JoiningNode<'_> {
         if !self.control_plane {
             let client = request_client_certificate(&api, &machine.name, own.as_deref()).await?;
             let servers = servers(&server, &neighbours);
+            let as_node = ApiCredentials::Certificate(&client.certificate, &client.key);
+            let revision = fetch_revision(&ApiClient::new(servers.clone(), &authority, &as_node)?, &machine.name, address).await?;
             let credentials = csr::node_credentials(&machine, &client, &authority, &servers).await?;
-            return Ok(JoinBundle { machine, credentials });
+            return Ok(JoinBundle { machine, credentials, revision });
         }
         let keys = token_secrets::fetch_shared_keys(&api, self.token).await?;
         let now = OffsetDateTime::now_utc();
         // Only data directories of early versions use this ID. IDs are never issued faster than one per second, so a
         // timestamp is unused.
         machine.raft_id = Some(now.unix_timestamp().unsigned_abs());
-        machine.raft_join = Some(server);
+        machine.raft_join = Some(server.clone());
         let (name, address) = (machine.name.clone(), machine.address);
         let mut register = NodeList::load(Path::new(CLUSTER_DIR))?;
         register.init_with_shared_keys(&keys, machine, now)?;
         register.merge_cluster_nodes(&neighbours);
         register.set_virtual_address(load_balancing::api_address(&api).await?)?;
-        let bundle = register.add(&name, address, true)?;
+        // Issues the administrator certificate needed to read the configuration.
+        register.add(&name, address, true)?;
+        let revision = fetch_revision(&register.api()?.at(server), &name, address).await?;
+        register.set_api_names(revision.clone().unwrap_or_default().config.api_names())?;
+        let bundle = JoinBundle { revision, ..register.add(&name, address, true)? };
         removal::unblock_registration(&register.api()?, &name).await?;
         Ok(bundle)
     }
+}
+
+/// The cluster's configuration, if it has one. Fails if this host does not fit its networks.
+async fn fetch_revision(api: &ApiClient, name: &str, address: IpAddr) -> Result<Option<Revision>> {
+    let Some(stored) = StoredConfig::read(api).await? else { return Ok(None) };
+    let revision = stored.revision_for(name).clone();
+    overlap::check(&revision.config, Some(address))?;
+    Ok(Some(revision))
 }
 
 /// Requests the node's client certificate. A token only works for a node that has not reported recently, but this host
@@ -207,7 +223,7 @@ fn with_port(server: &str) -> String {
     }
 }
 
-fn host_name() -> Result<String> {
+pub(super) fn host_name() -> Result<String> {
     let name = nix::unistd::gethostname().context("cannot read the hostname")?;
     let name = name.to_string_lossy().to_lowercase();
     match pki::node_name(&name) {

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::command::{block_on, sync_node_list_or_warn};
 use super::node_list::NodeList;
-use super::{CLUSTER_DIR, install, load_balancing};
+use super::{CLUSTER_DIR, install, load_balancing, units};
 use crate::console;
 
 /// How long to wait for a node to take over the new address.
@@ -35,6 +35,9 @@ pub fn virtual_address(arguments: &VirtualAddressArguments) -> Result<()> {
     let address = address.context("the cluster has no virtual IP yet; give an unused address as the argument")?;
     // Update the certificate first, so that it is valid as soon as the address is reachable.
     install::refresh(&register.refresh()?)?;
+    if units::have_stale_credentials(&["kube-apiserver"], &Path::new(install::CONFIG_DIR).join("pki")) {
+        units::restart_one("kube-apiserver")?;
+    }
     publish(&register, address)?;
     console::line(format_args!(
         "the API is available at https://{}",

@@ -24,7 +24,7 @@ pub use certificate::CertificateInfo;
 pub use command::{PkiCommand, node_name, run};
 pub use directories::{copy_keys, ensure_cluster, replace_shared_keys, shared_keys};
 pub use files::write_private;
-pub use plan::{CertificateSpec, FRONT_PROXY_CLIENT, PkiCluster, PkiNode};
+pub use plan::{ApiNames, CertificateSpec, FRONT_PROXY_CLIENT, PkiCluster, PkiNode};
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -177,7 +177,13 @@ pub fn list(dir: &Path) -> Result<Vec<(PathBuf, CertificateInfo)>, Error> {
 
 /// The first address of a network, which the `kubernetes` Service gets.
 pub fn first_address(network: ipnet::IpNet) -> IpAddr {
-    network.hosts().next().unwrap_or(network.addr())
+    nth_address(network, 1)
+}
+
+/// The address `n` places after the network's own.
+pub fn nth_address(network: ipnet::IpNet, n: usize) -> IpAddr {
+    let mut hosts = network.hosts().filter(|address| *address != network.network());
+    hosts.nth(n - 1).unwrap_or(network.addr())
 }
 
 #[cfg(test)]

@@ -2,6 +2,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use crate::configuration::{DOMAIN, SERVICE_CIDR};
+
 /// A certificate to issue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertificateSpec {
@@ -50,10 +52,25 @@ pub struct PkiCluster {
     pub other_servers: Vec<IpAddr>,
     /// The API's virtual IP.
     pub virtual_address: Option<IpAddr>,
+    pub api_names: ApiNames,
+}
+
+/// The names that all API servers have in common.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ApiNames {
     /// The cluster's DNS domain, such as `cluster.local`.
     pub domain: String,
     /// The address of the `kubernetes` service.
     pub kubernetes_address: IpAddr,
+    /// Further DNS names and IP addresses.
+    pub extra: Vec<String>,
+}
+
+impl Default for ApiNames {
+    fn default() -> Self {
+        Self { domain: DOMAIN.into(), kubernetes_address: super::first_address(SERVICE_CIDR.parse().unwrap_or_default()), extra: Vec::new() }
+    }
 }
 
 /// The control plane daemons that are clients of the API server.
@@ -142,9 +159,16 @@ impl PkiCluster {
         for suffix in ["", ".default", ".default.svc"] {
             spec.dns_names.push(format!("kubernetes{suffix}"));
         }
-        spec.dns_names.push(format!("kubernetes.default.svc.{}", self.domain));
-        spec.addresses.push(self.kubernetes_address);
-        spec.addresses.extend(self.virtual_address);
+        spec.dns_names.push(format!("kubernetes.default.svc.{}", self.api_names.domain));
+        spec.addresses.push(self.api_names.kubernetes_address);
+        for name in &self.api_names.extra {
+            match name.parse() {
+                Ok(address) => spec.addresses.push(address),
+                Err(_) => spec.dns_names.push(name.clone()),
+            }
+        }
+        let virtual_address = self.virtual_address.filter(|address| !spec.addresses.contains(address));
+        spec.addresses.extend(virtual_address);
         spec
     }
 }

@@ -16,8 +16,7 @@ fn cluster() -> PkiCluster {
         nodes: vec![node("one", 11, true), node("two", 12, false)],
         other_servers: Vec::new(),
         virtual_address: None,
-        domain: "cluster.local".into(),
-        kubernetes_address: [10, 96, 0, 1].into(),
+        api_names: ApiNames::default(),
     }
 }
 

@@ -1,0 +1,34 @@
+//! `keelson apply`: installs, joins, reconfigures and upgrades the hosts of a configuration file over SSH.
+//!
+//! The workstation keeps no state. Each run inspects the hosts and plans from what it finds, and the hosts' own
+//! `keelson` does the work.
+
+mod plan;
+mod release;
+mod remote;
+mod run;
+
+use std::path::PathBuf;
+
+pub use run::apply;
+
+/// Install, join, reconfigure and upgrade the hosts of a cluster configuration over SSH.
+#[derive(clap::Args)]
+pub struct ApplyArguments {
+    /// The cluster configuration file, with a list of hosts.
+    #[arg(short, long, value_name = "FILE")]
+    file: PathBuf,
+    /// Print the plan and change nothing.
+    #[arg(long)]
+    dry_run: bool,
+    /// Directory with the binaries or .deb files that all hosts should run [default: upgrade nothing, and give hosts
+    /// without Keelson the binaries next to this one].
+    #[arg(long, value_name = "DIR")]
+    release: Option<PathBuf>,
+    /// Drain and remove this node, which the file must no longer list. Can be repeated.
+    #[arg(long, value_name = "NAME", value_parser = crate::pki::node_name)]
+    remove: Vec<String>,
+    /// Write the admin kubeconfig to this file, replacing it.
+    #[arg(long, value_name = "FILE")]
+    write_kubeconfig: Option<PathBuf>,
+}

@@ -1,0 +1,251 @@
+//! Prints the plan of `keelson apply` and carries it out.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, bail, ensure};
+
+use super::ApplyArguments;
+use super::plan::{self, Action, HostPlan, WantedRelease};
+use super::release::Release;
+use super::remote::{Remote, STAGE_DIR};
+use crate::cluster_config::file::{self, ConfigFile};
+use crate::cluster_config::ClusterConfig;
+use crate::console::{self, Progress};
+use crate::machine::ADMIN_KUBECONFIG;
+use crate::machine::config::ClusterSummary;
+use crate::pki;
+
+/// sshd, also on a jump host, drops more than ten unauthenticated connections by default.
+const PARALLEL_HOSTS: usize = 10;
+const READY_TIMEOUT: Duration = Duration::from_secs(180);
+
+pub fn apply(arguments: &ApplyArguments) -> Result<()> {
+    let progress = Progress::start();
+    let config = ConfigFile::read(&arguments.file)?.check(None)?;
+    for name in &arguments.remove {
+        ensure!(config.host(name).is_none(), "--remove {name}: delete this host from the file first");
+    }
+    let mut release = arguments.release.as_deref().map(Release::open).transpose()?;
+    let wanted = match &release {
+        Some(release) => Some(WantedRelease { has_packages: release.has_packages, versions: release.versions()? }),
+        None => None,
+    };
+    let remotes = Vec::from_iter(config.hosts.iter().map(|host| Remote { host, defaults: &config.ssh }));
+    let with_checksums = wanted.as_ref().is_some_and(|wanted| !wanted.has_packages);
+    let facts = in_parallel(&remotes, |remote| remote.probe(with_checksums))?;
+    let plan = plan::plan(&config.hosts, &facts, wanted.as_ref())?;
+    if release.is_none() && plan.hosts.iter().any(|host| host.upload) {
+        let own = std::env::current_exe().context("cannot find the path of the keelson binary")?;
+        release = Some(Release::open(own.parent().unwrap_or(&own))?);
+    }
+    let mut hosts = Vec::from_iter(remotes.iter().zip(&plan.hosts));
+    hosts.sort_by_key(|(remote, _)| !remote.host.is_control_plane());
+    let run = Run { yaml: file::to_yaml(&config)?, config: &config, leader: &remotes[plan.leader], hosts, release, progress };
+    let summary = match &facts[plan.leader] {
+        leader if !leader.is_member() => ClusterSummary::default(),
+        leader if leader.is_configurable => run.summary(run.leader, "keelson")?,
+        _ => ClusterSummary { changes: vec!["compare and apply it after the upgrade".into()], ..ClusterSummary::default() },
+    };
+    if !run.print_plan(&summary, &arguments.remove) {
+        console::line("nothing to do");
+    } else if !arguments.dry_run {
+        run.execute(&summary, &arguments.remove).map_err(|error| anyhow!("{error:#}\nrun the command again to resume"))?;
+    }
+    if arguments.dry_run {
+        return Ok(());
+    }
+    if let Some(path) = &arguments.write_kubeconfig {
+        let text = run.leader.run(&format!("cat {ADMIN_KUBECONFIG}"), "")?;
+        pki::write_private(&std::path::absolute(path)?, text.as_bytes())?;
+    }
+    run.wait_until_ready()
+}
+
+/// Reports the failures of all hosts together.
+fn in_parallel<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> Result<R> + Sync) -> Result<Vec<R>> {
+    let (mut results, mut errors) = (Vec::new(), Vec::new());
+    for batch in items.chunks(PARALLEL_HOSTS) {
+        std::thread::scope(|scope| {
+            for thread in Vec::from_iter(batch.iter().map(|item| scope.spawn(|| work(item)))) {
+                match thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)) {
+                    Ok(result) => results.push(result),
+                    Err(error) => errors.push(format!("{error:#}")),
+                }
+            }
+        });
+    }
+    ensure!(errors.is_empty(), errors.join("\n"));
+    Ok(results)
+}
+
+struct Run<'a> {
+    config: &'a ClusterConfig,
+    /// The configuration with the files that it names.
+    yaml: String,
+    leader: &'a Remote<'a>,
+    /// Control plane hosts first.
+    hosts: Vec<(&'a Remote<'a>, &'a HostPlan)>,
+    release: Option<Release>,
+    progress: Progress,
+}
+
+impl Run<'_> {
+    fn with(&self, action: Action) -> impl Iterator<Item = &Remote<'_>> {
+        self.hosts.iter().filter(move |(_, plan)| plan.action == action).map(|(remote, _)| *remote)
+    }
+
+    fn say(&self, remote: &Remote<'_>, text: &str) {
+        self.progress.step(format_args!("{}: {text}", remote.host.name));
+    }
+
+    fn summary(&self, server: &Remote<'_>, keelson: &str) -> Result<ClusterSummary> {
+        let text = server.run(&format!("{keelson} config summary -f -"), &self.yaml)?;
+        // A login script may print before it.
+        serde_json::from_str(text.lines().last().unwrap_or_default()).context("cannot parse the cluster's state")
+    }
+
+    /// Returns whether there is anything to do.
+    fn print_plan(&self, summary: &ClusterSummary, remove: &[String]) -> bool {
+        console::line("plan:");
+        for (Remote { host, .. }, plan) in &self.hosts {
+            let install = if plan.upload && plan.action != Action::Upgrade { "install, " } else { "" };
+            let action = match plan.action {
+                Action::Init => "create the cluster",
+                Action::Join if host.is_control_plane() => "join as a control plane node",
+                Action::Join => "join as a worker",
+                Action::Upgrade => "upgrade",
+                Action::EnableAgent => "start keelson-config.service",
+                Action::Keep => "installed",
+            };
+            console::line(format_args!("  {} ({}): {install}{action}", host.name, host.address));
+        }
+        for name in summary.nodes.keys().filter(|name| self.config.host(name).is_none() && !remove.contains(name)) {
+            console::line(format_args!("  {name}: not in the file; kept unless you add --remove {name}"));
+        }
+        // The nodes of an earlier release are only known after its upgrade.
+        let removed = Vec::from_iter(remove.iter().filter(|name| summary.nodes.is_empty() || summary.nodes.contains_key(*name)));
+        for name in &removed {
+            console::line(format_args!("  {name}: drain and remove"));
+        }
+        for change in &summary.changes {
+            console::line(format_args!("  configuration: {change}"));
+        }
+        if self.config.hosts.iter().filter(|host| host.is_control_plane()).count() == 2 {
+            console::line("warning: with two control plane nodes, the cluster loses quorum if either one fails");
+        }
+        !removed.is_empty() || !summary.changes.is_empty() || self.with(Action::Keep).count() < self.hosts.len()
+    }
+
+    fn execute(&self, summary: &ClusterSummary, remove: &[String]) -> Result<()> {
+        in_parallel(&self.hosts, |(remote, plan)| self.prepare(remote, plan))?;
+        self.upgrade()?;
+        for remote in self.with(Action::Init) {
+            let script = format!("keelson init --config - --name {} --address {} --without-tokens", remote.host.name, remote.host.address);
+            self.set_up(remote, "init", &script, &self.yaml)?;
+            self.say(remote, "created the cluster");
+        }
+        // Before the joins, so that new nodes start with their settings.
+        if !summary.changes.is_empty() {
+            self.leader.show("keelson config apply -f -", &self.yaml)?;
+        }
+        self.join(true)?;
+        self.join(false)?;
+        for name in remove {
+            // The new nodes must be able to take over its pods.
+            self.wait_until_ready()?;
+            if self.summary(self.leader, "keelson")?.nodes.contains_key(name) {
+                self.leader.show(&format!("keelson node remove {name}"), "")?;
+            }
+        }
+        Ok(())
+    }
+
+    fn prepare(&self, remote: &Remote<'_>, plan: &HostPlan) -> Result<()> {
+        if plan.action == Action::EnableAgent {
+            remote.run("keelson config enable", "")?;
+        }
+        let Some(release) = self.release.as_ref().filter(|_| plan.upload) else { return Ok(()) };
+        remote.upload(release)?;
+        self.say(remote, "uploaded the release");
+        if release.has_packages && plan.action != Action::Upgrade {
+            // Daemons that the packages start must not inherit the lock.
+            remote.run(&format!("DEBIAN_FRONTEND=noninteractive apt-get install --yes {STAGE_DIR}/*.deb 9>&-; rm -r {STAGE_DIR}"), "")?;
+            self.say(remote, "installed the packages");
+        }
+        Ok(())
+    }
+
+    /// All API servers go first, because no component may be newer than any of them.
+    fn upgrade(&self) -> Result<()> {
+        let keelson = format!("{STAGE_DIR}/keelson");
+        let files = if self.release.as_ref().is_some_and(|release| release.has_packages) { "/*.deb" } else { "" };
+        let command = format!("{keelson} upgrade {STAGE_DIR}{files}");
+        let servers = Vec::from_iter(self.with(Action::Upgrade).filter(|remote| remote.host.is_control_plane()));
+        for remote in &servers {
+            if let Some(problem) = self.summary(remote, &keelson)?.server_problem {
+                bail!("restarting an API server now could lose quorum: {problem}");
+            }
+            if servers.len() > 1 {
+                remote.run(&format!("{command} --component kube-apiserver"), "")?;
+                self.say(remote, "upgraded kube-apiserver");
+            }
+        }
+        for remote in self.with(Action::Upgrade) {
+            remote.step("upgrade", &format!("{command}\nkeelson config enable"), "")?;
+            self.say(remote, "upgraded");
+        }
+        Ok(())
+    }
+
+    /// Shows what the command has to say besides its progress, such as preflight and firewall warnings.
+    fn set_up(&self, remote: &Remote<'_>, step: &str, script: &str, input: &str) -> Result<()> {
+        let is_routine = |line: &str| line.ends_with(" is running") || ["starting the", "export ", "with two control"].iter().any(|start| line.starts_with(start));
+        remote.step(step, script, input)?.lines().filter(|line| !is_routine(line)).for_each(|line| self.say(remote, line));
+        Ok(())
+    }
+
+    fn join(&self, control_plane: bool) -> Result<()> {
+        let joining = Vec::from_iter(self.with(Action::Join).filter(|remote| remote.host.is_control_plane() == control_plane));
+        if joining.is_empty() {
+            return Ok(());
+        }
+        let role = if control_plane { "--control-plane" } else { "" };
+        let printed = self.leader.run(&format!("keelson token create --ttl 1h {role}"), "")?;
+        let flags = printed.lines().find_map(|line| line.strip_prefix("keelson join ")).context("no join token was created")?;
+        let join = |remote: &&Remote<'_>| {
+            let script = format!("set -f; keelson join $(cat) --name {} --address {}", remote.host.name, remote.host.address);
+            self.set_up(remote, "join", &script, flags)?;
+            self.say(remote, "joined");
+            Ok(())
+        };
+        // The store adds one member at a time.
+        let joined = match control_plane {
+            true => joining.iter().try_for_each(join),
+            false => in_parallel(&joining, join).map(drop),
+        };
+        let token = flags.split(' ').skip_while(|word| *word != "--token").nth(1).unwrap_or_default();
+        let revoked = self.leader.run("keelson token delete \"$(cut -d. -f1)\"", token);
+        joined.and(revoked.map(drop))
+    }
+
+    /// Without the pod network, nodes become Ready only after the operator has installed another.
+    fn wait_until_ready(&self) -> Result<()> {
+        let (start, has_network) = (Instant::now(), self.config.components.pod_network);
+        let state = if has_network { "Ready" } else { "registered" };
+        loop {
+            let checked = self.summary(self.leader, "keelson").and_then(|ClusterSummary { nodes, .. }| {
+                let names = self.config.hosts.iter().map(|host| host.name.as_str());
+                let waiting = Vec::from_iter(names.filter(|name| nodes.get(*name).is_none_or(|is_ready| has_network && !is_ready)));
+                ensure!(waiting.is_empty(), "not {state}: {}; run `keelson status` there", waiting.join(", "));
+                Ok(())
+            });
+            match checked {
+                Ok(()) => break,
+                Err(error) if start.elapsed() > READY_TIMEOUT => return Err(error),
+                Err(_) => std::thread::sleep(Duration::from_millis(500)),
+            }
+        }
+        self.progress.step(format_args!("all hosts are {state}"));
+        Ok(())
+    }
+}

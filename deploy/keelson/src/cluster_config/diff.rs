@@ -1,0 +1,50 @@
+//! The differences between two configurations, for people to read.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::Value;
+
+use super::schema::child_key;
+use super::{ClusterConfig, file};
+
+/// One line for each key that is added, removed or changed. Secrets are masked.
+pub fn lines(old: &ClusterConfig, new: &ClusterConfig) -> Vec<String> {
+    let [old, new] = [old, new].map(|config| {
+        let mut leaves = BTreeMap::new();
+        flatten(String::new(), file::to_value(config), &mut leaves);
+        leaves
+    });
+    let keys = BTreeSet::from_iter(old.keys().chain(new.keys()));
+    let line = |key: &String| match (old.get(key), new.get(key)) {
+        (None, Some(new)) => Some(format!("+ {key}: {}", show(key, new))),
+        (Some(old), None) => Some(format!("- {key}: {}", show(key, old))),
+        (Some(old), Some(new)) if old != new => Some(format!("~ {key}: {} -> {}", show(key, old), show(key, new))),
+        _ => None,
+    };
+    keys.into_iter().filter_map(line).collect()
+}
+
+fn flatten(key: String, value: Value, leaves: &mut BTreeMap<String, Value>) {
+    match value {
+        Value::Object(fields) if !fields.is_empty() => {
+            for (name, value) in fields {
+                flatten(child_key(&key, &name), value, leaves);
+            }
+        }
+        Value::Array(items) if items.iter().any(Value::is_object) => {
+            for (index, item) in items.into_iter().enumerate() {
+                let name = item["name"].as_str().map_or(index.to_string(), String::from);
+                flatten(format!("{key}[{name}]"), item, leaves);
+            }
+        }
+        leaf => drop(leaves.insert(key, leaf)),
+    }
+}
+
+fn show(key: &str, value: &Value) -> String {
+    match value.as_str() {
+        _ if key.ends_with(".auth.password") || key.ends_with(".auth.auth") => "(secret)".into(),
+        Some(text) if text.contains("-----BEGIN") => "(PEM)".into(),
+        _ => value.to_string(),
+    }
+}

@@ -1,0 +1,153 @@
+//! `keelson config agent`: keeps this node at the revision that the cluster has for it.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::store::{self, Revision, StoredConfig};
+use super::{local, objects};
+use crate::cluster_config::ClusterConfig;
+use crate::machine::api::{ApiClient, is_not_found};
+use crate::machine::bundle::NodeDescription;
+use crate::machine::install::CONFIG_DIR;
+use crate::machine::{CLUSTER_DIR, NodeList, block_on, this_node};
+use crate::{console, host, timer};
+
+pub const UNIT: &str = "keelson-config.service";
+const REPORT_ANNOTATION: &str = "keelson.dev/config";
+/// The agent's present problem, for `keelson status`.
+const PROBLEM_FILE: &str = "/run/keelson-config/problem";
+const IDLE_INTERVAL: Duration = Duration::from_secs(5);
+const ROLLOUT_INTERVAL: Duration = Duration::from_secs(1);
+/// The Node may have been recreated or restored without its annotation.
+const REPORT_INTERVAL: Duration = Duration::from_secs(60);
+
+/// What a node says about itself, in an annotation.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct NodeReport {
+    /// The revision that it last tried to apply.
+    pub revision: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+}
+
+impl NodeReport {
+    pub fn of(node: &Value) -> Option<Self> {
+        serde_json::from_str(node["metadata"]["annotations"][REPORT_ANNOTATION].as_str()?).ok()
+    }
+}
+
+/// Installs and starts the agent.
+pub fn enable() -> Result<()> {
+    timer::install_units([(UNIT, include_str!("../../../../systemd/keelson-config.service"))])?;
+    host::run("systemctl", &["enable", "--quiet", "--now", UNIT]).map(drop)
+}
+
+/// Keeps the agent from changing files during a setup. The unit may not exist yet.
+pub fn stop() {
+    let _ = host::run("systemctl", &["stop", UNIT]);
+}
+
+/// Prints the agent's problem, if any, and returns the number of problems.
+pub fn report_status() -> usize {
+    let is_stopped = matches!(local::applied(), Ok(Some(_))) && host::run("systemctl", &["is-active", "--quiet", UNIT]).is_err();
+    let problem = match is_stopped {
+        true => Some("this node does not follow changes; run `keelson config enable`".to_owned()),
+        false => local::read_file(PROBLEM_FILE).ok().flatten(),
+    };
+    problem.map_or(0, |problem| {
+        console::line(format_args!("\ncluster configuration: {problem}"));
+        1
+    })
+}
+
+/// Returns when the binary has been replaced, so that systemd starts the new one.
+pub fn run() -> Result<()> {
+    let machine = this_node().context("this host is not part of a cluster")?;
+    local::recover(&machine)?;
+    local::restrict_modes()?;
+    let mut agent = Agent { machine, stored: None, report: NodeReport::default(), reported_at: None };
+    let mut logged = None;
+    while std::env::current_exe().is_ok_and(|path| path.exists()) {
+        let error = agent.step().err();
+        // `keelson status` reports an unreachable API server by itself.
+        let lasting = error.as_ref().filter(|error| error.is::<store::NotApproved>() || error.is::<serde_json::Error>());
+        let problem = lasting.map(ToString::to_string).or_else(|| agent.report.error.clone());
+        if problem != local::read_file(PROBLEM_FILE)? {
+            local::write_file(PROBLEM_FILE, problem.as_deref(), true)?;
+        }
+        let error = error.map(|error| format!("{error:#}"));
+        if error != logged {
+            console::line(error.as_deref().unwrap_or("following the cluster configuration again"));
+            logged = error;
+        }
+        let is_busy = agent.stored.as_ref().is_some_and(|stored| stored.next.is_some());
+        std::thread::sleep(if is_busy && logged.is_none() { ROLLOUT_INTERVAL } else { IDLE_INTERVAL });
+    }
+    Ok(())
+}
+
+struct Agent {
+    machine: NodeDescription,
+    stored: Option<StoredConfig>,
+    report: NodeReport,
+    reported_at: Option<Instant>,
+}
+
+impl Agent {
+    fn step(&mut self) -> Result<()> {
+        // Read each time, because certificates are renewed.
+        let api = ApiClient::from_kubeconfig(&Path::new(CONFIG_DIR).join("pki/kubelet.kubeconfig"))?;
+        let digests = block_on(store::approved_digests(&api))??;
+        if self.stored.as_ref().map_or(!digests.is_empty(), |stored| stored.digests != digests) {
+            self.stored = block_on(StoredConfig::read(&api))??;
+        }
+        if let Some(stored) = &self.stored {
+            if stored.current.adopted && local::applied()?.is_none() {
+                local::record(&stored.current)?;
+            }
+            // Each revision is tried once, because every attempt restarts daemons.
+            let wanted = stored.revision_for(&self.machine.name);
+            if wanted.id != self.report.revision {
+                self.report = NodeReport { revision: wanted.id.clone(), error: self.apply(wanted).err().map(|error| format!("{error:#}")) };
+                self.reported_at = None;
+                console::line(format_args!("revision {}: {}", wanted.id, self.report.error.as_deref().unwrap_or("applied")));
+            }
+        }
+        if self.reported_at.is_none_or(|time| time.elapsed() > REPORT_INTERVAL) {
+            let patch = json!({"metadata": {"annotations": {REPORT_ANNOTATION: serde_json::to_string(&self.report)?}}});
+            match block_on(api.patch(&format!("/api/v1/nodes/{}", self.machine.name), &patch))? {
+                Ok(_) => self.reported_at = Some(Instant::now()),
+                // The kubelet has not registered yet.
+                Err(error) if is_not_found(&error) => (),
+                Err(error) => return Err(error),
+            }
+        }
+        match &self.stored {
+            Some(stored) if stored.next.is_none() => label_new_nodes(&stored.current.config),
+            _ => Ok(()),
+        }
+    }
+
+    fn apply(&self, wanted: &Revision) -> Result<()> {
+        match local::applied()? {
+            Some(applied) if applied.id == wanted.id => Ok(()),
+            // Nodes that a change does not affect get it all at once, so they must restart nothing.
+            Some(applied) if !super::rollout::affects(&applied.config, &wanted.config, self.machine.identity()) => local::record(wanted),
+            _ => local::change(&self.machine, wanted),
+        }
+    }
+}
+
+/// Does nothing on a node without the administrator's credentials.
+fn label_new_nodes(config: &ClusterConfig) -> Result<()> {
+    let has_labels = config.node_groups.iter().any(|group| !group.labels.is_empty()) || config.hosts.iter().any(|host| !host.labels.is_empty());
+    let register = NodeList::load(Path::new(CLUSTER_DIR))?;
+    if !has_labels || register.is_empty() {
+        return Ok(());
+    }
+    block_on(objects::label_new_nodes(&register.api()?, config))?
+}
