@@ -19,7 +19,8 @@ pub fn remote_command(user: &str, address: IpAddr, line: &str) -> Command {
 pub fn command_with_options(options: &[String], user: &str, host: &str, line: &str) -> Command {
     let mut ssh = Command::new("ssh");
     ssh.args(["-o", "BatchMode=yes", "-l", user])
-        .args(options).arg(host)
+        .args(options)
+        .arg(host)
         .arg("--");
     let sudo = if user == "root" { "" } else { "sudo -n " };
     ssh.arg(format!("{sudo}sh -c {}", quote(line)));

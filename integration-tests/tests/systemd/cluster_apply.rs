@@ -19,9 +19,17 @@ fn boot(label: &str, builds: &MarkedBuilds, count: usize) -> (Machine, Vec<Machi
     };
     let (workstation, hosts) = (boot(0), Vec::from_iter((1..=count).map(boot)));
     let addresses = Vec::from_iter((1..=count).map(|number| format!("10.0.0.{number}")));
-    workstation.connect_all("10.0.0.99", &Vec::from_iter(hosts.iter().zip(addresses.iter().map(String::as_str))));
-    let key = run(&workstation, "ssh-keygen -q -t ed25519 -N '' -f .ssh/id_ed25519; echo StrictHostKeyChecking accept-new >.ssh/config; cat .ssh/*.pub");
-    hosts.iter().for_each(|host| host.write(".ssh/authorized_keys", key.as_bytes()));
+    workstation.connect_all(
+        "10.0.0.99",
+        &Vec::from_iter(hosts.iter().zip(addresses.iter().map(String::as_str))),
+    );
+    let key = run(
+        &workstation,
+        "ssh-keygen -q -t ed25519 -N '' -f .ssh/id_ed25519; echo StrictHostKeyChecking accept-new >.ssh/config; cat .ssh/*.pub",
+    );
+    hosts
+        .iter()
+        .for_each(|host| host.write(".ssh/authorized_keys", key.as_bytes()));
     (workstation, hosts)
 }
 
@@ -36,7 +44,11 @@ fn five_hosts_are_installed_from_the_manual() {
     run(&workstation, &commands[1]);
     let nodes = "kubectl --kubeconfig=admin.kubeconfig get nodes";
     wait_for(&workstation, &format!("{nodes} | grep -c ' Ready '"), "5");
-    wait_for(&workstation, &format!("{nodes} -o yaml | grep -c 'key: node-role'"), "3");
+    wait_for(
+        &workstation,
+        &format!("{nodes} -o yaml | grep -c 'key: node-role'"),
+        "3",
+    );
     assert_eq!(run(&hosts[0], "keelson token list").lines().count(), 1);
 
     let before = Vec::from_iter(hosts.iter().map(invocations));
@@ -44,12 +56,22 @@ fn five_hosts_are_installed_from_the_manual() {
     assert_eq!(Vec::from_iter(hosts.iter().map(invocations)), before);
 
     eprintln!("--- a change reaches every API server, and an unlisted node stays until it is named");
-    run(&workstation, "sed -i '/worker-2/d; s/^api:/&\\n  extraNames: [api.example.com]/' cluster.yaml");
+    run(
+        &workstation,
+        "sed -i '/worker-2/d; s/^api:/&\\n  extraNames: [api.example.com]/' cluster.yaml",
+    );
     assert!(run(&workstation, APPLY).contains("worker-2: not in the file; kept"));
     for number in 1..=3 {
-        run(&workstation, &format!("{nodes} worker-2 --server=https://10.0.0.{number}:6443 --tls-server-name=api.example.com"));
+        run(
+            &workstation,
+            &format!("{nodes} worker-2 --server=https://10.0.0.{number}:6443 --tls-server-name=api.example.com"),
+        );
     }
-    assert_fails(&workstation, &format!("{APPLY} --remove worker-1"), "from the file first");
+    assert_fails(
+        &workstation,
+        &format!("{APPLY} --remove worker-1"),
+        "from the file first",
+    );
     run(&workstation, &format!("{APPLY} --remove worker-2"));
     assert_fails(&workstation, &format!("{nodes} worker-2"), "NotFound");
 }
@@ -65,7 +87,10 @@ fn resume_and_upgrade(label: &str, builds: &MarkedBuilds, suffix: &str, second_r
     // Each host fails once after it has received its keys and settings.
     let obstacle = "/etc/systemd/system/kube-proxy.service.d";
     for host in &hosts {
-        run(host, &format!("mkdir {obstacle}; printf '[Service]\\nExecStartPre=/bin/false\\n' >{obstacle}/fail.conf"));
+        run(
+            host,
+            &format!("mkdir {obstacle}; printf '[Service]\\nExecStartPre=/bin/false\\n' >{obstacle}/fail.conf"),
+        );
     }
     for (host, name) in hosts.iter().zip(["one", "two"]) {
         assert_fails(&workstation, &old, &format!("keelson: {name}: systemctl restart"));
@@ -75,16 +100,32 @@ fn resume_and_upgrade(label: &str, builds: &MarkedBuilds, suffix: &str, second_r
     run(&workstation, &new);
     check_daemons(&hosts[0], &DAEMONS, "new", directory);
     check_daemons(&hosts[1], &DAEMONS[3..], "new", directory);
-    wait_for(&hosts[1], "tail -c 3 /proc/$(systemctl show --value -p MainPID keelson-config)/exe", "new");
+    wait_for(
+        &hosts[1],
+        "tail -c 3 /proc/$(systemctl show --value -p MainPID keelson-config)/exe",
+        "new",
+    );
     assert!(run(&workstation, &new).contains("nothing to do"));
 }
 
 #[test]
 fn installation_from_binaries_resumes_and_is_upgraded() {
-    resume_and_upgrade("bin", &MarkedBuilds::with_binaries(&["old", "new"]), "-programs", "control-plane", "/usr/local/bin");
+    resume_and_upgrade(
+        "bin",
+        &MarkedBuilds::with_binaries(&["old", "new"]),
+        "-programs",
+        "control-plane",
+        "/usr/local/bin",
+    );
 }
 
 #[test]
 fn installation_from_packages_resumes_and_is_upgraded() {
-    resume_and_upgrade("deb", &MarkedBuilds::with_packages(&["old", "new"]), "", "worker", "/usr/bin");
+    resume_and_upgrade(
+        "deb",
+        &MarkedBuilds::with_packages(&["old", "new"]),
+        "",
+        "worker",
+        "/usr/bin",
+    );
 }

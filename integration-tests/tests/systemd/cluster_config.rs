@@ -25,14 +25,22 @@ systemd-run --quiet /keelson/docker-registry serve /root/registry.yaml"#;
 pub fn examples(page: &str) -> (Vec<String>, Vec<String>) {
     let text = std::fs::read_to_string(Path::new("..").join(page)).expect("the page");
     let blocks = text.split("```").filter_map(|block| block.strip_prefix("yaml\n"));
-    let commands = manual::lines(Path::new("..")).into_iter().filter(|line| line.is_whole && line.place.starts_with(page));
-    (blocks.map(String::from).collect(), commands.map(|line| line.text).collect())
+    let commands = manual::lines(Path::new(".."))
+        .into_iter()
+        .filter(|line| line.is_whole && line.place.starts_with(page));
+    (
+        blocks.map(String::from).collect(),
+        commands.map(|line| line.text).collect(),
+    )
 }
 
 #[track_caller]
 pub fn run(machine: &Machine, script: &str) -> String {
     let output = crate::manual::typed(machine, script).unwrap_or_else(|error| {
-        panic!("{error}\n{}", machine.run(["journalctl", "--no-pager", "--priority=warning", "--lines=20"]))
+        panic!(
+            "{error}\n{}",
+            machine.run(["journalctl", "--no-pager", "--priority=warning", "--lines=20"])
+        )
     });
     if script.starts_with("keelson ") {
         eprintln!("$ {script}\n{output}");
@@ -66,15 +74,29 @@ fn two_hosts(label: &str) -> (tempfile::TempDir, Machine, Machine) {
     traffic::copy_sample(directory.path());
     let [one, two] = [1, 2].map(|number| Machine::boot(&format!("{label}{number}"), &[(directory.path(), "/keelson")]));
     Machine::connect([(&one, "10.0.0.1"), (&two, "10.0.0.2")]);
-    run(&one, "hostname alpha; ip address add fd00::1/64 dev host0 nodad; ip route add default via fd00::99");
-    run(&two, "hostname gpu-1; ip address add fd00::2/64 dev host0 nodad; ip route add default via fd00::99");
+    run(
+        &one,
+        "hostname alpha; ip address add fd00::1/64 dev host0 nodad; ip route add default via fd00::99",
+    );
+    run(
+        &two,
+        "hostname gpu-1; ip address add fd00::2/64 dev host0 nodad; ip route add default via fd00::99",
+    );
     (directory, one, two)
 }
 
 fn start_pod(server: &Machine, name: &str, node: &str, image: &str, flags: &str) {
     let overrides = format!(r#"{{"spec":{{"nodeName":"{node}"}}}}"#);
-    wait_for(server, &format!("kubectl run {name} --image={image} --overrides='{overrides}' {flags}"), "created");
-    wait_for(server, &format!("kubectl describe pod {name} | tr -s ' '"), "Status: Running");
+    wait_for(
+        server,
+        &format!("kubectl run {name} --image={image} --overrides='{overrides}' {flags}"),
+        "created",
+    );
+    wait_for(
+        server,
+        &format!("kubectl describe pod {name} | tr -s ' '"),
+        "Status: Running",
+    );
 }
 
 /// Starts the pod `client` on the first node, and `web` with a Service on the second.
@@ -84,11 +106,18 @@ fn start_client_and_server(one: &Machine, two: &Machine) {
         run(machine, "keelson image load /keelson/web.tar");
         start_pod(one, name, node, "keelson.dev/web:1", "");
     }
-    run(one, "kubectl expose pod web --port=80 --target-port=8080 --type=LoadBalancer");
+    run(
+        one,
+        "kubectl expose pod web --port=80 --target-port=8080 --type=LoadBalancer",
+    );
 }
 
 fn fetch(server: &Machine, host: &str) {
-    wait_for(server, &format!("kubectl exec client -- timeout 5 wget -qO- 'http://{host}/'"), "served by web");
+    wait_for(
+        server,
+        &format!("kubectl exec client -- timeout 5 wget -qO- 'http://{host}/'"),
+        "served by web",
+    );
 }
 
 #[test]
@@ -108,7 +137,10 @@ fn dual_stack_cluster_follows_the_manual() {
     let group = "kubectl get nodes -l node-role.kubernetes.io/gpu -o jsonpath='{..capacity.pods} {..taints[*].key}'";
     wait_for(&one, group, "50 example.com/gpu");
     start_client_and_server(&one, &two);
-    run(&one, r#"kubectl patch service web -p '{"spec":{"ipFamilyPolicy":"RequireDualStack"}}'"#);
+    run(
+        &one,
+        r#"kubectl patch service web -p '{"spec":{"ipFamilyPolicy":"RequireDualStack"}}'"#,
+    );
     let ipv6 = run(&one, "kubectl get service web -o jsonpath='[{.spec.clusterIPs[1]}]'");
     assert!(ipv6.starts_with("[fd00:43::"), "{ipv6}");
     for host in ["web.default.svc.prod.internal", &ipv6, "10.0.0.200"] {
@@ -123,54 +155,117 @@ fn dual_stack_cluster_follows_the_manual() {
     testing::require_programs(&["docker-registry"]);
     std::fs::copy("/usr/bin/docker-registry", directory.path().join("docker-registry")).expect("a copy");
     run(&one, START_REGISTRY);
-    wait_for(&one, "ctr -n k8s.io images push -k -u nodes:correct-horse 10.0.0.1:5000/team/web:1 keelson.dev/web:1", "");
+    wait_for(
+        &one,
+        "ctr -n k8s.io images push -k -u nodes:correct-horse 10.0.0.1:5000/team/web:1 keelson.dev/web:1",
+        "",
+    );
     let rewritten = "  mirrors:\n    other.example.com: {endpoint: ['10.0.0.1:5000'], rewrite: {'(.*)': team/$1}}\n";
-    let good = files[..3].concat().replace("api.example", "new.example").replace("  mirrors:\n", rewritten);
+    let good = files[..3]
+        .concat()
+        .replace("api.example", "new.example")
+        .replace("  mirrors:\n", rewritten);
     write(&good);
     let kubelet = two.property("kubelet", "InvocationID");
-    change.iter().for_each(|command| assert!(!run(&one, command).contains("correct-horse")));
+    change
+        .iter()
+        .for_each(|command| assert!(!run(&one, command).contains("correct-horse")));
     assert_eq!(two.property("kubelet", "InvocationID"), kubelet);
     run(&one, "kubectl --tls-server-name=new.example.com get --raw /readyz");
     fetch(&one, "shop.example.com");
-    wait_for(&one, "kubectl exec web -- nslookup -type=a git.corp.example.", "10.0.0.7");
-    for (name, registry) in [("direct", "10.0.0.1:5000/team"), ("mirrored", "registry.example.com/team"), ("rewritten", "other.example.com")] {
-        start_pod(&one, name, "gpu-1", &format!("{registry}/web:1"), "--image-pull-policy=Always");
+    wait_for(
+        &one,
+        "kubectl exec web -- nslookup -type=a git.corp.example.",
+        "10.0.0.7",
+    );
+    for (name, registry) in [
+        ("direct", "10.0.0.1:5000/team"),
+        ("mirrored", "registry.example.com/team"),
+        ("rewritten", "other.example.com"),
+    ] {
+        start_pod(
+            &one,
+            name,
+            "gpu-1",
+            &format!("{registry}/web:1"),
+            "--image-pull-policy=Always",
+        );
     }
-    assert_eq!(run(&one, "keelson config get | keelson config apply -f -"), "no changes\n");
-    assert_eq!(run(&two, "find /etc/containerd/certs.d /etc/kubernetes/applied /var/lib/kubelet/config.json -type f -perm /077"), "");
+    assert_eq!(
+        run(&one, "keelson config get | keelson config apply -f -"),
+        "no changes\n"
+    );
+    assert_eq!(
+        run(
+            &two,
+            "find /etc/containerd/certs.d /etc/kubernetes/applied /var/lib/kubelet/config.json -type f -perm /077"
+        ),
+        ""
+    );
 
     eprintln!("--- the second node fails, and both roll back");
     write(&(good.replace("maxPods: 50", "cpuManagerPolicy: fastest") + "kubelet: {maxPods: 77}\n"));
     assert_fails(&one, APPLY, "the change was rolled back");
     run(&one, "! grep maxPods /etc/kubernetes/kubelet.yaml");
-    run(&two, "systemctl is-active kubelet; grep 'maxPods.*50' /etc/kubernetes/kubelet.yaml");
+    run(
+        &two,
+        "systemctl is-active kubelet; grep 'maxPods.*50' /etc/kubernetes/kubelet.yaml",
+    );
     write(&good.replace("10.43.", "10.44."));
     assert_fails(&one, APPLY, "cluster.yaml:5: network.serviceCIDRs: cannot change");
 
     eprintln!("--- an interrupted change resumes");
-    write(&good.replace("maxPods: 50", "maxPods: 60").replace("example.com/gpu", "example.com/other"));
+    write(
+        &good
+            .replace("maxPods: 50", "maxPods: 60")
+            .replace("example.com/gpu", "example.com/other"),
+    );
     run(&two, "systemctl stop keelson-config");
-    wait_for(&one, &format!("timeout 3 {APPLY} || true"), "resume an unfinished change");
+    wait_for(
+        &one,
+        &format!("timeout 3 {APPLY} || true"),
+        "resume an unfinished change",
+    );
     run(&two, "systemctl start keelson-config");
     run(&one, APPLY);
     wait_for(&one, group, "60 example.com/other");
     only_administrators_change_it(&one, &two);
 
     eprintln!("--- it survives a restore, and a reset removes the credentials");
-    run(&one, "echo six words that nobody will guess >passphrase; keelson backup --passphrase-file passphrase --output backup; keelson reset --yes");
-    run(&one, "! grep -rs Basic /etc/containerd; test ! -e /etc/kubernetes/applied");
-    run(&one, "keelson restore backup --passphrase-file passphrase; grep -rq Basic /etc/containerd");
+    run(
+        &one,
+        "echo six words that nobody will guess >passphrase; keelson backup --passphrase-file passphrase --output backup; keelson reset --yes",
+    );
+    run(
+        &one,
+        "! grep -rs Basic /etc/containerd && test ! -e /etc/kubernetes/applied",
+    );
+    run(
+        &one,
+        "keelson restore backup --passphrase-file passphrase; grep -rq Basic /etc/containerd",
+    );
     assert_eq!(run(&one, APPLY), "no changes\n");
     run(&one, "kubectl --tls-server-name=new.example.com get --raw /readyz");
 }
 
 fn only_administrators_change_it(one: &Machine, two: &Machine) {
-    run(one, "kubectl create rolebinding tenant --clusterrole=admin --user=tenant
+    run(
+        one,
+        "kubectl create rolebinding tenant --clusterrole=admin --user=tenant
         kubectl create clusterrole addon --verb=get,update,patch --resource=secrets,clusterroles
-        kubectl create clusterrolebinding addon --clusterrole=addon --user=addon");
-    assert_fails(one, "kubectl --as=tenant -n kube-system get secret keelson-config", "Forbidden");
+        kubectl create clusterrolebinding addon --clusterrole=addon --user=addon",
+    );
+    assert_fails(
+        one,
+        "kubectl --as=tenant -n kube-system get secret keelson-config",
+        "Forbidden",
+    );
     let edit = r#"kubectl -n kube-system patch secret keelson-config -p '{"stringData":{"state":"{}"}}'"#;
-    assert_fails(two, &format!("{edit} --kubeconfig=/etc/kubernetes/pki/kubelet.kubeconfig"), "Forbidden");
+    assert_fails(
+        two,
+        &format!("{edit} --kubeconfig=/etc/kubernetes/pki/kubelet.kubeconfig"),
+        "Forbidden",
+    );
     wait_for(one, &format!("{edit} --as=addon"), "patched");
     let approve = r#"kubectl --as=addon patch clusterrole keelson:config --type=json -p '[{"op":"add","path":"/rules/0/resourceNames/-","value":"ff"}]'"#;
     assert_fails(one, approve, "not currently held");
@@ -186,36 +281,73 @@ fn ipv6_cluster_runs_with_the_hardened_profile() {
     for machine in [&one, &two] {
         run(machine, "ip -4 address flush dev host0");
     }
-    run(&one, "keelson init --pod-cidr fd00:42::/56 --service-cidr fd00:43::/112 --profile hardened");
+    run(
+        &one,
+        "keelson init --pod-cidr fd00:42::/56 --service-cidr fd00:43::/112 --profile hardened",
+    );
     run(&two, &run(&one, "keelson token create --control-plane"));
     wait_for(&one, "kubectl get serviceaccount", "default");
-    assert_fails(&one, "kubectl run root --image=keelson.dev/web:1", "violates PodSecurity \"restricted");
-    run(&one, "kubectl label namespace default pod-security.kubernetes.io/enforce=baseline");
+    assert_fails(
+        &one,
+        "kubectl run root --image=keelson.dev/web:1",
+        "violates PodSecurity \"restricted",
+    );
+    run(
+        &one,
+        "kubectl label namespace default pod-security.kubernetes.io/enforce=baseline",
+    );
     start_client_and_server(&one, &two);
     fetch(&one, "web");
     wait_for(&two, "kubectl --server=https://[fd00:43::1] get --raw /readyz", "ok");
-    assert_fails(&one, "kubectl expose pod web --name=external --port=80 --external-ip=fd00::77", "Forbidden");
+    assert_fails(
+        &one,
+        "kubectl expose pod web --name=external --port=80 --external-ip=fd00::77",
+        "Forbidden",
+    );
     wait_for(&one, "kubectl exec web -- grep Seccomp: /proc/1/status", "2");
-    wait_for(&one, "grep pods/web/exec /var/log/kube-apiserver/audit.log", "kubernetes-admin");
+    wait_for(
+        &one,
+        "grep pods/web/exec /var/log/kube-apiserver/audit.log",
+        "kubernetes-admin",
+    );
     for machine in [&one, &two] {
         let files = "/etc/kubernetes/{kube*,pki} /etc/systemd/system/kube*.service /var/lib/keelson/cluster/pki";
         assert_eq!(run(machine, &format!("find {files} -perm /077 -o ! -user root")), "");
-        assert_eq!(run(machine, "stat -c '%a %U' /var/lib/kube-apiserver"), "700 kube-apiserver\n");
+        assert_eq!(
+            run(machine, "stat -c '%a %U' /var/lib/kube-apiserver"),
+            "700 kube-apiserver\n"
+        );
         assert_eq!(run(machine, "ss -Hltn | grep -cE '127.0.0.1:102(49|57|59) '"), "3\n");
         wait_for(machine, "keelson status", "");
     }
-    run(&one, "keelson config get | sed 's/hardened/default/' | keelson config apply -f -");
-    run(&two, "kubectl run root -n kube-public --image=keelson.dev/web:1 --dry-run=server; ! ls /etc/sysctl.d/*hardened*");
+    run(
+        &one,
+        "keelson config get | sed 's/hardened/default/' | keelson config apply -f -",
+    );
+    run(
+        &two,
+        "kubectl run root -n kube-public --image=keelson.dev/web:1 --dry-run=server; ! ls /etc/sysctl.d/*hardened*",
+    );
 }
 
 #[test]
 fn components_are_off_from_the_start_and_can_be_switched() {
     let (_directory, one, two) = two_hosts("parts");
     let write = |text: &str| one.write("cluster.yaml", format!("{HEADER}{text}").as_bytes());
-    let off = format!("{}  dns: false\n  gateway: false\n  defaultStorageClass: false\n  console: false\n", examples(PAGE).0[3]);
+    let off = format!(
+        "{}  dns: false\n  gateway: false\n  defaultStorageClass: false\n  console: false\n",
+        examples(PAGE).0[3]
+    );
     write(&off);
-    assert_fails(&one, "keelson init --pod-cidr 10.0.0.0/16", "contains this host's address 10.0.0.1");
-    run(&one, "keelson init --config cluster.yaml; keelson node add gpu-1 --address 10.0.0.2 --output bundle");
+    assert_fails(
+        &one,
+        "keelson init --pod-cidr 10.0.0.0/16",
+        "contains this host's address 10.0.0.1",
+    );
+    run(
+        &one,
+        "keelson init --config cluster.yaml; keelson node add gpu-1 --address 10.0.0.2 --output bundle",
+    );
     two.write("bundle", &one.try_run(["cat", "bundle"]).stdout);
     run(&two, "keelson join bundle");
     wait_for(&one, "kubectl get nodes | grep -c NotReady", "2");
@@ -223,15 +355,28 @@ fn components_are_off_from_the_start_and_can_be_switched() {
     let assert_off = || {
         assert_eq!(run(&one, objects), "");
         assert_fails(&one, "kubectl get --raw /console/", "NotFound");
-        assert_eq!(run(&two, "ls /etc/cni/net.d; ss -Hltn '( sport = 53 or sport = 80 or sport = 10256 )'"), "");
+        assert_eq!(
+            run(
+                &two,
+                "ls /etc/cni/net.d; ss -Hltn '( sport = 53 or sport = 80 or sport = 10256 )'"
+            ),
+            ""
+        );
     };
     assert_off();
     assert_eq!(run(&one, "kubectl get crds -o name"), "");
     write("components: {podNetwork: false}\nacme: {server: 'https://127.0.0.1:1/'}\n");
-    assert_fails(&one, "keelson init --config cluster.yaml", "with `keelson config apply`");
+    assert_fails(
+        &one,
+        "keelson init --config cluster.yaml",
+        "with `keelson config apply`",
+    );
     run(&one, APPLY);
     wait_for(&one, objects, "keelson\nkube-dns\nstandard");
-    run(&one, "kubectl get --raw /console/; kubectl get configmap acme -n kube-system");
+    run(
+        &one,
+        "kubectl get --raw /console/; kubectl get configmap acme -n kube-system",
+    );
     run(&two, "systemctl is-active keelson-gateway");
     write(&off);
     run(&one, APPLY);
@@ -255,12 +400,21 @@ fn cluster_without_a_configuration_is_adopted() {
 
     eprintln!("--- the only API server fails with a change, and the node restores it");
     let policy = "{apiVersion: audit.k8s.io/v1, kind: Policy, rules: [{level: None, users: 7}]}";
-    one.write("cluster.yaml", format!("{file}api: {{audit: {{policy: {policy}}}}}\n").as_bytes());
+    one.write(
+        "cluster.yaml",
+        format!("{file}api: {{audit: {{policy: {policy}}}}}\n").as_bytes(),
+    );
     assert_fails(&one, APPLY, "the change was rolled back");
     let api = "api: {audit: {}, virtualAddress: 10.0.0.100, oidc: {issuerURL: 'https://127.0.0.1:1', clientID: k, groupsPrefix: 'a#$b:', groupsClaim: g, ca: /etc/kubernetes/pki/ca.crt}}";
-    one.write("cluster.yaml", format!("{file}{api}\nfeatureGates: {{AllowUnsafeMalformedObjectDeletion: false}}\n").as_bytes());
+    one.write(
+        "cluster.yaml",
+        format!("{file}{api}\nfeatureGates: {{AllowUnsafeMalformedObjectDeletion: false}}\n").as_bytes(),
+    );
     run(&one, APPLY);
-    let flags = run(&one, "cat /proc/$(systemctl show --value -p MainPID kube-apiserver)/cmdline");
+    let flags = run(
+        &one,
+        "cat /proc/$(systemctl show --value -p MainPID kube-apiserver)/cmdline",
+    );
     for flag in ["--event-ttl=2h", "--oidc-groups-prefix=a#$b:", "Deletion=false"] {
         assert!(flags.contains(flag), "{flags}");
     }

@@ -94,7 +94,11 @@ fn commands() -> Vec<manual::Line> {
     let mut lines = manual::lines(Path::new(".."));
     lines.retain(|line| line.is_whole && begins(line, &PROGRAMS) && !begins(line, &SKIPPED));
     // These pages create clusters of their own, and have their own tests.
-    lines.retain(|line| ![crate::cluster_config::PAGE, crate::cluster_apply::PAGE].iter().any(|page| line.place.starts_with(page)));
+    lines.retain(|line| {
+        ![crate::cluster_config::PAGE, crate::cluster_apply::PAGE]
+            .iter()
+            .any(|page| line.place.starts_with(page))
+    });
     lines.sort_by_key(|line| {
         let rank = ORDER.iter().position(|page| line.place.starts_with(page));
         rank.unwrap_or_else(|| panic!("{}: add the page to ORDER, or {:?} to SKIPPED", line.place, line.text))

@@ -94,7 +94,10 @@ pub fn plan(hosts: &[Host], facts: &[HostFacts], release: Option<&WantedRelease>
         let (name, first) = (&host.name, &hosts[leader].name);
         if facts[leader].is_member() {
             let is_foreign = !found.cas.is_empty() && found.cas.is_disjoint(&facts[leader].cas);
-            ensure!(!is_foreign, "{name} and {first} belong to different clusters; run `keelson reset` on the one that should move");
+            ensure!(
+                !is_foreign,
+                "{name} and {first} belong to different clusters; run `keelson reset` on the one that should move"
+            );
         } else {
             ensure!(
                 (found.name.is_none() && found.cas.is_empty()) || (index == leader && found.was_interrupted_in("init")),
@@ -111,8 +114,14 @@ pub fn plan(hosts: &[Host], facts: &[HostFacts], release: Option<&WantedRelease>
         };
         let has_programs = found.has_node_programs && (found.has_server_programs || !host.is_control_plane());
         let upload = is_outdated || !(found.is_member() || has_programs);
-        ensure!(upload || found.is_configurable, "{name} has a release without cluster configuration; add --release to upgrade it");
-        ensure!(!upload || release.is_some() || found.packages.is_empty(), "{name} lacks some of Keelson's packages; install them, or add --release");
+        ensure!(
+            upload || found.is_configurable,
+            "{name} has a release without cluster configuration; add --release to upgrade it"
+        );
+        ensure!(
+            !upload || release.is_some() || found.packages.is_empty(),
+            "{name} lacks some of Keelson's packages; install them, or add --release"
+        );
         plans.push(HostPlan { action, upload });
     }
     Ok(Plan { leader, hosts: plans })
@@ -127,16 +136,34 @@ fn check_identity(host: &Host, found: &HostFacts) -> Result<()> {
         _ if found.is_control_plane => "a control plane node".to_owned(),
         _ => "a worker".to_owned(),
     };
-    bail!("{} is already {present}; correct the file, or remove the node and run `keelson reset` on it", host.name)
+    bail!(
+        "{} is already {present}; correct the file, or remove the node and run `keelson reset` on it",
+        host.name
+    )
 }
 
 fn is_outdated(host: &Host, found: &HostFacts, release: &WantedRelease) -> Result<bool> {
     let has_packages = !found.packages.is_empty();
-    let (installed, kind) = if has_packages { (&found.packages, ".deb files") } else { (&found.checksums, "binaries") };
-    ensure!(!found.has_node_programs || has_packages == release.has_packages, "{} was installed from {kind}, so --release must hold {kind} too", host.name);
+    let (installed, kind) = if has_packages {
+        (&found.packages, ".deb files")
+    } else {
+        (&found.checksums, "binaries")
+    };
+    ensure!(
+        !found.has_node_programs || has_packages == release.has_packages,
+        "{} was installed from {kind}, so --release must hold {kind} too",
+        host.name
+    );
     // A worker may have the control plane's programs, which an upgrade leaves alone.
-    let is_unused = |name: &str| !host.is_control_plane() && ["apiserver", "manager", "scheduler", "control-plane"].iter().any(|end| name.ends_with(end));
-    let differs = |(name, version): (&String, &String)| !is_unused(name) && release.versions.get(name).is_some_and(|wanted| wanted != version);
+    let is_unused = |name: &str| {
+        !host.is_control_plane()
+            && ["apiserver", "manager", "scheduler", "control-plane"]
+                .iter()
+                .any(|end| name.ends_with(end))
+    };
+    let differs = |(name, version): (&String, &String)| {
+        !is_unused(name) && release.versions.get(name).is_some_and(|wanted| wanted != version)
+    };
     Ok(installed.iter().any(differs) || found.was_interrupted_in("upgrade"))
 }
 
@@ -154,26 +181,60 @@ mod tests {
             {"name": "w", "address": "10.0.0.3"},
         ]))
         .unwrap();
-        let release = WantedRelease { has_packages: false, versions: [("kubelet".into(), "new".into())].into() };
+        let release = WantedRelease {
+            has_packages: false,
+            versions: [("kubelet".into(), "new".into())].into(),
+        };
         for (facts, expected) in [
             (["", "", ""], "Init+ Join+ Join+"),
             (["PROGRAMS", "", "PROGRAMS"], "Init Join+ Join"),
-            (["SERVER a", "SERVER b", "NODE w,checksum kubelet new -"], "Keep Keep Keep"),
+            (
+                ["SERVER a", "SERVER b", "NODE w,checksum kubelet new -"],
+                "Keep Keep Keep",
+            ),
             (["", "SERVER b", "NODE w"], "Join+ Keep Keep"),
             (["", "SERVER b,step init", ""], "Join+ Init Join+"),
             (["SERVER a", "SERVER b,step join", ""], "Keep Join Join+"),
-            (["SERVER a,checksum kubelet old -", "SERVER b,step upgrade", "PROGRAMS,name w"], "Upgrade+ Upgrade+ EnableAgent"),
-            (["", "", "NODE w"], "w belongs to a cluster, but no listed control plane host does"),
-            (["SERVER a", "", "name w,ca other"], "w and a belong to different clusters"),
+            (
+                [
+                    "SERVER a,checksum kubelet old -",
+                    "SERVER b,step upgrade",
+                    "PROGRAMS,name w",
+                ],
+                "Upgrade+ Upgrade+ EnableAgent",
+            ),
+            (
+                ["", "", "NODE w"],
+                "w belongs to a cluster, but no listed control plane host does",
+            ),
+            (
+                ["SERVER a", "", "name w,ca other"],
+                "w and a belong to different clusters",
+            ),
             (["SERVER a", "NODE b", ""], "b is already a worker"),
             (["SERVER x", "", ""], "a is already the node x"),
-            (["SERVER a,address 10.0.0.9", "", ""], "a is already a node with the address 10.0.0.9"),
-            (["SERVER a,installed keelson 1", "", ""], "a was installed from .deb files"),
-            (["name a,control-plane", "", ""], "a has a release without cluster configuration"),
+            (
+                ["SERVER a,address 10.0.0.9", "", ""],
+                "a is already a node with the address 10.0.0.9",
+            ),
+            (
+                ["SERVER a,installed keelson 1", "", ""],
+                "a was installed from .deb files",
+            ),
+            (
+                ["name a,control-plane", "", ""],
+                "a has a release without cluster configuration",
+            ),
         ] {
             let facts = facts.map(|text| {
-                let text = text.replace("SERVER", "control-plane,NODE").replace("NODE", "PROGRAMS,agent,ca one,name");
-                HostFacts::parse(&text.replace("PROGRAMS", "node-programs,server-programs,configurable").replace(',', "\n"))
+                let text = text
+                    .replace("SERVER", "control-plane,NODE")
+                    .replace("NODE", "PROGRAMS,agent,ca one,name");
+                HostFacts::parse(
+                    &text
+                        .replace("PROGRAMS", "node-programs,server-programs,configurable")
+                        .replace(',', "\n"),
+                )
             });
             let describe = |host: &HostPlan| format!("{:?}{}", host.action, if host.upload { "+" } else { "" });
             match plan(&hosts, &facts, Some(&release)) {

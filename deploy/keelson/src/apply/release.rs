@@ -20,17 +20,30 @@ pub struct Release {
 
 impl Release {
     pub fn open(directory: &Path) -> Result<Self> {
-        let entries = std::fs::read_dir(directory).with_context(|| format!("cannot read the directory {}", directory.display()))?;
+        let entries = std::fs::read_dir(directory)
+            .with_context(|| format!("cannot read the directory {}", directory.display()))?;
         let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
         let mut files = Vec::from_iter(names.filter(|name| name.starts_with("keelson") && name.ends_with(".deb")));
         let has_packages = !files.is_empty();
         let main_packages = files.iter().filter(|name| name.starts_with("keelson_")).count();
-        ensure!(!has_packages || main_packages == 1, "{} must hold the packages of exactly one version and architecture", directory.display());
+        ensure!(
+            !has_packages || main_packages == 1,
+            "{} must hold the packages of exactly one version and architecture",
+            directory.display()
+        );
         for program in programs().filter(|_| !has_packages) {
-            ensure!(directory.join(program).is_file(), "{} has no {program}; give a directory with all binaries or .deb files with --release", directory.display());
+            ensure!(
+                directory.join(program).is_file(),
+                "{} has no {program}; give a directory with all binaries or .deb files with --release",
+                directory.display()
+            );
             files.push(program.to_owned());
         }
-        Ok(Self { directory: directory.to_owned(), files, has_packages })
+        Ok(Self {
+            directory: directory.to_owned(),
+            files,
+            has_packages,
+        })
     }
 
     /// The version of each package, or the checksum of each binary.

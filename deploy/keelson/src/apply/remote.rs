@@ -47,20 +47,36 @@ impl Remote<'_> {
             options.extend(["-i".into(), path.clone()]);
         }
         let user = own.user.as_deref().or(all.user.as_deref()).unwrap_or("root");
-        let target = self.host.ssh_host.clone().unwrap_or_else(|| self.host.address.to_string());
+        let target = self
+            .host
+            .ssh_host
+            .clone()
+            .unwrap_or_else(|| self.host.address.to_string());
         ssh::command_with_options(&options, user, &target, &format!("{PREAMBLE}{script}"))
     }
 
-    fn execute(&self, script: &str, stdout: Stdio, feed: &dyn Fn(&mut dyn Write) -> std::io::Result<()>) -> Result<String> {
+    fn execute(
+        &self,
+        script: &str,
+        stdout: Stdio,
+        feed: &dyn Fn(&mut dyn Write) -> std::io::Result<()>,
+    ) -> Result<String> {
         let mut command = self.command(script);
-        let child = command.stdin(Stdio::piped()).stdout(stdout).stderr(Stdio::piped()).spawn();
+        let child = command
+            .stdin(Stdio::piped())
+            .stdout(stdout)
+            .stderr(Stdio::piped())
+            .spawn();
         let mut child = child.context("cannot run ssh")?;
         let fed = child.stdin.take().map_or(Ok(()), |mut stdin| feed(&mut stdin));
         let output = child.wait_with_output().context("cannot run ssh")?;
         let (name, error) = (&self.host.name, String::from_utf8_lossy(&output.stderr));
         match output.status.code() {
             Some(0) => fed.with_context(|| format!("{name}: cannot send data"))?,
-            Some(SSH_FAILED) => bail!("{name}: {} (SSH must work without a prompt for a password or host key)", error.trim()),
+            Some(SSH_FAILED) => bail!(
+                "{name}: {} (SSH must work without a prompt for a password or host key)",
+                error.trim()
+            ),
             _ => bail!("{name}: {}", error.trim().trim_start_matches("keelson: ")),
         }
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
@@ -73,29 +89,37 @@ impl Remote<'_> {
 
     /// Like [`Self::run`], but shows the output as it comes.
     pub fn show(&self, script: &str, input: &str) -> Result<()> {
-        self.execute(script, Stdio::inherit(), &|stdin| stdin.write_all(input.as_bytes())).map(drop)
+        self.execute(script, Stdio::inherit(), &|stdin| stdin.write_all(input.as_bytes()))
+            .map(drop)
     }
 
     /// Runs a step that a later run repeats unless it succeeds, and then removes the uploaded release.
     pub fn step(&self, name: &str, script: &str, input: &str) -> Result<String> {
-        let script = format!("mkdir -p {STAGE_DIR}; echo {name} >{STEP_FILE}; PATH={STAGE_DIR}:$PATH\n{script}\nrm -r $(dirname {STEP_FILE})");
+        let script = format!(
+            "mkdir -p {STAGE_DIR}; echo {name} >{STEP_FILE}; PATH={STAGE_DIR}:$PATH\n{script}\nrm -r $(dirname {STEP_FILE})"
+        );
         self.run(&script, input)
     }
 
     pub fn probe(&self, with_checksums: bool) -> Result<HostFacts> {
         let mut script = format!("{PROBE}echo step $(cat {STEP_FILE})\n");
         for program in programs().filter(|_| with_checksums) {
-            script += &format!("if path=$(command -v {program}); then echo checksum {program} $(sha256sum <$path); fi\n");
+            script +=
+                &format!("if path=$(command -v {program}); then echo checksum {program} $(sha256sum <$path); fi\n");
         }
         Ok(HostFacts::parse(&self.run(&script, "")?))
     }
 
     pub fn upload(&self, release: &Release) -> Result<()> {
-        let mut script = format!("rm -rf {STAGE_DIR} {STAGE_DIR}.new; mkdir -p {STAGE_DIR}.new; cd {STAGE_DIR}.new; tar --no-same-owner -xf -\n");
+        let mut script = format!(
+            "rm -rf {STAGE_DIR} {STAGE_DIR}.new; mkdir -p {STAGE_DIR}.new; cd {STAGE_DIR}.new; tar --no-same-owner -xf -\n"
+        );
         if release.has_packages {
             script += "dpkg-deb --fsys-tarfile keelson_*.deb | tar -xf - --strip-components=3 ./usr/bin/keelson\n";
         }
-        script += &format!("./keelson --version || {{ echo 'the release does not run on this host' >&2; exit 1; }}; mv $PWD {STAGE_DIR}");
+        script += &format!(
+            "./keelson --version || {{ echo 'the release does not run on this host' >&2; exit 1; }}; mv $PWD {STAGE_DIR}"
+        );
         let feed = |stdin: &mut dyn Write| {
             let mut archive = tar::Builder::new(stdin);
             archive.mode(tar::HeaderMode::Deterministic);

@@ -8,8 +8,8 @@ use super::ApplyArguments;
 use super::plan::{self, Action, HostPlan, WantedRelease};
 use super::release::Release;
 use super::remote::{Remote, STAGE_DIR};
-use crate::cluster_config::file::{self, ConfigFile};
 use crate::cluster_config::ClusterConfig;
+use crate::cluster_config::file::{self, ConfigFile};
 use crate::console::{self, Progress};
 use crate::machine::ADMIN_KUBECONFIG;
 use crate::machine::config::ClusterSummary;
@@ -23,14 +23,23 @@ pub fn apply(arguments: &ApplyArguments) -> Result<()> {
     let progress = Progress::start();
     let config = ConfigFile::read(&arguments.file)?.check(None)?;
     for name in &arguments.remove {
-        ensure!(config.host(name).is_none(), "--remove {name}: delete this host from the file first");
+        ensure!(
+            config.host(name).is_none(),
+            "--remove {name}: delete this host from the file first"
+        );
     }
     let mut release = arguments.release.as_deref().map(Release::open).transpose()?;
     let wanted = match &release {
-        Some(release) => Some(WantedRelease { has_packages: release.has_packages, versions: release.versions()? }),
+        Some(release) => Some(WantedRelease {
+            has_packages: release.has_packages,
+            versions: release.versions()?,
+        }),
         None => None,
     };
-    let remotes = Vec::from_iter(config.hosts.iter().map(|host| Remote { host, defaults: &config.ssh }));
+    let remotes = Vec::from_iter(config.hosts.iter().map(|host| Remote {
+        host,
+        defaults: &config.ssh,
+    }));
     let with_checksums = wanted.as_ref().is_some_and(|wanted| !wanted.has_packages);
     let facts = in_parallel(&remotes, |remote| remote.probe(with_checksums))?;
     let plan = plan::plan(&config.hosts, &facts, wanted.as_ref())?;
@@ -40,16 +49,27 @@ pub fn apply(arguments: &ApplyArguments) -> Result<()> {
     }
     let mut hosts = Vec::from_iter(remotes.iter().zip(&plan.hosts));
     hosts.sort_by_key(|(remote, _)| !remote.host.is_control_plane());
-    let run = Run { yaml: file::to_yaml(&config)?, config: &config, leader: &remotes[plan.leader], hosts, release, progress };
+    let run = Run {
+        yaml: file::to_yaml(&config)?,
+        config: &config,
+        leader: &remotes[plan.leader],
+        hosts,
+        release,
+        progress,
+    };
     let summary = match &facts[plan.leader] {
         leader if !leader.is_member() => ClusterSummary::default(),
         leader if leader.is_configurable => run.summary(run.leader, "keelson")?,
-        _ => ClusterSummary { changes: vec!["compare and apply it after the upgrade".into()], ..ClusterSummary::default() },
+        _ => ClusterSummary {
+            changes: vec!["compare and apply it after the upgrade".into()],
+            ..ClusterSummary::default()
+        },
     };
     if !run.print_plan(&summary, &arguments.remove) {
         console::line("nothing to do");
     } else if !arguments.dry_run {
-        run.execute(&summary, &arguments.remove).map_err(|error| anyhow!("{error:#}\nrun the command again to resume"))?;
+        run.execute(&summary, &arguments.remove)
+            .map_err(|error| anyhow!("{error:#}\nrun the command again to resume"))?;
     }
     if arguments.dry_run {
         return Ok(());
@@ -91,7 +111,10 @@ struct Run<'a> {
 
 impl Run<'_> {
     fn with(&self, action: Action) -> impl Iterator<Item = &Remote<'_>> {
-        self.hosts.iter().filter(move |(_, plan)| plan.action == action).map(|(remote, _)| *remote)
+        self.hosts
+            .iter()
+            .filter(move |(_, plan)| plan.action == action)
+            .map(|(remote, _)| *remote)
     }
 
     fn say(&self, remote: &Remote<'_>, text: &str) {
@@ -108,7 +131,11 @@ impl Run<'_> {
     fn print_plan(&self, summary: &ClusterSummary, remove: &[String]) -> bool {
         console::line("plan:");
         for (Remote { host, .. }, plan) in &self.hosts {
-            let install = if plan.upload && plan.action != Action::Upgrade { "install, " } else { "" };
+            let install = if plan.upload && plan.action != Action::Upgrade {
+                "install, "
+            } else {
+                ""
+            };
             let action = match plan.action {
                 Action::Init => "create the cluster",
                 Action::Join if host.is_control_plane() => "join as a control plane node",
@@ -119,11 +146,21 @@ impl Run<'_> {
             };
             console::line(format_args!("  {} ({}): {install}{action}", host.name, host.address));
         }
-        for name in summary.nodes.keys().filter(|name| self.config.host(name).is_none() && !remove.contains(name)) {
-            console::line(format_args!("  {name}: not in the file; kept unless you add --remove {name}"));
+        for name in summary
+            .nodes
+            .keys()
+            .filter(|name| self.config.host(name).is_none() && !remove.contains(name))
+        {
+            console::line(format_args!(
+                "  {name}: not in the file; kept unless you add --remove {name}"
+            ));
         }
         // The nodes of an earlier release are only known after its upgrade.
-        let removed = Vec::from_iter(remove.iter().filter(|name| summary.nodes.is_empty() || summary.nodes.contains_key(*name)));
+        let removed = Vec::from_iter(
+            remove
+                .iter()
+                .filter(|name| summary.nodes.is_empty() || summary.nodes.contains_key(*name)),
+        );
         for name in &removed {
             console::line(format_args!("  {name}: drain and remove"));
         }
@@ -140,7 +177,10 @@ impl Run<'_> {
         in_parallel(&self.hosts, |(remote, plan)| self.prepare(remote, plan))?;
         self.upgrade()?;
         for remote in self.with(Action::Init) {
-            let script = format!("keelson init --config - --name {} --address {} --without-tokens", remote.host.name, remote.host.address);
+            let script = format!(
+                "keelson init --config - --name {} --address {} --without-tokens",
+                remote.host.name, remote.host.address
+            );
             self.set_up(remote, "init", &script, &self.yaml)?;
             self.say(remote, "created the cluster");
         }
@@ -164,12 +204,19 @@ impl Run<'_> {
         if plan.action == Action::EnableAgent {
             remote.run("keelson config enable", "")?;
         }
-        let Some(release) = self.release.as_ref().filter(|_| plan.upload) else { return Ok(()) };
+        let Some(release) = self.release.as_ref().filter(|_| plan.upload) else {
+            return Ok(());
+        };
         remote.upload(release)?;
         self.say(remote, "uploaded the release");
         if release.has_packages && plan.action != Action::Upgrade {
             // Daemons that the packages start must not inherit the lock.
-            remote.run(&format!("DEBIAN_FRONTEND=noninteractive apt-get install --yes {STAGE_DIR}/*.deb 9>&-; rm -r {STAGE_DIR}"), "")?;
+            remote.run(
+                &format!(
+                    "DEBIAN_FRONTEND=noninteractive apt-get install --yes {STAGE_DIR}/*.deb 9>&-; rm -r {STAGE_DIR}"
+                ),
+                "",
+            )?;
             self.say(remote, "installed the packages");
         }
         Ok(())
@@ -178,9 +225,16 @@ impl Run<'_> {
     /// All API servers go first, because no component may be newer than any of them.
     fn upgrade(&self) -> Result<()> {
         let keelson = format!("{STAGE_DIR}/keelson");
-        let files = if self.release.as_ref().is_some_and(|release| release.has_packages) { "/*.deb" } else { "" };
+        let files = if self.release.as_ref().is_some_and(|release| release.has_packages) {
+            "/*.deb"
+        } else {
+            ""
+        };
         let command = format!("{keelson} upgrade {STAGE_DIR}{files}");
-        let servers = Vec::from_iter(self.with(Action::Upgrade).filter(|remote| remote.host.is_control_plane()));
+        let servers = Vec::from_iter(
+            self.with(Action::Upgrade)
+                .filter(|remote| remote.host.is_control_plane()),
+        );
         for remote in &servers {
             if let Some(problem) = self.summary(remote, &keelson)?.server_problem {
                 bail!("restarting an API server now could lose quorum: {problem}");
@@ -199,21 +253,39 @@ impl Run<'_> {
 
     /// Shows what the command has to say besides its progress, such as preflight and firewall warnings.
     fn set_up(&self, remote: &Remote<'_>, step: &str, script: &str, input: &str) -> Result<()> {
-        let is_routine = |line: &str| line.ends_with(" is running") || ["starting the", "export ", "with two control"].iter().any(|start| line.starts_with(start));
-        remote.step(step, script, input)?.lines().filter(|line| !is_routine(line)).for_each(|line| self.say(remote, line));
+        let is_routine = |line: &str| {
+            line.ends_with(" is running")
+                || ["starting the", "export ", "with two control"]
+                    .iter()
+                    .any(|start| line.starts_with(start))
+        };
+        remote
+            .step(step, script, input)?
+            .lines()
+            .filter(|line| !is_routine(line))
+            .for_each(|line| self.say(remote, line));
         Ok(())
     }
 
     fn join(&self, control_plane: bool) -> Result<()> {
-        let joining = Vec::from_iter(self.with(Action::Join).filter(|remote| remote.host.is_control_plane() == control_plane));
+        let joining = Vec::from_iter(
+            self.with(Action::Join)
+                .filter(|remote| remote.host.is_control_plane() == control_plane),
+        );
         if joining.is_empty() {
             return Ok(());
         }
         let role = if control_plane { "--control-plane" } else { "" };
         let printed = self.leader.run(&format!("keelson token create --ttl 1h {role}"), "")?;
-        let flags = printed.lines().find_map(|line| line.strip_prefix("keelson join ")).context("no join token was created")?;
+        let flags = printed
+            .lines()
+            .find_map(|line| line.strip_prefix("keelson join "))
+            .context("no join token was created")?;
         let join = |remote: &&Remote<'_>| {
-            let script = format!("set -f; keelson join $(cat) --name {} --address {}", remote.host.name, remote.host.address);
+            let script = format!(
+                "set -f; keelson join $(cat) --name {} --address {}",
+                remote.host.name, remote.host.address
+            );
             self.set_up(remote, "join", &script, flags)?;
             self.say(remote, "joined");
             Ok(())
@@ -223,7 +295,11 @@ impl Run<'_> {
             true => joining.iter().try_for_each(join),
             false => in_parallel(&joining, join).map(drop),
         };
-        let token = flags.split(' ').skip_while(|word| *word != "--token").nth(1).unwrap_or_default();
+        let token = flags
+            .split(' ')
+            .skip_while(|word| *word != "--token")
+            .nth(1)
+            .unwrap_or_default();
         let revoked = self.leader.run("keelson token delete \"$(cut -d. -f1)\"", token);
         joined.and(revoked.map(drop))
     }
@@ -233,12 +309,20 @@ impl Run<'_> {
         let (start, has_network) = (Instant::now(), self.config.components.pod_network);
         let state = if has_network { "Ready" } else { "registered" };
         loop {
-            let checked = self.summary(self.leader, "keelson").and_then(|ClusterSummary { nodes, .. }| {
-                let names = self.config.hosts.iter().map(|host| host.name.as_str());
-                let waiting = Vec::from_iter(names.filter(|name| nodes.get(*name).is_none_or(|is_ready| has_network && !is_ready)));
-                ensure!(waiting.is_empty(), "not {state}: {}; run `keelson status` there", waiting.join(", "));
-                Ok(())
-            });
+            let checked = self
+                .summary(self.leader, "keelson")
+                .and_then(|ClusterSummary { nodes, .. }| {
+                    let names = self.config.hosts.iter().map(|host| host.name.as_str());
+                    let waiting = Vec::from_iter(
+                        names.filter(|name| nodes.get(*name).is_none_or(|is_ready| has_network && !is_ready)),
+                    );
+                    ensure!(
+                        waiting.is_empty(),
+                        "not {state}: {}; run `keelson status` there",
+                        waiting.join(", ")
+                    );
+                    Ok(())
+                });
             match checked {
                 Ok(()) => break,
                 Err(error) if start.elapsed() > READY_TIMEOUT => return Err(error),

@@ -30,10 +30,15 @@ pub fn adopt(read: ReadFile<'_>) -> Result<ClusterConfig> {
 
     let mut config = ClusterConfig::default();
     let network = &mut config.network;
-    for (cidrs, flag) in [(&mut network.pod_cidrs, manager("--cluster-cidr")), (&mut network.service_cidrs, server("--service-cluster-ip-range"))] {
+    for (cidrs, flag) in [
+        (&mut network.pod_cidrs, manager("--cluster-cidr")),
+        (&mut network.service_cidrs, server("--service-cluster-ip-range")),
+    ] {
         if let Some(list) = flag {
             let parsed = list.split(',').map(|cidr| cidr.parse().map(|cidr: IpNet| cidr.trunc()));
-            *cidrs = parsed.collect::<Result<_, _>>().with_context(|| format!("invalid network {list}"))?;
+            *cidrs = parsed
+                .collect::<Result<_, _>>()
+                .with_context(|| format!("invalid network {list}"))?;
         }
     }
     assign(&mut network.node_mask_size_ipv4, manager("--node-cidr-mask-size-ipv4"));
@@ -55,7 +60,9 @@ pub fn adopt(read: ReadFile<'_>) -> Result<ClusterConfig> {
     assign(&mut on.console, server("--enable-console"));
 
     if server("--oidc-issuer-url").is_some() {
-        let values = OIDC_FLAGS.iter().filter_map(|(key, flag)| Some((key.to_string(), server(flag)?)));
+        let values = OIDC_FLAGS
+            .iter()
+            .filter_map(|(key, flag)| Some((key.to_string(), server(flag)?)));
         config.api.oidc = values.filter(|(_, value)| !value.is_empty()).collect();
         if let Some(path) = server("--oidc-ca-file") {
             config.api.oidc.extend(read(&path)?.map(|ca| ("ca".to_owned(), ca)));
@@ -64,7 +71,13 @@ pub fn adopt(read: ReadFile<'_>) -> Result<ClusterConfig> {
     if let (Some(policy), Some(log_path)) = (server("--audit-policy-file"), server("--audit-log-path"))
         && read(&policy)?.is_some()
     {
-        let mut audit = Audit { policy: Some(yaml(&policy)?), log_path, max_age: 0, max_backups: 0, ..Audit::default() };
+        let mut audit = Audit {
+            policy: Some(yaml(&policy)?),
+            log_path,
+            max_age: 0,
+            max_backups: 0,
+            ..Audit::default()
+        };
         assign(&mut audit.max_age, server("--audit-log-maxage"));
         assign(&mut audit.max_backups, server("--audit-log-maxbackup"));
         assign(&mut audit.max_size, server("--audit-log-maxsize"));

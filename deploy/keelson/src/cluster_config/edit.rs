@@ -38,14 +38,25 @@ impl FileEdit {
 
 /// The file and the variable with a daemon's flags.
 pub fn environment(daemon: &str) -> (String, String) {
-    (format!("/etc/kubernetes/{daemon}.env"), format!("{}_ARGS", daemon.to_uppercase().replace('-', "_")))
+    (
+        format!("/etc/kubernetes/{daemon}.env"),
+        format!("{}_ARGS", daemon.to_uppercase().replace('-', "_")),
+    )
 }
 
 pub type ReadFile<'a> = &'a dyn Fn(&str) -> Result<Option<String>>;
 
-pub fn plan(old: &ClusterConfig, new: &ClusterConfig, node: NodeIdentity<'_>, read: ReadFile<'_>) -> Result<Vec<FileEdit>> {
+pub fn plan(
+    old: &ClusterConfig,
+    new: &ClusterConfig,
+    node: NodeIdentity<'_>,
+    read: ReadFile<'_>,
+) -> Result<Vec<FileEdit>> {
     let [default, old, new] = [&ClusterConfig::default(), old, new].map(|config| NodeFiles::new(config, node));
-    let mut editor = Editor { read, edits: Vec::new() };
+    let mut editor = Editor {
+        read,
+        edits: Vec::new(),
+    };
     for (&(daemon, flag), old, new) in managed(&default.flags, &old.flags, &new.flags) {
         let (path, variable) = environment(daemon);
         let edit = editor.open(&path, false)?;
@@ -81,15 +92,24 @@ fn managed<'a, K: Ord, V: PartialEq>(
     new: &'a BTreeMap<K, V>,
 ) -> impl Iterator<Item = (&'a K, Option<&'a V>, Option<&'a V>)> {
     let keys = BTreeSet::from_iter(old.keys().chain(new.keys())).into_iter();
-    keys.map(|key| (key, old.get(key), new.get(key))).filter(|(key, old, new)| old != new || *new != default.get(key))
+    keys.map(|key| (key, old.get(key), new.get(key)))
+        .filter(|(key, old, new)| old != new || *new != default.get(key))
 }
 
 fn flag_value(flag: &str, present: Option<&str>, old: Option<&FlagValue>, new: Option<&FlagValue>) -> Option<String> {
     // Without the star, a list of exclusions would run no controller at all.
     let implied = if flag == "--controllers" { "*" } else { "" };
     let without = |list: &str, entries: &[String]| {
-        let is_listed = |entry: &&str| entries.iter().any(|own| own.split('=').next() == entry.split('=').next());
-        Vec::from_iter(list.split(',').filter(|entry| !entry.is_empty() && !is_listed(entry)).map(String::from))
+        let is_listed = |entry: &&str| {
+            entries
+                .iter()
+                .any(|own| own.split('=').next() == entry.split('=').next())
+        };
+        Vec::from_iter(
+            list.split(',')
+                .filter(|entry| !entry.is_empty() && !is_listed(entry))
+                .map(String::from),
+        )
     };
     let operators = present.and_then(|present| match old {
         Some(FlagValue::Exactly(_)) => None,
@@ -101,7 +121,11 @@ fn flag_value(flag: &str, present: Option<&str>, old: Option<&FlagValue>, new: O
         None => operators,
         Some(FlagValue::Exactly(value)) => Some(value.clone()),
         Some(FlagValue::Fallback(value)) => operators.or_else(|| Some(value.clone())),
-        Some(FlagValue::Entries(own)) => Some([without(operators.as_deref().unwrap_or(implied), own), own.clone()].concat().join(",")),
+        Some(FlagValue::Entries(own)) => Some(
+            [without(operators.as_deref().unwrap_or(implied), own), own.clone()]
+                .concat()
+                .join(","),
+        ),
     }
 }
 
@@ -112,10 +136,19 @@ struct Editor<'a> {
 
 impl Editor<'_> {
     fn open(&mut self, path: &str, is_private: bool) -> Result<&mut FileEdit> {
-        let index = self.edits.iter().position(|edit| edit.path == path).unwrap_or(self.edits.len());
+        let index = self
+            .edits
+            .iter()
+            .position(|edit| edit.path == path)
+            .unwrap_or(self.edits.len());
         if index == self.edits.len() {
             let before = (self.read)(path)?;
-            self.edits.push(FileEdit { path: path.to_owned(), after: before.clone(), before, is_private });
+            self.edits.push(FileEdit {
+                path: path.to_owned(),
+                after: before.clone(),
+                before,
+                is_private,
+            });
         }
         Ok(&mut self.edits[index])
     }
@@ -125,7 +158,9 @@ impl Editor<'_> {
         let edit = self.open(path, document == Document::Credentials)?;
         let text = edit.after.clone().unwrap_or_else(|| "{}".into());
         // The parser's message would quote the file, and errors are published on the Node.
-        let present: Value = serde_saphyr::from_str(&text).ok().with_context(|| format!("{path} is not valid YAML or JSON"))?;
+        let present: Value = serde_saphyr::from_str(&text)
+            .ok()
+            .with_context(|| format!("{path} is not valid YAML or JSON"))?;
         let mut wanted = present.clone();
         set(&mut wanted, key, value);
         if wanted != present {

@@ -28,7 +28,10 @@ struct Origins(BTreeMap<String, (PathBuf, u64)>);
 
 impl Default for ConfigFile {
     fn default() -> Self {
-        Self { document: json!({"apiVersion": API_VERSION, "kind": KIND}), origins: Origins::default() }
+        Self {
+            document: json!({"apiVersion": API_VERSION, "kind": KIND}),
+            origins: Origins::default(),
+        }
     }
 }
 
@@ -40,7 +43,10 @@ impl ConfigFile {
 
     pub fn parse(path: &Path, text: &str) -> Result<Self> {
         let mut origins = Origins::default();
-        Ok(Self { document: origins.parse("", path, text)?, origins })
+        Ok(Self {
+            document: origins.parse("", path, text)?,
+            origins,
+        })
     }
 
     /// Overrides a dotted key with the value of a command-line flag.
@@ -66,10 +72,15 @@ impl ConfigFile {
         let config: ClusterConfig = serde_json::from_value(self.document)?;
         ensure!(
             json!(config).to_string().len() <= MAX_SIZE,
-            "the configuration and the files that it names exceed {} KiB", MAX_SIZE >> 10
+            "the configuration and the files that it names exceed {} KiB",
+            MAX_SIZE >> 10
         );
         let mut problems = rules::check(&config);
-        problems.extend(running.into_iter().flat_map(|running| rules::check_change(running, &config)));
+        problems.extend(
+            running
+                .into_iter()
+                .flat_map(|running| rules::check_change(running, &config)),
+        );
         self.origins.report(problems)?;
         Ok(config)
     }
@@ -96,14 +107,26 @@ impl Origins {
             let is_tabbed = |line: &str| line.trim_start_matches(' ').starts_with('\t');
             let mut nearby = text.lines().zip(1..).filter(|(_, number)| line.abs_diff(*number) <= 1);
             if let Some((_, line)) = nearby.find(|(text, _)| is_tabbed(text)) {
-                return anyhow!("{}:{line}: YAML cannot be indented with tabs; use spaces", path.display());
+                return anyhow!(
+                    "{}:{line}: YAML cannot be indented with tabs; use spaces",
+                    path.display()
+                );
             }
             // The other lines quote the file, which may hold passwords.
             let message = error.to_string();
             let message = message.lines().next().unwrap_or_default().trim_start_matches("error: ");
-            anyhow!("{}:{line}: {message}{}", path.display(), unstructured::codec::no_break_space_hint(text))
+            anyhow!(
+                "{}:{line}: {message}{}",
+                path.display(),
+                unstructured::codec::no_break_space_hint(text)
+            )
         })?;
-        self.record(key.to_owned(), path, 1, serde_saphyr::from_str(text).unwrap_or_default());
+        self.record(
+            key.to_owned(),
+            path,
+            1,
+            serde_saphyr::from_str(text).unwrap_or_default(),
+        );
         Ok(if parsed.is_null() { json!({}) } else { parsed })
     }
 
@@ -158,7 +181,8 @@ impl Includes for Origins {
 
     fn yaml(&mut self, key: &str, path: &str) -> Result<Value, String> {
         let text = self.text(key, path)?;
-        self.parse(key, &self.resolve(key, path), &text).map_err(|error| error.to_string())
+        self.parse(key, &self.resolve(key, path), &text)
+            .map_err(|error| error.to_string())
     }
 }
 
@@ -228,5 +252,8 @@ fn remove_unset(value: &mut Value, schema: &Value) {
 
 /// A self-contained file with this configuration.
 pub fn to_yaml(config: &ClusterConfig) -> Result<String> {
-    Ok(format!("apiVersion: {API_VERSION}\nkind: {KIND}\n{}", serde_saphyr::to_string(&to_value(config))?))
+    Ok(format!(
+        "apiVersion: {API_VERSION}\nkind: {KIND}\n{}",
+        serde_saphyr::to_string(&to_value(config))?
+    ))
 }

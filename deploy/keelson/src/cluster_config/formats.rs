@@ -12,40 +12,82 @@ pub fn check(format: &str, text: &str) -> Result<(), String> {
     if let ("cidr" | "address-range", Ok(network)) = (format, text.parse::<IpNet>())
         && network != network.trunc()
     {
-        return Err(format!("{text} is not the start of a network; did you mean {}?", network.trunc()));
+        return Err(format!(
+            "{text} is not the start of a network; did you mean {}?",
+            network.trunc()
+        ));
     }
     let is_ip = text.parse::<IpAddr>().is_ok();
     let bare = text.strip_prefix("*.").unwrap_or(text);
     let is_https = text.starts_with("https://") && is_flag_value(text) && text.parse::<hyper::Uri>().is_ok();
     let (is_valid, expected) = match format {
         "ip" => (is_ip, "an IP address"),
-        "cidr" => (text.parse::<IpNet>().is_ok(), "a network, such as 10.42.0.0/16 or fd00:42::/56"),
-        "address-range" => (address_range(text).is_some(), "addresses such as 10.0.0.200-10.0.0.220 or 10.0.0.192/28"),
+        "cidr" => (
+            text.parse::<IpNet>().is_ok(),
+            "a network, such as 10.42.0.0/16 or fd00:42::/56",
+        ),
+        "address-range" => (
+            address_range(text).is_some(),
+            "addresses such as 10.0.0.200-10.0.0.220 or 10.0.0.192/28",
+        ),
         "port-range" => (port_range(text).is_some(), "a port range, such as 30000-32767"),
         "dns-name" => (is_name(text), "a DNS name in lowercase"),
-        "node-pattern" => (is_name(&text.replace('*', "x")), "a node name, or a pattern such as gpu-*"),
-        "certificate-name" => (is_ip || is_name(bare), "an IP address or a lowercase DNS name, without scheme or port"),
+        "node-pattern" => (
+            is_name(&text.replace('*', "x")),
+            "a node name, or a pattern such as gpu-*",
+        ),
+        "certificate-name" => (
+            is_ip || is_name(bare),
+            "an IP address or a lowercase DNS name, without scheme or port",
+        ),
         "dns-zone" => (text == "." || is_record_name(text), "a domain, or . for all names"),
         "dns-pattern" => (is_record_name(bare), "a DNS name, or a wildcard such as *.apps.example"),
         "dns-server" => (server_address(text).is_some(), "an IP address with an optional port"),
         "go-duration" => (times::duration::parse(text).is_some(), "a duration, such as 90s or 24h"),
-        "label-key" => (names::qualified_name(text).is_empty(), "a label key, such as example.com/rack"),
-        "label-value" => (names::label_value(text).is_empty(), "up to 63 letters, digits, dots, dashes and underscores"),
-        "taint" => (nodes::parse_taint(text).is_some(), "key=value:Effect, with NoSchedule, PreferNoSchedule or NoExecute"),
+        "label-key" => (
+            names::qualified_name(text).is_empty(),
+            "a label key, such as example.com/rack",
+        ),
+        "label-value" => (
+            names::label_value(text).is_empty(),
+            "up to 63 letters, digits, dots, dashes and underscores",
+        ),
+        "taint" => (
+            nodes::parse_taint(text).is_some(),
+            "key=value:Effect, with NoSchedule, PreferNoSchedule or NoExecute",
+        ),
         "flag-value" => (is_flag_value(text), "ASCII text without spaces, quotes or backslashes"),
         "https-url" => (is_https, "a URL that starts with https://"),
-        "acme-server" => (is_https || matches!(text, "letsencrypt" | "letsencrypt-staging"), "letsencrypt, letsencrypt-staging or an https:// URL"),
-        "ssh-name" => (!text.starts_with('-') && consists_of(text, "._-:@"), "letters, digits and the characters . _ - : @"),
-        "registry" => (text == "*" || is_authority(text), "a host with an optional port and no scheme, or *"),
-        "endpoint" => (registries::Endpoint::parse(text).is_some(), "a URL without credentials, such as https://mirror.example:5000"),
-        "pem" => (x509_parser::pem::parse_x509_pem(text.as_bytes()).is_ok(), "a certificate or key in PEM format"),
+        "acme-server" => (
+            is_https || matches!(text, "letsencrypt" | "letsencrypt-staging"),
+            "letsencrypt, letsencrypt-staging or an https:// URL",
+        ),
+        "ssh-name" => (
+            !text.starts_with('-') && consists_of(text, "._-:@"),
+            "letters, digits and the characters . _ - : @",
+        ),
+        "registry" => (
+            text == "*" || is_authority(text),
+            "a host with an optional port and no scheme, or *",
+        ),
+        "endpoint" => (
+            registries::Endpoint::parse(text).is_some(),
+            "a URL without credentials, such as https://mirror.example:5000",
+        ),
+        "pem" => (
+            x509_parser::pem::parse_x509_pem(text.as_bytes()).is_ok(),
+            "a certificate or key in PEM format",
+        ),
         _ => (false, format),
     };
     is_valid.then_some(()).ok_or_else(|| format!("expected {expected}"))
 }
 
 pub fn consists_of(text: &str, punctuation: &str) -> bool {
-    !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || punctuation.contains(c))
+    !text.is_empty()
+        && text
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || punctuation.contains(c))
 }
 
 fn is_name(text: &str) -> bool {
@@ -62,12 +104,17 @@ fn is_flag_value(text: &str) -> bool {
 }
 
 pub fn is_authority(text: &str) -> bool {
-    let host = text.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok()).map_or(text, |(host, _)| host);
+    let host = text
+        .rsplit_once(':')
+        .filter(|(_, port)| port.parse::<u16>().is_ok())
+        .map_or(text, |(host, _)| host);
     is_record_name(host) || format!("{host}:1").parse::<SocketAddr>().is_ok()
 }
 
 pub fn server_address(text: &str) -> Option<IpAddr> {
-    text.parse().ok().or_else(|| Some(text.parse::<SocketAddr>().ok()?.ip()))
+    text.parse()
+        .ok()
+        .or_else(|| Some(text.parse::<SocketAddr>().ok()?.ip()))
 }
 
 pub fn port_range(text: &str) -> Option<(u16, u16)> {

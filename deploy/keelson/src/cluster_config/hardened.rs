@@ -37,10 +37,17 @@ pub fn render(files: &mut NodeFiles) {
     });
     let admission = files.api_server_file("admission.yaml", format!("{admission:#}\n"));
     // Replacing the operator's own files or lists could weaken the cluster.
-    for (flag, value) in [("--admission-control-config-file", admission), ("--tls-cipher-suites", CIPHER_SUITES.join(","))] {
+    for (flag, value) in [
+        ("--admission-control-config-file", admission),
+        ("--tls-cipher-suites", CIPHER_SUITES.join(",")),
+    ] {
         files.flags.insert((API_SERVER, flag), FlagValue::Fallback(value));
     }
-    files.entries(API_SERVER, "--enable-admission-plugins", ["NodeRestriction", "DenyServiceExternalIPs"].map(String::from));
+    files.entries(
+        API_SERVER,
+        "--enable-admission-plugins",
+        ["NodeRestriction", "DenyServiceExternalIPs"].map(String::from),
+    );
     files.flag(CONTROLLER_MANAGER, "--terminated-pod-gc-threshold", 1000);
     for daemon in [CONTROLLER_MANAGER, SCHEDULER, PROXY] {
         files.flag(daemon, "--bind-address", "127.0.0.1");
@@ -58,5 +65,8 @@ pub fn render(files: &mut NodeFiles) {
         units.into_iter().chain([format!("/etc/kubernetes/{daemon}.env")])
     });
     let paths = of_daemons.chain([Document::Kubelet, Document::Proxy].map(|document| document.path().to_owned()));
-    files.private_file(TMPFILES_FILE.into(), paths.map(|path| format!("z {path} 0600 root root\n")).collect());
+    files.private_file(
+        TMPFILES_FILE.into(),
+        paths.map(|path| format!("z {path} 0600 root root\n")).collect(),
+    );
 }

@@ -44,7 +44,9 @@ impl ClusterConfig {
     }
 
     pub fn dns_address(&self) -> IpAddr {
-        self.dns.address.unwrap_or_else(|| pki::nth_address(self.primary_service_cidr(), 10))
+        self.dns
+            .address
+            .unwrap_or_else(|| pki::nth_address(self.primary_service_cidr(), 10))
     }
 
     pub fn issuer(&self) -> String {
@@ -144,7 +146,13 @@ pub struct Audit {
 
 impl Default for Audit {
     fn default() -> Self {
-        Self { policy: None, log_path: "/var/log/kube-apiserver/audit.log".into(), max_age: 30, max_backups: 10, max_size: 100 }
+        Self {
+            policy: None,
+            log_path: "/var/log/kube-apiserver/audit.log".into(),
+            max_age: 30,
+            max_backups: 10,
+            max_size: 100,
+        }
     }
 }
 
@@ -228,8 +236,13 @@ pub struct LoadBalancer {
 pub type Acme = BTreeMap<String, String>;
 
 /// Each key of `acme`, and its key in the ConfigMap.
-pub const ACME_KEYS: [(&str, &str); 5] =
-    [("email", "email"), ("server", "server"), ("ca", "ca.crt"), ("dnsURL", "dns-url"), ("dnsWait", "dns-wait")];
+pub const ACME_KEYS: [(&str, &str); 5] = [
+    ("email", "email"),
+    ("server", "server"),
+    ("ca", "ca.crt"),
+    ("dnsURL", "dns-url"),
+    ("dnsWait", "dns-wait"),
+];
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
@@ -246,7 +259,16 @@ pub struct Components {
 
 impl Default for Components {
     fn default() -> Self {
-        Self { pod_network: true, service_proxy: true, network_policy: true, dns: true, load_balancer: true, gateway: true, default_storage_class: true, console: true }
+        Self {
+            pod_network: true,
+            service_proxy: true,
+            network_policy: true,
+            dns: true,
+            load_balancer: true,
+            gateway: true,
+            default_storage_class: true,
+            console: true,
+        }
     }
 }
 

@@ -19,13 +19,21 @@ pub struct NodeSettings {
 impl NodeSettings {
     /// Combines the top-level keys, each matching group and the node's host entry, in that order.
     pub fn new(config: &ClusterConfig, name: &str, control_plane: bool) -> Self {
-        let mut settings = Self { kubelet: config.kubelet.clone(), ..Self::default() };
+        let mut settings = Self {
+            kubelet: config.kubelet.clone(),
+            ..Self::default()
+        };
         if control_plane && !config.control_plane.run_workloads {
             settings.taints.extend(parse_taint(CONTROL_PLANE_TAINT));
         }
-        let groups = config.node_groups.iter().filter(|group| group.nodes.iter().any(|pattern| matches(pattern, name)));
+        let groups = config
+            .node_groups
+            .iter()
+            .filter(|group| group.nodes.iter().any(|pattern| matches(pattern, name)));
         let groups = groups.map(|group| (&group.labels, &group.taints, &group.kubelet));
-        let host = config.host(name).map(|host| (&host.labels, &host.taints, &host.kubelet));
+        let host = config
+            .host(name)
+            .map(|host| (&host.labels, &host.taints, &host.kubelet));
         for (labels, taints, kubelet) in groups.chain(host) {
             settings.labels.extend(labels.clone());
             settings.kubelet.extend(kubelet.clone());
@@ -42,8 +50,17 @@ impl NodeSettings {
         let removed = old.labels.keys().map(|key| (key.clone(), Value::Null));
         let mut labels = Map::from_iter(removed);
         labels.extend(self.labels.iter().map(|(key, value)| (key.clone(), json!(value))));
-        let is_managed = |taint| old.taints.iter().chain(&self.taints).any(|own| is_same_taint(own, taint));
-        let others = node["spec"]["taints"].as_array().into_iter().flatten().filter(|taint| !is_managed(taint));
+        let is_managed = |taint| {
+            old.taints
+                .iter()
+                .chain(&self.taints)
+                .any(|own| is_same_taint(own, taint))
+        };
+        let others = node["spec"]["taints"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter(|taint| !is_managed(taint));
         json!({
             "metadata": {"resourceVersion": node["metadata"]["resourceVersion"], "labels": labels},
             "spec": {"taints": Vec::from_iter(others.chain(&self.taints))},
@@ -69,8 +86,12 @@ pub fn parse_taint(text: &str) -> Option<Value> {
 
 fn matches(pattern: &str, name: &str) -> bool {
     let mut parts = pattern.split('*');
-    let Some(rest) = name.strip_prefix(parts.next().unwrap_or_default()) else { return false };
-    let Some(last) = parts.next_back() else { return rest.is_empty() };
+    let Some(rest) = name.strip_prefix(parts.next().unwrap_or_default()) else {
+        return false;
+    };
+    let Some(last) = parts.next_back() else {
+        return rest.is_empty();
+    };
     let rest = parts.try_fold(rest, |rest, part| Some(rest.split_once(part)?.1));
     rest.is_some_and(|rest| rest.ends_with(last))
 }

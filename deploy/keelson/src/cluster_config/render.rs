@@ -7,8 +7,8 @@ use ipnet::IpNet;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::nodes::NodeSettings;
 pub use super::hardened::{SYSCTL_FILE, TMPFILES_FILE};
+use super::nodes::NodeSettings;
 pub use super::registries::HOSTS_DIR;
 use super::{Audit, ClusterConfig, Network, OIDC_FLAGS, hardened, registries};
 
@@ -81,11 +81,16 @@ impl NodeFiles {
         files.proxy(config);
         if config.primary_service_cidr().addr().is_ipv6() {
             for daemon in [API_SERVER, CONTROLLER_MANAGER, SCHEDULER, PROXY] {
-                files.flags.insert((daemon, "--bind-address"), FlagValue::Fallback("::".into()));
+                files
+                    .flags
+                    .insert((daemon, "--bind-address"), FlagValue::Fallback("::".into()));
             }
         }
         for daemon in DAEMONS {
-            let gates = config.feature_gates.iter().map(|(name, is_on)| format!("{name}={is_on}"));
+            let gates = config
+                .feature_gates
+                .iter()
+                .map(|(name, is_on)| format!("{name}={is_on}"));
             files.entries(daemon, "--feature-gates", gates);
         }
         if config.is_hardened() {
@@ -110,7 +115,11 @@ impl NodeFiles {
         if !on.console {
             self.flag(API_SERVER, "--enable-console", false);
         }
-        let objects = [("dns", on.dns), ("gateway", on.gateway), ("storage-class", on.default_storage_class)];
+        let objects = [
+            ("dns", on.dns),
+            ("gateway", on.gateway),
+            ("storage-class", on.default_storage_class),
+        ];
         self.entries(API_SERVER, "--skip-default-objects", turned_off(&objects));
         for (key, flag) in OIDC_FLAGS {
             if let Some(value) = config.api.oidc.get(key) {
@@ -121,10 +130,21 @@ impl NodeFiles {
             let path = self.api_server_file("oidc-ca.crt", ca.clone());
             self.flag(API_SERVER, "--oidc-ca-file", path);
         }
-        let Some(audit) = config.api.audit.clone().or_else(|| config.is_hardened().then(Audit::default)) else { return };
+        let Some(audit) = config
+            .api
+            .audit
+            .clone()
+            .or_else(|| config.is_hardened().then(Audit::default))
+        else {
+            return;
+        };
         let policy = audit.policy.unwrap_or_else(default_audit_policy);
         let path = self.api_server_file("audit-policy.yaml", format!("{policy:#}\n"));
-        let kind = if config.api.audit.is_some() { FlagValue::Exactly } else { FlagValue::Fallback };
+        let kind = if config.api.audit.is_some() {
+            FlagValue::Exactly
+        } else {
+            FlagValue::Fallback
+        };
         for (flag, value) in [
             ("--audit-policy-file", path),
             ("--audit-log-path", audit.log_path),
@@ -139,12 +159,24 @@ impl NodeFiles {
     fn controller_manager(&mut self, config: &ClusterConfig) {
         let (network, default, on) = (&config.network, Network::default(), &config.components);
         self.flag(CONTROLLER_MANAGER, "--cluster-cidr", join(&network.pod_cidrs));
-        self.flag(CONTROLLER_MANAGER, "--service-cluster-ip-range", join(&network.service_cidrs));
+        self.flag(
+            CONTROLLER_MANAGER,
+            "--service-cluster-ip-range",
+            join(&network.service_cidrs),
+        );
         if network.node_mask_size_ipv4 != default.node_mask_size_ipv4 {
-            self.flag(CONTROLLER_MANAGER, "--node-cidr-mask-size-ipv4", network.node_mask_size_ipv4);
+            self.flag(
+                CONTROLLER_MANAGER,
+                "--node-cidr-mask-size-ipv4",
+                network.node_mask_size_ipv4,
+            );
         }
         if network.node_mask_size_ipv6 != default.node_mask_size_ipv6 {
-            self.flag(CONTROLLER_MANAGER, "--node-cidr-mask-size-ipv6", network.node_mask_size_ipv6);
+            self.flag(
+                CONTROLLER_MANAGER,
+                "--node-cidr-mask-size-ipv6",
+                network.node_mask_size_ipv6,
+            );
         }
         let controllers = [
             ("-service-lb-controller", on.load_balancer),
@@ -161,14 +193,26 @@ impl NodeFiles {
         if network.pod_cidrs.iter().any(|cidr| cidr.addr().is_ipv6()) {
             self.key(Document::Proxy, &["healthzBindAddress"], "::");
         }
-        let (directory, mode) = if on.pod_network { ("/etc/cni/net.d", &*network.mode) } else { ("", "none") };
+        let (directory, mode) = if on.pod_network {
+            ("/etc/cni/net.d", &*network.mode)
+        } else {
+            ("", "none")
+        };
         // Defaults are left out, because earlier releases reject some of these keys after a rollback.
         for (key, value, default) in [
             ("cniConfDir", json!(directory), Value::Null),
             ("clusterDomain", json!(network.domain), Value::Null),
-            ("dnsAddresses", json!(on.dns.then(|| config.dns_address()).as_slice()), Value::Null),
+            (
+                "dnsAddresses",
+                json!(on.dns.then(|| config.dns_address()).as_slice()),
+                Value::Null,
+            ),
             ("mode", json!(mode), json!("auto")),
-            ("vxlanPort", json!(network.vxlan_port), json!(Network::default().vxlan_port)),
+            (
+                "vxlanPort",
+                json!(network.vxlan_port),
+                json!(Network::default().vxlan_port),
+            ),
             ("wireguard", json!(network.wireguard), json!({})),
             ("masqueradePods", json!(on.pod_network), json!(true)),
             ("serviceProxy", json!(on.service_proxy), json!(true)),
@@ -179,7 +223,11 @@ impl NodeFiles {
                 self.key(Document::Proxy, &["nodeNetwork", key], value);
             }
         }
-        for (key, entries) in [("forwarders", &dns.forwarders), ("hosts", &dns.hosts), ("rewrites", &dns.rewrites)] {
+        for (key, entries) in [
+            ("forwarders", &dns.forwarders),
+            ("hosts", &dns.hosts),
+            ("rewrites", &dns.rewrites),
+        ] {
             if !entries.is_empty() {
                 self.key(Document::Proxy, &["nodeNetwork", "dns", key], entries);
             }
@@ -206,7 +254,12 @@ impl NodeFiles {
         self.flags.insert((daemon, flag), FlagValue::Exactly(value.to_string()));
     }
 
-    pub(super) fn entries(&mut self, daemon: &'static str, flag: &'static str, entries: impl IntoIterator<Item = String>) {
+    pub(super) fn entries(
+        &mut self,
+        daemon: &'static str,
+        flag: &'static str,
+        entries: impl IntoIterator<Item = String>,
+    ) {
         let entries = Vec::from_iter(entries);
         if !entries.is_empty() {
             self.flags.insert((daemon, flag), FlagValue::Entries(entries));
@@ -214,7 +267,8 @@ impl NodeFiles {
     }
 
     pub(super) fn key(&mut self, document: Document, path: &[&str], value: impl Serialize) {
-        self.keys.insert((document, path.iter().map(ToString::to_string).collect()), json!(value));
+        self.keys
+            .insert((document, path.iter().map(ToString::to_string).collect()), json!(value));
     }
 
     pub(super) fn private_file(&mut self, path: String, text: String) {
@@ -224,13 +278,23 @@ impl NodeFiles {
     /// Returns the file's path. The API server does not run as root, so the file is world-readable.
     pub(super) fn api_server_file(&mut self, name: &str, text: String) -> String {
         let path = format!("{GENERATED_DIR}/{name}");
-        self.files.insert(path.clone(), WholeFile { text, is_private: false });
+        self.files.insert(
+            path.clone(),
+            WholeFile {
+                text,
+                is_private: false,
+            },
+        );
         path
     }
 }
 
 fn turned_off(switches: &[(&str, bool)]) -> Vec<String> {
-    switches.iter().filter(|(_, is_on)| !is_on).map(|(name, _)| name.to_string()).collect()
+    switches
+        .iter()
+        .filter(|(_, is_on)| !is_on)
+        .map(|(name, _)| name.to_string())
+        .collect()
 }
 
 fn join(networks: &[IpNet]) -> String {

@@ -21,7 +21,10 @@ pub struct Problem {
 
 impl Problem {
     pub fn new(key: impl ToString, message: impl ToString) -> Self {
-        Self { key: key.to_string(), message: message.to_string() }
+        Self {
+            key: key.to_string(),
+            message: message.to_string(),
+        }
     }
 }
 
@@ -40,7 +43,10 @@ pub trait Includes {
 
 /// Checks `document`, replacing each file name with the file's contents.
 pub fn check(document: &mut Value, includes: &mut dyn Includes) -> Vec<Problem> {
-    let mut checker = Checker { includes, problems: Vec::new() };
+    let mut checker = Checker {
+        includes,
+        problems: Vec::new(),
+    };
     checker.check("", document, &SCHEMA);
     checker.problems
 }
@@ -56,7 +62,10 @@ impl Checker<'_> {
             Some(target) => &SCHEMA["definitions"][target.trim_start_matches("#/definitions/")],
             None => schema,
         };
-        if let Err(message) = self.include(key, value, schema).and_then(|()| check_value(value, schema)) {
+        if let Err(message) = self
+            .include(key, value, schema)
+            .and_then(|()| check_value(value, schema))
+        {
             return self.problems.push(Problem::new(key, message));
         }
         match value {
@@ -134,7 +143,8 @@ fn check_value(value: &Value, schema: &Value) -> Result<(), String> {
     if !fits {
         return Err(format!("expected {expected}"));
     }
-    if let (Some(number), Some(low), Some(high)) = (value.as_i64(), schema["minimum"].as_i64(), schema["maximum"].as_i64())
+    if let (Some(number), Some(low), Some(high)) =
+        (value.as_i64(), schema["minimum"].as_i64(), schema["maximum"].as_i64())
         && !(low..=high).contains(&number)
     {
         return Err(format!("expected a number from {low} to {high}"));
@@ -147,7 +157,9 @@ fn check_value(value: &Value, schema: &Value) -> Result<(), String> {
     if !allowed.is_empty() && !allowed.contains(&text) {
         return Err(format!("unknown value {text:?}; {}", suggest(text, &allowed)));
     }
-    schema["format"].as_str().map_or(Ok(()), |format| formats::check(format, text))
+    schema["format"]
+        .as_str()
+        .map_or(Ok(()), |format| formats::check(format, text))
 }
 
 fn suggest(typed: &str, known: &[&str]) -> String {

@@ -1,1 +1,312 @@
+use std::collections::BTreeMap;
 
+use proptest::prelude::*;
+use serde_json::{Value, json};
+
+use super::file::{self, ConfigFile};
+use super::nodes::NodeSettings;
+use super::render::{NodeFiles, NodeIdentity};
+use super::*;
+
+const HEADER: &str = "apiVersion: config.keelson.dev/v1\nkind: ClusterConfiguration\n";
+const PEM: &str = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
+const NODE: NodeIdentity<'_> = NodeIdentity {
+    name: "gpu-1",
+    address: std::net::IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1)),
+    control_plane: true,
+};
+
+fn load(text: &str, running: Option<&ClusterConfig>) -> Result<ClusterConfig, String> {
+    ConfigFile::parse("c.yaml".as_ref(), text)
+        .and_then(|file| file.check(running))
+        .map_err(|error| format!("{error:#}"))
+}
+
+fn config(body: &str) -> ClusterConfig {
+    load(&format!("{HEADER}{body}"), None).unwrap()
+}
+
+#[test]
+fn mistakes_are_reported_with_line_and_remedy() {
+    for (body, expected) in [
+        (
+            "network:\n  domain: a\n  podCidr:\n  - 10.1.0.0/16",
+            "5: network.podCidr: unknown key; did you mean podCIDRs?",
+        ),
+        (
+            "network:\n  podCIDRs:\n  - 10.1.2.0/16",
+            "5: network.podCIDRs[0]: 10.1.2.0/16 is not the start of a network; did you mean 10.1.0.0/16?",
+        ),
+        ("network:\n\tdomain: a", "4: YAML cannot be indented with tabs"),
+        ("profile: default\nprofile: hardened", "4: "),
+        (
+            "profile: hardend",
+            "3: profile: unknown value \"hardend\"; did you mean hardened?",
+        ),
+        (
+            "network: {podCIDRs: 10.1.0.0/16}",
+            "3: network.podCIDRs: expected a list",
+        ),
+        (
+            "network: {podCIDRs: [10.1.0.0/25]}",
+            "3: network.podCIDRs[0]: each node gets a /24",
+        ),
+        (
+            "network: {podCIDRs: [10.96.0.0/12]}",
+            "3: network.serviceCIDRs[0]: 10.96.0.0/16 overlaps",
+        ),
+        (
+            "network: {podCIDRs: ['fd00::/56']}",
+            "3: network.serviceCIDRs: expected the same IP families",
+        ),
+        (
+            "network: {vxlanPort: 70000}",
+            "3: network.vxlanPort: expected a number from 1 to 65535",
+        ),
+        (
+            "kubelet:\n  maxpods:",
+            "4: kubelet.maxpods: unknown key; did you mean maxPods?",
+        ),
+        ("featureGates: {Teleport: true}", "3: featureGates.Teleport: "),
+        (
+            "components: {serviceProxy: false}",
+            "3: components.loadBalancer: needs components.serviceProxy",
+        ),
+        (
+            "hosts:\n- {name: a, address: 10.0.0.1}\n- name: b",
+            "5: hosts[1].address: missing",
+        ),
+        (
+            "nodeGroups:\n- nodes: [a]\n  labels:\n    a.b/c: true",
+            "6: nodeGroups[0].labels.a.b/c: expected a string; put",
+        ),
+        (
+            "dns: {forwarders: [{zone: a.Cluster.local., servers: ['::1']}]}",
+            "3: dns.forwarders[0]: a zone inside",
+        ),
+        (
+            "api: {oidc: {issuerURL: 'https://a', clientID: 'a --b'}}",
+            "3: api.oidc.clientID: expected ASCII text",
+        ),
+        ("ssh: {user: -oOption}", "3: ssh.user: expected letters"),
+        (
+            "registries: {mirrors: {../x: {}}}",
+            "3: registries.mirrors.../x: expected a host",
+        ),
+        (
+            "registries: {mirrors: {a: {rewrite: {'^b/(.*)': c/$1}}}}",
+            "3: registries.mirrors.a.rewrite: containerd can only",
+        ),
+        (
+            "registries: {configs: {'*': {auth: {auth: YTpi}}}}",
+            "3: registries.configs.*.auth: these credentials would",
+        ),
+        ("registries: absent.yaml", "3: registries: cannot read absent.yaml"),
+    ] {
+        let error = load(&format!("{HEADER}{body}\n"), None).expect_err(body);
+        assert!(error.starts_with(&format!("c.yaml:{expected}")), "{body}\n{error}");
+    }
+    assert!(load("", None).unwrap_err().contains("add `kind: ClusterConfiguration`"));
+}
+
+#[test]
+fn running_cluster_refuses_immutable_changes() {
+    for (body, is_allowed) in [
+        ("network: {nodePortRange: 20000-32767, mode: wireguard}", true),
+        ("network: {nodePortRange: 31000-32767}", false),
+        ("network: {podCIDRs: [10.244.0.0/15]}", false),
+        ("network: {domain: other}", false),
+        ("components: {podNetwork: false}", false),
+        ("components: {dns: false}", true),
+    ] {
+        assert_eq!(
+            load(&format!("{HEADER}{body}"), Some(&config(""))).is_ok(),
+            is_allowed,
+            "{body}"
+        );
+    }
+}
+
+#[test]
+fn schema_has_the_keys_and_defaults_of_the_types() {
+    fn compare(key: &str, value: &Value, schema: &Value) {
+        if let Some(default) = schema.get("default").filter(|_| !value.is_null()) {
+            assert_eq!(value, default, "{key}");
+        }
+        if let Some(item) = value.get(0) {
+            compare(key, item, &schema["items"]);
+        }
+        for (name, inner) in value.as_object().into_iter().flatten() {
+            if let Some(known) = schema["properties"].as_object() {
+                assert!(
+                    known.contains_key(name) && known.keys().all(|name| value.get(name).is_some()),
+                    "{key}.{name}"
+                );
+            }
+            compare(
+                name,
+                inner,
+                schema["properties"]
+                    .get(name)
+                    .unwrap_or(&schema["additionalProperties"]),
+            );
+        }
+    }
+    let mut value = json!(config(
+        "api: {audit: {}}\nhosts: [{name: a, address: 10.0.0.1}]\nnodeGroups: [{nodes: [a]}]\nregistries: {mirrors: {a: }, configs: {a: }}"
+    ));
+    (value["apiVersion"], value["kind"]) = (API_VERSION.into(), KIND.into());
+    value["acme"] = ACME_KEYS.into_iter().collect();
+    value["api"]["oidc"] = OIDC_FLAGS.into_iter().chain([("ca", "")]).collect();
+    compare("", &value, &schema::SCHEMA);
+}
+
+#[test]
+fn k3s_registries_file_becomes_hosts_files() {
+    let directory = tempfile::tempdir().unwrap();
+    let registries = "\u{feff}mirrors:\n  docker.io:\n    endpoint: [https://m:5000/, http://n/v2/hub]\n  '*':\nconfigs:\n  m:5000:\n    auth: {username: a, password: b}\n    tls:\n      cert_file:\n      ca_file: ca.crt\n";
+    let load = |registries: &str| {
+        for (name, text) in [
+            ("ca.crt", PEM),
+            ("r.yaml", registries),
+            ("c.yaml", &format!("{HEADER}registries: r.yaml")),
+        ] {
+            std::fs::write(directory.path().join(name), text.replace('\n', "\r\n")).unwrap();
+        }
+        ConfigFile::read(&directory.path().join("c.yaml")).unwrap().check(None)
+    };
+    let loaded = load(registries).unwrap();
+    let files = NodeFiles::new(&loaded, NODE);
+    let expected = r#"[host."https://m:5000/v2"]
+capabilities = ["pull", "resolve"]
+override_path = true
+ca = "/etc/containerd/certs.d/docker.io/keelson-1-ca.pem"
+[host."https://m:5000/v2".header]
+Authorization = "Basic YTpi"
+
+[host."http://n/v2/hub"]
+capabilities = ["pull", "resolve"]
+override_path = true
+"#;
+    let text = &files.files["/etc/containerd/certs.d/docker.io/hosts.toml"].text;
+    assert!(text.ends_with(expected), "{text}");
+    assert_eq!(files.files["/etc/containerd/certs.d/m:5000/keelson-ca.pem"].text, PEM);
+    assert!(files.files.values().all(|file| file.is_private));
+    assert_eq!(
+        diff::lines(&loaded, &load(&registries.replace(": b", ": c")).unwrap()),
+        ["~ registries.configs.m:5000.auth.password: (secret) -> (secret)"]
+    );
+    let error = load(&registries.replace("endpoint", "endpoints"))
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.ends_with("r.yaml:3: registries.mirrors.docker.io.endpoints: unknown key; did you mean endpoint?"),
+        "{error}"
+    );
+}
+
+/// Edits `files`, and returns the daemons to restart.
+fn change(files: &mut BTreeMap<String, String>, old: &str, new: &str) -> Vec<&'static str> {
+    let edits = edit::plan(&config(old), &config(new), NODE, &|path| Ok(files.get(path).cloned())).unwrap();
+    for edit in &edits {
+        files.remove(&edit.path);
+        files.extend(edit.after.clone().map(|text| (edit.path.clone(), text)));
+    }
+    edits.iter().filter_map(edit::FileEdit::daemon).collect()
+}
+
+#[test]
+fn manual_edits_survive_a_change_and_its_reversal() {
+    let (server, manager) = (
+        "/etc/kubernetes/kube-apiserver.env",
+        "/etc/kubernetes/kube-controller-manager.env",
+    );
+    let manual = [
+        (
+            server,
+            "KUBE_APISERVER_ARGS=--enable-admission-plugins=AlwaysPullImages --audit-policy-file=/mine",
+        ),
+        (manager, "KUBE_CONTROLLER_MANAGER_ARGS=--cluster-cidr=10.9.0.0/16"),
+        ("/etc/kubernetes/kubelet.yaml", "{\n  \"maxPods\": 9\n}"),
+        ("/etc/containerd/certs.d/a/hosts.toml", "mine"),
+    ];
+    let mut files = BTreeMap::from(manual.map(|(path, text)| (path.to_owned(), text.to_owned())));
+    let new = "profile: hardened\ncomponents: {loadBalancer: false}\nregistries: {mirrors: {a: {endpoint: [b]}}}";
+    assert!(change(&mut files, "", "").is_empty());
+    change(&mut files, "", new);
+    assert!(
+        files[server].contains("=AlwaysPullImages,NodeRestriction,DenyServiceExternalIPs --audit-policy-file=/mine ")
+    );
+    assert!(files[manager].contains("--controllers=*,-service-lb-controller"));
+    assert!(change(&mut files, new, new).is_empty());
+    let wireguard = format!("{new}\nnetwork: {{mode: wireguard, wireguard: {{port: 9}}}}");
+    assert_eq!(change(&mut files, new, &wireguard), ["kube-proxy"]);
+    change(&mut files, &wireguard, "");
+    for (path, text) in manual {
+        assert_eq!(files[path].trim_end(), text);
+    }
+}
+
+#[test]
+fn adoption_reads_back_what_was_rendered() {
+    let body = "network: {podCIDRs: ['fd00:1::/56'], serviceCIDRs: ['fd00:2::/112'], domain: a.b, nodePortRange: 1-9, mode: vxlan}
+components: {console: false, loadBalancer: false}
+api:
+  oidc: {issuerURL: 'https://a', clientID: b}
+  audit: {policy: {apiVersion: audit.k8s.io/v1, kind: Policy, rules: [{level: None}]}}";
+    let mut files = BTreeMap::new();
+    change(&mut files, "", body);
+    let adopted = adopt::adopt(&|path| Ok(files.get(path).cloned())).unwrap();
+    assert_eq!(adopted, config(body));
+    assert_eq!(
+        format!("{} {}", adopted.api_names().kubernetes_address, adopted.dns_address()),
+        "fd00:2::1 fd00:2::a"
+    );
+    assert_eq!(adopt::adopt(&|_| Ok(None)).unwrap(), config(""));
+}
+
+#[test]
+fn node_keeps_foreign_taints_and_takes_the_last_setting() {
+    let old = config("nodeGroups: [{nodes: ['*'], labels: {gone: a}, taints: ['gone:NoSchedule']}]");
+    let new = config(
+        "nodeGroups:
+- {nodes: ['g*u-*'], labels: {a: group, b: group}, taints: ['t=1:NoExecute']}
+- {nodes: [gpu, 'gpu-1*1', '*-2'], labels: {c: other}}
+hosts: [{name: gpu-1, address: 10.0.0.1, labels: {b: host}, taints: ['t=2:NoExecute']}]",
+    );
+    let [old, new] = [old, new].map(|config| NodeSettings::new(&config, "gpu-1", true));
+    let foreign = json!({"key": "foreign", "effect": "NoSchedule"});
+    let patch = new.patch(
+        &old,
+        &json!({"spec": {"taints": [foreign, {"key": "gone", "effect": "NoSchedule"}]}}),
+    );
+    assert_eq!(
+        patch["metadata"]["labels"],
+        json!({"gone": null, "a": "group", "b": "host"})
+    );
+    assert_eq!(
+        patch["spec"]["taints"],
+        json!([foreign, {"key": "t", "value": "2", "effect": "NoExecute"}])
+    );
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(1), failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn printed_file_loads_unchanged(password in "[ -~\n\té]{0,120}|no|on|null|~|0[0-9]{2}|1e3|0x1f|1_0") {
+        let mut original = config("acme: {}\nkubelet: {evictionHard: {}}\nregistries: {mirrors: {'*': }}");
+        let auth = RegistryAuth { username: Some("a".into()), password: Some(password), auth: None };
+        original.registries.configs.entry("a:1".into()).or_default().auth = auth;
+        prop_assert_eq!(load(&file::to_yaml(&original).unwrap(), None), Ok(original));
+    }
+
+    #[test]
+    fn damaged_file_loads_or_names_a_line(at in 0..120usize, damage in "[-:{}\\[\\]&*!,'\t\n a1é]{1,3}") {
+        let mut body = "network:\n  podCIDRs: [10.1.0.0/16]\nhosts:\n- name: a\n  address: 10.0.0.1\n  labels: {a: b}\n  taints: ['a:NoSchedule']\nkubelet: {maxPods: 1}\n".to_owned();
+        body.insert_str(at, &damage);
+        if let Err(error) = load(&format!("{HEADER}{body}"), None) {
+            prop_assert!(error.contains("c.yaml:"), "{}", error);
+        }
+    }
+}

@@ -32,8 +32,14 @@ pub fn merge(text: &str, variable: &str, wanted: &[(&str, FlagSetting)]) -> Stri
         let present = find_flag(&text, value.clone(), flag);
         match (present, wanted) {
             (Some(_), FlagSetting::Usually(_)) | (None, FlagSetting::Not) => (),
-            (Some(_), FlagSetting::StartsWith(wanted)) if get(&text, variable, flag).is_some_and(|list| list.starts_with(&format!("{wanted},"))) => (),
-            (Some(present), FlagSetting::Is(wanted) | FlagSetting::StartsWith(wanted)) => text.replace_range(present, &format!("{flag}={wanted}")),
+            (Some(_), FlagSetting::StartsWith(wanted))
+                if get(&text, variable, flag).is_some_and(|list| list.starts_with(&format!("{wanted},"))) =>
+            {
+                ()
+            }
+            (Some(present), FlagSetting::Is(wanted) | FlagSetting::StartsWith(wanted)) => {
+                text.replace_range(present, &format!("{flag}={wanted}"))
+            }
             (Some(present), FlagSetting::Not) => {
                 let gap = text[present.end..].len() - text[present.end..].trim_start_matches(' ').len();
                 text.replace_range(present.start..present.end + gap, "");

@@ -42,7 +42,11 @@ pub struct NodeDescription {
 
 impl NodeDescription {
     pub fn identity(&self) -> NodeIdentity<'_> {
-        NodeIdentity { name: &self.name, address: self.address, control_plane: self.raft_id.is_some() }
+        NodeIdentity {
+            name: &self.name,
+            address: self.address,
+            control_plane: self.raft_id.is_some(),
+        }
     }
 }
 
@@ -71,7 +75,11 @@ impl JoinBundle {
                 fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?,
             );
         }
-        Ok(Self { machine, credentials, revision: None })
+        Ok(Self {
+            machine,
+            credentials,
+            revision: None,
+        })
     }
 
     /// Writes the bundle to a file that only its owner can read.
@@ -156,7 +164,10 @@ impl JoinBundle {
             .context("the node description (machine.json) is missing")?;
         Ok(Self {
             machine: serde_json::from_slice(&description)?,
- revision: credentials.remove(REVISION_FILE).map(|text| serde_json::from_slice(&text)).transpose()?,
+            revision: credentials
+                .remove(REVISION_FILE)
+                .map(|text| serde_json::from_slice(&text))
+                .transpose()?,
             credentials,
         })
     }

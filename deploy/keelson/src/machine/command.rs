@@ -14,8 +14,8 @@ use super::node_list::NodeList;
 use super::token::JoinToken;
 use super::token_join::JoiningNode;
 use super::{
-    CLUSTER_DIR, cluster_nodes, config, gateway, install, load_balancing, preflight, removal, renewal, token_command, units,
-    virtual_address,
+    CLUSTER_DIR, cluster_nodes, config, gateway, install, load_balancing, preflight, removal, renewal, token_command,
+    units, virtual_address,
 };
 use crate::backup::record;
 use crate::console;
@@ -119,9 +119,21 @@ pub fn init(arguments: &InitArguments) -> Result<()> {
     preflight::check_address(address)?;
     config::overlap::check(&wanted, Some(address))?;
     let virtual_address = arguments.virtual_address.or(wanted.api.virtual_address);
-    ensure!(wanted.api.virtual_address.is_none_or(|own| Some(own) == virtual_address), "--virtual-address differs from api.virtualAddress; give only one of them");
-    ensure!(virtual_address.is_none() || wanted.components.service_proxy, "--virtual-address needs components.serviceProxy");
-    ensure!(virtual_address != Some(address), "{address} is this host's address; the virtual IP must not belong to any node");
+    ensure!(
+        wanted
+            .api
+            .virtual_address
+            .is_none_or(|own| Some(own) == virtual_address),
+        "--virtual-address differs from api.virtualAddress; give only one of them"
+    );
+    ensure!(
+        virtual_address.is_none() || wanted.components.service_proxy,
+        "--virtual-address needs components.serviceProxy"
+    );
+    ensure!(
+        virtual_address != Some(address),
+        "{address} is this host's address; the virtual IP must not belong to any node"
+    );
     let cluster = Path::new(CLUSTER_DIR);
     let mut register = NodeList::load(cluster)?;
     match register.local_node() {
@@ -145,15 +157,16 @@ pub fn init(arguments: &InitArguments) -> Result<()> {
     }
     // On a repeated init the API server may be down, and other nodes may have joined since.
     let _ = sync_node_list(&mut register)?;
-    let has_moved = register
-        .local_node()
-        .is_some_and(|own| own.address != address);
+    let has_moved = register.local_node().is_some_and(|own| own.address != address);
     if virtual_address.is_some() {
         register.set_virtual_address(virtual_address)?;
     }
     config::init::begin()?;
     register.set_api_names(wanted.api_names())?;
-    let bundle = JoinBundle { revision, ..register.add(&name, address, true)? };
+    let bundle = JoinBundle {
+        revision,
+        ..register.add(&name, address, true)?
+    };
     install_bundle(&bundle, arguments.without_gateway)?;
     if let Some(revision) = &bundle.revision {
         block_on(config::init::finish(&register.api()?, revision))??;
@@ -181,7 +194,9 @@ pub fn init(arguments: &InitArguments) -> Result<()> {
         "export KUBECONFIG={}",
         cluster.join("pki/admin.kubeconfig").display()
     ));
-    if !arguments.without_tokens && let Err(error) = token_command::print_join_commands(&register) {
+    if !arguments.without_tokens
+        && let Err(error) = token_command::print_join_commands(&register)
+    {
         console::line(format_args!(
             "cannot create a join token ({error:#}); retry with `keelson token create`"
         ));
@@ -244,7 +259,10 @@ pub fn node(command: &NodeCommand) -> Result<()> {
 }
 
 fn add(register: &mut NodeList, name: &str, address: IpAddr, control_plane: bool, output: &Path) -> Result<()> {
-    let bundle = JoinBundle { revision: config::local::applied()?, ..register.add(name, address, control_plane)? };
+    let bundle = JoinBundle {
+        revision: config::local::applied()?,
+        ..register.add(name, address, control_plane)?
+    };
     bundle.write(output)?;
     // The node may have been removed earlier. If the cluster is unreachable, it cannot have been removed recently
     // either.
@@ -338,7 +356,10 @@ fn rejoin_commands(machine: &NodeDescription) -> String {
 }
 
 fn install_bundle(bundle: &JoinBundle, without_gateway: bool) -> Result<()> {
-    let is_off = bundle.revision.as_ref().is_some_and(|revision| !revision.config.components.gateway);
+    let is_off = bundle
+        .revision
+        .as_ref()
+        .is_some_and(|revision| !revision.config.components.gateway);
     if is_off && without_gateway {
         config::local::remember_no_gateway(true)?;
     }

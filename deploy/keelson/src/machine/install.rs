@@ -70,8 +70,8 @@ pub async fn install(bundle: &JoinBundle, gateway: GatewayAction) -> Result<()> 
         }
     }
     if let Some(revision) = &bundle.revision {
- config::local::install(machine, revision)?;
-}
+        config::local::install(machine, revision)?;
+    }
     containerd::prepare(&programs, cgroups).await?;
     units::start(machine, gateway.unit())?;
     gateway.apply();
@@ -219,7 +219,7 @@ mod tests {
                 raft_peers: Vec::new(),
             },
             credentials: [("encryption.key".to_owned(), b"new".to_vec())].into(),
-revision: None,
+            revision: None,
         };
         let put = |path: &str, text: &str| write(&root.path().join(path), text).expect("written");
         put("etc/kubernetes/pki/encryption.key", "old");

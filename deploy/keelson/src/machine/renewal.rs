@@ -195,7 +195,11 @@ pub async fn renew_node() -> Result<()> {
     }
     let client = csr::request_node_client_certificate(&api, &machine.name).await?;
     let credentials = csr::node_credentials(&machine, &client, &authority, &servers).await?;
-    install::install_credentials(&JoinBundle { machine, credentials, revision: None })?;
+    install::install_credentials(&JoinBundle {
+        machine,
+        credentials,
+        revision: None,
+    })?;
     if file != csr::KUBELET_CLIENT {
         // The daemons were using as a client certificate the one that is now only for serving.
         units::restart_node()?;

@@ -110,7 +110,10 @@ pub fn reset(arguments: &ResetArguments) -> Result<()> {
     };
     step("cannot stop the pods", remove_pods());
     step("cannot remove the nftables rules and routes", clean_kernel());
-    step("cannot remove the registry and hardening files", found.machine.as_ref().map_or(Ok(()), config::local::uninstall));
+    step(
+        "cannot remove the registry and hardening files",
+        found.machine.as_ref().map_or(Ok(()), config::local::uninstall),
+    );
     for path in own_files(root) {
         let kept = wipe(&path, Path::new(VOLUMES_DIR));
         for mount in kept.iter().flatten() {

@@ -84,7 +84,10 @@ pub fn for_node(
         arguments(
             "kubelet.env",
             "KUBELET_ARGS",
-            vec![("--hostname-override", is(name)), ("--node-ip", FlagSetting::StartsWith(address.to_string()))],
+            vec![
+                ("--hostname-override", is(name)),
+                ("--node-ip", FlagSetting::StartsWith(address.to_string())),
+            ],
         ),
         arguments(
             "kube-proxy.env",
@@ -201,7 +204,10 @@ mod tests {
         assert_eq!((&merged["maxPods"], &merged["cgroupRoot"]), (&json!(250), &json!("/")));
 
         let dual_stack = "KUBELET_ARGS=--hostname-override=one --node-ip=10.0.0.1,fd00::1\n";
-        assert_eq!(file(&machine, "kubelet.env", Some(dual_stack)).as_deref(), Some(dual_stack));
+        assert_eq!(
+            file(&machine, "kubelet.env", Some(dual_stack)).as_deref(),
+            Some(dual_stack)
+        );
 
         machine.address = [10, 0, 0, 2].into();
         let present = "KUBELET_ARGS=--hostname-override=one --node-ip=10.0.0.1 --v=4 --node-labels=disk=ssd\n";

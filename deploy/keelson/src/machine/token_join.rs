@@ -80,9 +80,18 @@ impl JoiningNode<'_> {
             let client = request_client_certificate(&api, &machine.name, own.as_deref()).await?;
             let servers = servers(&server, &neighbours);
             let as_node = ApiCredentials::Certificate(&client.certificate, &client.key);
-            let revision = fetch_revision(&ApiClient::new(servers.clone(), &authority, &as_node)?, &machine.name, address).await?;
+            let revision = fetch_revision(
+                &ApiClient::new(servers.clone(), &authority, &as_node)?,
+                &machine.name,
+                address,
+            )
+            .await?;
             let credentials = csr::node_credentials(&machine, &client, &authority, &servers).await?;
-            return Ok(JoinBundle { machine, credentials, revision });
+            return Ok(JoinBundle {
+                machine,
+                credentials,
+                revision,
+            });
         }
         let keys = token_secrets::fetch_shared_keys(&api, self.token).await?;
         let now = OffsetDateTime::now_utc();
@@ -99,7 +108,10 @@ impl JoiningNode<'_> {
         register.add(&name, address, true)?;
         let revision = fetch_revision(&register.api()?.at(server), &name, address).await?;
         register.set_api_names(revision.clone().unwrap_or_default().config.api_names())?;
-        let bundle = JoinBundle { revision, ..register.add(&name, address, true)? };
+        let bundle = JoinBundle {
+            revision,
+            ..register.add(&name, address, true)?
+        };
         removal::unblock_registration(&register.api()?, &name).await?;
         Ok(bundle)
     }
@@ -107,7 +119,9 @@ impl JoiningNode<'_> {
 
 /// The cluster's configuration, if it has one. Fails if this host does not fit its networks.
 async fn fetch_revision(api: &ApiClient, name: &str, address: IpAddr) -> Result<Option<Revision>> {
-    let Some(stored) = StoredConfig::read(api).await? else { return Ok(None) };
+    let Some(stored) = StoredConfig::read(api).await? else {
+        return Ok(None);
+    };
     let revision = stored.revision_for(name).clone();
     overlap::check(&revision.config, Some(address))?;
     Ok(Some(revision))

@@ -109,8 +109,11 @@ pub fn run(command: PkiCommand) -> Result<()> {
                 nodes: to_nodes(control_planes, true).chain(to_nodes(nodes, false)).collect(),
                 other_servers: Vec::new(),
                 virtual_address: None,
-                api_names: super::ApiNames { domain: cluster_domain,
-                kubernetes_address: first_address(service_cluster_ip_range), extra: Vec::new() },
+                api_names: super::ApiNames {
+                    domain: cluster_domain,
+                    kubernetes_address: first_address(service_cluster_ip_range),
+                    extra: Vec::new(),
+                },
             };
             let mut names: Vec<_> = cluster.nodes.iter().map(|node| &node.name).collect();
             names.sort_unstable();

@@ -69,7 +69,11 @@ pub struct ApiNames {
 
 impl Default for ApiNames {
     fn default() -> Self {
-        Self { domain: DOMAIN.into(), kubernetes_address: super::first_address(SERVICE_CIDR.parse().unwrap_or_default()), extra: Vec::new() }
+        Self {
+            domain: DOMAIN.into(),
+            kubernetes_address: super::first_address(SERVICE_CIDR.parse().unwrap_or_default()),
+            extra: Vec::new(),
+        }
     }
 }
 
@@ -159,7 +163,8 @@ impl PkiCluster {
         for suffix in ["", ".default", ".default.svc"] {
             spec.dns_names.push(format!("kubernetes{suffix}"));
         }
-        spec.dns_names.push(format!("kubernetes.default.svc.{}", self.api_names.domain));
+        spec.dns_names
+            .push(format!("kubernetes.default.svc.{}", self.api_names.domain));
         spec.addresses.push(self.api_names.kubernetes_address);
         for name in &self.api_names.extra {
             match name.parse() {

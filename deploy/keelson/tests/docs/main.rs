@@ -1,9 +1,10 @@
 //! Checks the manual against the code: links, search terms and the generated reference pages.
 //!
-//! `KEELSON_REGENERATE=1 cargo test --workspace --test docs` rewrites the generated pages. These tests use only the
-//! standard library, and need the workspace's binaries to be built.
+//! `KEELSON_REGENERATE=1 cargo test --workspace --test docs` rewrites the generated pages. These tests need the
+//! workspace's binaries to be built.
 
 mod cli;
+mod cluster_config;
 mod configuration;
 mod feature_gates;
 mod links;

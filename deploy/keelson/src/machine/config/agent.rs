@@ -53,7 +53,8 @@ pub fn stop() {
 
 /// Prints the agent's problem, if any, and returns the number of problems.
 pub fn report_status() -> usize {
-    let is_stopped = matches!(local::applied(), Ok(Some(_))) && host::run("systemctl", &["is-active", "--quiet", UNIT]).is_err();
+    let is_stopped =
+        matches!(local::applied(), Ok(Some(_))) && host::run("systemctl", &["is-active", "--quiet", UNIT]).is_err();
     let problem = match is_stopped {
         true => Some("this node does not follow changes; run `keelson config enable`".to_owned()),
         false => local::read_file(PROBLEM_FILE).ok().flatten(),
@@ -69,12 +70,19 @@ pub fn run() -> Result<()> {
     let machine = this_node().context("this host is not part of a cluster")?;
     local::recover(&machine)?;
     local::restrict_modes()?;
-    let mut agent = Agent { machine, stored: None, report: NodeReport::default(), reported_at: None };
+    let mut agent = Agent {
+        machine,
+        stored: None,
+        report: NodeReport::default(),
+        reported_at: None,
+    };
     let mut logged = None;
     while std::env::current_exe().is_ok_and(|path| path.exists()) {
         let error = agent.step().err();
         // `keelson status` reports an unreachable API server by itself.
-        let lasting = error.as_ref().filter(|error| error.is::<store::NotApproved>() || error.is::<serde_json::Error>());
+        let lasting = error
+            .as_ref()
+            .filter(|error| error.is::<store::NotApproved>() || error.is::<serde_json::Error>());
         let problem = lasting.map(ToString::to_string).or_else(|| agent.report.error.clone());
         if problem != local::read_file(PROBLEM_FILE)? {
             local::write_file(PROBLEM_FILE, problem.as_deref(), true)?;
@@ -85,7 +93,11 @@ pub fn run() -> Result<()> {
             logged = error;
         }
         let is_busy = agent.stored.as_ref().is_some_and(|stored| stored.next.is_some());
-        std::thread::sleep(if is_busy && logged.is_none() { ROLLOUT_INTERVAL } else { IDLE_INTERVAL });
+        std::thread::sleep(if is_busy && logged.is_none() {
+            ROLLOUT_INTERVAL
+        } else {
+            IDLE_INTERVAL
+        });
     }
     Ok(())
 }
@@ -102,7 +114,11 @@ impl Agent {
         // Read each time, because certificates are renewed.
         let api = ApiClient::from_kubeconfig(&Path::new(CONFIG_DIR).join("pki/kubelet.kubeconfig"))?;
         let digests = block_on(store::approved_digests(&api))??;
-        if self.stored.as_ref().map_or(!digests.is_empty(), |stored| stored.digests != digests) {
+        if self
+            .stored
+            .as_ref()
+            .map_or(!digests.is_empty(), |stored| stored.digests != digests)
+        {
             self.stored = block_on(StoredConfig::read(&api))??;
         }
         if let Some(stored) = &self.stored {
@@ -112,9 +128,16 @@ impl Agent {
             // Each revision is tried once, because every attempt restarts daemons.
             let wanted = stored.revision_for(&self.machine.name);
             if wanted.id != self.report.revision {
-                self.report = NodeReport { revision: wanted.id.clone(), error: self.apply(wanted).err().map(|error| format!("{error:#}")) };
+                self.report = NodeReport {
+                    revision: wanted.id.clone(),
+                    error: self.apply(wanted).err().map(|error| format!("{error:#}")),
+                };
                 self.reported_at = None;
-                console::line(format_args!("revision {}: {}", wanted.id, self.report.error.as_deref().unwrap_or("applied")));
+                console::line(format_args!(
+                    "revision {}: {}",
+                    wanted.id,
+                    self.report.error.as_deref().unwrap_or("applied")
+                ));
             }
         }
         if self.reported_at.is_none_or(|time| time.elapsed() > REPORT_INTERVAL) {
@@ -136,7 +159,9 @@ impl Agent {
         match local::applied()? {
             Some(applied) if applied.id == wanted.id => Ok(()),
             // Nodes that a change does not affect get it all at once, so they must restart nothing.
-            Some(applied) if !super::rollout::affects(&applied.config, &wanted.config, self.machine.identity()) => local::record(wanted),
+            Some(applied) if !super::rollout::affects(&applied.config, &wanted.config, self.machine.identity()) => {
+                local::record(wanted)
+            }
             _ => local::change(&self.machine, wanted),
         }
     }
@@ -144,7 +169,8 @@ impl Agent {
 
 /// Does nothing on a node without the administrator's credentials.
 fn label_new_nodes(config: &ClusterConfig) -> Result<()> {
-    let has_labels = config.node_groups.iter().any(|group| !group.labels.is_empty()) || config.hosts.iter().any(|host| !host.labels.is_empty());
+    let has_labels = config.node_groups.iter().any(|group| !group.labels.is_empty())
+        || config.hosts.iter().any(|host| !host.labels.is_empty());
     let register = NodeList::load(Path::new(CLUSTER_DIR))?;
     if !has_labels || register.is_empty() {
         return Ok(());

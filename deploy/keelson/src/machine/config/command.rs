@@ -76,7 +76,9 @@ pub fn run(command: &ConfigCommand) -> Result<()> {
             block_on(cluster.check_reports())??;
         }
         ConfigCommand::Apply(FileArgument { file }) => Cluster::open()?.apply(file)?,
-        ConfigCommand::Summary(FileArgument { file }) => console::line(serde_json::to_string(&Cluster::open()?.summary(file)?)?),
+        ConfigCommand::Summary(FileArgument { file }) => {
+            console::line(serde_json::to_string(&Cluster::open()?.summary(file)?)?)
+        }
     }
     Ok(())
 }
@@ -103,14 +105,22 @@ fn node_list() -> Result<NodeList> {
     let Some(machine) = found.machine.clone().filter(|_| found.has_authority) else {
         bail!(found.not_control_plane_message());
     };
-    renewal::load_or_create_node_list(machine, &Path::new(CONFIG_DIR).join("pki"), OffsetDateTime::now_utc(), None)
+    renewal::load_or_create_node_list(
+        machine,
+        &Path::new(CONFIG_DIR).join("pki"),
+        OffsetDateTime::now_utc(),
+        None,
+    )
 }
 
 /// This control plane node's revision, or one that describes a cluster from an earlier release.
 pub fn local_revision() -> Result<Revision> {
     match local::applied()? {
         Some(revision) => Ok(revision),
-        None => Ok(Revision { adopted: true, ..Revision::new(adopt::adopt(&local::read_file)?)? }),
+        None => Ok(Revision {
+            adopted: true,
+            ..Revision::new(adopt::adopt(&local::read_file)?)?
+        }),
     }
 }
 
@@ -131,7 +141,12 @@ impl Cluster {
                 None => StoredConfig::new(local_revision()?, store::approved_digests(&api).await?),
             };
             let live = objects::with_config_maps(&api, &stored.current.config).await?;
-            Ok(Self { api, stored, is_stored, live })
+            Ok(Self {
+                api,
+                stored,
+                is_stored,
+                live,
+            })
         })?
     }
 
@@ -146,7 +161,10 @@ impl Cluster {
         );
         if let Some(address) = new.api.virtual_address {
             let nodes = block_on(cluster_nodes::list(&self.api))??;
-            ensure!(nodes.iter().all(|node| node.address != address), "api.virtualAddress: {address} is the address of a node; choose an unused one");
+            ensure!(
+                nodes.iter().all(|node| node.address != address),
+                "api.virtualAddress: {address} is the address of a node; choose an unused one"
+            );
         }
         let mut changes = diff::lines(&managed, &new);
         if changes.is_empty() && (!self.is_stored || !diff::lines(old, &new).is_empty()) {
@@ -163,10 +181,16 @@ impl Cluster {
     async fn check_reports(&self) -> Result<()> {
         let nodes = self.api.get("/api/v1/nodes").await?;
         for node in nodes["items"].as_array().into_iter().flatten() {
-            if let Some(NodeReport { revision, error: Some(error) }) = NodeReport::of(node)
+            if let Some(NodeReport {
+                revision,
+                error: Some(error),
+            }) = NodeReport::of(node)
                 && revision == self.stored.current.id
             {
-                bail!("node {} could not apply the present configuration: {error:?}; to retry, run `systemctl restart keelson-config` on it", node["metadata"]["name"]);
+                bail!(
+                    "node {} could not apply the present configuration: {error:?}; to retry, run `systemctl restart keelson-config` on it",
+                    node["metadata"]["name"]
+                );
             }
         }
         Ok(())

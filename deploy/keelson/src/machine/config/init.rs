@@ -51,7 +51,9 @@ impl ConfigFlags {
     fn load(&self, previous: Option<&ClusterConfig>, has_data: bool) -> Result<ClusterConfig> {
         let mut file = match (&self.config, previous) {
             (Some(path), _) => ConfigFile::read(path)?,
-            (None, Some(previous)) => ConfigFile::parse("the present configuration".as_ref(), &file::to_yaml(previous)?)?,
+            (None, Some(previous)) => {
+                ConfigFile::parse("the present configuration".as_ref(), &file::to_yaml(previous)?)?
+            }
             (None, None) => ConfigFile::default(),
         };
         for (flag, key, value) in [
@@ -94,7 +96,11 @@ impl ConfigFlags {
         if has_flags {
             let running = command::local_revision()?.config;
             let changes = diff::lines(&running, &self.load(Some(&running), true)?);
-            ensure!(changes.is_empty(), "this host is already part of a cluster; make these changes with `keelson config apply`:\n{}", changes.join("\n"));
+            ensure!(
+                changes.is_empty(),
+                "this host is already part of a cluster; make these changes with `keelson config apply`:\n{}",
+                changes.join("\n")
+            );
         }
         Ok(applied)
     }
@@ -128,11 +134,15 @@ pub async fn finish(api: &ApiClient, revision: &Revision) -> Result<()> {
 pub fn identity(name: Option<String>, address: Option<IpAddr>, config: &ClusterConfig) -> Result<(String, IpAddr)> {
     let (own, present) = (host::addresses()?, this_node());
     let listed = config.hosts.iter().find(|host| own.contains(&host.address));
-    let known = present.map(|node| (node.name, node.address)).or(listed.map(|host| (host.name.clone(), host.address)));
+    let known = present
+        .map(|node| (node.name, node.address))
+        .or(listed.map(|host| (host.name.clone(), host.address)));
     let (known_name, known_address) = known.unzip();
     let name = name.or(known_name).map_or_else(token_join::host_name, Ok)?;
     let is_ipv6 = config.primary_service_cidr().addr().is_ipv6();
-    let address = address.or(known_address).or_else(|| daemon::address::default_source_address(is_ipv6));
+    let address = address
+        .or(known_address)
+        .or_else(|| daemon::address::default_source_address(is_ipv6));
     Ok((name, address.map_or_else(|| only_address(&own, is_ipv6), Ok)?))
 }
 
@@ -143,7 +153,10 @@ fn only_address(own: &[IpAddr], is_ipv6: bool) -> Result<IpAddr> {
     };
     match Vec::from_iter(own.iter().filter(is_usable))[..] {
         [address] => Ok(*address),
-        [] => bail!("this host has no IPv{} address; add one, or choose another IP family with --pod-cidr and --service-cidr", if is_ipv6 { 6 } else { 4 }),
+        [] => bail!(
+            "this host has no IPv{} address; add one, or choose another IP family with --pod-cidr and --service-cidr",
+            if is_ipv6 { 6 } else { 4 }
+        ),
         ref several => bail!("this host has no default route; choose one of {several:?} with --address"),
     }
 }

@@ -59,7 +59,10 @@ pub(super) fn write_file(path: &str, text: Option<&str>, is_private: bool) -> Re
     };
     let mode = fs::metadata(path).map_or(0o644, |file| file.permissions().mode());
     // The operator may have made the file a symbolic link.
-    pki::write_private(&fs::canonicalize(path).unwrap_or_else(|_| path.to_owned()), text.as_bytes())?;
+    pki::write_private(
+        &fs::canonicalize(path).unwrap_or_else(|_| path.to_owned()),
+        text.as_bytes(),
+    )?;
     if !is_private {
         set_mode(path, mode)?;
     }
@@ -77,11 +80,18 @@ pub(super) fn record(revision: &Revision) -> Result<()> {
 }
 
 fn plan(machine: &NodeDescription, new: &ClusterConfig) -> Result<Vec<FileEdit>> {
-    edit::plan(&applied()?.unwrap_or_default().config, new, machine.identity(), &read_file)
+    edit::plan(
+        &applied()?.unwrap_or_default().config,
+        new,
+        machine.identity(),
+        &read_file,
+    )
 }
 
 fn write(edits: &[FileEdit]) -> Result<()> {
-    edits.iter().try_for_each(|edit| write_file(&edit.path, edit.after.as_deref(), edit.is_private))?;
+    edits
+        .iter()
+        .try_for_each(|edit| write_file(&edit.path, edit.after.as_deref(), edit.is_private))?;
     if Path::new(GENERATED_DIR).exists() {
         fs::set_permissions(GENERATED_DIR, fs::Permissions::from_mode(0o755)).context(GENERATED_DIR)?;
     }
@@ -113,7 +123,12 @@ pub fn uninstall(machine: &NodeDescription) -> Result<()> {
     // A reset must also work if the daemons' own files are damaged.
     let is_outside = |path: &str| path.starts_with("/etc/") && !path.starts_with(CONFIG_DIR);
     let read = |path: &str| if is_outside(path) { read_file(path) } else { Ok(None) };
-    let mut edits = edit::plan(&applied()?.unwrap_or_default().config, &ClusterConfig::default(), machine.identity(), &read)?;
+    let mut edits = edit::plan(
+        &applied()?.unwrap_or_default().config,
+        &ClusterConfig::default(),
+        machine.identity(),
+        &read,
+    )?;
     edits.retain(|edit| is_outside(&edit.path));
     write(&edits)
 }
@@ -122,13 +137,19 @@ pub fn uninstall(machine: &NodeDescription) -> Result<()> {
 pub(super) fn change(machine: &NodeDescription, revision: &Revision) -> Result<()> {
     let old = applied()?.unwrap_or_default().config;
     let edits = plan(machine, &revision.config)?;
-    write_file(JOURNAL_FILE, Some(&serde_json::to_string(&(&revision.id, &edits))?), true)?;
+    write_file(
+        JOURNAL_FILE,
+        Some(&serde_json::to_string(&(&revision.id, &edits))?),
+        true,
+    )?;
     let outcome = write(&edits)
         .and_then(|()| restart(machine, &revision.config, &edits))
         .and_then(|()| switch_gateway(old.components.gateway, revision.config.components.gateway))
         .and_then(|()| record(revision));
     match (outcome, recover(machine)) {
-        (Err(error), Err(again)) => Err(anyhow!("{error:#}; restoring the previous settings failed too: {again:#}")),
+        (Err(error), Err(again)) => Err(anyhow!(
+            "{error:#}; restoring the previous settings failed too: {again:#}"
+        )),
         (outcome, recovered) => outcome.and(recovered),
     }
 }
@@ -144,18 +165,24 @@ pub(super) fn recover(machine: &NodeDescription) -> Result<()> {
 
 /// Reverts the journal's edits, unless its revision was completed.
 fn restore_files() -> Result<Option<Vec<FileEdit>>> {
-    let Some((id, edits)) = read_json::<(String, Vec<FileEdit>)>(JOURNAL_FILE)? else { return Ok(None) };
+    let Some((id, edits)) = read_json::<(String, Vec<FileEdit>)>(JOURNAL_FILE)? else {
+        return Ok(None);
+    };
     if applied()?.is_some_and(|applied| applied.id == id) {
         return Ok(None);
     }
-    edits.iter().try_for_each(|edit| write_file(&edit.path, edit.before.as_deref(), edit.is_private))?;
+    edits
+        .iter()
+        .try_for_each(|edit| write_file(&edit.path, edit.before.as_deref(), edit.is_private))?;
     Ok(Some(edits))
 }
 
 /// Restarts the daemons whose files or certificates changed, and checks that they keep running.
 fn restart(machine: &NodeDescription, config: &ClusterConfig, edits: &[FileEdit]) -> Result<()> {
     let has_new_names = machine.raft_id.is_some() && update_certificate(machine, config)?;
-    let is_affected = |daemon: &&str| edits.iter().any(|edit| edit.daemon() == Some(daemon)) || (has_new_names && *daemon == API_SERVER);
+    let is_affected = |daemon: &&str| {
+        edits.iter().any(|edit| edit.daemon() == Some(daemon)) || (has_new_names && *daemon == API_SERVER)
+    };
     let daemons = Vec::from_iter(DAEMONS.into_iter().filter(is_affected));
     let state = |daemon| host::run("systemctl", &["show", "--property=InvocationID,ActiveState", daemon]);
     let mut started = Vec::new();
@@ -168,7 +195,10 @@ fn restart(machine: &NodeDescription, config: &ClusterConfig, edits: &[FileEdit]
         std::thread::sleep(STABILITY_PERIOD);
     }
     for (daemon, started) in daemons.iter().zip(started) {
-        ensure!(state(daemon)? == started, "{daemon} exited after it had started (see `journalctl -u {daemon}`)");
+        ensure!(
+            state(daemon)? == started,
+            "{daemon} exited after it had started (see `journalctl -u {daemon}`)"
+        );
     }
     Ok(())
 }

@@ -13,5 +13,5 @@ mod rollout;
 pub(super) mod store;
 
 pub use agent::{UNIT, enable, report_status, stop};
-pub use init::ConfigFlags;
 pub use command::{ClusterSummary, ConfigCommand, run};
+pub use init::ConfigFlags;

@@ -40,10 +40,16 @@ pub async fn with_config_maps(api: &ApiClient, config: &ClusterConfig) -> Result
     let text = |key: &str| addresses["data"][key].as_str().unwrap_or_default().trim();
     live.api.virtual_address = text(API_KEY).parse().ok();
     if config.components.load_balancer {
-        live.load_balancer.pools = text(SERVICES_KEY).replace(',', " ").split_whitespace().map(String::from).collect();
+        live.load_balancer.pools = text(SERVICES_KEY)
+            .replace(',', " ")
+            .split_whitespace()
+            .map(String::from)
+            .collect();
     }
     let acme = get_optional(api, &format!("{CONFIG_MAPS}/acme")).await?;
-    let values = ACME_KEYS.iter().filter_map(|(key, name)| Some((key.to_string(), acme["data"][name].as_str()?.to_owned())));
+    let values = ACME_KEYS
+        .iter()
+        .filter_map(|(key, name)| Some((key.to_string(), acme["data"][name].as_str()?.to_owned())));
     live.acme = (config.components.gateway && !acme.is_null()).then(|| values.collect());
     Ok(live)
 }
@@ -64,8 +70,12 @@ pub fn managed_part(mut live: ClusterConfig, configs: [&ClusterConfig; 2]) -> Cl
 
 /// Updates the cluster-wide objects, once all API servers run with `new`.
 pub async fn update(api: &ApiClient, old: &ClusterConfig, new: &ClusterConfig) -> Result<()> {
-    let pools = |config: &ClusterConfig| json!(Some(config.load_balancer.pools.join(",")).filter(|list| !list.is_empty()));
-    for (key, old, new) in [(API_KEY, json!(old.api.virtual_address), json!(new.api.virtual_address)), (SERVICES_KEY, pools(old), pools(new))] {
+    let pools =
+        |config: &ClusterConfig| json!(Some(config.load_balancer.pools.join(",")).filter(|list| !list.is_empty()));
+    for (key, old, new) in [
+        (API_KEY, json!(old.api.virtual_address), json!(new.api.virtual_address)),
+        (SERVICES_KEY, pools(old), pools(new)),
+    ] {
         if !old.is_null() || !new.is_null() {
             upsert(api, CONFIG_MAPS, "load-balancing", json!({"data": {key: new}})).await?;
         }
@@ -82,7 +92,12 @@ pub async fn update(api: &ApiClient, old: &ClusterConfig, new: &ClusterConfig) -
     }
     if was.gateway && !is.gateway {
         remove_class(api, "networking.k8s.io/v1/ingressclasses/keelson", "ingress-class").await?;
-        remove_class(api, "gateway.networking.k8s.io/v1/gatewayclasses/keelson", "gateway-class").await?;
+        remove_class(
+            api,
+            "gateway.networking.k8s.io/v1/gatewayclasses/keelson",
+            "gateway-class",
+        )
+        .await?;
     }
     if (was.dns, was.service_proxy) != (is.dns, is.service_proxy) {
         update_dns_service(api, new).await?;
@@ -94,7 +109,10 @@ pub async fn update(api: &ApiClient, old: &ClusterConfig, new: &ClusterConfig) -
 async fn remove_class(api: &ApiClient, path: &str, mark: &str) -> Result<()> {
     let path = format!("/apis/{path}");
     let class = get_optional(api, &path).await?;
-    if class["provisioner"].as_str().is_none_or(|provisioner| provisioner.starts_with("keelson.dev/")) {
+    if class["provisioner"]
+        .as_str()
+        .is_none_or(|provisioner| provisioner.starts_with("keelson.dev/"))
+    {
         api.delete(&path).await?;
     }
     let patch = json!({"metadata": {"annotations": {format!("keelson.dev/{mark}"): null}}});
@@ -132,10 +150,19 @@ pub async fn update_node(api: &ApiClient, name: &str, old: &NodeSettings, new: &
 /// Labels the nodes that have joined since the last call. A kubelet may not give itself labels such as its role.
 pub async fn label_new_nodes(api: &ApiClient, config: &ClusterConfig) -> Result<()> {
     let nodes = api.get(&format!("/api/v1/nodes?labelSelector=%21{LABELED}")).await?;
-    for name in nodes["items"].as_array().into_iter().flatten().filter_map(|node| node["metadata"]["name"].as_str()) {
+    for name in nodes["items"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(|node| node["metadata"]["name"].as_str())
+    {
         let mut labels = NodeSettings::new(config, name, false).labels;
         labels.insert(LABELED.into(), "true".into());
-        api.patch(&format!("/api/v1/nodes/{name}"), &json!({"metadata": {"labels": labels}})).await?;
+        api.patch(
+            &format!("/api/v1/nodes/{name}"),
+            &json!({"metadata": {"labels": labels}}),
+        )
+        .await?;
     }
     Ok(())
 }

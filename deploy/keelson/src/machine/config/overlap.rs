@@ -20,8 +20,13 @@ pub fn check(config: &ClusterConfig, address: Option<IpAddr>) -> Result<()> {
     if let Some(address) = address.filter(|address| address.is_ipv6() != primary.addr().is_ipv6()) {
         let problem = format!("{address} is not in the IP family of the Service network {primary}");
         // Earlier releases accepted this with the default networks.
-        ensure!(config.network.service_cidrs == Network::default().service_cidrs, "{problem}; choose another with --address");
-        console::line(format_args!("warning: {problem}; see --pod-cidr and --service-cidr of `keelson init`"));
+        ensure!(
+            config.network.service_cidrs == Network::default().service_cidrs,
+            "{problem}; choose another with --address"
+        );
+        console::line(format_args!(
+            "warning: {problem}; see --pod-cidr and --service-cidr of `keelson init`"
+        ));
     }
     let table = |name| std::fs::read_to_string(format!("/proc/net/{name}")).unwrap_or_default();
     let routes = parse_routes(&table("route"), &table("ipv6_route"));
@@ -46,14 +51,22 @@ fn find(network: &Network, addresses: &[IpAddr], routes: &[(IpNet, String)]) -> 
     let mut found = Vec::new();
     for (kind, cidr) in pods.chain(network.service_cidrs.iter().map(|cidr| ("Service", cidr))) {
         if let Some(address) = addresses.iter().find(|address| cidr.contains(*address)) {
-            found.push((true, format!("the {kind} network {cidr} contains this host's address {address}")));
+            found.push((
+                true,
+                format!("the {kind} network {cidr} contains this host's address {address}"),
+            ));
             continue;
         }
-        let overlapping = routes.iter().filter(|(route, _)| route.prefix_len() >= MIN_PREFIX && rules::overlaps(cidr, route));
+        let overlapping = routes
+            .iter()
+            .filter(|(route, _)| route.prefix_len() >= MIN_PREFIX && rules::overlaps(cidr, route));
         if let Some((route, device)) = overlapping.max_by_key(|(route, _)| route.prefix_len()) {
             // In this mode, the operator routes the pod network.
             let is_intended = kind == "pod" && network.mode == "none";
-            found.push((cidr.contains(route) && !is_intended, format!("the {kind} network {cidr} overlaps this host's route to {route} on {device}")));
+            found.push((
+                cidr.contains(route) && !is_intended,
+                format!("the {kind} network {cidr} overlaps this host's route to {route} on {device}"),
+            ));
         }
     }
     found
@@ -63,8 +76,12 @@ fn find(network: &Network, addresses: &[IpAddr], routes: &[(IpNet, String)]) -> 
 fn parse_routes(ipv4: &str, ipv6: &str) -> Vec<(IpNet, String)> {
     let ipv4 = ipv4.lines().filter_map(|line| {
         let fields = Vec::from_iter(line.split_whitespace());
-        let address = |index: usize| Some(Ipv4Addr::from(u32::from_str_radix(fields.get(index)?, 16).ok()?.to_ne_bytes()).into());
-        Some((IpNet::with_netmask(address(1)?, address(7)?).ok()?, fields[0].to_owned()))
+        let address =
+            |index: usize| Some(Ipv4Addr::from(u32::from_str_radix(fields.get(index)?, 16).ok()?.to_ne_bytes()).into());
+        Some((
+            IpNet::with_netmask(address(1)?, address(7)?).ok()?,
+            fields[0].to_owned(),
+        ))
     });
     let ipv6 = ipv6.lines().filter_map(|line| {
         let mut fields = line.split_whitespace();
@@ -87,8 +104,16 @@ mod tests {
             ("192.0.2.1", "10.96.7.0/24", &[true]),
             ("10.0.0.1", "10.0.0.0/8", &[false, false]),
         ] {
-            let found = find(&Network::default(), &[address.parse().unwrap()], &[(route.parse().unwrap(), "eth0".into())]);
-            assert_eq!(Vec::from_iter(found.iter().map(|(is_fatal, _)| *is_fatal)), expected, "{found:?}");
+            let found = find(
+                &Network::default(),
+                &[address.parse().unwrap()],
+                &[(route.parse().unwrap(), "eth0".into())],
+            );
+            assert_eq!(
+                Vec::from_iter(found.iter().map(|(is_fatal, _)| *is_fatal)),
+                expected,
+                "{found:?}"
+            );
         }
     }
 
@@ -97,6 +122,9 @@ mod tests {
         let ipv4 = "Iface\tDestination\tGateway\neth0\t0007600A\t00000000\t0001\t0\t0\t0\t00FFFFFF\t0\t0\t0\n";
         let ipv6 = "fd000042000000000000000000000000 40 0 00 0 00000100 00000001 00000000 00000001 eth1\n";
         let expected = [("10.96.7.0/24", "eth0"), ("fd00:42::/64", "eth1")];
-        assert_eq!(parse_routes(ipv4, ipv6), expected.map(|(route, device)| (route.parse().unwrap(), device.to_owned())));
+        assert_eq!(
+            parse_routes(ipv4, ipv6),
+            expected.map(|(route, device)| (route.parse().unwrap(), device.to_owned()))
+        );
     }
 }

@@ -54,13 +54,28 @@ impl<'a> Rollout<'a> {
     pub async fn new(api: &'a ApiClient, stored: StoredConfig) -> Result<Self> {
         let mut nodes = cluster_nodes::list(api).await?;
         nodes.sort_by_key(|node| !node.control_plane);
-        Ok(Self { api, stored, nodes, progress: Progress::start() })
+        Ok(Self {
+            api,
+            stored,
+            nodes,
+            progress: Progress::start(),
+        })
     }
 
     pub async fn run(mut self, new: ClusterConfig) -> Result<()> {
         let old = self.stored.current.config.clone();
         let mut affected = self.nodes.clone();
-        affected.retain(|node| affects(&old, &new, NodeIdentity { name: &node.name, address: node.address, control_plane: node.control_plane }));
+        affected.retain(|node| {
+            affects(
+                &old,
+                &new,
+                NodeIdentity {
+                    name: &node.name,
+                    address: node.address,
+                    control_plane: node.control_plane,
+                },
+            )
+        });
         self.check_nodes(&affected).await?;
         if self.stored.next.as_ref().is_some_and(|next| next.config != new) {
             self.progress.step("rolling back an interrupted change first");
@@ -73,13 +88,18 @@ impl<'a> Rollout<'a> {
         store::grant_nodes(self.api).await?;
         for node in &affected {
             if node.is_silent {
-                self.progress.step(format_args!("{}: unreachable; it will apply the change when it returns", node.name));
+                self.progress.step(format_args!(
+                    "{}: unreachable; it will apply the change when it returns",
+                    node.name
+                ));
             } else if let Err(error) = self.release(node).await {
                 ensure!(!error.is::<ConcurrentChange>(), error);
                 self.progress.step(format_args!("{}: failed; rolling back", node.name));
                 let outcome = match self.roll_back().await {
                     Ok(()) => "the change was rolled back".to_owned(),
-                    Err(error) => format!("the rollback is incomplete ({error:#}); apply the previous file to finish it"),
+                    Err(error) => {
+                        format!("the rollback is incomplete ({error:#}); apply the previous file to finish it")
+                    }
                 };
                 bail!("{}: {error:#}; {outcome}", node.name);
             }
@@ -96,7 +116,10 @@ impl<'a> Rollout<'a> {
         for node in affected {
             let name = &node.name;
             if node.is_silent {
-                ensure!(!node.control_plane, "the control plane node {name} is unreachable; repair or remove it first");
+                ensure!(
+                    !node.control_plane,
+                    "the control plane node {name} is unreachable; repair or remove it first"
+                );
                 continue;
             }
             retry(AGENT_TIMEOUT, async || {
@@ -123,8 +146,16 @@ impl<'a> Rollout<'a> {
 
     /// Restarting an API server while another is down could lose quorum.
     async fn check_other_servers(&self, node: &ClusterNode) -> Result<()> {
-        let others = Vec::from_iter(self.nodes.iter().filter(|other| node.control_plane && *other != node).cloned());
-        retry(API_TIMEOUT, async || cluster_nodes::check_servers(self.api, &others).await).await
+        let others = Vec::from_iter(
+            self.nodes
+                .iter()
+                .filter(|other| node.control_plane && *other != node)
+                .cloned(),
+        );
+        retry(API_TIMEOUT, async || {
+            cluster_nodes::check_servers(self.api, &others).await
+        })
+        .await
     }
 
     async fn release(&mut self, node: &ClusterNode) -> Result<()> {
@@ -157,7 +188,10 @@ impl<'a> Rollout<'a> {
 
     /// Waits until a node has its revision and is as healthy as before.
     async fn wait_for(&self, node: &ClusterNode) -> Result<()> {
-        let (path, id) = (format!("/api/v1/nodes/{}", node.name), &self.stored.revision_for(&node.name).id);
+        let (path, id) = (
+            format!("/api/v1/nodes/{}", node.name),
+            &self.stored.revision_for(&node.name).id,
+        );
         let report = retry(NODE_TIMEOUT, async || {
             let report = NodeReport::of(&self.api.get(&path).await?).filter(|report| report.revision == *id);
             report.context("the node did not respond; see `journalctl -u keelson-config` on it")

@@ -35,14 +35,20 @@ pub struct Revision {
 
 impl Revision {
     pub fn new(config: ClusterConfig) -> Result<Self> {
-        Ok(Self { id: random_hex::<6>()?, config, adopted: false })
+        Ok(Self {
+            id: random_hex::<6>()?,
+            config,
+            adopted: false,
+        })
     }
 }
 
 fn random_hex<const BYTES: usize>() -> Result<String> {
     let mut bytes = [0; BYTES];
     let random = rustls::crypto::ring::default_provider().secure_random;
-    random.fill(&mut bytes).map_err(|_| anyhow!("cannot generate random numbers"))?;
+    random
+        .fill(&mut bytes)
+        .map_err(|_| anyhow!("cannot generate random numbers"))?;
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
@@ -61,7 +67,9 @@ pub struct StoredConfig {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("the Secret kube-system/{SECRET} was changed or deleted without `keelson config apply`; run that command to restore it")]
+#[error(
+    "the Secret kube-system/{SECRET} was changed or deleted without `keelson config apply`; run that command to restore it"
+)]
 pub struct NotApproved;
 
 #[derive(Debug, thiserror::Error)]
@@ -76,7 +84,11 @@ fn approval_rule(digests: &BTreeSet<String>) -> Value {
 fn digests_in(role: &Value) -> BTreeSet<String> {
     let rule = &role["rules"][0];
     let digests = strings(&rule["resourceNames"]).map(String::from).collect();
-    if *rule == approval_rule(&digests) { digests } else { BTreeSet::new() }
+    if *rule == approval_rule(&digests) {
+        digests
+    } else {
+        BTreeSet::new()
+    }
 }
 
 fn digest(bytes: &[u8]) -> String {
@@ -93,7 +105,11 @@ pub async fn approved_digests(api: &ApiClient) -> Result<BTreeSet<String>> {
 
 impl StoredConfig {
     pub fn new(current: Revision, digests: BTreeSet<String>) -> Self {
-        Self { current, digests, ..Self::default() }
+        Self {
+            current,
+            digests,
+            ..Self::default()
+        }
     }
 
     pub async fn read(api: &ApiClient) -> Result<Option<Self>> {
@@ -102,7 +118,8 @@ impl StoredConfig {
             let secret = get_optional(api, &format!("{SECRETS}/{SECRET}")).await?;
             let bytes = STANDARD.decode(secret["data"]["state"].as_str().unwrap_or_default())?;
             if digests.contains(&digest(&bytes)) {
-                let stored = serde_json::from_slice(&bytes).context("the cluster configuration is from a newer release; upgrade this node")?;
+                let stored = serde_json::from_slice(&bytes)
+                    .context("the cluster configuration is from a newer release; upgrade this node")?;
                 return Ok(Some(Self { digests, ..stored }));
             }
             // A write may have come between the two reads.
@@ -142,7 +159,13 @@ async fn approve(api: &ApiClient, expected: &[&BTreeSet<String>], digests: &BTre
     let role = get_optional(api, &format!("{roles}/{ROLE}")).await?;
     ensure!(expected.contains(&&digests_in(&role)), ConcurrentChange);
     let metadata = json!({"resourceVersion": role["metadata"]["resourceVersion"]});
-    upsert(api, &roles, ROLE, json!({"metadata": metadata, "rules": [approval_rule(digests)]})).await
+    upsert(
+        api,
+        &roles,
+        ROLE,
+        json!({"metadata": metadata, "rules": [approval_rule(digests)]}),
+    )
+    .await
 }
 
 /// Lets nodes read the two objects.
