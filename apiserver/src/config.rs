@@ -93,6 +93,9 @@ pub struct ServerSettings {
     /// Private key of the kubelet client certificate.
     #[arg(long, value_name = "FILE")]
     pub kubelet_client_key: Option<PathBuf>,
+    /// CA (PEM) that verifies upstream kubelets. Keelson's are always verified with the client CA [default: none].
+    #[arg(long, value_name = "FILE")]
+    pub kubelet_certificate_authority: Option<PathBuf>,
     /// Ranges of the Services' cluster IPs, at most one for IPv4 and one for IPv6, the default first [default: 10.96.0.0/16].
     #[arg(long, value_delimiter = ',', value_name = "CIDRS")]
     pub service_cluster_ip_range: Option<Vec<IpNet>>,
@@ -288,6 +291,7 @@ pub struct Config {
     pub event_ttl: Duration,
     pub runtime_config: RuntimeConfig,
     pub has_console: bool,
+    pub kubelet_ca: Option<PathBuf>,
     pub skipped_objects: Vec<DefaultObjects>,
     /// The console's OIDC client ID and scopes.
     pub console_login: Option<(String, String)>,
@@ -416,6 +420,7 @@ impl Config {
                 .map_err(|why| ConfigError::Usage(format!("--runtime-config: {why}")))?,
             event_ttl: parse_duration_flag("event-ttl", s.event_ttl.as_deref().unwrap_or("1h"))?,
             has_console: s.enable_console != Some(false),
+            kubelet_ca: s.kubelet_certificate_authority,
             skipped_objects: s.skip_default_objects,
             console_login: console_login(s.console_client_id, &s.console_scopes)?,
             delay: Duration::from_secs(s.shutdown_delay_duration.unwrap_or(0)),
@@ -464,6 +469,9 @@ impl ServerSettings {
             tls_cipher_suites: flag_or_file(self.tls_cipher_suites, file.tls_cipher_suites),
             client_ca_file: self.client_ca_file.or(file.client_ca_file),
             kubelet_client_certificate: self.kubelet_client_certificate.or(file.kubelet_client_certificate),
+            kubelet_certificate_authority: self
+                .kubelet_certificate_authority
+                .or(file.kubelet_certificate_authority),
             kubelet_client_key: self.kubelet_client_key.or(file.kubelet_client_key),
             service_cluster_ip_range: self.service_cluster_ip_range.or(file.service_cluster_ip_range),
             service_node_port_range: self.service_node_port_range.or(file.service_node_port_range),

@@ -192,10 +192,16 @@ async fn serve_until(config: Config, listener: std::net::TcpListener, shutdown: 
         // Refuse an unusable CA file now, rather than when another server appears.
         peers::client(&aggregator, config.advertise).map_err(ConfigError::Usage)?;
     }
-    // As upstream: the serving certificates of upstream kubelets are not verified, and this server presents its client
-    // certificate.
+    // As upstream: the serving certificates of upstream kubelets are verified only if there is a CA for them, and this
+    // server presents its client certificate.
+    let kubelet_roots = match config.kubelet_ca.clone() {
+        Some(path) => {
+            TrustRoots::Bundle(egress::tls::read_pem(&path).map_err(|source| ConfigError::Read { path, source })?)
+        }
+        None => TrustRoots::Unchecked,
+    };
     let identity = ClientIdentity::from_files(&config.peer.certificate, &config.peer.key)?;
-    let stock = outgoing.proxied(egress::tls::config(&TrustRoots::Unchecked, Some(identity))?);
+    let stock = outgoing.proxied(egress::tls::config(&kubelet_roots, Some(identity))?);
     let kubelets: ChannelFactory = match outgoing.kubelet_tunnel(peer.config(&["h2"])?) {
         Some(tunnel) => {
             Arc::new(move |address| Ok(raft::endpoint(address)?.connect_with_connector_lazy(tunnel.clone())))

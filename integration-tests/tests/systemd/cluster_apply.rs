@@ -76,13 +76,16 @@ fn five_hosts_are_installed_from_the_manual() {
     assert_fails(&workstation, &format!("{nodes} worker-2"), "NotFound");
 }
 
-fn resume_and_upgrade(label: &str, builds: &MarkedBuilds, suffix: &str, second_role: &str, directory: &str) {
-    let (workstation, hosts) = boot(label, builds, 2);
-    let file = format!(
+fn two_hosts_file(second_role: &str) -> String {
+    format!(
         "apiVersion: config.keelson.dev/v1\nkind: ClusterConfiguration\nhosts:\n\
          - {{name: one, address: 10.0.0.1, role: control-plane}}\n- {{name: two, address: 10.0.0.2, role: {second_role}}}\n"
-    );
-    workstation.write("cluster.yaml", file.as_bytes());
+    )
+}
+
+fn resume_and_upgrade(label: &str, builds: &MarkedBuilds, suffix: &str, second_role: &str, directory: &str) {
+    let (workstation, hosts) = boot(label, builds, 2);
+    workstation.write("cluster.yaml", two_hosts_file(second_role).as_bytes());
     let [old, new] = ["old", "new"].map(|mark| format!("{APPLY} --release /keelson/{mark}{suffix}"));
     // Each host fails once after it has received its keys and settings.
     let obstacle = "/etc/systemd/system/kube-proxy.service.d";
@@ -128,4 +131,29 @@ fn installation_from_packages_resumes_and_is_upgraded() {
         "worker",
         "/usr/bin",
     );
+}
+
+#[test]
+#[ignore = "needs a build of the release; make test-full PART=upgrade"]
+fn released_cluster_upgrades_and_rolls_back_with_apply() {
+    let directory = crate::releases::stage(&testing::tool("release-f2230b6"));
+    let builds = MarkedBuilds { directory };
+    let (workstation, hosts) = boot("released", &builds, 2);
+    run(&hosts[0], "/keelson/old/keelson init --name one --address 10.0.0.1");
+    let join = run(&hosts[0], "keelson token create");
+    run(&hosts[1], &format!("/keelson/old/{} --name two", join.trim()));
+    workstation.write(
+        "cluster.yaml",
+        (two_hosts_file("worker") + "kubelet: {maxPods: 77}").as_bytes(),
+    );
+    assert_fails(
+        &workstation,
+        &format!("/keelson/new/{APPLY}"),
+        "add --release to upgrade it",
+    );
+    run(&workstation, &format!("/keelson/new/{APPLY} --release /keelson/new"));
+    wait_for(&hosts[0], "kubectl get nodes -o jsonpath={..capacity.pods}", "77 77");
+    run(&hosts[1], "keelson upgrade --back");
+    crate::releases::check(&hosts[1], "kubelet", "old");
+    wait_for(&hosts[1], "systemctl show -p ActiveState keelson-config", "=inactive");
 }

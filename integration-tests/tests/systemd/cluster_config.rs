@@ -204,7 +204,7 @@ fn dual_stack_cluster_follows_the_manual() {
     );
 
     eprintln!("--- the second node fails, and both roll back");
-    write(&(good.replace("maxPods: 50", "cpuManagerPolicy: fastest") + "kubelet: {maxPods: 77}\n"));
+    write(&(good.replace("maxPods: 50", "containerLogMaxSize: huge") + "kubelet: {maxPods: 77}\n"));
     assert_fails(&one, APPLY, "the change was rolled back");
     run(&one, "! grep maxPods /etc/kubernetes/kubelet.yaml");
     run(
@@ -231,6 +231,15 @@ fn dual_stack_cluster_follows_the_manual() {
     wait_for(&one, group, "60 example.com/other");
     only_administrators_change_it(&one, &two);
 
+    start_pod(
+        &one,
+        "mapped",
+        "alpha",
+        "keelson.dev/web:1",
+        "--port=8080 --hostport=8080",
+    );
+    wait_for(&one, "iptables-save", "CNI-HOSTPORT");
+
     eprintln!("--- it survives a restore, and a reset removes the credentials");
     run(
         &one,
@@ -238,7 +247,7 @@ fn dual_stack_cluster_follows_the_manual() {
     );
     run(
         &one,
-        "! grep -rs Basic /etc/containerd && test ! -e /etc/kubernetes/applied",
+        "! iptables-save | grep CNI- && ! grep -rs Basic /etc/containerd && test ! -e /etc/kubernetes/applied",
     );
     run(
         &one,

@@ -135,4 +135,13 @@ fn upgrade_and_roll_back(release: &Path) {
         run(machine, "/keelson/new/keelson upgrade /keelson/new");
         run(machine, "cmp /usr/local/bin/keelson /keelson/new/keelson");
     }
+
+    eprintln!("--- the cluster gets a configuration that describes it, and follows a change");
+    run(&two, "keelson config enable");
+    run(
+        &one,
+        "(keelson config get; echo 'kubelet: {maxPods: 77}') | keelson config apply -f -",
+    );
+    crate::cluster_config::wait_for(&one, "kubectl get nodes -o jsonpath={..capacity.pods}", "77 77");
+    check_all();
 }

@@ -76,7 +76,7 @@ pub fn apply(arguments: &ApplyArguments) -> Result<()> {
     }
     if let Some(path) = &arguments.write_kubeconfig {
         let text = run.leader.run(&format!("cat {ADMIN_KUBECONFIG}"), "")?;
-        pki::write_private(&std::path::absolute(path)?, text.as_bytes())?;
+        pki::write_private(path, text.as_bytes())?;
     }
     run.wait_until_ready()
 }

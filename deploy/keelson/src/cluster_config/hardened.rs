@@ -39,6 +39,10 @@ pub fn render(files: &mut NodeFiles) {
     // Replacing the operator's own files or lists could weaken the cluster.
     for (flag, value) in [
         ("--admission-control-config-file", admission),
+        (
+            "--kubelet-certificate-authority",
+            "/run/credentials/kube-apiserver.service/ca.crt".into(),
+        ),
         ("--tls-cipher-suites", CIPHER_SUITES.join(",")),
     ] {
         files.flags.insert((API_SERVER, flag), FlagValue::Fallback(value));

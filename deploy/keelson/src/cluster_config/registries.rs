@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use super::formats::{consists_of, is_authority};
 use super::render::{Document, NodeFiles};
 use super::rules::Problems;
-use super::{ClusterConfig, Mirror, Registries, RegistryAuth, RegistryConfig};
+use super::{ClusterConfig, Mirror, Registries, RegistryAuth, RegistryConfig, RegistryTls};
 
 pub const HOSTS_DIR: &str = "/etc/containerd/certs.d";
 const DOCKER_HUB: [&str; 3] = ["docker.io", "registry-1.docker.io", "index.docker.io"];
@@ -110,7 +110,11 @@ pub fn render(registries: &Registries, files: &mut NodeFiles) {
             );
         }
     }
-    let configured = registries.configs.keys().map(|host| namespace(host));
+    let with_tls = registries
+        .configs
+        .iter()
+        .filter(|(_, config)| config.tls != RegistryTls::default());
+    let configured = with_tls.map(|(host, _)| namespace(host));
     for name in BTreeSet::from_iter(registries.mirrors.keys().map(String::as_str).chain(configured)) {
         let directory = format!("{HOSTS_DIR}/{}", if name == "*" { "_default" } else { name });
         let mut text =

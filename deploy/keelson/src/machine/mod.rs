@@ -13,6 +13,7 @@ pub mod config;
 mod containerd;
 mod csr;
 pub mod gateway;
+mod host_ports;
 mod host_state;
 mod install;
 pub mod load_balancing;

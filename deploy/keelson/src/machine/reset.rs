@@ -111,6 +111,10 @@ pub fn reset(arguments: &ResetArguments) -> Result<()> {
     step("cannot stop the pods", remove_pods());
     step("cannot remove the nftables rules and routes", clean_kernel());
     step(
+        "cannot remove the host port rules",
+        super::host_ports::remove_unused_rules(),
+    );
+    step(
         "cannot remove the registry and hardening files",
         found.machine.as_ref().map_or(Ok(()), config::local::uninstall),
     );

@@ -26,7 +26,11 @@ pub(super) fn update_private(path: &Path, contents: &[u8]) -> Result<(), Error> 
 }
 
 fn write(path: &Path, contents: &[u8]) -> std::io::Result<()> {
-    let directory = path.parent().unwrap_or(Path::new("."));
+    // The parent of a bare file name is the empty path, which cannot be opened.
+    let directory = path
+        .parent()
+        .filter(|parent| *parent != Path::new(""))
+        .unwrap_or(Path::new("."));
     if !directory.exists() {
         fs::create_dir_all(directory)?;
         fs::set_permissions(directory, fs::Permissions::from_mode(0o700))?;

@@ -80,6 +80,16 @@ pub async fn update(api: &ApiClient, old: &ClusterConfig, new: &ClusterConfig) -
             upsert(api, CONFIG_MAPS, "load-balancing", json!({"data": {key: new}})).await?;
         }
     }
+    if old.api.extra_names != new.api.extra_names {
+        // Keeps nodes from getting a serving certificate for one of these names.
+        upsert(
+            api,
+            CONFIG_MAPS,
+            "api-names",
+            json!({"data": {"names": new.api.extra_names.join(",")}}),
+        )
+        .await?;
+    }
     if let Some(acme) = &new.acme {
         let data = Map::from_iter(ACME_KEYS.map(|(key, name)| (name.to_owned(), json!(acme.get(key)))));
         upsert(api, CONFIG_MAPS, "acme", json!({"data": data})).await?;

@@ -159,14 +159,13 @@ impl<'a> Rollout<'a> {
     }
 
     async fn release(&mut self, node: &ClusterNode) -> Result<()> {
+        self.progress.step(format_args!("{}: updating", node.name));
         if !self.stored.released.contains(&node.name) {
             self.check_other_servers(node).await?;
             self.stored.released.push(node.name.clone());
             self.save().await?;
         }
-        self.wait_for(node).await?;
-        self.progress.step(format_args!("{}: updated", node.name));
-        Ok(())
+        self.wait_for(node).await
     }
 
     async fn roll_back(&mut self) -> Result<()> {
