@@ -255,6 +255,17 @@ fn dual_stack_cluster_follows_the_manual() {
     );
     assert_eq!(run(&one, APPLY), "no changes\n");
     run(&one, "kubectl --tls-server-name=new.example.com get --raw /readyz");
+
+    eprintln!("--- a restore also undoes what was configured after the backup");
+    run(
+        &one,
+        &format!("sed -i s/other.example/later.example/ cluster.yaml; {APPLY}"),
+    );
+    run(&one, "keelson restore backup --replace --passphrase-file passphrase");
+    assert_eq!(
+        run(&one, "ls /etc/containerd/certs.d"),
+        "10.0.0.1:5000\nother.example.com\nregistry.example.com\n"
+    );
 }
 
 fn only_administrators_change_it(one: &Machine, two: &Machine) {

@@ -33,10 +33,7 @@ pub fn merge(text: &str, variable: &str, wanted: &[(&str, FlagSetting)]) -> Stri
         match (present, wanted) {
             (Some(_), FlagSetting::Usually(_)) | (None, FlagSetting::Not) => (),
             (Some(_), FlagSetting::StartsWith(wanted))
-                if get(&text, variable, flag).is_some_and(|list| list.starts_with(&format!("{wanted},"))) =>
-            {
-                ()
-            }
+                if get(&text, variable, flag).is_some_and(|list| list.starts_with(&format!("{wanted},"))) => {}
             (Some(present), FlagSetting::Is(wanted) | FlagSetting::StartsWith(wanted)) => {
                 text.replace_range(present, &format!("{flag}={wanted}"))
             }

@@ -31,7 +31,8 @@ const RESET_MARKER: &str = "/var/lib/keelson/reset";
 const DAEMON_USERS: [&str; 3] = ["kube-apiserver", "kube-scheduler", "kube-controller-manager"];
 
 /// Files and directories that are removed entirely.
-const OWNED_PATHS: [&str; 25] = [
+const OWNED_PATHS: [&str; 26] = [
+    config::local::LAST_REVISION_FILE,
     config::local::STATE_DIR,
     crate::cluster_config::render::GENERATED_DIR,
     "/etc/systemd/system/keelson-config.service",

@@ -24,6 +24,8 @@ use crate::{console, host, pki};
 pub const STATE_DIR: &str = "/etc/kubernetes/applied";
 /// The revision that this host's files reflect.
 const REVISION_FILE: &str = "/etc/kubernetes/applied/revision.json";
+/// A copy outside backups. After a restore, it tells which files the abandoned revision has left on this host.
+pub const LAST_REVISION_FILE: &str = "/var/lib/keelson/last-revision.json";
 /// The edits of a change that has not passed its health check yet.
 const JOURNAL_FILE: &str = "/etc/kubernetes/applied/journal.json";
 /// Exists if the operator, not the configuration, turned off this node's gateway.
@@ -76,7 +78,11 @@ pub fn applied() -> Result<Option<Revision>> {
 
 /// Records a revision without applying it.
 pub(super) fn record(revision: &Revision) -> Result<()> {
-    write_file(REVISION_FILE, Some(&serde_json::to_string(revision)?), true)
+    let text = serde_json::to_string(revision)?;
+    // Volumes are in this directory too, so it must not be created private.
+    fs::create_dir_all("/var/lib/keelson").context("cannot create /var/lib/keelson")?;
+    write_file(LAST_REVISION_FILE, Some(&text), true)?;
+    write_file(REVISION_FILE, Some(&text), true)
 }
 
 fn plan(machine: &NodeDescription, new: &ClusterConfig) -> Result<Vec<FileEdit>> {
@@ -113,6 +119,14 @@ pub(super) fn restrict_modes() -> Result<()> {
 pub fn install(machine: &NodeDescription, revision: &Revision) -> Result<()> {
     restore_files()?;
     write_file(JOURNAL_FILE, None, true)?;
+    if let Some(last) = read_json::<Revision>(LAST_REVISION_FILE)?.filter(|last| last.id != revision.id) {
+        write(&edit::plan(
+            &last.config,
+            &revision.config,
+            machine.identity(),
+            &read_file,
+        )?)?;
+    }
     write(&plan(machine, &revision.config)?)?;
     record(revision)
 }
