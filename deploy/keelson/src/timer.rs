@@ -41,12 +41,15 @@ impl SystemdTimer {
 /// Installs a service and its trigger, unless a package has. They use the node's installed `keelson` binary.
 pub fn install_units<const N: usize>(units: [(&str, &str); N]) -> Result<()> {
     for (name, text) in units {
+        let path = Path::new(LOCAL_UNIT_DIR).join(name);
         if !Path::new(PACKAGE_UNIT_DIR).join(name).exists() {
             let program = KEELSON_PATHS.iter().find(|program| Path::new(program).is_file());
             let program = program.context("this host is not part of a cluster; create one with `keelson init`")?;
-            let path = Path::new(LOCAL_UNIT_DIR).join(name);
             fs::write(&path, text.replace(KEELSON_PATHS[0], program))
                 .with_context(|| format!("cannot write {}", path.display()))?;
+        } else if fs::read_to_string(&path).is_ok_and(|text| text.contains(KEELSON_PATHS[1])) {
+            // A copy from before the package would keep running the old binary.
+            fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
         }
     }
     host::run("systemctl", &["daemon-reload"]).map(drop)

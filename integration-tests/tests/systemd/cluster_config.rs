@@ -401,6 +401,14 @@ fn components_are_off_from_the_start_and_can_be_switched() {
     write(&off);
     run(&one, APPLY);
     assert_off();
+
+    eprintln!("--- a worker that is down does not block a change, and catches up");
+    run(&two, "systemctl stop keelson-config kubelet");
+    wait_for(&one, "sleep 1; kubectl get node gpu-1 -o yaml", "NodeStatusUnknown");
+    write(&format!("{off}kubelet: {{maxPods: 77}}\n"));
+    assert!(run(&one, APPLY).contains("gpu-1: unreachable"));
+    run(&two, "systemctl start keelson-config kubelet");
+    wait_for(&one, "kubectl get nodes -o jsonpath={..capacity.pods}", "77 77");
 }
 
 #[test]
