@@ -262,9 +262,10 @@ fn dual_stack_cluster_follows_the_manual() {
         &format!("sed -i s/other.example/later.example/ cluster.yaml; {APPLY}"),
     );
     run(&one, "keelson restore backup --replace --passphrase-file passphrase");
-    assert_eq!(
-        run(&one, "ls /etc/containerd/certs.d"),
-        "10.0.0.1:5000\nother.example.com\nregistry.example.com\n"
+    wait_for(
+        &one,
+        "ls /etc/containerd/certs.d",
+        "10.0.0.1:5000\nother.example.com\nregistry.example.com\n",
     );
 }
 

@@ -24,7 +24,7 @@ use crate::{console, host, pki};
 pub const STATE_DIR: &str = "/etc/kubernetes/applied";
 /// The revision that this host's files reflect.
 const REVISION_FILE: &str = "/etc/kubernetes/applied/revision.json";
-/// A copy outside backups. After a restore, it tells which files the abandoned revision has left on this host.
+/// A copy outside backups. After another cluster's backup is restored here, it tells which files to remove.
 pub const LAST_REVISION_FILE: &str = "/var/lib/keelson/last-revision.json";
 /// The edits of a change that has not passed its health check yet.
 const JOURNAL_FILE: &str = "/etc/kubernetes/applied/journal.json";
