@@ -398,6 +398,11 @@ fn components_are_off_from_the_start_and_can_be_switched() {
         &one,
         "kubectl get --raw /console/; kubectl get configmap acme -n kube-system",
     );
+    wait_for(
+        &one,
+        "kubectl get services -n kube-system --show-labels",
+        "service-proxy-name=keelson",
+    );
     run(&two, "systemctl is-active keelson-gateway");
     write(&off);
     run(&one, APPLY);

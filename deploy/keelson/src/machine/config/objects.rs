@@ -109,7 +109,7 @@ pub async fn update(api: &ApiClient, old: &ClusterConfig, new: &ClusterConfig) -
         )
         .await?;
     }
-    if (was.dns, was.service_proxy) != (is.dns, is.service_proxy) {
+    if (was.dns, was.service_proxy, was.pod_network) != (is.dns, is.service_proxy, is.pod_network) {
         update_dns_service(api, new).await?;
     }
     Ok(())
@@ -139,8 +139,9 @@ async fn update_dns_service(api: &ApiClient, config: &ClusterConfig) -> Result<(
     if !config.components.dns {
         return api.delete(&path).await.map(drop);
     }
-    // Another service proxy would reject the queries, because the Service has no endpoints.
-    let proxy = (!config.components.service_proxy).then_some("keelson");
+    // Another service proxy would reject the queries, because the Service has no endpoints. Some CNI plugins
+    // handle cluster IPs even beside kube-proxy.
+    let proxy = (!config.components.service_proxy || !config.components.pod_network).then_some("keelson");
     let patch = json!({"metadata": {"labels": {"service.kubernetes.io/service-proxy-name": proxy}}});
     api.patch(&path, &patch).await.map(drop)
 }
