@@ -213,6 +213,10 @@ informers! {
     load_balancing: ConfigMap = |_, client: &Client| {
         SharedInformer::new(client, &ListParams::namespace("kube-system").fields("metadata.name=load-balancing"))
     };
+    /// The ConfigMap with the extra names in the API's certificate.
+    api_names: ConfigMap = |_, client: &Client| {
+        SharedInformer::new(client, &ListParams::namespace("kube-system").fields("metadata.name=api-names"))
+    };
     /// The ConfigMaps with further ports for the Ingress address.
     tcp_services: ConfigMap = |_, client: &Client| {
         SharedInformer::new(client, &ListParams::namespace("kube-system").fields("metadata.name=gateway-tcp-services"))

@@ -18,6 +18,8 @@ pub(crate) struct ReservedAddresses {
     pub nodes: Vec<(IpAddr, String)>,
     /// Addresses of API servers, including the virtual IP, and of Services.
     pub servers: Vec<IpAddr>,
+    /// The extra DNS names, wildcards and addresses in the API servers' certificates.
+    pub api_names: Vec<String>,
     /// The Service CIDRs.
     pub ranges: Vec<IpNet>,
     /// The load balancer settings: a certificate for a free address of the pool stays valid when a Service gets that address.
@@ -37,7 +39,10 @@ impl ReservedAddresses {
         let ranges = caches.service_cidrs.list();
         let ranges = ranges.iter().filter_map(|range| range.spec.as_ref()?.cidrs.clone());
         let load_balancing = LoadBalancerSettings::from_caches(caches);
+        let api_names = caches.api_names.get(&ObjectKey::new("kube-system", "api-names"));
+        let api_names = api_names.iter().filter_map(|map| map.data.as_ref()?.get("names"));
         Self {
+            api_names: api_names.flat_map(|list| list.split(',')).map(String::from).collect(),
             nodes: caches.nodes.list().iter().flat_map(|node| addresses(node)).collect(),
             servers: api_servers
                 .chain(services)
@@ -58,7 +63,11 @@ impl ReservedAddresses {
         if let Some((_, name)) = others.find(|(address, _)| is_same(address)) {
             return Some(format!("{ip} is the address of {name}"));
         }
-        if self.servers.iter().any(is_same) || self.ranges.iter().any(|range| range.contains(&ip)) {
+        let mut extra = self.api_names.iter().filter_map(|name| name.parse().ok());
+        if self.servers.iter().any(is_same)
+            || extra.any(|address| is_same(&address))
+            || self.ranges.iter().any(|range| range.contains(&ip))
+        {
             return Some(format!("{ip} is the address of an API server or a service"));
         }
         if matches!(&self.load_balancing.pool, Some(Ok(pool)) if pool.contains(ip)) {
@@ -95,7 +104,17 @@ pub(crate) fn find_foreign_name(wanted: &ParsedCsr, taken: &ReservedAddresses) -
         |name: &str| name.split('.').any(|label| label == "svc") || name.split('.').next() == Some("kubernetes");
     // Some TLS clients match an address against DNS names, so a node named like an address needs to own that address.
     let named_addresses = wanted.names.dns.iter().filter_map(|name| name.parse::<IpAddr>().ok());
-    let strange = |name: &&String| name.as_str() != "localhost" && (name.as_str() != node || is_service(name));
+    let is_api = |name: &str| {
+        let name = name.trim_end_matches('.').to_lowercase();
+        let wildcard = name.split_once('.').map(|(_, parent)| format!("*.{parent}"));
+        name.contains('*')
+            || taken
+                .api_names
+                .iter()
+                .any(|own| *own == name || Some(own) == wildcard.as_ref())
+    };
+    let strange =
+        |name: &&String| name.as_str() != "localhost" && (name.as_str() != node || is_service(name) || is_api(name));
     if let Some(name) = wanted.names.dns.iter().find(strange) {
         return Some(format!("{name} may not belong to the node"));
     }
@@ -117,6 +136,7 @@ mod tests {
                 ([10, 0, 0, 2].into(), "two".into()),
                 ("::ffff:10.0.0.4".parse().unwrap(), "four".into()),
             ],
+            api_names: ["api.example", "*.lb.example", "192.0.2.9"].map(String::from).into(),
             servers: vec![[10, 0, 0, 100].into()],
             ranges: vec!["10.96.0.0/16".parse().unwrap()],
             load_balancing: LoadBalancerSettings {
@@ -127,6 +147,11 @@ mod tests {
         for (node, dns, ip, complaint) in [
             ("two", "two", "10.0.0.2", None),
             ("two", "localhost", "127.0.0.1", None),
+            ("API.example", "API.example", "10.0.0.3", Some("may not belong")),
+            ("a.lb.example", "a.lb.example", "10.0.0.3", Some("may not belong")),
+            ("*.example", "*.example", "10.0.0.3", Some("may not belong")),
+            ("node.example", "node.example", "10.0.0.3", None),
+            ("two", "two", "192.0.2.9", Some("an API server")),
             ("new", "new", "10.0.0.3", None),
             ("kubernetes-3", "kubernetes-3", "10.0.0.3", None),
             ("two", "one", "10.0.0.2", Some("one may not belong to the node")),
