@@ -25,6 +25,18 @@ pub(crate) const API_VERSION: &str = "apiserver.config.keelson.dev/v1";
 /// `kind` of the file.
 pub(crate) const KIND: &str = "KubeApiserverConfiguration";
 
+/// The objects that the API server creates for an optional component.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum DefaultObjects {
+    /// The Service kube-dns.
+    Dns,
+    /// The Gateway API CRDs, and the IngressClass and GatewayClass keelson.
+    Gateway,
+    /// The StorageClass standard.
+    StorageClass,
+}
+
 /// The command line.
 #[derive(clap::Parser, Debug)]
 #[command(
@@ -81,6 +93,9 @@ pub struct ServerSettings {
     /// Private key of the kubelet client certificate.
     #[arg(long, value_name = "FILE")]
     pub kubelet_client_key: Option<PathBuf>,
+    /// CA (PEM) that verifies upstream kubelets. Keelson's are always verified with the client CA [default: none].
+    #[arg(long, value_name = "FILE")]
+    pub kubelet_certificate_authority: Option<PathBuf>,
     /// Ranges of the Services' cluster IPs, at most one for IPv4 and one for IPv6, the default first [default: 10.96.0.0/16].
     #[arg(long, value_delimiter = ',', value_name = "CIDRS")]
     pub service_cluster_ip_range: Option<Vec<IpNet>>,
@@ -154,6 +169,9 @@ pub struct ServerSettings {
     /// Serve the web console at `/console/` [default: true].
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     pub enable_console: Option<bool>,
+    /// Default objects not to create, comma-separated, so that an add-on can provide its own.
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    pub skip_default_objects: Vec<DefaultObjects>,
     /// OIDC client ID for console login; must be an audience of a configured issuer [default: none, log in with a
     /// token].
     #[arg(long, value_name = "ID")]
@@ -273,6 +291,8 @@ pub struct Config {
     pub event_ttl: Duration,
     pub runtime_config: RuntimeConfig,
     pub has_console: bool,
+    pub kubelet_ca: Option<PathBuf>,
+    pub skipped_objects: Vec<DefaultObjects>,
     /// The console's OIDC client ID and scopes.
     pub console_login: Option<(String, String)>,
     /// How long to keep serving, unready, after shutdown is requested.
@@ -400,6 +420,8 @@ impl Config {
                 .map_err(|why| ConfigError::Usage(format!("--runtime-config: {why}")))?,
             event_ttl: parse_duration_flag("event-ttl", s.event_ttl.as_deref().unwrap_or("1h"))?,
             has_console: s.enable_console != Some(false),
+            kubelet_ca: s.kubelet_certificate_authority,
+            skipped_objects: s.skip_default_objects,
             console_login: console_login(s.console_client_id, &s.console_scopes)?,
             delay: Duration::from_secs(s.shutdown_delay_duration.unwrap_or(0)),
             compaction: parse_duration_flag(
@@ -447,6 +469,9 @@ impl ServerSettings {
             tls_cipher_suites: flag_or_file(self.tls_cipher_suites, file.tls_cipher_suites),
             client_ca_file: self.client_ca_file.or(file.client_ca_file),
             kubelet_client_certificate: self.kubelet_client_certificate.or(file.kubelet_client_certificate),
+            kubelet_certificate_authority: self
+                .kubelet_certificate_authority
+                .or(file.kubelet_certificate_authority),
             kubelet_client_key: self.kubelet_client_key.or(file.kubelet_client_key),
             service_cluster_ip_range: self.service_cluster_ip_range.or(file.service_cluster_ip_range),
             service_node_port_range: self.service_node_port_range.or(file.service_node_port_range),
@@ -486,6 +511,7 @@ impl ServerSettings {
             runtime_config: self.runtime_config.or(file.runtime_config),
             event_ttl: self.event_ttl.or(file.event_ttl),
             enable_console: self.enable_console.or(file.enable_console),
+            skip_default_objects: flag_or_file(self.skip_default_objects, file.skip_default_objects),
             console_client_id: self.console_client_id.or(file.console_client_id),
             console_scopes: flag_or_file(self.console_scopes, file.console_scopes),
             shutdown_delay_duration: self.shutdown_delay_duration.or(file.shutdown_delay_duration),
