@@ -8,6 +8,7 @@ CONTROL_PLANES ?= 1
 # How `make up` builds; PROFILE=release for a cluster as fast as an installed one.
 PROFILE ?= quick
 KEELSON := $(TARGET)/$(PROFILE)/keelson
+COMMIT = $(shell git rev-parse HEAD 2>/dev/null)
 RUNNER := PYTHONPATH=.ci python3 -B -m runner
 TOOLS_DIR := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/keelson/tools
 
@@ -32,7 +33,7 @@ help:
 	@echo 'make bench       run the benchmarks'
 
 build:
-	cargo build --release --locked
+	KEELSON_COMMIT=$(COMMIT) cargo build --release --locked
 
 packages:
 	deploy/install-packages packages

@@ -79,7 +79,18 @@ fn release_f2230b6_with_three_control_planes_upgrades_and_rolls_back() {
             ("--back", "old")
         };
         hosts[node].run(["/keelson/new/keelson", "upgrade", argument]);
-        DAEMONS.iter().for_each(|daemon| check(&hosts[node], daemon, binaries));
+        check(&hosts[node], DAEMONS[0], binaries);
+        // The other daemons wait for the last API server, and then for a second run.
+        if levels == ["37"; 3] {
+            for host in &hosts {
+                host.run(["/keelson/new/keelson", "upgrade", argument]);
+                DAEMONS.iter().for_each(|daemon| check(host, daemon, "new"));
+            }
+        } else {
+            DAEMONS[1..]
+                .iter()
+                .for_each(|daemon| check(&hosts[node], daemon, "old"));
+        }
         if round == 0 {
             // A kind that the other members do not know.
             let rule = json!({"apiVersion": "resource.k8s.io/v1", "kind": "DeviceTaintRule", "metadata": {"name": "kept"},

@@ -9,6 +9,8 @@ use crate::machine::Machine;
 use crate::traffic::{self, ClientTraffic};
 use crate::{ADDRESS, DAEMONS, build_dir, copy_kubectl, faults, wait_until_active};
 
+pub const VERSION: &str = env!("CARGO_PKG_VERSION");
+
 /// Binaries and packages that differ only by a marker appended to each file.
 pub struct MarkedBuilds {
     /// Mounted as `/keelson` on the host.
@@ -26,7 +28,7 @@ impl MarkedBuilds {
             build
                 .arg(directory.join(format!("{mark}-programs")))
                 .arg(directory.join(mark))
-                .arg(format!("0.1.0~{number}"));
+                .arg(format!("{VERSION}~{number}"));
             host(build.env("DEB_BUILD_OPTIONS", "nostrip").env("COMPRESSION", "-Znone"));
         }
         versions
@@ -67,8 +69,9 @@ impl MarkedBuilds {
         let tree = self.directory.path().join("broken-tree");
         let package = glob(&self.directory.path().join(mark), "keelson-kubelet_");
         host(Command::new("dpkg-deb").arg("--raw-extract").arg(package).arg(&tree));
-        let script =
-            "#!/bin/sh\n[ \"$1\" != --version ] || exec echo kubelet 0.1.0\necho 'kubelet: broken' >&2\nexit 1\n";
+        let script = format!(
+            "#!/bin/sh\n[ \"$1\" != --version ] || exec echo kubelet {VERSION}\necho 'kubelet: broken' >&2\nexit 1\n"
+        );
         fs::write(tree.join("usr/bin/kubelet"), script).expect("write");
         let package = self.directory.path().join("keelson-kubelet_broken.deb");
         host(
@@ -184,7 +187,7 @@ fn packages_are_upgraded_under_load() {
     check_running(&machine, "new", "/usr/bin");
     let places: Vec<usize> = DAEMONS
         .iter()
-        .filter_map(|daemon| said.find(&format!("{daemon} 0.1.0")))
+        .filter_map(|daemon| said.find(&format!("{daemon} {VERSION}")))
         .collect();
     assert!(places.len() == DAEMONS.len() && places.is_sorted(), "{said}");
     assert!(

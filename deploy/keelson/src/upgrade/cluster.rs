@@ -57,12 +57,16 @@ pub fn upgrade(api: &UpgradeApiClient, user: &str, files: &[&Path], wanted: &[Up
     let archive = tempfile::NamedTempFile::new_in("/var/lib/keelson")
         .context("cannot create a temporary file in /var/lib/keelson")?;
     pack(files, archive.path())?;
-    for NodeUpgrade { host, components } in upgrade_order(&hosts, wanted) {
+    let order = upgrade_order(&hosts, wanted);
+    for (position, NodeUpgrade { host, components }) in order.iter().enumerate() {
         // Restarting an API server while another is down could lose quorum.
         api.check_servers(&hosts)?;
         console::line(format_args!("--- {}", host.name));
         let names = components.iter().map(|component| format!(" --component {component}"));
-        let line = format!("{REMOTE_SCRIPT}{}", names.collect::<String>());
+        let mut line = format!("{REMOTE_SCRIPT}{}", names.collect::<String>());
+        if order[position + 1..].iter().any(|later| later.host == *host) {
+            line.push_str(" --first-pass");
+        }
         let mut command = match api.is_this_node(host) {
             true => ssh::local_command(&line),
             false => ssh::remote_command(user, host.address, &line),

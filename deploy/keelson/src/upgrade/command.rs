@@ -35,6 +35,9 @@ pub struct UpgradeArguments {
     /// Roll back the last upgrade.
     #[arg(long, conflicts_with = "paths")]
     back: bool,
+    /// A second run completes this upgrade, and a rollback undoes both. Used by an upgrade over SSH.
+    #[arg(long, hide = true)]
+    first_pass: bool,
     /// Print a daemon's systemd unit. Used by an older `keelson` during an upgrade.
     #[arg(long, hide = true, value_name = "NAME", conflicts_with_all = ["paths", "back"])]
     print_unit: Option<String>,
@@ -101,12 +104,17 @@ fn upgrade_this_node(
             "skipping {component} until the API server at {server} is upgraded; run this command again afterwards"
         ));
     }
+    let kept = RollbackStore::open();
+    let is_last_pass = waiting.is_empty() && !arguments.first_pass;
     if steps.is_empty() {
+        if is_last_pass && !kept.components().is_empty() {
+            kept.finish()?;
+        }
         console::line("nothing to upgrade");
         return Ok(());
     }
-    let kept = RollbackStore::open();
     kept.begin()?;
+    let is_continued = !kept.components().is_empty();
     for component in &steps {
         kept.save(
             *component,
@@ -123,9 +131,14 @@ fn upgrade_this_node(
         progress: console::Progress::start(),
     };
     if let Some(component) = run::apply(&mut this, &steps)? {
-        // Everything was rolled back, so the saved binaries are not needed.
-        kept.clear()?;
+        // What an earlier pass replaced is still new, so its saved binaries are still needed.
+        if !is_continued {
+            kept.clear()?;
+        }
         bail!("{component} was unhealthy after the upgrade; rolled back to the previous binaries");
+    }
+    if !is_last_pass {
+        return Ok(());
     }
     release.update_metapackages()?;
     kept.finish()?;

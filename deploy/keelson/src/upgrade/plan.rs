@@ -103,7 +103,8 @@ fn minor(version: &Version) -> (u64, u64) {
 
 fn check_step(component: UpgradeComponent, old: &Version, new: &Version) -> Result<()> {
     ensure!(
-        new >= old,
+        // The build metadata starts with a commit hash, which has no order.
+        new.cmp_precedence(old).is_ge(),
         "{component}: {new} is older than {old}, the installed version; to undo the last upgrade, run `keelson upgrade --back`"
     );
     let skips = new.major == old.major && new.minor > old.minor + 1 || new.major > old.major + 1;
@@ -197,6 +198,20 @@ mod tests {
             steps(&all("0.2.0"), &[KubeProxy, KubeScheduler]),
             [KubeScheduler, KubeProxy]
         );
+    }
+
+    #[test]
+    fn build_metadata_does_not_order_versions() {
+        for (old, new, is_allowed) in [
+            ("0.2.0+ffff.kubernetes-1.37", "0.2.0+0a0a.kubernetes-1.37", true),
+            ("0.2.0+dev.kubernetes-1.37", "0.2.0", true),
+            ("0.1.0", "0.2.0+dev.kubernetes-1.37", true),
+            ("0.2.1+0a0a.kubernetes-1.37", "0.2.0+ffff.kubernetes-1.37", false),
+            ("0.2.0+0a0a.kubernetes-1.37", "0.2.0-rc.1+ffff.kubernetes-1.37", false),
+        ] {
+            let planned = plan(&situation(&all(old), new, &[]), &[]);
+            assert_eq!(planned.is_ok(), is_allowed, "{old} to {new}");
+        }
     }
 
     #[test]

@@ -229,7 +229,7 @@ impl ReleaseBinary {
     }
 }
 
-/// Parses a binary's `--version` output, such as `kubelet 0.1.0`.
+/// Parses a binary's `--version` output, such as `kubelet 0.2.0+dev.kubernetes-1.37`.
 ///
 /// # Errors
 ///
