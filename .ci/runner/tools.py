@@ -113,6 +113,9 @@ def release(commit: str) -> Tool:
 
 TOOLS: dict[str, Tool] = {
     "ansible": python("ansible==12.2.0 kubernetes==35.0.0"),
+    "arm64-toolchain": Tool(
+        '"$REPOSITORY/deploy/packages/arm64-toolchain" .', sources="deploy/packages/arm64-toolchain"
+    ),
     "biome": npm("@biomejs/biome@2.2.4"),
     "cargo-deny": crate("cargo-deny", "0.19.0"),
     # Only Debian's testing suite has it. User namespaces also need a newer runc than Debian 12's.

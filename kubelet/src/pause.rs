@@ -12,10 +12,33 @@ use std::path::Path;
 /// Must match containerd's `sandbox_image`.
 pub const IMAGE: &str = "keelson.dev/pause:1";
 
-#[cfg(not(target_arch = "x86_64"))]
-compile_error!("the pause program is written for x86_64; write it for this architecture, too");
+#[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
+compile_error!("the pause program is written for x86_64 and aarch64; write it for this architecture, too");
+
+struct Architecture {
+    /// The name in an image's configuration.
+    name: &'static str,
+    elf_machine: u16,
+    /// The largest page size that a kernel can be built with.
+    segment_alignment: u64,
+}
+
+const ARCHITECTURE: Architecture = if cfg!(target_arch = "aarch64") {
+    Architecture {
+        name: "arm64",
+        elf_machine: 183,
+        segment_alignment: 64 << 10,
+    }
+} else {
+    Architecture {
+        name: "amd64",
+        elf_machine: 62,
+        segment_alignment: 4 << 10,
+    }
+};
 
 // Assembled into this crate and copied out as data; never executed here.
+#[cfg(target_arch = "x86_64")]
 std::arch::global_asm!(
     ".pushsection .rodata.keelson_pause, \"a\"",
     ".globl keelson_pause_begin",
@@ -60,6 +83,55 @@ std::arch::global_asm!(
     ".popsection",
 );
 
+// The same four system calls.
+#[cfg(target_arch = "aarch64")]
+std::arch::global_asm!(
+    ".pushsection .rodata.keelson_pause, \"a\"",
+    ".balign 4",
+    ".globl keelson_pause_begin",
+    ".globl keelson_pause_end",
+    "keelson_pause_begin:",
+    "mov x9, #0x4002",
+    "movk x9, #1, lsl #16",
+    "str x9, [sp, #-16]!",
+    // rt_sigprocmask
+    "mov x8, #135",
+    "mov x0, #0",
+    "mov x1, sp",
+    "mov x2, #0",
+    "mov x3, #8",
+    "svc #0",
+    "2:",
+    // rt_sigtimedwait
+    "mov x8, #137",
+    "mov x0, sp",
+    "mov x1, #0",
+    "mov x2, #0",
+    "mov x3, #8",
+    "svc #0",
+    "cmp x0, #17",
+    "b.eq 3f",
+    "cmp x0, #0",
+    "b.lt 2b",
+    // exit_group
+    "mov x8, #94",
+    "mov x0, #0",
+    "svc #0",
+    "3:",
+    // wait4
+    "mov x8, #260",
+    "mov x0, #-1",
+    "mov x1, #0",
+    "mov x2, #1",
+    "mov x3, #0",
+    "svc #0",
+    "cmp x0, #0",
+    "b.gt 3b",
+    "b 2b",
+    "keelson_pause_end:",
+    ".popsection",
+);
+
 unsafe extern "C" {
     static keelson_pause_begin: u8;
     static keelson_pause_end: u8;
@@ -82,15 +154,15 @@ pub(crate) fn elf_binary() -> Vec<u8> {
     let half = |elf: &mut Vec<u8>, values: &[u16]| values.iter().for_each(|v| elf.extend(v.to_le_bytes()));
     let word = |elf: &mut Vec<u8>, values: &[u32]| values.iter().for_each(|v| elf.extend(v.to_le_bytes()));
     let long = |elf: &mut Vec<u8>, values: &[u64]| values.iter().for_each(|v| elf.extend(v.to_le_bytes()));
-    // ET_EXEC, EM_X86_64, version, entry, program headers at 64, no sections.
-    half(&mut elf, &[2, 62]);
+    // ET_EXEC, machine, version, entry, program headers at 64, no sections.
+    half(&mut elf, &[2, ARCHITECTURE.elf_machine]);
     word(&mut elf, &[1]);
     long(&mut elf, &[BASE + HEADERS, 64, 0]);
     word(&mut elf, &[0]);
     half(&mut elf, &[64, 56, 1, 64, 0, 0]);
     // PT_LOAD, readable and executable: the whole file.
     word(&mut elf, &[1, 5]);
-    long(&mut elf, &[0, BASE, BASE, size, size, 0x1000]);
+    long(&mut elf, &[0, BASE, BASE, size, size, ARCHITECTURE.segment_alignment]);
     elf.extend(code);
     elf
 }
@@ -102,7 +174,7 @@ pub fn write_image(out: impl Write) -> io::Result<()> {
     let layer = layer.into_inner()?;
     let diff_id = format!("sha256:{}", hex(&Sha256::digest(&layer)));
     let config = serde_json::json!({
-        "architecture": "amd64",
+        "architecture": ARCHITECTURE.name,
         "os": "linux",
         "created": "1970-01-01T00:00:00Z",
         "config": {"Entrypoint": ["/pause"], "User": "65535:65535", "WorkingDir": "/"},
@@ -184,11 +256,11 @@ mod tests {
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755))?;
         let mut child = std::process::Command::new(&path).spawn()?;
         let pid = nix::unistd::Pid::from_raw(i32::try_from(child.id())?);
-        // A signal before it starts waiting would kill it; syscall 128 is rt_sigtimedwait.
+        // A signal before it starts waiting would kill it.
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);
         let waits = || {
             let text = std::fs::read_to_string(format!("/proc/{pid}/syscall")).unwrap_or_default();
-            text.starts_with("128 ")
+            text.starts_with(&format!("{} ", libc::SYS_rt_sigtimedwait))
         };
         while !waits() && std::time::Instant::now() < deadline {
             std::thread::yield_now();
