@@ -1,5 +1,8 @@
 //! Upgrades the nodes of a cluster one at a time, over SSH.
 
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
@@ -7,11 +10,15 @@ use anyhow::{Context, Result, ensure};
 
 use super::api::UpgradeApiClient;
 use super::component::UpgradeComponent;
+use super::platform::{self, PROBE_SCRIPT, Platform};
+use super::release::ReleaseFiles;
+use super::signature::{CHECKSUMS, SIGNATURE};
+use super::source::{self, Verification};
 use crate::machine::cluster_nodes::ClusterNode;
 use crate::{console, ssh};
 
-/// Runs on each node, with an archive on stdin that holds this `keelson` and a directory of new binaries.
-const REMOTE_SCRIPT: &str = r#"set -e; mkdir -p /var/lib/keelson; d=$(mktemp -d /var/lib/keelson/new.XXXXXX); trap 'rm -rf "$d"' EXIT; tar -xf - -C "$d"; "$d/keelson" upgrade "$d/new""#;
+/// Runs on each node, with an archive on stdin that holds the release and, if the node can run it, this `keelson`.
+const REMOTE_SCRIPT: &str = r#"set -e; mkdir -p /var/lib/keelson; d=$(mktemp -d /var/lib/keelson/new.XXXXXX); trap 'rm -rf "$d"' EXIT; tar -xf - -C "$d"; for k in "$d" /usr/bin /usr/local/bin; do [ ! -e "$k/keelson" ] || break; done; "$k/keelson" upgrade"#;
 
 /// The components to upgrade on one node in one pass.
 #[derive(Debug, PartialEq, Eq)]
@@ -47,32 +54,50 @@ pub fn upgrade_order<'a>(hosts: &'a [ClusterNode], wanted: &[UpgradeComponent]) 
     first.chain(later).chain(last).collect()
 }
 
-/// Upgrades all nodes to the binaries or packages in `files`.
+/// Upgrades all nodes to the release at `sources`.
 ///
 /// # Errors
 ///
 /// At the first node that fails. It is rolled back, and later nodes are not touched.
-pub fn upgrade(api: &UpgradeApiClient, user: &str, files: &[&Path], wanted: &[UpgradeComponent]) -> Result<()> {
+pub fn upgrade(
+    api: &UpgradeApiClient,
+    user: &str,
+    sources: &[PathBuf],
+    verification: &Verification,
+    wanted: &[UpgradeComponent],
+    work: &Path,
+) -> Result<()> {
     let hosts = api.hosts()?;
-    let archive = tempfile::NamedTempFile::new_in("/var/lib/keelson")
-        .context("cannot create a temporary file in /var/lib/keelson")?;
-    pack(files, archive.path())?;
     let order = upgrade_order(&hosts, wanted);
+    let command = |host: &ClusterNode, line: &str| match api.is_this_node(host) {
+        true => ssh::local_command(line),
+        false => ssh::remote_command(user, host.address, line),
+    };
+    // No node is changed until there are files for all of them.
+    let (mut platforms, mut payloads) = (BTreeMap::new(), BTreeMap::new());
+    for NodeUpgrade { host, .. } in &order {
+        let context = || format!("cannot upgrade {}, so no node was changed", host.name);
+        let platform = Platform::probe(command(host, PROBE_SCRIPT)).with_context(context)?;
+        platforms.insert(&host.name, platform);
+        if let Entry::Vacant(entry) = payloads.entry(platform) {
+            entry.insert(pack(sources, platform, verification, work).with_context(context)?);
+        }
+    }
     for (position, NodeUpgrade { host, components }) in order.iter().enumerate() {
         // Restarting an API server while another is down could lose quorum.
         api.check_servers(&hosts)?;
         console::line(format_args!("--- {}", host.name));
         let names = components.iter().map(|component| format!(" --component {component}"));
-        let mut line = format!("{REMOTE_SCRIPT}{}", names.collect::<String>());
+        let payload = &payloads[&platforms[&host.name]];
+        let mut line = format!("{REMOTE_SCRIPT}{}{}", payload.arguments, names.collect::<String>());
         if order[position + 1..].iter().any(|later| later.host == *host) {
             line.push_str(" --first-pass");
         }
-        let mut command = match api.is_this_node(host) {
-            true => ssh::local_command(&line),
-            false => ssh::remote_command(user, host.address, &line),
-        };
-        let input = std::fs::File::open(archive.path())?;
-        let status = command.stdin(Stdio::from(input)).status().context("cannot run ssh")?;
+        let input = File::open(&payload.archive)?;
+        let status = command(host, &line)
+            .stdin(Stdio::from(input))
+            .status()
+            .context("cannot run ssh")?;
         ensure!(
             status.success(),
             "the upgrade of {} failed; the nodes before it are upgraded, and the nodes after it are unchanged",
@@ -82,19 +107,51 @@ pub fn upgrade(api: &UpgradeApiClient, user: &str, files: &[&Path], wanted: &[Up
     Ok(())
 }
 
-fn pack(files: &[&Path], target: &Path) -> Result<()> {
-    let own = std::env::current_exe().context("cannot find the path of the keelson binary")?;
-    let mut archive = tar::Builder::new(std::fs::File::create(target)?);
-    archive.append_path_with_name(own, "keelson")?;
-    for file in files {
-        let name = PathBuf::from("new").join(file.file_name().unwrap_or_default());
-        archive
-            .append_path_with_name(file, name)
-            .with_context(|| format!("cannot read {}", file.display()))?;
+/// What [`REMOTE_SCRIPT`] gets on the nodes of one platform.
+struct Payload {
+    archive: tempfile::NamedTempFile,
+    arguments: String,
+}
+
+fn pack(sources: &[PathBuf], platform: Platform, verification: &Verification, work: &Path) -> Result<Payload> {
+    let scratch = tempfile::tempdir_in(work)?;
+    let paths = source::fetch(sources, platform, verification, scratch.path())?;
+    let files = ReleaseFiles::find(&paths, platform, scratch.path())?;
+    let mut archive = tar::Builder::new(tempfile::NamedTempFile::new_in(work)?);
+    if platform::architecture(std::env::consts::ARCH) == Some(platform.architecture) {
+        let own = std::env::current_exe().context("cannot find the path of the keelson binary")?;
+        archive.append_path_with_name(own, "keelson")?;
     }
-    archive
-        .finish()
-        .with_context(|| format!("cannot write {}", target.display()))
+    let mut add = |file: &Path, directory: &str| {
+        let name = Path::new(directory).join(file.file_name().unwrap_or_default());
+        let added = archive.append_path_with_name(file, &name);
+        added
+            .map(|()| name)
+            .with_context(|| format!("cannot copy {}", file.display()))
+    };
+    let mut arguments = String::new();
+    if let Verification::Key(_) = verification {
+        // Each node verifies the release again, with its own key.
+        for (number, path) in paths.iter().enumerate() {
+            let directory = number.to_string();
+            add(&path.with_file_name(CHECKSUMS), &directory)?;
+            add(&path.with_file_name(SIGNATURE), &directory)?;
+            // The names of verified files need no quoting.
+            arguments += &format!(" $d/{}", add(path, &directory)?.display());
+        }
+    } else {
+        for file in files.into_paths() {
+            add(&file, "new")?;
+        }
+        arguments += " $d/new";
+    }
+    if *verification == Verification::Disabled {
+        arguments += " --no-verify";
+    }
+    Ok(Payload {
+        archive: archive.into_inner()?,
+        arguments,
+    })
 }
 
 #[cfg(test)]

@@ -11,10 +11,12 @@ use super::api::UpgradeApiClient;
 use super::component::UpgradeComponent;
 use super::installed::{self, InstalledComponent, UnitStatus};
 use super::plan::{self, InstalledVersion, UpgradeInputs, UpgradePlan};
+use super::platform::{PROBE_SCRIPT, Platform};
 use super::release::{self, ReleaseBinary, UpgradeRelease};
 use super::rollback::{self, RollbackStore};
-use super::{cluster, files, health, package, run};
-use crate::{console, host, machine};
+use super::source::{self, Verification};
+use super::{cluster, files, health, run};
+use crate::{console, host, machine, ssh};
 
 /// The working directory of an upgrade. Unlike `/tmp` on some hosts, it is not mounted `noexec`.
 const WORK_DIR: &str = "/var/lib/keelson";
@@ -23,8 +25,8 @@ const WORK_DIR: &str = "/var/lib/keelson";
 /// upgrade, all binaries are rolled back.
 #[derive(clap::Args)]
 pub struct UpgradeArguments {
-    /// The new release: a directory of binaries, the package archive, or .deb files.
-    #[arg(value_name = "PATH", required_unless_present_any = ["back", "print_unit"])]
+    /// The new release: its URL or directory, one of its archives, .deb or .rpm files, or a directory of binaries.
+    #[arg(value_name = "PATH|URL", required_unless_present_any = ["back", "print_unit"])]
     paths: Vec<PathBuf>,
     /// Upgrade only this component. Can be repeated.
     #[arg(long = "component", value_enum, value_name = "NAME")]
@@ -32,6 +34,12 @@ pub struct UpgradeArguments {
     /// Upgrade all nodes, one at a time, over SSH as this user. Run on a control plane node.
     #[arg(long, value_name = "USER", conflicts_with_all = ["back", "print_unit"])]
     ssh: Option<String>,
+    /// OpenPGP public key that must have signed the release [default: /etc/keelson/release-key.asc, if it exists].
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["back", "no_verify"])]
+    key: Option<PathBuf>,
+    /// Do not verify the release's signature.
+    #[arg(long, conflicts_with = "back")]
+    no_verify: bool,
     /// Roll back the last upgrade.
     #[arg(long, conflicts_with = "paths")]
     back: bool,
@@ -43,6 +51,16 @@ pub struct UpgradeArguments {
     print_unit: Option<String>,
 }
 
+impl UpgradeArguments {
+    fn verification(&self) -> Verification {
+        match &self.key {
+            Some(key) => Verification::Key(key.clone()),
+            None if self.no_verify => Verification::Disabled,
+            None => Verification::configured(),
+        }
+    }
+}
+
 pub fn upgrade(arguments: &UpgradeArguments) -> Result<()> {
     if let Some(name) = &arguments.print_unit {
         let unit = machine::UNITS.iter().find(|(unit, _)| unit == name);
@@ -52,8 +70,15 @@ pub fn upgrade(arguments: &UpgradeArguments) -> Result<()> {
     ensure!(nix::unistd::geteuid().is_root(), "this command must be run as root");
     let api = UpgradeApiClient::new()?;
     if let Some(user) = &arguments.ssh {
-        let release = UpgradeRelease::read(&arguments.paths, Path::new(WORK_DIR))?;
-        return cluster::upgrade(&api, user, &release.files(), &arguments.components);
+        let work = release::unpack_directory(Path::new(WORK_DIR))?;
+        return cluster::upgrade(
+            &api,
+            user,
+            &arguments.paths,
+            &arguments.verification(),
+            &arguments.components,
+            work.path(),
+        );
     }
     let _alone = lock()?;
     release::remove_leftovers(Path::new(WORK_DIR));
@@ -80,7 +105,10 @@ fn upgrade_this_node(
     installed: BTreeMap<UpgradeComponent, InstalledComponent>,
     arguments: &UpgradeArguments,
 ) -> Result<()> {
-    let release = UpgradeRelease::read(&arguments.paths, Path::new(WORK_DIR))?;
+    let work = release::unpack_directory(Path::new(WORK_DIR))?;
+    let platform = Platform::probe(ssh::local_command(PROBE_SCRIPT))?;
+    let paths = source::fetch(&arguments.paths, platform, &arguments.verification(), work.path())?;
+    let release = UpgradeRelease::read(&paths, platform, work.path())?;
     for (component, program) in &release.programs {
         check_package(*component, program, installed.get(component))?;
     }
@@ -174,13 +202,14 @@ fn roll_back(
     Ok(())
 }
 
-/// A packaged binary must be replaced by a package. Otherwise dpkg's database would be wrong, and its next upgrade
-/// would undo this one.
+/// A packaged binary must be replaced by a package. Otherwise the package database would be wrong, and its next
+/// upgrade would undo this one.
 fn check_package(component: UpgradeComponent, new: &ReleaseBinary, here: Option<&InstalledComponent>) -> Result<()> {
-    match here.and_then(|here| here.package.as_ref()) {
-        Some(package) if new.package.is_none() => {
+    match here.and_then(|here| here.package) {
+        Some(format) if new.package.as_ref().is_none_or(|(offered, _)| *offered != format) => {
+            let (package, extension) = (component.package(), format.extension());
             bail!(
-                "{component} was installed from the package {package}; upgrade it with a .deb file or the package archive"
+                "{component} was installed from the package {package}; upgrade it with a .{extension} file or the package archive"
             )
         }
         _ => Ok(()),
@@ -240,7 +269,7 @@ impl run::UpgradeTarget for LocalUpgradeTarget<'_> {
         let new = new.with_context(|| format!("{component} is not in the new release"))?;
         let start = Timestamp::now();
         match &new.package {
-            Some(package) if installed.package.is_some() => package::install(package)?,
+            Some((format, package)) if installed.package.is_some() => format.install(package)?,
             _ => {
                 let unit = files::unit_path(component);
                 if let Some(text) = new.unit.as_ref().filter(|_| unit.exists()) {

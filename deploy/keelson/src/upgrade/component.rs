@@ -47,7 +47,7 @@ impl UpgradeComponent {
         }
     }
 
-    /// The name of its Debian package.
+    /// The name of its package.
     pub fn package(self) -> String {
         match self {
             Self::Keelson | Self::KeelsonGateway => self.name().to_owned(),

@@ -1,4 +1,4 @@
-//! The components installed on this node, according to systemd and dpkg.
+//! The components installed on this node, according to systemd and the package manager.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, ensure};
 
 use super::component::{COMPONENTS, UpgradeComponent};
+use super::package::PackageFormat;
 use crate::host;
 use crate::machine::gateway;
 
@@ -14,8 +15,8 @@ use crate::machine::gateway;
 pub struct InstalledComponent {
     /// The binary that the unit starts.
     pub program: PathBuf,
-    /// The Debian package that owns it.
-    pub package: Option<String>,
+    /// The format of the package that owns it.
+    pub package: Option<PackageFormat>,
     /// Whether its unit is enabled. An upgrade does not start a daemon that was never set up.
     pub is_enabled: bool,
 }
@@ -55,11 +56,12 @@ pub fn read() -> Result<BTreeMap<UpgradeComponent, InstalledComponent>> {
 }
 
 fn describe_component(component: UpgradeComponent, program: PathBuf, is_enabled: bool) -> InstalledComponent {
-    let owner = host::run("dpkg-query", &["--search", &program.to_string_lossy()]);
-    let package = owner.is_ok_and(|owner| owner.split(':').next() == Some(&component.package()));
+    let package = PackageFormat::ALL
+        .into_iter()
+        .find(|format| format.owns(&component.package(), &program));
     InstalledComponent {
         program,
-        package: package.then(|| component.package()),
+        package,
         is_enabled,
     }
 }

@@ -1,97 +1,124 @@
-//! Binaries managed by dpkg.
+//! What an upgrade needs from a package manager.
 
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 
+use super::{dpkg, rpm};
 use crate::host;
 
-/// The control files that dpkg stores for an installed package.
-const CONTROL_FILES: [&str; 7] = [
-    "preinst",
-    "postinst",
-    "prerm",
-    "postrm",
-    "conffiles",
-    "triggers",
-    "md5sums",
-];
-
-/// Installs a package file over any version. Its maintainer scripts restart the daemon if it is running.
-pub fn install(file: &Path) -> Result<()> {
-    let options = ["--force-confold", "--install"];
-    host::run("dpkg", &[&options[..], &[&file.to_string_lossy()]].concat())?;
-    Ok(())
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PackageFormat {
+    Deb,
+    Rpm,
 }
 
-/// Rebuilds the package file `target` from the installed files, since dpkg does not keep it.
-pub fn repack_installed(name: &str, target: &Path) -> Result<()> {
-    let beside = target.parent().unwrap_or(Path::new("/var/tmp"));
-    let tree =
-        tempfile::tempdir_in(beside).with_context(|| format!("cannot create a directory in {}", beside.display()))?;
-    let root = tree.path().to_string_lossy();
-    let listed = host::run("dpkg-query", &["--listfiles", name])?;
-    let files = listed.lines().filter(|file| Path::new(file).is_file());
-    let files: Vec<&str> = files.collect();
-    // With --parents, coreutils 9.1 resolves the parents of absolute paths against the working directory.
-    host::run_from_root(
-        "cp",
-        &[
-            &["--archive", "--parents", "--target-directory", &root],
-            files.as_slice(),
-        ]
-        .concat(),
-    )?;
+impl PackageFormat {
+    pub const ALL: [Self; 2] = [Self::Deb, Self::Rpm];
 
-    let control = tree.path().join("DEBIAN");
-    fs::create_dir(&control)?;
-    fs::write(
-        control.join("control"),
-        control_file(&host::run("dpkg-query", &["--status", name])?),
-    )?;
-    for file in CONTROL_FILES {
-        let kept = host::run("dpkg-query", &["--control-path", name, file]).unwrap_or_default();
-        if !kept.trim().is_empty() {
-            fs::copy(PathBuf::from(kept.trim()), control.join(file))
-                .with_context(|| format!("cannot read {}", kept.trim()))?;
+    pub fn extension(self) -> &'static str {
+        match self {
+            Self::Deb => "deb",
+            Self::Rpm => "rpm",
         }
     }
-    // The package is only used locally, so prefer speed over size.
-    let options = ["--root-owner-group", "-Zgzip", "-z1", "--build"];
-    host::run(
-        "dpkg-deb",
-        &[&options[..], &[&root, &target.to_string_lossy()]].concat(),
-    )?;
-    Ok(())
+
+    /// Whether the installed package `name` contains a file.
+    pub fn owns(self, name: &str, file: &Path) -> bool {
+        let file = file.to_string_lossy();
+        let owner = match self {
+            Self::Deb => host::run("dpkg-query", &["--search", &file]),
+            Self::Rpm => host::run("rpm", &["--query", "--queryformat=%{NAME}:", "--file", &file]),
+        };
+        owner.is_ok_and(|owner| owner.split(':').next() == Some(name))
+    }
+
+    pub fn is_installed(self, name: &str) -> bool {
+        match self {
+            Self::Deb => host::run("dpkg-query", &["--show", "--showformat=${db:Status-Status}", name])
+                .is_ok_and(|state| state == "installed"),
+            Self::Rpm => host::run("rpm", &["--query", name]).is_ok(),
+        }
+    }
+
+    /// Installs a package file over any version. Its scripts restart the daemon if it is running.
+    pub fn install(self, file: &Path) -> Result<()> {
+        match self {
+            Self::Deb => dpkg::install(file),
+            Self::Rpm => rpm::install(file),
+        }
+    }
+
+    /// Writes a package file that installs the current version again.
+    pub fn save_installed(self, name: &str, target: &Path) -> Result<()> {
+        match self {
+            Self::Deb => dpkg::repack_installed(name, target),
+            Self::Rpm => rpm::copy_installed(name, target),
+        }
+    }
+
+    pub fn extract(self, file: &Path, directory: &Path) -> Result<()> {
+        match self {
+            Self::Deb => dpkg::extract(file, directory),
+            Self::Rpm => rpm::extract(file, directory),
+        }
+    }
 }
 
-/// Derives the control file from dpkg's status record, dropping the state and conffile checksums.
-fn control_file(status: &str) -> String {
-    let mut control = String::new();
-    let mut is_added = false;
-    for line in status.lines() {
-        if !line.starts_with(' ') {
-            is_added = ["Status:", "Conffiles:", "Config-Version:"]
-                .iter()
-                .any(|field| line.starts_with(field));
-        }
-        if !is_added {
-            control.push_str(line);
-            control.push('\n');
-        }
+/// The parts of `NAME_VERSION_ARCH.deb` or `NAME-VERSION-RELEASE.ARCH.rpm`.
+#[derive(Debug, PartialEq, Eq)]
+pub struct PackageFileName<'a> {
+    pub format: PackageFormat,
+    pub name: &'a str,
+    pub architecture: &'a str,
+}
+
+impl<'a> PackageFileName<'a> {
+    pub fn parse(file: &'a Path) -> Option<Self> {
+        let (format, name, architecture) = match file.file_name()?.to_str()?.rsplit_once('.')? {
+            (stem, "deb") => (
+                PackageFormat::Deb,
+                stem.split('_').next()?,
+                stem.split('_').nth(2).unwrap_or(""),
+            ),
+            (stem, "rpm") => (
+                PackageFormat::Rpm,
+                stem.rsplitn(3, '-').nth(2)?,
+                stem.rsplit_once('.')?.1,
+            ),
+            _ => return None,
+        };
+        Some(Self {
+            format,
+            name,
+            architecture,
+        })
     }
-    control
 }
 
 #[cfg(test)]
 mod tests {
+    use super::PackageFormat::{Deb, Rpm};
     use super::*;
 
     #[test]
-    fn status_record_converts_to_control_file() {
-        let status =
-            "Package: x\nStatus: install ok installed\nVersion: 1\nConffiles:\n /etc/x 0123\nDescription: y\n more\n";
-        assert_eq!(control_file(status), "Package: x\nVersion: 1\nDescription: y\n more\n");
+    fn file_names_are_parsed() {
+        for (file, expected) in [
+            (
+                "a/keelson-kubelet_0.2.0~1_arm64.deb",
+                Some((Deb, "keelson-kubelet", "arm64")),
+            ),
+            ("keelson.deb", Some((Deb, "keelson", ""))),
+            (
+                "keelson-kube-proxy-0.2.0-1.x86_64.rpm",
+                Some((Rpm, "keelson-kube-proxy", "x86_64")),
+            ),
+            ("keelson-0.2.0~7.abc-1.aarch64.rpm", Some((Rpm, "keelson", "aarch64"))),
+            ("keelson.rpm", None),
+            ("kubelet", None),
+        ] {
+            let parsed = PackageFileName::parse(file.as_ref());
+            assert_eq!(parsed.map(|file| (file.format, file.name, file.architecture)), expected);
+        }
     }
 }

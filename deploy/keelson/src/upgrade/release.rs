@@ -1,7 +1,8 @@
-//! The release to install: a directory of binaries, Debian packages, or an archive of packages.
+//! The release to install: a directory of binaries, packages, or an archive of either.
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -10,7 +11,8 @@ use semver::Version;
 use tempfile::TempDir;
 
 use super::component::{COMPONENTS, UpgradeComponent};
-use super::package;
+use super::package::{PackageFileName, PackageFormat};
+use super::platform::Platform;
 use crate::host;
 
 /// The metapackages that depend on everything a node needs.
@@ -21,6 +23,20 @@ const UNPACK_DIR_PREFIX: &str = ".unpacked-";
 /// The prefix that earlier versions used, and the age beyond which such a directory cannot belong to a running upgrade.
 const LEGACY_UNPACK_DIR_PREFIX: &str = ".tmp";
 const MAX_UPGRADE_DURATION: Duration = Duration::from_secs(24 * 3600);
+
+/// A private directory in `work` for this process's downloads and unpacked archives.
+pub fn unpack_directory(work: &Path) -> Result<TempDir> {
+    let name = format!("{UNPACK_DIR_PREFIX}{}-", std::process::id());
+    let private = fs::Permissions::from_mode(0o700);
+    fs::create_dir_all(work)
+        .and_then(|()| {
+            tempfile::Builder::new()
+                .prefix(&name)
+                .permissions(private)
+                .tempdir_in(work)
+        })
+        .with_context(|| format!("cannot create a directory in {}", work.display()))
+}
 
 /// Removes the leftovers of interrupted upgrades from `work`.
 pub fn remove_leftovers(work: &Path) {
@@ -50,52 +66,81 @@ pub struct UpgradeRelease {
     /// The Keelson binaries in the release.
     pub programs: BTreeMap<UpgradeComponent, ReleaseBinary>,
     /// The metapackages in the release.
-    collections: Vec<(&'static str, PathBuf)>,
-    /// Where packages and archives are unpacked.
-    _unpacked: TempDir,
+    metapackages: Vec<PathBuf>,
 }
 
 pub struct ReleaseBinary {
     pub file: PathBuf,
     /// The version that it reports.
     pub version: Version,
-    /// The Debian package that it was unpacked from.
-    pub package: Option<PathBuf>,
+    /// The package that it was unpacked from.
+    pub package: Option<(PackageFormat, PathBuf)>,
     /// The contents of its systemd unit, if one was shipped with it.
     pub unit: Option<String>,
 }
 
-impl UpgradeRelease {
-    /// Reads the release at `paths`, running each binary once to get its version. Archives are unpacked in `work`.
-    pub fn read(paths: &[PathBuf], work: &Path) -> Result<Self> {
-        let name = format!("{UNPACK_DIR_PREFIX}{}-", std::process::id());
-        let unpacked = tempfile::Builder::new().prefix(&name).tempdir_in(work);
-        let unpacked = unpacked.with_context(|| format!("cannot create a directory in {}", work.display()))?;
+/// The binaries or packages of a release for one platform, which need not be this host's.
+pub struct ReleaseFiles {
+    components: BTreeMap<UpgradeComponent, PathBuf>,
+    metapackages: Vec<PathBuf>,
+}
+
+impl ReleaseFiles {
+    /// Archives are unpacked in `work`.
+    pub fn find(paths: &[PathBuf], platform: Platform, work: &Path) -> Result<Self> {
         let mut files = Vec::new();
-        for (number, path) in paths.iter().enumerate() {
-            let directory = unpacked.path().join(number.to_string());
-            collect(path, &directory, &mut files)?;
+        for path in paths {
+            collect(path, &tempfile::tempdir_in(work)?.keep(), &mut files)?;
         }
-        let mut programs = BTreeMap::new();
+        let mut components = BTreeMap::new();
         for component in COMPONENTS {
-            let mut found = files.iter().filter(|file| belongs_to(file, component));
-            let Some(file) = found.next() else {
-                continue;
-            };
-            if let Some(other) = found.next() {
+            let usable = files
+                .iter()
+                .filter(|file| belongs_to(file, component) && platform.can_run(file));
+            let (preferred, others): (Vec<_>, Vec<_>) = usable.partition(|file| platform.has_format_of(file));
+            let found = if preferred.is_empty() { others } else { preferred };
+            if let [one, other, ..] = found[..] {
                 bail!(
                     "found both {} and {}; specify only the one to install",
-                    file.display(),
+                    one.display(),
                     other.display()
                 );
             }
-            programs.insert(component, ReleaseBinary::read(component, file, unpacked.path())?);
+            components.extend(found.into_iter().map(|file| (component, file.clone())));
         }
         ensure!(
-            !programs.is_empty(),
-            "no Keelson binaries or packages found in {}",
+            !components.is_empty(),
+            "no Keelson binaries or packages found for {} in {}",
+            platform.architecture,
             paths.first().map(|path| path.display().to_string()).unwrap_or_default()
         );
+        let metapackage = |name| {
+            files
+                .iter()
+                .find(|file| package_name(file) == Some(name) && platform.has_format_of(file))
+        };
+        Ok(Self {
+            components,
+            metapackages: METAPACKAGES.into_iter().filter_map(metapackage).cloned().collect(),
+        })
+    }
+
+    pub fn into_paths(self) -> Vec<PathBuf> {
+        self.components.into_values().chain(self.metapackages).collect()
+    }
+}
+
+impl UpgradeRelease {
+    /// Reads the release at `paths`, running each binary once to get its version. Archives are unpacked in `work`.
+    pub fn read(paths: &[PathBuf], platform: Platform, work: &Path) -> Result<Self> {
+        let ReleaseFiles {
+            components,
+            metapackages,
+        } = ReleaseFiles::find(paths, platform, work)?;
+        let mut programs = BTreeMap::new();
+        for (component, file) in components {
+            programs.insert(component, ReleaseBinary::read(component, &file, work)?);
+        }
         // Unpackaged binaries get their units from the `keelson` binary of the same release.
         if let Some(keelson) = programs
             .get(&UpgradeComponent::Keelson)
@@ -111,37 +156,19 @@ impl UpgradeRelease {
                 }
             }
         }
-        let of_collection = |name| {
-            Some((
-                name,
-                files.iter().find(|file| package_name(file) == Some(name))?.clone(),
-            ))
-        };
-        Ok(Self {
-            programs,
-            collections: METAPACKAGES.into_iter().filter_map(of_collection).collect(),
-            _unpacked: unpacked,
-        })
-    }
-
-    /// The files to copy to another node to give it this release.
-    pub fn files(&self) -> Vec<&Path> {
-        let programs = self
-            .programs
-            .values()
-            .map(|program| program.package.as_ref().unwrap_or(&program.file));
-        let collections = self.collections.iter().map(|(_, file)| file);
-        programs.chain(collections).map(PathBuf::as_path).collect()
+        Ok(Self { programs, metapackages })
     }
 
     /// Upgrades the metapackages that are installed.
     pub fn update_metapackages(&self) -> Result<()> {
-        let is_installed = |name: &str| {
-            let state = host::run("dpkg-query", &["--show", "--showformat=${db:Status-Status}", name]);
-            state.is_ok_and(|state| state == "installed")
-        };
-        let mut installed = self.collections.iter().filter(|(name, _)| is_installed(name));
-        installed.try_for_each(|(_, file)| package::install(file))
+        for file in &self.metapackages {
+            if let Some(PackageFileName { format, name, .. }) = PackageFileName::parse(file)
+                && format.is_installed(name)
+            {
+                format.install(file)?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -187,26 +214,22 @@ fn belongs_to(file: &Path, component: UpgradeComponent) -> bool {
     }
 }
 
-/// The package name in a `.deb` file name.
 fn package_name(file: &Path) -> Option<&str> {
-    file.file_name()?.to_str()?.strip_suffix(".deb")?.split('_').next()
+    Some(PackageFileName::parse(file)?.name)
 }
 
 impl ReleaseBinary {
     fn read(component: UpgradeComponent, file: &Path, unpacked: &Path) -> Result<Self> {
-        if file.extension().is_none_or(|extension| extension != "deb") {
+        let Some(PackageFileName { format, .. }) = PackageFileName::parse(file) else {
             return Ok(Self {
                 file: file.to_owned(),
                 version: version(component, file)?,
                 package: None,
                 unit: None,
             });
-        }
+        };
         let directory = unpacked.join(component.package());
-        host::run(
-            "dpkg-deb",
-            &["--extract", &file.to_string_lossy(), &directory.to_string_lossy()],
-        )?;
+        format.extract(file, &directory)?;
         let program = directory.join("usr/bin").join(component.name());
         ensure!(
             program.is_file(),
@@ -223,7 +246,7 @@ impl ReleaseBinary {
         Ok(Self {
             version: version(component, &program).with_context(|| file.display().to_string())?,
             file: program,
-            package: Some(fs::canonicalize(file)?),
+            package: Some((format, fs::canonicalize(file)?)),
             unit,
         })
     }
@@ -249,9 +272,12 @@ pub fn version(component: UpgradeComponent, program: &Path) -> Result<Version> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt;
-
     use super::*;
+
+    const PLATFORM: Platform = Platform {
+        architecture: "amd64",
+        format: None,
+    };
 
     fn fake_binary(directory: &Path, name: &str, says: &str) -> PathBuf {
         let path = directory.join(name);
@@ -285,7 +311,7 @@ mod tests {
         let paths: Vec<PathBuf> = paths.iter().map(|path| path.to_path_buf()).collect();
         format!(
             "{:#}",
-            UpgradeRelease::read(&paths, &std::env::temp_dir())
+            UpgradeRelease::read(&paths, PLATFORM, tempfile::tempdir().expect("folder").path())
                 .err()
                 .expect("an error")
         )
@@ -308,7 +334,7 @@ mod tests {
         ];
         host::run("tar", &words).expect("an archive");
         for path in [inner, archive] {
-            let release = UpgradeRelease::read(&[path], directory.path()).expect("a release");
+            let release = UpgradeRelease::read(&[path], PLATFORM, directory.path()).expect("a release");
             let found: Vec<_> = release
                 .programs
                 .iter()
@@ -316,6 +342,32 @@ mod tests {
                 .collect();
             assert_eq!(found, [(UpgradeComponent::Kubelet, "0.2.0".to_owned())]);
         }
+    }
+
+    #[test]
+    fn files_are_chosen_by_architecture_and_format() -> Result<()> {
+        let directory = tempfile::tempdir()?;
+        let names = [
+            "keelson_1_amd64.deb",
+            "keelson_1_arm64.deb",
+            "keelson-1-1.aarch64.rpm",
+            "keelson",
+        ];
+        let paths = names.map(|name| directory.path().join(name));
+        for path in &paths {
+            fs::write(path, [&b"\x7fELF"[..], &[0; 14], &[183, 0]].concat())?;
+        }
+        for (architecture, format, expected) in [
+            ("amd64", None, 0),
+            ("arm64", Some(PackageFormat::Deb), 1),
+            ("arm64", Some(PackageFormat::Rpm), 2),
+            ("arm64", None, 3),
+        ] {
+            let found = ReleaseFiles::find(&paths, Platform { architecture, format }, directory.path())?;
+            assert_eq!(found.into_paths(), paths[expected..=expected]);
+        }
+        assert!(read_error(&[&paths[3]]).contains("for amd64"));
+        Ok(())
     }
 
     #[test]

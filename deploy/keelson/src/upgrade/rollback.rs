@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 
 use super::component::{COMPONENTS, UpgradeComponent};
+use super::files;
 use super::installed::InstalledComponent;
-use super::{files, package};
+use super::package::PackageFormat;
 
 const ROLLBACK_DIR: &str = "/var/lib/keelson/upgrade";
 /// Marks an upgrade as complete. Without it, the next upgrade keeps the binaries that this one saved.
@@ -53,7 +54,7 @@ impl RollbackStore {
     pub fn components(&self) -> Vec<UpgradeComponent> {
         COMPONENTS
             .into_iter()
-            .filter(|component| self.package(*component).exists() || self.program(*component).exists())
+            .filter(|component| self.saved_format(*component).is_some() || self.program(*component).exists())
             .collect()
     }
 
@@ -64,10 +65,13 @@ impl RollbackStore {
         }
         // Write under a temporary name, so that a partial copy is never used.
         let unfinished = self.directory.join("unfinished");
-        if let Some(name) = &installed.package {
-            package::repack_installed(name, &unfinished)
+        if let Some(format) = installed.package {
+            let name = component.package();
+            format
+                .save_installed(&name, &unfinished)
                 .with_context(|| format!("cannot save the package {name} for rollback"))?;
-            return fs::rename(&unfinished, self.package(component)).context("cannot save a package for rollback");
+            return fs::rename(&unfinished, self.package(component, format))
+                .context("cannot save a package for rollback");
         }
         let unit = files::unit_path(component);
         if unit.exists() {
@@ -81,10 +85,10 @@ impl RollbackStore {
 
     /// Reinstalls the saved version of a component.
     pub fn restore(&self, component: UpgradeComponent, installed: &InstalledComponent) -> Result<()> {
-        let (package, program) = (self.package(component), self.program(component));
-        if package.exists() {
-            return package::install(&package);
+        if let Some(format) = self.saved_format(component) {
+            return format.install(&self.package(component, format));
         }
+        let program = self.program(component);
         ensure!(program.exists(), "no saved version of {component} to roll back to");
         if self.unit(component).exists() {
             files::replace(&self.unit(component), &files::unit_path(component))?;
@@ -92,8 +96,15 @@ impl RollbackStore {
         files::replace(&program, &installed.program)
     }
 
-    fn package(&self, component: UpgradeComponent) -> PathBuf {
-        self.directory.join(format!("{}.deb", component.package()))
+    fn saved_format(&self, component: UpgradeComponent) -> Option<PackageFormat> {
+        PackageFormat::ALL
+            .into_iter()
+            .find(|format| self.package(component, *format).exists())
+    }
+
+    fn package(&self, component: UpgradeComponent, format: PackageFormat) -> PathBuf {
+        self.directory
+            .join(format!("{}.{}", component.package(), format.extension()))
     }
 
     fn program(&self, component: UpgradeComponent) -> PathBuf {
