@@ -4,8 +4,16 @@ use std::fmt::Display;
 use std::io::Write;
 use std::time::Instant;
 
+use crate::report;
+
 /// Prints one line. A closed stdout is ignored.
 pub fn line(text: impl Display) {
+    if report::is_json() {
+        for line in text.to_string().lines().filter(|line| !line.is_empty()) {
+            report::push("messages", line);
+        }
+        return;
+    }
     let _ = writeln!(std::io::stdout().lock(), "{text}");
 }
 

@@ -238,6 +238,18 @@ fn report(all: &[Value], related: &[Value]) -> (String, usize) {
     for (kind, object, findings) in maps.filter(|(.., findings)| !findings.is_empty()).chain(ingresses) {
         refused += usize::from(findings.iter().any(|(verdict, _)| *verdict >= Verdict::Unsupported));
         let name = object["metadata"]["name"].as_str().unwrap_or("default");
+        let listed = findings
+            .iter()
+            .map(|(verdict, message)| serde_json::json!({"verdict": format!("{verdict:?}"), "message": message}));
+        crate::report::push(
+            "objects",
+            serde_json::json!({
+                "kind": object["kind"],
+                "namespace": check::namespace(object),
+                "name": name,
+                "findings": Vec::from_iter(listed),
+            }),
+        );
         text += &format!("{kind}{}/{name}\n{}", check::namespace(object), render(findings));
     }
     (text, refused)

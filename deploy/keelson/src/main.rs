@@ -4,17 +4,21 @@ mod backup;
 mod browser;
 mod configuration;
 mod console;
+mod containerd_config;
 mod host;
 mod https;
 mod image;
 mod ingress;
+mod invocation;
 mod kubeconfig;
+mod kubectl;
 mod local;
 mod machine;
 #[cfg(test)]
 mod manual;
 mod member;
 mod pki;
+mod report;
 mod runtime;
 mod ssh;
 mod support;
@@ -79,14 +83,20 @@ enum Command {
     /// Work with container images without a registry.
     #[command(subcommand)]
     Image(image::ImageCommand),
+    /// Print a shell completion script. The packages install those for bash, zsh and fish.
+    Completion {
+        /// The shell.
+        shell: clap_complete::Shell,
+    },
 }
 
 fn main() -> ExitCode {
-    let outcome = match daemon::cli::parse::<Cli>().command {
+    let invocation::Invocation { cli, json_lists } = daemon::cli::parse();
+    let run = || match cli.command {
         Command::Pki(command) => pki::run(command),
         Command::Local(command) => local::run(command),
         Command::Preflight => machine::preflight(),
-        Command::Init(arguments) => machine::init(&arguments),
+        Command::Init(arguments) => machine::init(&arguments).inspect(|()| kubectl::suggest_if_missing()),
         Command::Node(command) => machine::node(&command),
         Command::Backup(arguments) => backup::run(arguments),
         Command::Restore(arguments) => backup::restore(&arguments),
@@ -102,6 +112,11 @@ fn main() -> ExitCode {
         Command::SupportBundle(arguments) => support::run(arguments),
         Command::Ingress(command) => ingress::run(command),
         Command::Image(command) => image::run(command),
+        Command::Completion { shell } => invocation::print_completion(shell),
+    };
+    let outcome = match json_lists {
+        Some(lists) => report::as_json(lists, run),
+        None => run(),
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,

@@ -6,7 +6,8 @@ use std::process::Command;
 
 use clap::CommandFactory;
 
-use crate::{Cli, machine};
+use crate::invocation::Invocation;
+use crate::machine;
 use lines::Line;
 
 #[path = "../../../integration-tests/src/manual.rs"]
@@ -27,10 +28,10 @@ fn usage_error(line: &Line) -> Option<String> {
         .map(|word| example(word).to_owned())
         .collect();
     if line.is_whole {
-        let parsed = <Cli as clap::Parser>::try_parse_from(&words);
+        let parsed = <Invocation as clap::Parser>::try_parse_from(&words);
         return parsed.err().map(|error| error.to_string());
     }
-    let mut command = Cli::command();
+    let mut command = Invocation::command();
     command.build();
     let mut words = words[1..].iter();
     while let Some(word) = words.next() {
@@ -118,7 +119,7 @@ fn documented_flags_exist() {
         let flags = help.split(|c: char| !c.is_ascii_alphanumeric() && c != '-');
         known.extend(flags.filter(|word| word.starts_with("--")).map(str::to_owned));
     }
-    let mut commands = vec![Cli::command()];
+    let mut commands = vec![Invocation::command()];
     while let Some(command) = commands.pop() {
         let flags = command.get_arguments().filter_map(clap::Arg::get_long);
         known.extend(flags.map(|flag| format!("--{flag}")));

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use anyhow::{Result, bail, ensure};
 use proto::raft as pb;
 
-use crate::console;
+use crate::{console, report};
 pub use servers::MembershipClient;
 
 const PKI_DIR: &str = "/etc/kubernetes/pki";
@@ -40,6 +40,7 @@ pub fn run(arguments: &MemberArguments) -> Result<()> {
         match &arguments.command {
             MemberCommand::List => {
                 for (member, state) in servers.states().await? {
+record(&member, &state);
                     let state = state.map_or_else(|error| format!("not responding: {error:#}"), str::to_owned);
                     console::line(format_args!("{:<20} {:<24} {state}", member.name, member.address));
                 }
@@ -61,6 +62,18 @@ pub fn run(arguments: &MemberArguments) -> Result<()> {
             }
         }
     })
+}
+
+/// Adds a member to the JSON output.
+pub fn record(member: &pb::Member, state: &Result<&str>) {
+    let (state, error) = (
+        state.as_ref().ok(),
+        state.as_ref().err().map(|error| format!("{error:#}")),
+    );
+    report::push(
+        "members",
+        serde_json::json!({"name": member.name, "address": member.address, "state": state, "error": error}),
+    );
 }
 
 /// How to remove a running member. Stopping it must leave a quorum, or the removal cannot be committed.

@@ -5,14 +5,11 @@ use std::process::Stdio;
 
 use anyhow::{Context, Result, ensure};
 
-use super::names;
 use super::source::{self, ImageArchive};
-use crate::host::RuntimeSupport;
+use super::{names, platforms};
 use crate::machine::{self, NodeList, cluster_nodes};
-use crate::{console, local, runtime, ssh};
+use crate::{console, containerd_config, local, runtime, ssh};
 
-/// The data directory and socket of this host's containerd.
-const CONTAINERD_ROOT: &str = "/var/lib/containerd";
 const CONTAINERD_SOCKET: &str = "/run/containerd/containerd.sock";
 const CLUSTER_DIR: &str = "/var/lib/keelson/cluster";
 /// The command run on remote nodes, with the archive on stdin. A non-interactive shell may not have the binaries in its
@@ -87,11 +84,10 @@ fn distribute(archive: &ImageArchive, arguments: &LoadArguments, progress: &cons
 
 fn load_on_this_node(archive: &Path) -> Result<()> {
     ensure!(nix::unistd::geteuid().is_root(), "this command must be run as root");
-    let support = RuntimeSupport::detect(Path::new(CONTAINERD_ROOT))?;
     machine::block_on(runtime::import(
         Path::new(CONTAINERD_SOCKET),
         archive,
-        support.snapshotter,
+        &containerd_config::snapshotter()?,
     ))?
 }
 
@@ -101,7 +97,21 @@ fn load_over_ssh(archive: &Path, user: &str, progress: &console::Progress) -> Re
         .local_node()
         .context("--ssh must be run on a control plane node")?;
     let machines = machine::block_on(async { cluster_nodes::list(&register.api()?).await })??;
+    let nodes = machine::block_on(async { register.api()?.get("/api/v1/nodes").await })??;
+    let architectures = platforms::architectures(std::fs::File::open(archive)?)?;
+    let mut is_loaded = false;
     for machine in machines {
+        let mut nodes = nodes["items"].as_array().into_iter().flatten();
+        if let Some(node) = nodes.find(|node| node["metadata"]["name"] == machine.name)
+            && let Some(architecture) = node["status"]["nodeInfo"]["architecture"].as_str()
+            && platforms::is_for_other_nodes(&architectures, architecture)
+        {
+            progress.step(format_args!(
+                "skipped {}: the image is not built for {architecture}",
+                machine.name
+            ));
+            continue;
+        }
         if machine.name == own.name {
             load_on_this_node(archive)?;
         } else {
@@ -112,7 +122,9 @@ fn load_over_ssh(archive: &Path, user: &str, progress: &console::Progress) -> Re
             ensure!(loaded.status.success(), "{}: {}", machine.name, said.trim());
         }
         progress.step(format_args!("loaded on {}", machine.name));
+        is_loaded = true;
     }
+    ensure!(is_loaded, "no node has the image's architecture");
     Ok(())
 }
 

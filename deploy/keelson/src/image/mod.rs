@@ -3,6 +3,7 @@
 mod archive;
 mod load;
 mod names;
+mod platforms;
 mod source;
 mod web;
 

@@ -4,10 +4,10 @@
 
 use std::fs::File;
 use std::io::{self, BufReader, Read, Seek, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use flate2::read::MultiGzDecoder;
 use serde_json::Value;
 use tempfile::NamedTempFile;
@@ -37,6 +37,25 @@ pub struct ImageArchive {
 /// Builds an archive from `source`: a file, a directory, `-` for stdin, or an image name. `name` renames its only
 /// image.
 pub fn prepare(source: &str, name: Option<&str>) -> Result<ImageArchive> {
+    convert(source, name).map_err(|error| {
+        let mut causes = error.chain().filter_map(|cause| cause.downcast_ref::<io::Error>());
+        match causes.any(|cause| cause.kind() == io::ErrorKind::StorageFull) {
+            true => anyhow!(
+                "{} has no space for a copy of {source}; set TMPDIR to a larger directory",
+                scratch_directory().display()
+            ),
+            false => error,
+        }
+    })
+}
+
+/// Images can be larger than `/tmp`, which is often in memory.
+fn scratch_directory() -> PathBuf {
+    let chosen = std::env::var_os("TMPDIR").filter(|directory| !directory.is_empty());
+    chosen.map_or_else(|| "/var/tmp".into(), PathBuf::from)
+}
+
+fn convert(source: &str, name: Option<&str>) -> Result<ImageArchive> {
     let path = Path::new(source);
     if path.is_dir() {
         ensure!(
@@ -59,7 +78,7 @@ pub fn prepare(source: &str, name: Option<&str>) -> Result<ImageArchive> {
 
 /// Copies a stream to a temporary file, so that other processes can read it, once per node.
 fn spool(mut input: impl Read) -> io::Result<File> {
-    let mut file = tempfile::tempfile()?;
+    let mut file = tempfile::tempfile_in(scratch_directory())?;
     io::copy(&mut input, &mut file)?;
     file.rewind()?;
     Ok(file)
@@ -75,7 +94,7 @@ fn save(name: &str) -> Result<File> {
     ensure!(!looks_like_a_file && !keepers.is_empty(), "{name}: no such file");
     let mut complaints = Vec::new();
     for program in keepers {
-        let mut file = tempfile::tempfile()?;
+        let mut file = tempfile::tempfile_in(scratch_directory())?;
         let saved = Command::new(program)
             .args(["save", name])
             .stdin(Stdio::null())
@@ -146,7 +165,7 @@ fn decompress(mut file: File) -> Result<Decompressor> {
 
 /// Packs a directory into a tar file.
 fn pack(directory: &Path) -> io::Result<File> {
-    let mut archive = tar::Builder::new(tempfile::tempfile()?);
+    let mut archive = tar::Builder::new(tempfile::tempfile_in(scratch_directory())?);
     archive.append_dir_all("", directory)?;
     let mut file = archive.into_inner()?;
     file.rewind()?;
@@ -155,7 +174,8 @@ fn pack(directory: &Path) -> io::Result<File> {
 
 /// Copies an archive, normalizing the image names in its index files.
 fn repack(input: impl Read, name: Option<&str>) -> Result<ImageArchive> {
-    let mut file = NamedTempFile::new().context("cannot create a temporary file for the image")?;
+    let mut file =
+        NamedTempFile::new_in(scratch_directory()).context("cannot create a temporary file for the image")?;
     let mut output = tar::Builder::new(io::BufWriter::new(file.as_file_mut()));
     let (mut index, mut manifests) = (None, None);
     let mut archive = tar::Archive::new(input);

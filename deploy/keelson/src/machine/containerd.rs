@@ -4,14 +4,15 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
+use toml_edit::DocumentMut;
 
 use super::install::write;
-use crate::configuration::{self, CgroupDriver, ContainerdSettings, PAUSE_IMAGE};
+use crate::configuration::{CgroupDriver, PAUSE_IMAGE};
+use crate::containerd_config::edit::{self, NodeSettings};
+use crate::containerd_config::{self, CONFIG_FILE, cni_links};
 use crate::host::{self, RuntimeSupport};
 use crate::{console, runtime};
-
-const CONFIG_FILE: &str = "/etc/containerd/config.toml";
 
 /// This node's cgroup driver. `kubelet` is the text of its existing KubeletConfiguration, if any.
 pub(super) fn cgroup_driver(kubelet: &str) -> CgroupDriver {
@@ -40,30 +41,9 @@ fn choose_driver(containerd: &str, kubelet: &str, has_systemd: bool) -> CgroupDr
     }
 }
 
-/// Installs Keelson's containerd configuration, unless it is already there, and imports the pause image.
+/// Adds Keelson's settings to containerd's configuration, unless they are already there, and imports the pause image.
 pub(super) async fn prepare(programs: &Path, cgroups: CgroupDriver) -> Result<()> {
-    let root = Path::new("/var/lib/containerd");
-    fs::create_dir_all(root).with_context(|| format!("cannot create {}", root.display()))?;
-    let support = RuntimeSupport::detect(root)?;
-    let text = configuration::containerd(&ContainerdSettings {
-        root,
-        networks: "/etc/cni/net.d".as_ref(),
-        cgroups,
-        host: &support,
-    });
-    let path = Path::new(CONFIG_FILE);
-    let present = daemon::text::read(path).unwrap_or_default();
-    if !is_keelson_config(&present) {
-        if !present.trim().is_empty() {
-            let kept = unused_backup_path(path);
-            fs::copy(path, &kept).with_context(|| format!("cannot write {}", kept.display()))?;
-            console::line(format_args!(
-                "saved the existing {} as {}; copy any settings you need into the new file",
-                path.display(),
-                kept.display()
-            ));
-        }
-        write(path, &text)?;
+    if configure(cgroups)? {
         host::run("systemctl", &["restart", "containerd"])?;
     }
     host::run("systemctl", &["enable", "--quiet", "--now", "containerd"])?;
@@ -77,7 +57,131 @@ pub(super) async fn prepare(programs: &Path, cgroups: CgroupDriver) -> Result<()
         &kubelet.to_string_lossy(),
         &["--write-pause-image", &image.path().to_string_lossy()],
     )?;
-    runtime::import(socket, image.path(), support.snapshotter).await
+    runtime::import(socket, image.path(), &containerd_config::snapshotter()?).await
+}
+
+/// Returns whether the configuration changed.
+fn configure(cgroups: CgroupDriver) -> Result<bool> {
+    let path = Path::new(CONFIG_FILE);
+    let present = daemon::text::read(path).unwrap_or_default();
+    let defaults = containerd_config::defaults()?;
+    if is_keelson_config(&present) {
+        let version = edit::version(&present.parse().context(CONFIG_FILE)?);
+        if version >= edit::version(&defaults) {
+            return Ok(false);
+        }
+        let migrated = containerd_config::migrate(&present, &defaults).context(CONFIG_FILE)?;
+        back_up(path, &path.with_extension(format!("toml.version-{version}")))?;
+        return rewrite(path, &migrated).map(|()| true);
+    }
+    if !present.trim().is_empty() {
+        back_up(path, &unused_backup_path(path))?;
+    }
+    if let Err(error) = merge(&present, &defaults, cgroups) {
+        console::line(format_args!(
+            "warning: cannot keep the settings of {CONFIG_FILE}; copy those you need into the new file: {error:#}"
+        ));
+        restore_drop_ins(path)?;
+        merge(
+            &format!("version = {}\nimports = []\n", edit::version(&defaults)),
+            &defaults,
+            cgroups,
+        )?;
+    }
+    Ok(true)
+}
+
+fn merge(present: &str, defaults: &DocumentMut, cgroups: CgroupDriver) -> Result<()> {
+    let path = Path::new(CONFIG_FILE);
+    let mut config = containerd_config::migrate(present, defaults)?;
+    if let Some(imports) = defaults.get("imports") {
+        config.entry("imports").or_insert(imports.clone());
+    }
+    let settings = detect_settings(&config, defaults, cgroups)?;
+    edit::apply(&mut config, &settings);
+    rewrite(path, &config)?;
+    // In containerd 1.x, a drop-in's section replaces the whole section of the main file.
+    let is_applied = || containerd_config::effective().map(|dump| edit::is_applied(&dump, &settings));
+    if is_applied()? {
+        return Ok(());
+    }
+    for file in containerd_config::drop_ins(&config, path) {
+        let mut drop_in = containerd_config::migrate(&daemon::text::read(&file)?, defaults)?;
+        if edit::configures_cri(&drop_in) {
+            back_up(&file, &unused_backup_path(&file))?;
+            edit::apply(&mut drop_in, &settings);
+            rewrite(&file, &drop_in)?;
+        }
+    }
+    ensure!(
+        is_applied()?,
+        "an imported file overrides the sandbox image or the cgroup driver"
+    );
+    Ok(())
+}
+
+fn detect_settings(config: &DocumentMut, defaults: &DocumentMut, cgroups: CgroupDriver) -> Result<NodeSettings> {
+    let root = edit::text(config, &["root"]).unwrap_or("/var/lib/containerd");
+    fs::create_dir_all(root).with_context(|| format!("cannot create {root}"))?;
+    let support = RuntimeSupport::detect(root.as_ref())?;
+    let (shared, packaged) = (cni_links::SHARED_DIR.to_owned(), support.plugins.display().to_string());
+    let cni_dirs = if edit::has_bin_dirs(defaults) {
+        vec![shared, packaged]
+    } else if let Err(error) = cni_links::create(&support.plugins, shared.as_ref()) {
+        console::line(format_args!(
+            "warning: containerd will not use CNI plugins in {shared}: {error}"
+        ));
+        vec![packaged]
+    } else {
+        vec![shared]
+    };
+    let crun = host::find_program("crun").filter(|_| host::find_program("runc").is_none());
+    Ok(NodeSettings {
+        systemd_cgroups: cgroups == CgroupDriver::Systemd,
+        cni_dirs,
+        snapshotter: support.snapshotter,
+        restrict_oom_score: support.restrict_oom_score,
+        selinux: containerd_config::has_selinux_container_policy() == Some(true),
+        runc_replacement: crun.map(|path| path.display().to_string()),
+    })
+}
+
+fn back_up(path: &Path, backup: &Path) -> Result<()> {
+    fs::copy(path, backup).with_context(|| format!("cannot write {}", backup.display()))?;
+    console::line(format_args!(
+        "updating {}; saved the existing file as {}",
+        path.display(),
+        backup.display()
+    ));
+    Ok(())
+}
+
+/// Keeps the file's mode, because it may hold registry passwords.
+fn rewrite(path: &Path, config: &DocumentMut) -> Result<()> {
+    let Ok(metadata) = path.metadata() else {
+        return write(path, &config.to_string());
+    };
+    let replace = || -> Result<()> {
+        let file = tempfile::NamedTempFile::new_in(path.parent().unwrap_or(path))?;
+        fs::write(&file, config.to_string())?;
+        file.as_file().set_permissions(metadata.permissions())?;
+        file.as_file().sync_all()?;
+        file.persist(path)?;
+        Ok(())
+    };
+    replace().with_context(|| format!("cannot write {}", path.display()))
+}
+
+fn restore_drop_ins(path: &Path) -> Result<()> {
+    let config = daemon::text::read(path).unwrap_or_default().parse().unwrap_or_default();
+    for file in containerd_config::drop_ins(&config, path) {
+        if let Some(kept) = backup_paths(&file).take_while(|name| name.exists()).last()
+            && is_keelson_config(&daemon::text::read(&file)?)
+        {
+            fs::rename(kept, &file).with_context(|| format!("cannot restore {}", file.display()))?;
+        }
+    }
+    Ok(())
 }
 
 /// Restores containerd's previous configuration, unless the current one is not Keelson's. Returns whether anything
@@ -87,6 +191,8 @@ pub(super) fn restore(root: &Path) -> Result<bool> {
     if !is_keelson_config(&daemon::text::read(&path).unwrap_or_default()) {
         return Ok(false);
     }
+    restore_drop_ins(&path)?;
+    cni_links::remove(&root.join(cni_links::SHARED_DIR.trim_start_matches('/'))).context(cni_links::SHARED_DIR)?;
     let kept = backup_paths(&path).take_while(|name| name.exists()).last();
     let restored = match kept {
         Some(kept) => fs::rename(kept, &path),
@@ -117,6 +223,7 @@ fn backup_paths(path: &Path) -> impl Iterator<Item = PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::configuration::{self, ContainerdSettings};
 
     #[test]
     fn edited_config_is_recognized_and_backups_are_never_overwritten() {

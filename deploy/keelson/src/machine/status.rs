@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use jiff::Timestamp;
-use serde_json::Value;
+use serde_json::{Value, json};
 use time::OffsetDateTime;
 
 use super::bundle::NodeDescription;
@@ -16,8 +16,8 @@ use super::install::CONFIG_DIR;
 use super::node_list::NodeList;
 use super::{CLUSTER_DIR, preflight, units};
 use crate::backup::record;
-use crate::member::MembershipClient;
-use crate::{console, host, pki};
+use crate::member::{self, MembershipClient};
+use crate::{console, host, pki, report};
 
 /// journalctl flags for how many warnings to show, and since when.
 const WARNING_LINES_FLAG: &str = "--lines=8";
@@ -34,6 +34,7 @@ const FAILURE_STATUS_PREFIX: &str = "fails: ";
 /// `keelson status`. Fails if it finds a problem.
 pub fn status() -> Result<()> {
     ensure!(nix::unistd::geteuid().is_root(), "this command must be run as root");
+    report_version();
     let Some(machine) = HostState::read(Path::new("/")).machine else {
         console::line("this host is not part of a cluster; run `keelson init` or `keelson join`");
         return Ok(());
@@ -46,13 +47,35 @@ pub fn status() -> Result<()> {
     troubles += report_certificates(OffsetDateTime::now_utc())?;
     for advice in preflight::warnings(machine.raft_id.is_some())? {
         console::line(format_args!("\nthis host: {advice}"));
+        report::push("warnings", advice);
     }
     report_warnings(&machine);
+    report::set("problems", troubles);
     ensure!(troubles == 0, "found {troubles} problem(s), see above");
     Ok(())
 }
 
+fn report_version() {
+    use api::features::{COMMIT, LEVEL, PLATFORM};
+    let (version, kubernetes) = (env!("CARGO_PKG_VERSION"), format!("1.{LEVEL}"));
+    let build = match COMMIT {
+        "" => "development build".to_owned(),
+        commit => format!("commit {commit:.12}"),
+    };
+    console::line(format_args!(
+        "Keelson {version} ({build}), Kubernetes {kubernetes}, {PLATFORM}"
+    ));
+    report::set(
+        "version",
+        json!({"keelson": version, "commit": COMMIT, "kubernetes": kubernetes, "platform": PLATFORM}),
+    );
+}
+
 fn report_units(machine: &NodeDescription) -> usize {
+    report::set(
+        "node",
+        json!({"name": machine.name, "address": machine.address, "controlPlane": machine.raft_id.is_some()}),
+    );
     let role = if machine.raft_id.is_some() {
         "control plane and node"
     } else {
@@ -89,6 +112,11 @@ fn print_unit(unit: &str, state: &str) {
     console::line(format_args!("  {unit:<26} {state}"));
     let said = host::run("systemctl", &["show", "--value", "--property=StatusText", unit]);
     let said = said.unwrap_or_default();
+    let failure = said.trim().strip_prefix(FAILURE_STATUS_PREFIX);
+    report::push(
+        "units",
+        json!({"name": unit, "state": state.split(':').next(), "failure": failure}),
+    );
     // containerd sets its own status text.
     if said.starts_with(FAILURE_STATUS_PREFIX) {
         console::line(format_args!("  {:<26} {}", "", said.trim()));
@@ -122,6 +150,7 @@ async fn report_cluster(register: &mut NodeList) -> usize {
     match states.await {
         Ok(states) => {
             for (member, state) in states {
+                member::record(&member, &state);
                 troubles += usize::from(state.is_err());
                 let state = state.map_or_else(|error| format!("not responding: {error:#}"), str::to_owned);
                 console::line(format_args!("  {:<26} {:<22} {state}", member.name, member.address));
@@ -136,7 +165,7 @@ async fn report_cluster(register: &mut NodeList) -> usize {
     match neighbours {
         Ok(neighbours) => {
             troubles
-                + report_nodes(&neighbours)
+                + report_nodes(register, &neighbours).await
                 + report_clock_skew(register, &neighbours).await
                 + report_store_usage(register).await
                 + report_backups(register).await
@@ -189,6 +218,7 @@ async fn report_store_usage(register: &NodeList) -> usize {
         return 0;
     };
     console::line(format_args!("\ndatastore usage: {text}"));
+    report::set("datastore", json!({"healthy": !is_trouble, "summary": text}));
     usize::from(is_trouble)
 }
 
@@ -224,13 +254,32 @@ async fn report_backups(register: &NodeList) -> usize {
         Err(error) => (format!("unknown: {error:#}"), true),
     };
     console::line(format_args!("\nbackups: {text}"));
+    report::set("backups", json!({"healthy": !is_trouble, "summary": text}));
     usize::from(is_trouble)
 }
 
-fn report_nodes(neighbours: &[ClusterNode]) -> usize {
+async fn report_nodes(register: &NodeList, neighbours: &[ClusterNode]) -> usize {
+    let objects = async { register.api()?.get("/api/v1/nodes").await };
+    let objects = objects.await.unwrap_or_default();
     for node in neighbours {
         let state = if node.is_ready { "ready" } else { "not ready" };
-        console::line(format_args!("  {:<26} {:<22} {state}", node.name, node.address));
+        let mut objects = objects["items"].as_array().into_iter().flatten();
+        let object = objects.find(|object| object["metadata"]["name"] == node.name);
+        let [version, architecture] = ["kubeletVersion", "architecture"].map(|field| {
+            object
+                .and_then(|object| object["status"]["nodeInfo"][field].as_str())
+                .unwrap_or_default()
+        });
+        let (name, address) = (&node.name, node.address);
+        console::line(format_args!(
+            "  {name:<26} {address:<22} {state:<10} {} {}",
+            version.escape_debug(),
+            architecture.escape_debug()
+        ));
+        report::push(
+            "nodes",
+            json!({"name": name, "address": address, "ready": node.is_ready, "version": version, "architecture": architecture}),
+        );
     }
     neighbours.iter().filter(|node| !node.is_ready).count()
 }
@@ -255,6 +304,7 @@ fn report_certificates(now: OffsetDateTime) -> Result<usize> {
         name.to_string_lossy(),
         first.not_after.date()
     ));
+    report::set("certificates", json!({"healthy": remedy.is_empty(), "daysLeft": days}));
     Ok(usize::from(!remedy.is_empty()))
 }
 

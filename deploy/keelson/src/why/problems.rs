@@ -113,6 +113,7 @@ pub async fn of_cluster(api: &ApiClient, namespace: &str) -> Result<String> {
 async fn describe(api: &ApiClient, scope: &Scope<'_>) -> Result<String> {
     let server = reachable_server(api).await?;
     let report = diagnosis::diagnose(&server, scope, Timestamp::now()).await;
+    crate::report::set("diagnosis", &report);
     let mut lines = Vec::new();
     for problem in &report.problems {
         lines.extend(problem_lines(problem));

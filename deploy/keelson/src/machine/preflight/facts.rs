@@ -12,10 +12,9 @@ use crate::configuration::POD_CIDR;
 use crate::host;
 
 /// Required binaries and their packages.
-const REQUIRED_BINARIES: [(&str, &str); 5] = [
+const REQUIRED_BINARIES: [(&str, &str); 4] = [
     ("containerd", "containerd"),
     ("ctr", "containerd"),
-    ("runc", "runc"),
     ("nft", "nftables"),
     ("ip", "iproute2"),
 ];
@@ -49,6 +48,8 @@ pub struct HostFacts {
     pub controllers: Vec<String>,
     /// CNI configurations of other cluster networks.
     pub other_networks: Vec<PathBuf>,
+    /// Whether SELinux is enabled with a policy that has no types for containers.
+    pub lacks_container_policy: bool,
     /// Total memory in bytes.
     pub memory: Option<u64>,
     /// Free space on the file system of `/var/lib`, in percent.
@@ -70,6 +71,10 @@ impl HostFacts {
             .iter()
             .filter(|(program, _)| host::find_program(program).is_none());
         let mut missing_programs: Vec<&str> = missing.map(|(_, package)| *package).collect();
+        let has_runtime = ["runc", "crun"]
+            .into_iter()
+            .any(|name| host::find_program(name).is_some());
+        missing_programs.extend((!has_runtime).then_some("runc"));
         missing_programs.extend(host::cni_plugins().is_none().then_some("containernetworking-plugins"));
         missing_programs.dedup();
         let daemons = || UNITS.iter().map(|(name, _)| *name);
@@ -94,6 +99,7 @@ impl HostFacts {
             is_clock_right: is_clock_synchronized(),
             controllers: controllers(),
             other_networks: other_networks(Path::new(CNI_CONFIG_DIR)),
+            lacks_container_policy: crate::containerd_config::has_selinux_container_policy() == Some(false),
             memory: fs::read_to_string("/proc/meminfo")
                 .ok()
                 .and_then(|text| parse_mem_total(&text)),

@@ -51,9 +51,15 @@ use PreflightFinding::{Bites, Stops};
 
 pub fn run() -> Result<()> {
     let facts = HostFacts::gather()?;
-    let mut findings = evaluate(&facts, true);
+    let control_plane = !facts.missing_daemons.contains(&"kube-apiserver");
+    let mut findings = evaluate(&facts, control_plane);
+    if !control_plane {
+        findings.push(Bites(
+            "kube-apiserver is not installed, so this host can only join as a worker node".into(),
+        ));
+    }
     // The firewall check needs the binaries.
-    if facts.missing_programs.is_empty() && facts.missing_daemons.is_empty() {
+    if facts.missing_programs.is_empty() && !facts.missing_daemons.contains(&"kube-proxy") {
         findings.extend(facts::firewalls().into_iter().map(Bites));
     }
     report(&findings)?;
@@ -82,6 +88,7 @@ fn report(findings: &[PreflightFinding]) -> Result<()> {
     for finding in findings {
         if let Bites(text) = finding {
             console::line(format_args!("warning: {text}"));
+            crate::report::push("warnings", text);
         }
     }
     let stops = findings.iter().filter_map(|finding| match finding {
@@ -89,6 +96,7 @@ fn report(findings: &[PreflightFinding]) -> Result<()> {
         Bites(_) => None,
     });
     let stops: Vec<&str> = stops.collect();
+    crate::report::set("errors", &stops);
     ensure!(stops.is_empty(), "{}", stops.join("\n         "));
     Ok(())
 }
@@ -103,8 +111,16 @@ fn evaluate(facts: &HostFacts, control_plane: bool) -> Vec<PreflightFinding> {
     let mut findings = Vec::new();
     if !facts.missing_programs.is_empty() {
         let packages = facts.missing_programs.join(" ");
+        let alternatives = String::from_iter(facts.missing_programs.iter().map(|package| match *package {
+            "runc" => "; crun can replace runc",
+            "containerd" => "; on RHEL, containerd is Docker's package containerd.io",
+            "containernetworking-plugins" => {
+                "; without that package, put the CNI plugins ptp, host-local, portmap and loopback in /opt/cni/bin"
+            }
+            _ => "",
+        }));
         findings.push(Stops(format!(
-            "required software is missing: install the packages {packages}"
+            "required software is missing: install the packages {packages}{alternatives}"
         )));
     }
     let is_needed = |daemon: &&&str| {
@@ -203,6 +219,11 @@ fn check_environment(facts: &HostFacts) -> Vec<PreflightFinding> {
             missing[0]
         )));
     }
+    if facts.lacks_container_policy {
+        findings.push(Bites(
+            "the SELinux policy has no types for containers, so it will not confine pods: install container-selinux first".into(),
+        ));
+    }
     for file in &facts.other_networks {
         findings.push(Bites(format!(
             "{} overrides Keelson's pod network: remove it if it is left over from an earlier cluster",
@@ -276,8 +297,13 @@ mod tests {
     #[test]
     fn each_problem_is_reported_with_a_remedy() {
         let nothing: fn(&mut HostFacts) = |_| ();
-        let cases: [(fn(&mut HostFacts), bool, &str); 18] = [
+        let cases: [(fn(&mut HostFacts), bool, &str); _] = [
             (nothing, true, ""),
+            (
+                |f| f.lacks_container_policy = true,
+                false,
+                "LATER the SELinux policy has no types",
+            ),
             (|f| f.is_root = false, true, "STOP this command must be run as root"),
             (|f| f.has_systemd = false, true, "STOP this host is not running systemd"),
             (

@@ -1,0 +1,76 @@
+//! The complete command line: the subcommands, and `--output` on those that report. It cannot be a global flag, because
+//! other subcommands name a file with it.
+
+use anyhow::Result;
+use clap::{Arg, ArgMatches, Command, CommandFactory, FromArgMatches};
+
+use crate::{Cli, console};
+
+/// The reporting commands, and the lists in their JSON output.
+const REPORTS: &[(&str, &[&str])] = &[
+    ("ingress check", &["objects"]),
+    ("member list", &["members"]),
+    ("preflight", &["errors", "warnings"]),
+    ("status", &["units", "members", "nodes", "warnings"]),
+    ("why", &[]),
+];
+const FORMAT: &str = "output-format";
+
+pub struct Invocation {
+    pub cli: Cli,
+    /// Set if the output is JSON.
+    pub json_lists: Option<&'static [&'static str]>,
+}
+
+fn add_format(command: Command, path: &str) -> Command {
+    if path.is_empty() {
+        let format = Arg::new(FORMAT)
+            .long("output")
+            .short('o')
+            .value_name("FORMAT")
+            .help("Output format");
+        return command.arg(format.value_parser(["text", "json"]).default_value("text").global(true));
+    }
+    let (name, rest) = path.split_once(' ').unwrap_or((path, ""));
+    command.mut_subcommand(name, |inner| add_format(inner, rest))
+}
+
+impl CommandFactory for Invocation {
+    fn command() -> Command {
+        REPORTS
+            .iter()
+            .fold(Cli::command(), |command, (path, _)| add_format(command, path))
+    }
+
+    fn command_for_update() -> Command {
+        Self::command()
+    }
+}
+
+impl FromArgMatches for Invocation {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let json_lists = REPORTS.iter().find_map(|(path, lists)| {
+            let inner = path.split(' ').try_fold(matches, ArgMatches::subcommand_matches)?;
+            (inner.get_one::<String>(FORMAT)? == "json").then_some(*lists)
+        });
+        Ok(Self {
+            cli: Cli::from_arg_matches(matches)?,
+            json_lists,
+        })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+impl clap::Parser for Invocation {}
+
+pub fn print_completion(shell: clap_complete::Shell) -> Result<()> {
+    // The generator panics if its output is a closed pipe.
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Invocation::command(), "keelson", &mut script);
+    console::line(String::from_utf8(script)?.trim_end());
+    Ok(())
+}
