@@ -12,7 +12,7 @@ COMMIT = $(shell git rev-parse HEAD 2>/dev/null)
 RUNNER := PYTHONPATH=.ci python3 -B -m runner
 TOOLS_DIR := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/keelson/tools
 
-.PHONY: help up down status build packages python test test-unit test-full test-tools conformance verify fix generate docs bench
+.PHONY: help up down status build packages release python test test-unit test-full test-tools conformance verify fix generate docs bench
 .PHONY: test-kernel test-upgrade simulate judge rivals beside chaos conformance-gateway
 
 help:
@@ -20,6 +20,7 @@ help:
 	@echo 'make down        stop the local cluster and delete its data'
 	@echo 'make status      show the nodes and daemons of the local cluster'
 	@echo 'make packages    build Debian packages and an archive of them in target/packages'
+	@echo 'make release     build and sign a release for amd64 and arm64 (KEY=FILE OUTPUT=target/publish)'
 	@echo 'make test        install the test tools, lint, and run the main test suite (needs root)'
 	@echo 'make test-unit   run the unit tests (no root)'
 	@echo 'make test-full   run the long suites, or one with PART=; CONTRIBUTING.md lists the parts (FILTER= SEED= CASES= ONLY=)'
@@ -37,8 +38,17 @@ build:
 
 packages:
 	deploy/install-packages packages
-	$(MAKE) --no-print-directory build
-	deploy/packages/build $(TARGET)/release $(TARGET)/packages
+	KEELSON_COMMIT=$(COMMIT) cargo build --profile dist --locked
+	deploy/packages/build $(TARGET)/dist $(TARGET)/packages
+
+OUTPUT ?= $(TARGET)/publish
+MACHINES ?= x86_64 aarch64
+release:
+	@test -r "$(KEY)" || { echo 'KEY= must name the signing key; see docs/reference/releasing.md' >&2; exit 2; }
+	@git diff --quiet HEAD || { echo 'commit your changes first: a release names its commit' >&2; exit 2; }
+	deploy/install-packages release
+	for machine in $(MACHINES); do deploy/packages/compile $(TARGET) $$machine || exit; done
+	deploy/packages/release "$(KEY)" "$(OUTPUT)" $(MACHINES:%=$(TARGET)/%-unknown-linux-gnu/dist)
 
 up:
 	deploy/install-packages run
