@@ -26,7 +26,8 @@ def any_of(*filters: str) -> str:
 INSTALLATION = "binary(=systemd) & test(=every_daemon_starts_under_systemd_and_restarts)"
 UPGRADE = "binary(=systemd) & test(_upgrades_and_rolls_back)"
 KERNEL = "binary(=systemd) & test(/^kernel::/)"
-SYSTEMD = f"binary(=systemd) - {any_of(INSTALLATION, UPGRADE, KERNEL)}"
+PLATFORMS = "binary(=systemd) & test(/^platforms::/)"
+SYSTEMD = f"binary(=systemd) - {any_of(INSTALLATION, UPGRADE, KERNEL, PLATFORMS)}"
 OLD_KUBECTL = "binary(=cluster) & test(old_kubectl)"
 CLUSTERS = any_of(
     OLD_KUBECTL,
@@ -65,11 +66,20 @@ FULL: dict[str, Part] = {
         ignored=True,
     ),
     "kernel": Part(KERNEL, ("debian-host", "debian-vm", "old-kubectl"), packages="kernel", ignored=True),
+    "platforms": Part(
+        PLATFORMS,
+        (
+            *("debian-host", "debian-13-host", "debian-selinux-vm", "debian-arm64-vm"),
+            *("arm64-toolchain", "containerd-2", "old-kubectl"),
+        ),
+        packages="platforms",
+        ignored=True,
+    ),
 }
 
 # Everything that no other part takes, so a new test runs in `make test` unless it is moved on purpose.
 MAIN = Part(
-    f"all() - {any_of(CLUSTERS, SYSTEMD, DIFFERENTIAL, CHAOS, UPGRADE, KERNEL, GATEWAY_APPLICATIONS)}",
+    f"all() - {any_of(CLUSTERS, SYSTEMD, DIFFERENTIAL, CHAOS, UPGRADE, KERNEL, PLATFORMS, GATEWAY_APPLICATIONS)}",
     ("kubernetes", "peers", "pods-client", "playwright", "prometheus", "pebble", "grpc-go", "debian-host", "nginx"),
     profile="default",
 )
@@ -82,10 +92,15 @@ UNIT = Part(
 # The names that KEELSON_SKIP accepts, and the tests that each one leaves out.
 SKIPPABLE: dict[str, str] = {
     "ansible": "test(=clients_work_unchanged)",
+    "arm64-toolchain": f"{PLATFORMS} & test(arm64)",
     "containerd": "binary(=containerd) | binary(=local) | binary(=cluster) | binary(=clients) | binary(=chaos)",
+    "containerd-2": f"{PLATFORMS} & test(containerd_2)",
     "coredns": "test(/^applications::dns_/)",
+    "debian-13-host": f"{PLATFORMS} & test(/debian_13|rpms|selinux/)",
+    "debian-arm64-vm": f"{PLATFORMS} & test(arm64)",
     "debian-host": "binary(=systemd)",
     "debian-host-with-docker": "binary(=systemd) & test(docker)",
+    "debian-selinux-vm": f"{PLATFORMS} & test(selinux)",
     "debian-vm": KERNEL,
     "django": "binary(=clients) & test(django)",
     "gateway-applications": GATEWAY_APPLICATIONS,
@@ -97,7 +112,7 @@ SKIPPABLE: dict[str, str] = {
     "libfaketime": f"{CHAOS} | ({SYSTEMD})",
     "nginx": NGINX_COMPARISON,
     "oauth2-proxy": "test(/^applications::oauth2_/)",
-    "old-kubectl": any_of(OLD_KUBECTL, SYSTEMD, UPGRADE, KERNEL),
+    "old-kubectl": any_of(OLD_KUBECTL, SYSTEMD, UPGRADE, KERNEL, PLATFORMS),
     "pebble": "binary(=cluster) & (test(single_node_cluster_serves_kubectl) | test(/^acme::/))",
     "peers": "test(/::peers::/)",
     "playwright": "binary(=clients) & test(chromium)",

@@ -75,6 +75,11 @@ def root_file_system(packages: str, release: str = "bookworm") -> Tool:
     return Tool(f"debootstrap --variant=minbase --include={packages} {release} root")
 
 
+def emulated_worker(arguments: str) -> Tool:
+    script = "integration-tests/tests/systemd/platforms/emulated_worker.sh"
+    return Tool(f'bash "$REPOSITORY/{script}" {arguments}', sources=script)
+
+
 def kubernetes_programs(*packages: str, then: str = "") -> Tool:
     """Upstream's programs from the modules that integration-tests/upstream pins, static so that images need no libraries."""
     return Tool(
@@ -130,8 +135,12 @@ TOOLS: dict[str, Tool] = {
         needs_micromamba=True,
     ),
     "coredns": conda("coredns=1.8.4"),
+    # Without containerd, which the tests install from the air-gap bundle.
+    "debian-13-host": root_file_system("systemd,systemd-sysv,dbus,iproute2,curl,gpgv,crun,rpm,dnf", "trixie"),
+    "debian-arm64-vm": emulated_worker("arm64"),
     "debian-host": root_file_system(HOST_PACKAGES),
     "debian-host-with-docker": root_file_system(f"{HOST_PACKAGES},docker.io,firewalld,libpam-systemd"),
+    "debian-selinux-vm": emulated_worker("selinux ../debian-13-host/root"),
     "debian-vm": Tool(
         'bash "$REPOSITORY/integration-tests/tests/systemd/virtual_machine.sh" ../debian-host/root "$PWD"',
         sources="integration-tests/tests/systemd/virtual_machine.sh",

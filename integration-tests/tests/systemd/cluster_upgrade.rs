@@ -13,7 +13,7 @@ const START_SSHD: &str = "dpkg --install /keelson/ssh/*.deb >/dev/null 2>&1; \
     echo 'UsePAM no' > /etc/ssh/sshd_config.d/test.conf; systemctl restart ssh; mkdir -p -m 700 /root/.ssh";
 
 /// Downloads the SSH packages that the hosts lack.
-fn fetch_ssh(directory: &Path) {
+pub fn fetch_ssh(directory: &Path) {
     std::fs::create_dir(directory).expect("make a folder");
     let status = machine::root().join("var/lib/dpkg/status");
     let mut fetch = Command::new("apt-get");

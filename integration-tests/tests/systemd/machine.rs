@@ -48,6 +48,18 @@ impl Machine {
         )
     }
 
+    /// Like [`Self::boot`], from the root file system of another tool.
+    pub fn with_system(label: &str, tool: &str, directories: &[(&Path, &str)]) -> Self {
+        Self::new(label, testing::tool(tool).join("root"), directories, None)
+    }
+
+    /// A program of the real host, in this host's network namespace.
+    pub fn in_network(&self, program: &str) -> Command {
+        let mut nsenter = Command::new("nsenter");
+        nsenter.args([&format!("--target={}", self.init), "--net", program]);
+        nsenter
+    }
+
     /// Like [`Self::boot`], with a disk that keeps changes across [`Self::cut_power`].
     pub fn with_disk(label: &str, directories: &[(&Path, &str)]) -> Self {
         Self::new(label, root(), directories, Some(tempfile::tempdir().expect("a folder")))

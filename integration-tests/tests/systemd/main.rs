@@ -14,6 +14,7 @@ mod manual;
 mod mixed_versions;
 mod operator;
 mod packages;
+mod platforms;
 mod power_cuts;
 mod releases;
 mod renewal;

@@ -1,0 +1,76 @@
+//! What scripts, shells and distributions expect of the built programs.
+
+use std::path::Path;
+use std::process::Command;
+
+use serde_json::{Value, json};
+
+/// Runs a script with the built programs on the `PATH`, and returns its exit code and standard output.
+fn bash(script: &str) -> (i32, String) {
+    let test = std::env::current_exe().expect("the test executable");
+    let programs: &Path = test.ancestors().nth(2).expect("cargo's output directory");
+    let mut bash = Command::new("bash");
+    bash.args(["-c", &format!("PATH=$programs:$PATH; {script}")]);
+    let output = bash
+        .env("programs", programs)
+        .env_remove("NO_COLOR")
+        .output()
+        .expect("run bash");
+    eprint!("{}", String::from_utf8_lossy(&output.stderr));
+    (
+        output.status.code().expect("no signal"),
+        String::from_utf8(output.stdout).expect("text"),
+    )
+}
+
+#[test]
+fn programs_run_on_the_glibc_of_rhel_9() {
+    let needed = bash(r#"SOURCE_DATE_EPOCH=0; . ../packages/common.sh; needed_glibc "$programs""#);
+    assert_eq!(needed, (0, "2.34\n".to_owned()));
+}
+
+#[test]
+fn exit_codes_tell_failures_from_usage_errors() {
+    for (arguments, code) in [
+        ("--version", 0),
+        ("ingress check missing.yaml", 1),
+        ("status -o xml", 2),
+        ("nonsense", 2),
+    ] {
+        assert_eq!(bash(&format!("keelson {arguments}")).0, code, "{arguments}");
+    }
+}
+
+#[test]
+fn no_color_is_honored() {
+    assert!(bash("CLICOLOR_FORCE=1 keelson --help").1.contains('\x1b'));
+    assert!(!bash("CLICOLOR_FORCE=1 NO_COLOR=1 keelson --help").1.contains('\x1b'));
+}
+
+#[test]
+fn bash_completes_flags_of_subcommands() {
+    let script = "source <(keelson completion bash); COMP_WORDS=(keelson member list --ou) COMP_CWORD=3
+        _keelson keelson --ou list; echo ${COMPREPLY[@]}";
+    assert_eq!(bash(script).1, "--output\n");
+}
+
+#[test]
+fn json_output_is_one_object_on_success_and_failure() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let file = directory.path().join("ingress.json");
+    let check = || {
+        let (code, output) = bash(&format!("keelson ingress check -o json '{}'", file.display()));
+        (code, serde_json::from_str::<Value>(&output).expect("JSON"))
+    };
+    let (code, report) = check();
+    assert_eq!((code, &report["objects"]), (1, &json!([])));
+    assert!(report["error"].to_string().contains("cannot read"), "{report}");
+
+    let annotations = json!({"nginx.ingress.kubernetes.io/ssl-redirect": "false"});
+    let ingress = json!({"kind": "Ingress", "metadata": {"name": "a", "annotations": annotations}});
+    std::fs::write(&file, ingress.to_string()).expect("write");
+    let (code, report) = check();
+    assert_eq!((code, &report["error"]), (0, &Value::Null));
+    assert_eq!(report["objects"][0]["findings"][0]["verdict"], "Supported");
+    assert_eq!(report["messages"][0], "default/a");
+}
