@@ -51,14 +51,12 @@ cp -al usr %{buildroot}/
 %post
 systemd-sysusers keelson.conf
 systemd-tmpfiles --create keelson.conf || :
-[ ! -d /run/systemd/system ] || systemctl daemon-reload
+[ -d /run/systemd/system ] || exit 0
+systemctl daemon-reload
+systemctl try-restart %{units} || :
 
 %preun
-if [ "$1" = 0 ]; then
-    for unit in /usr/lib/systemd/system/keelson-*.timer /usr/lib/systemd/system/keelson-*.path; do
-        [ ! -e "$unit" ] || systemctl --quiet disable --now "${unit##*/}" || :
-    done
-fi
+[ "$1" != 0 ] || systemctl --quiet disable --now %{units} || :
 
 %package control-plane
 Summary: Kubernetes for systemd hosts: control plane

@@ -20,6 +20,7 @@ mod member;
 mod pki;
 mod report;
 mod runtime;
+mod selinux;
 mod ssh;
 mod support;
 mod timer;

@@ -1,6 +1,8 @@
 //! Changes what a node needs in containerd's configuration, and keeps everything else. No I/O.
 
-use toml_edit::{Array, DocumentMut, Item, Table, TableLike, Value};
+use std::collections::BTreeSet;
+
+use toml_edit::{Array, DocumentMut, InlineTable, Item, Table, TableLike, Value};
 
 use crate::configuration::PAUSE_IMAGE;
 
@@ -139,8 +141,13 @@ pub fn qualify_plugin_names(config: &mut DocumentMut, defaults: &DocumentMut) {
 /// Removes what equals containerd's default, so that a migrated file follows the defaults of later versions.
 pub fn remove_defaults(config: &mut Table, defaults: &Table) {
     config.retain(|key, item| match (item, defaults.get(key)) {
+        _ if key == "version" => true,
         // A runtime's table replaces the default one as a whole.
-        _ if key == "version" || key == "runtimes" => true,
+        (Item::Table(table), Some(Item::Table(defaults))) if key == "runc" => {
+            let mut differences = table.clone();
+            remove_defaults(&mut differences, defaults);
+            !differences.is_empty()
+        }
         (Item::Table(table), Some(Item::Table(defaults))) => {
             remove_defaults(table, defaults);
             !table.is_empty()
@@ -177,6 +184,19 @@ pub fn apply(config: &mut DocumentMut, settings: &NodeSettings) {
     set(config, layout.pause_image, PAUSE_IMAGE);
     if matches!(snapshotter(config), None | Some("overlayfs")) {
         set(config, layout.snapshotter, settings.snapshotter);
+    }
+    // containerd 2 pulls and imports through its transfer service, which by default unpacks for overlayfs only.
+    let unpack = ["plugins", "io.containerd.transfer.v1.local", "unpack_config"];
+    if let Some(chosen) = snapshotter(config).filter(|name| *name != "overlayfs")
+        && version(config) > 2
+        && get(config, &unpack).is_none()
+    {
+        let entry = |name| InlineTable::from_iter([("platform", api::features::PLATFORM), ("snapshotter", name)]);
+        let entries: Array = BTreeSet::from([chosen, settings.snapshotter])
+            .into_iter()
+            .map(entry)
+            .collect();
+        set(config, &unpack, entries);
     }
     for (key, is_needed) in [
         ("enable_cdi", true),
@@ -267,7 +287,7 @@ mod tests {
             ),
             (
                 "version = 4",
-                &["version = 4", "pinned_images", "bin_dirs"],
+                &["version = 4", "pinned_images", "bin_dirs", "unpack_config"],
                 &[CRI, "bin_dir "],
             ),
             (

@@ -62,12 +62,3 @@ pub fn drop_ins(config: &DocumentMut, path: &Path) -> Vec<PathBuf> {
     let matches = patterns.filter_map(|pattern| glob::glob(path.parent()?.join(pattern.as_str()?).to_str()?).ok());
     matches.flatten().flatten().filter(|file| file != path).collect()
 }
-
-/// Whether the loaded SELinux policy has types for containers; `None` without SELinux.
-pub fn has_selinux_container_policy() -> Option<bool> {
-    // The kernel refuses a context that is not valid in the policy. Writing one changes nothing.
-    let check = Path::new("/sys/fs/selinux/context");
-    check
-        .exists()
-        .then(|| fs::write(check, "system_u:object_r:container_file_t:s0").is_ok())
-}

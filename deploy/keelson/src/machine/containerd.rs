@@ -12,7 +12,10 @@ use crate::configuration::{CgroupDriver, PAUSE_IMAGE};
 use crate::containerd_config::edit::{self, NodeSettings};
 use crate::containerd_config::{self, CONFIG_FILE, cni_links};
 use crate::host::{self, RuntimeSupport};
-use crate::{console, runtime};
+use crate::{console, runtime, selinux};
+
+/// The first line of a drop-in that a reset restores.
+const DROP_IN_MARKER: &str = "# Updated by keelson; `keelson reset` restores the previous file.\n";
 
 /// This node's cgroup driver. `kubelet` is the text of its existing KubeletConfiguration, if any.
 pub(super) fn cgroup_driver(kubelet: &str) -> CgroupDriver {
@@ -72,7 +75,15 @@ fn configure(cgroups: CgroupDriver) -> Result<bool> {
         }
         let migrated = containerd_config::migrate(&present, &defaults).context(CONFIG_FILE)?;
         back_up(path, &path.with_extension(format!("toml.version-{version}")))?;
-        return rewrite(path, &migrated).map(|()| true);
+        migrate_drop_ins(&migrated, &defaults)?;
+        return rewrite(path, &migrated.to_string()).map(|()| true);
+    }
+    if selinux::has_container_policy()
+        && let Err(error) = selinux::label_volumes()
+    {
+        console::line(format_args!(
+            "warning: SELinux may deny pods their local volumes: {error:#}"
+        ));
     }
     if !present.trim().is_empty() {
         back_up(path, &unused_backup_path(path))?;
@@ -99,7 +110,8 @@ fn merge(present: &str, defaults: &DocumentMut, cgroups: CgroupDriver) -> Result
     }
     let settings = detect_settings(&config, defaults, cgroups)?;
     edit::apply(&mut config, &settings);
-    rewrite(path, &config)?;
+    rewrite(path, &config.to_string())?;
+    migrate_drop_ins(&config, defaults)?;
     // In containerd 1.x, a drop-in's section replaces the whole section of the main file.
     let is_applied = || containerd_config::effective().map(|dump| edit::is_applied(&dump, &settings));
     if is_applied()? {
@@ -108,9 +120,8 @@ fn merge(present: &str, defaults: &DocumentMut, cgroups: CgroupDriver) -> Result
     for file in containerd_config::drop_ins(&config, path) {
         let mut drop_in = containerd_config::migrate(&daemon::text::read(&file)?, defaults)?;
         if edit::configures_cri(&drop_in) {
-            back_up(&file, &unused_backup_path(&file))?;
             edit::apply(&mut drop_in, &settings);
-            rewrite(&file, &drop_in)?;
+            rewrite_drop_in(&file, &drop_in)?;
         }
     }
     ensure!(
@@ -118,6 +129,28 @@ fn merge(present: &str, defaults: &DocumentMut, cgroups: CgroupDriver) -> Result
         "an imported file overrides the sandbox image or the cgroup driver"
     );
     Ok(())
+}
+
+/// containerd 2 silently ignores the CRI settings of a drop-in that is older than the main file.
+fn migrate_drop_ins(config: &DocumentMut, defaults: &DocumentMut) -> Result<()> {
+    for file in containerd_config::drop_ins(config, CONFIG_FILE.as_ref()) {
+        let text = daemon::text::read(&file)?;
+        let drop_in = text.parse().with_context(|| file.display().to_string())?;
+        if edit::version(&drop_in) < edit::version(config) && edit::configures_cri(&drop_in) {
+            rewrite_drop_in(&file, &containerd_config::migrate(&text, defaults)?)?;
+        }
+    }
+    Ok(())
+}
+
+fn rewrite_drop_in(file: &Path, drop_in: &DocumentMut) -> Result<()> {
+    if !daemon::text::read(file)?.starts_with(DROP_IN_MARKER) {
+        back_up(file, &unused_backup_path(file))?;
+    }
+    rewrite(
+        file,
+        &format!("{DROP_IN_MARKER}{}", drop_in.to_string().replace(DROP_IN_MARKER, "")),
+    )
 }
 
 fn detect_settings(config: &DocumentMut, defaults: &DocumentMut, cgroups: CgroupDriver) -> Result<NodeSettings> {
@@ -141,7 +174,7 @@ fn detect_settings(config: &DocumentMut, defaults: &DocumentMut, cgroups: Cgroup
         cni_dirs,
         snapshotter: support.snapshotter,
         restrict_oom_score: support.restrict_oom_score,
-        selinux: containerd_config::has_selinux_container_policy() == Some(true),
+        selinux: selinux::has_container_policy(),
         runc_replacement: crun.map(|path| path.display().to_string()),
     })
 }
@@ -157,13 +190,13 @@ fn back_up(path: &Path, backup: &Path) -> Result<()> {
 }
 
 /// Keeps the file's mode, because it may hold registry passwords.
-fn rewrite(path: &Path, config: &DocumentMut) -> Result<()> {
+fn rewrite(path: &Path, text: &str) -> Result<()> {
     let Ok(metadata) = path.metadata() else {
-        return write(path, &config.to_string());
+        return write(path, text);
     };
     let replace = || -> Result<()> {
         let file = tempfile::NamedTempFile::new_in(path.parent().unwrap_or(path))?;
-        fs::write(&file, config.to_string())?;
+        fs::write(&file, text)?;
         file.as_file().set_permissions(metadata.permissions())?;
         file.as_file().sync_all()?;
         file.persist(path)?;
@@ -176,7 +209,7 @@ fn restore_drop_ins(path: &Path) -> Result<()> {
     let config = daemon::text::read(path).unwrap_or_default().parse().unwrap_or_default();
     for file in containerd_config::drop_ins(&config, path) {
         if let Some(kept) = backup_paths(&file).take_while(|name| name.exists()).last()
-            && is_keelson_config(&daemon::text::read(&file)?)
+            && daemon::text::read(&file)?.starts_with(DROP_IN_MARKER)
         {
             fs::rename(kept, &file).with_context(|| format!("cannot restore {}", file.display()))?;
         }

@@ -218,7 +218,7 @@ async fn report_store_usage(register: &NodeList) -> usize {
         return 0;
     };
     console::line(format_args!("\ndatastore usage: {text}"));
-    report::set("datastore", json!({"healthy": !is_trouble, "summary": text}));
+    report::set("datastore", json!({"problem": is_trouble, "summary": text}));
     usize::from(is_trouble)
 }
 
@@ -254,7 +254,7 @@ async fn report_backups(register: &NodeList) -> usize {
         Err(error) => (format!("unknown: {error:#}"), true),
     };
     console::line(format_args!("\nbackups: {text}"));
-    report::set("backups", json!({"healthy": !is_trouble, "summary": text}));
+    report::set("backups", json!({"problem": is_trouble, "summary": text}));
     usize::from(is_trouble)
 }
 
@@ -304,7 +304,7 @@ fn report_certificates(now: OffsetDateTime) -> Result<usize> {
         name.to_string_lossy(),
         first.not_after.date()
     ));
-    report::set("certificates", json!({"healthy": remedy.is_empty(), "daysLeft": days}));
+    report::set("certificates", json!({"problem": !remedy.is_empty(), "daysLeft": days}));
     Ok(usize::from(!remedy.is_empty()))
 }
 

@@ -222,5 +222,16 @@ fn rpms_are_upgraded_under_load_on_containerd_2_with_crun() {
         traffic.check();
     }
     reset(&machine);
+
+    eprintln!("--- the configuration that an earlier release wrote is converted");
+    shell(
+        &machine,
+        &format!(
+            r#"cd /etc/containerd; sed -i '/v1.cri"]/a sandbox_image = "keelson.dev/pause:1"' config.toml
+        sed -i 's|/srv/containerd|/mnt|' config.toml; mount -t tmpfs images /mnt
+        keelson init --name one --address {ADDRESS}
+        grep -x 'version = 3' config.toml; grep keelson.dev/pause config.toml; containerd config dump | grep runtimes.gpu"#
+        ),
+    );
     shell(&machine, "dnf remove --assumeyes keelson; test ! -e /usr/bin/kubelet");
 }

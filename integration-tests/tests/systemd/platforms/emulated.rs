@@ -41,7 +41,7 @@ impl Cluster {
             .args("-m 2048 -nodefaults -display none -serial stdio -kernel kernel -initrd initrd".split(' '))
             .args([
                 "-append",
-                &format!("quiet net.ifnames=0 mitigations=off {kernel_arguments}"),
+                &format!("quiet systemd.ssh_auto=no net.ifnames=0 mitigations=off {kernel_arguments}"),
             ])
             .args(["-drive", "file=disk,format=raw,if=virtio,cache=unsafe,snapshot=on"])
             .args(["-netdev", "tap,id=net,ifname=tap0,script=no,downscript=no"])
@@ -67,6 +67,8 @@ impl Cluster {
             "{}",
             cluster.on_worker(&format!("keelson {join} --name two --address {WORKER}"))
         );
+        // The control plane has no default route.
+        shell(first, "ip route add 10.96.0.0/16 dev tap0");
         cluster
     }
 
@@ -204,6 +206,8 @@ fn selinux_confines_pods() {
     shell(&cluster.control_plane, "keelson image load --ssh root /keelson/web.tar");
     cluster.serve();
     assert_eq!(cluster.on_worker("getenforce"), "Enforcing\n");
+    let status = cluster.on_worker("keelson status");
+    assert!(!status.contains("SELinux policy"), "{status}");
     let label = cluster.in_pod("cat /proc/self/attr/current");
     assert!(label.contains(":container_t:s0:c"), "{label}");
     let denied = cluster.in_pod("! cat /host/shadow 2>&1");

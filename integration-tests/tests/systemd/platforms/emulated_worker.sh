@@ -36,6 +36,9 @@ else
         chroot root apt-get update -qq
         chroot root apt-get install -y -qq --no-install-recommends -o Dpkg::Options::=--force-unsafe-io "$@"
     ' bash "${packages[@]}" udev selinux-policy-default
+    # What `semanage permissive -a` does, which the manual asks for with Debian's policy.
+    printf '(typepermissive %s)\n' kubelet_t dockerd_t > root/root/permissive.cil
+    chroot root semodule --noreload --install /root/permissive.cil
     rm -r root/usr/sbin/policy-rc.d root/var/cache/apt/archives/*.deb
     "$download" trixie amd64 debs linux-image-cloud-amd64
     unpack debs/linux-{image,binary,modules}-*.deb

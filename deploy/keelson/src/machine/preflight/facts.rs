@@ -48,8 +48,8 @@ pub struct HostFacts {
     pub controllers: Vec<String>,
     /// CNI configurations of other cluster networks.
     pub other_networks: Vec<PathBuf>,
-    /// Whether SELinux is enabled with a policy that has no types for containers.
-    pub lacks_container_policy: bool,
+    /// A problem with the SELinux policy.
+    pub selinux: Option<&'static str>,
     /// Total memory in bytes.
     pub memory: Option<u64>,
     /// Free space on the file system of `/var/lib`, in percent.
@@ -99,7 +99,7 @@ impl HostFacts {
             is_clock_right: is_clock_synchronized(),
             controllers: controllers(),
             other_networks: other_networks(Path::new(CNI_CONFIG_DIR)),
-            lacks_container_policy: crate::containerd_config::has_selinux_container_policy() == Some(false),
+            selinux: crate::selinux::warning(),
             memory: fs::read_to_string("/proc/meminfo")
                 .ok()
                 .and_then(|text| parse_mem_total(&text)),

@@ -219,11 +219,7 @@ fn check_environment(facts: &HostFacts) -> Vec<PreflightFinding> {
             missing[0]
         )));
     }
-    if facts.lacks_container_policy {
-        findings.push(Bites(
-            "the SELinux policy has no types for containers, so it will not confine pods: install container-selinux first".into(),
-        ));
-    }
+    findings.extend(facts.selinux.map(|text| Bites(text.into())));
     for file in &facts.other_networks {
         findings.push(Bites(format!(
             "{} overrides Keelson's pod network: remove it if it is left over from an earlier cluster",
@@ -299,11 +295,7 @@ mod tests {
         let nothing: fn(&mut HostFacts) = |_| ();
         let cases: [(fn(&mut HostFacts), bool, &str); _] = [
             (nothing, true, ""),
-            (
-                |f| f.lacks_container_policy = true,
-                false,
-                "LATER the SELinux policy has no types",
-            ),
+            (|f| f.selinux = Some("no types"), false, "LATER no types"),
             (|f| f.is_root = false, true, "STOP this command must be run as root"),
             (|f| f.has_systemd = false, true, "STOP this host is not running systemd"),
             (
