@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
+use crate::joining::join_commands;
 use crate::machine::{self, Machine};
 use crate::packages::{MarkedBuilds, check_daemons, host};
 use crate::{ADDRESS, DAEMONS};
@@ -21,6 +22,8 @@ pub fn fetch_ssh(directory: &Path) {
         "install",
         "--download-only",
         "--yes",
+        // Tests that run at the same time read the same status file.
+        "--option=Debug::NoLocking=true",
         "--no-install-recommends",
         "openssh-server",
     ]);
@@ -88,4 +91,18 @@ fn one_command_upgrades_every_node() {
         "{said}"
     );
     assert!(!authority().contains(&old));
+}
+
+#[test]
+fn one_rollback_undoes_both_passes_on_a_control_plane() {
+    let (_versions, one, two) = two_machines([("pass1", ADDRESS), ("pass2", SECOND)]);
+    let old = "/keelson/old-programs/keelson";
+    let [_, join] = join_commands(&one.run([old, "init", "--name", "one", "--address", ADDRESS]));
+    two.run(format!("{old} {join} --name two --address {SECOND}").split(' '));
+    let daemons = ["kube-apiserver", "kube-scheduler"];
+    let components = daemons.join(" --component ");
+    one.run(format!("keelson upgrade /keelson/new-programs --ssh root --component {components}").split(' '));
+    check_daemons(&two, &daemons, "new", "/usr/local/bin");
+    two.run(["keelson", "upgrade", "--back"]);
+    check_daemons(&two, &daemons, "old", "/usr/local/bin");
 }

@@ -5,6 +5,7 @@ use std::collections::btree_map::Entry;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
@@ -19,6 +20,9 @@ use crate::{console, ssh};
 
 /// Runs on each node, with an archive on stdin that holds the release and, if the node can run it, this `keelson`.
 const REMOTE_SCRIPT: &str = r#"set -e; mkdir -p /var/lib/keelson; d=$(mktemp -d /var/lib/keelson/new.XXXXXX); trap 'rm -rf "$d"' EXIT; tar -xf - -C "$d"; for k in "$d" /usr/bin /usr/local/bin; do [ ! -e "$k/keelson" ] || break; done; "$k/keelson" upgrade"#;
+
+/// How long the API servers may be unready after a node's upgrade, as during a leader election.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The components to upgrade on one node in one pass.
 #[derive(Debug, PartialEq, Eq)]
@@ -85,7 +89,11 @@ pub fn upgrade(
     }
     for (position, NodeUpgrade { host, components }) in order.iter().enumerate() {
         // Restarting an API server while another is down could lose quorum.
-        api.check_servers(&hosts)?;
+        let start = Instant::now();
+        while let Err(error) = api.check_servers(&hosts) {
+            ensure!(position > 0 && start.elapsed() < SETTLE_TIMEOUT, error);
+            std::thread::sleep(Duration::from_secs(1));
+        }
         console::line(format_args!("--- {}", host.name));
         let names = components.iter().map(|component| format!(" --component {component}"));
         let payload = &payloads[&platforms[&host.name]];
