@@ -8,10 +8,14 @@ use crate::{Cli, console};
 
 /// The reporting commands, and the lists in their JSON output.
 const REPORTS: &[(&str, &[&str])] = &[
+    ("backup check", &[]),
     ("ingress check", &["objects"]),
+    ("local status", &["daemons", "nodes"]),
     ("member list", &["members"]),
+    ("pki show", &["certificates"]),
     ("preflight", &["errors", "warnings"]),
     ("status", &["units", "members", "nodes", "warnings"]),
+    ("token list", &["tokens"]),
     ("why", &[]),
 ];
 const FORMAT: &str = "output-format";

@@ -76,6 +76,9 @@ fn describe(contents: &BackupContents) -> Vec<String> {
         None => "none (API objects only)".to_owned(),
     };
     let store = &contents.store;
+    crate::report::set("taken", taken_at(contents));
+    crate::report::set("revision", store.head.revision);
+    crate::report::set("objects", &store.kinds);
     let mut lines = vec![
         format!("taken     {}", taken_at(contents)),
         format!("version   {}", store.head.version),

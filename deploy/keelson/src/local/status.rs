@@ -22,6 +22,10 @@ pub async fn status(dir: &Path) -> Result<()> {
     for node in cluster.nodes() {
         for (name, state) in daemon_states(&node, &api).await {
             let pid = process::running(&node, name).map_or("-".to_owned(), |process| process.pid().to_string());
+            crate::report::push(
+                "daemons",
+                serde_json::json!({"node": node.name, "name": name, "ready": state.is_ok()}),
+            );
             troubles += usize::from(state.is_err());
             console::line(format_args!(
                 "{:<10} {name:<24} {pid:>8}  {}",
@@ -34,6 +38,10 @@ pub async fn status(dir: &Path) -> Result<()> {
         Ok(list) => {
             for node in cluster.nodes() {
                 let trouble = up::why_not_ready(&list, &node.name);
+                crate::report::push(
+                    "nodes",
+                    serde_json::json!({"name": node.name, "ready": trouble.is_none()}),
+                );
                 troubles += usize::from(trouble.is_some());
                 console::line(trouble.unwrap_or_else(|| format!("{} is Ready", node.name)));
             }

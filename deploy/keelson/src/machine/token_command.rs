@@ -65,6 +65,10 @@ pub fn token(command: &TokenCommand) -> Result<()> {
                 } else {
                     "nodes"
                 };
+                crate::report::push(
+                    "tokens",
+                    serde_json::json!({"id": invitation.id, "controlPlane": invitation.control_plane, "expires": invitation.end}),
+                );
                 let end = invitation.end.as_deref().unwrap_or("-");
                 console::line(format_args!("{:<8} {whom:<14} {end}", invitation.id));
             }

@@ -184,6 +184,10 @@ fn show(file: &str, certificate: &CertificateInfo, now: OffsetDateTime) {
         console::line(format_args!("  serves {}", names.join(" ")));
     }
     let until = certificate.not_after.format(&Rfc3339).unwrap_or_default();
+    crate::report::push(
+        "certificates",
+        serde_json::json!({"file": file, "user": certificate.common_name, "names": names, "expires": until}),
+    );
     let left = (certificate.not_after - now).whole_days();
     console::line(format_args!(
         "  {} {until}, {left} days left",

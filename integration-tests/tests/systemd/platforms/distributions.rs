@@ -166,6 +166,8 @@ fn debian_13_installs_from_the_air_gap_bundle() {
     assert_eq!(status["nodes"][0]["architecture"], "amd64");
     assert_eq!(status["units"][0]["state"], "active");
     assert_eq!(report("member list")["members"][0]["name"], "one");
+    assert_eq!(report("token list")["tokens"].as_array().map(Vec::len), Some(2));
+    assert!(report("pki show")["certificates"][0]["expires"].is_string());
     assert_eq!(report("preflight")["errors"], json!([]));
     assert_eq!(report("why deployment web")["diagnosis"]["problems"], json!([]));
     assert_refused(
