@@ -6,11 +6,14 @@ mod browser;
 mod cluster_config;
 mod configuration;
 mod console;
+mod containerd_config;
 mod host;
 mod https;
 mod image;
 mod ingress;
+mod invocation;
 mod kubeconfig;
+mod kubectl;
 mod local;
 mod machine;
 mod manifests;
@@ -18,7 +21,9 @@ mod manifests;
 mod manual;
 mod member;
 mod pki;
+mod report;
 mod runtime;
+mod selinux;
 mod ssh;
 mod support;
 mod timer;
@@ -90,14 +95,20 @@ enum Command {
     /// Work with container images without a registry.
     #[command(subcommand)]
     Image(image::ImageCommand),
+    /// Print a shell completion script. The packages install those for bash, zsh and fish.
+    Completion {
+        /// The shell.
+        shell: clap_complete::Shell,
+    },
 }
 
 fn main() -> ExitCode {
-    let outcome = match daemon::cli::parse::<Cli>().command {
+    let invocation::Invocation { cli, json_lists } = daemon::cli::parse();
+    let run = || match cli.command {
         Command::Pki(command) => pki::run(command),
         Command::Local(command) => local::run(command),
         Command::Preflight(flags) => flags.check_networks().and_then(|()| machine::preflight()),
-        Command::Init(arguments) => machine::init(&arguments),
+        Command::Init(arguments) => machine::init(&arguments).inspect(|()| kubectl::suggest_if_missing()),
         Command::Config(command) => machine::config::run(&command),
         Command::Apply(arguments) => apply::apply(&arguments),
         Command::Node(command) => machine::node(&command),
@@ -116,6 +127,11 @@ fn main() -> ExitCode {
         Command::Manifests(command) => manifests::run(&command),
         Command::Ingress(command) => ingress::run(command),
         Command::Image(command) => image::run(command),
+        Command::Completion { shell } => invocation::print_completion(shell),
+    };
+    let outcome = match json_lists {
+        Some(lists) => report::as_json(lists, run),
+        None => run(),
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,

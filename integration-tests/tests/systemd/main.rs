@@ -19,6 +19,7 @@ mod mixed_versions;
 mod node_network;
 mod operator;
 mod packages;
+mod platforms;
 mod power_cuts;
 mod releases;
 mod renewal;
