@@ -240,7 +240,7 @@ impl Run<'_> {
                 bail!("restarting an API server now could lose quorum: {problem}");
             }
             if servers.len() > 1 {
-                remote.run(&format!("{command} --component kube-apiserver"), "")?;
+                remote.run(&format!("{command} --component kube-apiserver --first-pass"), "")?;
                 self.say(remote, "upgraded kube-apiserver");
             }
         }
