@@ -372,6 +372,8 @@ impl Bootstrap<'_> {
         let (namespace, name) = (meta::text(wanted, "namespace"), meta::text(wanted, "name"));
         let options = WriteOptions {
             field_manager: "kube-apiserver".into(),
+            // An object that brings its field managers keeps them.
+            applied: wanted["metadata"]["managedFields"].is_array(),
             ..WriteOptions::default()
         };
         let read = self.access("get", resource, namespace, name).await?;

@@ -81,6 +81,7 @@ async fn install_crd(boot: &Bootstrap<'_>, document: &str) -> Result<(), Error> 
     if present.is_none_or(|present| is_behind(&present, &head)) {
         let mut wanted = parse(document)?;
         wanted["metadata"]["annotations"][OWN] = annotation(&head, VERSION).into();
+        wanted["metadata"]["managedFields"] = json!([field_manager()]);
         boot.reconcile(CRDS, wanted, |present, wanted| {
             is_behind(present, wanted).then(|| updated(present, wanted))
         })
@@ -90,15 +91,22 @@ async fn install_crd(boot: &Bootstrap<'_>, document: &str) -> Result<(), Error> 
         .await
 }
 
-/// The CRD with Keelson as the manager of only its own annotation, so that server-side apply of another release has no
-/// conflicts. The entry cannot be dropped: an object without managers belongs to `before-first-apply`.
+/// Keelson manages only its own annotation, so that server-side apply of another release has no conflicts. The entry
+/// cannot be left out: an object without managers belongs to `before-first-apply`.
+fn field_manager() -> Value {
+    json!({
+        "manager": "kube-apiserver", "operation": "Update", "apiVersion": "apiextensions.k8s.io/v1", "fieldsType": "FieldsV1",
+        "fieldsV1": {"f:metadata": {"f:annotations": {format!("f:{OWN}"): {}}}},
+    })
+}
+
+/// Earlier releases owned the whole CRD.
 fn without_field_ownership(present: &Value) -> Option<Value> {
     let entries = present["metadata"]["managedFields"].as_array()?;
     let owns_spec = |entry: &Value| entry["manager"] == "kube-apiserver" && entry["fieldsV1"]["f:spec"].is_object();
     let index = entries.iter().position(owns_spec)?;
     let mut new = present.clone();
-    new["metadata"]["managedFields"][index]["fieldsV1"] =
-        json!({"f:metadata": {"f:annotations": {format!("f:{OWN}"): {}}}});
+    new["metadata"]["managedFields"][index] = field_manager();
     Some(new)
 }
 
@@ -235,5 +243,17 @@ mod tests {
             json!({"metadata": {"uid": "1", "annotations": {VERSION: "v1.1.0", "a": "b"}, "labels": {"d": "e"}},
                 "spec": {"new": true}, "status": {"c": 1}})
         );
+    }
+
+    #[test]
+    fn ownership_from_an_earlier_release_is_given_up_once() {
+        let owner = |manager| json!({"manager": manager, "fieldsV1": {"f:spec": {}}});
+        let present = json!({"metadata": {"managedFields": [owner("kubectl"), owner("kube-apiserver")]}});
+        let new = without_field_ownership(&present).unwrap();
+        assert_eq!(
+            new["metadata"]["managedFields"],
+            json!([owner("kubectl"), field_manager()])
+        );
+        assert_eq!(without_field_ownership(&new), None);
     }
 }

@@ -409,17 +409,16 @@ impl ServedResource {
     /// # Errors
     /// If the stored bytes cannot be decoded.
     pub fn json(&self, entry: &StoreEntry) -> Result<Bytes, Error> {
-        if let Some(custom) = self.custom() {
-            return custom.text(&entry.value);
+        if self.custom().is_some() || !self.is_storage_version() {
+            return self.json_uncached(entry);
         }
-        let json = self.json_uncached(entry)?;
-        Ok(if self.is_storage_version() {
-            // Cached for the entry's lifetime, so copy it to drop spare capacity. Shrinking in place would let
-            // mimalloc keep up to half of that.
-            entry.json(|| Bytes::copy_from_slice(&json)).clone()
-        } else {
-            json
-        })
+        if let Some(json) = entry.cached_json() {
+            return Ok(json);
+        }
+        // The copy drops spare capacity. Shrinking in place would let mimalloc keep up to half of that.
+        let json = Bytes::copy_from_slice(&self.message_to_json(&entry.value)?);
+        entry.cache_json(json.clone());
+        Ok(json)
     }
 
     /// Like `json`, but not cached. Used for write responses, which may have no other reader.
@@ -435,7 +434,7 @@ impl ServedResource {
             return Ok(text::to_ordered_json(&value, Some(self.info.message)).into());
         }
         match entry.cached_json() {
-            Some(json) => Ok(json.clone()),
+            Some(json) => Ok(json),
             None => self.message_to_json(&entry.value),
         }
     }
