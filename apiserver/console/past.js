@@ -26,8 +26,10 @@ export function forgetPrometheus() {
 async function find() {
   const services = findKind("services", "");
   if (!services) return undefined;
-  const list = await json(path(services), { query: { labelSelector: "keelson.dev/prometheus=true", limit: 1 } });
-  const service = list.items?.[0];
+  const list = await json(path(services), { query: { labelSelector: "keelson.dev/prometheus=true" } });
+  // Any tenant can set the label. The oldest Service counts, so that a new one cannot replace the charts.
+  const created = (/** @type {any} */ one) => Date.parse(one.metadata.creationTimestamp);
+  const [service] = [...(list.items ?? [])].sort((one, other) => created(one) - created(other));
   const ports = service?.spec?.ports ?? [];
   const port = ports.find((/** @type {any} */ one) => /^(https?-?)?web$|^https?$/.test(one.name ?? "")) ?? ports[0];
   if (!port) return undefined;
