@@ -14,6 +14,7 @@ fn main() -> ExitCode {
     let log = options.log.clone();
     daemon::cli::run("kube-apiserver", &log, |shutdown| async move {
         options.features.install()?;
+        allocator::purge_periodically()?;
         let config = Config::load(&options)?;
         let listener = daemon::cli::listen(config.listen)?;
         kube_apiserver::run(config, listener, shutdown).await

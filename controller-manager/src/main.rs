@@ -14,6 +14,7 @@ fn main() -> ExitCode {
     let log = flags.log.clone();
     daemon::cli::run("kube-controller-manager", &log, |shutdown| async move {
         flags.features.install()?;
+        allocator::purge_periodically()?;
         let listener = flags.listen()?;
         let config = Config::load(flags)?;
         kube_controller_manager::run(config, listener, shutdown).await

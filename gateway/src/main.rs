@@ -13,6 +13,7 @@ fn main() -> ExitCode {
     let flags: Flags = cli::parse();
     cli::run("keelson-gateway", &flags.log.clone(), |shutdown| async move {
         flags.features.install()?;
+        allocator::purge_periodically()?;
         let config = Config::load(&flags)?;
         let admin = match flags.tls_cert_file {
             Some(_) => Some(cli::listen(flags.admin_address)?),

@@ -13,6 +13,7 @@ fn main() -> ExitCode {
     let flags: Flags = cli::parse();
     cli::run("kube-scheduler", &flags.log, |shutdown| async {
         flags.features.install()?;
+        allocator::purge_periodically()?;
         let config = Config::load(&flags)?;
         let listener = config.serving.listen(flags.secure_port)?;
         kube_scheduler::run(config, listener, shutdown).await

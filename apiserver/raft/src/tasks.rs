@@ -107,6 +107,7 @@ pub(super) async fn maintain(node: Arc<RaftNode>, limits: SnapshotThresholds) {
     loop {
         tokio::time::sleep(MAINTENANCE_INTERVAL).await;
         update_gauges(&node);
+        store::json_cache::expire();
         let appended = node.log.status().appended.load(Ordering::Relaxed);
         let applied = node.state_machine.applied.log_id().map_or(0, |l| l.index);
         let snapshots = &node.state_machine.snapshots;

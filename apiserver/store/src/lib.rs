@@ -9,6 +9,7 @@
 
 mod entries;
 mod history;
+pub mod json_cache;
 mod machine;
 pub mod memory;
 mod page_counts;
@@ -19,10 +20,11 @@ pub mod steps;
 pub mod vault;
 mod watch;
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 pub use machine::StoreStateMachine;
 pub use memory::MemoryStore;
@@ -50,7 +52,7 @@ pub struct StoreEntry {
     pub value: Bytes,
     /// Unix time in seconds after which the key is deleted.
     pub expires_at: Option<i64>,
-    json: OnceLock<Bytes>,
+    json: Mutex<Weak<Bytes>>,
 }
 
 impl StoreEntry {
@@ -67,18 +69,17 @@ impl StoreEntry {
             revision,
             value,
             expires_at,
-            json: OnceLock::new(),
+            json: Mutex::default(),
         }
     }
 
-    /// The JSON form, computed once and shared by all readers of this entry.
-    pub fn json(&self, make: impl FnOnce() -> Bytes) -> &Bytes {
-        self.json.get_or_init(make)
+    /// Shares the JSON form with later readers of this entry, for as long as [`json_cache`] keeps it.
+    pub fn cache_json(&self, json: Bytes) {
+        *self.json.lock() = json_cache::insert(json);
     }
 
-    /// The JSON form, if already cached.
-    pub fn cached_json(&self) -> Option<&Bytes> {
-        self.json.get()
+    pub fn cached_json(&self) -> Option<Bytes> {
+        self.json.lock().upgrade().as_deref().cloned()
     }
 }
 

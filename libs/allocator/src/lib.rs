@@ -1,6 +1,7 @@
 //! mimalloc, for the daemons that make many small allocations.
 
 use std::alloc::{GlobalAlloc, Layout};
+use std::time::Duration;
 
 use libmimalloc_sys as mi;
 
@@ -9,6 +10,30 @@ use libmimalloc_sys as mi;
 /// the slow path.
 #[derive(Clone, Copy, Debug)]
 pub struct MiAllocator;
+
+const PURGE_INTERVAL: Duration = Duration::from_secs(5);
+
+// SAFETY: this is the signature in mimalloc.h, and any thread may call it at any time.
+unsafe extern "C" {
+    safe fn mi_collect(force: bool);
+}
+
+/// Starts a thread that returns free pages to the kernel. mimalloc does that only during later allocations, so a daemon
+/// that is idle after a burst would keep its peak size.
+///
+/// # Errors
+/// If the thread cannot be started.
+pub fn purge_periodically() -> std::io::Result<()> {
+    let purge = || {
+        // mimalloc ignores the call from a thread that has never allocated.
+        drop(std::hint::black_box(Box::new(0u8)));
+        loop {
+            std::thread::sleep(PURGE_INTERVAL);
+            mi_collect(true);
+        }
+    };
+    std::thread::Builder::new().name("purge".into()).spawn(purge).map(drop)
+}
 
 /// All of mimalloc's blocks are word-aligned.
 fn fits_word_alignment(layout: Layout) -> bool {
