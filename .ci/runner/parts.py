@@ -64,7 +64,7 @@ FULL: dict[str, Part] = {
     "differential": Part(DIFFERENTIAL, ("kubernetes",)),
     "gateway": Part(
         any_of(GATEWAY_APPLICATIONS, NGINX_COMPARISON, "binary(=routing) & test(/^malformed::/)"),
-        ("coredns", "gateway-applications", "h2spec", "nginx", "oauth2-proxy", "prometheus"),
+        ("coredns", "gateway-applications", "h2spec", "nginx", "oauth2-proxy", "prometheus", "s3-server"),
         new_seed=True,
         env={"KEELSON_CASES": "2000"},
     ),

@@ -120,6 +120,33 @@ fn registry_takes_a_gigabyte_layer() {
 }
 
 #[test]
+fn s3_server_takes_signed_multipart_uploads() {
+    isolate_network();
+    let directory = tempfile::tempdir_in("/var/tmp").unwrap();
+    let mut minio = program("s3-server", &format!("env/bin/minio server --address 127.0.0.1:{PORT}"));
+    minio
+        .arg(directory.path())
+        .env("HOME", directory.path())
+        .envs([("MINIO_UPDATE", "off"), ("MINIO_BROWSER", "off")]);
+    let _minio = Server::start(
+        minio.envs([("MINIO_ROOT_USER", "tester"), ("MINIO_ROOT_PASSWORD", "password")]),
+        PORT,
+    );
+    let gateway = gateway(&[ingress("app", "/", "")], &[PORT]);
+    gateway.expect(&[("--retry 8 http://a.test/minio/health/cluster", " 200 ")]);
+    let settings = [
+        ("AWS_ACCESS_KEY_ID", "tester"),
+        ("AWS_SECRET_ACCESS_KEY", "password"),
+        ("AWS_EC2_METADATA_DISABLED", "true"),
+    ];
+    let output = run(python(&format!("s3.py http://127.0.0.1:{}", gateway.http)).envs(settings));
+    assert!(
+        output.contains("parts: 3\nintact: True\nrefused: NoSuchBucket\n"),
+        "{output}"
+    );
+}
+
+#[test]
 fn prometheus_works_under_a_sub_path() {
     isolate_network();
     let directory = tempfile::tempdir().unwrap();
