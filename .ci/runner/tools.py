@@ -80,7 +80,7 @@ def emulated_worker(arguments: str) -> Tool:
     return Tool(f'bash "$REPOSITORY/{script}" {arguments}', sources=script)
 
 
-def kubernetes_programs(*packages: str, then: str = "") -> Tool:
+def kubernetes_programs(*packages: str, then: str = "", compiler_flags: str = GO_COMPILER_FLAGS) -> Tool:
     """Upstream's programs from the modules that integration-tests/upstream pins, static so that images need no libraries."""
     return Tool(
         f"""
@@ -89,7 +89,7 @@ def kubernetes_programs(*packages: str, then: str = "") -> Tool:
         version=$(go list -C "$module" -m -f '{{{{.Version}}}}' k8s.io/kubernetes)
         stamp=k8s.io/component-base/version
         # Without inlining and debug information, compiling takes a third less time.
-        flags=(-C "$module" -gcflags='{GO_COMPILER_FLAGS}'
+        flags=(-C "$module" -gcflags='{compiler_flags}'
             -ldflags="-s -w -X $stamp.gitVersion=$version -X $stamp.gitMajor=1 -X $stamp.gitMinor=$(cut -d. -f2 <<<"$version")")
         go build "${{flags[@]}}" -o "$PWD/bin/" {" ".join(packages)}
         {then}
@@ -156,7 +156,7 @@ TOOLS: dict[str, Tool] = {
     "e2e-root": root_file_system(E2E_IMAGE_PACKAGES, "trixie"),
     "gateway-applications": python(
         "django==5.2.7 gunicorn==23.0.0 grpcio==1.85.1 oidc-provider-mock==0.3.4 python-socketio==5.18.1 "
-        "authlib==1.6.5 dnspython==2.7.0 requests==2.34.2 websocket-client==1.9.2"
+        "authlib==1.6.5 boto3==1.40.50 dnspython==2.7.0 requests==2.34.2 websocket-client==1.9.2"
     ),
     "gateway-conformance": Tool(
         f"""
@@ -186,9 +186,25 @@ TOOLS: dict[str, Tool] = {
         ln -s "$(go list -C "$module" -m -f '{{.Dir}}' k8s.io/api)/testdata/HEAD" fixtures
         """,
     ),
+    # With inlining, as upstream releases them, because the benchmarks compare CPU time.
+    "kubernetes-optimized": kubernetes_programs(
+        *(f"k8s.io/kubernetes/cmd/kube-{name}" for name in ("apiserver", "controller-manager", "scheduler")),
+        then='go build "${flags[@]}" -o "$PWD/bin/etcd" go.etcd.io/etcd/server/v3',
+        compiler_flags="all=-dwarf=false",
+    ),
+    "kwok": Tool(
+        """
+        export CGO_ENABLED=0 GOFLAGS='-buildvcs=false -trimpath'
+        module=$REPOSITORY/integration-tests/kwok
+        go build -C "$module" -gcflags=all=-dwarf=false -o "$PWD/kwok" sigs.k8s.io/kwok/cmd/kwok
+        ln -s "$(go list -C "$module" -m -f '{{.Dir}}' sigs.k8s.io/kwok)/kustomize/stage" stages
+        """,
+        sources="integration-tests/kwok/go.*",
+    ),
     "libfaketime": debian("libfaketime"),
     "mdbook": crate("mdbook", "0.5.2"),
     "nginx": debian("nginx"),
+    "nginx-mainline": conda("nginx=1.31.1"),
     "oauth2-proxy": conda("oauth2-proxy=7.15.1"),
     "old-kubectl": debian("kubernetes-client"),
     "pebble": debian("pebble"),

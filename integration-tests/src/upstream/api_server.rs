@@ -52,6 +52,34 @@ impl TestPki {
     }
 }
 
+/// The flags of a single etcd with these client and peer ports.
+pub fn etcd_flags(ports: &[ReservedPort; 2]) -> Vec<String> {
+    let [clients, peers] = ports.each_ref().map(|port| format!("http://{}", port.address()));
+    vec![
+        format!("--listen-client-urls={clients}"),
+        format!("--advertise-client-urls={clients}"),
+        format!("--listen-peer-urls={peers}"),
+        format!("--initial-advertise-peer-urls={peers}"),
+        format!("--initial-cluster=default={peers}"),
+    ]
+}
+
+/// The flags that upstream's API server needs and Keelson's does not.
+pub fn api_server_flags([etcd, _]: &[ReservedPort; 2]) -> Vec<String> {
+    vec![
+        format!("--etcd-servers=http://{}", etcd.address()),
+        // These are Keelson's defaults.
+        "--authorization-mode=Node,RBAC".to_owned(),
+        "--enable-admission-plugins=NodeRestriction".to_owned(),
+        "--enable-bootstrap-token-auth".to_owned(),
+        "--allow-privileged".to_owned(),
+        "--service-cluster-ip-range=10.96.0.0/16".to_owned(),
+        "--service-account-issuer=https://kubernetes.default.svc.cluster.local".to_owned(),
+        // A loopback address is not a valid endpoint.
+        "--endpoint-reconciler-type=none".to_owned(),
+    ]
+}
+
 impl ApiServer {
     /// Starts Keelson's API server with extra flags and waits until it is ready.
     pub fn ours(keys: &TestPki, flags: &[&str]) -> Self {
@@ -64,29 +92,10 @@ impl ApiServer {
     /// Starts upstream's API server and an etcd, with extra flags, and waits until it is ready.
     pub fn upstream(programs: &Upstream, keys: &TestPki, flags: &[&str]) -> Self {
         let ports = [ReservedPort::reserve(), ReservedPort::reserve()];
-        let [clients, peers] = ports.each_ref().map(|port| format!("http://{}", port.address()));
+        let (mut etcd, own) = (etcd_flags(&ports), api_server_flags(&ports));
         let mut server = Self::new(keys, Some(ports));
-        let etcd = [
-            format!("--data-dir={}", server.directory.path().join("data").display()),
-            format!("--listen-client-urls={clients}"),
-            format!("--advertise-client-urls={clients}"),
-            format!("--listen-peer-urls={peers}"),
-            format!("--initial-advertise-peer-urls={peers}"),
-            format!("--initial-cluster=default={peers}"),
-        ];
+        etcd.push(format!("--data-dir={}", server.directory.path().join("data").display()));
         server.start(&programs.program("etcd"), &etcd);
-        let own = [
-            format!("--etcd-servers={clients}"),
-            // These are Keelson's defaults.
-            "--authorization-mode=Node,RBAC".to_owned(),
-            "--enable-admission-plugins=NodeRestriction".to_owned(),
-            "--enable-bootstrap-token-auth".to_owned(),
-            "--allow-privileged".to_owned(),
-            "--service-cluster-ip-range=10.96.0.0/16".to_owned(),
-            "--service-account-issuer=https://kubernetes.default.svc.cluster.local".to_owned(),
-            // A loopback address is not a valid endpoint.
-            "--endpoint-reconciler-type=none".to_owned(),
-        ];
         server.serve(&programs.program("kube-apiserver"), &own, flags);
         server
     }

@@ -8,7 +8,7 @@ mod rest;
 
 use std::path::{Path, PathBuf};
 
-pub use api_server::{ApiServer, TestPki};
+pub use api_server::{ApiServer, TestPki, api_server_flags, etcd_flags};
 pub use rest::{RestClient, RestRequest, RestResponse};
 
 /// The upstream version that the differential tests compare with.

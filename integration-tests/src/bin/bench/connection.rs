@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use http::{HeaderValue, Request, StatusCode, header};
 use http_body_util::{BodyExt, Full};
@@ -78,6 +78,24 @@ impl ApiConnection {
         requests.ready().await?;
         let (head, body) = requests.send_request(request).await?.into_parts();
         Ok((head.status, body))
+    }
+
+    /// The body of the response, which must be a success.
+    pub async fn succeed(&self, call: BenchRequest) -> Result<Bytes> {
+        let what = format!("{} {}", call.method, call.path);
+        let (status, answer) = self.call(call).await.context(what.clone())?;
+        ensure!(
+            status.is_success(),
+            "{what}: {status} {}",
+            String::from_utf8_lossy(&answer)
+        );
+        Ok(answer)
+    }
+
+    pub async fn get(&self, path: &str) -> Result<serde_json::Value> {
+        Ok(serde_json::from_slice(
+            &self.succeed(BenchRequest::get(path, crate::load::JSON)).await?,
+        )?)
     }
 
     /// Sends a request and reads the whole response.

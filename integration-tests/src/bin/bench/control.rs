@@ -1,23 +1,24 @@
 //! kube-scheduler, kube-controller-manager and kube-proxy as processes beside an API server.
 
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::process::{Child, Command, Stdio};
+use std::net::SocketAddr;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
-use integration_tests::program;
-use serde_json::Value as Json;
+use anyhow::{Result, ensure};
+use testing::ReservedPort;
 
 use crate::connection::{ApiConnection, ClientCredentials};
 use crate::load::BenchRequest;
-use crate::process::{ApiServerProcess, BenchPki};
+use crate::pki::BenchPki;
+use crate::process::ChildProcess;
+use crate::server::{ApiServerProcess, Implementation};
 use crate::{BENCHMARK_TIME_LIMIT, FILL_TIME_LIMIT};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Killed on drop.
 pub struct DaemonProcess {
-    child: Child,
+    child: ChildProcess,
     address: SocketAddr,
     metrics: ApiConnection,
 }
@@ -30,40 +31,39 @@ impl DaemonProcess {
         certificates: &BenchPki,
         credentials: &ClientCredentials,
     ) -> Result<Self> {
-        let own = certificates.node_file(&format!("{name}.kubeconfig"));
-        let mut kubeconfig: Json = serde_json::from_slice(&std::fs::read(&own)?)?;
-        kubeconfig["clusters"][0]["cluster"]["server"] = format!("https://{}", server.address()).into();
-        std::fs::write(&own, kubeconfig.to_string())?;
-        // The port was free a moment ago, and nothing else binds ephemeral ports by number.
-        let port = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?.port();
-        let file = |flag: &str, file: &str| format!("--{flag}={}", certificates.node_file(file).display());
-        let mut child = Command::new(program(name))
+        let port = ReservedPort::reserve();
+        let mut command = Command::new(server.implementation().program(name));
+        command
             .args(flags)
             .args((name != "kube-proxy").then_some("--leader-elect=false"))
-            .args(["--bind-address=127.0.0.1", &format!("--secure-port={port}")])
+            .args(["--bind-address=127.0.0.1", &format!("--secure-port={}", port.number())])
             .args([
-                file("kubeconfig", &format!("{name}.kubeconfig")),
-                file("tls-cert-file", &format!("{name}.crt")),
-                file("tls-private-key-file", &format!("{name}.key")),
-                file("client-ca-file", "ca.crt"),
-            ])
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .with_context(|| format!("start {name}"))?;
-        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+                certificates.kubeconfig_flag(name, server.address())?,
+                certificates.file_flag("tls-cert-file", &format!("{name}.crt")),
+                certificates.file_flag("tls-private-key-file", &format!("{name}.key")),
+                certificates.file_flag("client-ca-file", "ca.crt"),
+            ]);
+        let mut probe = "/readyz";
+        if server.implementation() == Implementation::Upstream {
+            // Its default rate limits would set the pace, and Keelson's daemons have none.
+            command.args(["--kube-api-qps=10000", "--kube-api-burst=10000"]);
+            if name == "kube-controller-manager" {
+                command.arg("--use-service-account-credentials");
+                probe = "/healthz";
+            }
+        }
+        let (mut child, address) = (ChildProcess::spawn(&mut command)?, port.address());
         let begun = Instant::now();
         let metrics = loop {
-            if let Some(status) = child.try_wait()? {
+            if let Some(status) = child.0.try_wait()? {
                 anyhow::bail!("{name} exited: {status}");
             }
             if begun.elapsed() > BENCHMARK_TIME_LIMIT {
-                let _ = child.kill();
                 anyhow::bail!("{name} is not ready after {BENCHMARK_TIME_LIMIT:?}");
             }
             let ready = async {
                 let connection = ApiConnection::open(address, credentials).await?;
-                let (status, _) = connection.call(BenchRequest::get("/readyz", "*/*")).await?;
+                let (status, _) = connection.call(BenchRequest::get(probe, "*/*")).await?;
                 ensure!(status.is_success(), "{status}");
                 Ok(connection)
             };
@@ -80,7 +80,7 @@ impl DaemonProcess {
     }
 
     pub fn pid(&self) -> u32 {
-        self.child.id()
+        self.child.0.id()
     }
 
     /// How many pods a scheduler has bound.
@@ -92,7 +92,8 @@ impl DaemonProcess {
             line.starts_with("scheduler_schedule_attempts_total{") && line.contains(r#"result="scheduled""#)
         });
         let count = line.and_then(|line| line.rsplit(' ').next()?.parse().ok());
-        count.context("the scheduler's metrics have no count of bound pods")
+        // Upstream has the series only after the first pod.
+        Ok(count.unwrap_or(0))
     }
 
     pub async fn wait_for(&self, bound: usize) -> Result<()> {
@@ -107,15 +108,8 @@ impl DaemonProcess {
                 "{} pods are still unscheduled after {FILL_TIME_LIMIT:?}",
                 bound - now
             );
-            tokio::time::sleep(POLL_INTERVAL).await;
+            // Each poll costs the scheduler CPU time, which is being measured.
+            tokio::time::sleep(POLL_INTERVAL.max(begun.elapsed() / 10)).await;
         }
-    }
-}
-
-impl Drop for DaemonProcess {
-    fn drop(&mut self) {
-        // Both fail only if the process has exited.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }

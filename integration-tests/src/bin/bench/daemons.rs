@@ -22,6 +22,7 @@ const DAEMONS: [&str; 6] = [
 ];
 /// Time for the memory used during startup to be released.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
+const IDLE_TIME: Duration = Duration::from_secs(60);
 
 /// Prints each daemon's memory, idle and with [`POD_COUNT`] pods that never run.
 pub fn measure(runtime: &Runtime) -> Result<()> {
@@ -34,29 +35,41 @@ pub fn measure(runtime: &Runtime) -> Result<()> {
     }
     let cluster = Cluster::start(1, 1);
     std::thread::sleep(SETTLE_TIME);
-    memory(
-        &cluster,
-        "idle",
-        "VmRSS 10 s after `keelson local up --nodes 1`",
-        Some(554.0),
-    )?;
+    let cpu = || -> Result<Duration> {
+        DAEMONS
+            .iter()
+            .map(|name| process::cpu(cluster.pid("node-1", name)))
+            .sum()
+    };
+    let before = cpu()?;
+    std::thread::sleep(IDLE_TIME);
+    report::print(&BenchmarkResult {
+        name: "CPU of the daemons, idle",
+        method: format!("all six, over {IDLE_TIME:?}"),
+        values: vec![Measurement::new(
+            "% of a core",
+            (cpu()? - before).div_duration_f64(IDLE_TIME) * 100.0,
+            None,
+        )],
+    });
+    memory(&cluster, "idle", "PSS 70 s after `keelson local up --nodes 1`")?;
     runtime.block_on(fill(&cluster))?;
     std::thread::sleep(SETTLE_TIME);
     let method = format!(
-        "VmRSS 10 s after the creation of {POD_COUNT} pods with a scheduling gate, which are cached but never run"
+        "PSS 10 s after the creation of {POD_COUNT} pods with a scheduling gate, which are cached but never run"
     );
-    memory(&cluster, "loaded", &method, None)
+    memory(&cluster, "loaded", &method)
 }
 
-fn memory(cluster: &Cluster, state: &str, method: &str, upstream: Option<f64>) -> Result<()> {
+fn memory(cluster: &Cluster, state: &str, method: &str) -> Result<()> {
     let mut values = Vec::new();
     let mut sum = 0.0;
     for daemon in DAEMONS {
-        let resident = process::resident(cluster.pid("node-1", daemon))? as f64 / 1e6;
+        let resident = process::proportional(cluster.pid("node-1", daemon))? as f64 / 1e6;
         sum += resident;
         values.push(Measurement::new(format!("{daemon}, MB"), resident, None));
     }
-    values.push(Measurement::new("all, MB", sum, upstream));
+    values.push(Measurement::new("all, MB", sum, None));
     report::print(&BenchmarkResult {
         name: &format!("memory of the daemons, {state}"),
         method: method.to_owned(),

@@ -1,16 +1,18 @@
-//! Server-side apply, custom resources with and without CEL rules, webhooks, and collections of 100,000 objects.
+//! Custom resources with and without CEL rules, webhooks, and collections of 100,000 objects.
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use bytes::Bytes;
 use http::Method;
 use serde_json::json;
 
 use crate::connection::ApiConnection;
 use crate::load::{BenchRequest, LoadPlan, LoadResult, drive};
-use crate::process::{self, ApiServerProcess, BenchPki};
+use crate::pki::BenchPki;
+use crate::process;
 use crate::report::{self, BenchmarkResult, Measurement};
+use crate::server::ApiServerProcess;
 use crate::webhook::AllowAllWebhook;
 use crate::{BENCHMARK_TIME_LIMIT, FILL_TIME_LIMIT, requests};
 
@@ -20,7 +22,6 @@ const OBJECTS: usize = 100_000;
 const SHARDS: usize = 1_000;
 
 pub async fn measure(server: &ApiServerProcess, connection: &ApiConnection, certificates: &BenchPki) -> Result<()> {
-    apply(server, connection).await?;
     custom_resources(server, connection).await?;
     webhooks(server, connection, certificates).await?;
     collection(server, connection).await
@@ -46,20 +47,6 @@ fn print(load: &LoadResult, name: &str, method: &str) {
     });
 }
 
-async fn apply(server: &ApiServerProcess, connection: &ApiConnection) -> Result<()> {
-    let load = drive(server, connection, plan(10_000), |i| {
-        let body = json!({"apiVersion": "v1", "kind": "ConfigMap", "data": {"mode": "production", "turn": i.to_string()},
-            "metadata": {"name": format!("applied-{}", i % 500), "labels": {"app": "bench"}}});
-        let path = format!("{MAPS}/applied-{}?fieldManager=bench", i % 500);
-        let mut call = BenchRequest::json(Method::PATCH, &path, body.to_string().into());
-        call.content_type = "application/apply-patch+yaml";
-        call
-    });
-    let method = "PATCH of one of 500 ConfigMaps with one value that changed";
-    print(&load.await?, "server-side apply", method);
-    Ok(())
-}
-
 async fn custom_resources(server: &ApiServerProcess, connection: &ApiConnection) -> Result<()> {
     for (plural, rules, name) in [
         ("plains", json!([]), "create custom resource"),
@@ -73,7 +60,13 @@ async fn custom_resources(server: &ApiServerProcess, connection: &ApiConnection)
             "create custom resource with three CEL rules",
         ),
     ] {
-        create_crd(connection, plural, &rules).await?;
+        let delay = create_crd(connection, plural, &rules).await?;
+        let method = "from the create response until a list succeeds; polled every 5 ms".to_owned();
+        report::print(&BenchmarkResult {
+            name: "time until a CRD is served",
+            method,
+            values: vec![Measurement::new("ms", delay.as_secs_f64() * 1e3, None)],
+        });
         let path = format!("/apis/bench.keelson.dev/v1/namespaces/bench/{plural}");
         let load = drive(server, connection, plan(10_000), |i| {
             let body = json!({"apiVersion": "bench.keelson.dev/v1", "kind": plural, "metadata": {"name": format!("c-{i}")},
@@ -86,8 +79,8 @@ async fn custom_resources(server: &ApiServerProcess, connection: &ApiConnection)
     Ok(())
 }
 
-/// Creates a CRD and waits until it is served.
-async fn create_crd(connection: &ApiConnection, plural: &str, rules: &serde_json::Value) -> Result<()> {
+/// Creates a CRD and returns the time until it is served.
+pub async fn create_crd(connection: &ApiConnection, plural: &str, rules: &serde_json::Value) -> Result<Duration> {
     let definition = json!({
         "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
         "metadata": {"name": format!("{plural}.bench.keelson.dev")},
@@ -108,11 +101,9 @@ async fn create_crd(connection: &ApiConnection, plural: &str, rules: &serde_json
         },
     });
     let path = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
-    succeed(
-        connection,
-        BenchRequest::json(Method::POST, path, definition.to_string().into()),
-    )
-    .await?;
+    connection
+        .succeed(BenchRequest::json(Method::POST, path, definition.to_string().into()))
+        .await?;
     let list = format!("/apis/bench.keelson.dev/v1/namespaces/bench/{plural}");
     let begun = Instant::now();
     while !connection
@@ -127,13 +118,7 @@ async fn create_crd(connection: &ApiConnection, plural: &str, rules: &serde_json
         );
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    let method = "from the create response until a list succeeds; polled every 5 ms".to_owned();
-    report::print(&BenchmarkResult {
-        name: "time until a CRD is served",
-        method,
-        values: vec![Measurement::new("ms", begun.elapsed().as_secs_f64() * 1e3, None)],
-    });
-    Ok(())
+    Ok(begun.elapsed())
 }
 
 async fn webhooks(server: &ApiServerProcess, connection: &ApiConnection, certificates: &BenchPki) -> Result<()> {
@@ -145,16 +130,18 @@ async fn webhooks(server: &ApiServerProcess, connection: &ApiConnection, certifi
             "metadata": {"name": "bench"}, "webhooks": hooks,
         });
         let path = collection_of(kind);
-        succeed(
-            connection,
-            BenchRequest::json(Method::POST, &path, configuration.to_string().into()),
-        )
-        .await?;
+        connection
+            .succeed(BenchRequest::json(
+                Method::POST,
+                &path,
+                configuration.to_string().into(),
+            ))
+            .await?;
     }
     let begun = Instant::now();
     for attempt in 0.. {
         let body = requests::config_map(&format!("probe-{attempt}"));
-        succeed(connection, BenchRequest::json(Method::POST, MAPS, body)).await?;
+        connection.succeed(BenchRequest::json(Method::POST, MAPS, body)).await?;
         if webhook.calls() >= 3 {
             break;
         }
@@ -171,7 +158,9 @@ async fn webhooks(server: &ApiServerProcess, connection: &ApiConnection, certifi
     print(&load.await?, "create ConfigMap, three webhooks", method);
     for kind in ["Mutating", "Validating"] {
         let path = format!("{}/bench", collection_of(kind));
-        succeed(connection, BenchRequest::json(Method::DELETE, &path, Bytes::new())).await?;
+        connection
+            .succeed(BenchRequest::json(Method::DELETE, &path, Bytes::new()))
+            .await?;
     }
     Ok(())
 }
@@ -232,16 +221,5 @@ async fn collection(server: &ApiServerProcess, connection: &ApiConnection) -> Re
             ],
         });
     }
-    Ok(())
-}
-
-async fn succeed(connection: &ApiConnection, call: BenchRequest) -> Result<()> {
-    let what = format!("{} {}", call.method, call.path);
-    let (status, answer) = connection.call(call).await.context(what.clone())?;
-    ensure!(
-        status.is_success(),
-        "{what}: {status} {}",
-        String::from_utf8_lossy(&answer)
-    );
     Ok(())
 }

@@ -7,8 +7,9 @@ use http::Method;
 
 use crate::connection::ApiConnection;
 use crate::load::{BenchRequest, LoadPlan, drive, paced};
-use crate::process::{self, ApiServerProcess};
+use crate::process;
 use crate::report::{self, BenchmarkResult, Measurement};
+use crate::server::ApiServerProcess;
 use crate::{BENCHMARK_TIME_LIMIT, FILL_TIME_LIMIT, requests};
 
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";

@@ -4,8 +4,9 @@ use anyhow::Result;
 
 use crate::connection::{ApiConnection, ClientCredentials};
 use crate::load::BenchRequest;
-use crate::process::{self, ApiServerProcess, all};
+use crate::process::{self, all};
 use crate::report::{self, BenchmarkResult, Measurement};
+use crate::server::ApiServerProcess;
 
 const CONNECTIONS: usize = 10_000;
 const CONCURRENT_HANDSHAKES: usize = 32;

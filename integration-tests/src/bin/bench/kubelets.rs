@@ -5,8 +5,8 @@ use http::{Method, StatusCode};
 
 use crate::connection::{ApiConnection, ClientCredentials};
 use crate::load::{BenchRequest, LoadPlan, drive};
-use crate::process::ApiServerProcess;
 use crate::report::{self, BenchmarkResult, Measurement};
+use crate::server::ApiServerProcess;
 use crate::{BENCHMARK_TIME_LIMIT, requests};
 
 const NODES: usize = 5_000;

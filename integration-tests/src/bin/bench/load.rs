@@ -1,6 +1,6 @@
 //! A load generator with bounded concurrency.
 
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
@@ -8,8 +8,14 @@ use bytes::Bytes;
 use http::Method;
 
 use crate::connection::ApiConnection;
-use crate::process::{self, ApiServerProcess};
-use crate::report::{BenchmarkResult, Measurement};
+use crate::process;
+use crate::server::ApiServerProcess;
+
+pub const APPLY: &str = "application/apply-patch+yaml";
+pub const MERGE: &str = "application/merge-patch+json";
+pub const STRATEGIC: &str = "application/strategic-merge-patch+json";
+pub const JSON: &str = "application/json";
+pub const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
 
 pub struct BenchRequest {
     pub method: Method,
@@ -28,6 +34,13 @@ impl BenchRequest {
             accept: accept.to_owned(),
             content_type: "",
             body: Bytes::new(),
+        }
+    }
+
+    pub fn patch(kind: &'static str, path: &str, body: &serde_json::Value) -> Self {
+        Self {
+            content_type: kind,
+            ..Self::json(Method::PATCH, path, body.to_string().into())
         }
     }
 
@@ -55,8 +68,6 @@ pub struct LoadResult {
     pub elapsed: Duration,
     /// The server's CPU time.
     pub cpu: Duration,
-    /// Total size of the response bodies.
-    pub bytes: u64,
     /// Per-request latencies, sorted.
     latencies: Vec<Duration>,
 }
@@ -79,8 +90,8 @@ pub async fn paced(
     pace: Duration,
     make: impl Fn(usize) -> BenchRequest + Sync,
 ) -> Result<LoadResult> {
-    let (next, bytes) = (AtomicUsize::new(0), AtomicU64::new(0));
-    let before = process::cpu(server.pid())?;
+    let next = AtomicUsize::new(0);
+    let before = server.cpu()?;
     let begun = Instant::now();
     let worker = async || -> Result<Vec<Duration>> {
         let mut latencies = Vec::with_capacity(plan.total / plan.in_flight + 1);
@@ -97,7 +108,6 @@ pub async fn paced(
             let sent = Instant::now();
             let (status, answer) = connection.call(call).await?;
             latencies.push(sent.elapsed());
-            bytes.fetch_add(answer.len() as u64, Ordering::Relaxed);
             ensure!(
                 status.is_success(),
                 "request {number}: {status} {}",
@@ -108,13 +118,12 @@ pub async fn paced(
     };
     let mut latencies = process::all((0..plan.in_flight).map(|_| worker())).await?.concat();
     let elapsed = begun.elapsed();
-    let cpu = process::cpu(server.pid())?.saturating_sub(before);
+    let cpu = server.cpu()?.saturating_sub(before);
     ensure!(!latencies.is_empty(), "not one request was made in {:?}", plan.limit);
     latencies.sort_unstable();
     Ok(LoadResult {
         elapsed,
         cpu,
-        bytes: bytes.into_inner(),
         latencies,
     })
 }
@@ -133,23 +142,5 @@ impl LoadResult {
     pub fn quantile(&self, share: f64) -> f64 {
         let index = (self.requests() as f64 * share) as usize;
         self.latencies[index.min(self.requests() - 1)].as_secs_f64() * 1e3
-    }
-
-    /// The printable result, with upstream's requests/s and server CPU in ms beside it.
-    pub fn to_result<'a>(&self, name: &'a str, method: String, rate: f64, cpu: f64) -> BenchmarkResult<'a> {
-        BenchmarkResult {
-            name,
-            method: format!("{method}; {} on one HTTP/2 connection over TLS", self.requests()),
-            values: vec![
-                Measurement::new(
-                    "requests/s",
-                    self.requests() as f64 / self.elapsed.as_secs_f64(),
-                    Some(rate),
-                ),
-                Measurement::new("p50, ms", self.quantile(0.50), None),
-                Measurement::new("p99, ms", self.quantile(0.99), None),
-                Measurement::new("server CPU, ms/request", self.cpu_per_request() * 1e3, Some(cpu)),
-            ],
-        }
     }
 }

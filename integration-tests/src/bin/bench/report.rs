@@ -8,7 +8,7 @@ pub struct BenchmarkResult<'a> {
     pub values: Vec<Measurement>,
 }
 
-/// A measured value, and upstream's if there is one.
+/// A measured value, and that of another program in the same run if there is one.
 pub struct Measurement {
     name: String,
     ours: f64,
@@ -31,9 +31,9 @@ pub fn heading() {
     let load = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
     let load = load.split(' ').next().unwrap_or("?");
     line(&format!(
-        "{cores} cores, load average {load} at the start. Upstream: kube-apiserver with etcd on 2 cores, the client on the same machine.\n"
+        "{cores} cores, load average {load} at the start. The client runs on the same machine.\n"
     ));
-    line(&format!("{:<34}{:>12}{:>12}{:>10}", "", "ours", "upstream", "ratio"));
+    line(&format!("{:<34}{:>12}{:>12}{:>10}", "", "Keelson", "other", "ratio"));
 }
 
 /// Prints the name, the method and one line per value.
@@ -63,7 +63,7 @@ fn line(text: &str) {
 }
 
 /// Formats with about three significant digits and thousands separators.
-fn number(value: f64) -> String {
+pub fn number(value: f64) -> String {
     if value < 100.0 {
         return if value < 10.0 {
             format!("{value:.3}")

@@ -12,8 +12,10 @@ use serde_json::{Value as Json, json};
 use crate::connection::ApiConnection;
 use crate::control::DaemonProcess;
 use crate::load::{BenchRequest, LoadPlan, LoadResult, drive};
-use crate::process::{self, ApiServerProcess, BenchPki};
+use crate::pki::BenchPki;
+use crate::process;
 use crate::report::{self, BenchmarkResult, Measurement};
+use crate::server::ApiServerProcess;
 use crate::{millis, prepare, requests, scheduling};
 
 const MAPS: &str = "/api/v1/namespaces/bench/configmaps";
@@ -237,7 +239,7 @@ async fn patch(
 }
 
 /// The status that a kubelet reports for the `number`th pod.
-fn running(number: usize) -> Json {
+pub fn running(number: usize) -> Json {
     let (time, ip) = (
         "2026-01-01T00:00:00Z",
         format!("10.1.{}.{}", number / 250, number % 250 + 1),
@@ -289,6 +291,12 @@ pub async fn store() -> Result<()> {
         read(&connection, watch, Some(OBJECTS)),
     )
     .await?;
+    let values = vec![Measurement::new("MB", idle_memory(server.pid()).await? / 1e6, None)];
+    report::print(&BenchmarkResult {
+        name: "memory after these reads",
+        method: "VmRSS once the server is idle".into(),
+        values,
+    });
     drop(server);
     let (server, took) = ApiServerProcess::start(&certificates, &credentials, &data).await?;
     report::print(&BenchmarkResult {

@@ -15,8 +15,10 @@ use serde_json::{Value as Json, json};
 use crate::connection::ApiConnection;
 use crate::control::DaemonProcess;
 use crate::load::{BenchRequest, LoadPlan, drive, paced};
-use crate::process::{self, ApiServerProcess, BenchPki};
+use crate::pki::BenchPki;
+use crate::process;
 use crate::report::{self, BenchmarkResult, Measurement};
+use crate::server::ApiServerProcess;
 use crate::{BENCHMARK_TIME_LIMIT, FILL_TIME_LIMIT};
 
 const NODES: usize = 5_000;
@@ -37,16 +39,10 @@ pub async fn measure(server: &ApiServerProcess, connection: &ApiConnection, cert
         scheduler: &scheduler,
     };
     let none = json!({});
-    bench.throughput("plain", &none, (168.0, None)).await?;
-    bench
-        .throughput("with anti-affinity by host", &anti_affinity(), (106.0, None))
-        .await?;
-    bench
-        .throughput("spread over ten zones", &spread(), (54.0, None))
-        .await?;
-    bench
-        .throughput("plain, beside 6,000 with constraints", &none, (168.0, None))
-        .await?;
+    bench.throughput("plain", &none).await?;
+    bench.throughput("with anti-affinity by host", &anti_affinity()).await?;
+    bench.throughput("spread over ten zones", &spread()).await?;
+    bench.throughput("plain, beside 6,000 with constraints", &none).await?;
     bench.latency().await?;
     bench.preemption().await?;
     let (pods, memory) = (scheduler.bound().await?, process::resident(scheduler.pid())? as f64);
@@ -89,7 +85,7 @@ pub async fn create_nodes(
     drive(server, connection, plan(count), untaint).await.map(drop)
 }
 
-fn node(pool: &str, number: usize, cpu: &str) -> Bytes {
+pub fn node(pool: &str, number: usize, cpu: &str) -> Bytes {
     let name = format!("{pool}-{number}");
     let node = json!({
         "apiVersion": "v1", "kind": "Node",
@@ -154,7 +150,7 @@ impl SchedulingBenchmark<'_> {
         Ok(times)
     }
 
-    async fn throughput(&self, name: &str, rules: &Json, (rate, cpu): (f64, Option<f64>)) -> Result<()> {
+    async fn throughput(&self, name: &str, rules: &Json) -> Result<()> {
         let (before, already) = (self.cpu()?, self.scheduler.bound().await?);
         let begun = Instant::now();
         let prefix: String = name.chars().filter(char::is_ascii_lowercase).collect();
@@ -170,11 +166,11 @@ impl SchedulingBenchmark<'_> {
         report::print(&BenchmarkResult {
             name: &format!("schedule pods, {name}"),
             method: format!(
-                "{pods} pods onto {NODES} nodes, made with POST, 64 in flight; from the first request until all are bound; upstream is 1.24"
+                "{pods} pods onto {NODES} nodes, made with POST, 64 in flight; from the first request until all are bound"
             ),
             values: vec![
-                Measurement::new("pods/s", pods as f64 / elapsed.as_secs_f64(), Some(rate)),
-                Measurement::new("CPU of all, ms/pod", each(0) + each(1) + each(2), cpu),
+                Measurement::new("pods/s", pods as f64 / elapsed.as_secs_f64(), None),
+                Measurement::new("CPU of all, ms/pod", each(0) + each(1) + each(2), None),
                 Measurement::new("kube-scheduler, ms/pod", each(1), None),
             ],
         });

@@ -1,7 +1,5 @@
 //! Watch fan-out: thousands of watchers of one collection.
 
-use std::time::Instant;
-
 use anyhow::{Context, Result, ensure};
 use http::{Method, StatusCode};
 use http_body_util::BodyExt;
@@ -10,32 +8,30 @@ use serde_json::Value as Json;
 
 use crate::connection::{ApiConnection, ClientCredentials};
 use crate::load::{BenchRequest, LoadPlan, drive};
-use crate::process::{self, ApiServerProcess, all};
-use crate::report::{self, BenchmarkResult, Measurement};
-use crate::{BENCHMARK_TIME_LIMIT, requests};
+use crate::process::all;
+use crate::server::ApiServerProcess;
+use crate::{FILL_TIME_LIMIT, requests};
 
 const STREAMS: usize = 100;
 const WRITES: usize = 300;
 const PATH: &str = "/api/v1/namespaces/bench/configmaps";
 
-pub async fn measure(
+/// Server CPU per event and watcher in seconds, including the writes.
+pub async fn cpu_per_delivery(
     server: &ApiServerProcess,
     writer: &ApiConnection,
     credentials: &ClientCredentials,
     connections: usize,
     selector: &str,
-) -> Result<()> {
+) -> Result<f64> {
     let watchers = connections * STREAMS;
-    let before_memory = process::resident(server.pid())?;
     let (open, bodies) = open(server, writer, credentials, connections, selector).await?;
-    let memory = process::resident(server.pid())?.saturating_sub(before_memory);
-    let before = process::cpu(server.pid())?;
-    let begun = Instant::now();
+    let before = server.cpu()?;
     let readers: Vec<_> = bodies.into_iter().map(|body| tokio::spawn(read(body))).collect();
     let plan = LoadPlan {
         total: WRITES,
         in_flight: 16,
-        limit: BENCHMARK_TIME_LIMIT,
+        limit: FILL_TIME_LIMIT,
     };
     let write = drive(server, writer, plan, |i| {
         BenchRequest::json(
@@ -45,33 +41,12 @@ pub async fn measure(
         )
     });
     let received = async { all(readers.into_iter().map(async |reader| reader.await?)).await };
-    let (_, bytes) = tokio::time::timeout(BENCHMARK_TIME_LIMIT, async { tokio::try_join!(write, received) })
+    tokio::time::timeout(FILL_TIME_LIMIT, async { tokio::try_join!(write, received) })
         .await
-        .with_context(|| format!("not every watcher got every event in {BENCHMARK_TIME_LIMIT:?}"))??;
+        .with_context(|| format!("not every watcher got every event in {FILL_TIME_LIMIT:?}"))??;
+    let cpu = server.cpu()? - before;
     drop(open);
-    let (elapsed, cpu) = (begun.elapsed(), process::cpu(server.pid())?.saturating_sub(before));
-    let deliveries = (bytes.len() * WRITES) as f64;
-    report::print(&BenchmarkResult {
-        name: &match selector {
-            "" => format!("watch, {watchers} watchers"),
-            _ => format!("watch, {watchers} watchers by label"),
-        },
-        method: format!(
-            "{connections} HTTP/2 connections with {STREAMS} watches each of a namespace's ConfigMaps, JSON; {WRITES} creations, 16 in flight, {} bytes a \
-             delivery; from the first request to the last delivery, the writes' CPU included",
-            bytes.iter().sum::<usize>() / bytes.len() / WRITES
-        ),
-        values: vec![
-            Measurement::new("deliveries/s", deliveries / elapsed.as_secs_f64(), Some(111_000.0)),
-            Measurement::new(
-                "server CPU, us/delivery",
-                cpu.as_secs_f64() * 1e6 / deliveries,
-                Some(18.0),
-            ),
-            Measurement::new("memory, kB/watcher", memory as f64 / 1e3 / bytes.len() as f64, None),
-        ],
-    });
-    Ok(())
+    Ok(cpu.as_secs_f64() / (watchers * WRITES) as f64)
 }
 
 async fn open(
@@ -103,16 +78,15 @@ async fn open(
     Ok((connections, bodies))
 }
 
-/// Reads until every event has arrived and returns the number of bytes.
-async fn read(mut body: Incoming) -> Result<usize> {
-    let (mut events, mut bytes) = (0, 0);
+/// Reads until every event has arrived.
+async fn read(mut body: Incoming) -> Result<()> {
+    let mut events = 0;
     while events < WRITES {
         let frame = body.frame().await.context("the watch ended")??;
         if let Some(data) = frame.data_ref() {
             // One JSON line per event.
             events += data.iter().filter(|byte| **byte == b'\n').count();
-            bytes += data.len();
         }
     }
-    Ok(bytes)
+    Ok(())
 }

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
-use crate::process::BenchPki;
+use crate::pki::BenchPki;
 
 /// Serves on loopback until the runtime stops.
 pub struct AllowAllWebhook {

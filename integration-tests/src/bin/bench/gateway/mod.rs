@@ -16,12 +16,14 @@ use tokio::runtime::Runtime;
 
 use crate::connection::ApiConnection;
 use crate::load::BenchRequest;
-use crate::process::{ApiServerProcess, BenchPki, all};
+use crate::pki::BenchPki;
+use crate::process::all;
 use crate::report::{self, BenchmarkResult, Measurement};
+use crate::server::ApiServerProcess;
 use proxies::{ProxyProcess, find};
-use traffic::{ClientProtocol, HOST, Http1Client, PAGE_BYTES, TrafficPlan, send_requests};
+use traffic::{ClientProtocol, DOWNLOAD_BYTES, HOST, Http1Client, PAGE_BYTES, TrafficPlan, send_requests};
 
-pub const BENCHMARKS: [&str; 3] = ["gateway", "gateway-idle", "gateway-routes"];
+pub const BENCHMARKS: [&str; 4] = ["gateway", "gateway-transfers", "gateway-idle", "gateway-routes"];
 const BACKEND_ADDRESS: &str = "192.0.2.1:8000";
 /// The HTTP and HTTPS ports of keelson-gateway, nginx and Traefik.
 const PORTS: [(u16, u16); 3] = [(8080, 8443), (8081, 8444), (8082, 8445)];
@@ -32,6 +34,7 @@ const REQUESTS_PER_TURN: usize = 5_000;
 const WARMUP_REQUESTS: usize = 2_000;
 /// Requests per second while latency is measured.
 const RATE: u32 = 2_000;
+const HANDSHAKES_PER_TURN: usize = 320;
 const IDLE: usize = 10_000;
 const CONCURRENT_CONNECTS: usize = 32;
 const ROUTES: usize = 5_000;
@@ -71,6 +74,7 @@ pub fn measure(runtime: &Runtime, figure: &str) -> Result<()> {
         }
         match figure {
             "gateway-idle" => idle(&proxies).await,
+            "gateway-transfers" => transfers(&proxies).await,
             _ => requests(&proxies).await,
         }
     })
@@ -127,6 +131,54 @@ async fn requests(proxies: &[ProxyProcess]) -> Result<()> {
         print(&format!("{name}, 99 of 100"), method, "ms", &late);
     }
     Ok(())
+}
+
+async fn transfers(proxies: &[ProxyProcess]) -> Result<()> {
+    for (name, speaks) in [
+        ("a large download", ClientProtocol::Http),
+        ("a large download over TLS", ClientProtocol::Https),
+    ] {
+        let download = async |proxy: &ProxyProcess| {
+            Http1Client::connect(proxy.address(speaks), speaks)
+                .await?
+                .download()
+                .await
+        };
+        let cpu = cpu_per_turn(proxies, download).await?;
+        let per_gigabyte = Vec::from_iter(cpu.iter().map(|cpu| cpu * 1e12 / DOWNLOAD_BYTES as f64));
+        print(
+            name,
+            format!("GET of {} MiB over HTTP/1.1, in {TURNS} turns", DOWNLOAD_BYTES >> 20),
+            "CPU, ms/GB",
+            &per_gigabyte,
+        );
+    }
+    let client = async |proxy: &ProxyProcess| {
+        for _ in 0..HANDSHAKES_PER_TURN / CONCURRENT_CONNECTS {
+            let mut user = Http1Client::connect(proxy.address(ClientProtocol::Https), ClientProtocol::Https).await?;
+            ensure!(user.get(HOST, "/").await?, "expected a page");
+        }
+        Ok(())
+    };
+    let cpu = cpu_per_turn(proxies, async |proxy| {
+        all((0..CONCURRENT_CONNECTS).map(|_| client(proxy))).await.map(drop)
+    })
+    .await?;
+    let rates = Vec::from_iter(cpu.iter().map(|cpu| HANDSHAKES_PER_TURN as f64 / cpu));
+    let method = format!("a full TLS 1.3 handshake and one request, in {TURNS} turns of {HANDSHAKES_PER_TURN}");
+    print("new TLS connections", method, "per CPU second", &rates);
+    Ok(())
+}
+
+/// Each proxy's mean CPU time for `work`, in seconds.
+async fn cpu_per_turn(proxies: &[ProxyProcess], work: impl AsyncFn(&ProxyProcess) -> Result<()>) -> Result<Vec<f64>> {
+    let cpu = || proxies.iter().map(ProxyProcess::cpu).collect::<Result<Vec<_>>>();
+    let before = cpu()?;
+    for proxy in proxies.iter().cycle().take(TURNS * proxies.len()) {
+        work(proxy).await?;
+    }
+    let used = cpu()?.into_iter().zip(before).map(|(after, before)| after - before);
+    Ok(used.map(|used| used.as_secs_f64() / TURNS as f64).collect())
 }
 
 /// The sorted latencies of each proxy.

@@ -11,7 +11,8 @@ use super::create;
 use super::traffic::HOST;
 use crate::connection::ApiConnection;
 use crate::load::BenchRequest;
-use crate::process::{BenchPki, all};
+use crate::pki::BenchPki;
+use crate::process::all;
 
 const ROUTES: &str = "/apis/gateway.networking.k8s.io/v1/namespaces/default/httproutes";
 const SECRETS: &str = "/api/v1/namespaces/default/secrets";

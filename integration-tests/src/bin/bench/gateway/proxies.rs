@@ -10,11 +10,12 @@ use anyhow::{Context, Result, bail, ensure};
 use integration_tests::program;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use serde_json::Value as Json;
 
 use super::traffic::{ClientProtocol, HOST, Http1Client};
 use crate::BENCHMARK_TIME_LIMIT;
-use crate::process::{self, ApiServerProcess, BenchPki};
+use crate::pki::BenchPki;
+use crate::process;
+use crate::server::ApiServerProcess;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -42,13 +43,9 @@ impl ProxyProcess {
         address: SocketAddr,
         ports: (u16, u16),
     ) -> Result<Self> {
-        let own = certificates.node_file("keelson-gateway.kubeconfig");
-        let mut kubeconfig: Json = serde_json::from_slice(&std::fs::read(&own)?)?;
-        kubeconfig["clusters"][0]["cluster"]["server"] = format!("https://{}", server.address()).into();
-        std::fs::write(&own, kubeconfig.to_string())?;
         let mut command = Command::new(program("keelson-gateway"));
         command
-            .arg(format!("--kubeconfig={}", own.display()))
+            .arg(certificates.kubeconfig_flag("keelson-gateway", server.address())?)
             .args(["--http-address=127.0.0.1:80", "--https-address=127.0.0.1:443"])
             .arg(format!("--publish-address={}", address.ip()));
         Self::start(command, ports)

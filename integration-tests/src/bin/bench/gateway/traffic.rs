@@ -10,7 +10,7 @@ use bytes::Bytes;
 use daemon::tls::insecure::AcceptAnyServerVerifier;
 use http::Request;
 use http_body_util::{BodyExt, Empty};
-use hyper::client::conn::http2;
+use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
@@ -22,6 +22,7 @@ use crate::process::all;
 
 pub const HOST: &str = "shop.test";
 pub const PAGE_BYTES: usize = 1_000;
+pub const DOWNLOAD_BYTES: usize = 64 << 20;
 /// The end of a page, by which clients recognize a complete response.
 const END: &[u8] = b"</html>\n";
 /// The delay before the first request of a paced run.
@@ -62,7 +63,17 @@ async fn answer_all(mut stream: TcpStream, answer: &[u8]) -> std::io::Result<()>
             more => length += more,
         }
         if request[..length].ends_with(b"\r\n\r\n") {
-            stream.write_all(answer).await?;
+            if request.starts_with(b"GET /download ") {
+                stream
+                    .write_all(format!("HTTP/1.1 200 OK\r\ncontent-length: {DOWNLOAD_BYTES}\r\n\r\n").as_bytes())
+                    .await?;
+                let chunk = vec![0; 1 << 20];
+                for _ in 0..DOWNLOAD_BYTES / chunk.len() {
+                    stream.write_all(&chunk).await?;
+                }
+            } else {
+                stream.write_all(answer).await?;
+            }
             length = 0;
         }
     }
@@ -95,6 +106,21 @@ impl Http1Client {
         let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
         Ok(Self(Box::new(stream)))
+    }
+
+    /// Reads a body of [`DOWNLOAD_BYTES`].
+    pub async fn download(self) -> Result<()> {
+        let (mut requests, connection) = http1::handshake(TokioIo::new(self.0)).await?;
+        tokio::spawn(connection);
+        let request = Request::get("/download")
+            .header("host", HOST)
+            .body(Empty::<Bytes>::new())?;
+        let (mut body, mut length) = (requests.send_request(request).await?.into_body(), 0);
+        while let Some(frame) = body.frame().await {
+            length += frame?.data_ref().map_or(0, Bytes::len);
+        }
+        ensure!(length == DOWNLOAD_BYTES, "the download had {length} bytes");
+        Ok(())
     }
 
     /// Requests a page and reads the whole response. Returns whether the status was 200.

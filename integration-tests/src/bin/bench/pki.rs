@@ -1,0 +1,80 @@
+//! Certificates and kubeconfigs for a control plane on loopback.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+
+use anyhow::{Context, Result, ensure};
+use integration_tests::program;
+use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+
+use crate::connection::ClientCredentials;
+
+/// The node name in the certificates.
+const NODE: &str = "bench";
+
+/// The certificates of a control plane on loopback, from `keelson pki init`.
+pub struct BenchPki(PathBuf);
+
+impl BenchPki {
+    pub fn make(directory: &Path) -> Result<Self> {
+        let output = Command::new(program("keelson"))
+            .args(["pki", "init", "--control-plane", "bench=127.0.0.1", "--dir"])
+            .arg(directory)
+            .output()
+            .context("run keelson")?;
+        ensure!(
+            output.status.success(),
+            "keelson pki init: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
+        Ok(Self(directory.to_owned()))
+    }
+
+    /// The superuser's credentials, which are exempt from flow control.
+    pub fn admin(&self) -> Result<ClientCredentials> {
+        let file = |name| self.0.join(name);
+        ClientCredentials::load(&file("ca.crt"), &file("emergency.crt"), &file("emergency.key"))
+    }
+
+    /// The flag that gives a program the kubeconfig of this name, pointed at `server`.
+    pub fn kubeconfig_flag(&self, name: &str, server: SocketAddr) -> Result<String> {
+        let path = self.node_file(&format!("{name}.kubeconfig"));
+        let mut kubeconfig: serde_json::Value = serde_json::from_slice(&fs::read(&path)?)?;
+        kubeconfig["clusters"][0]["cluster"]["server"] = format!("https://{server}").into();
+        fs::write(&path, kubeconfig.to_string())?;
+        Ok(format!("--kubeconfig={}", path.display()))
+    }
+
+    /// A flag whose value is a file of the control-plane node.
+    pub fn file_flag(&self, flag: &str, file: &str) -> String {
+        format!("--{flag}={}", self.node_file(file).display())
+    }
+
+    /// A file of the control-plane node.
+    pub fn node_file(&self, file: &str) -> PathBuf {
+        self.0.join(NODE).join(file)
+    }
+
+    /// The CA certificate as PEM.
+    pub fn ca_pem(&self) -> Result<Vec<u8>> {
+        fs::read(self.0.join("ca.crt")).context("read the CA certificate")
+    }
+
+    /// A TLS configuration for serving on loopback.
+    pub fn server(&self) -> Result<rustls::ServerConfig> {
+        let own = |file: &str| self.0.join(NODE).join(file);
+        let certificate = CertificateDer::from_pem_file(own("kube-apiserver.crt")).context("read a certificate")?;
+        let key = PrivateKeyDer::from_pem_file(own("kube-apiserver.key")).context("read a key")?;
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let mut config = rustls::ServerConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()?
+            .with_no_client_auth()
+            .with_single_cert(vec![certificate], key)?;
+        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        Ok(config)
+    }
+}

@@ -1,0 +1,171 @@
+//! Keelson's kube-apiserver, or upstream's with etcd, as processes on loopback.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, bail, ensure};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use testing::ReservedPort;
+
+use crate::connection::{ApiConnection, ClientCredentials};
+use crate::load::BenchRequest;
+use crate::pki::BenchPki;
+use crate::process::{self, ChildProcess};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Upstream's server waits a minute for its watches to end.
+const TIME_LIMIT: Duration = Duration::from_secs(180);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Implementation {
+    Keelson,
+    Upstream,
+}
+
+impl Implementation {
+    pub fn program(self, name: &str) -> PathBuf {
+        match self {
+            Self::Keelson => integration_tests::program(name),
+            Self::Upstream => testing::tool("kubernetes-optimized").join("bin").join(name),
+        }
+    }
+}
+
+/// A new server that has the benchmark namespace.
+pub struct ServerFixture {
+    pub server: ApiServerProcess,
+    pub connection: ApiConnection,
+    pub certificates: BenchPki,
+    _directory: tempfile::TempDir,
+}
+
+impl ServerFixture {
+    pub async fn start(implementation: Implementation) -> Result<Self> {
+        // Not /tmp, which may be a tmpfs, where fsync is free.
+        let directory = tempfile::Builder::new()
+            .prefix("keelson-bench-")
+            .tempdir_in("/var/tmp")?;
+        let certificates = BenchPki::make(&directory.path().join("pki"))?;
+        let credentials = certificates.admin()?;
+        let mut server = ApiServerProcess::spawn(implementation, &certificates, &directory.path().join("data"))?;
+        server.ready(&credentials).await?;
+        let connection = ApiConnection::open(server.address(), &credentials).await?;
+        crate::prepare(&connection).await?;
+        Ok(Self {
+            server,
+            connection,
+            certificates,
+            _directory: directory,
+        })
+    }
+}
+
+/// Killed on drop.
+pub struct ApiServerProcess {
+    child: ChildProcess,
+    command: Command,
+    port: ReservedPort,
+    etcd: Option<(ChildProcess, [ReservedPort; 2])>,
+}
+
+impl ApiServerProcess {
+    /// Starts Keelson's server and returns it with the time that it took to become ready.
+    pub async fn start(certificates: &BenchPki, client: &ClientCredentials, data: &Path) -> Result<(Self, Duration)> {
+        let begun = Instant::now();
+        let mut server = Self::spawn(Implementation::Keelson, certificates, data)?;
+        server.ready(client).await?;
+        Ok((server, begun.elapsed()))
+    }
+
+    fn spawn(implementation: Implementation, certificates: &BenchPki, data: &Path) -> Result<Self> {
+        let (port, data) = (ReservedPort::reserve(), format!("--data-dir={}", data.display()));
+        let mut command = Command::new(implementation.program("kube-apiserver"));
+        command
+            .args(["--bind-address=127.0.0.1", &format!("--secure-port={}", port.number())])
+            .args([
+                certificates.file_flag("tls-cert-file", "kube-apiserver.crt"),
+                certificates.file_flag("tls-private-key-file", "kube-apiserver.key"),
+                certificates.file_flag("client-ca-file", "ca.crt"),
+                certificates.file_flag("service-account-key-file", "sa.pub"),
+                certificates.file_flag("service-account-signing-key-file", "sa.key"),
+            ]);
+        let mut etcd = None;
+        if implementation == Implementation::Upstream {
+            let ports = [ReservedPort::reserve(), ReservedPort::reserve()];
+            let mut datastore = Command::new(implementation.program("etcd"));
+            datastore
+                .args(integration_tests::upstream::etcd_flags(&ports))
+                .args([&data, "--quota-backend-bytes=8000000000"]);
+            command
+                .args(integration_tests::upstream::api_server_flags(&ports))
+                .arg("--advertise-address=192.0.2.1");
+            etcd = Some((ChildProcess::spawn(&mut datastore)?, ports));
+        } else {
+            command.arg(data);
+        }
+        Ok(Self {
+            child: ChildProcess::spawn(&mut command)?,
+            command,
+            port,
+            etcd,
+        })
+    }
+
+    async fn ready(&mut self, client: &ClientCredentials) -> Result<()> {
+        let (begun, address) = (Instant::now(), self.address());
+        let probe = async || {
+            ApiConnection::open(address, client)
+                .await?
+                .succeed(BenchRequest::get("/readyz", "*/*"))
+                .await
+        };
+        while let Err(error) = probe().await {
+            if let Some(status) = self.child.0.try_wait()? {
+                bail!("kube-apiserver exited: {status}; set KEELSON_BENCH_LOGS to see its log");
+            }
+            ensure!(begun.elapsed() < TIME_LIMIT, "kube-apiserver is not ready: {error}");
+            tokio::time::sleep(POLL_INTERVAL.max(begun.elapsed() / 50)).await;
+        }
+        Ok(())
+    }
+
+    /// Restarts it with SIGTERM, as systemd would. Returns the time from the start of the new process until it is ready.
+    pub async fn restart(&mut self, client: &ClientCredentials) -> Result<Duration> {
+        kill(Pid::from_raw(self.pid().try_into()?), Signal::SIGTERM)?;
+        let signaled = Instant::now();
+        while self.child.0.try_wait()?.is_none() {
+            ensure!(signaled.elapsed() < TIME_LIMIT, "kube-apiserver did not exit");
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        let begun = Instant::now();
+        self.child = ChildProcess::spawn(&mut self.command)?;
+        self.ready(client).await?;
+        Ok(begun.elapsed())
+    }
+
+    pub fn implementation(&self) -> Implementation {
+        self.etcd
+            .as_ref()
+            .map_or(Implementation::Keelson, |_| Implementation::Upstream)
+    }
+
+    pub fn address(&self) -> SocketAddr {
+        self.port.address()
+    }
+
+    pub fn pid(&self) -> u32 {
+        self.child.0.id()
+    }
+
+    /// The server and, for upstream, etcd.
+    pub fn pids(&self) -> impl Iterator<Item = u32> {
+        std::iter::once(self.pid()).chain(self.etcd.iter().map(|(etcd, _)| etcd.0.id()))
+    }
+
+    pub fn cpu(&self) -> Result<Duration> {
+        self.pids().map(process::cpu).sum()
+    }
+}
