@@ -8,9 +8,9 @@ use anyhow::{Context, Result, ensure};
 
 use super::bundle::{JoinBundle, NodeDescription};
 use super::gateway::{self, GATEWAY, GatewayAction};
-use super::{config, containerd, host_state, preflight, renewal, settings, units};
+use super::{config, containerd, credentials, host_state, preflight, renewal, settings, units};
 use crate::configuration::CgroupDriver;
-use crate::{console, host, pki, upgrade};
+use crate::{console, host, upgrade};
 
 /// Each daemon and the text of its systemd unit.
 pub const UNITS: [(&str, &str); 6] = [
@@ -113,17 +113,13 @@ pub fn refresh(bundle: &JoinBundle) -> Result<()> {
 /// Writes the bundle's credentials where the daemons and systemd read them. Returns whether any certificate or key
 /// changed.
 pub fn install_credentials(bundle: &JoinBundle) -> Result<bool> {
-    let directory = Path::new(CONFIG_DIR).join("pki");
-    let mut is_new = false;
-    for (name, content) in &bundle.credentials {
-        let path = directory.join(name);
-        if fs::read(&path).is_ok_and(|present| present == *content) {
-            continue;
-        }
-        pki::write_private(&path, content)?;
-        is_new |= !name.ends_with(".kubeconfig");
-    }
-    Ok(is_new)
+    let changed = credentials::replace(&Path::new(CONFIG_DIR).join("pki"), &bundle.credentials)?;
+    Ok(changed.iter().any(|name| !name.ends_with(".kubeconfig")))
+}
+
+/// Completes an [`install_credentials`] that a crash interrupted.
+pub fn recover_credentials() -> Result<()> {
+    credentials::recover(&Path::new(CONFIG_DIR).join("pki"))
 }
 
 /// Writes the node-specific settings into the files in [`CONFIG_DIR`] and returns the cgroup driver.

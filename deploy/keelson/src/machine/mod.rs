@@ -11,6 +11,7 @@ pub mod cluster_nodes;
 mod command;
 pub mod config;
 mod containerd;
+mod credentials;
 mod csr;
 pub mod gateway;
 mod host_ports;

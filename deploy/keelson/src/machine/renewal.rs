@@ -36,6 +36,7 @@ pub fn renew_due(now: OffsetDateTime) -> Result<()> {
         return Ok(());
     };
     let pki = Path::new(CONFIG_DIR).join("pki");
+    install::recover_credentials()?;
     let (name, left) = next_to_expire(&pki, now)?;
     let is_due = left <= pki::RENEW_BEFORE;
     if is_due {
@@ -177,6 +178,7 @@ fn client_file(pki: &Path) -> &'static str {
 
 /// Requests new certificates for this node and updates its list of API servers. The daemons reload them automatically.
 pub async fn renew_node() -> Result<()> {
+    install::recover_credentials()?;
     let pki = Path::new(CONFIG_DIR).join("pki");
     let machine = HostState::read(Path::new("/")).machine;
     let machine =

@@ -68,6 +68,7 @@ pub fn report_status() -> usize {
 /// Returns when the binary has been replaced, so that systemd starts the new one.
 pub fn run() -> Result<()> {
     let machine = this_node().context("this host is not part of a cluster")?;
+    crate::machine::install::recover_credentials()?;
     local::recover(&machine)?;
     local::restrict_modes()?;
     let mut agent = Agent {

@@ -63,6 +63,7 @@ pub fn rotate(arguments: &RotateArguments) -> Result<()> {
         !NodeList::load(Path::new(CLUSTER_DIR))?.is_empty(),
         "this host has no node list; run this on a control plane node that created the cluster or joined with a token"
     );
+    super::install::recover_credentials()?;
     let key = progress::sealing_key(&Path::new(CONFIG_DIR).join("pki"))?;
     let mut told = None;
     loop {
