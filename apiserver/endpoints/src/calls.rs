@@ -1,6 +1,7 @@
 //! Object operations shared by HTTP and gRPC, which only decode requests and encode responses. [`registry::served`]
 //! defines the kinds, subresources and verbs.
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use access::audit;
@@ -123,7 +124,7 @@ pub(crate) async fn create(
     body: WriteBody<'_>,
     options: &WriteOptions,
 ) -> Result<WriteOutcome, Error> {
-    large_objects::poll_in_place_if_large(body.size(), async {
+    let work = pin!(async {
         let (kind, part) = (&access.kind, access.attributes.subresource.as_str());
         let own = kind.api_version();
         let expected = match part {
@@ -138,11 +139,11 @@ pub(crate) async fn create(
         let unknown = add_warnings(unknown);
         let outcome = match part {
             "eviction" => {
-                let evicted = registry.create_eviction(access, &object, options.dry_run).await;
+                let evicted = Box::pin(registry.create_eviction(access, &object, options.dry_run)).await;
                 evicted.map(|()| WriteOutcome::created(CallResult::Done))
             }
             "token" => {
-                let issued = registry.issue_token(access, object).await;
+                let issued = Box::pin(registry.issue_token(access, object)).await;
                 issued.map(|(token, warnings)| WriteOutcome {
                     warnings,
                     ..WriteOutcome::created(CallResult::Document(token, expected.message))
@@ -159,8 +160,8 @@ pub(crate) async fn create(
             }
         };
         with_decode_warnings(outcome, unknown)
-    })
-    .await
+    });
+    large_objects::poll_in_place_if_large(body.size(), work).await
 }
 
 /// Replaces an object or a part of it.
@@ -174,7 +175,7 @@ pub(crate) async fn update(
     body: WriteBody<'_>,
     options: &WriteOptions,
 ) -> Result<WriteOutcome, Error> {
-    large_objects::poll_in_place_if_large(body.size(), async {
+    let work = pin!(async {
         if access.attributes.subresource == "scale" {
             let (wanted, unknown) = body.read(scale::expected_type()?, options.field_validation)?;
             let unknown = add_warnings(unknown);
@@ -186,8 +187,8 @@ pub(crate) async fn update(
         let unknown = add_warnings(unknown);
         let updated = registry.update(access, object, options).await;
         with_decode_warnings(updated.map(WriteOutcome::from), unknown)
-    })
-    .await
+    });
+    large_objects::poll_in_place_if_large(body.size(), work).await
 }
 
 pub(crate) enum PatchOperation<'a> {
@@ -217,11 +218,11 @@ pub(crate) async fn patch(
     | PatchOperation::Apply {
         configuration: body, ..
     }) = change;
-    large_objects::poll_in_place_if_large(body.len(), async {
+    let work = pin!(async {
         let scales = access.attributes.subresource == "scale";
         let (kind, body) = match change {
             PatchOperation::Apply { configuration, force } if scales => {
-                let applied = registry.apply_scale(access, configuration, force, options).await;
+                let applied = Box::pin(registry.apply_scale(access, configuration, force, options)).await;
                 return applied.map(WriteOutcome::from);
             }
             PatchOperation::Apply { configuration, force } => {
@@ -240,8 +241,8 @@ pub(crate) async fn patch(
             .update_scale(access, change, options)
             .await
             .map(WriteOutcome::from)
-    })
-    .await
+    });
+    large_objects::poll_in_place_if_large(body.len(), work).await
 }
 
 /// The expected type of a subresource body.

@@ -97,16 +97,15 @@ fn writer<'a>(access: &'a AuthorizedRequest, manager: &'a str, api_version: &'a 
 /// Restores the managers' timestamps if nothing else changed, so that a no-op write stays a no-op.
 pub(super) fn restore_manager_timestamps(new: &mut Value, old: &Value) {
     const FIELD: &str = "managedFields";
-    let list = |object: &Value| object.get("metadata")?.get(FIELD)?.as_array().cloned();
-    let (Some(now), Some(before)) = (list(new), list(old)) else {
+    let [Some(now), Some(before)] = [&*new, old].map(|object| object["metadata"][FIELD].as_array()) else {
         return;
     };
     let timeless = |(now, before): (&Value, &Value)| {
         fields_except(Some(now), &["time"]).eq(fields_except(Some(before), &["time"]))
     };
-    let is_same = now.len() == before.len() && now != before && now.iter().zip(&before).all(timeless);
+    let is_same = now.len() == before.len() && now != before && now.iter().zip(before).all(timeless);
     if is_same && equal_ignoring_managed_fields(new, old) {
-        meta::metadata_mut(new).insert(FIELD.into(), before.into());
+        meta::metadata_mut(new).insert(FIELD.into(), old["metadata"][FIELD].clone());
     }
 }
 
@@ -191,7 +190,7 @@ impl Registry {
         force: bool,
         options: &WriteOptions,
     ) -> Result<WriteResult, Error> {
-        let (config, doubled) = (parse_configuration(body)?, duplicate_keys(body, options));
+        let (config, doubled) = parse_configuration(body, options)?;
         let api_version = access.kind.api_version();
         validate_configuration(&config, access.kind.expected_type(&api_version))?;
         self.apply_object(access, &config, doubled, force, options).await
@@ -209,7 +208,7 @@ impl Registry {
         options: &WriteOptions,
     ) -> Result<(Value, WriteResult), Error> {
         let kind = &access.kind;
-        let wanted = parse_configuration(body)?;
+        let (wanted, doubled) = parse_configuration(body, options)?;
         validate_configuration(&wanted, scale::expected_type()?)?;
         let mut config = json!({"apiVersion": kind.api_version(), "kind": kind.info.kind});
         // Permission to scale must not allow changing other metadata.
@@ -221,9 +220,7 @@ impl Registry {
         if let Some(replicas) = wanted.at("/spec/replicas") {
             scale::set_at_pointer(&mut config, kind.strategy.scale().spec_replicas, replicas.clone());
         }
-        let written = self
-            .apply_object(access, &config, duplicate_keys(body, options), force, options)
-            .await?;
+        let written = self.apply_object(access, &config, doubled, force, options).await?;
         Ok((scale::from_object(kind, &kind.stored_value(&written.entry)?), written))
     }
 
@@ -246,7 +243,7 @@ impl Registry {
             // Do not write a merge that was missing a conversion.
             conversions.check()?;
             let expected = kind.expected_type(&api_version);
-            let merged = decode::try_normalize(expected, merged?).map_err(|error| {
+            let merged = decode::try_normalize(expected, merged?, None).map_err(|error| {
                 let (object, kind) = (describe_object(config, expected), type_name(expected.api_version, expected.kind));
                 Error::bad_request(format!(
                     "failed to convert new object ({object}) to proper version: unable to convert unstructured object to {kind}: {error}"
@@ -305,27 +302,22 @@ impl Registry {
     }
 }
 
-/// Parses a YAML or JSON body.
-fn parse_configuration(body: &[u8]) -> Result<Value, Error> {
+/// Parses a YAML or JSON body. Also returns its duplicate keys, unless field validation is off.
+fn parse_configuration(body: &[u8], options: &WriteOptions) -> Result<(Value, Vec<String>), Error> {
     let unreadable = |why: String| Error::bad_request(format!("error decoding YAML: {why}"));
-    let config =
-        codec::parse_yaml(body).map_err(|error| unreadable(format!("error converting YAML to JSON: {error}")))?;
+    let parsed = match options.field_validation {
+        FieldValidation::Ignore => codec::parse_yaml(body).map(|config| (config, Vec::new())),
+        _ => codec::parse_yaml_strict(body),
+    };
+    let (config, doubled) = parsed.map_err(|error| unreadable(format!("error converting YAML to JSON: {error}")))?;
     large_objects::check_complexity(&config)?;
     match config {
-        Value::Object(_) => Ok(config),
-        Value::Null => Ok(json!({})),
+        Value::Object(_) => Ok((config, doubled)),
+        Value::Null => Ok((json!({}), doubled)),
         other => Err(unreadable(format!(
             "error unmarshaling JSON: while decoding JSON: json: cannot unmarshal {} into Go value of type map[string]interface {{}}",
             decode::json_type(&other)
         ))),
-    }
-}
-
-/// Duplicate keys, unless field validation is off.
-fn duplicate_keys(body: &[u8], options: &WriteOptions) -> Vec<String> {
-    match options.field_validation {
-        FieldValidation::Ignore => Vec::new(),
-        _ => codec::yaml_duplicates(body),
     }
 }
 

@@ -43,7 +43,7 @@ pub fn decode(
     }
     let strict = validation != FieldValidation::Ignore;
     let read = match encoding {
-        Encoding::Yaml if strict => codec::parse_yaml(body).map(|value| (value, codec::yaml_duplicates(body))),
+        Encoding::Yaml if strict => codec::parse_yaml_strict(body),
         Encoding::Yaml => codec::parse_yaml(body).map(|value| (value, Vec::new())),
         _ if strict && expected.custom.is_some() => codec::parse_json_strict(body),
         _ if strict => codec::parse_json_checked(expected.message, body),
@@ -58,9 +58,6 @@ pub fn decode(
         ),
     })?;
     large_objects::check_complexity(&value)?;
-    if strict && (encoding == Encoding::Yaml || expected.custom.is_some()) {
-        faults.extend(unknown_fields(expected, &value));
-    }
     if expected.custom.is_none() && !value.is_object() && !value.is_null() {
         const TYPE_META_GO_TYPE: &str =
             r#"struct { APIVersion string "json:\"apiVersion,omitempty\""; Kind string "json:\"kind,omitempty\"" }"#;
@@ -75,7 +72,9 @@ pub fn decode(
         Some(custom) => check_custom_type(expected, custom, &value)?,
         None => check_type(expected, text("apiVersion"), text("kind"))?,
     }
-    let object = normalize(expected, value)?;
+    let is_unchecked = strict && (encoding == Encoding::Yaml || expected.custom.is_some());
+    let object = try_normalize(expected, value, is_unchecked.then_some(&mut faults));
+    let object = object.map_err(|error| decode_error(expected, error))?;
     if validation == FieldValidation::Strict && !faults.is_empty() {
         return Err(decode_error(
             expected,
@@ -87,14 +86,10 @@ pub fn decode(
 
 /// A message for each field not in the schema: `unknown field "spec.foo"`.
 pub fn unknown_fields(expected: ExpectedType<'_>, value: &Value) -> Vec<String> {
-    let Some(custom) = expected.custom else {
-        return codec::unknown_fields(expected.message, value);
-    };
-    let found = custom.normalize(&mut value.clone()).unwrap_or_default();
+    let mut found = Vec::new();
+    // The caller gets type errors when it normalizes the value.
+    let _ = try_normalize(expected, value.clone(), Some(&mut found));
     found
-        .into_iter()
-        .map(|path| format!("unknown field {path:?}"))
-        .collect()
 }
 
 /// A custom object must state its own type, and correctly.
@@ -140,14 +135,18 @@ pub(crate) fn yaml_error(lines: &[String]) -> String {
 /// # Errors
 /// 400 naming the field.
 pub fn normalize(expected: ExpectedType<'_>, value: Value) -> Result<Value, Error> {
-    try_normalize(expected, value).map_err(|error| decode_error(expected, error))
+    try_normalize(expected, value, None).map_err(|error| decode_error(expected, error))
 }
 
-/// Like `normalize`, but returns the bare codec error.
+/// Like `normalize`, but returns the bare codec error, and adds a message for each dropped field to `unknown`.
 ///
 /// # Errors
 /// If the value does not match the schema.
-pub(crate) fn try_normalize(expected: ExpectedType<'_>, mut object: Value) -> Result<Value, codec::Error> {
+pub(crate) fn try_normalize(
+    expected: ExpectedType<'_>,
+    mut object: Value,
+    unknown: Option<&mut Vec<String>>,
+) -> Result<Value, codec::Error> {
     // An empty `managedFields` list requests a reset, but the protobuf message cannot represent empty lists.
     const MANAGED_FIELDS: &str = "managedFields";
     let given = object.get("metadata").and_then(|metadata| metadata.get(MANAGED_FIELDS));
@@ -155,9 +154,17 @@ pub(crate) fn try_normalize(expected: ExpectedType<'_>, mut object: Value) -> Re
     match expected.custom {
         Some(custom) => {
             codec::whole_numbers(&mut object);
-            custom.normalize(&mut object)?;
+            let paths = custom.normalize(&mut object)?;
+            if let Some(unknown) = unknown {
+                unknown.extend(paths.iter().map(|path| format!("unknown field {path:?}")));
+            }
         }
-        None => object = codec::normalize(expected.message, object)?,
+        None => {
+            if let Some(unknown) = unknown {
+                unknown.extend(codec::unknown_fields(expected.message, &object));
+            }
+            object = codec::normalize(expected.message, object)?;
+        }
     }
     set_type(expected, &mut object);
     if forgets {

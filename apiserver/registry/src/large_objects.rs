@@ -1,7 +1,7 @@
 //! Limits and scheduling that keep large objects from starving other requests.
 
 use std::future::poll_fn;
-use std::pin::pin;
+use std::pin::Pin;
 
 use api::Error;
 use api::codec::wire::{Payload, WireReader};
@@ -32,9 +32,8 @@ pub(crate) fn block_in_place_if_large<T>(size: usize, work: impl FnOnce() -> T) 
     }
 }
 
-/// Like `block_in_place_if_large`, for a future.
-pub async fn poll_in_place_if_large<T>(size: usize, work: impl Future<Output = T>) -> T {
-    let mut work = pin!(work);
+/// Like `block_in_place_if_large`, for a future. Taking it by value would double the size of the caller's future.
+pub async fn poll_in_place_if_large<T>(size: usize, mut work: Pin<&mut impl Future<Output = T>>) -> T {
     poll_fn(|cx| block_in_place_if_large(size, || work.as_mut().poll(cx))).await
 }
 

@@ -126,11 +126,12 @@ impl ParsedPatch {
             let fault = FieldError::invalid("patch", shown, why);
             Error::invalid(&GroupKind::new("", ""), "", vec![fault])
         };
-        let faults = match validation {
-            FieldValidation::Ignore => Vec::new(),
-            _ => [self.faults.clone(), decode::unknown_fields(expected, &patched)].concat(),
-        };
-        let normal = decode::try_normalize(expected, patched).map_err(|error| blame(error.to_string()))?;
+        let mut faults = (validation != FieldValidation::Ignore).then(|| self.faults.clone());
+        let normal = decode::try_normalize(expected, patched, faults.as_mut());
+        let (normal, faults) = (
+            normal.map_err(|error| blame(error.to_string()))?,
+            faults.unwrap_or_default(),
+        );
         if validation == FieldValidation::Strict && !faults.is_empty() {
             return Err(blame(decode::strict_error(&faults, false)));
         }

@@ -121,7 +121,7 @@ impl Registry {
         creator.attributes.verb = "create".into();
         self.check_permission(&creator.user, &creator.attributes).await?;
         let object = convert::from_storage(&access.kind, object);
-        self.create(&creator, object, options).await
+        Box::pin(self.create(&creator, object, options)).await
     }
 
     /// Read-modify-write loop that retries on conflicts.
@@ -146,7 +146,7 @@ impl Registry {
                 return Err(access.not_found());
             };
             let _memory = self.reserve_for_stored(access, &entry).await?;
-            let attempt = self.try_update(access, &entry, change, &rules, options, latest);
+            let attempt = std::pin::pin!(self.try_update(access, &entry, change, &rules, options, latest));
             match large_objects::poll_in_place_if_large(entry.value.len(), attempt).await? {
                 AttemptOutcome::Done(written) => return self.convert_result(&access.kind, *written).await,
                 AttemptOutcome::Refused(error) | AttemptOutcome::Denied(error) if latest => return Err(error),
@@ -253,9 +253,7 @@ impl Registry {
                     warnings,
                 ));
             }
-            let step = self
-                .finish_deletion(access, &attempt.cx, current, &new, None, warnings)
-                .await?;
+            let step = Box::pin(self.finish_deletion(access, &attempt.cx, current, &new, None, warnings)).await?;
             return Ok(step.with_final_value(last));
         }
         let write = match self.prepare_write(&attempt, new).await? {

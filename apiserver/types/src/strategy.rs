@@ -11,7 +11,7 @@ use api::apply::WriteScope;
 use api::resources::ResourceInfo;
 use async_trait::async_trait;
 use parking_lot::Mutex;
-use serde_json::{Map, Value};
+use serde_json::Value;
 use store::{Store, TxnCondition, TxnOp};
 
 use super::access::UserInfo;
@@ -304,6 +304,8 @@ pub fn remove(object: &mut Value, field: &str) {
 /// Sets a top-level field of `new` to its value in `old`, or removes it.
 pub fn restore(new: &mut Value, old: &Value, field: &str) {
     match old.get(field) {
+        // Usually so, and comparing is cheaper than copying.
+        value if value == new.get(field) => {}
         Some(value) => {
             if let Some(map) = new.as_object_mut() {
                 map.insert(field.to_owned(), value.clone());
@@ -340,16 +342,11 @@ pub fn keep_all_but_status(new: &mut Value, old: &Value) {
     let (Some(map), Some(old)) = (new.as_object_mut(), old.as_object()) else {
         return;
     };
-    let mut kept = Map::new();
-    for field in ["metadata", "status"] {
-        if let Some(value) = map.remove(field) {
-            kept.insert(field.to_owned(), value);
-        }
-    }
+    let is_new = |field: &str| field == "metadata" || field == "status";
+    map.retain(|field, value| is_new(field) || old.get(field) == Some(value));
     for (field, value) in old {
-        if field != "metadata" && field != "status" {
-            kept.insert(field.clone(), value.clone());
+        if !is_new(field) && !map.contains_key(field) {
+            map.insert(field.clone(), value.clone());
         }
     }
-    *map = kept;
 }

@@ -101,8 +101,7 @@ pub fn label_value(value: &str) -> Vec<String> {
     let rule = "a valid label must be an empty string or consist of alphanumeric characters, '-', '_' or '.', and must \
                 start and end with an alphanumeric character";
     let fine = value.is_empty() || is_qualified(value);
-    let regex = format!("({QUALIFIED})?");
-    let broken = (!fine).then(|| regex_error(rule, &regex, &["MyValue", "my_value", "12345"]));
+    let broken = (!fine).then(|| regex_error(rule, &format!("({QUALIFIED})?"), &["MyValue", "my_value", "12345"]));
     label_length_error(value).into_iter().chain(broken).collect()
 }
 

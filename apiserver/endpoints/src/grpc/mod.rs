@@ -361,7 +361,7 @@ impl ClusterService {
                 _ => self.registry.update(&access, value, options).await,
             }
         };
-        registry::large_objects::poll_in_place_if_large(object.len(), write)
+        registry::large_objects::poll_in_place_if_large(object.len(), std::pin::pin!(write))
             .await
             .map(drop)
     }

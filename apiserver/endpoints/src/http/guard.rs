@@ -28,7 +28,8 @@ impl AuditId {
     fn from_request(request: &Request) -> AuditId {
         let sent = header_values::get_lossy(request.headers(), &AUDIT_ID);
         AuditId(match &*sent {
-            "" => uuid::Uuid::new_v4().to_string(),
+            // `Uuid::new_v4` would make a system call.
+            "" => uuid::Builder::from_random_bytes(rand::random()).into_uuid().to_string(),
             sent => sent.chars().take(MAX_ID).collect(),
         })
     }

@@ -68,21 +68,21 @@ pub(crate) async fn handle(
         return Err(Error::no_such_method());
     }
     if let ("get", "log") = (access.attributes.verb.as_str(), access.attributes.subresource.as_str()) {
-        if let Some(hop) = upstream_kubelet::proxy_target(&state, &access, &info, &request).await? {
-            return proxy::forward(&state, &info, request, hop).await;
+        if let Some(hop) = Box::pin(upstream_kubelet::proxy_target(&state, &access, &info, &request)).await? {
+            return Box::pin(proxy::forward(&state, &info, request, hop)).await;
         }
         let feed = LogSocket::from_request(&mut request)?;
-        let response = logs::logs(&state, &access, &info).await?;
+        let response = Box::pin(logs::logs(&state, &access, &info)).await?;
         return Ok(match feed {
             Some(feed) => feed.answer(response),
             None => response,
         });
     }
     if is_proxy {
-        return targets::handle(state, access, info, request).await;
+        return Box::pin(targets::handle(state, access, info, request)).await;
     }
     if streams::serves(&access.attributes.subresource) {
-        return streams::handle(state, access, info, request).await;
+        return Box::pin(streams::handle(state, access, info, request)).await;
     }
     if !info.rest.is_empty() {
         return Err(Error::no_such_path());
@@ -154,11 +154,11 @@ impl RestCall {
         let a = &self.access.attributes;
         match a.verb.as_str() {
             "get" => self.get(state).await,
-            "list" => self.list(state).await,
-            "watch" => self.watch(state).await,
+            "list" => Box::pin(self.list(state)).await,
+            "watch" => Box::pin(self.watch(state)).await,
             "create" | "update" | "patch" => self.write(state).await,
-            "delete" => self.delete(state).await,
-            "deletecollection" => self.delete_collection(state).await,
+            "delete" => Box::pin(self.delete(state)).await,
+            "deletecollection" => Box::pin(self.delete_collection(state)).await,
             _ => Err(Error::no_such_path()),
         }
     }

@@ -167,11 +167,13 @@ impl RestWatch {
         while !self.finished {
             let outcome = tokio::select! {
                 events = self.watch.next() => events?,
-                () = tokio::time::sleep_until(self.bookmark) => {
+                () = tokio::time::sleep_until(self.bookmark.min(self.deadline)) => {
+                    if self.deadline <= self.bookmark {
+                        return None;
+                    }
                     self.bookmark = self.next_bookmark(Instant::now());
                     Ok(self.watch.bookmark().into_iter().collect())
                 }
-                () = tokio::time::sleep_until(self.deadline) => return None,
                 () = self.shutdown.cancelled() => return None,
             };
             let encoded = outcome.and_then(|events| {
@@ -201,7 +203,17 @@ struct WatchEncoder {
 
 impl WatchEncoder {
     fn encode(&mut self, events: &[WatcherEvent]) -> Result<Bytes, Error> {
-        let mut out = Vec::new();
+        // Enough for typical JSON, so that the buffer need not grow. A single event reserves its exact size later.
+        let sizes = events
+            .iter()
+            .filter_map(WatcherEvent::parts)
+            .map(|(_, entry, _)| entry.value.len());
+        let is_batch = events.len() > 1 && matches!(self.format.form, ResponseForm::Object);
+        let mut out = Vec::with_capacity(if is_batch {
+            sizes.map(|size| size + size / 2 + 128).sum()
+        } else {
+            0
+        });
         for event in events {
             match (event, event.parts()) {
                 (WatcherEvent::Bookmark { revision, initial }, _) => self.bookmark(*revision, *initial, &mut out)?,

@@ -23,13 +23,13 @@ fn walk(path: &str, value: &Value, schema: &StructuralSchema, found: &mut Vec<Fi
                 SchemaListType::Map(keys) => report(path, items, |item| key(item, keys), found),
             }
             if let Some(item) = &schema.items {
-                for (index, value) in items.iter().enumerate() {
+                for (index, value) in items.iter().enumerate().filter(|(_, value)| is_container(value)) {
                     walk(&format!("{path}[{index}]"), value, item, found);
                 }
             }
         }
         Value::Object(members) => {
-            for (key, value) in members {
+            for (key, value) in members.iter().filter(|(_, value)| is_container(value)) {
                 let dot = if path.is_empty() { "" } else { "." };
                 if let Some(property) = schema.properties.get(key) {
                     walk(&format!("{path}{dot}{key}"), value, property, found);
@@ -40,6 +40,11 @@ fn walk(path: &str, value: &Value, schema: &StructuralSchema, found: &mut Vec<Fi
         }
         _ => {}
     }
+}
+
+/// Walks skip other values, whose paths would be formatted in vain.
+pub(super) fn is_container(value: &Value) -> bool {
+    value.is_object() || value.is_array()
 }
 
 fn report(path: &str, items: &[Value], identity: impl Fn(&Value) -> Value, found: &mut Vec<FieldError>) {

@@ -1,12 +1,12 @@
 //! Coerces the metadata of custom and embedded objects to `ObjectMeta`, and validates it.
 
-use api::schema::Message;
 use api::{FieldError, codec, names};
 use serde_json::{Value, json};
 use types::meta;
 use types::strategy::Strategy;
 
 use super::StructuralSchema;
+use super::lists::is_container;
 
 /// Normalizes `metadata` to `ObjectMeta`: enforces types and drops unknown fields and nulls. Returns the unknown fields
 /// as `metadata.x`.
@@ -18,7 +18,7 @@ pub(crate) fn normalize(metadata: &mut Value) -> Result<Vec<String>, codec::Erro
     let Some(message) = api::resources::custom_message() else {
         return Ok(Vec::new());
     };
-    let whole = json!({"metadata": metadata.take()});
+    let whole = Value::from_iter([("metadata", metadata.take())]);
     let unknown = codec::unknown_fields(message, &whole)
         .into_iter()
         .map(|fault| match fault.strip_prefix("unknown field \"") {
@@ -26,14 +26,9 @@ pub(crate) fn normalize(metadata: &mut Value) -> Result<Vec<String>, codec::Erro
             None => fault,
         })
         .collect();
-    *metadata = round_trip(message, &whole)?;
+    let mut whole = codec::normalize(message, whole)?;
+    *metadata = whole.get_mut("metadata").map_or_else(|| json!({}), Value::take);
     Ok(unknown)
-}
-
-fn round_trip(message: &'static Message, whole: &Value) -> Result<Value, codec::Error> {
-    let bytes = codec::value_to_proto(message, whole)?;
-    let mut value = codec::proto_to_value(message, &bytes)?;
-    Ok(value.get_mut("metadata").map(Value::take).unwrap_or_else(|| json!({})))
 }
 
 /// Normalizes the metadata of every embedded object, and returns the paths of its unknown fields.
@@ -137,7 +132,7 @@ fn walk(
     }
     match value {
         Value::Object(members) => {
-            for (key, member) in members {
+            for (key, member) in members.iter_mut().filter(|(_, member)| is_container(member)) {
                 let dot = if path.is_empty() { "" } else { "." };
                 if let Some(property) = schema.properties.get(key) {
                     walk(member, property, &format!("{path}{dot}{key}"), visit)?;
@@ -148,7 +143,7 @@ fn walk(
         }
         Value::Array(items) => {
             let Some(item) = &schema.items else { return Ok(()) };
-            for (index, value) in items.iter_mut().enumerate() {
+            for (index, value) in items.iter_mut().enumerate().filter(|(_, value)| is_container(value)) {
                 walk(value, item, &format!("{path}[{index}]"), visit)?;
             }
         }

@@ -9,14 +9,15 @@ use crate::go;
 use crate::schema::{Field, FieldType, Message};
 use serde_json::{Map, Value};
 use std::collections::BTreeSet;
+use std::fmt::Display;
 
 const MAX_ERRORS: usize = 100;
 
 pub fn validate(schema: KindSchema<'_>, config: &Value) -> Vec<String> {
     let mut found = SchemaErrors::default();
     match schema {
-        KindSchema::Message(message) => found.message(message, config, ""),
-        KindSchema::Shape(shape) => found.shape(shape, config, ""),
+        KindSchema::Message(message) => found.message(message, config, &""),
+        KindSchema::Shape(shape) => found.shape(shape, config, &""),
     }
     found.0
 }
@@ -25,10 +26,11 @@ pub fn validate(schema: KindSchema<'_>, config: &Value) -> Vec<String> {
 struct SchemaErrors(Vec<String>);
 
 impl SchemaErrors {
-    fn add(&mut self, path: &str, why: impl std::fmt::Display) {
+    fn add(&mut self, path: &dyn Display, why: impl Display) {
         if self.0.len() == MAX_ERRORS {
             return;
         }
+        let path = path.to_string();
         self.0.push(if path.is_empty() {
             why.to_string()
         } else {
@@ -37,7 +39,7 @@ impl SchemaErrors {
     }
 
     /// The members of an object; null has none.
-    fn members<'v>(&mut self, value: &'v Value, path: &str) -> Option<&'v Map<String, Value>> {
+    fn members<'v>(&mut self, value: &'v Value, path: &dyn Display) -> Option<&'v Map<String, Value>> {
         match value {
             Value::Null => None,
             Value::Object(members) => Some(members),
@@ -49,7 +51,13 @@ impl SchemaErrors {
     }
 
     /// Checks every list item. Items of sets and keyed lists must be unique.
-    fn list(&mut self, node: SchemaNode<'_>, value: &Value, path: &str, check: impl Fn(&mut Self, &Value, &str)) {
+    fn list(
+        &mut self,
+        node: SchemaNode<'_>,
+        value: &Value,
+        path: &dyn Display,
+        check: impl Fn(&mut Self, &Value, &dyn Display),
+    ) {
         let list = match value {
             Value::Null => return,
             Value::Array(list) => list,
@@ -57,24 +65,25 @@ impl SchemaErrors {
         };
         let mut seen = BTreeSet::new();
         for (index, item) in list.iter().enumerate() {
-            let mut step = format!("[{index}]");
-            if node.is_list() {
-                let key = match tree::item(node, item) {
-                    Ok((key, _, _)) => key,
-                    Err(why) => return self.add(path, format!("element {index}: {why}")),
-                };
-                step = set::format_step(&key);
-                if !seen.insert(key) {
-                    self.add(path, format!("duplicate entries for key {step}"));
-                }
+            if !node.is_list() {
+                check(self, item, &format_args!("{path}[{index}]"));
+                continue;
             }
-            check(self, item, &format!("{path}{step}"));
+            let key = match tree::item(node, item) {
+                Ok((key, _, _)) => key,
+                Err(why) => return self.add(path, format!("element {index}: {why}")),
+            };
+            let step = set::format_step(&key);
+            if !seen.insert(key.clone()) {
+                self.add(path, format!("duplicate entries for key {step}"));
+            }
+            check(self, item, &format_args!("{path}{step}"));
         }
     }
 
-    fn message(&mut self, message: &'static Message, value: &Value, path: &str) {
+    fn message(&mut self, message: &'static Message, value: &Value, path: &dyn Display) {
         for (key, value) in self.members(value, path).into_iter().flatten() {
-            let path = format!("{path}.{key}");
+            let path = format_args!("{path}.{key}");
             match message.field(key) {
                 Some(field) => self.field(field, value, &path),
                 None if codec::is_known(message, key) => self.scalar(ScalarType::Text, value, &path),
@@ -84,7 +93,7 @@ impl SchemaErrors {
         }
     }
 
-    fn field(&mut self, field: &'static Field, value: &Value, path: &str) {
+    fn field(&mut self, field: &'static Field, value: &Value, path: &dyn Display) {
         if field.repeated {
             let node = SchemaNode::of_field(field);
             return self.list(node, value, path, |faults, item, path| {
@@ -94,12 +103,12 @@ impl SchemaErrors {
         self.value(field.ty, value, path);
     }
 
-    fn value(&mut self, ty: FieldType, value: &Value, path: &str) {
+    fn value(&mut self, ty: FieldType, value: &Value, path: &dyn Display) {
         match ty {
             FieldType::Message(message) => self.message(message, value, path),
             FieldType::Map(inner) => {
                 for (key, value) in self.members(value, path).into_iter().flatten() {
-                    self.value(*inner, value, &format!("{path}.{key}"));
+                    self.value(*inner, value, &format_args!("{path}.{key}"));
                 }
             }
             FieldType::StringList => self.list(SchemaNode::Leaf, value, path, |faults, item, path| {
@@ -118,7 +127,7 @@ impl SchemaErrors {
         }
     }
 
-    fn shape(&mut self, shape: &CustomSchema, value: &Value, path: &str) {
+    fn shape(&mut self, shape: &CustomSchema, value: &Value, path: &dyn Display) {
         match shape {
             CustomSchema::Scalar(scalar) => self.scalar(*scalar, value, path),
             CustomSchema::Atomic(inner) => self.shape(inner, value, path),
@@ -130,7 +139,7 @@ impl SchemaErrors {
             CustomSchema::Set => self.list(SchemaNode::Set, value, path, |_, _, _| {}),
             CustomSchema::Fields { fields, open } => {
                 for (key, value) in self.members(value, path).into_iter().flatten() {
-                    let path = format!("{path}.{key}");
+                    let path = format_args!("{path}.{key}");
                     match fields.get(key) {
                         Some(shape) => self.shape(shape, value, &path),
                         None if *open => {}
@@ -140,7 +149,7 @@ impl SchemaErrors {
             }
             CustomSchema::Entries(inner) => {
                 for (key, value) in self.members(value, path).into_iter().flatten() {
-                    self.shape(inner, value, &format!("{path}.{key}"));
+                    self.shape(inner, value, &format_args!("{path}.{key}"));
                 }
             }
             CustomSchema::Deduced => {}
@@ -148,7 +157,7 @@ impl SchemaErrors {
         }
     }
 
-    fn scalar(&mut self, scalar: ScalarType, value: &Value, path: &str) {
+    fn scalar(&mut self, scalar: ScalarType, value: &Value, path: &dyn Display) {
         let got = || format!("got &{{{}}}", go::plain(value));
         let why = match (scalar, value) {
             (_, Value::Null)

@@ -82,21 +82,22 @@ fn compare_at(node: SchemaNode<'_>, old: Option<&Value>, new: Option<&Value>) ->
 fn all_fields(node: SchemaNode<'_>, value: &Value) -> Result<set::FieldSetNode, Error> {
     let mut children = FieldSet::default();
     if node.is_list() {
-        let mut places: BTreeMap<String, (SchemaNode<'_>, ItemsWithKey<'_>)> = BTreeMap::new();
-        for (step, node, value) in items(node, list(Some(value)).unwrap_or_default())? {
-            let (_, alike) = places.entry(step).or_insert_with(|| (node, ItemsWithKey::default()));
-            alike.all.push(value);
-        }
-        for (step, (node, alike)) in places {
-            let below = match alike.single() {
-                Some(value) if !alike.has_duplicates() => all_fields(node, value)?,
+        let mut items = items(node, list(Some(value)).unwrap_or_default())?;
+        items.sort_by(|one, other| one.0.cmp(&other.0));
+        for alike in items.chunk_by_mut(|one, other| one.0 == other.0) {
+            let below = match alike {
+                [(_, node, value)] => all_fields(*node, value)?,
                 _ => set::FieldSetNode::leaf(),
             };
-            children.put(|| step, below);
+            children.put(|| std::mem::take(&mut alike[0].0), below);
         }
     } else if !node.is_leaf() {
         for (key, value) in parts(Some(value)).flatten().into_iter().flatten() {
-            children.put(|| set::field(key), all_fields(node.child(key), value)?);
+            let below = match value {
+                Value::Object(_) | Value::Array(_) => all_fields(node.child(key), value)?,
+                _ => set::FieldSetNode::leaf(),
+            };
+            children.put(|| set::field(key), below);
         }
     }
     Ok(set::FieldSetNode { member: true, children })

@@ -184,16 +184,14 @@ impl ManagedFields {
     }
 
     /// Reconciles all field sets with the current schema of their version.
-    pub(super) fn reconcile(&mut self, reconciled: impl Fn(&str, &FieldSet) -> Option<FieldSet>) {
+    pub(super) fn reconcile(&mut self, reconcile: impl Fn(&str, &mut FieldSet)) {
         for entry in &mut self.entries {
-            if let Some(fields) = reconciled(&entry.api_version, &entry.fields) {
-                entry.fields = fields;
-            }
+            reconcile(&entry.api_version, &mut entry.fields);
         }
     }
 
-    /// Replaces an applier's fields and returns the previous ones with their version. The timestamp is kept until the
-    /// object changes.
+    /// Replaces an applier's fields and returns the previous ones with their version, unless they are the same. The
+    /// timestamp is kept until the object changes.
     pub(super) fn replace_applied(&mut self, writer: FieldManager<'_>, fields: FieldSet) -> Option<(String, FieldSet)> {
         let is_own = |entry: &ManagedFieldsEntry| entry.is_of(Operation::Apply, writer);
         let last = self
@@ -201,6 +199,9 @@ impl ManagedFields {
             .iter()
             .position(is_own)
             .map(|index| self.entries.remove(index));
+        let is_same = last
+            .as_ref()
+            .is_some_and(|last| last.api_version == writer.api_version && last.fields == fields);
         if !fields.is_empty() {
             self.entries.push(ManagedFieldsEntry {
                 manager: writer.manager.to_string(),
@@ -211,7 +212,7 @@ impl ManagedFields {
                 fields,
             });
         }
-        last.map(|entry| (entry.api_version, entry.fields))
+        last.filter(|_| !is_same).map(|entry| (entry.api_version, entry.fields))
     }
 
     /// Sets an applier's timestamp to now, after it changed the object.
@@ -236,7 +237,7 @@ impl ManagedFields {
             others.filter(|entry| !entry.is_of(Operation::Apply, applier)).collect();
         others.sort_by_key(|entry| entry.identity());
         let conflicts = others.into_iter().filter_map(|entry| {
-            let fields = entry.fields.clone().intersection(fields.get(&entry.api_version)?);
+            let fields = entry.fields.intersection(fields.get(&entry.api_version)?);
             (!fields.is_empty()).then(|| (entry.described(), fields))
         });
         conflicts.collect()
@@ -285,15 +286,17 @@ impl ManagedFields {
 
     /// Appliers first, then by time and name, as upstream lists them.
     fn sort(&mut self) {
-        let rank = |entry: &ManagedFieldsEntry| {
+        fn rank(entry: &ManagedFieldsEntry) -> impl Ord {
+            let is_update = entry.operation == Operation::Update;
             (
-                entry.operation == Operation::Update,
-                entry.time.clone(),
-                entry.manager.clone(),
+                is_update,
+                &entry.time,
+                &entry.manager,
+                &entry.api_version,
+                &entry.subresource,
             )
-        };
-        self.entries
-            .sort_by_key(|entry| (rank(entry), entry.api_version.clone(), entry.subresource.clone()));
+        }
+        self.entries.sort_by(|one, other| rank(one).cmp(&rank(other)));
     }
 
     /// Writes the entries to an object.

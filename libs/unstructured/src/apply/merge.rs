@@ -12,6 +12,9 @@ pub(super) fn merge(
     live: Option<&Value>,
     config: Option<&Value>,
 ) -> Result<Option<Value>, Error> {
+    if config.is_none() {
+        return Ok(live.cloned());
+    }
     if node.is_list() {
         return merge_lists(node, live, config);
     }

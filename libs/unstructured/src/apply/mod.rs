@@ -120,9 +120,9 @@ pub fn update(
     if untracked {
         return Ok(());
     }
-    let live = old.map(stripped);
     reconcile(versions, &mut managers);
-    let mut found = changes(versions, live.as_ref(), new, &managers, writer)?;
+    // The old `managedFields` count as removed, which affects nobody because they have no manager.
+    let mut found = changes(versions, old, new, &managers, writer)?;
     if !managers.is_empty() {
         managers.retain_versions(|version| versions.schema(version).is_some());
         managers.remove_fields(&by_version(&found, Comparison::all), None);
@@ -145,33 +145,33 @@ pub fn apply(
     force: bool,
 ) -> Result<Value, Error> {
     check_config(config, writer)?;
-    let mut managers = live.and_then(managers::read).unwrap_or_default();
     let schema = versions.schema(writer.api_version).ok_or_else(|| unserved(writer))?;
-    let live = match live {
-        Some(live) => {
-            let live = stripped(live);
-            let live = versions
-                .convert(&live, writer.api_version)
-                .ok_or_else(|| unserved(writer))?;
-            Some(live.into_owned())
-        }
-        None => None,
+    let bare = live.map(stripped);
+    let convert = |live| {
+        versions
+            .convert(live, writer.api_version)
+            .ok_or_else(|| unserved(writer))
     };
+    let converted = bare.as_ref().map(convert).transpose()?;
     let attempt = ApplyOperation {
         versions,
         node: SchemaNode::of_schema(schema),
         schema,
         writer,
-        live: live.as_ref(),
+        live: converted.as_deref(),
     };
-    attempt.adopt(&mut managers)?;
-    reconcile(versions, &mut managers);
-    let outcome = match attempt.run(&managers, config, force)? {
+    let read_managers = || {
+        let mut managers = live.and_then(managers::read).unwrap_or_default();
+        attempt.adopt(&mut managers)?;
+        reconcile(versions, &mut managers);
+        Ok::<_, Error>(managers)
+    };
+    let outcome = match attempt.run(read_managers()?, config, force)? {
         Err(conflicts) if writer.manager == last_applied::MANAGER => {
             let allowed = attempt.allowed().unwrap_or_default();
             let left = last_applied::remaining_conflicts(conflicts, &allowed);
             if left.is_empty() {
-                attempt.run(&managers, config, true)?
+                attempt.run(read_managers()?, config, true)?
             } else {
                 Err(left)
             }
@@ -225,11 +225,9 @@ impl ApplyOperation<'_> {
     }
 
     /// Returns the merged object, or the conflicts that prevent the apply.
-    fn run(&self, managers: &ManagedFields, config: &Value, force: bool) -> Result<Result<Value, Conflicts>, Error> {
+    fn run(&self, mut managers: ManagedFields, config: &Value, force: bool) -> Result<Result<Value, Conflicts>, Error> {
         let (node, writer) = (self.node, self.writer);
-        let mut managers = managers.clone();
-        let nothing = empty(self.schema);
-        let live = self.live.unwrap_or(&nothing);
+        let live = &*self.live.map_or_else(|| Cow::Owned(empty(self.schema)), Cow::Borrowed);
         let set = writer
             .scope
             .restrict(tree::field_set(node, config)?)
@@ -320,9 +318,17 @@ fn unserved(writer: FieldManager<'_>) -> Error {
 }
 
 fn stripped(object: &Value) -> Value {
-    let mut object = object.clone();
-    managers::strip(&mut object);
-    object
+    let copy = |(key, value): (&String, &Value)| match value {
+        Value::Object(metadata) if key == "metadata" => {
+            let kept = metadata.iter().filter(|(key, _)| *key != "managedFields");
+            (
+                key.clone(),
+                kept.map(|(key, value)| (key.clone(), value.clone())).collect(),
+            )
+        }
+        _ => (key.clone(), value.clone()),
+    };
+    object.as_object().into_iter().flatten().map(copy).collect()
 }
 
 /// Go's zero value of the object, in which non-pointer structs are present.
@@ -337,10 +343,9 @@ fn empty(schema: KindSchema<'_>) -> Value {
 /// A manager of part of a now atomic value owns the whole value.
 fn reconcile(versions: &dyn VersionConverter, managers: &mut ManagedFields) {
     managers.reconcile(|version, fields| {
-        Some(tree::reconciled(
-            SchemaNode::of_schema(versions.schema(version)?),
-            fields,
-        ))
+        if let Some(schema) = versions.schema(version) {
+            tree::reconcile(SchemaNode::of_schema(schema), fields);
+        }
     });
 }
 

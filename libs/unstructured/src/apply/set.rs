@@ -109,16 +109,15 @@ impl FieldSet {
         self
     }
 
-    pub(crate) fn intersection(mut self, other: &FieldSet) -> FieldSet {
-        self.nodes.retain(|step, node| {
-            let Some(there) = other.nodes.get(step) else {
-                return false;
-            };
-            node.member &= there.member;
-            node.children = std::mem::take(&mut node.children).intersection(&there.children);
-            !node.is_empty()
-        });
-        self
+    pub(crate) fn intersection(&self, other: &FieldSet) -> FieldSet {
+        let mut common = FieldSet::default();
+        for (step, node) in &self.nodes {
+            if let Some(there) = other.nodes.get(step) {
+                let (member, children) = (node.member && there.member, node.children.intersection(&there.children));
+                common.put(|| step.clone(), FieldSetNode { member, children });
+            }
+        }
+        common
     }
 
     pub(crate) fn difference(mut self, other: &FieldSet) -> FieldSet {
@@ -164,6 +163,10 @@ impl FieldSet {
     /// Iterates over the steps and their subtrees.
     pub(super) fn nodes(&self) -> impl Iterator<Item = (&str, &FieldSetNode)> {
         self.nodes.iter().map(|(step, node)| (step.as_str(), node))
+    }
+
+    pub(super) fn nodes_mut(&mut self) -> impl Iterator<Item = (&str, &mut FieldSetNode)> {
+        self.nodes.iter_mut().map(|(step, node)| (step.as_str(), node))
     }
 
     /// All paths in upstream's format (`.spec.containers[name="web"].image`) and order: an object's own paths before
@@ -218,17 +221,31 @@ impl FieldSet {
 
 /// Canonicalizes a step: JSON without spaces and with sorted keys.
 fn canonical(step: &str) -> Option<String> {
-    let (kind, content) = step.split_once(':')?;
-    match kind {
-        "f" | "i" => Some(step.to_string()),
-        "k" | "v" => Some(format!("{kind}:{}", serde_json::from_str::<Value>(content).ok()?)),
+    match step.split_at_checked(2)? {
+        ("f:" | "i:", _) => Some(step.to_owned()),
+        ("k:", content) if is_one_plain_member(content) => Some(step.to_owned()),
+        (kind @ ("k:" | "v:"), content) => Some(format!("{kind}{}", serde_json::from_str::<Value>(content).ok()?)),
         _ => None,
     }
 }
 
+/// Whether JSON writes the text without escapes.
+pub(super) fn is_plain(text: &str) -> bool {
+    text.bytes().all(|byte| byte >= b' ' && byte != b'"' && byte != b'\\')
+}
+
+/// Whether the text is like `{"name":"web"}`, as most keys of list items are.
+fn is_one_plain_member(json: &str) -> bool {
+    let member = || {
+        let (key, rest) = json.strip_prefix("{\"")?.split_once('"')?;
+        Some([key, rest.strip_prefix(":\"")?.strip_suffix("\"}")?])
+    };
+    member().is_some_and(|member| member.into_iter().all(is_plain))
+}
+
 /// Formats a step for messages: `.spec`, `[name="web"]`.
-pub(super) fn format_step(step: &str) -> String {
-    PathElement(step).to_string()
+pub(super) fn format_step(step: &str) -> impl fmt::Display {
+    PathElement(step)
 }
 
 struct PathElement<'a>(&'a str);
@@ -288,11 +305,17 @@ mod tests {
 
     proptest! {
         #[test]
+        fn keys_are_canonical_with_or_without_parsing(json in r#"\{"[a"\\/ \n]{0,2}": ?"[a"\\/é:,\n]{0,3}"\}"#) {
+            let parsed = serde_json::from_str::<Value>(&json).ok().map(|value| format!("k:{value}"));
+            prop_assert_eq!(canonical(&format!("k:{json}")), parsed);
+        }
+
+        #[test]
         fn field_set_operations_follow_set_semantics(a in arbitrary(), b in arbitrary()) {
             let paths = |set: &FieldSet| set.paths();
             let union = a.clone().union(&b);
             prop_assert!(paths(&union).iter().all(|path| paths(&a).contains(path) || paths(&b).contains(path)));
-            prop_assert_eq!(a.clone().difference(&b).union(&a.clone().intersection(&b)).paths(), paths(&a));
+            prop_assert_eq!(a.clone().difference(&b).union(&a.intersection(&b)).paths(), paths(&a));
             prop_assert!(a.clone().difference(&b).intersection(&b).is_empty());
             prop_assert_eq!(FieldSet::from_value(&a.clone().into_value()).unwrap().paths(), paths(&a));
             prop_assert!(a.clone().outside(&b).intersection(&b).is_empty());

@@ -151,6 +151,12 @@ pub(super) fn items<'s, 'v>(node: SchemaNode<'s>, list: &'v [Value]) -> Result<V
 pub(super) fn item<'s, 'v>(node: SchemaNode<'s>, item: &'v Value) -> Result<Item<'s, 'v>, String> {
     match node {
         SchemaNode::Keyed(keys, message) => {
+            if let [key] = keys
+                && let Some(text) = item.get(key).and_then(Value::as_str).filter(|text| set::is_plain(text))
+            {
+                let step = ["k:{\"", key, "\":\"", text, "\"}"].concat();
+                return Ok((step, SchemaNode::of_item(message), item));
+            }
             let keys = keys.iter().map(|key| (*key, message.field(key).and_then(default)));
             Ok((keyed_step(keys, item)?, SchemaNode::of_item(message), item))
         }
@@ -226,45 +232,33 @@ pub(super) fn list(value: Option<&Value>) -> Option<&[Value]> {
 /// The fields that a configuration sets.
 pub(super) fn field_set(node: SchemaNode<'_>, value: &Value) -> Result<FieldSet, Error> {
     let mut found = FieldSet::default();
-    add_fields(node, value, &mut Vec::new(), &mut found)?;
-    Ok(found)
-}
-
-fn add_fields(node: SchemaNode<'_>, value: &Value, path: &mut Vec<String>, found: &mut FieldSet) -> Result<(), Error> {
     match (node.holding(value), value) {
-        (SchemaNode::Leaf, _) => found.insert(path),
-        (node, Value::Object(children)) if !node.is_list() => {
-            for (key, child) in children {
-                path.push(set::field(key));
-                add_fields(node.child(key), child, path, found)?;
+        (SchemaNode::Leaf, _) => {}
+        (node, Value::Object(fields)) if !node.is_list() => {
+            for (key, child) in fields {
+                let below = node.child(key);
                 let is_empty = child.is_null() || members(child).is_some_and(Map::is_empty);
-                if is_empty || !node.has_fields(key) {
-                    found.insert(path);
-                }
-                path.pop();
+                let member = below.holding(child).is_leaf() || is_empty || !node.has_fields(key);
+                let children = field_set(below, child)?;
+                found.put(|| set::field(key), set::FieldSetNode { member, children });
             }
         }
         (node, Value::Array(list)) if node.is_list() => {
-            let mut counts = BTreeMap::new();
-            let items = items(node, list)?;
-            items
-                .iter()
-                .for_each(|(step, _, _)| *counts.entry(step.clone()).or_insert(0) += 1);
-            for (step, node, item) in items {
-                // Items with duplicate keys are treated as one atomic value.
-                let is_alone = counts.get(&step) == Some(&1);
-                path.push(step);
-                if is_alone {
-                    add_fields(node, item, path, found)?;
-                }
-                found.insert(path);
-                path.pop();
+            let mut items = items(node, list)?;
+            items.sort_by(|one, other| one.0.cmp(&other.0));
+            for alike in items.chunk_by(|one, other| one.0 == other.0) {
+                let children = match alike {
+                    [(_, node, item)] => field_set(*node, item)?,
+                    // Items with duplicate keys are treated as one atomic value.
+                    _ => FieldSet::default(),
+                };
+                found.put(|| alike[0].0.clone(), set::FieldSetNode { member: true, children });
             }
         }
         // A null or wrongly typed value where a struct or list is expected.
         _ => {}
     }
-    Ok(())
+    Ok(found)
 }
 
 /// Adds the parent fields of each path: owning a struct's field implies owning the struct. Map keys and list items are
@@ -281,21 +275,15 @@ pub(super) fn with_parents(node: SchemaNode<'_>, set: &FieldSet) -> FieldSet {
 }
 
 /// Reconciles the set with the current schema: a manager of part of a now atomic value owns the whole value.
-pub(super) fn reconciled(node: SchemaNode<'_>, set: &FieldSet) -> FieldSet {
-    let mut out = FieldSet::default();
-    for (step, below) in set.nodes() {
-        let is_known = step.strip_prefix("f:").is_none_or(|name| node.knows(name));
-        let below = match node.below(step) {
-            SchemaNode::Leaf if is_known && !below.children.is_empty() => set::FieldSetNode::leaf(),
-            SchemaNode::Leaf | SchemaNode::Deduced => below.clone(),
-            inner => set::FieldSetNode {
-                member: below.member,
-                children: reconciled(inner, &below.children),
-            },
-        };
-        out.put(|| step.to_owned(), below);
+pub(super) fn reconcile(node: SchemaNode<'_>, set: &mut FieldSet) {
+    for (step, below) in set.nodes_mut().filter(|(_, below)| !below.children.is_empty()) {
+        let is_known = || step.strip_prefix("f:").is_none_or(|name| node.knows(name));
+        match node.below(step) {
+            SchemaNode::Leaf if is_known() => *below = set::FieldSetNode::leaf(),
+            SchemaNode::Leaf | SchemaNode::Deduced => {}
+            inner => reconcile(inner, &mut below.children),
+        }
     }
-    out
 }
 
 /// Builds an object or list from its children; `None` if there are none.

@@ -86,7 +86,7 @@ fn offset(bytes: &[u8], line: usize, column: usize) -> usize {
 
 /// The path of the current value; formatted only on error.
 #[derive(Clone, Copy)]
-enum JsonPath<'a> {
+pub(super) enum JsonPath<'a> {
     Root,
     Field(&'a JsonPath<'a>, &'a str),
     Item(&'a JsonPath<'a>, usize),

@@ -186,8 +186,9 @@ impl ProtoWriter {
                 put_time(ty, tag, text, out)?;
             }
             (FieldType::RawJson, value) => {
-                let json = serde_json::to_vec(value).map_err(|error| Error::Json(error.to_string()))?;
-                scalar::put_raw(out, tag, &json);
+                let starts = [tag, 1].map(|tag| wire::begin_nested(out, tag));
+                serde_json::to_writer(&mut *out, value).map_err(|error| Error::Json(error.to_string()))?;
+                starts.into_iter().rev().for_each(|start| wire::end_nested(out, start));
             }
             (FieldType::StringList, Value::Array(items)) => {
                 let start = wire::begin_nested(out, tag);

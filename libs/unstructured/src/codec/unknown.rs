@@ -1,5 +1,6 @@
 //! Fields of a JSON value that the schema does not know.
 
+use super::json::JsonPath;
 use crate::schema::{FieldType, Message};
 use serde_json::{Map, Value};
 
@@ -10,7 +11,7 @@ const MAX_UNKNOWN_FIELDS: usize = 100;
 pub fn unknown_fields(message: &'static Message, value: &Value) -> Vec<String> {
     let mut found = Vec::new();
     if let Value::Object(members) = value {
-        walk(message, members, "", &mut found);
+        walk(message, members, &JsonPath::Root, &mut found);
     }
     found.truncate(MAX_UNKNOWN_FIELDS);
     found
@@ -40,30 +41,26 @@ pub(crate) fn is_known(message: &Message, key: &str) -> bool {
     message.field(key).is_some() || ((key == "apiVersion" || key == "kind") && is_object())
 }
 
-fn walk(message: &'static Message, members: &Map<String, Value>, prefix: &str, found: &mut Vec<String>) {
+fn walk(message: &'static Message, members: &Map<String, Value>, prefix: &JsonPath<'_>, found: &mut Vec<String>) {
     for (key, value) in members {
         if found.len() >= MAX_UNKNOWN_FIELDS {
             return;
         }
-        let path = if prefix.is_empty() {
-            key.clone()
-        } else {
-            format!("{prefix}.{key}")
-        };
+        let path = JsonPath::Field(prefix, key);
         match message.field(key) {
             None if is_known(message, key) => {}
-            None => found.push(format!("unknown field {path:?}")),
+            None => found.push(format!("unknown field {:?}", path.to_string())),
             Some(field) => match (field.ty, value) {
                 (FieldType::Map(inner), Value::Object(entries)) => {
                     let FieldType::Message(inner) = inner else { continue };
                     for (key, value) in entries {
-                        descend(inner, value, &format!("{path}.{key}"), found);
+                        descend(inner, value, &JsonPath::Field(&path, key), found);
                     }
                 }
                 (ty, Value::Array(items)) => {
                     let Some(inner) = content(ty) else { continue };
                     for (index, item) in items.iter().enumerate() {
-                        descend(inner, item, &format!("{path}[{index}]"), found);
+                        descend(inner, item, &JsonPath::Item(&path, index), found);
                     }
                 }
                 (ty, value) => {
@@ -76,7 +73,7 @@ fn walk(message: &'static Message, members: &Map<String, Value>, prefix: &str, f
     }
 }
 
-fn descend(message: &'static Message, value: &Value, path: &str, found: &mut Vec<String>) {
+fn descend(message: &'static Message, value: &Value, path: &JsonPath<'_>, found: &mut Vec<String>) {
     if let Value::Object(members) = value {
         walk(message, members, path, found);
     }

@@ -24,6 +24,15 @@ pub fn parse_yaml(bytes: &[u8]) -> Result<Value, Error> {
     Ok(value)
 }
 
+/// [`parse_yaml`] and [`yaml_duplicates`], in one pass if the text is JSON.
+pub fn parse_yaml_strict(bytes: &[u8]) -> Result<(Value, Vec<String>), Error> {
+    let Some(mut value) = plain_json(utf8(bytes)?) else {
+        return Ok((parse_yaml(bytes)?, yaml_duplicates(bytes)));
+    };
+    whole_numbers(&mut value);
+    Ok((value, Vec::new()))
+}
+
 /// Parses a file of manifests, which may have several documents.
 pub fn parse_yaml_documents(text: &str) -> Result<Vec<Value>, Error> {
     let parse = |text: &str| documents::<Value>(text, NonFiniteFloatPolicy::Reject);
