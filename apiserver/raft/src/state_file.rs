@@ -161,7 +161,10 @@ impl StateFile {
     ) -> SledResult<()> {
         let mut tally = self.tally;
         let mut batch = Vec::new();
-        for (number, (key, PendingWrite { stored, now })) in pending.iter().enumerate() {
+        // In key order, sled reads each page once, however small its cache is.
+        let mut pending: Vec<_> = pending.iter().collect();
+        pending.sort_unstable_by_key(|(key, _)| *key);
+        for (number, (key, PendingWrite { stored, now })) in pending.into_iter().enumerate() {
             if number > 0 && number % WRITE_BATCH_ENTRIES == 0 {
                 let portion = std::mem::take(&mut batch);
                 self.store(portion)?;

@@ -36,6 +36,7 @@ pub fn purge_periodically() -> std::io::Result<()> {
 }
 
 /// All of mimalloc's blocks are word-aligned.
+#[inline]
 fn fits_word_alignment(layout: Layout) -> bool {
     layout.align() <= size_of::<usize>()
 }
