@@ -37,6 +37,7 @@ mod rules;
 pub mod services;
 mod status;
 mod status_budget;
+mod tcp_write;
 pub mod tls;
 mod variables;
 mod workers;

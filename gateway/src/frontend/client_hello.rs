@@ -123,7 +123,7 @@ impl AsyncWrite for ReplayStream {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(cx, bufs)
+        crate::tcp_write::vectored(&mut self.stream, cx, bufs)
     }
 
     fn is_write_vectored(&self) -> bool {

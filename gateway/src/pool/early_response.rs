@@ -48,7 +48,7 @@ impl AsyncWrite for EarlyResponseStream {
         cx: &mut Context<'_>,
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let polled = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
+        let polled = crate::tcp_write::vectored(&mut self.stream, cx, bufs);
         polled.map(|written| written.or_else(|error| self.tolerate(error, bufs.iter().map(|buf| buf.len()).sum())))
     }
 

@@ -16,6 +16,9 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Writes block on the socket once this many bytes are buffered.
 const MAX_BUFFERED_BYTES: usize = 64 << 10;
+/// Unused bytes at the start of the buffer. rustls copies data to 5 bytes after the start of its own buffer, and AMD
+/// processors copy slowly when the destination's offset in its page is just above the source's.
+const PADDING: usize = 128;
 
 thread_local! {
     /// The largest buffer drained on this thread. The next writer takes it, so buffers need not regrow on each poll and
@@ -70,11 +73,13 @@ impl<S: AsyncWrite + Unpin> CoalescingBuffer<S> {
 
     /// Ready when the buffer can take more data.
     fn make_room(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.buffer.len() >= MAX_BUFFERED_BYTES {
+        if self.buffer.len() >= PADDING + MAX_BUFFERED_BYTES {
             ready!(self.drain(cx))?;
         }
         if self.buffer.capacity() == 0 {
             self.buffer = SPARE_BUFFER.take();
+            self.buffer.resize(PADDING, 0);
+            self.sent = PADDING;
         }
         Poll::Ready(Ok(()))
     }
