@@ -78,16 +78,17 @@ async fn once(boot: &Bootstrap<'_>) -> Result<(), Error> {
 async fn install_crd(boot: &Bootstrap<'_>, document: &str) -> Result<(), Error> {
     let head = head(document)?;
     let present = read(boot.registry, CRDS, "", meta::text(&head, "name")).await?;
-    if present.is_none_or(|present| is_behind(&present, &head)) {
-        let mut wanted = parse(document)?;
-        wanted["metadata"]["annotations"][OWN] = annotation(&head, VERSION).into();
-        wanted["metadata"]["managedFields"] = json!([field_manager()]);
-        boot.reconcile(CRDS, wanted, |present, wanted| {
-            is_behind(present, wanted).then(|| updated(present, wanted))
-        })
-        .await?;
+    if present.is_some_and(|present| !is_behind(&present, &head) && without_field_ownership(&present).is_none()) {
+        return Ok(());
     }
-    boot.reconcile(CRDS, head, |present, _| without_field_ownership(present))
+    let mut wanted = parse(document)?;
+    wanted["metadata"]["annotations"][OWN] = annotation(&head, VERSION).into();
+    wanted["metadata"]["managedFields"] = json!([field_manager()]);
+    boot.reconcile(CRDS, wanted.clone(), |present, wanted| {
+        is_behind(present, wanted).then(|| updated(present, wanted))
+    })
+    .await?;
+    boot.reconcile(CRDS, wanted, |present, _| without_field_ownership(present))
         .await
 }
 
