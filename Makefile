@@ -31,7 +31,7 @@ help:
 	@echo 'make verify      check formatting, lints, types and dependencies'
 	@echo 'make fix         format the Rust code and apply the fixes that clippy suggests'
 	@echo 'make docs        build the manual as a searchable site in target/book'
-	@echo 'make bench       run the benchmarks'
+	@echo 'make bench       run the benchmarks beside upstream Kubernetes and nginx (ONLY=)'
 
 build:
 	KEELSON_COMMIT=$(COMMIT) cargo build --release --locked
@@ -136,6 +136,10 @@ fix:
 	cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 	cargo fmt --all
 
-bench:
-	cargo build --release --locked --workspace
-	$(TARGET)/release/bench
+# The build that packages ship. ONLY= selects benchmarks by name.
+bench: export KEELSON_BENCH_RIVALS ?= $(TOOLS_DIR)/nginx-mainline/env
+bench: python
+	deploy/install-packages run
+	@$(RUNNER) install kubernetes-optimized kwok nginx-mainline
+	cargo build --profile dist --locked --workspace
+	$(TARGET)/dist/bench $(ONLY)
