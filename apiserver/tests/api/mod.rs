@@ -15,6 +15,7 @@ mod egress_selector;
 mod encodings;
 mod flow;
 mod gateways;
+mod heap_allocations;
 mod http;
 mod kinds;
 mod kubelet;
