@@ -188,7 +188,7 @@ impl Metrics {
             )?,
             started_user_namespaced_pods_errors: counter(
                 "kubelet_started_user_namespaced_pods_errors_total",
-                "Number of pod sandboxes that could not be started in a user namespace.",
+                "Number of sandboxes, or first containers in them, that could not be started in a user namespace.",
             )?,
             relist_interval: histogram("kubelet_pleg_relist_interval_seconds", "Time between two relists.")?,
             cgroups: histograms(

@@ -89,6 +89,7 @@ impl PodWorker {
             Ok(id) => {
                 self.deps.metrics.started_pods.inc();
                 self.deps.metrics.started_user_namespaced_pods.inc_by(user_namespaces);
+                self.has_new_user_namespace = user_namespaces > 0;
                 tracing::debug!(pod = format_pod(&self.pod), id, "sandbox started");
                 Ok(())
             }

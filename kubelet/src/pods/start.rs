@@ -58,7 +58,12 @@ impl PodWorker {
             let backoff = self.backoffs.entry(start.name.clone()).or_insert(first);
             backoff.record_failure(Timestamp::now());
         }
-        match self.try_start(&container, start).await {
+        let started = self.try_start(&container, start).await;
+        // Missing support for ID-mapped mounts shows here, not in the sandbox.
+        if std::mem::take(&mut self.has_new_user_namespace) && started.is_err() {
+            self.deps.metrics.started_user_namespaced_pods_errors.inc();
+        }
+        match started {
             Ok(()) => {
                 self.waiting.remove(&start.name);
                 self.retry_at.remove(&start.name);

@@ -69,6 +69,8 @@ pub(super) struct PodWorker {
     pub(super) retry_at: BTreeMap<String, Timestamp>,
     /// Consecutive sandbox creation failures.
     pub(super) failures: u32,
+    /// The sandbox has a user namespace, and no container has tried to start in it yet.
+    pub(super) has_new_user_namespace: bool,
     pub(super) waiting: BTreeMap<String, WaitingState>,
     /// The volume manager, started after admission.
     pub(super) volume_manager: Option<VolumeManager>,
@@ -134,6 +136,7 @@ impl PodWorker {
             clock: ClockJumpDetector::default(),
             retry_at: BTreeMap::new(),
             failures: 0,
+            has_new_user_namespace: false,
             waiting: BTreeMap::new(),
             volume_manager: None,
             reporter,
