@@ -62,6 +62,9 @@ def linters() -> None:
         "runner tests": ["python3", "-B", "-m", "unittest", "discover", "-q", "-s", ".ci/runner/tests", "-t", ".ci"],
     }
     for module in files("*go.mod"):
+        # Some modules only pin programs.
+        if not files(f"{Path(module).parent}/*.go"):
+            continue
         checks[f"go vet {Path(module).parent}"] = [
             *("env", "CGO_ENABLED=0", "go", "vet", "-C", Path(module).parent),
             # The flags of the tools' builds, so that Kubernetes is not compiled a second time.
