@@ -139,7 +139,7 @@ fn dual_stack_cluster_follows_the_manual() {
     start_client_and_server(&one, &two);
     run(
         &one,
-        r#"kubectl patch service web -p '{"spec":{"ipFamilyPolicy":"RequireDualStack"}}'"#,
+        r#"kubectl patch service web -p '{"spec":{"ipFamilyPolicy":"PreferDualStack"}}'"#,
     );
     let ipv6 = run(&one, "kubectl get service web -o jsonpath='[{.spec.clusterIPs[1]}]'");
     assert!(ipv6.starts_with("[fd00:43::"), "{ipv6}");
