@@ -108,13 +108,13 @@ impl PodControl {
         let (created, error) = slow_start(pods.len(), |index| api.create(&pods[index])).await;
         for pod in &created {
             self.writes.created(owner.key(), pod.resource_version());
-            let message = success_message(owner, "create", "Created", pod.name());
+            let message = success_message(owner, "Create", "Created", pod.name());
             self.events.event(owner, EventType::Normal, "SuccessfulCreate", message);
         }
         if let Some(error) = &error
             && !error.is_namespace_terminating()
         {
-            let message = failure_message(owner, "create", "creating", pods[created.len()].name(), error);
+            let message = failure_message(owner, "Create", "creating", pods[created.len()].name(), error);
             self.events.event(owner, EventType::Warning, "FailedCreate", message);
         }
         (created.len(), error)
@@ -127,13 +127,13 @@ impl PodControl {
             let only = DeleteParams::default().uid(pod.uid());
             match api.delete(pod.namespace(), pod.name(), &only).await {
                 Err(error) if !error.is_not_found() => {
-                    let message = failure_message(owner, "delete", "deleting", pod.name(), &error);
+                    let message = failure_message(owner, "Delete", "deleting", pod.name(), &error);
                     self.events.event(owner, EventType::Warning, "FailedDelete", message);
                     Some(error)
                 }
                 _ => {
                     self.writes.removed(owner.key(), pod.uid());
-                    let message = success_message(owner, "delete", "Deleted", pod.name());
+                    let message = success_message(owner, "Delete", "Deleted", pod.name());
                     self.events.event(owner, EventType::Normal, "SuccessfulDelete", message);
                     None
                 }

@@ -428,7 +428,7 @@ impl StatefulSetController {
         match self.client.api::<PersistentVolumeClaim>().create(claim).await {
             Ok(_) => {
                 let (claim, set_name) = (claim.name(), set.name());
-                let message = format!("create Claim {claim} Pod {pod} in StatefulSet {set_name} success");
+                let message = format!("Create Claim {claim} Pod {pod} in StatefulSet {set_name} success");
                 self.events.event(set, EventType::Normal, "SuccessfulCreate", message);
                 Ok(())
             }
@@ -436,7 +436,7 @@ impl StatefulSetController {
             Err(error) => {
                 let (claim_name, set_name) = (claim.name(), set.name());
                 let message =
-                    format!("create Claim {claim_name} for Pod {pod} in StatefulSet {set_name} failed error: {error}");
+                    format!("Create Claim {claim_name} for Pod {pod} in StatefulSet {set_name} failed error: {error}");
                 self.events.event(set, EventType::Warning, "FailedCreate", message);
                 Err(Error::client(format!("create PersistentVolumeClaim {}", claim.key()))(
                     error,

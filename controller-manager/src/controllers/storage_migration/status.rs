@@ -102,7 +102,7 @@ pub(super) fn finished(
             &mut migration,
             (SUCCEEDED, true),
             "StorageVersionMigrationSucceeded",
-            "",
+            "Migration completed",
             now,
         ),
         Err(why) => set(

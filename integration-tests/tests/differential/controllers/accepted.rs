@@ -144,7 +144,24 @@ pub const ACCEPTED: &[Rule<ScenarioName>] = &[
         when: always,
         targets: &[("", Leaf("deployments[*].status.collisionCount"))],
     },
+    Rule {
+        reason: "a claim has the condition Unused even if it was in use from the start",
+        when: |_, difference| difference.ours["status"] == "False",
+        targets: &[("", Element(Ours, "persistentvolumeclaims[*].status.conditions[Unused]"))],
+    },
+    Rule {
+        reason: "every condition of an autoscaler has the observed generation",
+        when: |_, difference| difference.theirs.is_null(),
+        targets: &[(
+            "autoscaled",
+            Leaf("horizontalpodautoscalers[*].status.conditions[*].observedGeneration"),
+        )],
+    },
 ];
 
 /// Bugs of ours that are not fixed yet.
-pub const OPEN: &[Rule<ScenarioName>] = &[];
+pub const OPEN: &[Rule<ScenarioName>] = &[Rule {
+    reason: "a pod that waits for its devices before it is bound has no nominated node",
+    when: |_, difference| difference.ours.is_null(),
+    targets: &[("attached", Leaf("pods[waiting].status.nominatedNodeName"))],
+}];
