@@ -64,7 +64,9 @@ fn with_usage(claim: &PersistentVolumeClaim, pods: &[Arc<CachedPod>], now: Times
         .status
         .iter()
         .flat_map(|status| status.conditions.iter().flatten());
-    if claim.is_deleting() || known.any(|it| it.type_ == UNUSED && it.status == status) {
+    // A write to an unbound claim would conflict with its binding.
+    let is_bound = claim.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Bound");
+    if !is_bound || claim.is_deleting() || known.any(|it| it.type_ == UNUSED && it.status == status) {
         return None;
     }
     let (reason, message) = match is_unused {
@@ -233,6 +235,8 @@ mod tests {
         let claim =
             json!({"metadata": {"name": "data"}, "status": {"conditions": [{"type": "Resizing", "status": "True"}]}});
         let mut claim = PersistentVolumeClaim::from_value(claim).unwrap();
+        assert_eq!(with_usage(&claim, &[], now()), None);
+        claim.status.get_or_insert_default().phase = Some("Bound".into());
         for (pods, expected) in [
             (vec![], Some("True")),
             (vec![pod("other", "Running")], None),

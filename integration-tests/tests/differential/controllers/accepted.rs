@@ -145,9 +145,12 @@ pub const ACCEPTED: &[Rule<ScenarioName>] = &[
         targets: &[("", Leaf("deployments[*].status.collisionCount"))],
     },
     Rule {
-        reason: "a claim has the condition Unused even if it was in use from the start",
-        when: |_, difference| difference.ours["status"] == "False",
-        targets: &[("", Element(Ours, "persistentvolumeclaims[*].status.conditions[Unused]"))],
+        reason: "a claim may be synced between the creation of its pod and the choice of a node",
+        when: always,
+        targets: &[(
+            "capacity",
+            Element(Ours, "events[PersistentVolumeClaim WaitForPodScheduled]"),
+        )],
     },
     Rule {
         reason: "every condition of an autoscaler has the observed generation",
@@ -161,7 +164,10 @@ pub const ACCEPTED: &[Rule<ScenarioName>] = &[
 
 /// Bugs of ours that are not fixed yet.
 pub const OPEN: &[Rule<ScenarioName>] = &[Rule {
-    reason: "a pod that waits for its devices before it is bound has no nominated node",
+    reason: "a pod that waits for its devices or volumes before it is bound has no nominated node",
     when: |_, difference| difference.ours.is_null(),
-    targets: &[("attached", Leaf("pods[waiting].status.nominatedNodeName"))],
+    targets: &[
+        ("attached", Leaf("pods[waiting].status.nominatedNodeName")),
+        ("capacity", Leaf("pods[late].status.nominatedNodeName")),
+    ],
 }];
