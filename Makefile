@@ -13,7 +13,7 @@ RUNNER := PYTHONPATH=.ci python3 -B -m runner
 TOOLS_DIR := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/keelson/tools
 
 .PHONY: help up down status build packages release python test test-unit test-full test-tools conformance verify fix generate docs bench
-.PHONY: test-kernel test-upgrade simulate judge rivals beside chaos conformance-gateway
+.PHONY: test-kernel test-upgrade simulate judge rivals beside chaos conformance-gateway test-ecosystem
 
 help:
 	@echo 'make up          start a local cluster with a sample application (NODES=1 CONTROL_PLANES=1 DIR=.keelson PROFILE=quick)'
@@ -24,6 +24,7 @@ help:
 	@echo 'make test        install the test tools, lint, and run the main test suite (needs root)'
 	@echo 'make test-unit   run the unit tests (no root)'
 	@echo 'make test-full   run the long suites, or one with PART=; CONTRIBUTING.md lists the parts (FILTER= SEED= CASES= ONLY=)'
+	@echo 'make test-ecosystem  run third-party operators and add-ons on local clusters (ONLY=)'
 	@echo 'make test-tools  install the third-party tools of make test, or those in TOOLS='
 	@echo 'make conformance run the Kubernetes conformance suite on a local cluster (PART= FOCUS=)'
 	@echo 'make conformance-gateway  run the Gateway API conformance suite on a local cluster (FOCUS=)'
@@ -123,6 +124,10 @@ conformance: python
 conformance-gateway: python
 	cargo build --profile $(PROFILE) --locked
 	@PYTHONPATH=.ci python3 -B -m runner.gateway_conformance --programs $(TARGET)/$(PROFILE)
+
+test-ecosystem: python
+	cargo build --profile $(PROFILE) --locked
+	@PYTHONPATH=.ci python3 -B -m runner.ecosystem --programs $(TARGET)/$(PROFILE) $(ONLY)
 
 # The schema table and the feature gate table, from the Kubernetes modules that integration-tests/upstream/go.mod pins.
 generate:

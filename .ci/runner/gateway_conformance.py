@@ -5,15 +5,13 @@ import json
 import os
 import re
 import shutil
-import signal
 import subprocess
-import sys
 from collections import Counter
 from pathlib import Path
 
-from . import tools
+from . import isolation, tools
 from .conformance import registry
-from .conformance.__main__ import INSIDE, ISOLATE, REPORTS, cluster
+from .conformance.__main__ import REPORTS, cluster
 from .conformance.images import Image, Layer
 from .paths import ROOT, TOOLS_DIR
 
@@ -76,21 +74,17 @@ def run_suite(kubeconfig: Path, log: Path) -> int:
         return subprocess.call(command, env=environment, stdout=output, stderr=output)
 
 
-def run(programs: Path) -> bool:
-    scratch, log = Path(f"/var/tmp/keelson-gateway-{os.urandom(3).hex()}"), REPORTS / "gateway/report.log"
-    scratch.mkdir()
+def run(programs: Path, scratch: Path) -> bool:
+    log = REPORTS / "gateway/report.log"
     shutil.rmtree(log.parent, ignore_errors=True)
     log.parent.mkdir(parents=True)
     print(f"==> Gateway API conformance; the log is {log}", flush=True)
-    try:
-        with (
-            registry.running(scratch),
-            cluster(programs / "keelson", "gateway", scratch / "cluster", fill_registry(), log.parent) as kubeconfig,
-        ):
-            check_crds(kubeconfig)
-            status = run_suite(kubeconfig, log)
-    finally:
-        subprocess.run(["rm", "-rf", "--one-file-system", scratch], check=False)
+    with (
+        registry.running(scratch),
+        cluster(programs / "keelson", "gateway", scratch / "cluster", fill_registry(), log.parent) as kubeconfig,
+    ):
+        check_crds(kubeconfig)
+        status = run_suite(kubeconfig, log)
     # The suite's own report counts a parallel test as passed before it has run.
     results = re.findall(r"--- (PASS|FAIL|SKIP): TestConformance/([^/ ]+) ", log.read_text(errors="replace"))
     results = [(result, name) for result, name in results if not name.startswith("Mesh")]
@@ -106,21 +100,8 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="conformance-gateway")
     parser.add_argument("--programs", type=Path, required=True, help="directory of Keelson's binaries")
     programs = parser.parse_args().programs
-    if INSIDE in os.environ:
-        return 0 if run(programs) else 1
-    if os.geteuid() != 0:
-        raise ValueError("the suite needs root")
-    subprocess.run([ROOT / "deploy/install-packages", "test"], check=True)
-    for name in ("coredns", "gateway-conformance"):
-        tools.install(name)
-    environment = {**os.environ, INSIDE: "1", "PATH": f"{os.environ['PATH']}:/usr/sbin:/sbin"}
-    # After Ctrl-C, wait while the process inside deletes its cluster.
-    signal.signal(signal.SIGINT, lambda *_: None)
-    return subprocess.call([*ISOLATE, sys.executable, *sys.orig_argv[1:]], env=environment)
+    return isolation.run(lambda scratch: run(programs, scratch), tools.named("coredns", "gateway-conformance"))
 
 
 if __name__ == "__main__":
-    try:
-        sys.exit(main())
-    except (ValueError, OSError, subprocess.CalledProcessError, tools.InstallError) as error:
-        sys.exit(f"error: {error}")
+    isolation.exit_with(main)

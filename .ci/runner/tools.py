@@ -223,6 +223,10 @@ TOOLS: dict[str, Tool] = {
 }
 
 
+def named(*names: str) -> dict[str, Tool]:
+    return {name: TOOLS[name] for name in names}
+
+
 def fingerprint(tool: Tool) -> str:
     digest = hashlib.sha256(tool.script.encode())
     if tool.sources:
@@ -231,9 +235,9 @@ def fingerprint(tool: Tool) -> str:
     return digest.hexdigest()
 
 
-def is_installed(name: str) -> bool:
+def is_installed(name: str, tool: Tool | None = None) -> bool:
     marker = TOOLS_DIR / name / "complete"
-    return marker.exists() and marker.read_text() == fingerprint(TOOLS[name])
+    return marker.exists() and marker.read_text() == fingerprint(tool or TOOLS[name])
 
 
 def check_installable(names: Iterable[str]) -> None:
@@ -246,13 +250,15 @@ def check_installable(names: Iterable[str]) -> None:
         )
 
 
-def install(name: str) -> Path:
+def install(name: str, tool: Tool | None = None) -> Path:
+    """`tool` defines one that is not in TOOLS."""
+    tool = tool or TOOLS[name]
     directory = TOOLS_DIR / name
     TOOLS_DIR.mkdir(parents=True, exist_ok=True)
     # Another clone may be installing the same tool.
     with (TOOLS_DIR / f"{name}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if is_installed(name):
+        if is_installed(name, tool):
             return directory
         print(f"installing {name}", flush=True)
         started = time.monotonic()
@@ -263,7 +269,7 @@ def install(name: str) -> Path:
         log = TOOLS_DIR / f"{name}.log"
         with log.open("w") as output:
             status = subprocess.call(
-                ["bash", "-eo", "pipefail", "-c", TOOLS[name].script],
+                ["bash", "-eo", "pipefail", "-c", tool.script],
                 cwd=directory,
                 env={**os.environ, "REPOSITORY": str(ROOT), "PATH": f"{os.environ['PATH']}:/usr/sbin:/sbin"},
                 stdin=subprocess.DEVNULL,
@@ -273,6 +279,6 @@ def install(name: str) -> Path:
         if status != 0:
             tail = "\n".join(log.read_text(errors="replace").splitlines()[-10:])
             raise InstallError(f"cannot install {name}; the end of {log}:\n{tail}")
-        (directory / "complete").write_text(fingerprint(TOOLS[name]))
+        (directory / "complete").write_text(fingerprint(tool))
         print(f"installed {name} in {time.monotonic() - started:.0f} s", flush=True)
     return directory

@@ -1,18 +1,15 @@
 """Runs parts of the suite, each on a new cluster, in namespaces that have no route to any other host."""
 
 import argparse
-import json
 import os
 import shutil
-import signal
 import subprocess
-import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 
-from .. import tools
+from .. import isolation, tools
 from ..paths import ROOT, TOOLS_DIR
 from . import images, registry, specs
 
@@ -21,13 +18,6 @@ REPORTS = ROOT / "target" / "conformance"
 SUITE = TOOLS_DIR / "e2e/bin"
 KUBERNETES = TOOLS_DIR / "kubernetes/bin"
 TIME_LIMIT = "45m"
-INSIDE = "KEELSON_CONFORMANCE_ISOLATED"
-# bash stays as process 1 to reap the daemons. The suite enters that process's mount namespace to act on "the node".
-ISOLATE = (
-    *("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc", "bash", "-ec"),
-    'mount --make-rshared /; mount -t tmpfs none /etc/containerd; ip link set lo up; "$@"; exit',
-    "bash",
-)
 
 
 def fill_registry(directory: Path) -> set[str]:
@@ -64,14 +54,6 @@ exec {shutil.which("containerd", path=path)} "$@"
     return f"{directory}:{path}"
 
 
-def prioritize_daemons() -> None:
-    """On a small host, hundreds of starting containers would otherwise starve the daemons until their Leases expire."""
-    for pid in subprocess.check_output(["pgrep", "^kube"], text=True).split():
-        for thread in Path("/proc", pid, "task").iterdir():
-            with suppress(ProcessLookupError):
-                os.setpriority(os.PRIO_PROCESS, int(thread.name), -10)
-
-
 def configure(kubeconfig: Path, part: str) -> None:
     # A spec expects that no IngressClass is the default.
     commands = ["annotate ingressclass keelson ingressclass.kubernetes.io/is-default-class-"]
@@ -85,21 +67,12 @@ def configure(kubeconfig: Path, part: str) -> None:
 @contextmanager
 def cluster(keelson: Path, part: str, directory: Path, hosts: set[str], logs: Path) -> Iterator[Path]:
     """Yields the kubeconfig."""
-    try:
-        up: list[str | Path] = [keelson, "local", "up", "--isolated", "--timeout=300", "--dir", directory]
-        up.append(f"--nodes={specs.node_count(part)}")
-        environment = {**os.environ, "PATH": runtime_path(directory.parent, part)}
-        subprocess.run(up, check=True, env=environment, stdout=subprocess.DEVNULL, start_new_session=True)
-        prioritize_daemons()
-        bridge = json.loads(subprocess.check_output(["ip", "-json", "-4", "address", "show", "type", "bridge"]))
-        registry.redirect(hosts, next(each for each in bridge if each)["addr_info"][0]["local"])
+    nodes, path = f"--nodes={specs.node_count(part)}", runtime_path(directory.parent, part)
+    with isolation.cluster(keelson, directory, logs, nodes, path=path) as address:
+        registry.redirect(hosts, address)
         kubeconfig = directory / "pki/admin.kubeconfig"
         configure(kubeconfig, part)
         yield kubeconfig
-    finally:
-        for log in directory.glob("*/*/log/*.log"):
-            shutil.copy(log, logs / f"{log.parents[1].name}-{log.name}")
-        subprocess.run([keelson, "local", "down", "--dir", directory], check=False, stdout=subprocess.DEVNULL)
 
 
 def ginkgo(report: Path, kubeconfig: Path, nodes: int, options: list[str]) -> list[specs.Spec]:
@@ -140,25 +113,20 @@ def run_part(name: str, arguments: argparse.Namespace, scratch: Path, hosts: set
     return specs.tally(selected, results, exclusions)
 
 
-def run(arguments: argparse.Namespace) -> bool:
-    scratch = Path(f"/var/tmp/keelson-e2e-{os.urandom(3).hex()}")
-    scratch.mkdir()
+def run(arguments: argparse.Namespace, scratch: Path) -> bool:
     summary, succeeded = [], True
-    try:
-        with registry.running(scratch):
-            print("==> building the images", flush=True)
-            hosts = fill_registry(scratch)
-            for name in arguments.parts:
-                started = time.monotonic()
-                counts = run_part(name, arguments, scratch, hosts)
-                for spec in counts.failed:
-                    print(f"FAILED {spec.name}\n    {' '.join(spec.message.split())[:300]}")
-                summary.append(f"{name}: {counts} in {(time.monotonic() - started) / 60:.0f} min")
-                print(summary[-1], flush=True)
-                # A cluster that makes a conformance spec skip itself does not conform.
-                succeeded &= not counts.failed and not (name in specs.CONFORMANCE and counts.skipped)
-    finally:
-        subprocess.run(["rm", "-rf", "--one-file-system", scratch], check=False)
+    with registry.running(scratch):
+        print("==> building the images", flush=True)
+        hosts = fill_registry(scratch)
+        for name in arguments.parts:
+            started = time.monotonic()
+            counts = run_part(name, arguments, scratch, hosts)
+            for spec in counts.failed:
+                print(f"FAILED {spec.name}\n    {' '.join(spec.message.split())[:300]}")
+            summary.append(f"{name}: {counts} in {(time.monotonic() - started) / 60:.0f} min")
+            print(summary[-1], flush=True)
+            # A cluster that makes a conformance spec skip itself does not conform.
+            succeeded &= not counts.failed and not (name in specs.CONFORMANCE and counts.skipped)
     print("==> results", *summary, sep="\n")
     return succeeded
 
@@ -175,23 +143,11 @@ def main() -> int:
         if name not in specs.PARTS:
             raise ValueError(f"unknown part {name!r}; choose from {', '.join(specs.PARTS)}")
     arguments.parts = arguments.parts or (["focus"] if arguments.focus else specs.CONFORMANCE)
-    if INSIDE in os.environ:
-        return 0 if run(arguments) else 1
-    if os.geteuid() != 0:
-        raise ValueError("the suite needs root")
-    subprocess.run([ROOT / "deploy/install-packages", "test"], check=True)
-    for name in ("kubernetes", "e2e", "e2e-root", "socket-relay", "coredns"):
-        tools.install(name)
+    needed = tools.named("kubernetes", "e2e", "e2e-root", "socket-relay", "coredns")
     if "containerd-2" in arguments.parts:
-        tools.install("containerd-2")
-    environment = {**os.environ, INSIDE: "1", "PATH": f"{os.environ['PATH']}:/usr/sbin:/sbin"}
-    # After Ctrl-C, wait while the process inside deletes its cluster.
-    signal.signal(signal.SIGINT, lambda *_: None)
-    return subprocess.call([*ISOLATE, sys.executable, *sys.orig_argv[1:]], env=environment)
+        needed |= tools.named("containerd-2")
+    return isolation.run(lambda scratch: run(arguments, scratch), needed)
 
 
 if __name__ == "__main__":
-    try:
-        sys.exit(main())
-    except (ValueError, OSError, subprocess.CalledProcessError, tools.InstallError) as error:
-        sys.exit(f"error: {error}")
+    isolation.exit_with(main)

@@ -61,6 +61,16 @@ class Layer:
     def copy(self, path: str, source: Path, mode: int = 0o755) -> "Layer":
         return self.add(path, tarfile.REGTYPE, mode, source.read_bytes())
 
+    def tree(self, path: str, source: Path) -> "Layer":
+        """Adds the files and symbolic links below a directory."""
+        for file in sorted(source.rglob("*")):
+            name = str(path / file.relative_to(source))
+            if file.is_symlink():
+                self.link(name, str(file.readlink()))
+            elif file.is_file():
+                self.copy(name, file, file.stat().st_mode & 0o777)
+        return self
+
     def link(self, path: str, target: str) -> "Layer":
         return self.add(path, tarfile.SYMTYPE, 0o777, target=target)
 
