@@ -354,6 +354,8 @@ async fn csi_volumes_follow_the_pod_lifecycle() -> anyhow::Result<()> {
     node.delete("uid-d", 1).await?;
     assert_eq!(driver.lock().staged.len(), 1, "the other one has it still");
     node.delete("uid-e", 1).await?;
+    let staging = node.deps.node.root.join("plugins/kubernetes.io/csi").join(NAME);
+    assert_eq!(std::fs::read_dir(staging)?.count(), 0, "staging directories");
     publishes_block_volume(&node, &claimed).await?;
     attaches_and_expands(&node, &driver, &claimed).await?;
     hung_driver_blocks_nothing_else(&node, &driver).await?;

@@ -322,15 +322,16 @@ fn to_csi_node_driver(name: &str, info: &NodeGetInfoResponse) -> CSINodeDriver {
     }
 }
 
-/// Lists the non-hidden sockets.
+/// Lists the non-hidden sockets, including those in subdirectories.
 fn sockets(directory: &Path) -> BTreeSet<PluginSocketId> {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
-    let sockets = entries.filter_map(|entry| {
-        let meta = entry.metadata().ok()?;
-        let is_hidden = entry.file_name().as_encoded_bytes().starts_with(b".");
-        (meta.file_type().is_socket() && !is_hidden).then(|| (entry.path(), meta.ino(), meta.modified().ok()))
+    let visible = entries.filter(|entry| !entry.file_name().as_encoded_bytes().starts_with(b"."));
+    let found = visible.flat_map(|entry| match entry.metadata() {
+        Ok(meta) if meta.is_dir() => sockets(&entry.path()),
+        Ok(meta) if meta.file_type().is_socket() => [(entry.path(), meta.ino(), meta.modified().ok())].into(),
+        _ => BTreeSet::new(),
     });
-    sockets.collect()
+    found.collect()
 }
 
 #[cfg(test)]
@@ -373,5 +374,22 @@ mod tests {
         assert_eq!(full.allocatable.and_then(|allocatable| allocatable.count), Some(7));
         let bare = to_csi_node_driver("d", &info(0, None));
         assert_eq!((bare.topology_keys, bare.allocatable), (None, None));
+    }
+
+    #[test]
+    fn sockets_are_found_in_subdirectories_and_a_reused_inode_is_a_new_socket() -> anyhow::Result<()> {
+        use nix::sys::time::TimeVal;
+        let directory = tempfile::tempdir()?;
+        let socket = directory.path().join("driver/reg.sock");
+        std::fs::create_dir(directory.path().join("driver"))?;
+        for path in [&socket, &directory.path().join(".hidden")] {
+            std::os::unix::net::UnixListener::bind(path)?;
+        }
+        let before = sockets(directory.path());
+        assert_eq!(Vec::from_iter(before.iter().map(|id| &id.0)), [&socket]);
+        assert_eq!(sockets(directory.path()), before);
+        nix::sys::stat::utimes(&socket, &TimeVal::new(1, 0), &TimeVal::new(1, 0))?;
+        assert!(sockets(directory.path()).is_disjoint(&before));
+        Ok(())
     }
 }

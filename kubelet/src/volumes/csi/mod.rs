@@ -270,12 +270,18 @@ impl CsiVolumes {
             self.published.lock().remove(&target);
             let is_last = !record.is_ephemeral() && !self.is_used_by_other_pod(&place, &record).await?;
             if is_last && driver.has_capability(capability::STAGE) {
+                // A call that fails may still have unmounted the volume, so the next pod stages it again.
+                self.staged.lock().remove(&staging);
                 let _: Empty = driver
                     .socket
                     .call(method::UNSTAGE, undo(&staging))
                     .await
                     .map_err(driver_error)?;
-                self.staged.lock().remove(&staging);
+                // Not recursive, so whatever the driver left there is kept.
+                let remove = move || Ok(staging.ancestors().take(2).try_for_each(std::fs::remove_dir));
+                if let Err(error) = blocking(remove).await? {
+                    tracing::debug!(%error, volume = record.name, "cannot remove a staging directory");
+                }
             }
             // The record is needed up to this point.
             let file = place.join(RECORD_FILE);
