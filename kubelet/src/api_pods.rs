@@ -9,6 +9,8 @@ use crate::metrics::Metrics;
 use crate::pods::PodManager;
 use crate::pods::source::{from_api, is_mirror};
 use crate::pods::status_writer::PodStatusWriter;
+use crate::runtime::cgroups::CgroupManager;
+use crate::volumes::copy::jobs::CopyJobs;
 use crate::volumes::{NodeVolumes, provisioned};
 use api::Object as _;
 use api::core::v1::{Node, Pod, Service};
@@ -34,6 +36,7 @@ pub(crate) struct ApiPodSource {
     pub cluster: Arc<dyn ClusterApi>,
     pub metrics: Arc<Metrics>,
     pub volumes: Arc<NodeVolumes>,
+    pub cgroups: CgroupManager,
     /// The garbage collector, started once all pods are known.
     pub collector: Arc<GarbageCollector>,
     pub shutdown: Shutdown,
@@ -69,8 +72,14 @@ impl ApiPodSource {
         if !self.is_ready {
             daemon::notify::ready(&self.shutdown);
         }
-        let looking_after =
-            provisioned::run_reconciler(self.client.clone(), self.node, self.volumes, self.shutdown.clone());
+        let copies = CopyJobs::new(self.client.clone(), cache.clone(), self.cgroups, &self.shutdown);
+        let looking_after = provisioned::run_reconciler(
+            self.client.clone(),
+            self.node,
+            self.volumes,
+            copies,
+            self.shutdown.clone(),
+        );
         tasks::spawn_critical("the node's volumes", looking_after);
         cache.synced().await;
         self.pods.mark_synced();

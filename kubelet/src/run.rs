@@ -361,6 +361,7 @@ async fn serve_until(
             cluster,
             metrics: metrics.clone(),
             volumes: volumes.clone(),
+            cgroups: deps.cgroups.clone(),
             collector,
             shutdown: shutdown.clone(),
             is_ready: settings.has_static_pod_source(),

@@ -320,7 +320,7 @@ impl VolumeCache {
         }
         let class = self.classes.get(class_of_claim(claim));
         let class = class.filter(|class| class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer"));
-        let Some(class) = class.filter(|_| volume.is_none()) else {
+        let Some(class) = class.filter(|class| volume.is_none() && !is_local_copy(claim, class)) else {
             return Err("pod has unbound immediate PersistentVolumeClaims".into());
         };
         // Pods that share the PVC reuse the decision made for the first of them.
@@ -443,6 +443,17 @@ impl VolumeCache {
         self.places.retain(|claim, _| !is_theirs(claim));
         self.promised.len() + self.places.len() < promises
     }
+}
+
+/// The built-in provisioner creates a clone or a restored volume on its source's node, without waiting for a pod.
+fn is_local_copy(claim: &PersistentVolumeClaim, class: &StorageClass) -> bool {
+    let source = claim.spec.as_ref().and_then(|spec| spec.data_source.as_ref());
+    let source = source.map(|it| (it.api_group.as_deref().unwrap_or_default(), it.kind.as_str()));
+    class.provisioner == "keelson.dev/node-folder"
+        && matches!(
+            source,
+            Some(("", "PersistentVolumeClaim") | ("snapshot.storage.k8s.io", "VolumeSnapshot"))
+        )
 }
 
 /// Whether only one pod at a time may use a claim (KEP-2485).

@@ -56,6 +56,7 @@ impl AdmissionPlugin for NodeRestriction {
             )),
             ("", "persistentvolumeclaims", "status") => claim_status(node, request, object),
             ("", "persistentvolumeclaims", _) => Err(forbidden(request, "may only update PVC status")),
+            ("", "persistentvolumes", "status") => copy_result(node, request, object),
             ("", "nodes", _) => own_node(node, request, object),
             ("", "serviceaccounts", "token") => node_token::check(cx, node, request, object).await,
             ("coordination.k8s.io", "leases", "") => lease(node, request, object),
@@ -376,6 +377,24 @@ fn claim_status(node: &str, request: &AdmissionRequest<'_>, claim: &Value) -> Re
     }
 }
 
+/// A kubelet reports the result of a clone or snapshot in two annotations of its PersistentVolume.
+fn copy_result(node: &str, request: &AdmissionRequest<'_>, volume: &Value) -> Result<(), Error> {
+    let rest = |volume: &Value| {
+        let mut rest = volume.clone();
+        let annotations = serde_json::json!({"keelson.dev/copied-at": null, "keelson.dev/copy-error": null});
+        let metadata = serde_json::json!({"resourceVersion": null, "managedFields": null, "annotations": annotations});
+        api::patch::merge_patch(&mut rest["metadata"], &metadata);
+        rest
+    };
+    match request.old.is_some_and(|old| rest(old) == rest(volume)) {
+        true => Ok(()),
+        false => Err(forbidden(
+            request,
+            format!("node {node:?} can only report the result of a copy"),
+        )),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -511,6 +530,45 @@ mod tests {
                 assert!(said.ends_with(want) || fine, "{said}");
                 assert_eq!(said.is_empty(), fine, "{said}");
             }
+        }
+    }
+
+    #[tokio::test]
+    async fn kubelet_may_change_only_the_copy_result_of_a_volume() {
+        use serde_json::json;
+        let fixture = crate::testing::PluginFixture {
+            user: types::access::UserInfo {
+                name: "system:node:x".into(),
+                groups: vec!["system:nodes".into()],
+                ..Default::default()
+            },
+            subresource: "status",
+            ..Default::default()
+        };
+        let old = json!({"metadata": {"name": "b", "annotations": {"keelson.dev/copy-source": "a"}}});
+        for (patch, allowed) in [
+            (
+                json!({"metadata": {"annotations": {"keelson.dev/copied-at": "now"}}}),
+                true,
+            ),
+            (
+                json!({"metadata": {"annotations": {"keelson.dev/copy-source": "c"}}}),
+                false,
+            ),
+            (json!({"metadata": {"labels": {"keelson.dev/node": "y"}}}), false),
+            (json!({"status": {"phase": "Released"}}), false),
+        ] {
+            let mut new = old.clone();
+            api::patch::merge_patch(&mut new, &patch);
+            let outcome = fixture.validate(
+                &NodeRestriction,
+                AdmissionOperation::Update,
+                "",
+                "persistentvolumes",
+                &new,
+                Some(&old),
+            );
+            assert_eq!(outcome.await.is_ok(), allowed, "{patch}");
         }
     }
 }

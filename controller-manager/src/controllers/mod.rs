@@ -31,6 +31,7 @@ mod host_owners;
 pub(crate) mod ingress_informers;
 pub(crate) mod job;
 pub(crate) mod legacy_tokens;
+mod local_snapshot;
 pub(crate) mod namespace;
 mod namespace_sweeps;
 pub(crate) mod node_ipam;
@@ -130,7 +131,7 @@ pub(crate) const ALIASES: [(&str, &str); 41] = [
 ];
 
 /// Each controller's name and start function.
-const CONTROLLERS: [(&str, fn(&mut ControllerSetup)); 48] = [
+const CONTROLLERS: [(&str, fn(&mut ControllerSetup)); 49] = [
     ("namespace-controller", namespace::start),
     ("serviceaccount-controller", service_account::start),
     ("serviceaccount-token-controller", token_secrets::start),
@@ -170,6 +171,7 @@ const CONTROLLERS: [(&str, fn(&mut ControllerSetup)); 48] = [
     ("persistentvolume-binder-controller", persistent_volume::start),
     ("persistentvolume-attach-detach-controller", attach_detach::start),
     ("persistentvolume-expander-controller", volume_expander::start),
+    ("local-snapshot-controller", local_snapshot::start),
     ("ephemeral-volume-controller", ephemeral_volume::start),
     (
         "persistentvolumeclaim-protection-controller",

@@ -13,6 +13,7 @@ mod node_pods;
 mod node_suite;
 mod objects;
 mod restarts;
+mod snapshots;
 mod storage;
 mod streams;
 mod usage;
@@ -24,7 +25,7 @@ type Phase = (&'static str, fn(&Cluster));
 
 #[test]
 fn single_node_cluster_serves_kubectl() {
-    let phases: [Phase; 22] = [
+    let phases: [Phase; 23] = [
         ("discovery and versions", inspect::discovery),
         ("a node as people see it", inspect::node),
         ("output formats and selectors", inspect::formats),
@@ -39,6 +40,7 @@ fn single_node_cluster_serves_kubectl() {
         ("indexed Jobs, their policies, CronJobs", workloads::jobs),
         ("pods: environment, volumes, probes, init containers", workloads::pods),
         ("raw devices, and volumes that are used again", storage::devices),
+        ("snapshots and clones", snapshots::copies),
         ("services and names", workloads::services),
         ("an Ingress and its page", gateway::ingress),
         ("a Gateway and its page", gateway::gateway),

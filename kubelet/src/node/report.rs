@@ -12,7 +12,7 @@ use crate::pacing::{self, WritePacer};
 use crate::runtime::CriClient;
 use crate::runtime::features::RuntimeFeatures;
 use crate::runtime::relist::Relister;
-use crate::volumes::{creation, provisioned};
+use crate::volumes::{copy, creation, provisioned};
 use api::Object as _;
 use api::core::v1::{ContainerImage, DaemonEndpoint, Node, NodeAddress, NodeDaemonEndpoints, NodeStatus};
 use api::features::Feature;
@@ -363,6 +363,7 @@ impl NodeStatusReporter {
                 [
                     provisioned::node_annotation(&self.settings.root),
                     (creation::TRACKED.to_owned(), "true".to_owned()),
+                    (copy::jobs::SUPPORTED.to_owned(), "true".to_owned()),
                 ]
                 .into(),
             ),

@@ -5,6 +5,7 @@
 
 pub(crate) mod atomic;
 mod bind;
+pub mod copy;
 pub mod creation;
 pub mod csi;
 mod device;

@@ -18,7 +18,8 @@ use client::{Cache, Client, DeleteParams, Event, Informer, ListParams};
 use daemon::Shutdown;
 use daemon::backoff::Backoff;
 
-use super::{NodeVolumes, loop_devices, quota};
+use super::copy::jobs::CopyJobs;
+use super::{NodeVolumes, copy, loop_devices, quota};
 use crate::walk;
 use daemon::failure_log::FailureLog;
 
@@ -59,7 +60,10 @@ impl ProvisionedVolume {
         let spec = volume.spec.as_ref()?;
         let path = PathBuf::from(&spec.local.as_ref()?.path);
         // Only a path named after the volume is ever removed, whatever the object says.
-        let is_named = path.file_name().is_some_and(|name| name == volume.name()) && volume.name().starts_with("pvc-");
+        let is_named = path.file_name().is_some_and(|name| name == volume.name())
+            && ["pvc-", "snapshot-"]
+                .iter()
+                .any(|prefix| volume.name().starts_with(prefix));
         (is_ours && is_named && path.is_absolute()).then(|| Self {
             path,
             is_device: spec.volume_mode.as_deref() == Some("Block"),
@@ -79,10 +83,7 @@ impl ProvisionedVolume {
             let fitted = self.apply_size();
             return if self.is_device { fitted } else { Ok(()) };
         }
-        if let Some(root) = self.path.parent().filter(|root| !root.exists()) {
-            std::fs::create_dir_all(root)?;
-            std::fs::set_permissions(root, PermissionsExt::from_mode(0o711))?;
-        }
+        self.create_parent()?;
         if self.is_device {
             let mut options = std::fs::OpenOptions::new();
             options.write(true).create_new(true).mode(0o600).open(&self.path)?;
@@ -97,8 +98,16 @@ impl ProvisionedVolume {
         self.sync_parent()
     }
 
+    pub(super) fn create_parent(&self) -> io::Result<()> {
+        if let Some(root) = self.path.parent().filter(|root| !root.exists()) {
+            std::fs::create_dir_all(root)?;
+            std::fs::set_permissions(root, PermissionsExt::from_mode(0o711))?;
+        }
+        Ok(())
+    }
+
     /// The cluster records that the volume exists, so it must survive a power failure.
-    fn sync_parent(&self) -> io::Result<()> {
+    pub(super) fn sync_parent(&self) -> io::Result<()> {
         std::fs::File::open(self.path.parent().unwrap_or(&self.path))?.sync_all()
     }
 
@@ -120,6 +129,7 @@ impl ProvisionedVolume {
     ///
     /// On I/O errors.
     pub fn remove(&self) -> io::Result<()> {
+        copy::remove_staging(&self.path)?;
         let removed = match self.is_device {
             true => loop_devices::detach_all(&self.path).and_then(|()| std::fs::remove_file(&self.path)),
             false => quota::release(&self.path).and_then(|()| walk::remove(&self.path)),
@@ -153,8 +163,14 @@ fn leftover_data(event: &Event<PersistentVolume>) -> Option<ProvisionedVolume> {
     }
 }
 
-/// Applies volume sizes and removes released volumes, until shutdown.
-pub(crate) async fn run_reconciler(client: Client, node: String, mounted: Arc<NodeVolumes>, shutdown: Shutdown) {
+/// Applies volume sizes, starts copies and removes released volumes, until shutdown.
+pub(crate) async fn run_reconciler(
+    client: Client,
+    node: String,
+    mounted: Arc<NodeVolumes>,
+    mut copies: CopyJobs,
+    shutdown: Shutdown,
+) {
     let of_node = ListParams::default().labels(&format!("{NODE_LABEL}={node}"));
     let (gone, mut left) = tokio::sync::mpsc::unbounded_channel();
     let volumes = Informer::<PersistentVolume>::new(&client, &of_node)
@@ -172,23 +188,24 @@ pub(crate) async fn run_reconciler(client: Client, node: String, mounted: Arc<No
         while let Ok(own) = left.try_recv() {
             waiting.push(own);
         }
+        let listed = volumes.list();
+        copies.sync(&listed, &volumes);
+        let is_used = |own: &ProvisionedVolume| copies.uses(&own.path) || mounted.is_used(&own.path);
         // A pod may have started using the PVC while it was being deleted.
-        let (used, unused) = waiting
-            .into_iter()
-            .partition(|own: &ProvisionedVolume| mounted.is_used(&own.path));
+        let (used, unused) = waiting.into_iter().partition(is_used);
         waiting = used;
         for own in unused {
             if remove_data(&own).await {
                 tracing::info!(path = %own.path.display(), "removed the data of a deleted volume");
             }
         }
-        for volume in volumes.list() {
+        for volume in listed {
             let Some(own) = ProvisionedVolume::from_volume(&volume) else {
                 continue;
             };
             if !should_reclaim(&volume) {
                 sizes.apply(own).await;
-            } else if !mounted.is_used(&own.path) {
+            } else if !is_used(&own) {
                 let first = || (Backoff::new(POLL_INTERVAL, MAX_REMOVAL_BACKOFF), Instant::now());
                 let (backoff, due) = removals.entry(volume.name().to_owned()).or_insert_with(first);
                 if *due <= Instant::now() {

@@ -268,4 +268,22 @@ mod tests {
         cluster.volumes_mut().forget_assumed(&pod);
         assert!(fits(&cluster));
     }
+
+    #[test]
+    fn no_node_is_selected_for_a_local_clone() {
+        for (provisioner, waits) in [("keelson.dev/node-folder", true), ("example.com/maker", false)] {
+            let mut cluster = cluster();
+            let mut clone = PersistentVolumeClaim::clone(claim("new", "made", None).object());
+            clone
+                .spec
+                .get_or_insert_default()
+                .data_source
+                .get_or_insert_default()
+                .kind = "PersistentVolumeClaim".into();
+            let volumes = cluster.volumes_mut();
+            volumes.on_claim_event(&Event::Added(Arc::new(clone)));
+            volumes.on_class_event(&class("made", provisioner, true));
+            assert_eq!(volumes.pod_claims(&using(&["new"])).is_err(), waits, "{provisioner}");
+        }
+    }
 }

@@ -26,6 +26,8 @@ pub(crate) struct NodeGraph {
     volumes: HashMap<String, (NamespacedKey, BTreeSet<NamespacedKey>)>,
     /// The volumes that need a Secret.
     needed_by: HashMap<NamespacedKey, BTreeSet<String>>,
+    /// The node of a clone or snapshot of the built-in provisioner.
+    copies: HashMap<String, String>,
     /// The node of a VolumeAttachment.
     attachments: HashMap<String, String>,
     /// The node of a ResourceSlice.
@@ -81,6 +83,13 @@ impl NodeGraph {
     }
 
     pub(crate) fn set_volume(&mut self, name: &str, volume: Option<&Value>) {
+        match volume.filter(|it| it.at("/metadata/annotations/keelson.dev~1copy-source").is_some()) {
+            Some(copy) => self.copies.insert(
+                name.to_owned(),
+                text(copy, "/metadata/labels/keelson.dev~1node").to_owned(),
+            ),
+            None => self.copies.remove(name),
+        };
         for secret in self.volumes.remove(name).into_iter().flat_map(|(_, secrets)| secrets) {
             if let Some(volumes) = self.needed_by.get_mut(&secret) {
                 volumes.remove(name);
@@ -137,6 +146,10 @@ impl NodeGraph {
                     || resource == "secrets" && self.through_volume(node, namespace, name)
             }
         }
+    }
+
+    pub(crate) fn has_copy(&self, node: &str, volume: &str) -> bool {
+        self.copies.get(volume).is_some_and(|owner| owner == node)
     }
 
     /// Whether a pod on the node uses the volume through a PVC.

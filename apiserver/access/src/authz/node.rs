@@ -56,7 +56,7 @@ impl NodeAuthorizer {
         let denied = match (a.is_resource, a.group.as_str(), a.resource.as_str()) {
             (true, "", "secrets" | "configmaps") => self.read(node, a),
             (true, "", "persistentvolumeclaims") if a.subresource == "status" => self.claim_status(node, a),
-            (true, "", "persistentvolumes") if is_of_own_volumes(node, a) => Ok(()),
+            (true, "", "persistentvolumes") if is_of_own_volumes(node, a) || self.reports_copy(node, a) => Ok(()),
             (true, "", "persistentvolumeclaims" | "persistentvolumes")
             | (true, "storage.k8s.io", "volumeattachments")
             | (true, "resource.k8s.io", "resourceclaims") => self.get(node, a),
@@ -109,6 +109,11 @@ impl NodeAuthorizer {
             return deny("cannot get subresource");
         }
         self.related(node, a)
+    }
+
+    /// Admission limits the change to the result of the copy.
+    fn reports_copy(&self, node: &str, a: &RequestAttributes) -> bool {
+        a.verb == "patch" && a.subresource == "status" && self.graph.read().has_copy(node, &a.name)
     }
 
     fn claim_status(&self, node: &str, a: &RequestAttributes) -> NodeCheck {
@@ -451,6 +456,39 @@ mod tests {
             ("update certificates.k8s.io:podcertificaterequests/status dev/r", false),
         ] {
             assert_eq!(ask(&authorizer, "n1", request).is_allowed(), is_allowed, "{request}");
+        }
+    }
+
+    #[test]
+    fn node_may_patch_only_the_status_of_its_own_copies() {
+        let authorizer = authorizer();
+        let source = "keelson.dev/copy-source";
+        for (node, annotation, subresource, allowed) in [
+            ("n1", source, "status", true),
+            ("n1", "other", "status", false),
+            ("n1", source, "", false),
+            ("n2", source, "status", false),
+        ] {
+            let volume = serde_json::json!({"metadata": {"labels": {"keelson.dev/node": node}, "annotations": {annotation: "a"}}});
+            authorizer.update(|graph| graph.set_volume("b", Some(&volume)));
+            let attributes = RequestAttributes {
+                verb: "patch".into(),
+                is_resource: true,
+                resource: "persistentvolumes".into(),
+                subresource: subresource.into(),
+                name: "b".into(),
+                ..RequestAttributes::default()
+            };
+            let user = UserInfo {
+                name: "system:node:n1".into(),
+                groups: vec!["system:nodes".into()],
+                ..UserInfo::default()
+            };
+            assert_eq!(
+                authorizer.decide(&user, &attributes).is_allowed(),
+                allowed,
+                "{volume} {subresource}"
+            );
         }
     }
 }

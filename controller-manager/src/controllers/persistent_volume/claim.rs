@@ -8,7 +8,7 @@ use api::storage::v1::StorageClass;
 use client::EventType;
 use predicates::volume::{class_of_claim, find_best_match, has_explicit_class, is_bound_or_reserved_for, mismatch};
 
-use super::{BIND_COMPLETED, SELECTED_NODE, local_provisioner};
+use super::{BIND_COMPLETED, SELECTED_NODE, copy, local_provisioner};
 
 #[derive(Debug)]
 pub(crate) struct ClaimState<'a> {
@@ -41,7 +41,7 @@ pub(crate) enum ClaimAction {
     Bind(Arc<PersistentVolume>),
     /// Set the default class.
     SetClass(String),
-    /// Provision a volume on the node that the scheduler selected.
+    /// Provision a volume on the node that the scheduler selected, or on that of its data source.
     Provision,
     /// Hand the PVC to this external provisioner.
     Ask(String),
@@ -71,10 +71,30 @@ pub(crate) fn plan(observed: &ClaimState<'_>) -> ClaimAction {
         return ClaimAction::Wait(Some(claim_event(EventType::Warning, "VolumeMismatch", message)));
     }
     if is_free || is_bound_or_reserved_for(volume, claim) {
-        return ClaimAction::Bind(volume.clone());
+        return bind_when_copied(volume);
     }
     let message = format!("volume {name:?} already bound to a different claim.");
     ClaimAction::Wait(Some(claim_event(EventType::Warning, "FailedBinding", message)))
+}
+
+/// As with a CSI driver, a clone that is bound no longer depends on its source.
+fn bind_when_copied(volume: &Arc<PersistentVolume>) -> ClaimAction {
+    if !copy::is_pending(volume) {
+        return ClaimAction::Bind(volume.clone());
+    }
+    let node = copy::node_of(volume).unwrap_or_default();
+    ClaimAction::Wait(Some(match volume.annotations().get(copy::ERROR) {
+        Some(error) => claim_event(
+            EventType::Warning,
+            "ProvisioningFailed",
+            format!("node {node}: {error}"),
+        ),
+        None => claim_event(
+            EventType::Normal,
+            "Provisioning",
+            format!("waiting for node {node} to copy the data"),
+        ),
+    }))
 }
 
 /// A PVC whose binding was completed.
@@ -110,10 +130,16 @@ fn plan_unbound(observed: &ClaimState<'_>) -> ClaimAction {
     // The scheduler chooses and reserves the volume for such a PVC.
     let candidates = volumes.filter(|volume| !waits_for_pod || is_bound_or_reserved_for(volume, claim));
     if let Some(volume) = find_best_match(claim, candidates, None, |_| false) {
-        return ClaimAction::Bind(volume.clone());
+        return bind_when_copied(volume);
     }
     if let Some(class) = observed.default_class.filter(|_| !has_explicit_class(claim)) {
         return ClaimAction::SetClass(class.to_owned());
+    }
+    let is_local = observed
+        .class
+        .is_some_and(|class| class.provisioner == local_provisioner::PROVISIONER);
+    if is_local && copy::DataSource::of(claim).is_some() {
+        return ClaimAction::Provision;
     }
     if waits_for_pod && !claim.annotations().contains_key(SELECTED_NODE) {
         let (reason, message) = match observed.waiting {

@@ -26,7 +26,7 @@ const HOSTNAME: &str = "kubernetes.io/hostname";
 /// Appears in the version string of Keelson kubelets.
 const KEELSON_VERSION_MARKER: &str = "keelson";
 /// The label by which a kubelet finds its volumes.
-const NODE_LABEL: &str = "keelson.dev/node";
+pub(super) const NODE_LABEL: &str = "keelson.dev/node";
 /// Set on a node whose kubelet records in the PVC that it created a volume. On a volume, it tells the kubelet that no
 /// such record means no data yet.
 const TRACKS_CREATION_ANNOTATION: &str = "keelson.dev/tracks-volume-creation";
@@ -40,14 +40,27 @@ pub(crate) fn volume(
     class: &StorageClass,
     node: &Node,
 ) -> Result<PersistentVolume, String> {
-    let spec = claim.spec.clone().unwrap_or_default();
     // An empty volume would pass for the restored data. A volume populator binds a volume of its own.
-    if spec.data_source.is_some() || spec.data_source_ref.is_some() {
+    if claim
+        .spec
+        .as_ref()
+        .is_some_and(|spec| spec.data_source.is_some() || spec.data_source_ref.is_some())
+    {
         return Err(
-            "a node-local volume cannot be cloned or restored: remove dataSource, or use a CSI driver's StorageClass"
+            "the source is not a PersistentVolumeClaim or VolumeSnapshot: remove dataSource, or install its populator"
                 .into(),
         );
     }
+    named_volume(format!("pvc-{}", claim.uid()), claim, class, node)
+}
+
+pub(super) fn named_volume(
+    name: String,
+    claim: &PersistentVolumeClaim,
+    class: &StorageClass,
+    node: &Node,
+) -> Result<PersistentVolume, String> {
+    let spec = claim.spec.clone().unwrap_or_default();
     let modes = spec.access_modes.unwrap_or_default();
     if let Some(mode) = modes
         .iter()
@@ -95,7 +108,6 @@ pub(crate) fn volume(
         ));
     }
     let host = node.labels().get(HOSTNAME).map_or(node.name(), String::as_str);
-    let name = format!("pvc-{}", claim.uid());
     let here = NodeSelectorRequirement {
         key: HOSTNAME.into(),
         operator: "In".into(),

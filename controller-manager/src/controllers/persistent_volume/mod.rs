@@ -5,6 +5,7 @@
 //! two PVCs never get the same one.
 
 mod claim;
+pub(crate) mod copy;
 mod local_provisioner;
 mod recycle;
 mod volume;
@@ -22,8 +23,10 @@ use jiff::Timestamp;
 pub use self::local_provisioner::PROVISIONER;
 
 use self::claim::{ClaimAction, ClaimEvent, ClaimState};
+use self::copy::DataSource;
 use self::local_provisioner::claim_reference;
 use self::volume::ReclaimAction;
+use super::local_snapshot;
 use super::storage_protection::claims_of;
 use crate::cached_pod::CachedPod;
 use crate::pods;
@@ -41,6 +44,8 @@ const PROVISIONER_ANNOTATIONS: [&str; 2] = [
 ];
 /// Retry interval for recycling a volume that pods still use.
 const VOLUME_IN_USE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// Retry interval for a PVC whose data source is not ready.
+const DATA_SOURCE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
 
 pub(crate) fn start(setup: &mut ControllerSetup) {
@@ -56,6 +61,10 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
         {
             waking.add(ObjectKey::new("", name));
         }
+        // A PVC does not name its volume until that is copied.
+        if DataSource::of(event.object()).is_some() {
+            waking.add(ObjectKey::new("", copy::clone_name(event.object())));
+        }
     });
     // A new volume or class may unblock pending PVCs, and so may a pod that uses them.
     let (waking, all) = (claims.clone(), setup.informers.persistent_volume_claims.lazy_cache());
@@ -70,7 +79,8 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     setup.informers.persistent_volumes.on_event(move |event| {
         let phase = |volume: &PersistentVolume| volume.status.as_ref().and_then(|status| status.phase.clone());
         let was = event.previous().and_then(|volume| phase(volume));
-        if matches!(event, Event::Deleted(_)) || phase(event.object()) != was {
+        let is_copied = event.previous().is_some_and(|old| copy::is_pending(old)) && !copy::is_pending(event.object());
+        if matches!(event, Event::Deleted(_)) || is_copied || phase(event.object()) != was {
             wake();
         }
     });
@@ -139,6 +149,17 @@ fn default_class(classes: &[Arc<StorageClass>]) -> Option<&str> {
         .map(|class| class.name())
 }
 
+/// The volume that a PVC is bound to.
+pub(crate) fn bound_volume(
+    claims: &Cache<PersistentVolumeClaim>,
+    volumes: &Cache<PersistentVolume>,
+    claim: &ObjectKey,
+) -> Option<Arc<PersistentVolume>> {
+    let claim = claims.get(claim)?;
+    let volume = volumes.get(&ObjectKey::new("", claim.spec.as_ref()?.volume_name.as_deref()?))?;
+    copy::is_bound_to(&volume, &claim).then_some(volume)
+}
+
 struct ClaimController {
     client: Client,
     events: EventRecorder,
@@ -177,7 +198,10 @@ impl ClaimController {
                 self.write(&written, "set the default class on").await?;
             }
             (ClaimAction::Ask(provisioner), _) => self.request_external_provisioning(&claim, &provisioner).await?,
-            (ClaimAction::Provision, Some(class)) => self.provision(&claim, class).await?,
+            (ClaimAction::Provision, Some(class)) => match DataSource::of(&claim) {
+                Some(source) => return self.provision_copy(&claim, class, source).await,
+                None => self.provision(&claim, class).await?,
+            },
             (ClaimAction::Provision, None) => {}
             (ClaimAction::Wait(notice), _) => {
                 self.set_phase(&claim, "Pending", None).await?;
@@ -288,6 +312,43 @@ impl ClaimController {
         self.events
             .event(claim, EventType::Normal, "ExternalProvisioning", message);
         Ok(())
+    }
+
+    /// Creates a volume on the node of the PVC's data source.
+    async fn provision_copy(
+        &self,
+        claim: &PersistentVolumeClaim,
+        class: &StorageClass,
+        source: DataSource<'_>,
+    ) -> Result<Action, Error> {
+        let source = match source {
+            DataSource::Claim(name) => {
+                bound_volume(&self.claims, &self.volumes, &ObjectKey::new(claim.namespace(), name))
+                    .ok_or_else(|| format!("the source PersistentVolumeClaim {name} is missing or not bound"))
+            }
+            DataSource::Snapshot(name) => local_snapshot::volume_of(&self.client, claim.namespace(), name)
+                .await?
+                .and_then(|volume| self.volumes.get(&ObjectKey::new("", volume)))
+                .filter(|it| copy::content_of(it).is_some() && !copy::is_pending(it) && !copy::is_discarded(it))
+                .ok_or_else(|| format!("VolumeSnapshot {name} is missing, not ready, or not of a local volume")),
+        };
+        let volume = source.and_then(|source| {
+            let node = copy::node_of(&source).and_then(|node| self.nodes.get(&ObjectKey::new("", node)));
+            copy::clone_volume(claim, class, &source, node.as_deref())
+        });
+        match volume {
+            Ok(volume) => match self.client.api::<PersistentVolume>().create(&volume).await {
+                Err(error) if !error.is_already_exists() => Err(Error::client(format!(
+                    "create PersistentVolume {}",
+                    volume.name()
+                ))(error)),
+                _ => Ok(Action::Done),
+            },
+            Err(why) => {
+                self.events.event(claim, EventType::Warning, "ProvisioningFailed", why);
+                Ok(Action::RequeueAfter(DATA_SOURCE_RETRY_INTERVAL))
+            }
+        }
     }
 
     /// Creates a volume on the selected node. Its event requeues the PVC, which is then bound.

@@ -3,7 +3,7 @@
 use api::Object;
 use api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 
-use super::{PROVISIONED_BY, local_provisioner, recycle};
+use super::{PROVISIONED_BY, copy, local_provisioner, recycle};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum VolumeAction {
@@ -34,6 +34,13 @@ pub(crate) enum ReclaimAction {
 
 /// `claim` is the PVC that the volume is bound to, by name and UID.
 pub(crate) fn plan(volume: &PersistentVolume, claim: Option<&PersistentVolumeClaim>) -> VolumeAction {
+    if copy::content_of(volume).is_some() {
+        return VolumeAction::Phase(if copy::is_discarded(volume) {
+            "Released"
+        } else {
+            "Bound"
+        });
+    }
     let holder = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
     if holder.is_none_or(|holder| holder.uid.as_deref().unwrap_or_default().is_empty()) {
         return VolumeAction::Phase("Available");

@@ -1,0 +1,193 @@
+//! Copies a file or a directory tree that containers can modify concurrently.
+//!
+//! Each pass copies what changed since the previous one. If a pass finds no change, every file was unchanged from its
+//! copy until after the pass began, so the copy is the tree's state at that instant.
+//!
+//! The source is reached only through descriptors, so that a symlink is never followed and a FIFO or device never opened.
+
+use super::file;
+use crate::walk;
+use nix::errno::Errno;
+use nix::fcntl::{OFlag, OpenHow, ResolveFlag, open, openat2, readlinkat};
+use nix::sys::stat::{Mode, SFlag, mknod};
+use std::collections::HashMap;
+use std::fs::{self, File, Metadata};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, symlink};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// File times come from a clock that ticks at least every 10 ms. A file that changed more recently than this can change
+/// again without getting a new time.
+pub(super) const SETTLE_TIME: Duration = Duration::from_millis(25);
+/// These bound the descriptors and the memory that a tenant's volume can take.
+pub(super) const MAX_DEPTH: usize = 256;
+const MAX_FILES: usize = 3_000_000;
+const PATH_FLAGS: OFlag = OFlag::O_PATH.union(OFlag::O_CLOEXEC);
+
+/// Differs after any change to a file's contents or metadata.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct FileVersion {
+    device: u64,
+    inode: u64,
+    size: u64,
+    changed: (i64, i64),
+}
+
+impl FileVersion {
+    /// `None` if the file has not settled.
+    fn of(metadata: &Metadata) -> Option<Self> {
+        let changed = (metadata.ctime(), metadata.ctime_nsec());
+        let nanoseconds = i128::from(changed.0) * 1_000_000_000 + i128::from(changed.1);
+        // Some file systems store whole seconds.
+        let margin = SETTLE_TIME + Duration::from_secs((changed.1 == 0).into());
+        (jiff::Timestamp::now().as_nanosecond().abs_diff(nanoseconds) >= margin.as_nanos()).then(|| Self {
+            device: metadata.dev(),
+            inode: metadata.ino(),
+            size: metadata.size(),
+            changed,
+        })
+    }
+}
+
+pub(super) struct Mirror<'a> {
+    source: &'a Path,
+    pub target: PathBuf,
+    /// Has the copy of each file with hard links, named after the original's inode.
+    links: PathBuf,
+    /// By the inode of the copy.
+    copied: HashMap<u64, Option<FileVersion>>,
+    changes: usize,
+    /// Aborts the copy by failing.
+    check: &'a dyn Fn() -> io::Result<()>,
+}
+
+impl<'a> Mirror<'a> {
+    /// `staging` is an empty directory that only root can enter.
+    pub(super) fn new(source: &'a Path, staging: &Path, check: &'a dyn Fn() -> io::Result<()>) -> io::Result<Self> {
+        let links = staging.join("links");
+        fs::create_dir(&links)?;
+        Ok(Self {
+            source,
+            target: staging.join("data"),
+            links,
+            copied: HashMap::new(),
+            changes: 0,
+            check,
+        })
+    }
+
+    /// Returns whether the copy was already up to date.
+    pub(super) fn pass(&mut self) -> io::Result<bool> {
+        self.changes = 0;
+        // An administrator may have replaced the volume itself with a symlink.
+        let source = open(self.source, PATH_FLAGS, Mode::empty())?.into();
+        self.update(&source, &self.target.clone(), 0)?;
+        Ok(self.changes == 0)
+    }
+
+    fn update(&mut self, source: &File, target: &Path, depth: usize) -> io::Result<()> {
+        (self.check)()?;
+        if depth > MAX_DEPTH || self.copied.len() > MAX_FILES {
+            return Err(too_large());
+        }
+        let metadata = source.metadata()?;
+        let (version, changes) = (FileVersion::of(&metadata), self.changes);
+        if metadata.is_dir() {
+            self.update_entries(source, target, depth)?;
+        }
+        if changes == self.changes && self.is_current(target, version) {
+            return Ok(());
+        }
+        self.changes += 1;
+        let link = self.links.join(format!("{}-{}", metadata.dev(), metadata.ino()));
+        let is_linked = !metadata.is_dir() && metadata.nlink() > 1;
+        if !metadata.is_dir() {
+            walk::remove(target)?;
+            if is_linked && self.is_current(&link, version) {
+                return fs::hard_link(&link, target);
+            }
+            self.create(source, target, &metadata, version.is_some())?;
+        }
+        file::copy_metadata(&descriptor_path(source), target, &metadata)?;
+        self.copied.insert(target.symlink_metadata()?.ino(), version);
+        if is_linked {
+            walk::remove(&link)?;
+            fs::hard_link(target, &link)?;
+        }
+        Ok(())
+    }
+
+    fn is_current(&self, copy: &Path, version: Option<FileVersion>) -> bool {
+        let is_recorded = |copy: Metadata| self.copied.get(&copy.ino()) == Some(&version);
+        version.is_some() && copy.symlink_metadata().is_ok_and(is_recorded)
+    }
+
+    fn create(&self, source: &File, target: &Path, metadata: &Metadata, is_settled: bool) -> io::Result<()> {
+        if metadata.is_symlink() {
+            return symlink(readlinkat(source, "")?, target);
+        }
+        if !metadata.is_file() {
+            let kind = SFlag::from_bits_truncate(metadata.mode() & libc::S_IFMT);
+            return Ok(mknod(target, kind, Mode::empty(), metadata.rdev())?);
+        }
+        // A lease on the file must not block the kubelet.
+        let from = File::options()
+            .read(true)
+            .custom_flags(libc::O_NONBLOCK)
+            .open(descriptor_path(source))?;
+        let to = File::create_new(target)?;
+        file::flush(&from)?;
+        match is_settled {
+            true => file::copy_contents(&from, &to, metadata.size(), self.check),
+            // The next pass replaces it anyway.
+            false => Ok(()),
+        }
+    }
+
+    fn update_entries(&mut self, source: &File, target: &Path, depth: usize) -> io::Result<()> {
+        if !target.symlink_metadata().is_ok_and(|found| found.is_dir()) {
+            self.changes += 1;
+            walk::remove(target)?;
+            fs::create_dir(target)?;
+        }
+        let directory = walk::open_root(target)?;
+        let target = descriptor_path(&directory);
+        let how = OpenHow::new()
+            .flags(PATH_FLAGS | OFlag::O_NOFOLLOW)
+            .resolve(ResolveFlag::RESOLVE_NO_XDEV);
+        for entry in fs::read_dir(descriptor_path(source))? {
+            let name = entry?.file_name();
+            match openat2(source, name.as_os_str(), how) {
+                Ok(entry) => self.update(&entry.into(), &target.join(&name), depth + 1)?,
+                Err(Errno::ENOENT) => self.changes += 1,
+                // What is mounted in a volume is not part of it.
+                Err(Errno::EXDEV) => {}
+                Err(errno) => return Err(errno.into()),
+            }
+        }
+        for entry in fs::read_dir(&target)? {
+            let entry = entry?;
+            match openat2(source, entry.file_name().as_os_str(), how) {
+                Ok(_) => {}
+                Err(Errno::ENOENT | Errno::EXDEV) => {
+                    self.changes += 1;
+                    walk::remove(&entry.path())?;
+                }
+                Err(errno) => return Err(errno.into()),
+            }
+        }
+        Ok(())
+    }
+}
+
+fn too_large() -> io::Error {
+    io::Error::other(format!(
+        "the volume has more than {MAX_FILES} files or {MAX_DEPTH} levels of directories"
+    ))
+}
+
+fn descriptor_path(descriptor: &impl AsRawFd) -> PathBuf {
+    format!("/proc/self/fd/{}", descriptor.as_raw_fd()).into()
+}

@@ -1,0 +1,115 @@
+//! Clones and snapshots of the built-in provisioner's volumes. Both are PersistentVolumes that begin as a copy of
+//! another one on this node.
+//!
+//! A copy is built in a staging directory and renamed when it is durable, so a volume that exists is complete.
+
+mod file;
+mod freezer;
+pub(crate) mod jobs;
+mod mirror;
+#[cfg(test)]
+mod tests;
+
+use super::provisioned::ProvisionedVolume;
+use super::quota;
+use crate::node::machine_info::FsSpace;
+use crate::walk;
+use mirror::Mirror;
+use std::fs::{DirBuilder, File};
+use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use tokio_util::sync::CancellationToken;
+
+const PASSES_BEFORE_PAUSE: usize = 3;
+const PASSES_DURING_PAUSE: usize = 10;
+/// A copy leaves a tenth of the file system free for the other volumes, up to this many bytes.
+const MAX_RESERVE: u64 = 2 << 30;
+
+/// Creates `target` with the data that `source` had at one instant. If the data keeps changing, calls `pause` and holds
+/// its result while it finishes.
+///
+/// # Errors
+///
+/// On I/O errors, if cancelled, or if the data changes even then. No partial copy is left.
+pub fn create<P>(
+    source: &Path,
+    target: &ProvisionedVolume,
+    cancel: &CancellationToken,
+    pause: impl FnOnce() -> P,
+) -> io::Result<()> {
+    remove_staging(&target.path)?;
+    if !target.path.try_exists()? {
+        let built = build(source, target, cancel, pause);
+        built.and(remove_staging(&target.path))?;
+    }
+    target.apply_size()?;
+    target.sync_parent()
+}
+
+fn build<P>(
+    source: &Path,
+    target: &ProvisionedVolume,
+    cancel: &CancellationToken,
+    pause: impl FnOnce() -> P,
+) -> io::Result<()> {
+    if !source.try_exists()? {
+        return Err(io::Error::other(
+            "the source has no data on this node: no pod has used it yet, or its disk is not mounted",
+        ));
+    }
+    let staging = staging_path(&target.path);
+    target.create_parent()?;
+    DirBuilder::new().mode(0o700).create(&staging)?;
+    // Opened before the writes, so that syncfs reports their errors.
+    let file_system = File::open(&staging)?;
+    if !target.is_device {
+        // The copy inherits the project. Until it is complete, a renamed directory can be in it twice.
+        quota::apply(&staging, target.size.saturating_mul(2))?;
+    }
+    let check = || {
+        let space = FsSpace::read(staging.parent().unwrap_or(&staging))?;
+        match () {
+            () if cancel.is_cancelled() => Err(io::Error::other("the copy was cancelled")),
+            () if space.available < MAX_RESERVE.min(space.total / 10) => {
+                Err(io::Error::other("the disk has too little free space"))
+            }
+            () => Ok(()),
+        }
+    };
+    let mut mirror = Mirror::new(source, &staging, &check)?;
+    if !converge(&mut mirror, PASSES_BEFORE_PAUSE)? {
+        let _paused = pause();
+        if !converge(&mut mirror, PASSES_DURING_PAUSE)? {
+            return Err(io::Error::other(format!(
+                "the source changes more than can be copied in a pause of {} seconds: stop its pods, or use a file system with reflinks",
+                freezer::MAX_PAUSE_SECONDS
+            )));
+        }
+    }
+    nix::unistd::syncfs(&file_system)?;
+    std::fs::rename(&mirror.target, &target.path)
+}
+
+fn converge(mirror: &mut Mirror<'_>, passes: usize) -> io::Result<bool> {
+    for _ in 0..passes {
+        std::thread::sleep(mirror::SETTLE_TIME);
+        if mirror.pass()? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn staging_path(volume: &Path) -> PathBuf {
+    volume.with_file_name(format!(".{}.partial", volume.file_name().unwrap_or_default().display()))
+}
+
+pub(super) fn remove_staging(volume: &Path) -> io::Result<()> {
+    let staging = staging_path(volume);
+    // A finished volume has taken over the project.
+    if staging.try_exists()? && !volume.try_exists()? {
+        quota::release(&staging)?;
+    }
+    walk::remove(&staging)
+}

@@ -1,0 +1,161 @@
+use super::*;
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// Everything about a tree that a copy keeps.
+const DESCRIBE: &str = r"find . -printf '%p %y %m %U:%G %n %T@ %l\n' | sort; find . -type f -size -2M | sort | xargs cksum
+    find . ! -type l | sort | xargs getfattr -d -m -";
+
+/// A directory that has the volume `source`, on a file system of its own.
+struct Disk(tempfile::TempDir);
+
+impl Disk {
+    fn new(kind: &str) -> Self {
+        testing::require_root();
+        testing::require_programs(&[&format!("mkfs.{kind}"), "getfattr", "setfacl"]);
+        let disk = Self(tempfile::tempdir().unwrap());
+        disk.sh(&format!(
+            "truncate -s 320M image; mkfs.{kind} -q image; mount -o loop image $PWD; mkdir $PWD/source"
+        ));
+        disk
+    }
+
+    fn sh(&self, script: &str) -> String {
+        let output = Command::new("sh")
+            .args(["-ec", script])
+            .current_dir(&self.0)
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{script}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    fn describe(&self, directory: &str) -> String {
+        self.sh(&format!("cd {directory}; {DESCRIBE}"))
+    }
+
+    fn copy<P>(&self, pause: impl FnOnce() -> P) -> io::Result<()> {
+        let target = ProvisionedVolume {
+            path: self.0.path().join("volumes/copy"),
+            is_device: false,
+            size: 1 << 30,
+        };
+        create(&self.0.path().join("source"), &target, &CancellationToken::new(), pause)
+    }
+}
+
+impl Drop for Disk {
+    fn drop(&mut self) {
+        let _ = nix::mount::umount2(self.0.path(), nix::mount::MntFlags::MNT_DETACH);
+    }
+}
+
+#[test]
+fn copy_keeps_metadata_and_follows_no_symlink_as_root() {
+    for kind in ["ext4", "xfs"] {
+        let disk = Disk::new(kind);
+        disk.sh(
+            "mkdir other; echo secret > other/file; cd source; mkdir -m 2750 dir; echo a > dir/file; ln dir/file hard
+            ln -s $PWD/../other absolute; ln -s ../other/file relative; ln -s nowhere dangling; ln relative linked-link
+            mkfifo fifo; mknod null c 1 3; truncate -s 10G sparse; echo end >> sparse; chown -hR 7:8 .; chmod 4711 hard
+            setfattr -n user.note -v text hard; setfacl -m u:9:r hard; setfacl -dm u:9:rwx dir
+            setfattr -n security.capability -v 0x0100000200200000000000000000000000000000 hard",
+        );
+        let other = disk.describe("other");
+        disk.copy(|| panic!("an idle volume needs no pause")).unwrap();
+        assert_eq!(disk.describe("volumes/copy"), disk.describe("source"), "{kind}");
+        assert_eq!(disk.sh("tail -c 4 volumes/copy/sparse; ls -A volumes"), "end\ncopy\n");
+        assert_eq!(disk.describe("other"), other);
+    }
+}
+
+#[test]
+fn later_passes_apply_every_kind_of_change_as_root() {
+    let disk = Disk::new("ext4");
+    disk.sh("mkdir other staging; echo secret > other/file; cd source; mkdir d; echo a > d/file; ln d/file hard; ln -s $PWD/../other link");
+    let (source, other) = (disk.0.path().join("source"), disk.describe("other"));
+    let mut mirror = Mirror::new(&source, &disk.0.path().join("staging"), &|| Ok(())).unwrap();
+    for change in [
+        "true",
+        "touch -r hard ../time; echo b > hard; touch -r ../time hard",
+        "setfacl -dm u:9:rwx d",
+        "chmod 600 hard",
+        "rm link; mkdir link; echo mine > link/file",
+        "mv d e; ln -s $PWD/../other d",
+        "rm hard; setfacl -k e",
+        "rm -r e; echo c > e",
+    ] {
+        disk.sh(&format!("cd source; {change}"));
+        assert!(!mirror.pass().unwrap(), "{change}");
+        assert!(converge(&mut mirror, 2).unwrap(), "{change}");
+        // The staging directory holds an additional link.
+        disk.sh("rm -rf seen; cp -a staging/data seen");
+        assert_eq!(disk.describe("seen"), disk.describe("source"), "{change}");
+    }
+    assert_eq!(disk.describe("other"), other);
+}
+
+#[test]
+fn copy_of_a_busy_volume_is_from_one_instant_as_root() {
+    let disk = Disk::new("ext4");
+    disk.sh("cd source; touch $(seq 100)");
+    let (running, is_done) = (parking_lot::FairMutex::new(()), AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            for step in (0..).take_while(|_| !is_done.load(Ordering::Relaxed)) {
+                let _running = running.lock();
+                let file = File::options()
+                    .write(true)
+                    .open(disk.0.path().join(format!("source/{}", step % 100 + 1)));
+                file.unwrap().set_len(step / 100).unwrap();
+            }
+        });
+        let copied = disk.copy(|| running.lock());
+        is_done.store(true, Ordering::Relaxed);
+        copied.unwrap();
+    });
+    let sizes = disk.sh("cd volumes/copy; stat -c %s $(seq 100 -1 1)");
+    let sizes: Vec<u64> = sizes.lines().map(|size| size.parse().unwrap()).collect();
+    assert!(sizes.is_sorted() && sizes[99] - sizes[0] <= 1, "{sizes:?}");
+}
+
+#[test]
+fn volume_larger_than_the_free_space_needs_reflinks_as_root() {
+    for (kind, expected, left) in [
+        ("xfs", None, "copy\n"),
+        ("ext4", Some("the disk has too little free space"), ""),
+    ] {
+        let disk = Disk::new(kind);
+        disk.sh("yes | head -c 160M > source/file");
+        assert_eq!(
+            disk.copy(|| ()).err().map(|error| error.to_string()).as_deref(),
+            expected
+        );
+        assert_eq!(disk.sh("ls -A volumes"), left);
+    }
+}
+
+#[test]
+fn interrupted_copy_restarts_and_finished_copy_is_kept_as_root() {
+    let disk = Disk::new("ext4");
+    disk.sh("mkdir -p volumes/.copy.partial/data/stale source/mounted; mount -t tmpfs none source/mounted; touch source/first");
+    disk.copy(|| ()).unwrap();
+    disk.sh("touch source/second; mkdir volumes/.copy.partial");
+    disk.copy(|| ()).unwrap();
+    assert_eq!(disk.sh("cd volumes; find ."), ".\n./copy\n./copy/first\n");
+}
+
+#[test]
+fn missing_or_too_deep_source_is_rejected_as_root() {
+    let disk = Disk::new("ext4");
+    let deep = format!("mkdir -p source/{}", "d/".repeat(mirror::MAX_DEPTH + 1));
+    for (script, expected) in [
+        (deep.as_str(), "levels of directories"),
+        ("rm -r source", "has no data"),
+    ] {
+        disk.sh(script);
+        let error = disk.copy(|| ()).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+        assert_eq!(disk.sh("ls -A volumes"), "");
+    }
+}
