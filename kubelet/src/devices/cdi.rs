@@ -1,13 +1,14 @@
 //! Resolves Container Device Interface (CDI) names through the node's spec files.
 //!
 //! containerd supports CDI names only from 1.7, and only if configured; otherwise it silently ignores them. So
-//! everything that CRI can express is resolved here, and only devices that need more (hooks, groups) are left to the
+//! everything that CRI can express is resolved here, and only devices that need more (such as hooks) are left to the
 //! runtime.
 
 use super::wire::{CdiDevice, ContainerAllocateResponse, DeviceMount, DeviceSpec};
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 /// The later directory takes precedence.
@@ -32,7 +33,7 @@ pub(crate) enum CdiError {
     Unknown(String),
     /// The device needs runtime support for CDI, which this runtime lacks.
     #[error(
-        "CDI device {0} needs hooks or groups, which require containerd 1.7 or later with enable_cdi = true in /etc/containerd/config.toml"
+        "CDI device {0} needs edits that only the runtime can make, such as hooks, and so requires containerd 1.7 or later with enable_cdi = true in /etc/containerd/config.toml"
     )]
     NeedsRuntime(String),
 }
@@ -76,6 +77,28 @@ struct DeviceNode {
     /// The owner inside the container.
     uid: Option<u32>,
     gid: Option<u32>,
+    #[serde(default, rename = "type")]
+    kind: String,
+    #[serde(default)]
+    major: u32,
+    #[serde(default)]
+    minor: u32,
+}
+
+impl DeviceNode {
+    fn host_path(&self) -> &str {
+        self.host_path.as_deref().unwrap_or(&self.path)
+    }
+
+    /// CRI can only copy a device file of the host, whereas a spec may describe one by its type and numbers.
+    fn is_expressible_in_cri(&self) -> bool {
+        let is_same_device = |file: std::fs::Metadata| {
+            file.rdev() == libc::makedev(self.major, self.minor)
+                && (self.kind.is_empty() || file.file_type().is_block_device() == (self.kind == "b"))
+        };
+        let is_on_host = self.major == 0 || std::fs::metadata(self.host_path()).is_ok_and(is_same_device);
+        self.uid.is_none() && self.gid.is_none() && self.kind != "p" && is_on_host
+    }
 }
 
 #[derive(Clone, Debug, Deserialize)]
@@ -85,12 +108,22 @@ struct CdiMount {
     container_path: String,
     #[serde(default)]
     options: Vec<String>,
+    #[serde(default, rename = "type")]
+    file_system: String,
+}
+
+impl CdiMount {
+    fn is_bind_mount(&self) -> bool {
+        matches!(self.file_system.as_str(), "" | "bind" | "none")
+            || self.options.iter().any(|option| option == "bind" || option == "rbind")
+    }
 }
 
 impl ContainerEdits {
     fn is_expressible_in_cri(&self) -> bool {
-        let has_owner = |node: &DeviceNode| node.uid.is_some() || node.gid.is_some();
-        self.others.values().all(is_empty) && !self.device_nodes.iter().any(has_owner)
+        self.others.values().all(is_empty)
+            && self.device_nodes.iter().all(DeviceNode::is_expressible_in_cri)
+            && self.mounts.iter().all(CdiMount::is_bind_mount)
     }
 
     fn add_to(&self, needs: &mut ContainerAllocateResponse) {
@@ -100,7 +133,7 @@ impl ContainerEdits {
             .extend(envs.map(|(key, value)| (key.to_owned(), value.to_owned())));
         needs.devices.extend(self.device_nodes.iter().map(|node| DeviceSpec {
             container_path: node.path.clone(),
-            host_path: node.host_path.clone().unwrap_or_else(|| node.path.clone()),
+            host_path: node.host_path().to_owned(),
             permissions: node.permissions.clone().unwrap_or_else(|| "rwm".to_owned()),
         }));
         needs.mounts.extend(self.mounts.iter().map(|mount| DeviceMount {
@@ -209,6 +242,7 @@ fn supports_cdi(runtime: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
 
     const GPU: &str = r"
 cdiVersion: 0.6.0
@@ -270,6 +304,29 @@ containerEdits:
             assert_eq!(
                 registry.resolve(named(&[absent]), old),
                 Err(CdiError::Unknown(absent.into()))
+            );
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn only_copies_of_host_files_are_expressible_in_cri() -> serde_json::Result<()> {
+        let device = |path: &str, kind: &str, major: u32, minor: u32| json!({"deviceNodes": [{"path": path, "type": kind, "major": major, "minor": minor}]});
+        let mount = |kind: &str| json!({"mounts": [{"hostPath": "/a", "containerPath": "/a", "type": kind}]});
+        for (edits, expected) in [
+            (device("/dev/null", "c", 1, 3), true),
+            (device("/dev/null", "c", 0, 0), true),
+            (device("/dev/null", "c", 1, 5), false),
+            (device("/dev/null", "b", 1, 3), false),
+            (device("/dev/absent", "b", 1, 0), false),
+            (device("/dev/pipe", "p", 0, 0), false),
+            (mount("bind"), true),
+            (mount("tmpfs"), false),
+        ] {
+            assert_eq!(
+                ContainerEdits::deserialize(&edits)?.is_expressible_in_cri(),
+                expected,
+                "{edits}"
             );
         }
         Ok(())
