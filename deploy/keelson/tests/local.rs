@@ -139,6 +139,26 @@ fn leftovers(id: &str, dir: &Path) -> Vec<String> {
 }
 
 #[test]
+fn nodes_have_their_own_directories_for_add_ons() {
+    let fixture = LocalClusterFixture::new();
+    fixture.keelson("up", &["--isolated", "--nodes=2", "--disable=podNetwork,loadBalancer"]);
+    for directory in ["/var/log/pods", "/var/log/containers", "/etc/cni/net.d", "/opt/cni/bin"] {
+        let file = format!("{directory}/only-on-node-1");
+        fixture.on_node("1", &["touch", &file]);
+        fixture.on_node("2", &["test", "!", "-e", &file]);
+        assert!(fixture.dir().join(format!("nodes/node-1{file}")).exists());
+    }
+    fixture.on_node("2", &["test", "-x", "/opt/cni/bin/loopback"]);
+
+    let proxy = fs::read(fixture.dir().join("nodes/node-1/etc/kube-proxy.yaml")).expect("read the configuration");
+    let proxy: serde_json::Value = serde_json::from_slice(&proxy).expect("JSON");
+    let values = ["mode", "loadBalancer", "networkPolicy"].map(|key| proxy["nodeNetwork"][key].to_string());
+    assert_eq!(values, ["\"none\"", "false", "null"]);
+    let changed = text(&fixture.keelson("up", &["--disable=networkPolicy"]).stderr);
+    assert!(changed.contains("first to change --disable"), "{changed}");
+}
+
+#[test]
 fn exited_daemon_is_reported_and_down_leaves_nothing() {
     let fixture = LocalClusterFixture::new();
     let output = fixture.keelson("up", &["--nodes", "2"]);

@@ -1,5 +1,6 @@
 //! The description of a local cluster and every name and path derived from it.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::ErrorKind;
 use std::net::Ipv4Addr;
@@ -34,6 +35,24 @@ pub struct LocalClusterSpec {
     /// egress.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub isolated: bool,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub disabled: BTreeSet<Component>,
+}
+
+impl LocalClusterSpec {
+    pub fn has(&self, component: Component) -> bool {
+        !self.disabled.contains(&component)
+    }
+}
+
+/// A built-in component that an add-on can replace, named as in the cluster configuration.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "camelCase")]
+#[value(rename_all = "camelCase")]
+pub enum Component {
+    PodNetwork,
+    NetworkPolicy,
+    LoadBalancer,
 }
 
 #[derive(Debug, Clone)]
@@ -105,6 +124,7 @@ impl LocalCluster {
             control_planes,
             network: Ipv4Net::default(),
             isolated: false,
+            disabled: BTreeSet::new(),
         };
         Ok(Self {
             id: id(&dir),
@@ -231,6 +251,7 @@ mod tests {
             control_planes: 1,
             network: "172.30.9.0/24".parse().expect("network"),
             isolated: false,
+            disabled: BTreeSet::new(),
         };
         LocalCluster {
             dir: "/d".into(),

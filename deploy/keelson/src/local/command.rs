@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-use super::cluster::LocalCluster;
+use super::cluster::{Component, LocalCluster};
 use super::{down, enter, status, up};
 use crate::host::RuntimeSupport;
 use crate::{console, runtime};
@@ -29,6 +29,9 @@ pub enum LocalCommand {
         /// Give the nodes no network access beyond this host. Images cannot be pulled from registries.
         #[arg(long)]
         isolated: bool,
+        /// Built-in components to turn off, comma-separated, so that add-ons can replace them.
+        #[arg(long, value_delimiter = ',', value_name = "COMPONENTS")]
+        disable: Vec<Component>,
         /// Seconds to wait for the cluster to become ready.
         #[arg(long, default_value_t = 120, value_name = "SECONDS")]
         timeout: u64,
@@ -89,6 +92,7 @@ pub fn run(command: LocalCommand) -> Result<()> {
                 nodes,
                 control_planes,
                 isolated,
+                disable,
                 timeout,
             } => {
                 up::up(up::UpOptions {
@@ -96,6 +100,7 @@ pub fn run(command: LocalCommand) -> Result<()> {
                     nodes,
                     control_planes,
                     isolated,
+                    disabled: disable.into_iter().collect(),
                     timeout: Duration::from_secs(timeout),
                 })
                 .await

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
-use super::cluster::{LocalCluster, LocalNode};
+use super::cluster::{Component, LocalCluster, LocalNode};
 use super::process::DaemonSpec;
 use crate::configuration::{self, ISSUER, POD_CIDR, SERVICE_CIDR};
 use crate::host::{self, RuntimeSupport};
@@ -169,7 +169,6 @@ impl DaemonConfigurator<'_> {
         configuration["evictionHard"] =
             json!({ "memory.available": "100Mi", "nodefs.available": "1Gi", "imagefs.available": "1Gi" });
         configuration["imageGCHighThresholdPercent"] = json!(100);
-        configuration["podLogsDir"] = json!(self.node.path("var/log/pods"));
         Ok(vec![
             self.kubeconfig(),
             flag("config", self.write("yaml", &configuration)?),
@@ -180,7 +179,19 @@ impl DaemonConfigurator<'_> {
     }
 
     fn proxy(&self) -> Result<Vec<OsString>> {
-        let configuration = configuration::proxy(&self.node.path("etc/cni/net.d"), &self.credential_file("kubeconfig"));
+        let mut configuration =
+            configuration::proxy(&self.node.path("etc/cni/net.d"), &self.credential_file("kubeconfig"));
+        for (component, key, off) in [
+            (Component::PodNetwork, "cniConfDir", json!("")),
+            (Component::PodNetwork, "mode", json!("none")),
+            (Component::PodNetwork, "masqueradePods", json!(false)),
+            (Component::NetworkPolicy, "networkPolicy", json!(false)),
+            (Component::LoadBalancer, "loadBalancer", json!(false)),
+        ] {
+            if !self.cluster.shape.has(component) {
+                configuration["nodeNetwork"][key] = off;
+            }
+        }
         let mut arguments = self.serving_flags();
         arguments.extend([
             self.kubeconfig(),

@@ -10,7 +10,7 @@ use std::ffi::OsString;
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, bail};
@@ -20,8 +20,9 @@ use nix::sched::{CloneFlags, setns, unshare};
 use nix::unistd::sethostname;
 
 use super::cgroup::{CgroupHierarchies, processes_in};
-use super::cluster::{LocalCluster, LocalNode};
+use super::cluster::{Component, LocalCluster, LocalNode};
 use super::network;
+use crate::containerd_config::cni_links;
 use crate::host;
 
 /// Where device plugins and DRA drivers look for the kubelet's sockets.
@@ -36,6 +37,11 @@ pub const PRIVATE_DIRS: [(&str, &str); 5] = [
     ("/run/containerd", "run/containerd"),
     ("/var/lib/cni", "var/lib/cni"),
 ];
+
+/// Where log collectors read.
+const LOG_DIRS: [&str; 2] = ["/var/log/pods", "/var/log/containers"];
+/// Where another pod network installs itself.
+const CNI_DIRS: [&str; 2] = ["/etc/cni/net.d", cni_links::SHARED_DIR];
 
 /// Execs `program` on `node`. Returns only on failure.
 pub fn exec(cluster: &LocalCluster, node: &LocalNode, program: &OsString, arguments: &[OsString]) -> Result<()> {
@@ -56,6 +62,7 @@ pub fn exec(cluster: &LocalCluster, node: &LocalNode, program: &OsString, argume
         }
         None => make_mount_namespace(node)?,
     }
+    mount_add_on_dirs(cluster, node)?;
     // Replicas of a daemon use the hostname as their identity.
     unshare(CloneFlags::CLONE_NEWUTS).context("cannot create a UTS namespace")?;
     sethostname(&node.name).context("cannot set the hostname")?;
@@ -65,12 +72,32 @@ pub fn exec(cluster: &LocalCluster, node: &LocalNode, program: &OsString, argume
     bail!("cannot run {}: {error}", program.display())
 }
 
+fn identity(path: impl AsRef<Path>) -> Option<(u64, u64)> {
+    fs::metadata(path).ok().map(|file| (file.dev(), file.ino()))
+}
+
+/// Done on every entry, because an earlier release may have created the namespace without these mounts. The mount
+/// points are never removed, because the host's own containerd exits when its CNI directory disappears.
+fn mount_add_on_dirs(cluster: &LocalCluster, node: &LocalNode) -> Result<()> {
+    let cni = (!cluster.shape.has(Component::PodNetwork)).then_some(CNI_DIRS);
+    for host in LOG_DIRS.into_iter().chain(cni.into_iter().flatten()) {
+        let own = node.path(host.trim_start_matches('/'));
+        for directory in [Path::new(host), &own] {
+            fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
+        }
+        if identity(host) != identity(&own) {
+            mount(Some(&own), host, None::<&str>, MsFlags::MS_BIND, None::<&str>)
+                .with_context(|| format!("cannot mount {} over {host}", own.display()))?;
+        }
+    }
+    Ok(())
+}
+
 /// The mount namespace that the node's processes are in.
 fn mount_namespace(daemons: &Path, node: &LocalNode) -> Option<File> {
-    let identity = |path: PathBuf| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
     let own = identity(node.path("run/containerd"))?;
     // A container process may be in this cgroup briefly; its root shows that it is not in the node's namespace.
-    let of_node = |process: &i32| identity(format!("/proc/{process}/root/run/containerd").into()) == Some(own);
+    let of_node = |process: &i32| identity(format!("/proc/{process}/root/run/containerd")) == Some(own);
     let process = processes_in(daemons).into_iter().find(of_node)?;
     File::open(format!("/proc/{process}/ns/mnt")).ok()
 }

@@ -1,5 +1,6 @@
 //! `keelson local up`: creates whatever is missing of a cluster, starts its daemons, and waits until it is ready.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::future::Future;
 use std::net::SocketAddr;
@@ -8,15 +9,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use serde_json::Value;
+use serde_json::{Value, json};
 use time::OffsetDateTime;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::cluster::{LocalCluster, LocalNode, MAX_CONTROL_PLANES, MAX_NODES};
+use super::cluster::{Component, LocalCluster, LocalNode, MAX_CONTROL_PLANES, MAX_NODES};
 use super::process::{self, RunningDaemon};
 use super::{daemons, egress, enter, network};
 use crate::console::{self, Progress};
+use crate::containerd_config::cni_links;
 use crate::host::RuntimeSupport;
 use crate::machine::api::ApiClient;
 use crate::machine::load_balancing;
@@ -40,6 +42,8 @@ pub struct UpOptions {
     pub control_planes: Option<u8>,
     /// Whether the nodes get no egress. An existing cluster keeps its setting.
     pub isolated: bool,
+    /// An existing cluster keeps its setting.
+    pub disabled: BTreeSet<Component>,
     pub timeout: Duration,
 }
 
@@ -61,18 +65,31 @@ pub async fn up(options: UpOptions) -> Result<()> {
     pki::ensure_cluster(&cluster.pki(), &cluster.credentials(), OffsetDateTime::now_utc())?;
     progress.step(format_args!("certificates and network {} are ready", shape.network));
     let images = Arc::new(write_pause_image(&cluster)?);
+    let mut support = RuntimeSupport::detect(&cluster.dir)?;
+    if !shape.has(Component::PodNetwork) {
+        for node in cluster.nodes() {
+            copy_cni_plugins(&support.plugins, &node).context("cannot copy the CNI plugins")?;
+        }
+        support.plugins = cni_links::SHARED_DIR.into();
+    }
     let up = Arc::new(ClusterStartup {
         api: cluster.api()?,
-        support: RuntimeSupport::detect(&cluster.dir)?,
+        support,
         deadline: Instant::now() + options.timeout,
         cluster,
         images,
         progress,
     });
     up.clone().start_everything().await?;
-    up.wait_for_nodes().await?;
-    up.progress.step("every node is ready");
-    if is_new {
+    if up.cluster.shape.has(Component::PodNetwork) {
+        up.wait_for_nodes().await?;
+        up.progress.step("every node is ready");
+    } else {
+        up.reserve_dns_service().await?;
+        up.progress
+            .step("the nodes become ready once a pod network is installed");
+    }
+    if is_new && up.cluster.shape.has(Component::LoadBalancer) {
         up.configure_load_balancer_pool().await?;
     }
     console::line(format_args!("export KUBECONFIG={}", up.cluster.kubeconfig().display()));
@@ -113,6 +130,11 @@ fn load_or_create(options: &UpOptions) -> Result<LocalCluster> {
             "{} already has a cluster with outbound access; run `keelson local down` first to make it --isolated",
             options.dir.display()
         );
+        ensure!(
+            options.disabled.is_empty() || options.disabled == shape.disabled,
+            "{} already has a cluster with other components; run `keelson local down` first to change --disable",
+            options.dir.display()
+        );
         // The network does not survive a reboot.
         let _lock = network::lock()?;
         set_up_network(&cluster)?;
@@ -132,6 +154,7 @@ fn load_or_create(options: &UpOptions) -> Result<LocalCluster> {
     let seed = u8::from_str_radix(&cluster.id[..2], 16).unwrap_or_default();
     cluster.shape.network = network::choose_subnet(seed)?;
     cluster.shape.isolated = options.isolated;
+    cluster.shape.disabled.clone_from(&options.disabled);
     cluster.save()?;
     set_up_network(&cluster)?;
     Ok(cluster)
@@ -158,6 +181,20 @@ fn create_directories(cluster: &LocalCluster) -> Result<()> {
         }
     }
     make(&cluster.dir.join("images"))
+}
+
+/// Copies, not links: the node's directory may hide the host's, and add-ons overwrite plugins.
+fn copy_cni_plugins(packaged: &Path, node: &LocalNode) -> std::io::Result<()> {
+    let own = node.path(cni_links::SHARED_DIR.trim_start_matches('/'));
+    fs::create_dir_all(&own)?;
+    for plugin in fs::read_dir(packaged)? {
+        let plugin = plugin?;
+        let copy = own.join(plugin.file_name());
+        if plugin.path().is_file() && !copy.exists() {
+            fs::copy(plugin.path(), copy)?;
+        }
+    }
+    Ok(())
 }
 
 /// Writes the pause image archive that every node imports.
@@ -285,6 +322,14 @@ impl ClusterStartup {
         .await
     }
 
+    /// A pod network that handles cluster IPs would reject DNS queries, because the Service has no endpoints.
+    async fn reserve_dns_service(&self) -> Result<()> {
+        let path = "/api/v1/namespaces/kube-system/services/kube-dns";
+        let patch = json!({"metadata": {"labels": {"service.kubernetes.io/service-proxy-name": "keelson"}}});
+        self.retry_until_deadline(|| async { self.api.patch(path, &patch).await.map(drop) })
+            .await
+    }
+
     async fn wait_for_nodes(&self) -> Result<()> {
         let nodes = self.cluster.nodes();
         self.retry_until_deadline(|| async {
@@ -320,7 +365,6 @@ pub fn why_not_ready(list: &Value, name: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
 
     #[test]
     fn reports_why_a_node_is_not_ready() {
