@@ -57,6 +57,10 @@ impl PodWorker {
             let first = RestartBackoff::with_max(self.deps.node.max_restart_period);
             let backoff = self.backoffs.entry(start.name.clone()).or_insert(first);
             backoff.record_failure(Timestamp::now());
+            // It may have exited because of a ConfigMap or Secret that has changed since.
+            if let Some(volume_manager) = &self.volume_manager {
+                volume_manager.refresh().await;
+            }
         }
         match self.try_start(&container, start).await {
             Ok(()) => {

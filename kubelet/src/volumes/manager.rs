@@ -22,6 +22,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// Enough for local volumes. For slower ones, the worker is notified when they are ready.
 const READY_WAIT_TIMEOUT: Duration = Duration::from_millis(100);
+/// A container restarts with the previous contents if the API server or a driver is slower than this.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 /// At termination, lets writes in progress finish before their directory is removed.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -31,6 +33,8 @@ pub(crate) struct VolumeManager {
     pod: watch::Sender<Arc<Pod>>,
     /// Signalled whenever a volume becomes ready.
     news: watch::Receiver<()>,
+    /// Set to request a refresh, and cleared by the task once it is done.
+    refreshing: watch::Sender<bool>,
     stop: DropGuard,
     task: JoinHandle<()>,
 }
@@ -43,6 +47,8 @@ impl VolumeManager {
         let (pod, pods) = watch::channel(pod);
         let (teller, news) = watch::channel(());
         let (shared, facts, ends) = (volumes.clone(), Arc::new(facts), stop.clone());
+        let refreshing = watch::Sender::new(false);
+        let requests = refreshing.clone();
         let task = tasks::spawn_restartable("pod volumes", about, move || {
             let work = VolumeReconciler {
                 volumes: shared.clone(),
@@ -51,6 +57,7 @@ impl VolumeManager {
                 schedule: VolumeSchedule::default(),
                 troubles: HashMap::new(),
                 news: teller.clone(),
+                refreshing: requests.clone(),
                 changed: changed.clone(),
             };
             work.run(ends.clone())
@@ -59,6 +66,7 @@ impl VolumeManager {
             volumes: volumes.clone(),
             pod,
             news,
+            refreshing,
             stop: stop.drop_guard(),
             task,
         }
@@ -84,6 +92,13 @@ impl VolumeManager {
             }
         };
         tokio::time::timeout(READY_WAIT_TIMEOUT, all).await.is_ok()
+    }
+
+    /// Brings the volumes up to date.
+    pub(crate) async fn refresh(&self) {
+        self.refreshing.send_replace(true);
+        let mut refreshing = self.refreshing.subscribe();
+        let _ = tokio::time::timeout(REFRESH_TIMEOUT, refreshing.wait_for(|refreshing| !refreshing)).await;
     }
 
     /// Stops the task, so that the volumes can be torn down.
@@ -119,6 +134,7 @@ struct VolumeReconciler {
     /// The failure log of each volume.
     troubles: HashMap<String, FailureLog>,
     news: watch::Sender<()>,
+    refreshing: watch::Sender<bool>,
     changed: Arc<Notify>,
 }
 
@@ -136,6 +152,9 @@ impl VolumeReconciler {
         }
         let mut certificates = self.volumes.cluster.certificate_changes();
         let has_certificates = has_certificates(&self.pod.borrow());
+        let mut requests = self.refreshing.subscribe();
+        requests.mark_changed();
+        let mut is_refreshing = false;
         loop {
             let (pod, now) = (self.pod.borrow().clone(), Instant::now());
             let places = self.volumes.paths(&uid);
@@ -146,6 +165,9 @@ impl VolumeReconciler {
             for name in next.due {
                 self.schedule.mark_started(&name);
                 running.push(self.set_up_task(&pod, name));
+            }
+            if running.is_empty() && std::mem::take(&mut is_refreshing) {
+                self.refreshing.send_replace(false);
             }
             let until = next.wake_at.map(tokio::time::Instant::from_std);
             let time = async {
@@ -166,6 +188,12 @@ impl VolumeReconciler {
                         self.volumes.cluster.invalidate_cache(namespace);
                     }
                     self.schedule.on_pod_change(Instant::now());
+                }
+                Ok(()) = requests.changed() => {
+                    is_refreshing = *requests.borrow_and_update();
+                    if is_refreshing {
+                        self.schedule.on_pod_change(Instant::now());
+                    }
                 }
                 Ok(()) = certificates.changed(), if has_certificates => {
                     self.schedule.on_certificate_change(Instant::now());

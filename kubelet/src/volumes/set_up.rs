@@ -8,6 +8,7 @@ use super::{
 };
 use crate::env::field::PodRuntimeInfo;
 use api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, Volume};
+use jiff::Timestamp;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -51,6 +52,13 @@ impl VolumeValidity {
     /// For content from mutable API objects.
     pub(super) const PERIODIC: Self = Self::For(REFRESH_INTERVAL);
     pub(super) const CERTIFICATES: Self = Self::AsCertificates(REFRESH_INTERVAL);
+}
+
+/// Operators often mount an empty Secret, write their webhook's certificate to it, and wait for the files. So an empty
+/// volume is refreshed often while its pod is new.
+fn empty_volume_interval(pod: &Pod, now: Timestamp) -> Duration {
+    let created = pod.metadata.creation_timestamp.as_ref().map_or(now, |time| time.0);
+    (now.duration_since(created).unsigned_abs() / 5).clamp(Duration::from_secs(2), REFRESH_INTERVAL)
 }
 
 fn permanent(place: PathBuf) -> ReadyVolume {
@@ -154,7 +162,10 @@ impl NodeVolumes {
             pod,
             facts,
         };
-        let (payload, lasts) = collector.collect(files).await?;
+        let (payload, mut lasts) = collector.collect(files).await?;
+        if payload.is_empty() && lasts == VolumeValidity::PERIODIC {
+            lasts = VolumeValidity::For(empty_volume_interval(pod, Timestamp::now()));
+        }
         let (kind, in_memory) = match files {
             FileVolumeSource::ConfigMap(_) => ("configmap", false),
             FileVolumeSource::Secret(_) => ("secret", true),
@@ -261,6 +272,15 @@ mod tests {
     use super::*;
     use api::Object as _;
     use serde_json::json;
+
+    #[test]
+    fn empty_volumes_are_refreshed_less_often_as_the_pod_ages() {
+        let pod = Pod::from_value(json!({"metadata": {"creationTimestamp": "1970-01-01T00:00:00Z"}})).unwrap();
+        for (age, interval) in [(0, 2), (50, 10), (300, 60), (86400, 60)] {
+            let now = Timestamp::from_second(age).unwrap();
+            assert_eq!(empty_volume_interval(&pod, now).as_secs(), interval);
+        }
+    }
 
     #[test]
     fn containers_must_use_a_volume_in_its_mode() {

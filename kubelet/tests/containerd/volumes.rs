@@ -81,6 +81,29 @@ async fn file_is_attached_while_pods_use_it() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn restarted_container_sees_the_current_config_map() -> anyhow::Result<()> {
+    let (_containerd, node) = kubelet().await?;
+    let map = |value: &str| ConfigMap::from_value(json!({"data": {"value": value}}));
+    node.memory.config_maps.lock().insert("settings".into(), map("wrong")?);
+    // The first run fails once the optional Secret appears.
+    let script = "grep right /settings/value && exit; until [ -e /late/key ]; do sleep 0.1; done; exit 1";
+    let spec = json!({"restartPolicy": "OnFailure", "volumes": [
+            {"name": "settings", "configMap": {"name": "settings"}},
+            {"name": "late", "secret": {"secretName": "late", "optional": true}}],
+        "containers": [{"name": "main", "command": ["sh", "-c", script], "volumeMounts": [
+            {"name": "settings", "mountPath": "/settings"}, {"name": "late", "mountPath": "/late"}]}]});
+    node.apply(pod("reads", spec)?);
+    node.eventually("start", || node.event_message("reads", "Started").is_some())
+        .await?;
+    node.memory.config_maps.lock().insert("settings".into(), map("right")?);
+    let secret = Secret::from_value(json!({"data": {"key": "a2V5"}}))?;
+    node.memory.secrets.lock().insert("late".into(), secret);
+    let over = node.until("uid-reads", "end", is_terminal).await?;
+    assert_eq!(json!(over.status)["containerStatuses"][0]["restartCount"], 1);
+    node.delete("uid-reads", 1).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn api_backed_volumes_are_read_only() -> anyhow::Result<()> {
     let (_containerd, node) = kubelet().await?;
     let map = ConfigMap::from_value(json!({"data": {"app.conf": "a", "passwd": "root:x:0:0::/:/bin/sh"}}))?;
