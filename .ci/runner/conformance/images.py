@@ -84,6 +84,10 @@ class Layer:
                 self.add(needed, tarfile.REGTYPE, 0o755, self.in_root("cat", needed))
         return self
 
+    def extract(self, directory: Path) -> None:
+        directory.mkdir()
+        subprocess.run(["tar", "-xmC", directory], input=self.archive(), check=True)
+
     def archive(self) -> bytes:
         buffer = io.BytesIO()
         with tarfile.open(fileobj=buffer, mode="w") as archive:

@@ -1,6 +1,7 @@
 """Runs scenarios, each on a new cluster."""
 
 import argparse
+import os
 import shutil
 import subprocess
 import time
@@ -9,7 +10,7 @@ from pathlib import Path
 
 from .. import isolation, tools
 from ..conformance import registry
-from ..paths import ROOT
+from ..paths import ROOT, TOOLS_DIR
 from .cluster import KUBECTL, Cluster, layer
 from .objects import BUSYBOX
 from .scenario import Scenario, discover
@@ -39,11 +40,14 @@ def hold(script: Path) -> None:
 
 def run_scenario(scenario: Scenario, arguments: argparse.Namespace, scratch: Path, logs: Path) -> None:
     keelson, directory = arguments.programs.resolve() / "keelson", scratch / "c"
+    options = (f"--nodes={scenario.nodes}", *scenario.options)
+    path = f"{TOOLS_DIR / 'containerd-2/bin'}:{os.environ['PATH']}" if "containerd-2" in scenario.tools else None
+    creator = TOOLS_DIR / scenario.release / "keelson" if scenario.release else keelson
     with (
         registry.running(scratch),
-        isolation.cluster(keelson, directory, logs, f"--nodes={scenario.nodes}", *scenario.options) as address,
+        isolation.cluster(creator, directory, logs, *options, path=path) as address,
     ):
-        cluster = Cluster(keelson, directory, address, scratch, logs)
+        cluster = Cluster(keelson, directory, address, scratch, logs, path)
         script = write_kubectl(cluster)
         try:
             cluster.push(BUSYBOX, layer().directory("/home"), Cmd=["sh"])

@@ -24,6 +24,10 @@ def output(*command: str | Path, stdin: str = "") -> str:
     return done.stdout
 
 
+def fetch(url: str, *options: str) -> str:
+    return output("curl", "--noproxy", "*", "-fsS", "--max-time", "10", *options, url).strip()
+
+
 def error_of(action: Callable[[], object]) -> str:
     """Empty if the action succeeds."""
     try:

@@ -63,6 +63,8 @@ class Cluster:
     scratch: Path
     # Kept.
     logs: Path
+    # The PATH on which the nodes found containerd.
+    path: str | None
     uploaded: dict[str, str] = field(default_factory=dict)
 
     @property
@@ -88,6 +90,10 @@ class Cluster:
         """Server-side apply of YAML texts and objects."""
         text = "".join(f"\n---\n{each if isinstance(each, str) else json.dumps(each)}" for each in manifests)
         return self.kubectl("apply", "--server-side", f"--namespace={namespace}", "-f-", stdin=text)
+
+    def apply_when_admitted(self, *manifests: str | Object) -> None:
+        """A new webhook or CRD may be unavailable for a moment after its operator is ready."""
+        wait_for("the objects are admitted", lambda: self.apply(*manifests))
 
     def get(self, *arguments: str) -> Object:
         found: Object = json.loads(self.kubectl("get", "-ojson", *arguments))
@@ -129,7 +135,7 @@ class Cluster:
             pid = int((self.directory / "nodes" / node / "run" / f"{daemon}.pid").read_text().split()[0])
             os.kill(pid, signal.SIGTERM)
             wait_for(f"{daemon} on {node} has stopped", Path(f"/proc/{pid}").exists, False)
-        isolation.start_daemons(self.keelson, self.directory)
+        isolation.start_daemons(self.keelson, self.directory, path=self.path)
 
     @contextmanager
     def server(self, name: str, *command: str | Path) -> Iterator[None]:

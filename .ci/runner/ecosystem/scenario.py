@@ -12,21 +12,25 @@ from .cluster import Cluster
 MODULES = "integration-tests/ecosystem"
 # Debian's programs for images, with their libraries.
 DEBIAN = {
-    "ecosystem-root": root_file_system("bird2,postgresql-17,prometheus-node-exporter,rsyslog-kubernetes", "trixie")
+    "ecosystem-root": root_file_system(
+        "bird2,conntrack,ipset,iptables,iproute2,postgresql-17,prometheus-node-exporter,rsyslog-kubernetes", "trixie"
+    )
 }
 
 
 @dataclass(frozen=True)
 class Scenario:
     run: Callable[[Cluster], None]
-    # By their directory in the tool cache.
+    # By their directory in the tool cache. With containerd-2, the nodes run it instead of the host's containerd.
     tools: Mapping[str, Tool]
     nodes: int = 1
     # Further options for `keelson local up`.
     options: tuple[str, ...] = ()
+    # One of `tools`: an earlier Keelson that creates the cluster. `Cluster.restart` then upgrades a daemon.
+    release: str | None = None
 
 
-def go_programs(module: str, *packages: str, pinned_in: str = ".", variables: Mapping[str, str] | None = None) -> Tool:
+def go_programs(module: str, *packages: str, pinned_in: str, variables: Mapping[str, str] | None = None) -> Tool:
     """Builds packages of `module` into bin/, and links the module, for its manifests, as `module`.
 
     `pinned_in` is the directory of the go.mod below MODULES. Programs that share one compile their libraries once.

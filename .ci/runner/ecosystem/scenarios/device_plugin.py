@@ -1,6 +1,7 @@
 """Upstream's sample device plugin: registration, allocation with CDI, and a kubelet restart."""
 
 from ...paths import TOOLS_DIR
+from ...tools import named
 from ..checks import expect, wait_for
 from ..cluster import Cluster, image_in
 from ..objects import pod, shell
@@ -37,5 +38,9 @@ def run(cluster: Cluster) -> None:
 
 
 SCENARIO = Scenario(
-    run, {TOOL.name: go_programs("k8s.io/kubernetes", "test/images/sample-device-plugin", pinned_in="../upstream")}
+    run,
+    {
+        TOOL.name: go_programs("k8s.io/kubernetes", "test/images/sample-device-plugin", pinned_in="../upstream"),
+        **named("containerd-2"),
+    },
 )
