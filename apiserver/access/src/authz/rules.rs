@@ -231,10 +231,13 @@ fn resource_matches(pattern: &str, resource: &str, subresource: &str) -> bool {
     if pattern == "*" {
         return true;
     }
-    match pattern.split_once('/') {
-        None => subresource.is_empty() && pattern == resource,
-        Some((left, right)) => !subresource.is_empty() && right == subresource && (left == "*" || left == resource),
+    // An access review may give `pods/status` as the resource, as Prometheus Operator's do.
+    if subresource.is_empty() {
+        return pattern == resource;
     }
+    pattern
+        .split_once('/')
+        .is_some_and(|(left, right)| right == subresource && (left == "*" || left == resource))
 }
 
 fn url_matches(pattern: &str, path: &str) -> bool {
@@ -331,6 +334,15 @@ mod tests {
             names: list(names),
             urls: Vec::new(),
         }
+    }
+
+    #[test]
+    fn subresource_may_be_part_of_the_resource() {
+        for (pattern, expected) in [("pods/status", true), ("pods/exec", false), ("pods", false)] {
+            assert_eq!(resource_matches(pattern, "pods/status", ""), expected, "{pattern}");
+            assert_eq!(resource_matches(pattern, "pods", "status"), expected, "{pattern}");
+        }
+        assert!(!resource_matches("pods/status", "pods", ""));
     }
 
     #[test]
