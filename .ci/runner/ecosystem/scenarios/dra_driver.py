@@ -15,14 +15,20 @@ NAMESPACE = "dra-kubelet-plugin-namespace"
 def install(cluster: Cluster) -> None:
     image = "registry.test/dra-test-driver:1"
     cluster.push_program(image, TOOL / "bin/test-driver", user="0")
-    paths = {"plugins": "/var/lib/kubelet/plugins", "registry": "/var/lib/kubelet/plugins_registry", "cdi": "/run/cdi"}
+    paths = {
+        "socket": f"/var/lib/kubelet/plugins/{DRIVER}",
+        "registry": "/var/lib/kubelet/plugins_registry",
+        "cdi": "/run/cdi",
+    }
     mounts = [{"name": name, "mountPath": path} for name, path in paths.items()]
     driver = workload(
         "DaemonSet",
         f"{NAMESPACE}/driver",
         shell("exec /test-driver kubelet-plugin --node-name=node-1 --num-devices=2", image=image, volumeMounts=mounts),
         serviceAccountName="dra-kubelet-plugin-service-account",
-        volumes=[{"name": name, "hostPath": {"path": path, "type": "Directory"}} for name, path in paths.items()],
+        volumes=[
+            {"name": name, "hostPath": {"path": path, "type": "DirectoryOrCreate"}} for name, path in paths.items()
+        ],
     )
     shipped = ((EXAMPLES / name).read_text() for name in ("plugin-permissions.yaml", "deviceclass.yaml"))
     cluster.apply(resource("v1", "Namespace", NAMESPACE), *shipped, driver)

@@ -21,7 +21,7 @@ VERSION = "2.34.0"
 CREDENTIALS = "/var/run/secrets/kubernetes.io/serviceaccount"
 PORTS = {"kube-controller-manager": 10257, "kube-scheduler": 10259, "kube-proxy": 10249, "keelson-gateway": 10254}
 # These have no series until something fails, or until a feature is used that this cluster lacks.
-WITHOUT_SERIES = re.compile(r'code=~"5\.\."|kubelet_evictions|_errors_total|keelson_backup_')
+WITHOUT_SERIES = re.compile(r'code=~"5\.\."|kubelet_evictions|_errors_total|keelson_backup_|gateway_')
 
 
 def install(cluster: Cluster) -> None:
@@ -31,7 +31,7 @@ def install(cluster: Cluster) -> None:
     cluster.push_program(image_in(bundle, "prometheus-operator"), OPERATOR / "bin/operator")
     cluster.push_program(image_in(bundle, reloader), OPERATOR / "bin" / reloader, f"/bin/{reloader}")
     cluster.push_program(image_in(state, "kube-state-metrics"), STATE / "bin/kube-state-metrics")
-    cluster.push_program(f"quay.io/prometheus/prometheus:v{VERSION}", SERVER / "env/bin/prometheus")
+    cluster.push_program(f"quay.io/prometheus/prometheus:v{VERSION}", SERVER / "env/bin/prometheus", "/bin/prometheus")
     roles = sorted(OPERATOR.glob("module/example/rbac/prometheus/prometheus-*.yaml"))
     cluster.apply(bundle, state, *(file.read_text() for file in roles))
 

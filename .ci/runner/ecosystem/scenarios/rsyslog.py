@@ -33,7 +33,9 @@ sleep 86400
 
 def run(cluster: Cluster) -> None:
     content = layer("ecosystem-root").text("/etc/rsyslog.conf", CONFIGURATION)
-    modules = (f"/usr/lib/x86_64-linux-gnu/rsyslog/{name}.so" for name in ("imfile", "lmnet", "lmregexp", "mmkubernetes"))
+    modules = (
+        f"/usr/lib/x86_64-linux-gnu/rsyslog/{name}.so" for name in ("imfile", "lmnet", "lmregexp", "mmkubernetes")
+    )
     cluster.push(IMAGE, content.programs("/usr/sbin/rsyslogd", *modules))
     cluster.kubectl("create", "serviceaccount", "rsyslog")
     cluster.kubectl("create", "clusterrolebinding", "rsyslog", "--clusterrole=view", "--serviceaccount=default:rsyslog")
