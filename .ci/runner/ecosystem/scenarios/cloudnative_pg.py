@@ -68,7 +68,8 @@ def start_writing(cluster: Cluster) -> None:
         "imageName": POSTGRESQL,
         "storage": {"size": "1Gi"},
         "affinity": {"podAntiAffinityType": "required"},
-        "postgresql": {"synchronous": {"method": "any", "number": 1}},
+        # The image has no LLVM.
+        "postgresql": {"parameters": {"jit": "off"}, "synchronous": {"method": "any", "number": 1}},
         "bootstrap": {
             "initdb": {"postInitApplicationSQL": ["create table numbers (n int)", "grant all on numbers to app"]}
         },
