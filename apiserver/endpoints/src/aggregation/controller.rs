@@ -131,12 +131,16 @@ impl Aggregator {
         let before = self.table.load();
         let of_object = |object: &Value| {
             let name = text(object, "/metadata/name");
-            let same =
-                |remote: &&Arc<RemoteApiService>| remote.name == name && object.get("spec") == Some(&remote.spec);
-            match before.remotes.iter().find(same) {
-                Some(remote) => Some(remote.clone()),
-                None => RemoteApiService::new(name, object, &self.outgoing, self.identity.clone()).map(Arc::new),
+            let old = before.remotes.iter().find(|remote| remote.name == name);
+            if let Some(same) = old.filter(|old| object.get("spec") == Some(&old.spec)) {
+                return Some(same.clone());
             }
+            let new = RemoteApiService::new(name, object, &self.outgoing, self.identity.clone())?;
+            // A new priority or CA bundle must not interrupt the API until the next check.
+            if let Some(old) = old.filter(|old| old.service == new.service) {
+                *new.health.lock() = old.health.lock().clone();
+            }
+            Some(Arc::new(new))
         };
         let remotes: Vec<Arc<RemoteApiService>> = objects.iter().filter_map(of_object).collect();
         let is_new = |remote: &&Arc<RemoteApiService>| !before.remotes.iter().any(|old| Arc::ptr_eq(old, remote));
@@ -382,5 +386,21 @@ mod tests {
         until("the server is still known", || !known()).await;
         shutdown.request();
         kept.await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn changed_api_service_stays_available_unless_its_service_changes() {
+        let outgoing = Egress::new(Arc::new(MemoryStore::new(api::codec::set_resource_version)));
+        let aggregator = Aggregator::new(AggregationConfig::default(), outgoing).unwrap();
+        let set = |service: &str, priority: i64| {
+            let spec =
+                json!({"service": {"name": service}, "versionPriority": priority, "insecureSkipTLSVerify": true});
+            aggregator
+                .replace(&[json!({"metadata": {"name": "v1.a"}, "spec": spec})])
+                .remove(0)
+        };
+        set("a", 1).health.lock().available = true;
+        assert!(set("a", 2).is_available());
+        assert!(!set("b", 2).is_available());
     }
 }

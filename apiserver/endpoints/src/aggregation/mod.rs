@@ -51,7 +51,7 @@ pub(crate) struct RemoteApiService {
     health: Mutex<RemoteHealth>,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct RemoteHealth {
     available: bool,
     found: Option<Arc<RemoteDiscovery>>,
