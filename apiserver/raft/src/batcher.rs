@@ -21,6 +21,10 @@ use super::{codec, disk_full};
 
 /// A batch is closed when it reaches this many bytes; a larger transaction is sent alone.
 const BATCH_BYTES: usize = 1 << 20;
+/// After a batch with this many writers, the next one starts no sooner than [`COMMIT_INTERVAL`] after its start. A fast
+/// disk would otherwise get a sync, and every watcher a wake-up, for every few writes.
+const BUSY_WRITERS: usize = 4;
+const COMMIT_INTERVAL: Duration = Duration::from_millis(1);
 /// Time for a leader that has just stepped down to send its outstanding responses.
 const LEADER_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// When the queue is full, callers block.
@@ -67,10 +71,15 @@ pub(super) async fn run(node: Arc<RaftNode>, mut proposals: mpsc::Receiver<Propo
             bytes += next.batch.len();
             batch.push(next);
         }
+        let is_busy = batch.len() >= BUSY_WRITERS && carried.is_none();
+        let next_start = Instant::now() + COMMIT_INTERVAL;
         let mut committing = Box::pin(commit(node.clone(), batch));
         tokio::select! {
             () = &mut committing => {}
             () = leader_is_lost(&node) => drop(tokio::spawn(committing)),
+        }
+        if is_busy && Instant::now() < next_start {
+            tokio::time::sleep_until(next_start).await;
         }
     }
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 /// Large segments keep large values out of sled's blob files.
 const SLED_SEGMENT_BYTES: usize = 8 << 20;
 /// Small, because the state is read once at startup and only written afterwards.
-const SLED_CACHE_BYTES: u64 = 16 << 20;
+const SLED_CACHE_BYTES: u64 = 2 << 20;
 
 /// A key and its new value, or `None` to delete the key.
 pub type RecordChange = (Vec<u8>, Option<Vec<u8>>);

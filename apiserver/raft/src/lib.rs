@@ -366,6 +366,9 @@ impl RaftStore {
     /// Waits until Raft stops on its own, as it does on a disk failure, and returns the reason. Only a restart recovers
     /// from this.
     pub async fn failed(&self) -> String {
+        // The full metrics change with every commit, and would wake the caller's thread each time.
+        let mut server = self.node.raft.server_metrics();
+        while server.changed().await.is_ok() {}
         let mut metrics = self.node.raft.metrics();
         // A dropped sender also means that Raft has stopped.
         let stopped = metrics.wait_for(|m| m.running_state.is_err()).await;
@@ -624,6 +627,12 @@ impl Store for RaftStore {
         let _timer = self.node.metrics.list.start_timer();
         self.prepare_read(query.at).await?;
         self.machine.list(query).await
+    }
+
+    async fn list_topic(&self, query: ListQuery<'_>, topic: WatchTopic<'_>) -> Result<ListResult, StoreError> {
+        let _timer = self.node.metrics.list.start_timer();
+        self.prepare_read(query.at).await?;
+        self.machine.list_topic(query, topic).await
     }
 
     fn watch(&self, prefix: &str, after: Revision) -> Result<StoreWatcher, StoreError> {

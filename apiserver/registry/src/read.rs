@@ -96,7 +96,7 @@ impl Registry {
         }
         let prefix = filter.prefix(access);
         let (at, start) = self.list_start(options)?;
-        let start = start.map(|start| format!("{}{start}", access.kind.prefix));
+        let start = start.map(|start| Arc::<str>::from(format!("{}{start}", access.kind.prefix)));
         let unfiltered = filter.is_empty();
         let wanted = options.limit;
         let mut page = ListPage {
@@ -119,11 +119,11 @@ impl Registry {
                 limit,
                 at: query_at,
             };
-            let answer = self
-                .store
-                .list(query)
-                .await
-                .map_err(|error| list_error(error, !options.continue_.is_empty()))?;
+            let answer = match filter.topic() {
+                Some(topic) => self.store.list_topic(query, topic).await,
+                None => self.store.list(query).await,
+            };
+            let answer = answer.map_err(|error| list_error(error, !options.continue_.is_empty()))?;
             page.revision = answer.revision;
             // Later chunks must come from the same snapshot.
             query_at = ReadAt::Exact(answer.revision);
@@ -135,7 +135,7 @@ impl Registry {
                 }
                 taken += 1;
                 if wanted > 0 {
-                    after = Some(entry.key.to_string());
+                    after = Some(entry.key.clone());
                 }
                 if unfiltered || filter.matches(&entry.value) {
                     page.entries.push(entry);

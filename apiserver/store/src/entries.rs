@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use super::StoreEntry;
 use super::history::entry_size;
+use super::topic_index::TopicIndex;
 
 #[derive(Debug, Default)]
 pub(super) struct EntryMap {
@@ -13,11 +14,12 @@ pub(super) struct EntryMap {
     /// Number of entries per kind prefix.
     counts: HashMap<Box<str>, usize>,
     bytes: usize,
+    topics: Vec<TopicIndex>,
 }
 
 /// The prefix that the keys of a kind share: `<group>/<resource>/`.
 fn kind_prefix(key: &str) -> &str {
-    let second = key.match_indices('/').nth(1);
+    let second = key.bytes().enumerate().filter(|(_, byte)| *byte == b'/').nth(1);
     &key[..second.map_or(0, |(at, _)| at + 1)]
 }
 
@@ -48,13 +50,19 @@ impl EntryMap {
     /// Inserts an entry and returns the one it replaced.
     pub(super) fn insert(&mut self, entry: Arc<StoreEntry>) -> Option<Arc<StoreEntry>> {
         self.add_to_totals(&entry);
-        let previous = self.by_key.insert(entry.key.clone(), entry);
+        let previous = self.by_key.insert(entry.key.clone(), entry.clone());
+        for index in &mut self.topics {
+            index.update(previous.as_ref(), Some(&entry));
+        }
         self.subtract_from_totals(previous.as_deref());
         previous
     }
 
     pub(super) fn remove(&mut self, key: &str) -> Option<Arc<StoreEntry>> {
         let previous = self.by_key.remove(key);
+        for index in &mut self.topics {
+            index.update(previous.as_ref(), None);
+        }
         self.subtract_from_totals(previous.as_deref());
         previous
     }
@@ -74,6 +82,26 @@ impl EntryMap {
         if let Some(count) = self.counts.get_mut(kind_prefix(&entry.key)) {
             *count -= 1;
         }
+    }
+
+    /// The index of the kind that the prefix belongs to.
+    pub(super) fn topic_index(&self, prefix: &str) -> Option<&TopicIndex> {
+        self.topics.iter().find(|index| *index.kind == *kind_prefix(prefix))
+    }
+
+    pub(super) fn index_topics(&mut self, prefix: &str, of: fn(&[u8]) -> &str) {
+        if self.topic_index(prefix).is_none() {
+            let kind = kind_prefix(prefix);
+            let mut index = TopicIndex::new(kind, of);
+            self.range(kind, None)
+                .for_each(|(_, entry)| index.update(None, Some(entry)));
+            self.topics.push(index);
+        }
+    }
+
+    /// Whether the prefix belongs to a kind without entries.
+    pub(super) fn is_kind_empty(&self, prefix: &str) -> bool {
+        self.count(kind_prefix(prefix)) == Some(0)
     }
 
     /// The number of entries under a prefix. Available only for the prefix of a whole kind.

@@ -17,6 +17,7 @@ pub mod quota;
 pub mod reflector;
 pub mod state;
 pub mod steps;
+mod topic_index;
 pub mod vault;
 mod watch;
 
@@ -337,6 +338,11 @@ pub trait Store: Send + Sync + 'static {
 
     /// Lists a range of keys at a single revision.
     async fn list(&self, query: ListQuery<'_>) -> Result<ListResult, StoreError>;
+
+    /// Like `list`, for one topic. Entries of other topics may also be listed.
+    async fn list_topic(&self, query: ListQuery<'_>, _topic: WatchTopic<'_>) -> Result<ListResult, StoreError> {
+        self.list(query).await
+    }
 
     /// Watches the changes to keys under `prefix` after revision `after`.
     ///

@@ -159,6 +159,17 @@ impl StoreStateMachine {
         Ok(page)
     }
 
+    /// Lists one topic locally. The first call for a kind builds its index.
+    pub async fn list_topic(&self, query: ListQuery<'_>, topic: WatchTopic<'_>) -> Result<ListResult, StoreError> {
+        self.wait_for(query.at).await?;
+        loop {
+            if let Some(page) = self.inner.read().state.list_topic(query, topic)? {
+                return Ok(page);
+            }
+            self.inner.write().state.index_topics(query.prefix, topic);
+        }
+    }
+
     async fn wait_for(&self, at: ReadAt) -> Result<(), StoreError> {
         let (ReadAt::AtLeast(requested) | ReadAt::Exact(requested)) = at else {
             return Ok(());
@@ -187,6 +198,14 @@ impl StoreStateMachine {
         let StateMachineInner { state, hub } = &mut *guard;
         let missed = state.after(after)?.filter(|p| p.change.key().starts_with(prefix));
         let backlog = missed
+            .filter(|p| {
+                topic.is_none_or(|topic| {
+                    [p.change.current(), p.change.previous()]
+                        .into_iter()
+                        .flatten()
+                        .any(|entry| topic.contains(entry))
+                })
+            })
             .map(|p| Arc::new(StoreEvent::new(p.revision, p.change.clone())))
             .collect();
         let place = hub.subscribe(prefix, topic);

@@ -83,6 +83,10 @@ impl Store for MemoryStore {
         self.machine.list(query).await
     }
 
+    async fn list_topic(&self, query: ListQuery<'_>, topic: WatchTopic<'_>) -> Result<ListResult, StoreError> {
+        self.machine.list_topic(query, topic).await
+    }
+
     fn watch(&self, prefix: &str, after: Revision) -> Result<StoreWatcher, StoreError> {
         self.machine.watch(prefix, None, after)
     }

@@ -95,6 +95,10 @@ impl Store for QuotaStore {
         self.store.list(query).await
     }
 
+    async fn list_topic(&self, query: ListQuery<'_>, topic: WatchTopic<'_>) -> Result<ListResult, StoreError> {
+        self.store.list_topic(query, topic).await
+    }
+
     fn watch(&self, prefix: &str, after: Revision) -> Result<StoreWatcher, StoreError> {
         self.store.watch(prefix, after)
     }

@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::entries::EntryMap;
+use super::entries::{EntryMap, range};
 use super::history::ChangeHistory;
 use super::{
-    EntryChange, KeyExpectation, ListResult, Revision, RevisionStamper, StoreEntry, StoreError, Txn, TxnCondition,
-    TxnOp, TxnOutcome,
+    EntryChange, KeyExpectation, ListQuery, ListResult, ReadAt, Revision, RevisionStamper, StoreEntry, StoreError, Txn,
+    TxnCondition, TxnOp, TxnOutcome, WatchTopic,
 };
 
 /// How much history is kept for watches and exact reads.
@@ -225,6 +225,10 @@ impl StoreState {
         left: Option<usize>,
     ) -> Result<ListResult, StoreError> {
         self.check_revision(revision)?;
+        // Admission lists several kinds for every write, and most of them have no objects.
+        if revision == self.revision && self.entries.is_kind_empty(prefix) {
+            return Ok(page(std::iter::empty(), limit, revision, None));
+        }
         let now = self.entries.range(prefix, start_after);
         if revision == self.revision {
             let all = || self.entries.count(prefix).filter(|_| start_after.is_none());
@@ -232,6 +236,31 @@ impl StoreState {
         }
         let changed = self.history.values_at(prefix, start_after, revision);
         Ok(page(merge_with_history(now, changed), limit, revision, left))
+    }
+
+    pub(super) fn index_topics(&mut self, prefix: &str, topic: WatchTopic<'_>) {
+        self.entries.index_topics(prefix, topic.of);
+    }
+
+    /// Lists one topic; `None` if its kind is not indexed.
+    pub(super) fn list_topic(
+        &self,
+        query: ListQuery<'_>,
+        topic: WatchTopic<'_>,
+    ) -> Result<Option<ListResult>, StoreError> {
+        let Some(index) = self.entries.topic_index(query.prefix) else {
+            return Ok(None);
+        };
+        let now = range(index.entries(topic.name), query.prefix, query.start_after);
+        Ok(Some(match query.at {
+            ReadAt::Exact(revision) if revision != self.revision => {
+                self.check_revision(revision)?;
+                let changed = self.history.values_at(query.prefix, query.start_after, revision);
+                let then = merge_with_history(now, changed).filter(|entry| topic.contains(entry));
+                page(then, query.limit, revision, None)
+            }
+            _ => page(now.map(|(_, entry)| entry), query.limit, self.revision, None),
+        }))
     }
 
     /// Up to `limit` expired entries.

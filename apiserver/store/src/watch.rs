@@ -22,19 +22,26 @@ const MAX_EVENTS: usize = 8192;
 const MAX_BYTES: usize = 32 << 20;
 /// Buffers are trimmed to the slowest watcher once they hold this many events.
 const TRIM_THRESHOLD: usize = 64;
+const FEW_WATCHERS: usize = 16;
 
 /// A prefix up to its last `/`, which names the channel that its watchers share.
 fn group(prefix: &str) -> &str {
     &prefix[..prefix.rfind('/').map_or(0, |at| at + 1)]
 }
 
-/// A partition of a prefix. All topics of one prefix must use the same partitioning function.
+/// A partition of a prefix. All topics of one kind must use the same partitioning function.
 #[derive(Clone, Copy, Debug)]
 pub struct WatchTopic<'a> {
     /// Computes an object's topic from its stored form.
     pub of: fn(&[u8]) -> &str,
     /// The topic to watch.
     pub name: &'a str,
+}
+
+impl WatchTopic<'_> {
+    pub(super) fn contains(self, entry: &StoreEntry) -> bool {
+        (self.of)(&entry.value) == self.name
+    }
 }
 
 /// The topic channels of one group.
@@ -259,7 +266,8 @@ impl WatchChannel {
         };
         let events: Vec<_> = buffer.events.range(skip as usize..).cloned().collect();
         cursor.store(buffer.end(), Ordering::Relaxed);
-        if buffer.events.len() >= TRIM_THRESHOLD {
+        // Trimming visits every cursor. Channels with few of them are the numerous ones, and must not pin old values.
+        if !events.is_empty() && (buffer.events.len() >= TRIM_THRESHOLD || buffer.cursors.len() <= FEW_WATCHERS) {
             buffer.trim();
         }
         Ok(events)
