@@ -38,6 +38,15 @@ pub(crate) fn resource(definition: &CustomResourceDefinition) -> Option<Resource
     })
 }
 
+/// Drops what no controller reads, which is nearly all of a definition. `kubectl apply` repeats it in an annotation.
+pub(crate) fn without_schemas(mut definition: CustomResourceDefinition) -> CustomResourceDefinition {
+    definition.metadata.annotations = None;
+    for version in &mut definition.spec.versions {
+        version.schema = None;
+    }
+    definition
+}
+
 #[cfg(test)]
 mod tests {
     use api::Object;

@@ -11,6 +11,7 @@ mod custom_resources;
 mod disrupt;
 mod history;
 mod intstr;
+mod label_index;
 mod ownership;
 mod pod_control;
 mod pods;

@@ -36,7 +36,8 @@ use crate::config::Config;
 use crate::controllers::device_taint_eviction::{POOL_INDEX, pool_name};
 use crate::controllers::ingress_informers::IngressInformers;
 use crate::controllers::{attach_detach, trust_bundle_publisher};
-use crate::{ownership, pods};
+use crate::label_index::{self, LABEL};
+use crate::{custom_resources, ownership, pods};
 
 /// The index by [`ownership::index`].
 pub(crate) const OWNER: &str = "owner";
@@ -181,13 +182,13 @@ macro_rules! informers {
 
 informers! {
     pods: CachedPod = |shared: SharedInformer<CachedPod>, _: &Client| {
-        shared.by_owner().by_namespace().index(NODE, |pod| vec![pods::node(pod).to_owned()])
+        shared.by_owner().by_namespace().index(NODE, |pod| vec![pods::node(pod).to_owned()]).index(LABEL, label_index::of_pod)
     };
     nodes: Node = |shared: SharedInformer<Node>, _: &Client| shared;
     /// The Leases of nodes.
     leases: Lease = |_, client: &Client| SharedInformer::new(client, &ListParams::namespace("kube-node-lease"));
     namespaces: Namespace = |shared: SharedInformer<Namespace>, _: &Client| shared;
-    services: Service = |shared: SharedInformer<Service>, _: &Client| shared.by_namespace();
+    services: Service = |shared: SharedInformer<Service>, _: &Client| shared.by_namespace().index(LABEL, label_index::of_service);
     endpoints: Endpoints = |shared: SharedInformer<Endpoints>, _: &Client| shared;
     endpoint_slices: EndpointSlice = |shared: SharedInformer<EndpointSlice>, _: &Client| shared.by_owner();
     replica_sets: ReplicaSet = |shared: SharedInformer<ReplicaSet>, _: &Client| shared.by_owner().by_namespace();
@@ -233,7 +234,10 @@ informers! {
     acme: ConfigMap = |_, client: &Client| {
         SharedInformer::new(client, &ListParams::namespace("kube-system").fields("metadata.name=acme"))
     };
-    definitions: CustomResourceDefinition = |shared: SharedInformer<CustomResourceDefinition>, _: &Client| shared;
+    /// Without their schemas.
+    definitions: CustomResourceDefinition = |_, client: &Client| {
+        SharedInformer::from(Informer::new(client, &ListParams::default()).transform(custom_resources::without_schemas))
+    };
     resource_quotas: ResourceQuota = |shared: SharedInformer<ResourceQuota>, _: &Client| shared.by_namespace();
     resource_claims: ResourceClaim = |shared: SharedInformer<ResourceClaim>, _: &Client| {
         shared.by_owner().index(POOL_INDEX, |claim| {

@@ -18,6 +18,7 @@ use jiff::Timestamp;
 use super::horizontal_pod_autoscaler::kinds;
 use crate::cached_pod::CachedPod;
 use crate::intstr::{Rounding, scaled};
+use crate::label_index::select_pods;
 use crate::pods::{self, elapsed};
 use crate::semantic;
 use crate::setup::{Caches, ControllerSetup, LazyCache, NAMESPACE, SharedInformer, enqueue};
@@ -246,11 +247,7 @@ impl DisruptionController {
             return Ok(Action::Done);
         };
         let mut pods = match selector(&budget) {
-            Some(selector) => {
-                let mut pods = self.caches.pods.by_index(NAMESPACE, &key.namespace);
-                pods.retain(|pod| selector.matches(pod.labels()));
-                pods
-            }
+            Some(selector) => select_pods(&self.caches.pods, &key.namespace, &selector),
             None => Vec::new(),
         };
         pods.retain(|pod| !pods::is_terminated(pod));

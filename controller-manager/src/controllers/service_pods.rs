@@ -11,8 +11,9 @@ use client::{Cache, Event};
 use controller::Queue;
 
 use crate::cached_pod::CachedPod;
+use crate::label_index::{self, LABEL};
 use crate::pods;
-use crate::setup::{Informers, LazyCache, NAMESPACE, is_new_spec};
+use crate::setup::{Informers, LazyCache, is_new_spec};
 
 /// The time of the newest change that an Endpoints or EndpointSlice object reflects, for measuring propagation latency.
 pub(crate) const TRIGGER_TIME: &str = "endpoints.kubernetes.io/last-change-trigger-time";
@@ -127,7 +128,15 @@ fn enqueue_for_pod(event: &Event<CachedPod>, services: &LazyCache<Service>, queu
         return;
     }
     let (pod, previous) = (event.object(), event.previous());
-    for service in services.by_index(NAMESPACE, pod.namespace()) {
+    // A pod without an address is no endpoint.
+    if pod.ips.is_empty() && previous.is_none_or(|pod| pod.ips.is_empty()) {
+        return;
+    }
+    let mut labels = label_index::of_pod(pod);
+    if let Some(previous) = previous.filter(|previous| previous.labels() != pod.labels()) {
+        labels.extend(label_index::of_pod(previous));
+    }
+    for service in labels.iter().flat_map(|label| services.by_index(LABEL, label)) {
         let Some(selector) = selector(&service) else { continue };
         if selector.matches(pod.labels()) || previous.is_some_and(|pod| selector.matches(pod.labels())) {
             queue.add_urgent(service.key());
@@ -140,9 +149,7 @@ pub(crate) fn selected(pods: &Cache<CachedPod>, service: &Service) -> Vec<Arc<Ca
     let Some(selector) = selector(service) else {
         return Vec::new();
     };
-    let mut selected = pods.by_index(NAMESPACE, service.namespace());
-    selected.retain(|pod| selector.matches(pod.labels()));
-    selected
+    label_index::select_pods(pods, service.namespace(), &selector)
 }
 
 /// Whether a pod update can affect endpoints. Most cannot, especially container status updates.

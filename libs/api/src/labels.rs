@@ -115,15 +115,18 @@ impl Selector {
 
     /// The value that the selector requires for `label`, if it allows exactly one.
     pub fn exact(&self, label: &str) -> Option<&str> {
+        self.required_labels()
+            .find(|(key, _)| *key == label)
+            .map(|(_, value)| value)
+    }
+
+    /// The labels that every selected object has.
+    pub fn required_labels(&self) -> impl Iterator<Item = (&str, &str)> {
         let equals = |operator| matches!(operator, Operator::Equals | Operator::DoubleEquals | Operator::In);
-        let wanted = self
-            .requirements
+        self.requirements
             .iter()
-            .filter(|wanted| wanted.key == label && equals(wanted.operator));
-        let mut values = wanted
-            .filter(|wanted| wanted.values.len() == 1)
-            .flat_map(|wanted| &wanted.values);
-        values.next().map(String::as_str)
+            .filter(move |wanted| equals(wanted.operator) && wanted.values.len() == 1)
+            .filter_map(|wanted| Some((wanted.key.as_str(), wanted.values.first()?.as_str())))
     }
 }
 

@@ -46,14 +46,14 @@ struct CacheIndex<T> {
 }
 
 impl<T> CacheIndex<T> {
-    fn insert(&mut self, key: &Arc<ObjectKey>, object: &T) {
-        for value in (self.values)(object) {
+    fn insert(&mut self, key: &Arc<ObjectKey>, values: Vec<String>) {
+        for value in values {
             self.keys.entry(value).or_default().insert(key.clone());
         }
     }
 
-    fn remove(&mut self, key: &ObjectKey, object: &T) {
-        for value in (self.values)(object) {
+    fn remove(&mut self, key: &ObjectKey, values: Vec<String>) {
+        for value in values {
             if let Some(keys) = self.keys.get_mut(&value) {
                 keys.remove(key);
                 if keys.is_empty() {
@@ -89,6 +89,12 @@ impl<T> CacheState<T> {
         }
     }
 
+    fn keys(&self, index: &str, value: &str) -> Option<&HashSet<Arc<ObjectKey>>> {
+        let index = self.indexes.iter().find(|candidate| candidate.name == index);
+        debug_assert!(index.is_some(), "the informer was built without this index");
+        index?.keys.get(value)
+    }
+
     /// Adds or updates an object.
     pub(crate) fn put(&mut self, key: ObjectKey, object: T) -> Event<T> {
         let new = Arc::new(object);
@@ -96,10 +102,14 @@ impl<T> CacheState<T> {
         let key = known.unwrap_or_else(|| Arc::new(key));
         let old = self.objects.insert(key.clone(), new.clone());
         for index in &mut self.indexes {
-            if let Some(old) = &old {
-                index.remove(&key, old);
+            let (before, now) = (
+                old.as_deref().map(&index.values).unwrap_or_default(),
+                (index.values)(&new),
+            );
+            if before != now {
+                index.remove(&key, before);
+                index.insert(&key, now);
             }
-            index.insert(&key, &new);
         }
         match old {
             Some(old) => Event::Updated { old, new },
@@ -111,7 +121,7 @@ impl<T> CacheState<T> {
     pub(crate) fn remove(&mut self, key: &ObjectKey) -> Option<Event<T>> {
         let old = self.objects.remove(key)?;
         for index in &mut self.indexes {
-            index.remove(key, &old);
+            index.remove(key, (index.values)(&old));
         }
         Some(Event::Deleted(old))
     }
@@ -174,13 +184,16 @@ impl<T> Cache<T> {
     /// The objects with this index value; empty if the informer has no such index.
     pub fn by_index(&self, index: &str, value: &str) -> Vec<Arc<T>> {
         let state = self.state.read();
-        let index = state.indexes.iter().find(|candidate| candidate.name == index);
-        debug_assert!(index.is_some(), "the informer was built without this index");
-        let keys = index.and_then(|index| index.keys.get(value));
-        keys.into_iter()
+        state
+            .keys(index, value)
+            .into_iter()
             .flatten()
             .filter_map(|key| state.objects.get(key).cloned())
             .collect()
+    }
+
+    pub fn count_by_index(&self, index: &str, value: &str) -> usize {
+        self.state.read().keys(index, value).map_or(0, HashSet::len)
     }
 
     /// The cache reflects every change up to this revision. 0 before the first list.

@@ -35,8 +35,9 @@ use self::plan::{AutoscalerState, Measurement, Rescale, ScalingMode, current_rep
 use self::selection::SelectorError;
 use self::sources::MetricsClient;
 use self::status::StatusBuilder;
+use crate::label_index::select_pods;
 use crate::semantic;
-use crate::setup::{Caches, ControllerSetup, NAMESPACE};
+use crate::setup::{Caches, ControllerSetup};
 
 /// Attempts for a scale update that conflicts.
 const MAX_SCALE_ATTEMPTS: usize = 5;
@@ -171,8 +172,7 @@ impl HorizontalController {
         let text = scale.status.as_ref().and_then(|status| status.selector.as_deref());
         let text = text.unwrap_or_default();
         let selector = selection::parse(text)?;
-        let mut pods = self.caches.pods.by_index(NAMESPACE, &key.namespace);
-        pods.retain(|pod| selector.matches(pod.labels()));
+        let pods = select_pods(&self.caches.pods, &key.namespace, &selector);
         {
             let mut known = self.known.lock();
             known.selectors.insert(key.clone(), selector.clone());
