@@ -255,10 +255,11 @@ impl AdmissionChain {
     }
 
     async fn mutate_once(&self, request: &AdmissionRequest<'_>, object: &mut Value) -> Result<(), Error> {
+        let mut start = Instant::now();
         for link in self.applicable_plugins(request) {
-            let start = Instant::now();
             let outcome = link.plugin.mutate(&self.context, request, object).await;
-            link.clock
+            start = link
+                .clock
                 .observe(AdmissionStep::Admit, request.operation, start, outcome.is_err());
             outcome?;
         }
@@ -281,11 +282,12 @@ impl Admission for AdmissionChain {
 
     async fn validate(&self, request: &AdmissionRequest<'_>, object: &Value) -> Result<(), Error> {
         let (start, mut outcome) = (Instant::now(), Ok(()));
+        let mut last = start;
         for link in self.applicable_plugins(request) {
-            let start = Instant::now();
             outcome = link.plugin.validate(&self.context, request, object).await;
-            link.clock
-                .observe(AdmissionStep::Validate, request.operation, start, outcome.is_err());
+            last = link
+                .clock
+                .observe(AdmissionStep::Validate, request.operation, last, outcome.is_err());
             if outcome.is_err() {
                 break;
             }

@@ -71,7 +71,14 @@ impl AdmissionTimer {
         }
     }
 
-    pub(super) fn observe(&self, step: AdmissionStep, operation: AdmissionOperation, since: Instant, rejected: bool) {
+    /// Returns the current time, at which the next plugin starts.
+    pub(super) fn observe(
+        &self,
+        step: AdmissionStep,
+        operation: AdmissionOperation,
+        since: Instant,
+        rejected: bool,
+    ) -> Instant {
         let find = || {
             let step = match step {
                 AdmissionStep::Admit => "admit",
@@ -82,13 +89,15 @@ impl AdmissionTimer {
             let count = if self.name.is_some() { 4 } else { 3 };
             self.series.with_label_values(&labels[..count])
         };
-        let seconds = since.elapsed().as_secs_f64();
+        let now = Instant::now();
+        let seconds = (now - since).as_secs_f64();
         if rejected {
             find().observe(seconds);
         } else {
             let place = operation as usize * 2 + step as usize;
             self.passed[place].get_or_init(find).observe(seconds);
         }
+        now
     }
 }
 

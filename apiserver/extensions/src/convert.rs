@@ -60,7 +60,13 @@ impl ConversionWebhooks {
     /// # Errors
     ///
     /// 500 with upstream's message if the webhook fails.
-    pub async fn convert(&self, custom: &CustomStrategy, to: &str, objects: Vec<Value>) -> Result<Vec<Value>, Error> {
+    pub async fn convert(
+        &self,
+        custom: &CustomStrategy,
+        to: &str,
+        mut objects: Vec<Value>,
+    ) -> Result<Vec<Value>, Error> {
+        objects.iter_mut().for_each(api::codec::packed::unpack);
         let definition = &custom.definition;
         let from = objects
             .first()

@@ -53,7 +53,7 @@ impl CustomStrategy {
             return None;
         }
         let mut renamed = object.clone();
-        prune::prune(&mut renamed, &version.schema);
+        prune::prune(&mut renamed, version.schema());
         renamed["apiVersion"] = api_version.into();
         Some(renamed)
     }
@@ -93,18 +93,31 @@ impl CustomStrategy {
     ///
     /// It cannot be decoded.
     pub fn value(&self, message: &[u8]) -> Result<Value, Error> {
+        self.decode(message, codec::proto_to_value)
+    }
+
+    /// Like [`Self::value`], with [packed](codec::packed) field sets.
+    ///
+    /// # Errors
+    ///
+    /// It cannot be decoded.
+    pub fn packed_value(&self, message: &[u8]) -> Result<Value, Error> {
+        self.decode(message, codec::proto_to_packed_value)
+    }
+
+    fn decode(&self, message: &[u8], metadata: value::MetadataDecoder) -> Result<Value, Error> {
         let stored = StoredCustomObject::read(message);
-        let mut object = stored.value(&self.api_version, &self.definition.kind)?;
+        let mut object = stored.value(&self.api_version, &self.definition.kind, metadata)?;
         if stored.fingerprint == self.version().fingerprint {
             return Ok(object);
         }
         // It was written under an earlier schema or in another version.
         let written_in = self.definition.version(stored.version);
         if let Some(version) = written_in.filter(|version| version.fingerprint != stored.fingerprint) {
-            prune::prune(&mut object, &version.schema);
-            default::apply(&mut object, &version.schema);
+            prune::prune(&mut object, version.schema());
+            default::apply(&mut object, version.schema());
         }
-        prune::prune(&mut object, &self.version().schema);
+        prune::prune(&mut object, self.version().schema());
         Ok(object)
     }
 
@@ -115,11 +128,11 @@ impl CustomStrategy {
     pub fn as_written(&self, message: &[u8]) -> Result<Value, Error> {
         let stored = StoredCustomObject::read(message);
         let api_version = self.definition.api_version(stored.version);
-        let mut object = stored.value(&api_version, &self.definition.kind)?;
+        let mut object = stored.value(&api_version, &self.definition.kind, codec::proto_to_value)?;
         let written_in = self.definition.version(stored.version);
         if let Some(version) = written_in.filter(|version| version.fingerprint != stored.fingerprint) {
-            prune::prune(&mut object, &version.schema);
-            default::apply(&mut object, &version.schema);
+            prune::prune(&mut object, version.schema());
+            default::apply(&mut object, version.schema());
         }
         Ok(object)
     }
@@ -147,10 +160,10 @@ impl CustomStrategy {
         let storage = self.definition.storage();
         let mut fingerprint = storage.fingerprint;
         if fingerprint != self.version().fingerprint {
-            prune::prune(object, &storage.schema);
+            prune::prune(object, storage.schema());
             // Only the request version's defaults are persisted; the storage version's are applied on every read.
             let mut full = object.clone();
-            default::apply(&mut full, &storage.schema);
+            default::apply(&mut full, storage.schema());
             if full != *object {
                 fingerprint = 0;
             }
@@ -164,7 +177,7 @@ impl CustomStrategy {
     ///
     /// The metadata is invalid.
     pub fn normalize(&self, object: &mut Value) -> Result<Vec<String>, codec::Error> {
-        let schema = &self.version().schema;
+        let schema = self.version().schema();
         if !object.is_object() {
             let found = validate::type_name(object);
             let expected = "map[string]interface {}";
@@ -189,7 +202,7 @@ impl CustomStrategy {
     }
 
     fn validate_object(&self, cx: &WriteContext<'_>, object: &Value, old: Option<&Value>) -> Vec<FieldError> {
-        let schema = &self.version().schema;
+        let schema = self.version().schema();
         let mut faults = validate::validate("", object, old, schema);
         if let Some(scale) = &self.version().scale {
             faults.extend(validate_replicas(object, &scale.spec_replicas));
@@ -202,7 +215,7 @@ impl CustomStrategy {
 
     /// Validates only the status. Paths in messages are relative to it, as upstream.
     fn validate_status(&self, cx: &WriteContext<'_>, object: &Value, old: &Value) -> Vec<FieldError> {
-        let schema = &self.version().schema;
+        let schema = self.version().schema();
         let mut faults = Vec::new();
         if let (Some(status), Some(schema)) = (object.get("status"), schema.properties.get("status")) {
             faults = validate::validate("", status, old.get("status"), schema);
@@ -228,11 +241,11 @@ impl CustomStrategy {
         old: Option<&Value>,
         faults: &mut Vec<FieldError>,
     ) {
-        let schema = &self.version().schema;
+        let schema = self.version().schema();
         if old.is_none_or(|old| lists::duplicates(old, schema).is_empty()) {
             faults.extend(lists::duplicates(object, schema));
         }
-        let rules = &self.version().rules;
+        let rules = self.version().rules();
         if rules.is_empty() {
             return;
         }
@@ -302,11 +315,11 @@ impl CustomStrategy {
 
 impl Strategy for CustomStrategy {
     fn openapi_schema(&self) -> Option<Arc<Value>> {
-        Some(self.version().document.clone())
+        Some(Arc::new(self.version().document()))
     }
 
     fn default(&self, object: &mut Value) {
-        default::apply(object, &self.version().schema);
+        default::apply(object, self.version().schema());
     }
 
     fn tracks_generation(&self) -> bool {

@@ -1,7 +1,7 @@
 //! A parsed CustomResourceDefinition with the schemas of all its versions. It is parsed once and replaced as a whole
 //! when it changes.
 
-use std::sync::Arc;
+use std::sync::OnceLock;
 
 use api::At;
 use api::apply::CustomSchema;
@@ -52,13 +52,9 @@ pub struct CrdVersion {
     /// As `v1`.
     pub name: String,
     pub served: bool,
-    pub schema: StructuralSchema,
-    /// The schema for server-side apply.
-    pub shape: CustomSchema,
-    /// The raw `openAPIV3Schema`.
-    pub document: Arc<Value>,
-    /// The compiled CEL rules.
-    pub rules: expressions::SchemaRules,
+    document: SchemaDocument,
+    /// Built on first use, because it takes many times the text's memory and most kinds have no objects.
+    compiled: OnceLock<Box<CompiledSchema>>,
     /// Hash of the schema.
     pub fingerprint: u64,
     /// The deprecation warning.
@@ -71,6 +67,29 @@ pub struct CrdVersion {
     pub columns: Vec<PrinterColumn>,
     /// For example `spec.color`.
     pub selectable: Vec<String>,
+}
+
+/// `openAPIV3Schema`.
+enum SchemaDocument {
+    Text(Box<str>),
+    /// For a schema that does not survive a round trip, such as one that came as protobuf and is too deep for JSON.
+    Tree(Value),
+}
+
+impl SchemaDocument {
+    fn new(document: &Value) -> Self {
+        let text = document.to_string();
+        match serde_json::from_str::<Value>(&text) {
+            Ok(parsed) if parsed == *document => Self::Text(text.as_str().into()),
+            _ => Self::Tree(document.clone()),
+        }
+    }
+}
+
+struct CompiledSchema {
+    schema: StructuralSchema,
+    shape: CustomSchema,
+    rules: expressions::SchemaRules,
 }
 
 pub struct CompiledCrd {
@@ -188,12 +207,47 @@ impl CompiledCrd {
     }
 }
 
+impl CompiledSchema {
+    fn new(document: &Value) -> Box<Self> {
+        let schema = StructuralSchema::parse(document);
+        Box::new(Self {
+            shape: super::shape::of_object(&schema),
+            rules: expressions::SchemaRules::new(document),
+            schema,
+        })
+    }
+}
+
 impl CrdVersion {
+    /// The raw `openAPIV3Schema`.
+    pub fn document(&self) -> Value {
+        match &self.document {
+            SchemaDocument::Text(text) => serde_json::from_str(text).unwrap_or_default(),
+            SchemaDocument::Tree(tree) => tree.clone(),
+        }
+    }
+
+    fn compiled(&self) -> &CompiledSchema {
+        self.compiled.get_or_init(|| CompiledSchema::new(&self.document()))
+    }
+
+    pub fn schema(&self) -> &StructuralSchema {
+        &self.compiled().schema
+    }
+
+    /// The schema for server-side apply.
+    pub fn shape(&self) -> &CustomSchema {
+        &self.compiled().shape
+    }
+
+    pub fn rules(&self) -> &expressions::SchemaRules {
+        &self.compiled().rules
+    }
+
     fn read(version: &Value, warning: Option<String>) -> Self {
         let text = |pointer: &str| version.at(pointer).and_then(Value::as_str).unwrap_or("");
         let name = text("/name").to_owned();
-        let document = version.at("/schema/openAPIV3Schema").cloned().unwrap_or_default();
-        let schema = StructuralSchema::parse(&document);
+        let document = version.at("/schema/openAPIV3Schema").unwrap_or(&Value::Null);
         let scale = version.at("/subresources/scale").map(|_| ScalePaths {
             spec_replicas: pointer(text("/subresources/scale/specReplicasPath")),
             status_replicas: pointer(text("/subresources/scale/statusReplicasPath")),
@@ -204,11 +258,9 @@ impl CrdVersion {
         let selectable = list(version, "/selectableFields").iter();
         Self {
             served: flag(version, "/served"),
-            fingerprint: fingerprint(&document),
-            shape: super::shape::of_object(&schema),
-            schema,
-            rules: expressions::SchemaRules::new(&document),
-            document: Arc::new(document),
+            fingerprint: fingerprint(document),
+            document: SchemaDocument::new(document),
+            compiled: OnceLock::new(),
             warning,
             status: version.at("/subresources/status").is_some(),
             scale,
@@ -328,4 +380,18 @@ pub fn texts(value: &Value, pointer: &str) -> Vec<String> {
 
 fn flag(value: &Value, pointer: &str) -> bool {
     value.at(pointer).and_then(Value::as_bool).unwrap_or(false)
+}
+
+/// The CRD without most of its size: its schemas are replaced by their fingerprints, and it has no managed fields.
+pub fn summary(mut crd: Value) -> Value {
+    let versions = crd.at_mut("/spec/versions").and_then(Value::as_array_mut);
+    for schema in versions
+        .into_iter()
+        .flatten()
+        .filter_map(|version| version.get_mut("schema"))
+    {
+        *schema = fingerprint(schema).into();
+    }
+    types::meta::metadata_mut(&mut crd).remove("managedFields");
+    crd
 }

@@ -14,6 +14,9 @@ const REST: u32 = 2;
 const VERSION: u32 = 3;
 const FINGERPRINT: u32 = 4;
 
+/// Determines whether field sets are [packed](api::codec::packed).
+pub(crate) type MetadataDecoder = fn(&'static Message, &[u8]) -> Result<Value, api::codec::Error>;
+
 /// A stored object, not yet decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct StoredCustomObject<'a> {
@@ -70,8 +73,8 @@ impl<'a> StoredCustomObject<'a> {
     /// # Errors
     ///
     /// If it cannot be decoded.
-    pub(crate) fn value(&self, api_version: &str, kind: &str) -> Result<Value, Error> {
-        let mut whole = api::codec::proto_to_value(root()?, self.message).map_err(Error::internal)?;
+    pub(crate) fn value(&self, api_version: &str, kind: &str, decode: MetadataDecoder) -> Result<Value, Error> {
+        let mut whole = decode(root()?, self.message).map_err(Error::internal)?;
         let mut object: Map<String, Value> = serde_json::from_slice(self.rest).map_err(Error::internal)?;
         object.insert("apiVersion".into(), api_version.into());
         object.insert("kind".into(), kind.into());
@@ -146,11 +149,11 @@ mod tests {
             let bytes = encode(&object, "v1", fingerprint).unwrap();
             let stored = StoredCustomObject::read(&bytes);
             prop_assert_eq!((stored.version, stored.fingerprint), ("v1", fingerprint));
-            prop_assert_eq!(&stored.value("a.example/v1", "K").unwrap(), &object);
+            prop_assert_eq!(&stored.value("a.example/v1", "K", api::codec::proto_to_value).unwrap(), &object);
             let text = stored.text("a.example/v1", "K").unwrap();
             prop_assert_eq!(serde_json::from_slice::<Value>(&text).unwrap(), object);
             let stamped = api::codec::set_resource_version(&bytes, 7);
-            let value = StoredCustomObject::read(&stamped).value("a.example/v1", "K").unwrap();
+            let value = StoredCustomObject::read(&stamped).value("a.example/v1", "K", api::codec::proto_to_value).unwrap();
             prop_assert_eq!(&value["metadata"]["resourceVersion"], "7");
             prop_assert_eq!(StoredCustomObject::read(&stamped).fingerprint, fingerprint);
         }

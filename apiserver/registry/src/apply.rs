@@ -148,7 +148,7 @@ impl VersionConverter for ServedVersions<'_> {
         if let Some(custom) = self.0.custom() {
             return custom
                 .version_of(api_version)
-                .map(|version| KindSchema::Shape(&version.shape));
+                .map(|version| KindSchema::Shape(version.shape()));
         }
         Some(KindSchema::Message(self.kind(api_version)?.info.message))
     }
@@ -333,7 +333,7 @@ fn validate_configuration(config: &Value, expected: ExpectedType<'_>) -> Result<
         return Err(Error::bad_request("metadata.managedFields must be nil"));
     }
     let schema = match expected.custom {
-        Some(custom) => KindSchema::Shape(&custom.version().shape),
+        Some(custom) => KindSchema::Shape(custom.version().shape()),
         None => KindSchema::Message(expected.message),
     };
     let Some(why) = schema_violations(schema, config) else {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use api::{At, Error};
 use async_trait::async_trait;
 use daemon::Shutdown;
-use extensions::definition::{CompiledCrd, condition};
+use extensions::definition::{CompiledCrd, condition, summary};
 use extensions::status;
 use jiff::Timestamp;
 use serde_json::Value;
@@ -30,6 +30,7 @@ const CLEANUP_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// A stored CRD and the kinds built from it.
 struct CachedCrd {
     entry: Arc<StoreEntry>,
+    /// Its [`summary`].
     value: Value,
     made: Option<ParsedCrd>,
 }
@@ -112,13 +113,14 @@ impl StoreConsumer for CrdController {
 
 impl CrdController {
     fn upsert(&mut self, entry: Arc<StoreEntry>, before: Option<CachedCrd>) {
-        let value = match self.kind.stored_value(&entry) {
-            Ok(value) => value,
+        let whole = match self.kind.stored_value(&entry) {
+            Ok(whole) => whole,
             Err(error) => {
                 tracing::error!(key = %entry.key, %error, "cannot decode CRD");
                 return;
             }
         };
+        let value = summary(whole.clone());
         let before = before.and_then(|before| Some((before.value, before.made?)));
         let (made, retired) = match before {
             Some((old, made)) if serves_same_kinds(&old, &value) => {
@@ -126,11 +128,11 @@ impl CrdController {
                     (Some(made), None)
                 } else {
                     // Keep watches open until the last object is deleted.
-                    (parse_crd(&value, made.definition.retired.clone()), None)
+                    (parse_crd(&whole, made.definition.retired.clone()), None)
                 }
             }
             before => (
-                parse_crd(&value, CancellationToken::new()),
+                parse_crd(&whole, CancellationToken::new()),
                 before.map(|(_, made)| made.definition.retired.clone()),
             ),
         };
@@ -174,10 +176,15 @@ impl CrdController {
                 .collect();
             let values: Vec<&Value> = others.iter().map(|known| &known.value).collect();
             let now = Timestamp::now();
-            let Some(mut settled) = status::desired_status(&known.value, &values, now) else {
+            let Some(mut desired) = status::desired_status(&known.value, &values, now) else {
                 continue;
             };
-            crate::apply::track_own_status(&self.kind, &known.value, &mut settled, now);
+            let Ok(whole) = self.kind.stored_value(&known.entry) else {
+                continue;
+            };
+            let mut settled = whole.clone();
+            settled["status"] = desired["status"].take();
+            crate::apply::track_own_status(&self.kind, &whole, &mut settled, now);
             // Names must be unique in the group, so no other CRD of the group may change concurrently.
             let conditions = std::iter::once(known).chain(others).map(|known| TxnCondition {
                 key: known.entry.key.to_string(),
@@ -196,8 +203,9 @@ impl CrdController {
                 return;
             }
         };
+        let summary = summary(settled.clone());
         if let Some(known) = self.known.get_mut(key) {
-            let same = serves_same_kinds(&known.value, &settled);
+            let same = serves_same_kinds(&known.value, &summary);
             let before = match same {
                 true => None,
                 false => std::mem::replace(&mut known.made, parse_crd(&settled, CancellationToken::new())),
@@ -220,7 +228,7 @@ impl CrdController {
                 let (Some(Some(entry)), Some(known)) = (entries.into_iter().next(), self.known.get_mut(key)) else {
                     return;
                 };
-                known.value = settled;
+                known.value = summary;
                 meta::metadata_mut(&mut known.value)
                     .insert("resourceVersion".into(), entry.revision.to_string().into());
                 known.entry = entry;

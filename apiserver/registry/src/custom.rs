@@ -94,6 +94,9 @@ impl Registry {
             return kind.encode(object);
         };
         let storage = custom.definition.storage();
+        if storage.name == custom.version().name {
+            return custom.encode(object);
+        }
         if !custom.converts_to(&storage.name) {
             return custom.encode_for_storage(&mut object.clone());
         }

@@ -49,7 +49,7 @@ pub fn decode(
         _ if strict => codec::parse_json_checked(expected.message, body),
         _ => codec::parse_json(body).map(|value| (value, Vec::new())),
     };
-    let (value, mut faults) = read.map_err(|error| match encoding {
+    let (mut value, mut faults) = read.map_err(|error| match encoding {
         Encoding::Yaml => unrecognized_error(expected, format!("error converting YAML to JSON: {error}"), body),
         _ => unrecognized_error(
             expected,
@@ -58,6 +58,7 @@ pub fn decode(
         ),
     })?;
     large_objects::check_complexity(&value)?;
+    codec::packed::invalidate_lookalikes(&mut value);
     if expected.custom.is_none() && !value.is_object() && !value.is_null() {
         const TYPE_META_GO_TYPE: &str =
             r#"struct { APIVersion string "json:\"apiVersion,omitempty\""; Kind string "json:\"kind,omitempty\"" }"#;
@@ -86,6 +87,9 @@ pub fn decode(
 
 /// A message for each field not in the schema: `unknown field "spec.foo"`.
 pub fn unknown_fields(expected: ExpectedType<'_>, value: &Value) -> Vec<String> {
+    if expected.custom.is_none() {
+        return codec::unknown_fields(expected.message, value);
+    }
     let mut found = Vec::new();
     // The caller gets type errors when it normalizes the value.
     let _ = try_normalize(expected, value.clone(), Some(&mut found));
@@ -178,7 +182,7 @@ pub(crate) fn try_normalize(
 /// # Errors
 /// 400 for malformed bytes, 413 as [`large_objects::check_complexity`].
 pub fn from_message(expected: ExpectedType<'_>, message: &[u8]) -> Result<Value, Error> {
-    let value = match expected.custom {
+    let mut value = match expected.custom {
         Some(custom) => custom.value(message)?,
         None => {
             large_objects::check_message(expected.message, message)?;
@@ -189,6 +193,7 @@ pub fn from_message(expected: ExpectedType<'_>, message: &[u8]) -> Result<Value,
         }
     };
     large_objects::check_complexity(&value)?;
+    codec::packed::invalidate_lookalikes(&mut value);
     Ok(value)
 }
 

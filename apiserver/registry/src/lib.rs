@@ -484,10 +484,17 @@ impl ServedResource {
     }
 
     fn decode_stored(&self, message: &[u8]) -> Result<Value, Error> {
+        let mut object = self.decode_packed(message)?;
+        api::codec::packed::unpack(&mut object);
+        Ok(object)
+    }
+
+    /// A stored object with [packed](api::codec::packed) field sets.
+    fn decode_packed(&self, message: &[u8]) -> Result<Value, Error> {
         if let Some(custom) = self.custom() {
-            return custom.value(message);
+            return custom.packed_value(message);
         }
-        let mut value = api::codec::proto_to_value(self.message(), message).map_err(Error::internal)?;
+        let mut value = api::codec::proto_to_packed_value(self.message(), message).map_err(Error::internal)?;
         if let Some(map) = value.as_object_mut() {
             map.insert("apiVersion".into(), self.storage_api_version().into());
             map.insert("kind".into(), (*self.storage.kind).into());

@@ -1,5 +1,6 @@
 //! Patches: JSON patch, JSON merge patch, strategic merge patch.
 
+use api::codec::packed;
 use api::{Error, FieldError, GroupKind, codec, go};
 use serde_json::Value;
 use types::options::{FieldValidation, WriteOptions};
@@ -92,6 +93,24 @@ impl ParsedPatch {
     /// # Errors
     /// 400 or 422 if the patch does not apply.
     pub(crate) fn apply(&self, expected: ExpectedType<'_>, object: &Value) -> Result<Value, Error> {
+        if let PatchBody::Merge(patch) | PatchBody::Strategic(patch) = &self.form
+            && patch["metadata"]["managedFields"].is_null()
+        {
+            return self.apply_directly(expected, object);
+        }
+        self.apply_unpacked(expected, object)
+    }
+
+    /// For a patch that may read or write field sets.
+    fn apply_unpacked(&self, expected: ExpectedType<'_>, object: &Value) -> Result<Value, Error> {
+        let mut object = object.clone();
+        packed::unpack(&mut object);
+        let mut patched = self.apply_directly(expected, &object)?;
+        packed::invalidate_lookalikes(&mut patched);
+        Ok(patched)
+    }
+
+    fn apply_directly(&self, expected: ExpectedType<'_>, object: &Value) -> Result<Value, Error> {
         match &self.form {
             PatchBody::Json => api::patch::json_patch(object, &self.text).map_err(patch_error_to_api_error),
             PatchBody::Merge(patch) => {
@@ -121,7 +140,7 @@ impl ParsedPatch {
         let blame = |why: String| {
             let shown = match &self.form {
                 PatchBody::Strategic(patch) => go::plain(patch),
-                _ => self.apply(expected, object).unwrap_or_default().to_string(),
+                _ => self.apply_unpacked(expected, object).unwrap_or_default().to_string(),
             };
             let fault = FieldError::invalid("patch", shown, why);
             Error::invalid(&GroupKind::new("", ""), "", vec![fault])

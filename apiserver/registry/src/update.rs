@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use api::codec::packed;
 use api::{Error, FieldError};
 use bytes::Bytes;
 use jiff::Timestamp;
@@ -21,7 +22,7 @@ use crate::admission::{AdmissionOperation, AdmissionOptions, AdmissionRequest, A
 const OPTIMISTIC_LOCK_MESSAGE: &str =
     "the object has been modified; please apply your changes to the latest version and try again";
 
-/// Computes the new object, in the storage version, from the current one.
+/// Computes the new object, in the storage version, from the current one, whose field sets are [`packed`].
 pub(super) type UpdateFn<'a> = dyn Fn(&Value) -> Result<Value, Error> + Send + Sync + 'a;
 
 #[derive(Clone, Copy)]
@@ -46,7 +47,8 @@ impl Registry {
         options: &WriteOptions,
     ) -> Result<WriteResult, Error> {
         let kind = &access.kind;
-        let object = convert::to_storage(kind, object);
+        let mut object = convert::to_storage(kind, object);
+        packed::pack(&mut object);
         check_identity(access, &object)?;
         let creates = access.attributes.subresource.is_empty() && kind.strategy.create_on_update();
         let rules = UpdateRules {
@@ -198,11 +200,13 @@ impl Registry {
     ) -> Result<AttemptOutcome, Error> {
         let kind = &access.kind;
         let shown = self.convert_entry(kind, current.clone()).await?;
-        let old = kind.stored_value(&shown)?;
+        let old = kind.decode_packed(&shown.value)?;
         let mut new = match change(&old) {
             Ok(new) => new,
             Err(error) => return Ok(AttemptOutcome::Refused(error)),
         };
+        // Both objects need the same form to be compared.
+        packed::pack(&mut new);
         let checked = check_preconditions(access, &new, &old, rules);
         if let Err(error) = checked.and_then(|()| self.check_growth(access, &new, Some(&old))) {
             return Ok(AttemptOutcome::Refused(error));

@@ -37,6 +37,11 @@ impl UserInfo {
         }
     }
 
+    /// Whether this is [`UserInfo::apiserver`].
+    pub fn is_apiserver(&self) -> bool {
+        self.name == "system:apiserver" && *self == Self::apiserver()
+    }
+
     pub fn in_group(&self, group: &str) -> bool {
         self.groups.iter().any(|g| g == group)
     }

@@ -373,6 +373,9 @@ pub const IMMUTABLE: &str = "field is immutable";
 /// Semantic equality: an empty list, an empty map and null are equal.
 pub fn semantically_equal(one: &Value, other: &Value) -> bool {
     match (one, other) {
+        (Value::Object(a), Value::Object(b)) if a.keys().eq(b.keys()) => {
+            a.values().zip(b.values()).all(|(a, b)| semantically_equal(a, b))
+        }
         (Value::Object(a), Value::Object(b)) => {
             // Compare shared keys only once; twice per level would be exponential in the depth.
             a.iter()

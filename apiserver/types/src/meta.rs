@@ -73,7 +73,7 @@ pub fn generation(object: &Value) -> i64 {
 
 /// Formats a time as `metav1.Time` does.
 pub fn time(at: Timestamp) -> String {
-    at.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
+    format!("{at:.0}")
 }
 
 pub fn generate_name(prefix: &str) -> String {

@@ -8,7 +8,7 @@ use daemon::Shutdown;
 use serde_json::Value;
 use store::reflector::{StoreConsumer, StoreReflector};
 use store::{EntryChange, ListQuery, ListResult, ReadAt, Store, StoreEntry, StoreError, StoreEvent};
-use types::wire::{self, SPEC};
+use types::wire::{self, SPEC, WireValue};
 
 use super::graph::NodeGraph;
 use super::node::NodeAuthorizer;
@@ -29,6 +29,10 @@ const GRAPH: [&str; 5] = [
 /// within it.
 const STATUS: u32 = 3;
 const CLAIM_STATUSES: &[u32] = &[15, 18];
+/// Field numbers in a pod's spec, and those of a container's `env` and `envFrom`.
+const CONTAINERS: u32 = 2;
+const TOLERATIONS: u32 = 22;
+const ENVIRONMENT: &[u32] = &[7, 19];
 
 /// A change to one object; `object` is `None` for a deletion.
 struct IndexUpdate<'a> {
@@ -52,7 +56,17 @@ fn is_irrelevant(change: &EntryChange) -> bool {
 
 /// Strips a pod to the fields that the graph needs.
 fn pod_graph_fields(pod: &[u8]) -> Vec<u8> {
-    let mut part = wire::select_fields(pod, &[SPEC]);
+    let (mut spec, mut part) = (Vec::new(), Vec::new());
+    for field in wire::fields(wire::bytes(pod, SPEC).unwrap_or_default()) {
+        match field {
+            (CONTAINERS, WireValue::Bytes(container)) => {
+                wire::put_bytes(&mut spec, CONTAINERS, &wire::select_fields(container, ENVIRONMENT))
+            }
+            (tag, WireValue::Bytes(bytes)) if tag != TOLERATIONS => wire::put_bytes(&mut spec, tag, bytes),
+            _ => {}
+        }
+    }
+    wire::put_bytes(&mut part, SPEC, &spec);
     for (tag, asked) in [(wire::METADATA, &[wire::ANNOTATIONS][..]), (STATUS, CLAIM_STATUSES)] {
         let field = wire::bytes(pod, tag).unwrap_or_default();
         wire::put_bytes(&mut part, tag, &wire::select_fields(field, asked));

@@ -19,7 +19,7 @@ const MIRROR: &str = "/metadata/annotations/kubernetes.io~1config.mirror";
 #[derive(Debug, Default)]
 pub(crate) struct NodeGraph {
     /// Each pod's node and referenced objects, by namespace and name.
-    pods: HashMap<NamespacedKey, (String, BTreeSet<ReferencedObject>)>,
+    pods: HashMap<NamespacedKey, (String, Box<[ReferencedObject]>)>,
     /// How many pods of a node refer to an object.
     counts: HashMap<String, HashMap<ReferencedObject, usize>>,
     /// Each volume's bound PVC and the Secrets that it needs.
@@ -62,10 +62,10 @@ impl NodeGraph {
                 *counts.entry(object.clone()).or_default() += 1;
             }
         }
-        self.pods.insert(key, (node, objects));
+        self.pods.insert(key, (node, objects.into_iter().collect()));
     }
 
-    fn release(&mut self, node: &str, objects: &BTreeSet<ReferencedObject>) {
+    fn release(&mut self, node: &str, objects: &[ReferencedObject]) {
         let Some(counts) = self.counts.get_mut(node) else {
             return;
         };

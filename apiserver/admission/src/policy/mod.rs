@@ -17,7 +17,6 @@ pub(super) use mutating::MutatingAdmissionPolicies;
 pub(super) use validating::ValidatingAdmissionPolicies;
 
 use registry::admission::AdmissionRequest;
-use types::access::UserInfo;
 
 const GROUP: &str = "admissionregistration.k8s.io";
 
@@ -36,5 +35,5 @@ fn is_about_policies(request: &AdmissionRequest<'_>) -> bool {
 fn applies(request: &AdmissionRequest<'_>) -> bool {
     let exempt = kinds::admission::reserved::is_review(&request.resource.group, &request.resource.resource);
     // The server's own writes must succeed, or there would be no API through which to fix a broken policy.
-    !exempt && *request.user != UserInfo::apiserver()
+    !exempt && !request.user.is_apiserver()
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use api::apply::{self, KindSchema};
+use api::codec::packed;
 use api::{At, Error, schema};
 use extensions::custom::CustomStrategy;
 use registry::admission::AdmissionRequest;
@@ -117,12 +118,14 @@ impl RequestForm {
         if object.is_null() {
             return Ok(Value::Null);
         }
-        Ok(match (self.shape(), self.kind.custom()) {
+        let mut shown = match (self.shape(), self.kind.custom()) {
             (ObjectShape::Whole, Some(custom)) => converted(cx, custom, object).await?,
             (ObjectShape::Whole, None) => convert::from_storage(&self.kind, object.clone()),
             (ObjectShape::Scale, _) => scale::from_object(&self.kind, object),
             (ObjectShape::Other, _) => object.clone(),
-        })
+        };
+        packed::unpack(&mut shown);
+        Ok(shown)
     }
 
     /// The labels of an object in the admission pipeline, which are the same in every version; `None` if it has no
@@ -144,7 +147,7 @@ impl RequestForm {
         let [group, version, kind] = self.kind();
         let schema = match (self.kind.custom(), schema::for_kind(group, version, kind)) {
             (Some(custom), _) if matches!(self.shape(), ObjectShape::Whole) => {
-                KindSchema::Shape(&custom.version().shape)
+                KindSchema::Shape(custom.version().shape())
             }
             (_, Some(message)) => KindSchema::Message(message),
             _ => KindSchema::Shape(&apply::CustomSchema::Deduced),
@@ -186,6 +189,7 @@ impl RequestForm {
                     None => convert::to_storage(&self.kind, normal),
                 };
                 keep_system_fields(&mut new, object);
+                packed::pack(&mut new);
                 asked.kind.strategy.default(&mut new);
                 Ok(new)
             }

@@ -138,7 +138,7 @@ fn exempt(request: &AdmissionRequest<'_>) -> bool {
     let skips_review =
         is_review(&resource.group, &resource.resource) && Feature::ExcludeAdmissionWebhookVirtualResources.enabled();
     // The server's own writes must succeed, or there would be no API through which to fix a broken webhook.
-    skips_review || *request.user == UserInfo::apiserver()
+    skips_review || request.user.is_apiserver()
 }
 
 impl AdmissionWebhooks {

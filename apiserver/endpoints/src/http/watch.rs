@@ -1,5 +1,6 @@
 //! Watch responses: a stream of frames in the negotiated format.
 
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use daemon::Shutdown;
 use discovery::columns;
+use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt};
 use http::{HeaderMap, StatusCode};
 use hyper::upgrade::OnUpgrade;
@@ -21,7 +23,7 @@ use registry::watch::{ResourceWatch, WatchEventType, WatcherEvent, entry_at_revi
 use serde_json::{Value, json};
 use store::{EntryChange, FrameEncoding, StoreEntry};
 use streaming::{upgrade, websocket};
-use tokio::time::Instant;
+use tokio::time::{Instant, Sleep};
 use types::table::IncludeObject;
 use types::wire;
 
@@ -42,7 +44,9 @@ struct RestWatch {
     encoder: WatchEncoder,
     deadline: Instant,
     bookmark: Instant,
-    shutdown: Shutdown,
+    /// This and `shutdown` stay registered between events, since registering takes locks that all watches share.
+    timer: Pin<Box<Sleep>>,
+    shutdown: BoxFuture<'static, ()>,
     finished: bool,
     meter: WatchMeter,
     _gauge: GaugeGuard,
@@ -79,13 +83,14 @@ pub(crate) fn frames(
         watch,
         deadline: now + Duration::from_secs(seconds.min(1 << 30)),
         bookmark: now,
-        shutdown,
+        timer: Box::pin(tokio::time::sleep_until(now)),
+        shutdown: Box::pin(shutdown.token().child_token().cancelled_owned()),
         finished: false,
         meter,
         _gauge: gauge,
     };
-    running.bookmark = running.next_bookmark(now);
-    futures_util::stream::unfold(running, |mut running| async move {
+    running.schedule_bookmark(now);
+    futures_util::stream::unfold(Box::new(running), |mut running| async move {
         let bytes = running.next().await?;
         Some((bytes, running))
     })
@@ -154,27 +159,28 @@ pub(crate) fn error_response(error: &Error, format: ResponseFormat) -> Response 
 }
 
 impl RestWatch {
-    /// When the next bookmark is due: about every minute, and shortly before the end.
-    fn next_bookmark(&self, now: Instant) -> Instant {
+    /// A bookmark is due about every minute, and shortly before the end.
+    fn schedule_bookmark(&mut self, now: Instant) {
         let last = self.deadline.checked_sub(LAST_BOOKMARK).unwrap_or(now);
-        match now + BOOKMARK_EVERY {
+        self.bookmark = match now + BOOKMARK_EVERY {
             regular if last > now => regular.min(last),
             regular => regular,
-        }
+        };
+        self.timer.as_mut().reset(self.bookmark.min(self.deadline));
     }
 
     async fn next(&mut self) -> Option<Bytes> {
         while !self.finished {
             let outcome = tokio::select! {
                 events = self.watch.next() => events?,
-                () = tokio::time::sleep_until(self.bookmark.min(self.deadline)) => {
+                () = &mut self.timer => {
                     if self.deadline <= self.bookmark {
                         return None;
                     }
-                    self.bookmark = self.next_bookmark(Instant::now());
+                    self.schedule_bookmark(Instant::now());
                     Ok(self.watch.bookmark().into_iter().collect())
                 }
-                () = self.shutdown.cancelled() => return None,
+                () = &mut self.shutdown => return None,
             };
             let encoded = outcome.and_then(|events| {
                 let bytes = self.encoder.encode(&events)?;

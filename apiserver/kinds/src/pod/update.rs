@@ -20,6 +20,10 @@ const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 
 /// Validates an update of the pod itself.
 pub(crate) fn pod(root: &FieldCursor<'_>, old: &Value, errors: &mut ErrorList) {
+    // Most updates change labels or finalizers, which no rule here reads.
+    if root.value["spec"] == old["spec"] && root.value["metadata"]["annotations"] == old["metadata"]["annotations"] {
+        return;
+    }
     validate::pod(root, errors);
     validate_annotations(root, old, errors);
     spec(&root.get("spec"), &old["spec"], errors);

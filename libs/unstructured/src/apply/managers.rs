@@ -104,7 +104,7 @@ impl ManagedFieldsEntry {
             "fieldsType": FIELDS_TYPE,
         });
         // The macro would copy it.
-        value["fieldsV1"] = self.fields.into_value();
+        value["fieldsV1"] = self.fields.to_packed_value();
         if let Some(time) = &self.time {
             value["time"] = time.as_str().into();
         }

@@ -1,5 +1,6 @@
 //! Server-side apply: field ownership (`metadata.managedFields`), the changes that an applied configuration makes, and
-//! conflicts. Works on values and the schema, without storage or a clock.
+//! conflicts. Works on values and the schema, without storage or a clock. The resulting field sets are
+//! [packed](codec::packed).
 
 mod check;
 mod compare;
@@ -146,13 +147,13 @@ pub fn apply(
 ) -> Result<Value, Error> {
     check_config(config, writer)?;
     let schema = versions.schema(writer.api_version).ok_or_else(|| unserved(writer))?;
-    let bare = live.map(stripped);
+
     let convert = |live| {
         versions
             .convert(live, writer.api_version)
             .ok_or_else(|| unserved(writer))
     };
-    let converted = bare.as_ref().map(convert).transpose()?;
+    let converted = live.map(convert).transpose()?;
     let attempt = ApplyOperation {
         versions,
         node: SchemaNode::of_schema(schema),
@@ -205,7 +206,7 @@ struct ApplyOperation<'a> {
     schema: KindSchema<'a>,
     node: SchemaNode<'a>,
     writer: FieldManager<'a>,
-    /// In the writer's version, without managed fields.
+    /// In the writer's version.
     live: Option<&'a Value>,
 }
 
@@ -246,6 +247,7 @@ impl ApplyOperation<'_> {
         if merged != *live {
             managers.touch_applied(writer);
         }
+        managers::strip(&mut merged);
         managers.write(&mut merged);
         Ok(Ok(merged))
     }
@@ -315,20 +317,6 @@ type Conflicts = Vec<(String, FieldSet)>;
 
 fn unserved(writer: FieldManager<'_>) -> Error {
     Error::Malformed(format!("{} is not served", writer.api_version))
-}
-
-fn stripped(object: &Value) -> Value {
-    let copy = |(key, value): (&String, &Value)| match value {
-        Value::Object(metadata) if key == "metadata" => {
-            let kept = metadata.iter().filter(|(key, _)| *key != "managedFields");
-            (
-                key.clone(),
-                kept.map(|(key, value)| (key.clone(), value.clone())).collect(),
-            )
-        }
-        _ => (key.clone(), value.clone()),
-    };
-    object.as_object().into_iter().flatten().map(copy).collect()
 }
 
 /// Go's zero value of the object, in which non-pointer structs are present.

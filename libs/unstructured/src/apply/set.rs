@@ -1,5 +1,6 @@
 //! [`FieldSet`]: a set of field paths, and its JSON form `FieldsV1`.
 
+use crate::codec::packed;
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -27,6 +28,29 @@ impl FieldSetNode {
             member: true,
             children: FieldSet::default(),
         }
+    }
+
+    /// Parses the object at the start of the text, which must be part of a packed set.
+    fn take_packed(text: &mut &str) -> Option<Self> {
+        *text = text.strip_prefix('{')?;
+        let mut node = Self::default();
+        while let Some((key, rest)) = packed::split_key(text) {
+            *text = rest;
+            let below = Self::take_packed(text)?;
+            *text = text.strip_prefix(',').unwrap_or(text);
+            if key == "." {
+                node.member = true;
+                continue;
+            }
+            let step = match key.bytes().any(|byte| byte == b'\\') {
+                true => canonical(&serde_json::from_str::<String>(&["\"", key, "\""].concat()).ok()?),
+                false => canonical(key),
+            };
+            node.children.nodes.insert(step?, below);
+        }
+        *text = text.strip_prefix('}')?;
+        node.member |= node.children.nodes.is_empty();
+        Some(node)
     }
 
     fn is_empty(&self) -> bool {
@@ -185,24 +209,44 @@ impl FieldSet {
         }
     }
 
-    /// Converts to `fieldsV1`.
-    pub(crate) fn into_value(self) -> Value {
-        let mut members = Map::new();
-        for (step, node) in self.nodes.into_iter().filter(|(_, node)| !node.is_empty()) {
-            let mut value = node.children.into_value();
-            if let Some(children) = value
-                .as_object_mut()
-                .filter(|children| node.member && !children.is_empty())
-            {
-                children.insert(".".into(), Value::Object(Map::new()));
-            }
-            members.insert(step, value);
+    /// Converts to `fieldsV1`, packed if possible.
+    pub(crate) fn to_packed_value(&self) -> Value {
+        let mut text = Vec::with_capacity(1024);
+        self.write(false, &mut text);
+        let text = String::from_utf8(text).unwrap_or_default();
+        match packed::is_packed(&text) {
+            true => text.into(),
+            false => serde_json::from_str(&text).unwrap_or_default(),
         }
-        members.into()
     }
 
-    /// Parses `fieldsV1`; `None` if it is malformed.
+    #[cfg(test)]
+    pub(crate) fn into_value(self) -> Value {
+        serde_json::from_str(self.to_packed_value().as_str().unwrap()).unwrap()
+    }
+
+    /// `is_member` is whether the path to this subtree is itself in the set.
+    fn write(&self, is_member: bool, out: &mut Vec<u8>) {
+        out.push(b'{');
+        for (index, (step, node)) in self.nodes().filter(|(_, node)| !node.is_empty()).enumerate() {
+            if index > 0 {
+                out.push(b',');
+            } else if is_member {
+                out.extend_from_slice(br#"".":{},"#);
+            }
+            // Writing into a Vec cannot fail.
+            let _ = serde_json::to_writer(&mut *out, step);
+            out.push(b':');
+            node.children.write(node.member, out);
+        }
+        out.push(b'}');
+    }
+
+    /// Parses `fieldsV1`, packed or not; `None` if it is malformed.
     pub(crate) fn from_value(value: &Value) -> Option<Self> {
+        if let Some(mut text) = value.as_str().filter(|text| packed::is_packed(text)) {
+            return Some(FieldSetNode::take_packed(&mut text)?.children);
+        }
         let mut set = FieldSet::default();
         for (step, value) in value.as_object()?.iter().filter(|(step, _)| *step != ".") {
             let members = value.as_object()?;
@@ -300,7 +344,10 @@ mod tests {
         );
         for broken in [json!([]), json!({"f:a": 1}), json!({"x:a": {}}), json!({"k:{": {}})] {
             assert_eq!(FieldSet::from_value(&broken), None);
+            assert_eq!(FieldSet::from_value(&broken.to_string().into()), None);
         }
+        let unusual = json!({"f:line\nbreak": {}});
+        assert_eq!(FieldSet::from_value(&unusual).unwrap().to_packed_value(), unusual);
     }
 
     proptest! {
@@ -318,6 +365,8 @@ mod tests {
             prop_assert_eq!(a.clone().difference(&b).union(&a.intersection(&b)).paths(), paths(&a));
             prop_assert!(a.clone().difference(&b).intersection(&b).is_empty());
             prop_assert_eq!(FieldSet::from_value(&a.clone().into_value()).unwrap().paths(), paths(&a));
+            prop_assert_eq!(a.to_packed_value(), a.clone().into_value().to_string());
+            prop_assert_eq!(&FieldSet::from_value(&a.to_packed_value()).unwrap(), &a);
             prop_assert!(a.clone().outside(&b).intersection(&b).is_empty());
         }
     }

@@ -31,6 +31,8 @@ fn applied(live: Option<&Value>, config: &Value, manager: &str, force: bool) -> 
 }
 
 fn fields_of(object: &Value, manager: &str, operation: &str) -> Option<Value> {
+    let mut object = object.clone();
+    codec::packed::unpack(&mut object);
     let list = object["metadata"]["managedFields"].as_array()?;
     let found = list
         .iter()
@@ -324,6 +326,8 @@ fn malformed_configurations() {
 #[test]
 fn an_item_without_its_key_is_left_to_validation() {
     let made = applied(None, &containers(json!([{"image": "x"}])), "a", false).unwrap();
+    let mut made = made;
+    codec::packed::unpack(&mut made);
     let fields = &made["metadata"]["managedFields"][0]["fieldsV1"]["f:spec"]["f:template"]["f:spec"];
     assert_eq!(
         fields["f:containers"],

@@ -1,9 +1,10 @@
 //! Parses JSON into a [`Value`] with upstream's limits and error messages, and writes JSON incrementally.
 
 use super::Error;
+use super::packed;
 use super::proto_read::Sink;
 use super::unknown::{content, is_known};
-use crate::schema::{FieldType, Message};
+use crate::schema::{Field, FieldType, Message};
 use serde::de::{DeserializeSeed, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::map::Entry;
 use serde_json::{Map, Number, Value};
@@ -265,11 +266,10 @@ impl<'a> JsonSink<'a> {
         self.out.push(b'"');
     }
 
-    fn display(&mut self, value: impl fmt::Display) {
-        use std::io::Write as _;
+    fn scalar(&mut self, value: impl serde::Serialize) {
         self.separate();
         // Writing into a Vec cannot fail.
-        let _ = write!(self.out, "{value}");
+        let _ = serde_json::to_writer(&mut *self.out, &value);
     }
 }
 
@@ -283,6 +283,13 @@ impl Sink for JsonSink<'_> {
         self.separate();
         self.quoted(key);
         self.out.push(b':');
+    }
+
+    fn field(&mut self, field: &Field) {
+        self.separate();
+        self.out.push(b'"');
+        self.out.extend_from_slice(field.json.as_bytes());
+        self.out.extend_from_slice(b"\":");
     }
 
     fn end_object(&mut self) {
@@ -299,20 +306,20 @@ impl Sink for JsonSink<'_> {
     }
 
     fn null(&mut self) {
-        self.display("null");
+        self.scalar(());
     }
 
     fn boolean(&mut self, value: bool) {
-        self.display(value);
+        self.scalar(value);
     }
 
     fn integer(&mut self, value: i64) {
-        self.display(value);
+        self.scalar(value);
     }
 
     fn double(&mut self, value: f64) {
         match number(value) {
-            Some(number) => self.display(number),
+            Some(number) => self.scalar(number),
             None => self.null(),
         }
     }
@@ -325,7 +332,9 @@ impl Sink for JsonSink<'_> {
     fn raw(&mut self, json: &[u8]) -> Result<(), Error> {
         // Deserializing into `IgnoredAny` does not validate UTF-8.
         let text = std::str::from_utf8(json).map_err(|_| Error::Json("invalid UTF-8 in JSON".into()))?;
-        serde_json::from_str::<IgnoredAny>(text).map_err(|error| syntax(json, &error))?;
+        if !packed::is_packed(text) {
+            serde_json::from_str::<IgnoredAny>(text).map_err(|error| syntax(json, &error))?;
+        }
         self.separate();
         self.out.extend_from_slice(json.trim_ascii());
         Ok(())
@@ -338,9 +347,22 @@ pub(super) struct ValueSink {
     open: Vec<(Option<String>, Value)>,
     key: Option<String>,
     root: Value,
+    packs: bool,
 }
 
 impl ValueSink {
+    pub(super) fn packing() -> Self {
+        Self {
+            packs: true,
+            ..Self::default()
+        }
+    }
+
+    /// Whether the next value is a field set of the object itself, and not of a template in it.
+    fn is_at_field_set(&self) -> bool {
+        self.key.as_deref() == Some(packed::FIELD) && matches!(&self.open[..], [_object, _metadata, _entries, _entry])
+    }
+
     pub(super) fn finish(self) -> Value {
         self.root
     }
@@ -411,7 +433,10 @@ impl Sink for ValueSink {
     }
 
     fn raw(&mut self, json: &[u8]) -> Result<(), Error> {
-        let value = parse_json(json)?;
+        let value = match std::str::from_utf8(json) {
+            Ok(text) if self.packs && self.is_at_field_set() && packed::is_packed(text) => text.into(),
+            _ => parse_json(json)?,
+        };
         self.put(value);
         Ok(())
     }

@@ -9,6 +9,7 @@ mod error;
 mod json;
 mod normal;
 mod numbers;
+pub mod packed;
 mod proto_read;
 mod proto_write;
 #[doc(hidden)]
@@ -27,7 +28,7 @@ pub use error::Error;
 pub use json::{parse_json, parse_json_checked, parse_json_strict};
 pub use normal::normalize;
 pub use numbers::whole_numbers;
-pub use proto_read::{proto_to_json, proto_to_value};
+pub use proto_read::{proto_to_json, proto_to_packed_value, proto_to_value};
 pub use proto_write::value_to_proto;
 pub(crate) use unknown::is_known;
 pub use unknown::{prune_unknown, unknown_fields};

@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 const MAX_DEPTH: usize = 32;
 
 /// Equivalent to [`value_to_proto`] followed by [`proto_to_value`]: checks types and drops nulls, unknown fields and
-/// zero values that Go omits.
+/// zero values that Go omits. [Packed](super::packed) field sets may come out in either form.
 pub fn normalize(message: &'static Message, mut value: Value) -> Result<Value, Error> {
     match object(message, &mut value, MAX_DEPTH) {
         Some(()) => Ok(value),
@@ -76,7 +76,7 @@ fn single(ty: FieldType, value: &mut Value, depth: usize) -> Option<()> {
         (FieldType::Message(message), value) => object(message, value, depth),
         (FieldType::Bool, Value::Bool(_))
         | (FieldType::String | FieldType::IntOrString, Value::String(_))
-        | (FieldType::RawJson, Value::Object(_)) => Some(()),
+        | (FieldType::RawJson, Value::Object(_) | Value::String(_)) => Some(()),
         (FieldType::Int64, value) => value.as_i64().map(drop),
         (FieldType::Int32 | FieldType::IntOrString, value) => i32::try_from(value.as_i64()?).ok().map(drop),
         (FieldType::Quantity, Value::String(text)) => {

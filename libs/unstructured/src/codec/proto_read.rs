@@ -14,6 +14,10 @@ use serde_json::Value;
 pub(super) trait Sink {
     fn begin_object(&mut self);
     fn key(&mut self, key: &str);
+    /// A key from the schema, which needs no escaping.
+    fn field(&mut self, field: &Field) {
+        self.key(field.json);
+    }
     fn end_object(&mut self);
     fn begin_array(&mut self);
     fn end_array(&mut self);
@@ -28,8 +32,17 @@ pub(super) trait Sink {
 
 /// The JSON form of a message, without its own `apiVersion` and `kind`.
 pub fn proto_to_value(message: &'static Message, bytes: &[u8]) -> Result<Value, Error> {
+    to_value(message, bytes, ValueSink::default)
+}
+
+/// Like [`proto_to_value`], with [packed](super::packed) field sets.
+pub fn proto_to_packed_value(message: &'static Message, bytes: &[u8]) -> Result<Value, Error> {
+    to_value(message, bytes, ValueSink::packing)
+}
+
+fn to_value(message: &'static Message, bytes: &[u8], sink: fn() -> ValueSink) -> Result<Value, Error> {
     slots::with_merged_parts(message, bytes, |bytes| {
-        let mut sink = ValueSink::default();
+        let mut sink = sink();
         object(message, bytes, &mut sink, None, slots::MAX_DEPTH)?;
         Ok(sink.finish())
     })
@@ -88,7 +101,7 @@ fn members(message: &'static Message, bytes: &[u8], sink: &mut impl Sink, depth:
             _ if !slots.has(index) => absent(field, sink)?,
             FieldType::Message(inner) if !field.repeated => {
                 let content = slots.single(index)?;
-                sink.key(field.json);
+                sink.field(field);
                 object(inner, content, sink, None, depth)?;
             }
             _ => present(field, slots.all(index), sink, depth)?,
@@ -101,7 +114,7 @@ fn absent(field: &Field, sink: &mut impl Sink) -> Result<(), Error> {
     if field.absent == AbsentEncoding::Skip {
         return Ok(());
     }
-    sink.key(field.json);
+    sink.field(field);
     write_absent_value(field, sink)
 }
 
@@ -139,11 +152,11 @@ fn zero(ty: FieldType, sink: &mut impl Sink) -> Result<(), Error> {
 fn present(field: &Field, mut occurrences: Occurrences<'_>, sink: &mut impl Sink, depth: usize) -> Result<(), Error> {
     let message = occurrences.message();
     if let FieldType::Map(value) = field.ty {
-        sink.key(field.json);
+        sink.field(field);
         return map(message, *value, occurrences, sink, depth);
     }
     if field.repeated {
-        sink.key(field.json);
+        sink.field(field);
         sink.begin_array();
         occurrences.try_for_each(|payload| match (field.ty, field.type_meta()) {
             (FieldType::Message(inner), Some(type_meta)) => {
@@ -160,7 +173,7 @@ fn present(field: &Field, mut occurrences: Occurrences<'_>, sink: &mut impl Sink
     if is_unset(message, field, payload)? {
         return absent(field, sink);
     }
-    sink.key(field.json);
+    sink.field(field);
     value(message, field.ty, payload, sink, depth)
 }
 

@@ -2,6 +2,7 @@
 //! form that Go would re-encode.
 
 use super::Error;
+use super::packed;
 use super::scalar::{self, IntOrStr};
 use super::slots::MAX_FIELDS;
 use super::time;
@@ -26,7 +27,7 @@ pub fn value_to_proto(message: &'static Message, value: &Value) -> Result<Vec<u8
         Value::Null => return Ok(Vec::new()),
         other => return Err(writer.root_mismatch(message, other)),
     };
-    let mut out = Vec::with_capacity(256);
+    let mut out = Vec::with_capacity(1024);
     writer.members(message, members, &mut out)?;
     Ok(out)
 }
@@ -56,6 +57,11 @@ impl ProtoWriter {
         Error::Json(format!(
             "json: cannot unmarshal {found} into Go value of type {expected}"
         ))
+    }
+
+    /// Whether the value is a field set of the object itself. The root may be the object or its metadata.
+    fn is_at_field_set(&self) -> bool {
+        matches!(self.path[..], [_, _, packed::FIELD] | [_, packed::FIELD])
     }
 
     fn mismatch(&self, found: String, expected: String) -> Error {
@@ -184,6 +190,9 @@ impl ProtoWriter {
             }
             (FieldType::Time | FieldType::MicroTime, Value::String(text)) => {
                 put_time(ty, tag, text, out)?;
+            }
+            (FieldType::RawJson, Value::String(text)) if self.is_at_field_set() && packed::is_packed(text) => {
+                scalar::put_text(out, tag, text);
             }
             (FieldType::RawJson, value) => {
                 let starts = [tag, 1].map(|tag| wire::begin_nested(out, tag));

@@ -25,6 +25,8 @@ pub struct FieldSlots<'a> {
 
 impl<'a> FieldSlots<'a> {
     /// Skips unknown fields, like proto2 decoders.
+    // Inlined so that the slots are not copied.
+    #[inline(always)]
     pub fn read(message: &'static Message, bytes: &'a [u8]) -> Result<Self, Error> {
         let mut found = FieldSlots {
             message,

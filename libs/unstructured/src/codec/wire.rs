@@ -30,6 +30,7 @@ impl<'a> WireReader<'a> {
     }
 
     /// The next field's number and payload; `None` at the end.
+    #[inline]
     pub fn field(&mut self) -> Result<Option<(u32, Payload<'a>)>, &'static str> {
         if self.at >= self.bytes.len() {
             return Ok(None);
@@ -53,6 +54,7 @@ impl<'a> WireReader<'a> {
         Ok(Some((tag, payload)))
     }
 
+    #[inline]
     fn take(&mut self, length: usize) -> Result<&'a [u8], &'static str> {
         let rest = &self.bytes[self.at..];
         let taken = rest.get(..length).ok_or("unexpected end")?;
@@ -64,7 +66,18 @@ impl<'a> WireReader<'a> {
         self.take(N)?.try_into().map_err(|_| "unexpected end")
     }
 
+    #[inline]
     fn varint(&mut self) -> Result<u64, &'static str> {
+        match self.bytes.get(self.at) {
+            Some(&byte) if byte < 0x80 => {
+                self.at += 1;
+                Ok(byte.into())
+            }
+            _ => self.long_varint(),
+        }
+    }
+
+    fn long_varint(&mut self) -> Result<u64, &'static str> {
         let mut value = 0u64;
         for (index, byte) in self.bytes[self.at..].iter().take(10).enumerate() {
             value |= u64::from(byte & 0x7f) << (7 * index);

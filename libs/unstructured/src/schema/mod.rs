@@ -155,10 +155,9 @@ impl Message {
 
     /// Finds a field by JSON name, including in inlined messages.
     pub fn field(&self, json: &str) -> Option<&'static Field> {
-        self.fields.iter().find_map(|field| match field.ty {
-            FieldType::Message(inner) if field.inlined => inner.field(json),
-            _ => (field.json == json).then_some(field),
-        })
+        let own = self.fields.iter().find(|field| field.json == json && !field.inlined);
+        let mut inlined = self.fields.iter().filter(|field| field.inlined);
+        own.or_else(|| inlined.find_map(|field| field.ty.message()?.field(json)))
     }
 
     /// The fields that the JSON object shows, inlined ones included.
