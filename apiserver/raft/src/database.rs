@@ -3,11 +3,12 @@
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 /// Large segments keep large values out of sled's blob files.
 const SLED_SEGMENT_BYTES: usize = 8 << 20;
 /// Small, because the state is read once at startup and only written afterwards.
-const SLED_CACHE_BYTES: u64 = 2 << 20;
+const SLED_CACHE_BYTES: u64 = 16 << 20;
 
 /// A key and its new value, or `None` to delete the key.
 pub type RecordChange = (Vec<u8>, Option<Vec<u8>>);
@@ -106,8 +107,21 @@ impl StateDatabase for SledDatabase {
         self.db.flush().map_err(error_to_string)?;
         let path = self.path.clone();
         drop(self);
+        wait_for_unlock(&path).map_err(|e| e.to_string())?;
         sync_all(&path).map_err(|e| e.to_string())
     }
+}
+
+/// sled's background threads keep its file locked a little longer than its handle, which would fail the next open.
+fn wait_for_unlock(dir: &Path) -> io::Result<()> {
+    let file = File::open(dir.join("db"))?;
+    for _ in 0..200 {
+        if file.try_lock().is_ok() {
+            return file.unlock();
+        }
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    Ok(())
 }
 
 /// Recursively fsyncs all files and directories under `dir`.

@@ -147,6 +147,17 @@ impl StateFile {
         self.open.as_deref().ok_or_else(|| "not open".to_owned())
     }
 
+    pub(super) fn is_open(&self) -> bool {
+        self.open.is_some()
+    }
+
+    /// Syncs and closes the database until the next write.
+    pub(super) fn release(&mut self) -> SledResult<()> {
+        self.open
+            .take()
+            .map_or(Ok(()), |open| catch_sled_panic(|| open.close()))
+    }
+
     fn store(&mut self, changes: Vec<RecordChange>) -> SledResult<()> {
         catch_sled_panic(|| self.ensure_open()?.write(DatabaseTable::Objects, changes))
     }
@@ -228,9 +239,7 @@ impl StateFile {
             open.write(DatabaseTable::History, batch)
         })?;
         let marker = encode_marker(self.tally, tally, compacted);
-        if let Some(open) = self.open.take() {
-            catch_sled_panic(|| open.close())?;
-        }
+        self.release()?;
         let sealed = self.disk.write_atomic(&self.clean_marker_path(), &marker);
         sealed.map_err(|e| e.to_string())
     }
@@ -502,5 +511,37 @@ mod tests {
             flipped[bit / 8] ^= 1 << (bit % 8);
             assert_eq!(revision(&flipped), None, "bit {bit}");
         }
+    }
+
+    #[test]
+    fn writes_between_releases_are_restored() {
+        let (dir, disk): (_, Arc<dyn Disk>) = (tempfile::tempdir().unwrap(), Arc::new(LocalDisk));
+        let open = || StateFile::open(&disk, dir.path(), Arc::new(PlaintextVault)).unwrap();
+        let (mut file, mut state) = (open().0, HashMap::new());
+        for revision in 1..=10 {
+            let pending = (revision * 100..).take(300).map(|number| {
+                let key: Arc<str> = format!("core/pods/a/{number}").into();
+                let now = Arc::new(StoreEntry::new(key.clone(), 1, revision, vec![0; 3000].into(), None));
+                (
+                    key.clone(),
+                    PendingWrite {
+                        stored: state.insert(key, now.clone()),
+                        now: Some(now),
+                    },
+                )
+            });
+            file.write(&pending.collect(), &AppliedPosition::default(), || {})
+                .unwrap();
+            file.release().unwrap();
+            assert!(!file.is_open());
+        }
+        file.close(0, std::iter::empty()).unwrap();
+        let restored = open().1.expect("the state is trusted").entries;
+        assert_eq!(restored.len(), 1200);
+        assert!(
+            restored
+                .iter()
+                .all(|entry| entry.revision == state[&entry.key].revision)
+        );
     }
 }

@@ -30,6 +30,13 @@ const MAX_SAVED_HISTORY_BYTES: usize = 16 << 20;
 /// Maximum pause between two write batches.
 const MAX_BATCH_PAUSE: Duration = Duration::from_millis(20);
 
+/// An open sled database keeps about 60 MB after a burst, whatever its cache size. It is therefore closed when the
+/// backlog is below the first size, and reopened at the second, which takes a fraction of a second at shutdown.
+const CLOSE_BELOW_BYTES: usize = 512 << 10;
+const REOPEN_AT_BYTES: usize = 8 << 20;
+/// The cost of writing a key, as if it were part of the value.
+const KEY_COST_BYTES: usize = 2 << 10;
+
 /// The state and its position in the log.
 #[derive(Debug)]
 pub(super) struct AppliedState {
@@ -152,6 +159,19 @@ impl AppliedState {
         self.progress.lock().rewrite = true;
     }
 
+    /// The size of the changes that sled does not have yet.
+    fn backlog_bytes(&self) -> usize {
+        let progress = self.progress.lock();
+        if progress.rewrite || progress.pending.len() * KEY_COST_BYTES >= REOPEN_AT_BYTES {
+            return usize::MAX;
+        }
+        let entries = progress
+            .pending
+            .values()
+            .flat_map(|write| write.stored.iter().chain(&write.now));
+        progress.pending.len() * KEY_COST_BYTES + entries.map(|entry| entry.value.len()).sum::<usize>()
+    }
+
     /// Writes the state to sled. `wait` is called between batches.
     fn flush(&self, file: &mut StateFile, mut wait: impl FnMut(Duration)) -> Result<(), String> {
         let mut progress = self.progress.lock();
@@ -227,12 +247,21 @@ fn write_state(applied: &AppliedState, mut file: StateFile, stopped: &mpsc::Rece
             Err(RecvTimeoutError::Timeout) => false,
             Err(RecvTimeoutError::Disconnected) => return,
         };
-        let flushed = applied.flush(&mut file, |pause| {
+        let backlog = applied.backlog_bytes();
+        if !orderly && !file.is_open() && backlog < REOPEN_AT_BYTES {
+            continue;
+        }
+        let mut flushed = applied.flush(&mut file, |pause| {
             // Do not pause once shutdown has begun.
             if heard == Err(RecvTimeoutError::Timeout) {
                 heard = stopped.recv_timeout(pause);
             }
         });
+        if heard == Err(RecvTimeoutError::Timeout) && backlog < CLOSE_BELOW_BYTES {
+            flushed = flushed
+                .and_then(|()| file.release())
+                .inspect_err(|_| applied.request_rewrite());
+        }
         if let Err(why) = &flushed {
             tracing::warn!(why, "cannot write the state");
         }
