@@ -440,7 +440,7 @@ mod tests {
         assert_eq!(
             [heard("whole"), heard("one"), heard("two")],
             [1, 1, 0],
-            "the past is told to all"
+            "missed events are filtered too"
         );
         for (value, expected) in [
             ("one", [1, 1, 0]),

@@ -54,22 +54,22 @@ async fn hottest_requests_keep_their_allocation_counts() {
     let renewal = |i| json!({"spec": {"renewTime": format!("2026-01-01T00:00:{i}.000000Z")}});
     let map = |i| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "m"}, "data": {"a": format!("{}", i % 2)}});
     let requests: [(_, _, _, Body, usize); 5] = [
-        (Method::POST, format!("{core}/pods"), JSON, pod, 1156),
+        (Method::POST, format!("{core}/pods"), JSON, pod, 1089),
         (Method::GET, format!("{core}/pods/p10"), "", |_| Value::Null, 622),
         (
             Method::PATCH,
             format!("{core}/pods/p10/status"),
             STRATEGIC,
             status,
-            1603,
+            1433,
         ),
-        (Method::PATCH, format!("{leases}/default"), STRATEGIC, renewal, 628),
+        (Method::PATCH, format!("{leases}/default"), STRATEGIC, renewal, 580),
         (
             Method::PATCH,
             format!("{core}/configmaps/m"),
             "application/apply-patch+yaml",
             map,
-            757,
+            695,
         ),
     ];
     let mut changed = Vec::new();

@@ -515,3 +515,23 @@ async fn object_writer_does_not_own_status() {
     }
     server.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn patches_see_field_sets_as_objects() {
+    let (server, _) = start().await;
+    let (http, path) = (RawAdminClient::new(&server), format!("{MAPS}/m"));
+    let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "m"}, "data": {"a": "1", "b": "2"}});
+    apply(&http, &path, "m", &map).await;
+    let expected = [r#"m Apply : {"f:data":{"f:b":{}}}"#];
+    let patch = json!([{"op": "remove", "path": "/metadata/managedFields/0/fieldsV1/f:data/f:a"}]);
+    let (_, mut object) = http
+        .write(Method::PATCH, &path, "application/json-patch+json", patch.to_string())
+        .await;
+    assert_eq!(managers(&object), expected);
+    // A string is malformed even if it contains a field set, so the managers stay.
+    object["metadata"]["managedFields"][0]["fieldsV1"] = r#"{"f:data":{"f:a":{}}}"#.into();
+    for (method, content_type) in [(Method::PUT, JSON), (Method::PATCH, MERGE)] {
+        let (_, written) = http.write(method, &path, content_type, object.to_string()).await;
+        assert_eq!(managers(&written), expected);
+    }
+}

@@ -442,6 +442,12 @@ async fn names_are_generated_and_objects_normalized_after_mutation() {
     assert!(name.starts_with("gen-") && name.len() == 9, "{name}");
 
     let asked = hooks.take();
+    for (_, review) in &asked {
+        assert_eq!(
+            review["object"]["metadata"]["managedFields"][0]["fieldsV1"]["f:metadata"]["f:generateName"],
+            json!({})
+        );
+    }
     // The webhook timeouts may exceed the request timeout.
     assert_eq!(asked[0].0, "/mutate?timeout=3s");
     assert_eq!(

@@ -169,7 +169,13 @@ impl ResponseFormat {
         Ok(if self.pretty {
             text::indent(&json).into()
         } else {
-            [&json[..], b"\n"].concat().into()
+            match json.try_into_mut() {
+                Ok(mut unshared) => {
+                    unshared.extend_from_slice(b"\n");
+                    unshared.freeze()
+                }
+                Err(cached) => [&cached[..], b"\n"].concat().into(),
+            }
         })
     }
 
