@@ -79,7 +79,14 @@ pub async fn run(implementation: Implementation) -> Result<()> {
 }
 
 fn start_kwok(fixture: &ServerFixture) -> Result<ChildProcess> {
-    let tool = testing::tool("kwok");
+    let (tool, config) = (testing::tool("kwok"), fixture.directory.path().join("kwok.json"));
+    // With its default of four workers, kwok renews the Leases of 5,000 nodes only half as often as kubelets do.
+    let options = json!({"nodeLeaseParallelism": 64, "podPlayStageParallelism": 32});
+    std::fs::write(
+        &config,
+        json!({"apiVersion": "config.kwok.x-k8s.io/v1alpha1", "kind": "KwokConfiguration", "options": options})
+            .to_string(),
+    )?;
     ChildProcess::spawn(
         Command::new(tool.join("kwok"))
             .arg(
@@ -93,6 +100,7 @@ fn start_kwok(fixture: &ServerFixture) -> Result<ChildProcess> {
                 "--node-ip=192.0.2.1",
                 "--v=WARN",
             ])
+            .arg(format!("--config={}", config.display()))
             .args(STAGES.map(|stage| format!("--config={}/stages/{stage}.yaml", tool.display()))),
     )
 }
@@ -193,6 +201,7 @@ async fn measure(fixture: &ServerFixture, controllers: &Controllers, phase: Phas
         probe_lists(&lister, &is_running)
     )?;
     let pods = (numbers.len() * REPLICAS) as f64;
+    let resident: u64 = pids.iter().copied().map(process::resident).sum::<Result<_>>()?;
     let peak: u64 = pids.iter().copied().map(process::peak).sum::<Result<_>>()?;
     report::print(&BenchmarkResult {
         name: &format!("{phase:?} {pods} pods"),
@@ -208,6 +217,7 @@ async fn measure(fixture: &ServerFixture, controllers: &Controllers, phase: Phas
             Measurement::new("p99 pod startup, ms", p99(startups), None),
             Measurement::new("control plane CPU, ms/pod", millis(cpu()? - before) / pods, None),
             Measurement::new("sum of peak memory, MB", peak as f64 / 1e6, None),
+            Measurement::new("memory at the end, MB", resident as f64 / 1e6, None),
         ],
     });
     Ok(())

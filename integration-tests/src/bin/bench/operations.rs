@@ -17,8 +17,9 @@ const WIDGETS: &str = "/apis/bench.keelson.dev/v1/namespaces/bench/widgets";
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/bench/leases";
 /// Objects of each kind that are changed.
 const OBJECTS: usize = 3_000;
-/// Idle time before memory is read.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
+/// Idle time before memory is read, in which both implementations release some.
+const RELEASE_TIME: Duration = Duration::from_secs(25);
 
 /// Less is better.
 pub struct Cost {
@@ -80,8 +81,7 @@ impl Run {
         Ok(())
     }
 
-    async fn memory(&mut self, name: &str, pids: Vec<u32>) -> Result<()> {
-        tokio::time::sleep(SETTLE_TIME).await;
+    fn memory(&mut self, name: &str, pids: Vec<u32>) -> Result<()> {
         let bytes: u64 = pids.into_iter().map(process::resident).sum::<Result<_>>()?;
         self.record(name, "MB", bytes as f64 / 1e6);
         Ok(())
@@ -90,8 +90,8 @@ impl Run {
     async fn pods(&mut self) -> Result<()> {
         let pod = serde_json::from_slice(&requests::pod("", false))?;
         self.create("pod", PODS, POD_COUNT, &pod).await?;
-        self.memory("Memory with 10,000 pods", self.fixture.server.pids().collect())
-            .await?;
+        tokio::time::sleep(RELEASE_TIME).await;
+        self.memory("Memory with 10,000 pods", self.fixture.server.pids().collect())?;
         for (encoding, accept) in [("JSON", JSON), ("protobuf", PROTOBUF)] {
             let cpu = self.send(10, 1, |_| BenchRequest::get("/api/v1/pods", accept)).await?;
             self.record(&format!("List 10,000 pods in {encoding}"), "ms", cpu * 1e3);
@@ -198,14 +198,14 @@ impl Run {
         let pods = NODES * workloads::REPLICAS;
         controllers.scheduler.wait_for(pods).await?;
         // The controllers' last status updates belong to the work.
-        self.memory("Control plane memory with 6,000 bound pods", pids.clone())
-            .await?;
+        tokio::time::sleep(SETTLE_TIME).await;
         self.record(
             "A pod from Deployment to bound",
             "µs",
             (cpu()? - before).as_secs_f64() * 1e6 / pods as f64,
         );
-        Ok(())
+        tokio::time::sleep(RELEASE_TIME - SETTLE_TIME).await;
+        self.memory("Control plane memory with 6,000 bound pods", pids)
     }
 }
 

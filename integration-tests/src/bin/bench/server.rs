@@ -39,7 +39,7 @@ pub struct ServerFixture {
     pub server: ApiServerProcess,
     pub connection: ApiConnection,
     pub certificates: BenchPki,
-    _directory: tempfile::TempDir,
+    pub directory: tempfile::TempDir,
 }
 
 impl ServerFixture {
@@ -58,7 +58,7 @@ impl ServerFixture {
             server,
             connection,
             certificates,
-            _directory: directory,
+            directory,
         })
     }
 }
