@@ -74,6 +74,17 @@ pub(crate) fn apply(mut response: ProxyResponse, settings: &GzipSettings, is_acc
     response.map(|body| GzipBody { body, encoder }.boxed_unsync())
 }
 
+/// `GzEncoder::flush` stops early when it fills its 32 KiB buffer, so only one that writes little is known to be complete.
+fn flush(encoder: &mut GzEncoder<Vec<u8>>) -> std::io::Result<()> {
+    loop {
+        let before = encoder.get_ref().len();
+        encoder.flush()?;
+        if encoder.get_ref().len() - before < 16 << 10 {
+            return Ok(());
+        }
+    }
+}
+
 struct GzipBody<B> {
     body: B,
     /// `None` after the end.
@@ -93,7 +104,7 @@ impl<B: Body<Data = Bytes> + Unpin> Body for GzipBody<B> {
         let data = frame.and_then(|frame| frame.into_data().ok());
         // Writing to a Vec cannot fail. Each chunk is flushed, so that streamed responses are not delayed.
         let _ = match &data {
-            Some(data) => encoder.write_all(data).and_then(|()| encoder.flush()),
+            Some(data) => encoder.write_all(data).and_then(|()| flush(encoder)),
             None => encoder.try_finish(),
         };
         let output = std::mem::take(encoder.get_mut());
@@ -101,5 +112,31 @@ impl<B: Body<Data = Bytes> + Unpin> Body for GzipBody<B> {
             this.encoder = None;
         }
         Poll::Ready(Some(Ok(Frame::data(output.into()))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flate2::write::GzDecoder;
+    use http_body_util::Full;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_large_chunk_decodes_without_the_next() {
+        for level in [1, 6] {
+            for count in (3000..36_000_u64).step_by(3000) {
+                let chunk: Bytes = (0..count).flat_map(|i| i.pow(3).to_le_bytes()).collect();
+                let mut body = GzipBody {
+                    body: Full::new(chunk.clone()),
+                    encoder: Some(GzEncoder::new(Vec::new(), Compression::new(level))),
+                };
+                let compressed = body.frame().await.unwrap().unwrap().into_data().unwrap();
+                let mut decoder = GzDecoder::new(Vec::new());
+                decoder.write_all(&compressed).unwrap();
+                decoder.flush().unwrap();
+                assert!(*decoder.get_ref() == chunk, "level {level}, {} bytes", chunk.len());
+            }
+        }
     }
 }

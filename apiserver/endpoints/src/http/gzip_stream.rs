@@ -3,11 +3,8 @@
 //! A compressor takes hundreds of kilobytes, too much to keep for each of thousands of idle watches. Every frame is
 //! therefore encoded on its own, as deflate blocks that refer to nothing before them. Together they are one stream.
 
-use std::io::Write;
-
 use bytes::Bytes;
-use flate2::write::DeflateEncoder;
-use flate2::{Compression, Crc};
+use flate2::{Compress, Compression, Crc, FlushCompress};
 use futures_util::{Stream, StreamExt, stream};
 
 const HEADER: &[u8] = &[0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
@@ -45,21 +42,32 @@ fn deflate(frame: &[u8]) -> std::io::Result<Vec<u8>> {
         ]
         .concat());
     }
-    let mut encoder = DeflateEncoder::new(Vec::with_capacity(frame.len() / 8), Compression::fast());
-    encoder.write_all(frame)?;
-    encoder.flush()?;
-    Ok(std::mem::take(encoder.get_mut()))
+    // Not `DeflateEncoder`, whose `flush` leaves the last block unfinished when its buffer fills up.
+    let mut compressor = Compress::new(Compression::fast(), false);
+    let (mut blocks, mut rest) = (Vec::new(), frame);
+    // The flush is complete once it leaves spare capacity.
+    while !rest.is_empty() || blocks.len() == blocks.capacity() {
+        blocks.reserve(frame.len() / 4);
+        compressor.compress_vec(rest, &mut blocks, FlushCompress::Sync)?;
+        rest = &frame[compressor.total_in() as usize..];
+    }
+    Ok(blocks)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write;
+
     use flate2::write::GzDecoder;
 
     use super::*;
 
     #[tokio::test]
     async fn every_frame_decodes_without_the_next() {
-        let frames = [10, 100_000, 16_383, 16_384, 1].map(|size| Bytes::from_iter((0..size).map(|i| (i % 7) as u8)));
+        let repetitive = [10, 100_000, 16_383, 16_384, 1].map(|size| (0..size).map(|i| (i % 7) as u8).collect());
+        // These stay larger than a compressor's buffers.
+        let varied = (1..12_u64).map(|n| (0..n * 3000).flat_map(|i| i.pow(3).to_le_bytes()).collect());
+        let frames: Vec<Bytes> = repetitive.into_iter().chain(varied).collect();
         let chunks: Vec<_> = compress(stream::iter(frames.clone()))
             .map(Result::unwrap)
             .collect()
