@@ -265,10 +265,12 @@ mod tests {
             {"name": "config", "configMap": {"name": "c"}}, {"name": "secret", "secret": {"secretName": "s"}},
             {"name": "facts", "downwardAPI": {}}, {"name": "all", "projected": {"sources": []}},
             {"name": "read", "persistentVolumeClaim": {"claimName": "c", "readOnly": true}},
+            {"name": "csi", "csi": {"driver": "d", "readOnly": true}},
+            {"name": "nfs", "nfs": {"server": "s", "path": "/", "readOnly": true}},
             {"name": "claim", "persistentVolumeClaim": {"claimName": "c"}}, {"name": "scratch", "emptyDir": {}}]);
         let pod = serde_json::json!({"spec": {"containers": [], "volumes": volumes}});
         let pod: Pod = api::Object::from_value(pod)?;
-        for name in ["config", "secret", "facts", "all", "read"] {
+        for name in ["config", "secret", "facts", "all", "read", "csi", "nfs"] {
             assert!(is_read_only(&pod, name), "{name}");
         }
         for name in ["claim", "scratch", "other"] {

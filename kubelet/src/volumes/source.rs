@@ -112,10 +112,14 @@ impl<'a> PodVolumeSource<'a> {
 
     /// Whether it is read-only regardless of the mount's setting.
     pub(crate) fn is_read_only(&self) -> bool {
-        matches!(
-            self,
-            Self::Files(_) | Self::Image(_) | Self::Claim { read_only: true, .. }
-        )
+        match self {
+            Self::Files(_) | Self::Image(_) => true,
+            Self::Claim { read_only, .. } => *read_only,
+            // A driver that updates the files has to keep its own mount writable.
+            Self::Csi(source) => source.read_only == Some(true),
+            Self::Nfs(source) => source.read_only == Some(true),
+            Self::EmptyDir(_) | Self::HostPath(_) | Self::Unsupported(_) => false,
+        }
     }
 
     /// Whether it counts as local ephemeral storage.
