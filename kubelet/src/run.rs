@@ -283,6 +283,12 @@ async fn serve_until(
                 .await;
         }
     });
+    tasks::spawn_critical("unstage volumes", {
+        let (volumes, stop) = (volumes.clone(), stop.clone());
+        async move {
+            stop.run_until_cancelled(volumes.csi().retry_unstaging()).await;
+        }
+    });
     serve_sockets(&deps, &stop);
     tasks::spawn_critical(
         "runtime events",

@@ -24,8 +24,8 @@ use std::convert::Infallible;
 use std::path::Path;
 use std::sync::Arc;
 use tokio::net::UnixListener;
-use tonic::Status;
 use tonic::body::Body;
+use tonic::{Code, Status};
 
 const NAME: &str = "csi.example.com";
 
@@ -44,6 +44,8 @@ struct FakeCsiDriver {
     max_volumes: i64,
     /// Whether publish calls hang.
     hangs: bool,
+    /// A method that fails, and how.
+    failure: Option<(&'static str, Code)>,
 }
 
 impl FakeCsiDriver {
@@ -54,7 +56,9 @@ impl FakeCsiDriver {
         broken.map_or(Ok(()), |(_, what)| {
             self.faults.push(format!("{call}: {what}"));
             Err(Status::invalid_argument(*what))
-        })
+        })?;
+        let failure = self.failure.filter(|(method, _)| *method == call);
+        failure.map_or(Ok(()), |(_, code)| Err(Status::new(code, "injected")))
     }
 
     fn stage(&mut self, asked: NodeStageVolumeRequest) -> Result<Empty, Status> {
@@ -358,6 +362,8 @@ async fn csi_volumes_follow_the_pod_lifecycle() -> anyhow::Result<()> {
     assert_eq!(std::fs::read_dir(staging)?.count(), 0, "staging directories");
     publishes_block_volume(&node, &claimed).await?;
     attaches_and_expands(&node, &driver, &claimed).await?;
+    only_uncertain_staging_is_undone(&node, &driver, &claimed).await?;
+    failed_unstaging_outlives_the_pod(&node, &driver, &claimed).await?;
     hung_driver_blocks_nothing_else(&node, &driver).await?;
     exhausted_attachments_fail_the_pod(&node, &driver, &claimed).await?;
     {
@@ -371,6 +377,74 @@ async fn csi_volumes_follow_the_pod_lifecycle() -> anyhow::Result<()> {
     }
     node.stop();
     Ok(following.await?)
+}
+
+fn sleeper(name: &str, volume: &serde_json::Value) -> anyhow::Result<Pod> {
+    let container =
+        json!({"name": "main", "command": ["sleep", "1000"], "volumeMounts": [{"name": "v", "mountPath": "/data"}]});
+    pod(
+        name,
+        json!({"terminationGracePeriodSeconds": 1, "volumes": [volume], "containers": [container]}),
+    )
+}
+
+async fn only_uncertain_staging_is_undone(
+    node: &TestKubelet,
+    driver: &Mutex<FakeCsiDriver>,
+    claimed: &serde_json::Value,
+) -> anyhow::Result<()> {
+    for (name, code, is_undone) in [
+        ("refused", Code::InvalidArgument, false),
+        ("late", Code::DeadlineExceeded, true),
+    ] {
+        driver.lock().failure = Some((method::STAGE, code));
+        driver.lock().calls.clear();
+        node.apply(sleeper(name, claimed)?);
+        let reason = format!("{code:?} desc = injected");
+        node.eventually("failure", || {
+            format!("{:?}", node.memory.events.lock()).contains(&reason)
+        })
+        .await?;
+        // Deletion could interrupt a retry, which would be uncertain too. Retries now end before they stage.
+        let attachment = node.memory.attachment.lock().take();
+        node.memory.events.lock().clear();
+        node.eventually("retry", || {
+            format!("{:?}", node.memory.events.lock()).contains("not attached")
+        })
+        .await?;
+        node.delete(&format!("uid-{name}"), 1).await?;
+        *node.memory.attachment.lock() = attachment;
+        assert_eq!(driver.lock().calls.contains(&"NodeUnstageVolume"), is_undone, "{name}");
+    }
+    Ok(())
+}
+
+async fn failed_unstaging_outlives_the_pod(
+    node: &TestKubelet,
+    driver: &Mutex<FakeCsiDriver>,
+    claimed: &serde_json::Value,
+) -> anyhow::Result<()> {
+    let in_use = || {
+        let status = node.memory.node.lock().status.clone().unwrap_or_default();
+        let after_restart = kubelet::volumes::csi::in_use(&node.deps.node.root);
+        (status.volumes_in_use.unwrap_or_default().len(), after_restart.len())
+    };
+    let deps = node.deps.clone();
+    let retries = tokio::spawn(async move { deps.volumes.csi().retry_unstaging().await });
+    driver.lock().failure = Some((method::UNSTAGE, Code::Internal));
+    for name in ["first", "second"] {
+        driver.lock().calls.clear();
+        node.apply(sleeper(name, claimed)?);
+        node.until(&format!("uid-{name}"), "readiness", ready).await?;
+        assert!(driver.lock().calls.contains(&"NodeStageVolume"), "{name}");
+        node.delete(&format!("uid-{name}"), 1).await?;
+        assert_eq!(in_use(), (1, 1), "it must not be detached");
+    }
+    driver.lock().failure = None;
+    node.eventually("released volume", || in_use() == (0, 0)).await?;
+    assert!(driver.lock().staged.is_empty());
+    retries.abort();
+    Ok(())
 }
 
 /// A hung driver blocks neither updates of the pod's other volumes nor its termination.

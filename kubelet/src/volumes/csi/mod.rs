@@ -7,10 +7,11 @@ mod expand;
 mod records;
 mod selinux;
 mod spec;
+mod staging;
 mod usage;
 pub mod wire;
 
-use super::local::{self, io_error};
+use super::local;
 use super::source::PodVolumeSource;
 use super::tokens::TokenManager;
 use super::{VolumeError, blocking, fs_group};
@@ -20,12 +21,12 @@ use api::storage::v1::{CSIDriverSpec, VolumeAttachment};
 use drivers::{CsiDriverRegistry, RegisteredCsiDriver};
 use parking_lot::Mutex;
 use predicates::attachment;
-use records::{CsiVolumeRecord, PLUGIN_DIR, RECORD_FILE};
+use records::{CsiVolumeRecord, PLUGIN_DIR, STAGING_DIR};
 use spec::{CsiVolumeSpec, SecretRef, pod_info};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use tokio::sync::Mutex as Turn;
+use tokio::sync::{Mutex as Turn, Notify};
 use tonic::Status;
 use wire::{Empty, NodePublishVolumeRequest, NodeStageVolumeRequest, NodeTeardownRequest, capability, method};
 
@@ -38,6 +39,7 @@ pub struct CsiVolumes {
     /// Published target paths, and whether their driver requires republishing.
     published: Mutex<BTreeMap<PathBuf, bool>>,
     staged: Mutex<BTreeSet<PathBuf>>,
+    unstage_deferred: Notify,
     /// Volumes that must stay attached, by their names in the node's status.
     in_use: Mutex<BTreeSet<String>>,
     /// UIDs of pods with a volume that the node has no capacity to attach.
@@ -54,6 +56,7 @@ impl CsiVolumes {
             drivers: CsiDriverRegistry::default(),
             published: Mutex::default(),
             staged: Mutex::default(),
+            unstage_deferred: Notify::new(),
             over_limit: Mutex::default(),
             in_use: Mutex::new(in_use(root)),
             turns: Mutex::default(),
@@ -115,6 +118,7 @@ impl CsiVolumes {
         });
         let names: Vec<&str> = volumes.map(|volume| volume.name.as_str()).collect();
         let context = selinux::mount_context(pod, &names, &wanted.modes, object)?;
+        others.extend(records::awaiting_unstage(&self.root));
         others.retain(|(_, other)| (&other.driver_name, &other.volume_handle) == (&wanted.driver, &wanted.handle));
         match others.iter().any(|(_, other)| other.selinux_context != context) {
             true => Err(format!(
@@ -172,8 +176,6 @@ impl CsiVolumes {
         };
         let is_staged = driver.has_capability(capability::STAGE) && !wanted.is_ephemeral;
         if is_staged && !self.staged.lock().contains(&staging) {
-            let place = staging.clone();
-            blocking(move || local::create_dir(&place, 0o750)).await?;
             let request = NodeStageVolumeRequest {
                 volume: wanted.handle.clone(),
                 publish_context: publish_context.clone(),
@@ -182,8 +184,7 @@ impl CsiVolumes {
                 secrets: self.secrets(wanted.stage_secret.as_ref()).await?,
                 context: wanted.attributes.clone(),
             };
-            let _: Empty = driver.socket.call(method::STAGE, request).await.map_err(driver_error)?;
-            self.staged.lock().insert(staging.clone());
+            self.stage(&driver, request).await?;
         }
         let mut request = NodePublishVolumeRequest {
             volume: wanted.handle.clone(),
@@ -252,41 +253,27 @@ impl CsiVolumes {
     pub(super) async fn release(&self, uid: &str) -> Result<(), VolumeError> {
         self.over_limit.lock().remove(uid);
         let directory = self.csi_directory(uid);
-        for (place, record) in blocking(move || Ok(records::list_for_pod(&directory))).await? {
+        for (place, record) in blocking(move || Ok(records::list(&directory))).await? {
             let driver = self.driver(&record.driver_name)?;
             let staging = self.staging_path(&record.driver_name, &record.volume_handle);
             let turn = self.volume_lock(&staging);
             let _turn = turn.lock().await;
             let target = place.join("mount");
-            let undo = |path: &Path| NodeTeardownRequest {
+            let request = NodeTeardownRequest {
                 volume: record.volume_handle.clone(),
-                path: text(path),
+                path: text(&target),
             };
             let _: Empty = driver
                 .socket
-                .call(method::UNPUBLISH, undo(&target))
+                .call(method::UNPUBLISH, request)
                 .await
                 .map_err(driver_error)?;
             self.published.lock().remove(&target);
             let is_last = !record.is_ephemeral() && !self.is_used_by_other_pod(&place, &record).await?;
-            if is_last && driver.has_capability(capability::STAGE) {
-                // A call that fails may still have unmounted the volume, so the next pod stages it again.
-                self.staged.lock().remove(&staging);
-                let _: Empty = driver
-                    .socket
-                    .call(method::UNSTAGE, undo(&staging))
-                    .await
-                    .map_err(driver_error)?;
-                // Not recursive, so whatever the driver left there is kept.
-                let remove = move || Ok(staging.ancestors().take(2).try_for_each(std::fs::remove_dir));
-                if let Err(error) = blocking(remove).await? {
-                    tracing::debug!(%error, volume = record.name, "cannot remove a staging directory");
-                }
-            }
+            let is_unstaged = is_last && self.unstage_or_defer(&record).await?;
             // The record is needed up to this point.
-            let file = place.join(RECORD_FILE);
-            blocking(move || std::fs::remove_file(&file).map_err(io_error("remove", &file))).await?;
-            if is_last {
+            blocking(move || records::remove(&place)).await?;
+            if is_unstaged {
                 self.release_attachment(&record.driver_name, &record.volume_handle)
                     .await?;
             }
@@ -404,7 +391,7 @@ impl CsiVolumes {
     fn staging_path(&self, driver: &str, handle: &str) -> PathBuf {
         let name = attachment::hashed_name(&[handle]);
         let name = name.trim_start_matches("csi-");
-        let directory = self.root.join("plugins/kubernetes.io/csi").join(driver);
+        let directory = self.root.join(STAGING_DIR).join(driver);
         directory.join(name).join("globalmount")
     }
 }

@@ -10,7 +10,9 @@ use std::path::{Path, PathBuf};
 
 /// The directory of a pod's CSI volumes, under its volumes directory.
 pub(super) const PLUGIN_DIR: &str = "kubernetes.io~csi";
-pub(super) const RECORD_FILE: &str = "vol_data.json";
+/// Has a directory per driver and volume, under the kubelet's root.
+pub(super) const STAGING_DIR: &str = "plugins/kubernetes.io/csi";
+const RECORD_FILE: &str = "vol_data.json";
 
 /// The data needed to tear a volume down.
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -43,13 +45,21 @@ pub(super) fn write(directory: &Path, record: &CsiVolumeRecord) -> Result<(), Vo
     std::fs::rename(&new, &file).map_err(io_error("write", &file))
 }
 
+pub(super) fn remove(directory: &Path) -> Result<(), VolumeError> {
+    let file = directory.join(RECORD_FILE);
+    match std::fs::remove_file(&file) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        outcome => outcome.map_err(io_error("remove", &file)),
+    }
+}
+
 pub(super) fn read(place: &Path) -> Option<CsiVolumeRecord> {
     let text = std::fs::read(place.join(RECORD_FILE)).ok()?;
     serde_json::from_slice(&text).ok()
 }
 
-/// One pod's recorded volumes, with their directories.
-pub(super) fn list_for_pod(directory: &Path) -> Vec<(PathBuf, CsiVolumeRecord)> {
+/// The recorded volumes of one pod or driver, with their directories.
+pub(super) fn list(directory: &Path) -> Vec<(PathBuf, CsiVolumeRecord)> {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let found = |place: PathBuf| read(&place).map(|record| (place, record));
     entries.filter_map(|entry| found(entry.path())).collect()
@@ -58,13 +68,25 @@ pub(super) fn list_for_pod(directory: &Path) -> Vec<(PathBuf, CsiVolumeRecord)> 
 /// The recorded volumes of all pods.
 pub(super) fn all(root: &Path) -> Vec<(PathBuf, CsiVolumeRecord)> {
     let pods = std::fs::read_dir(root.join("pods")).into_iter().flatten().flatten();
-    pods.flat_map(|pod| list_for_pod(&pod.path().join("volumes").join(PLUGIN_DIR)))
+    pods.flat_map(|pod| list(&pod.path().join("volumes").join(PLUGIN_DIR)))
         .collect()
+}
+
+/// The volumes that could not be unstaged with their last pod.
+pub(super) fn awaiting_unstage(root: &Path) -> Vec<(PathBuf, CsiVolumeRecord)> {
+    let drivers = std::fs::read_dir(root.join(STAGING_DIR))
+        .into_iter()
+        .flatten()
+        .flatten();
+    drivers.flat_map(|driver| list(&driver.path())).collect()
 }
 
 /// The persistent volumes recorded on disk, by their names in the node status.
 pub fn in_use(root: &Path) -> BTreeSet<String> {
-    let records = all(root).into_iter().filter(|(_, record)| !record.is_ephemeral());
+    let records = all(root)
+        .into_iter()
+        .chain(awaiting_unstage(root))
+        .filter(|(_, record)| !record.is_ephemeral());
     let name =
         |(_, record): (PathBuf, CsiVolumeRecord)| attachment::volume_name(&record.driver_name, &record.volume_handle);
     let luns = crate::volumes::san::recorded_volumes(root).into_iter();
