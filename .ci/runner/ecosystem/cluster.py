@@ -71,6 +71,10 @@ class Cluster:
     def kubeconfig(self) -> Path:
         return self.directory / "pki/admin.kubeconfig"
 
+    def kubelet_root(self, node: str) -> Path:
+        """Only the nodes of a local cluster have another directory than /var/lib/kubelet."""
+        return self.directory / "nodes" / node / "var/lib/kubelet"
+
     def push(self, reference: str, content: Layer, **settings: object) -> None:
         """Lets nodes pull `reference`: busybox and `content`, with OCI settings such as Entrypoint and User."""
         host, repository, tag = split_reference(reference)

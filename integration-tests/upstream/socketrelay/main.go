@@ -29,6 +29,7 @@ func main() {
 	socket := flag.String("endpoint", "", "path of the Unix socket")
 	address := flag.String("proxy-endpoint", "", "tcp://HOST:PORT")
 	flag.Int("v", 0, "the suite passes it; has no effect")
+	flag.String("nodeid", "", "the suite passes it; has no effect")
 	flag.Parse()
 	drivers := must(net.Listen("tcp", strings.TrimPrefix(*address, "tcp://")))
 	// An earlier relay may have left its socket.

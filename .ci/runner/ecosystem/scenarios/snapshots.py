@@ -114,10 +114,11 @@ def check_life_cycle(cluster: Cluster) -> None:
     expect("no data is left", list(cluster.directory.glob("nodes/*/var/lib/keelson/volumes/*")), [])
 
 
-def run(cluster: Cluster) -> None:
-    cluster.apply(kustomize(TOOLS_DIR / "snapshot-crds/crd"), resource("v1", "Namespace", "other"))
-    check_life_cycle(cluster)
+def install_definitions(cluster: Cluster) -> None:
+    cluster.apply(kustomize(TOOLS_DIR / "snapshot-crds/crd"))
 
+
+def install_controller(cluster: Cluster) -> None:
     tool = TOOLS_DIR / "snapshot-controller"
     manifests = kustomize(tool / "module/deploy/kubernetes/snapshot-controller")
     cluster.push_program(image_in(manifests, "snapshot-controller"), tool / "bin/snapshot-controller")
@@ -125,6 +126,13 @@ def run(cluster: Cluster) -> None:
     wait_for(
         "upstream's controller leads", lambda: cluster.get("-n", "kube-system", "lease/snapshot-controller-leader")
     )
+
+
+def run(cluster: Cluster) -> None:
+    install_definitions(cluster)
+    cluster.apply(resource("v1", "Namespace", "other"))
+    check_life_cycle(cluster)
+    install_controller(cluster)
     check_life_cycle(cluster)
     wait_for(
         "it has handled the snapshots too",

@@ -48,8 +48,7 @@ def install(cluster: Cluster, server: str) -> None:
         *(f"--secret-file={credentials}", "--use-volume-snapshots=false"),
         *("--use-node-agent", "--default-volumes-to-fs-backup"),
         f"--backup-location-config=region=minio,s3ForcePathStyle=true,s3Url=http://{server}",
-        # Only the nodes of a local cluster have another directory than /var/lib/kubelet.
-        f"--kubelet-root-dir={cluster.directory}/nodes/node-1/var/lib/kubelet",
+        f"--kubelet-root-dir={cluster.kubelet_root('node-1')}",
     )
     cluster.wait_for_rollout("velero")
     wait_for("the bucket is available", lambda: phase(cluster, "backupstoragelocation/default"), "Available")
