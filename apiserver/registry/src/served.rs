@@ -40,7 +40,13 @@ pub(super) fn check(kind: &ServedResource, a: &RequestAttributes) -> Result<(), 
     }
     let whole = matches!(a.verb.as_str(), "list" | "watch");
     if info.namespaced && a.namespace.is_empty() && !whole {
-        return Err(Error::no_such_method());
+        // Upstream routes only a built-in collection across namespaces.
+        let has_route = a.name.is_empty() && kind.custom().is_none();
+        return Err(if has_route {
+            Error::no_such_method()
+        } else {
+            Error::no_such_path()
+        });
     }
     Ok(())
 }
@@ -64,7 +70,7 @@ mod tests {
             ("list", "", "pods", "a", "", "", 200),
             ("watch", "", "pods", "", "p", "", 200),
             ("get", "", "pods", "a", "p", "", 200),
-            ("get", "", "pods", "", "p", "", 405),
+            ("get", "", "pods", "", "p", "", 404),
             ("get", "", "pods", "a", "", "", 405),
             ("deletecollection", "", "pods", "a", "", "", 200),
             ("deletecollection", "", "pods", "", "", "", 405),

@@ -17,8 +17,7 @@ SIDECARS = sidecars("csi-node-driver-registrar", "csi-provisioner", "csi-snapsho
 FOCUS = {
     "CSI Mock volume node stage .*(NodeStage|NodeUnstage) (ephemeral|final|transient) error": 6,
     "CSI Mock volume storage capacity storage capacity exhausted": 3,
-    # The spec with secrets fails: it gets a VolumeSnapshot without a namespace and expects 404, where Keelson says 405.
-    "CSI Mock volume snapshot .* while snapshot finalizer exists": 1,
+    "CSI Mock volume snapshot .* (while snapshot finalizer exists|create/delete with secrets)": 2,
     "CSI Mock fsgroup as mount option": 2,
 }
 
