@@ -45,7 +45,8 @@ pub enum AdmissionOptions<'a> {
     None,
 }
 
-/// A request as seen by admission. Objects are in their kind's storage version.
+/// A request as seen by admission. Objects are in their kind's storage version, and their field sets may be
+/// [packed](api::codec::packed).
 pub struct AdmissionRequest<'a> {
     pub user: &'a UserInfo,
     /// `name` is filled in once it is known.

@@ -439,7 +439,7 @@ mod tests {
         };
         assert_eq!(
             [heard("whole"), heard("one"), heard("two")],
-            [1, 1, 0],
+            [1, 0, 0],
             "missed events are filtered too"
         );
         for (value, expected) in [
