@@ -81,7 +81,11 @@ pub async fn run(implementation: Implementation) -> Result<()> {
 fn start_kwok(fixture: &ServerFixture) -> Result<ChildProcess> {
     let (tool, config) = (testing::tool("kwok"), fixture.directory.path().join("kwok.json"));
     // With its default of four workers, kwok renews the Leases of 5,000 nodes only half as often as kubelets do.
-    let options = json!({"nodeLeaseParallelism": 64, "podPlayStageParallelism": 32});
+    // Options that this file omits get no defaults.
+    let options = json!({
+        "nodeLeaseParallelism": 64, "podPlayStageParallelism": 32, "nodePlayStageParallelism": 4,
+        "podsOnNodeSyncParallelism": 1, "cidr": "10.0.0.0/24",
+    });
     std::fs::write(
         &config,
         json!({"apiVersion": "config.kwok.x-k8s.io/v1alpha1", "kind": "KwokConfiguration", "options": options})
