@@ -18,16 +18,19 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde_json::json;
 
-use super::node_zones::{EvictionRates, ZoneEvictionLimiter};
+use super::node_zones::{ClusterHealth, EvictionRates, ZoneEvictionLimiter};
 use crate::cached_pod::CachedPod;
 use crate::pods::{self, elapsed};
-use crate::setup::{ControllerSetup, LazyCache, NODE};
+use crate::setup::{ControllerSetup, NODE};
 
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
 const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 const NO_SCHEDULE: &str = "NoSchedule";
 const NO_EXECUTE: &str = "NoExecute";
+/// How often an unhealthy node is compared with the others; upstream's node monitor period. Requeueing all nodes on
+/// each change would be quadratic.
+const MONITOR_PERIOD: Duration = Duration::from_secs(5);
 
 /// The conditions that a kubelet reports; they become Unknown when it stops.
 const KUBELET_CONDITIONS: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
@@ -295,11 +298,11 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             beats.observe_lease(event.object(), Timestamp::now());
         }
     });
-    let (waking, beats, nodes) = (queue.clone(), heartbeats.clone(), setup.informers.nodes.lazy_cache());
+    let (waking, beats) = (queue.clone(), heartbeats.clone());
     setup
         .informers
         .nodes
-        .on_event(move |event| handle_node_event(event, &beats, &nodes, &waking));
+        .on_event(move |event| handle_node_event(event, &beats, &waking));
     let (client, events) = (setup.client.clone(), setup.events("node-controller"));
     let telling = events.clone();
     setup
@@ -345,23 +348,13 @@ fn record_node_event(event: &Event<Node>, events: &EventRecorder) {
     events.event(&**node, EventType::Normal, reason, message);
 }
 
-fn handle_node_event(
-    event: &Event<Node>,
-    heartbeats: &NodeHeartbeats,
-    nodes: &LazyCache<Node>,
-    queue: &Queue<ObjectKey>,
-) {
+fn handle_node_event(event: &Event<Node>, heartbeats: &NodeHeartbeats, queue: &Queue<ObjectKey>) {
     let node = event.object();
     match event {
         Event::Deleted(_) => heartbeats.forget(node.name()),
         _ => heartbeats.observe_status(node, Timestamp::now()),
     }
     queue.add(node.key());
-    let before = event.previous().filter(|_| !matches!(event, Event::Deleted(_)));
-    if before.is_none_or(|before| is_ready(before) != is_ready(node)) {
-        // Whether any node is ready affects all nodes.
-        nodes.list().iter().for_each(|other| queue.add(other.key()));
-    }
 }
 
 struct NodeLifecycleController {
@@ -427,20 +420,19 @@ impl NodeLifecycleController {
 
     /// Whether eviction from an unhealthy node is deferred, and when to check again.
     fn should_defer_eviction(&self, node: &Node, now: Timestamp) -> (bool, Option<Duration>) {
-        let nodes = self.nodes.list();
+        let is_healthy = |other: &Node| is_ready(other) && !self.heartbeats.is_late(other.name(), self.grace, now);
+        let count = || ClusterHealth::count(&self.nodes.list(), is_healthy);
+        let period = MONITOR_PERIOD.min(self.grace - suspect_after(self.grace));
+        let mut zones = self.zones.lock();
         if has_eviction_taint(node) {
-            let mut others = nodes.iter().filter(|other| other.name() != node.name());
-            return (!others.any(|other| is_ready(other)), None);
+            return (
+                !zones.health(count, Instant::now()).has_ready_node_besides(node),
+                Some(period),
+            );
         }
-        let is_well = |other: &Node| is_ready(other) && !self.heartbeats.is_late(other.name(), self.grace, now);
-        let turn = self
-            .zones
-            .lock()
-            .try_acquire(node, &nodes, is_well, &self.pace, Instant::now());
-        match turn {
+        match zones.try_acquire(node, count, &self.pace, Instant::now()) {
             Ok(()) => (false, None),
-            // By then every suspect node has either timed out or recovered.
-            Err(wait) => (true, Some(wait.unwrap_or(self.grace - suspect_after(self.grace)))),
+            Err(wait) => (true, Some(wait.map_or(period, |wait| wait.min(period)))),
         }
     }
 
@@ -693,8 +685,7 @@ mod tests {
             let is_well = |other: &Node| is_ready(other) && !beats.is_late(other.name(), grace, at(seconds));
             ZoneEvictionLimiter::default().try_acquire(
                 &nodes[0],
-                &nodes,
-                is_well,
+                || ClusterHealth::count(&nodes, is_well),
                 &EvictionRates::default(),
                 Instant::now(),
             )

@@ -8,11 +8,15 @@ use std::time::{Duration, Instant};
 use api::Object;
 use api::core::v1::Node;
 
+use super::node_lifecycle::is_ready;
+
 const ZONE_LABELS: [&str; 2] = ["topology.kubernetes.io/region", "topology.kubernetes.io/zone"];
 /// Nodes with this label do not count towards their zone's health, such as ones that come and go by design.
 const EXCLUDE_DISRUPTION_LABEL: &str = "node.kubernetes.io/exclude-disruption";
 /// A zone with at most this many unhealthy nodes is never considered disrupted.
 const MAX_TOLERATED_UNHEALTHY: usize = 2;
+/// In an outage, thousands of nodes ask for the same counts.
+const HEALTH_CACHE_TTL: Duration = Duration::from_secs(1);
 
 /// Eviction rates, with upstream's semantics and defaults.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -59,47 +63,89 @@ fn zone(node: &Node) -> [&str; 2] {
     ZONE_LABELS.map(|label| node.labels().get(label).map_or("", String::as_str))
 }
 
-/// The time of the last node eviction in each zone.
+fn is_excluded(node: &Node) -> bool {
+    node.labels().contains_key(EXCLUDE_DISRUPTION_LABEL)
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct ZoneHealth {
+    nodes: usize,
+    unhealthy: usize,
+}
+
+#[derive(Debug)]
+pub(crate) struct ClusterHealth {
+    zones: HashMap<[String; 2], ZoneHealth>,
+    /// Up to two ready nodes, which is enough to find one other than any given node.
+    ready: Vec<String>,
+}
+
+impl ClusterHealth {
+    pub(crate) fn count(nodes: &[Arc<Node>], is_healthy: impl Fn(&Node) -> bool) -> Self {
+        let mut zones = HashMap::<_, ZoneHealth>::new();
+        for node in nodes.iter().filter(|node| !is_excluded(node)) {
+            let counts = zones.entry(zone(node)).or_default();
+            counts.nodes += 1;
+            counts.unhealthy += usize::from(!is_healthy(node));
+        }
+        let ready = nodes.iter().filter(|node| is_ready(node)).take(2);
+        Self {
+            zones: zones
+                .into_iter()
+                .map(|(zone, counts)| (zone.map(str::to_owned), counts))
+                .collect(),
+            ready: ready.map(|node| node.name().to_owned()).collect(),
+        }
+    }
+
+    pub(crate) fn has_ready_node_besides(&self, node: &Node) -> bool {
+        self.ready.iter().any(|name| name != node.name())
+    }
+
+    /// Nothing is evicted while all nodes are unhealthy, which suggests a control plane problem.
+    fn eviction_interval(&self, zone: &[String; 2], rates: &EvictionRates) -> Option<Duration> {
+        let counts = self.zones.get(zone).copied().unwrap_or_default();
+        let any_healthy = self.zones.values().any(|zone| zone.unhealthy < zone.nodes);
+        rates.interval(counts.nodes, counts.unhealthy).filter(|_| any_healthy)
+    }
+}
+
 #[derive(Debug, Default)]
-pub(crate) struct ZoneEvictionLimiter(HashMap<[String; 2], Instant>);
+pub(crate) struct ZoneEvictionLimiter {
+    last_eviction: HashMap<[String; 2], Instant>,
+    health: Option<(Instant, ClusterHealth)>,
+}
 
 impl ZoneEvictionLimiter {
-    /// Takes the zone's eviction slot for an unhealthy node, or returns how long to wait, if known. Nothing is evicted
-    /// while all nodes are unhealthy, which suggests a control plane problem.
+    /// A recent result of `count`.
+    pub(crate) fn health(&mut self, count: impl Fn() -> ClusterHealth, now: Instant) -> &ClusterHealth {
+        self.health.take_if(|(at, _)| now - *at >= HEALTH_CACHE_TTL);
+        &self.health.get_or_insert_with(|| (now, count())).1
+    }
+
+    /// Takes the zone's eviction slot for an unhealthy node, or returns how long to wait, if known.
     pub(crate) fn try_acquire(
         &mut self,
         node: &Node,
-        nodes: &[Arc<Node>],
-        is_well: impl Fn(&Node) -> bool,
-        pace: &EvictionRates,
+        count: impl Fn() -> ClusterHealth,
+        rates: &EvictionRates,
         now: Instant,
     ) -> Result<(), Option<Duration>> {
-        let zone = zone(node);
-        let others = nodes
-            .iter()
-            .filter(|other| other.name() != node.name() && !other.labels().contains_key(EXCLUDE_DISRUPTION_LABEL));
-        let (mut any_well, mut all, mut silent) = (false, 1, 1);
-        for other in others {
-            let is_well = is_well(other);
-            any_well |= is_well;
-            if self::zone(other) == zone {
-                all += 1;
-                silent += usize::from(!is_well);
+        let zone = zone(node).map(str::to_owned);
+        let passed = self.last_eviction.get(&zone).map(|last| now - *last);
+        let check = |health: &ClusterHealth| {
+            let interval = health.eviction_interval(&zone, rates).ok_or(None)?;
+            match passed {
+                Some(passed) if passed < interval => Err(Some(interval - passed)),
+                _ => Ok(()),
             }
-        }
-        if !any_well {
-            return Err(None);
-        }
-        let between = pace.interval(all, silent).ok_or(None)?;
-        let key = zone.map(str::to_owned);
-        let passed = self.0.get(&key).map(|last| now.duration_since(*last));
-        match passed.and_then(|passed| between.checked_sub(passed)) {
-            Some(left) if !left.is_zero() => Err(Some(left)),
-            _ => {
-                self.0.insert(key, now);
-                Ok(())
-            }
-        }
+        };
+        check(self.health(&count, now))?;
+        // Cached counts may delay an eviction, but never permit one.
+        self.health.take_if(|(at, _)| *at < now);
+        check(self.health(&count, now))?;
+        self.last_eviction.insert(zone, now);
+        Ok(())
     }
 }
 
@@ -108,7 +154,10 @@ mod tests {
     use api::core::v1::{NodeCondition, NodeStatus};
 
     use super::*;
-    use crate::controllers::node_lifecycle::is_ready;
+
+    fn counter(nodes: &[Arc<Node>]) -> impl Fn() -> ClusterHealth {
+        || ClusterHealth::count(nodes, is_ready)
+    }
 
     fn node(name: &str, zone: &str, ready: bool) -> Arc<Node> {
         let mut node = Node::default();
@@ -154,18 +203,18 @@ mod tests {
             node("b2", "b", true),
         ];
         let later = now + Duration::from_secs(4);
-        assert_eq!(zones.try_acquire(&nodes[0], &nodes, is_ready, &pace, now), Ok(()));
+        assert_eq!(zones.try_acquire(&nodes[0], counter(&nodes), &pace, now), Ok(()));
         assert_eq!(
-            zones.try_acquire(&nodes[1], &nodes, is_ready, &pace, later),
+            zones.try_acquire(&nodes[1], counter(&nodes), &pace, later),
             Err(Some(Duration::from_secs(6)))
         );
         assert_eq!(
-            zones.try_acquire(&nodes[3], &nodes, is_ready, &pace, later),
+            zones.try_acquire(&nodes[3], counter(&nodes), &pace, later),
             Ok(()),
             "each zone has a pace of its own"
         );
         assert_eq!(
-            zones.try_acquire(&nodes[1], &nodes, is_ready, &pace, now + Duration::from_secs(10)),
+            zones.try_acquire(&nodes[1], counter(&nodes), &pace, now + Duration::from_secs(10)),
             Ok(())
         );
     }
@@ -175,16 +224,57 @@ mod tests {
         let (mut zones, pace, now) = (ZoneEvictionLimiter::default(), EvictionRates::default(), Instant::now());
         let mut well = Node::clone(&node("b1", "b", true));
         let silent = [node("a1", "a", false), node("a2", "a", false)];
-        assert_eq!(zones.try_acquire(&silent[0], &silent, is_ready, &pace, now), Err(None));
+        assert_eq!(zones.try_acquire(&silent[0], counter(&silent), &pace, now), Err(None));
         well.metadata
             .labels
             .get_or_insert_default()
             .insert(EXCLUDE_DISRUPTION_LABEL.into(), String::new());
         let nodes = [silent[0].clone(), silent[1].clone(), Arc::new(well)];
         assert_eq!(
-            zones.try_acquire(&nodes[0], &nodes, is_ready, &pace, now),
+            zones.try_acquire(&nodes[0], counter(&nodes), &pace, now + HEALTH_CACHE_TTL),
             Err(None),
-            "one that stands apart says nothing of the others"
+            "an excluded node does not count as healthy"
+        );
+    }
+
+    #[test]
+    fn nodes_in_an_outage_share_one_count() {
+        let (mut zones, rates, now) = (ZoneEvictionLimiter::default(), EvictionRates::default(), Instant::now());
+        let nodes: Vec<_> = (0..100)
+            .map(|number| node(&format!("n{number}"), "a", number == 0))
+            .collect();
+        let calls = std::cell::Cell::new(0);
+        let count = || {
+            calls.set(calls.get() + 1);
+            ClusterHealth::count(&nodes, is_ready)
+        };
+        let evicted = (1..100).filter(|number| {
+            zones
+                .try_acquire(
+                    &nodes[*number],
+                    count,
+                    &rates,
+                    now + Duration::from_millis(*number as u64),
+                )
+                .is_ok()
+        });
+        assert_eq!((evicted.count(), calls.get()), (1, 1));
+        assert!(!zones.health(count, now).has_ready_node_besides(&nodes[0]));
+        assert!(zones.health(count, now).has_ready_node_besides(&nodes[1]));
+    }
+
+    #[test]
+    fn cached_counts_do_not_permit_an_eviction() {
+        let (mut zones, rates, now) = (ZoneEvictionLimiter::default(), EvictionRates::default(), Instant::now());
+        let [up, down] = [true, false].map(|ready| [node("a1", "a", false), node("a2", "a", ready)]);
+        zones.health(counter(&up), now);
+        assert_eq!(
+            zones.try_acquire(&down[0], counter(&down), &rates, now + HEALTH_CACHE_TTL / 2),
+            Err(None)
+        );
+        assert_eq!(
+            zones.try_acquire(&up[0], counter(&up), &rates, now + HEALTH_CACHE_TTL * 2),
+            Ok(())
         );
     }
 }
