@@ -101,6 +101,8 @@ pub struct ResourceWatch {
     pub kind: Arc<ServedResource>,
     initial: VecDeque<WatcherEvent>,
     watcher: StoreWatcher,
+    /// Events that wait for a conversion webhook. They stay here until it answers, because `next` may be cancelled.
+    converting: Vec<Arc<StoreEvent>>,
     filter: SelectionPredicate,
     bookmarks: bool,
     /// The revision that the watch started after.
@@ -114,7 +116,7 @@ pub struct ResourceWatch {
 }
 
 impl ResourceWatch {
-    /// The next non-empty batch of events; `None` once the store stops or the CRD changes.
+    /// The next non-empty batch of events; `None` once the store stops or the CRD changes. Cancel-safe.
     ///
     /// # Errors
     /// 410 if the watcher was too slow. An error ends the watch.
@@ -130,6 +132,13 @@ impl ResourceWatch {
             return Some(Ok(portion));
         }
         loop {
+            if let Some(webhooks) = self.webhooks.as_ref().filter(|_| !self.converting.is_empty()) {
+                let events = self.convert_events(webhooks, self.converting.clone()).await;
+                self.converting = Vec::new();
+                if !events.as_ref().is_ok_and(Vec::is_empty) {
+                    return Some(events);
+                }
+            }
             let batch = tokio::select! {
                 // Deliver events from before the CRD change first.
                 biased;
@@ -140,24 +149,32 @@ impl ResourceWatch {
                 Ok(batch) => batch,
                 Err(error) => return Some(Err(watch_error(error, self.from))),
             };
-            let events = match &self.webhooks {
-                Some(webhooks) if self.filter.depends_on_version() => self.filter_converted(webhooks, batch).await,
-                _ => Ok(batch.into_iter().filter_map(|event| self.filter_event(event)).collect()),
-            };
-            match events {
-                Ok(events) if events.is_empty() => {}
-                Ok(events) if self.glimpses => return Some(Ok(events.iter().map(redact_event).collect())),
-                Ok(events) => return Some(self.convert_events(events).await),
-                Err(error) => return Some(Err(error)),
+            if self.webhooks.is_some() {
+                self.converting = batch;
+                continue;
+            }
+            match self.filter_events(batch) {
+                events if events.is_empty() => {}
+                events if self.glimpses => return Some(Ok(events.iter().map(redact_event).collect())),
+                events => return Some(Ok(events)),
             }
         }
     }
 
-    /// Converts the events' objects to the requested version.
-    async fn convert_events(&self, events: Vec<WatcherEvent>) -> Result<Vec<WatcherEvent>, Error> {
-        let Some(webhooks) = &self.webhooks else {
-            return Ok(events);
-        };
+    fn filter_events(&self, batch: Vec<Arc<StoreEvent>>) -> Vec<WatcherEvent> {
+        batch.into_iter().filter_map(|event| self.filter_event(event)).collect()
+    }
+
+    /// Filters events and converts their objects to the requested version.
+    async fn convert_events(
+        &self,
+        webhooks: &SharedConversionWebhooks,
+        batch: Vec<Arc<StoreEvent>>,
+    ) -> Result<Vec<WatcherEvent>, Error> {
+        if self.filter.depends_on_version() {
+            return self.filter_converted(webhooks, batch).await;
+        }
+        let events = self.filter_events(batch);
         let mut presented = Vec::with_capacity(events.len());
         for event in events {
             let Some((kind, entry, revision)) = event.parts() else {
@@ -207,13 +224,12 @@ impl ResourceWatch {
     /// A bookmark at the current revision, if the caller requested bookmarks.
     pub fn bookmark(&mut self) -> Option<WatcherEvent> {
         let revision = self.watcher.progress();
-        // A client resuming from it would miss the remaining initial events.
-        (self.bookmarks && self.initial.is_empty() && revision > 0 && revision >= self.from).then_some(
-            WatcherEvent::Bookmark {
-                revision,
-                initial: false,
-            },
-        )
+        // A client resuming from it would miss the events that are still to be sent.
+        let is_drained = self.initial.is_empty() && self.converting.is_empty();
+        (self.bookmarks && is_drained && revision > 0 && revision >= self.from).then_some(WatcherEvent::Bookmark {
+            revision,
+            initial: false,
+        })
     }
 
     /// Applies the selectors to an event.
@@ -319,6 +335,7 @@ impl Registry {
             kind: access.kind.clone(),
             initial: events,
             watcher,
+            converting: Vec::new(),
             filter,
             bookmarks: options.allow_bookmarks,
             from: revision,

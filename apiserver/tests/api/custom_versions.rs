@@ -360,3 +360,28 @@ async fn empty_patch_rewrites_an_object_in_the_storage_version() {
     assert_eq!(merge(&one, json!({})).await, migrated);
     server.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bookmark_does_not_skip_an_event_that_is_being_converted() {
+    let (server, admin) = TestApiServer::start().await;
+    let (called, mut calls) = tokio::sync::mpsc::unbounded_channel();
+    let hook = tls_server::serve(&["localhost", "127.0.0.1"], move |asked| {
+        let (release, released) = std::sync::mpsc::channel::<()>();
+        drop(called.send(release));
+        tokio::task::block_in_place(|| released.recv().unwrap_err());
+        (StatusCode::OK, Vec::new(), convert(&asked.body).to_string().into())
+    })
+    .await;
+    establish(&admin, two_version_crd(hook.address.port(), &hook.bundle)).await;
+    let path = format!("{FOOS2}?watch=true&allowWatchBookmarks=true");
+    let watch = admin.send(Method::GET, &path, "", Value::Null).await;
+    assert_eq!(
+        admin.create(FOOS, foo("one", json!({"color": "red"}))).await.0,
+        StatusCode::CREATED
+    );
+    let unanswered = calls.recv().await.unwrap();
+    server.shutdown.request();
+    assert_eq!(watch.into_body().collect().await.unwrap().to_bytes(), "");
+    drop(unanswered);
+    server.task.await.unwrap().unwrap();
+}

@@ -387,3 +387,36 @@ async fn shutdown_ends_watches_cleanly() {
     watch.into_body().collect().await.expect("a clean end");
     server.task.await.unwrap().unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn shutdown_sends_a_current_bookmark() {
+    let (server, admin) = TestApiServer::start().await;
+    let watch = admin
+        .send(
+            Method::GET,
+            "/api/v1/pods?watch=true&allowWatchBookmarks=true",
+            "",
+            Value::Null,
+        )
+        .await;
+    let (_, other) = admin
+        .create("/api/v1/namespaces", json!({"metadata": {"name": "other"}}))
+        .await;
+    server.shutdown.request();
+    let body = watch.into_body().collect().await.unwrap().to_bytes();
+    let last: Value = serde_json::Deserializer::from_slice(&body)
+        .into_iter()
+        .last()
+        .unwrap()
+        .unwrap();
+    let revision = |object: &Value| {
+        object["metadata"]["resourceVersion"]
+            .as_str()
+            .unwrap()
+            .parse::<u64>()
+            .unwrap()
+    };
+    assert_eq!(last["type"], "BOOKMARK");
+    assert!(revision(&last["object"]) >= revision(&other), "{last}");
+    server.task.await.unwrap().unwrap();
+}

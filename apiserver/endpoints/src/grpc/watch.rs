@@ -66,7 +66,11 @@ impl GrpcWatch {
                     }
                 }
                 () = tokio::time::sleep_until(self.deadline) => return None,
-                () = self.shutdown.cancelled() => return None,
+                () = self.shutdown.cancelled() => {
+                    // With a current revision, the client can resume after the restart instead of relisting.
+                    self.finished = true;
+                    Ok(vec![self.watch.bookmark()?])
+                }
             };
         };
         let reply = outcome.and_then(|events| events.iter().map(|event| self.encode(event)).collect::<Result<_, _>>());

@@ -180,7 +180,11 @@ impl RestWatch {
                     self.schedule_bookmark(Instant::now());
                     Ok(self.watch.bookmark().into_iter().collect())
                 }
-                () = &mut self.shutdown => return None,
+                () = &mut self.shutdown => {
+                    // A restart keeps little history. Without a current revision, most clients would have to relist.
+                    self.finished = true;
+                    Ok(self.watch.bookmark().into_iter().collect())
+                }
             };
             let encoded = outcome.and_then(|events| {
                 let bytes = self.encoder.encode(&events)?;
