@@ -87,7 +87,7 @@ impl CertificateRotator {
         loop {
             tokio::time::sleep(poll.next_delay()).await;
             let status = match requests.get("", &name).await {
-                Err(error) if error.is_transport() => continue,
+                Err(error) if error.is_transient() => continue,
                 found => found?.status.unwrap_or_default(),
             };
             let mut conditions = status.conditions.iter().flatten();

@@ -82,6 +82,11 @@ impl Error {
             .is_some_and(|error| error.code == 503 || (error.code == 404 && error.details.is_none()))
     }
 
+    /// The API server is unreachable, starting, without a leader or overloaded, so a retry may succeed.
+    pub fn is_transient(&self) -> bool {
+        self.is_transport() || self.api().is_some_and(|error| matches!(error.code, 429 | 503 | 504))
+    }
+
     pub fn is_transport(&self) -> bool {
         matches!(self, Self::Transport(_))
     }

@@ -166,18 +166,17 @@ impl EventWriter {
         }
     }
 
-    /// Retries while the API server is unreachable; drops the event if it is rejected.
+    /// Retries while the API server is unreachable, starting or overloaded; drops the event if it is rejected.
     async fn record(&mut self, write: EventWrite, occurrence: &Occurrence) {
         let mut backoff = Backoff::new(Duration::from_millis(200), MAX_RETRY_INTERVAL);
         for attempt in 1..=MAX_ATTEMPTS {
             match self.write(&write, occurrence).await {
                 Ok(()) => return,
-                Err(error) if error.is_transport() && attempt < MAX_ATTEMPTS => {
+                Err(error) if error.is_transient() && attempt < MAX_ATTEMPTS => {
                     tokio::time::sleep(backoff.next_delay()).await
                 }
                 Err(error) => {
-                    let (EventWrite::Create { name } | EventWrite::Count { name, .. }) = &write;
-                    self.correlator.forget(name);
+                    self.correlator.forget(occurrence);
                     if !error.is_namespace_terminating() {
                         tracing::warn!(reason = %occurrence.reason, %error, "event not recorded");
                     }
@@ -195,7 +194,7 @@ impl EventWriter {
                 let change = json!({"count": count, "lastTimestamp": Time(occurrence.at)});
                 match self.api.patch(namespace, name, "", &Patch::Merge(change)).await {
                     // The Event has expired; create a new one.
-                    Err(error) if error.is_not_found() => self.correlator.forget(name),
+                    Err(error) if error.is_not_found() => self.correlator.forget(occurrence),
                     outcome => return outcome.map(drop),
                 }
                 format!("{name}.{count}")
@@ -248,5 +247,25 @@ mod tests {
         assert_eq!(writer_of(&about("web")), writer_of(&about("web")));
         let used: std::collections::BTreeSet<_> = (0..100).map(|n| writer_of(&about(&n.to_string()))).collect();
         assert_eq!(used.len(), WRITERS);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn events_are_retried_only_after_transient_errors() {
+        for (code, attempts) in [(503, MAX_ATTEMPTS), (429, MAX_ATTEMPTS), (403, 1), (500, 1)] {
+            let error = api::Error {
+                code,
+                ..api::Error::internal("refused")
+            };
+            let status = tonic::Status::with_details(tonic::Code::Unknown, "", error.encode().into());
+            let (sent, requests) = std::sync::mpsc::channel();
+            let server = tower::service_fn(move |_| {
+                sent.send(()).unwrap();
+                std::future::ready(Ok(status.clone().into_http()))
+            });
+            let recorder = EventRecorder::new(&Client::in_process(crate::InProcessServer::new(server)), "test", "");
+            recorder.event_about(ObjectReference::default(), EventType::Normal, "Tested", "");
+            tokio::time::sleep(Duration::from_secs(3600)).await;
+            assert_eq!(requests.try_iter().count(), attempts as usize, "{code}");
+        }
     }
 }

@@ -173,8 +173,8 @@ impl AttachDetachController {
                 Ok(made) => self.begun.lock().resolve(volume, made.resource_version().parse().ok()),
                 Err(error) if error.is_already_exists() => self.resolve_pending(volume, attachment.name()).await?,
                 Err(error) => {
-                    // After a transport error it may have been created; the next pass checks.
-                    if !error.is_transport() {
+                    // After a transport error or timeout it may have been created; the next pass checks.
+                    if !error.is_transient() {
                         self.begun.lock().resolve(volume, None);
                     }
                     return Err(Error::client(format!("attach a volume to node {name}"))(error));

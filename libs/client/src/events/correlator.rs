@@ -2,10 +2,11 @@
 //! one every five minutes.
 
 use std::collections::HashMap;
+use std::hash::BuildHasher;
 
 use jiff::Timestamp;
 
-use super::{EventType, Occurrence};
+use super::Occurrence;
 
 /// Maximum number of events cached for counting repeats.
 const MAX_CACHE_ENTRIES: usize = 4096;
@@ -20,62 +21,59 @@ pub(super) enum EventWrite {
     Count { name: String, count: i32 },
 }
 
-#[derive(Clone, PartialEq, Eq, Hash)]
-struct EventKey {
-    about: String,
-    kind: EventType,
-    reason: String,
-    message: String,
-}
-
 /// Decides whether to create an Event, count a repeat or drop the occurrence.
+///
+/// The maps hold randomly keyed hashes instead of names and messages, which took tens of megabytes in a busy daemon.
 #[derive(Default)]
 pub(super) struct EventCorrelator {
-    known: HashMap<EventKey, (String, i32)>,
-    budgets: HashMap<String, (f64, Timestamp)>,
+    /// Each event's first occurrence and count.
+    known: HashMap<u64, (Timestamp, i32)>,
+    budgets: HashMap<u64, (f64, Timestamp)>,
 }
 
 impl EventCorrelator {
-    pub(super) fn decide(&mut self, occurrence: &Occurrence) -> Option<EventWrite> {
-        let about = &occurrence.about;
-        let name = about.name.as_deref().unwrap_or_default();
-        let target = format!(
-            "{}/{}/{}/{}/{}",
-            about.kind.as_deref().unwrap_or_default(),
-            about.namespace.as_deref().unwrap_or_default(),
-            name,
-            about.uid.as_deref().unwrap_or_default(),
-            about.field_path.as_deref().unwrap_or_default()
-        );
-        if !self.take_token(&target, occurrence.at) {
-            return None;
-        }
-        let identity = EventKey {
-            about: target,
-            kind: occurrence.kind,
-            reason: occurrence.reason.clone(),
-            message: occurrence.message.clone(),
-        };
-        if let Some((name, count)) = self.known.get_mut(&identity) {
-            *count += 1;
-            return Some(EventWrite::Count {
-                name: name.clone(),
-                count: *count,
-            });
-        }
-        if self.known.len() >= MAX_CACHE_ENTRIES {
-            self.known.clear();
-        }
-        let event = format!("{name}.{:x}", occurrence.at.as_nanosecond());
-        self.known.insert(identity, (event.clone(), 1));
-        Some(EventWrite::Create { name: event })
+    /// The keys of the object and of the event.
+    fn keys(&self, occurrence: &Occurrence) -> (u64, u64) {
+        let (about, hasher) = (&occurrence.about, self.known.hasher());
+        let target = hasher.hash_one((
+            &about.kind,
+            &about.namespace,
+            &about.name,
+            &about.uid,
+            &about.field_path,
+        ));
+        (
+            target,
+            hasher.hash_one((target, occurrence.kind, &occurrence.reason, &occurrence.message)),
+        )
     }
 
-    fn take_token(&mut self, target: &str, now: Timestamp) -> bool {
+    pub(super) fn decide(&mut self, occurrence: &Occurrence) -> Option<EventWrite> {
+        let (target, event) = self.keys(occurrence);
+        if !self.take_token(target, occurrence.at) {
+            return None;
+        }
+        if self.known.len() >= MAX_CACHE_ENTRIES && !self.known.contains_key(&event) {
+            self.known.clear();
+        }
+        let (first, count) = self.known.entry(event).or_insert((occurrence.at, 0));
+        *count += 1;
+        let name = format!(
+            "{}.{:x}",
+            occurrence.about.name.as_deref().unwrap_or_default(),
+            first.as_nanosecond()
+        );
+        Some(match *count {
+            1 => EventWrite::Create { name },
+            count => EventWrite::Count { name, count },
+        })
+    }
+
+    fn take_token(&mut self, target: u64, now: Timestamp) -> bool {
         if self.budgets.len() >= MAX_CACHE_ENTRIES {
             self.budgets.clear();
         }
-        let (budget, last) = self.budgets.entry(target.to_owned()).or_insert((BURST, now));
+        let (budget, last) = self.budgets.entry(target).or_insert((BURST, now));
         let passed = now.duration_since(*last).as_secs_f64().max(0.0);
         *budget = (*budget + passed * REFILL_PER_SECOND).min(BURST);
         *last = now;
@@ -87,8 +85,8 @@ impl EventCorrelator {
     }
 
     /// Forgets an Event that no longer exists, so the next occurrence creates a new one.
-    pub(super) fn forget(&mut self, name: &str) {
-        self.known.retain(|_, (known, _)| known != name);
+    pub(super) fn forget(&mut self, occurrence: &Occurrence) {
+        self.known.remove(&self.keys(occurrence).1);
     }
 }
 
@@ -97,6 +95,7 @@ mod tests {
     use api::core::v1::ObjectReference;
 
     use super::*;
+    use crate::EventType;
 
     fn occurrence(message: &str, at: i64) -> Occurrence {
         Occurrence {
@@ -129,7 +128,7 @@ mod tests {
             correlator.decide(&occurrence("other", 2)),
             Some(EventWrite::Create { .. })
         ));
-        correlator.forget(&name);
+        correlator.forget(&occurrence("image present", 2));
         assert!(matches!(
             correlator.decide(&occurrence("image present", 3)),
             Some(EventWrite::Create { .. })
