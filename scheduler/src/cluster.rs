@@ -245,6 +245,9 @@ impl ClusterCache {
         let Some(PlacedPod { node, pod }) = self.placed.remove(key) else {
             return false;
         };
+        if self.placed.len() < self.placed.capacity() / 8 {
+            self.placed.shrink_to(self.placed.len() * 2);
+        }
         self.volumes.remove_pod(&pod);
         if let Some(&at) = self.index.get(&node) {
             self.counts.remove(&pod, self.nodes[at].slot);

@@ -9,7 +9,7 @@
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap, HashSet, VecDeque};
 use std::fmt::Display;
-use std::hash::Hash;
+use std::hash::{BuildHasher, Hash};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -151,7 +151,7 @@ impl<K: Clone + Eq + Hash + Ord + Send + Sync + 'static> Queue<K> {
             (state.take_throttle(key, now), state.running_urgently.contains(key))
         };
         let pause = throttle.charge(writes, is_urgent, now);
-        self.0.state.lock().throttles.insert(key.clone(), throttle);
+        self.0.state.lock().put_throttle(key, throttle, now);
         let Some(pause) = pause else { return };
         self.0.state.lock().pause(key, now + pause.length);
         self.0.metrics.pauses.inc();
@@ -177,6 +177,7 @@ impl<K: Clone + Eq + Hash + Ord + Send + Sync + 'static> Queue<K> {
             let now = Instant::now();
             let (taken, next) = {
                 let mut state = self.0.state.lock();
+                state.prune(now);
                 let adds = state.promote(now);
                 self.0.metrics.adds.inc_by(adds);
                 let taken = state.take(now);
@@ -239,8 +240,9 @@ struct QueueState<K> {
     timers: BinaryHeap<Reverse<(Instant, K)>>,
     timed: HashMap<K, Instant>,
     failures: HashMap<K, u32>,
-    throttles: HashMap<K, Throttle>,
-    pruned_at: Option<Instant>,
+    /// By hash: these outlive their objects, whose scattered names would keep freed pages resident.
+    throttles: HashMap<u64, Throttle>,
+    prune_at: Option<Instant>,
     /// When each paused key resumes.
     paused: HashMap<K, Instant>,
     /// Dirty keys that were added urgently. A reconcile in progress has not seen that change, so it must not pause them.
@@ -258,7 +260,7 @@ impl<K: Ord> Default for QueueState<K> {
             timed: HashMap::new(),
             failures: HashMap::new(),
             throttles: HashMap::new(),
-            pruned_at: None,
+            prune_at: None,
             paused: HashMap::new(),
             urgent: HashSet::new(),
             running_urgently: HashSet::new(),
@@ -310,12 +312,26 @@ impl<K: Clone + Eq + Hash + Ord> QueueState<K> {
     }
 
     fn take_throttle(&mut self, key: &K, now: Instant) -> Throttle {
-        if self.pruned_at.is_none_or(|at| now >= at + PRUNE_PERIOD) {
-            self.pruned_at = Some(now);
-            self.throttles.retain(|_, throttle| !throttle.is_idle(now));
-            self.paused.retain(|_, until| *until > now);
+        let hash = self.dirty.hasher().hash_one(key);
+        self.throttles.remove(&hash).unwrap_or_else(|| Throttle::new(now))
+    }
+
+    fn put_throttle(&mut self, key: &K, throttle: Throttle, now: Instant) {
+        self.throttles.insert(self.dirty.hasher().hash_one(key), throttle);
+        self.prune_at.get_or_insert(now + PRUNE_PERIOD);
+    }
+
+    /// Frees what a burst of work has left behind.
+    fn prune(&mut self, now: Instant) {
+        if self.prune_at.is_none_or(|at| now < at) {
+            return;
         }
-        self.throttles.remove(key).unwrap_or_else(|| Throttle::new(now))
+        self.throttles.retain(|_, throttle| !throttle.is_idle(now));
+        self.paused.retain(|_, until| *until > now);
+        self.throttles.shrink_to_fit();
+        self.dirty.shrink_to_fit();
+        self.ready.shrink_to_fit();
+        self.prune_at = (!self.throttles.is_empty()).then(|| now + PRUNE_PERIOD);
     }
 
     fn fail(&mut self, key: &K) -> Duration {
@@ -363,7 +379,8 @@ impl<K: Clone + Eq + Hash + Ord> QueueState<K> {
     }
 
     fn next_timer(&self) -> Option<Instant> {
-        self.timers.peek().map(|Reverse((at, _))| *at)
+        let delayed = self.timers.peek().map(|Reverse((at, _))| *at);
+        delayed.into_iter().chain(self.prune_at).min()
     }
 }
 
@@ -460,5 +477,20 @@ mod tests {
         assert_eq!(queue.get().await, "now");
         assert_eq!(queue.get().await, "late");
         assert!(start.elapsed() >= Duration::from_secs(30));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn idle_queue_frees_its_write_budgets() {
+        let queue = Queue::new("test", &WorkqueueMetrics::new());
+        let writes = [LoggedWrite {
+            request: Default::default(),
+            response: Ok(Default::default()),
+        }];
+        (0..1000).for_each(|key| queue.charge("test", &key, &writes));
+        tokio::time::timeout(PRUNE_PERIOD * 2, queue.get()).await.unwrap_err();
+        assert_eq!(queue.0.state.lock().throttles.len(), 1000);
+        tokio::time::timeout(PRUNE_PERIOD * 6, queue.get()).await.unwrap_err();
+        let state = queue.0.state.lock();
+        assert_eq!((state.throttles.capacity(), state.next_timer()), (0, None));
     }
 }

@@ -25,6 +25,12 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(6 * 60);
 pub(crate) struct Throttle {
     reconciles: u32,
     last_write: Instant,
+    /// Most keys never get this far, and the garbage collector has a key for each deleted object.
+    inspection: Option<Box<Inspection>>,
+}
+
+#[derive(Debug)]
+struct Inspection {
     history: WriteHistory,
     budget: WriteBudget,
 }
@@ -42,8 +48,7 @@ impl Throttle {
         Throttle {
             reconciles: 0,
             last_write: now,
-            history: WriteHistory::default(),
-            budget: WriteBudget::new(LIMITS),
+            inspection: None,
         }
     }
 
@@ -64,12 +69,18 @@ impl Throttle {
         if self.reconciles <= UNINSPECTED {
             return None;
         }
-        let wasted = match self.history.assess(writes) {
+        let Inspection { history, budget } = &mut **self.inspection.get_or_insert_with(|| {
+            Box::new(Inspection {
+                history: WriteHistory::default(),
+                budget: WriteBudget::new(LIMITS),
+            })
+        });
+        let wasted = match history.assess(writes) {
             WriteAssessment::Wasted(wasted) => wasted,
             WriteAssessment::Unknown => return None,
             // A stuck object still changes now and then, as when its progress deadline passes. That must not start the burst and the report again.
-            WriteAssessment::Progress if self.budget.is_exhausted(now) => {
-                self.history = WriteHistory::default();
+            WriteAssessment::Progress if budget.is_exhausted(now) => {
+                *history = WriteHistory::default();
                 return None;
             }
             WriteAssessment::Progress => {
@@ -79,15 +90,15 @@ impl Throttle {
         };
         let cost = if is_urgent {
             0
-        } else if self.budget.is_exhausted(now) {
+        } else if budget.is_exhausted(now) {
             u32::try_from(wasted.len()).unwrap_or(u32::MAX).min(MAX_COST)
         } else {
             // A webhook that fails once for a large batch must not pause the key.
             1
         };
-        let is_first = self.budget.spend(cost, now);
+        let is_first = budget.spend(cost, now);
         Some(ThrottlePause {
-            length: self.budget.wait(now)?,
+            length: budget.wait(now)?,
             report: wasted.first().copied().filter(|_| is_first),
         })
     }
