@@ -107,8 +107,17 @@ impl StateDatabase for SledDatabase {
         self.db.flush().map_err(error_to_string)?;
         let path = self.path.clone();
         drop(self);
+        run_deferred_destructors();
         wait_for_unlock(&path).map_err(|e| e.to_string())?;
         sync_all(&path).map_err(|e| e.to_string())
+    }
+}
+
+/// sled frees its pages and its segment buffer during later operations, and a closed database has none.
+fn run_deferred_destructors() {
+    // Each flush advances the epoch and frees a few hundred objects.
+    for _ in 0..256 {
+        crossbeam_epoch::pin().flush();
     }
 }
 

@@ -30,8 +30,8 @@ const MAX_SAVED_HISTORY_BYTES: usize = 16 << 20;
 /// Maximum pause between two write batches.
 const MAX_BATCH_PAUSE: Duration = Duration::from_millis(20);
 
-/// An open sled database keeps about 60 MB after a burst, whatever its cache size. It is therefore closed when the
-/// backlog is below the first size, and reopened at the second, which takes a fraction of a second at shutdown.
+/// An open sled database keeps tens of megabytes after a burst, whatever its cache size. It is therefore closed when
+/// the backlog is below the first size, and reopened at the second, which bounds the writes left for shutdown.
 const CLOSE_BELOW_BYTES: usize = 512 << 10;
 const REOPEN_AT_BYTES: usize = 8 << 20;
 /// The cost of writing a key, as if it were part of the value.

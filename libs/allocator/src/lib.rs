@@ -1,6 +1,7 @@
 //! mimalloc, for the daemons that make many small allocations.
 
 mod thread_cache;
+mod zero;
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::time::Duration;
@@ -72,6 +73,16 @@ unsafe impl GlobalAlloc for MiAllocator {
 
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        if layout.size() >= zero::MIN_BYTES {
+            // SAFETY: the size is not zero, and mimalloc's memory is private and anonymous.
+            unsafe {
+                let block = self.alloc(layout);
+                if !block.is_null() {
+                    zero::fill_lazily(block, layout.size());
+                }
+                return block;
+            }
+        }
         // SAFETY: a layout's alignment is a power of two.
         unsafe {
             match fits_word_alignment(layout) {

@@ -1,0 +1,41 @@
+//! Zeroes large blocks without making them resident.
+//!
+//! mimalloc writes to every page of a reused block. sled allocates 27 MB of zeroed tables and hardly touches them.
+
+pub(crate) const MIN_BYTES: usize = 512 << 10;
+
+/// # Safety
+/// The caller must own these bytes, at least [`MIN_BYTES`] of private anonymous memory.
+#[cold]
+pub(crate) unsafe fn fill_lazily(block: *mut u8, size: usize) {
+    // SAFETY: no page is larger than the block, so all three ranges lie within it. Linux replaces discarded anonymous
+    // pages with zeroes on the next access.
+    unsafe {
+        let page = libc::sysconf(libc::_SC_PAGESIZE) as usize;
+        let (head, tail) = (block.align_offset(page), (block.addr() + size) % page);
+        if libc::madvise(block.add(head).cast(), size - head - tail, libc::MADV_DONTNEED) == 0 {
+            block.write_bytes(0, head);
+            block.add(size - tail).write_bytes(0, tail);
+        } else {
+            block.write_bytes(0, size);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn exactly_the_block_is_zeroed() {
+        for (offset, extra) in [(0, 0), (0, 1), (1, 0), (8, 4095), (4095, 4097)] {
+            let mut memory = vec![7u8; MIN_BYTES * 2];
+            let (start, size) = (memory.as_ptr().align_offset(64 << 10) + offset, MIN_BYTES + extra);
+            let mut expected = memory.clone();
+            expected[start..start + size].fill(0);
+            // SAFETY: the range lies within the vector.
+            unsafe { fill_lazily(memory.as_mut_ptr().add(start), size) };
+            assert!(memory == expected, "{offset} {extra}");
+        }
+    }
+}
