@@ -410,18 +410,22 @@ fn decode_history_record(mut input: Bytes) -> Result<(Revision, Arc<str>, Option
     Ok((revision, key, previous))
 }
 
-/// Rebuilds the history by walking backwards from the current objects. `None` if the records are inconsistent.
+/// Rebuilds the history by walking backwards from the current objects, which are in key order.
+/// `None` if the records are inconsistent.
 fn rebuild_history(
     entries: &[Arc<StoreEntry>],
     records: Vec<(Revision, Arc<str>, Option<Arc<StoreEntry>>)>,
 ) -> Option<Vec<HistoryRecord>> {
-    let mut values: HashMap<Arc<str>, Arc<StoreEntry>> = entries.iter().map(|e| (e.key.clone(), e.clone())).collect();
+    let current = |key: &Arc<str>| {
+        let index = entries.binary_search_by(|entry| entry.key.cmp(key)).ok()?;
+        Some(entries[index].clone())
+    };
+    let mut undone = HashMap::new();
     let mut history = Vec::with_capacity(records.len());
     for (revision, key, previous) in records.into_iter().rev() {
-        let after = match &previous {
-            Some(previous) => values.insert(key, previous.clone()),
-            None => values.remove(&key),
-        };
+        let after = undone
+            .insert(key.clone(), previous.clone())
+            .unwrap_or_else(|| current(&key));
         let change = match (after, previous) {
             (Some(entry), previous) if entry.revision == revision => EntryChange::Put { entry, previous },
             (None, Some(previous)) => EntryChange::Delete { previous },

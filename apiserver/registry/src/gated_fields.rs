@@ -4,6 +4,9 @@
 #[cfg(test)]
 mod coverage;
 
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
 use api::features::Feature::{self, *};
 use api::schema::{FieldType, Message};
 use serde_json::Value;
@@ -81,12 +84,16 @@ struct NestedField {
 }
 
 fn gate_of(message: &Message, field: &str) -> Option<Feature> {
-    let wanted = Some((message.short_name(), field));
-    let has = |fields: &[&str]| fields.iter().any(|known| known.split_once('.') == wanted);
-    GATED_FIELDS
-        .iter()
-        .find(|(_, fields)| has(fields))
-        .map(|(gate, _)| *gate)
+    // Startup asks for every field of every kind.
+    static GATES: LazyLock<BTreeMap<(&str, &str), Feature>> = LazyLock::new(|| {
+        let fields = GATED_FIELDS
+            .iter()
+            .flat_map(|(gate, fields)| fields.iter().map(|field| (field, *gate)));
+        fields
+            .filter_map(|(field, gate)| Some((field.split_once('.')?, gate)))
+            .collect()
+    });
+    GATES.get(&(message.short_name(), field)).copied()
 }
 
 impl GatedFields {

@@ -29,10 +29,19 @@ const GRAPH: [&str; 5] = [
 /// within it.
 const STATUS: u32 = 3;
 const CLAIM_STATUSES: &[u32] = &[15, 18];
-/// Field numbers in a pod's spec, and those of a container's `env` and `envFrom`.
+/// Field numbers in a pod's spec.
+const VOLUMES: u32 = 1;
 const CONTAINERS: u32 = 2;
 const TOLERATIONS: u32 = 22;
-const ENVIRONMENT: &[u32] = &[7, 19];
+/// A container's `env` and `envFrom`, and a variable's `valueFrom`.
+const ENV: u32 = 7;
+const ENV_FROM: u32 = 19;
+const VALUE_FROM: u32 = 3;
+/// The path from a volume to its projected sources, and the `secret` and `configMap` of those.
+const VOLUME_SOURCE: u32 = 2;
+const PROJECTED: u32 = 26;
+const PROJECTIONS: u32 = 1;
+const PROJECTED_OBJECTS: &[u32] = &[1, 3];
 
 /// A change to one object; `object` is `None` for a deletion.
 struct IndexUpdate<'a> {
@@ -60,9 +69,12 @@ fn pod_graph_fields(pod: &[u8]) -> Vec<u8> {
     for field in wire::fields(wire::bytes(pod, SPEC).unwrap_or_default()) {
         match field {
             (CONTAINERS, WireValue::Bytes(container)) => {
-                wire::put_bytes(&mut spec, CONTAINERS, &wire::select_fields(container, ENVIRONMENT))
+                wire::put_bytes(&mut spec, CONTAINERS, &container_graph_fields(container))
             }
-            (tag, WireValue::Bytes(bytes)) if tag != TOLERATIONS => wire::put_bytes(&mut spec, tag, bytes),
+            (VOLUMES, WireValue::Bytes(volume)) => wire::put_bytes(&mut spec, VOLUMES, &volume_graph_fields(volume)),
+            (tag, WireValue::Bytes(bytes)) if tag != TOLERATIONS && !bytes.is_empty() => {
+                wire::put_bytes(&mut spec, tag, bytes)
+            }
             _ => {}
         }
     }
@@ -72,6 +84,38 @@ fn pod_graph_fields(pod: &[u8]) -> Vec<u8> {
         wire::put_bytes(&mut part, tag, &wire::select_fields(field, asked));
     }
     part
+}
+
+fn container_graph_fields(container: &[u8]) -> Vec<u8> {
+    let mut part = Vec::new();
+    for field in wire::fields(container) {
+        if let (tag, WireValue::Bytes(bytes)) = field
+            && (tag == ENV_FROM || tag == ENV && wire::bytes(bytes, VALUE_FROM).is_some())
+        {
+            wire::put_bytes(&mut part, tag, bytes);
+        }
+    }
+    part
+}
+
+/// Nearly every pod has a projected volume, most of which refers to no object.
+fn volume_graph_fields(volume: &[u8]) -> Cow<'_, [u8]> {
+    let Some(projected) = wire::bytes(volume, VOLUME_SOURCE).and_then(|source| wire::bytes(source, PROJECTED)) else {
+        return volume.into();
+    };
+    let [mut projections, mut source, mut part] = [const { Vec::new() }; 3];
+    for field in wire::fields(projected) {
+        if let (PROJECTIONS, WireValue::Bytes(projection)) = field {
+            wire::put_bytes(
+                &mut projections,
+                PROJECTIONS,
+                &wire::select_fields(projection, PROJECTED_OBJECTS),
+            );
+        }
+    }
+    wire::put_bytes(&mut source, PROJECTED, &projections);
+    wire::put_bytes(&mut part, VOLUME_SOURCE, &source);
+    part.into()
 }
 
 fn graph_fields<'v>(resource: &str, value: &'v [u8]) -> Cow<'v, [u8]> {
@@ -274,5 +318,33 @@ mod tests {
         let pod = |node: &str, phase: &str| json!({"spec": {"nodeName": node}, "status": {"phase": phase}});
         assert!(is_irrelevant(&change(pod("n", "Pending"), pod("n", "Running"))));
         assert!(!is_irrelevant(&change(pod("", "Pending"), pod("n", "Pending"))));
+    }
+
+    #[test]
+    fn stripped_pod_keeps_its_references() {
+        let info = api::resources::find("", "v1", "pods").expect("pods");
+        let pod = json!({"spec": {
+            "nodeName": "n",
+            "containers": [{
+                "env": [{"name": "A", "value": "plain"}, {"name": "B", "valueFrom": {"secretKeyRef": {"name": "a"}}}],
+                "envFrom": [{"configMapRef": {"name": "a"}}],
+            }],
+            "volumes": [
+                {"projected": {"sources": [{"downwardAPI": {}}, {"secret": {"name": "b"}}, {"configMap": {"name": "b"}}]}},
+                {"secret": {"secretName": "c"}},
+                {"configMap": {"name": "c"}},
+            ],
+        }});
+        let message = api::codec::value_to_proto(info.message, &pod).expect("a pod");
+        let entry = StoreEntry::new("core/pods/ns/p".into(), 1, 1, message.into(), None);
+        let mut graph = NodeGraph::default();
+        apply_to_graph(
+            &mut graph,
+            &IndexUpdate::read(&entry.key, Some(&entry)).expect("an update"),
+        );
+        for resource in ["secrets", "configmaps"] {
+            let reached = ["a", "b", "c", "plain"].map(|name| graph.reaches("n", resource, "ns", name));
+            assert_eq!(reached, [true, true, true, false], "{resource}");
+        }
     }
 }
