@@ -138,7 +138,8 @@ pub(crate) fn yaml_error(lines: &[String]) -> String {
 ///
 /// # Errors
 /// 400 naming the field.
-pub fn normalize(expected: ExpectedType<'_>, value: Value) -> Result<Value, Error> {
+pub fn normalize(expected: ExpectedType<'_>, mut value: Value) -> Result<Value, Error> {
+    codec::packed::invalidate_lookalikes(&mut value);
     try_normalize(expected, value, None).map_err(|error| decode_error(expected, error))
 }
 

@@ -484,17 +484,22 @@ impl ServedResource {
     }
 
     fn decode_stored(&self, message: &[u8]) -> Result<Value, Error> {
-        let mut object = self.decode_packed(message)?;
-        api::codec::packed::unpack(&mut object);
-        Ok(object)
+        match self.custom() {
+            Some(custom) => custom.value(message),
+            None => self.with_type(api::codec::proto_to_value(self.message(), message)),
+        }
     }
 
     /// A stored object with [packed](api::codec::packed) field sets.
     fn decode_packed(&self, message: &[u8]) -> Result<Value, Error> {
-        if let Some(custom) = self.custom() {
-            return custom.packed_value(message);
+        match self.custom() {
+            Some(custom) => custom.packed_value(message),
+            None => self.with_type(api::codec::proto_to_packed_value(self.message(), message)),
         }
-        let mut value = api::codec::proto_to_packed_value(self.message(), message).map_err(Error::internal)?;
+    }
+
+    fn with_type(&self, decoded: Result<Value, api::codec::Error>) -> Result<Value, Error> {
+        let mut value = decoded.map_err(Error::internal)?;
         if let Some(map) = value.as_object_mut() {
             map.insert("apiVersion".into(), self.storage_api_version().into());
             map.insert("kind".into(), (*self.storage.kind).into());
