@@ -329,14 +329,15 @@ fn validate_configuration(config: &Value, expected: ExpectedType<'_>) -> Result<
         let found = type_name(text("apiVersion"), text("kind"));
         return Err(Error::bad_request(format!("invalid object type: {found}")));
     }
-    if config.at("/metadata/managedFields").is_some_and(Value::is_array) {
-        return Err(Error::bad_request("metadata.managedFields must be nil"));
-    }
+
     let schema = match expected.custom {
         Some(custom) => KindSchema::Shape(custom.version().shape()),
         None => KindSchema::Message(expected.message),
     };
     let Some(why) = schema_violations(schema, config) else {
+        if config.at("/metadata/managedFields").is_some_and(Value::is_array) {
+            return Err(Error::bad_request("metadata.managedFields must be nil"));
+        }
         return Ok(());
     };
     Err(Error::bad_request(format!(

@@ -49,6 +49,12 @@ async fn invalid_apply_errors_match_upstream() {
         ),
         (
             "?fieldManager=m",
+            with("/metadata", json!({"managedFields": [{"x": 1}]})),
+            400,
+            "failed to create typed patch object (/; /v1, Kind=ConfigMap): .metadata.managedFields[0].x: field not declared in schema",
+        ),
+        (
+            "?fieldManager=m",
             with("/metadata", json!({"name": "two"})),
             400,
             "the name of the object (two) does not match the name on the URL (one)",

@@ -267,12 +267,10 @@ fn check_stored_versions(root: &FieldCursor<'_>, errors: &mut ErrorList) {
     }
     let name = |version: &Value| version.get("name").and_then(Value::as_str).unwrap_or("").to_owned();
     let known: HashSet<String> = versions.iter().map(name).collect();
-    let were_stored: HashSet<&str> = stored.items().map(|version| version.str()).collect();
-    for version in versions
-        .iter()
-        .filter(|version| version.get("storage") == Some(&Value::Bool(true)))
-    {
-        if !were_stored.contains(name(version).as_str()) {
+    let mut were_stored: HashSet<&str> = stored.items().map(|version| version.str()).collect();
+    for version in versions {
+        // As upstream, only the first of two versions with one name counts as stored.
+        if !were_stored.remove(name(version).as_str()) && version["storage"] == true {
             stored.invalid(errors, format!("must have the storage version {}", name(version)));
         }
     }

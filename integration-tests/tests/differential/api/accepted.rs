@@ -362,7 +362,8 @@ pub const ACCEPTED: &[Rule<Exchange>] = &[
     },
     Rule {
         reason: "a mutating policy may match deletions, which it never changes, as in earlier releases",
-        when: |_, difference| difference.theirs.to_string().contains("DELETE"),
+        // Upstream's check also repeats the error for an unknown operation, which both servers refuse.
+        when: |exchange, difference| difference.theirs.to_string().contains("DELETE") || exchange.codes == [422, 422],
         targets: &[(
             "/mutatingadmissionpolic",
             Cause(Upstream, "**.resourceRules.operations", "FieldValueNotSupported"),
