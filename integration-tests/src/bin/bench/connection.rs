@@ -24,10 +24,14 @@ pub struct ClientCredentials(Arc<ClientConfig>);
 
 impl ClientCredentials {
     pub fn load(authority: &Path, certificate: &Path, key: &Path) -> Result<Self> {
-        let mut roots = rustls::RootCertStore::empty();
-        roots.add(CertificateDer::from_pem_file(authority).context("read the CA certificate")?)?;
         let certificate = CertificateDer::from_pem_file(certificate).context("read the client certificate")?;
         let key = PrivateKeyDer::from_pem_file(key).context("read the client key")?;
+        Self::new(authority, certificate, key)
+    }
+
+    pub fn new(authority: &Path, certificate: CertificateDer<'static>, key: PrivateKeyDer<'static>) -> Result<Self> {
+        let mut roots = rustls::RootCertStore::empty();
+        roots.add(CertificateDer::from_pem_file(authority).context("read the CA certificate")?)?;
         let mut config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)

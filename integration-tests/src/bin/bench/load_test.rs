@@ -29,6 +29,8 @@ const ROLL_EVERY: usize = 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const LIST_INTERVAL: Duration = Duration::from_secs(60);
 const TIME_LIMIT: Duration = Duration::from_secs(300);
+const SETTLE_TIME: Duration = Duration::from_secs(45);
+const PROBE_USER: &str = "probe";
 const STAGES: [&str; 4] = [
     "node/fast/node-initialize",
     "node/heartbeat-with-lease/node-heartbeat-with-lease",
@@ -50,9 +52,10 @@ pub async fn run(implementation: Implementation) -> Result<()> {
     let credentials = fixture.certificates.admin()?;
     let controllers =
         Controllers::start(&fixture, &["--allocate-node-cidrs=true", "--cluster-cidr=10.128.0.0/9"]).await?;
+    authorize_probe(&fixture.connection).await?;
     let _kwok = start_kwok(&fixture)?;
     add_nodes(&fixture.connection, nodes).await?;
-    let watches = NodeWatches::start(nodes, fixture.server.address(), &credentials);
+    let watches = NodeWatches::start(nodes, fixture.server.address(), &fixture.certificates)?;
     until("all nodes watch", async || Ok(watches.are_all_open())).await?;
 
     measure(&fixture, &controllers, Phase::Create, (0..nodes).collect()).await?;
@@ -75,7 +78,39 @@ pub async fn run(implementation: Implementation) -> Result<()> {
         ],
     });
     fixture.connection = ApiConnection::open(fixture.server.address(), &credentials).await?;
-    measure(&fixture, &controllers, Phase::Delete, (0..nodes).collect()).await
+    measure(&fixture, &controllers, Phase::Delete, (0..nodes).collect()).await?;
+    tokio::time::sleep(SETTLE_TIME).await;
+    let megabytes = |name, pids: &[u32]| anyhow::Ok(Measurement::new(name, resident_megabytes(pids)?, None));
+    report::print(&BenchmarkResult {
+        name: "memory without pods",
+        method: format!("after {SETTLE_TIME:?}; nodes, their connections and all events remain"),
+        values: vec![
+            megabytes(
+                "API server and datastore, MB",
+                &fixture.server.pids().collect::<Vec<_>>(),
+            )?,
+            megabytes("controller manager, MB", &[controllers.manager.pid()])?,
+            megabytes("scheduler, MB", &[controllers.scheduler.pid()])?,
+        ],
+    });
+    Ok(())
+}
+
+fn resident_megabytes(pids: &[u32]) -> Result<f64> {
+    Ok(pids.iter().copied().map(process::resident).sum::<Result<u64>>()? as f64 / 1e6)
+}
+
+async fn authorize_probe(connection: &ApiConnection) -> Result<()> {
+    let binding = json!({
+        "metadata": {"name": PROBE_USER},
+        "roleRef": {"kind": "ClusterRole", "name": "cluster-admin"},
+        "subjects": [{"kind": "User", "name": PROBE_USER}],
+    });
+    let path = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings";
+    connection
+        .succeed(BenchRequest::json(Method::POST, path, binding.to_string().into()))
+        .await
+        .map(drop)
 }
 
 fn start_kwok(fixture: &ServerFixture) -> Result<ChildProcess> {
@@ -188,24 +223,26 @@ async fn measure(fixture: &ServerFixture, controllers: &Controllers, phase: Phas
             done.set(done.get() + 1);
             if done.get() % DEPLOYMENTS_PER_NAMESPACE == 0 {
                 eprintln!(
-                    "{phase:?}: {} of {} Deployments after {:.0?}",
+                    "{phase:?}: {} of {} Deployments after {:.0?}, {:.0} MB",
                     done.get(),
                     numbers.len(),
-                    begun.elapsed()
+                    begun.elapsed(),
+                    resident_megabytes(&pids)?
                 );
             }
         }
         Ok(())
     };
     let is_running = || done.get() < numbers.len();
-    let lister = ApiConnection::open(fixture.server.address(), &fixture.certificates.admin()?).await?;
+    let user = fixture.certificates.issue(PROBE_USER, "probes")?;
+    let connect = || ApiConnection::open(fixture.server.address(), &user);
+    let (prober, lister) = (connect().await?, connect().await?);
     let (_, [calls, startups], lists) = tokio::try_join!(
         all((0..CONCURRENCY).map(worker)),
-        probe_pods(&fixture.connection, phase, &is_running),
+        probe_pods(&prober, phase, &is_running),
         probe_lists(&lister, &is_running)
     )?;
     let pods = (numbers.len() * REPLICAS) as f64;
-    let resident: u64 = pids.iter().copied().map(process::resident).sum::<Result<_>>()?;
     let peak: u64 = pids.iter().copied().map(process::peak).sum::<Result<_>>()?;
     report::print(&BenchmarkResult {
         name: &format!("{phase:?} {pods} pods"),
@@ -221,7 +258,7 @@ async fn measure(fixture: &ServerFixture, controllers: &Controllers, phase: Phas
             Measurement::new("p99 pod startup, ms", p99(startups), None),
             Measurement::new("control plane CPU, ms/pod", millis(cpu()? - before) / pods, None),
             Measurement::new("sum of peak memory, MB", peak as f64 / 1e6, None),
-            Measurement::new("memory at the end, MB", resident as f64 / 1e6, None),
+            Measurement::new("memory at the end, MB", resident_megabytes(&pids)?, None),
         ],
     });
     Ok(())

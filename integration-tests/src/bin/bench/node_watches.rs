@@ -12,6 +12,7 @@ use tokio::task::JoinSet;
 
 use crate::connection::{ApiConnection, ClientCredentials};
 use crate::load::{BenchRequest, PROTOBUF};
+use crate::pki::BenchPki;
 
 /// The watches end on drop.
 pub struct NodeWatches {
@@ -20,13 +21,14 @@ pub struct NodeWatches {
 }
 
 impl NodeWatches {
-    pub fn start(nodes: usize, server: SocketAddr, credentials: &ClientCredentials) -> Self {
+    pub fn start(nodes: usize, server: SocketAddr, certificates: &BenchPki) -> Result<Self> {
         let mut watches = Self {
             open: Arc::default(),
             tasks: JoinSet::new(),
         };
         for node in 0..nodes {
-            let (open, credentials) = (watches.open.clone(), credentials.clone());
+            let open = watches.open.clone();
+            let credentials = certificates.issue(&format!("system:node:node-{node}"), "system:nodes")?;
             watches.tasks.spawn(async move {
                 loop {
                     // client-go's first backoff with its jitter.
@@ -36,7 +38,7 @@ impl NodeWatches {
                 }
             });
         }
-        watches
+        Ok(watches)
     }
 
     pub fn are_all_open(&self) -> bool {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use integration_tests::program;
+use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
@@ -38,6 +39,22 @@ impl BenchPki {
     pub fn admin(&self) -> Result<ClientCredentials> {
         let file = |name| self.0.join(name);
         ClientCredentials::load(&file("ca.crt"), &file("emergency.crt"), &file("emergency.key"))
+    }
+
+    /// Credentials that are subject to authorization and flow control.
+    pub fn issue(&self, user: &str, group: &str) -> Result<ClientCredentials> {
+        let read = |name| fs::read_to_string(self.0.join(name));
+        let issuer = Issuer::from_ca_cert_pem(&read("ca.crt")?, KeyPair::from_pem(&read("ca.key")?)?)?;
+        let (mut params, key) = (CertificateParams::default(), KeyPair::generate()?);
+        params.distinguished_name.push(DnType::CommonName, user);
+        params.distinguished_name.push(DnType::OrganizationName, group);
+        params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
+        let certificate = params.signed_by(&key, &issuer)?.into();
+        ClientCredentials::new(
+            &self.0.join("ca.crt"),
+            certificate,
+            PrivateKeyDer::Pkcs8(key.serialize_der().into()),
+        )
     }
 
     /// The flag that gives a program the kubeconfig of this name, pointed at `server`.
