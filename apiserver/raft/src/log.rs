@@ -36,6 +36,8 @@ use super::vote::VoteFile;
 
 /// Size of the in-memory entry cache used for applying and replicating.
 const CACHE_BYTES: usize = 4 << 20;
+/// Its size while less than this is appended per maintenance interval.
+pub(super) const QUIET_CACHE_BYTES: usize = 256 << 10;
 /// Size limit of one read for replication.
 const MAX_READ_BYTES: usize = 1 << 20;
 /// Space that client writes leave free for openraft's own entries (blank entries, memberships).
@@ -197,6 +199,13 @@ impl LogStore {
     /// The last purged entry.
     pub(super) fn purged(&self) -> Option<LogId> {
         self.inner.lock().purged
+    }
+
+    /// Frees the entries of a past burst, unless that would wait for a write.
+    pub(super) fn shrink_cache(&self) {
+        if let Some(mut inner) = self.inner.try_lock() {
+            inner.trim_cache(QUIET_CACHE_BYTES);
+        }
     }
 
     pub(super) fn status(&self) -> &Arc<LogStatus> {
@@ -489,7 +498,11 @@ impl LogStoreInner {
     fn cache_entry(&mut self, entry: Entry) {
         self.cache_bytes += entry_size(&entry);
         self.cache.push_back(entry);
-        while self.cache_bytes > CACHE_BYTES && self.cache.len() > 1 {
+        self.trim_cache(CACHE_BYTES);
+    }
+
+    fn trim_cache(&mut self, bytes: usize) {
+        while self.cache_bytes > bytes && self.cache.len() > 1 {
             if let Some(old) = self.cache.pop_front() {
                 self.cache_bytes -= entry_size(&old);
             }
@@ -848,5 +861,24 @@ mod tests {
             let refused = start_with(&one_append, &|content| content[at] ^= 0x10);
             assert!(refused.is_err(), "a flipped bit at {at} is damage");
         }
+    }
+
+    #[test]
+    fn entries_stay_readable_after_the_cache_shrinks() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = open(dir.path()).unwrap();
+        (0..10).for_each(|batch| append(&log, batch * 100..(batch + 1) * 100));
+        assert!(log.inner.lock().cache_bytes > QUIET_CACHE_BYTES);
+        log.shrink_cache();
+        let inner = log.inner.lock();
+        assert!(inner.cache_bytes <= QUIET_CACHE_BYTES);
+        assert!(
+            inner
+                .read(0, 1000)
+                .unwrap()
+                .iter()
+                .map(|entry| entry.log_id.index)
+                .eq(0..1000)
+        );
     }
 }

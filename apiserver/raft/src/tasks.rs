@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use super::codec;
 use super::disk::run_blocking;
+use super::log::QUIET_CACHE_BYTES;
 use super::node::{CurrentLeader, RaftNode};
 
 /// Interval for checking expired keys, log growth and gauges.
@@ -103,12 +104,15 @@ impl SnapshotThresholds {
 
 /// Takes snapshots to keep the log short, and updates the gauges.
 pub(super) async fn maintain(node: Arc<RaftNode>, limits: SnapshotThresholds) {
-    let mut bytes_at_last = 0;
+    let (mut bytes_at_last, mut bytes_at_tick) = (0, 0);
     loop {
         tokio::time::sleep(MAINTENANCE_INTERVAL).await;
         update_gauges(&node);
         store::json_cache::expire();
         let appended = node.log.status().appended.load(Ordering::Relaxed);
+        if appended - std::mem::replace(&mut bytes_at_tick, appended) < QUIET_CACHE_BYTES as u64 {
+            node.log.shrink_cache();
+        }
         let applied = node.state_machine.applied.log_id().map_or(0, |l| l.index);
         let snapshots = &node.state_machine.snapshots;
         let covered = snapshots.last_log_id().map_or(0, |l| l.index);
