@@ -73,7 +73,7 @@ unsafe impl GlobalAlloc for MiAllocator {
 
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        if layout.size() >= zero::MIN_BYTES {
+        if zero::SIZES.contains(&layout.size()) {
             // SAFETY: the size is not zero, and mimalloc's memory is private and anonymous.
             unsafe {
                 let block = self.alloc(layout);

@@ -1,11 +1,14 @@
 //! Zeroes large blocks without making them resident.
 //!
-//! mimalloc writes to every page of a reused block. sled allocates 27 MB of zeroed tables and hardly touches them.
+//! mimalloc writes to every page of a reused block. sled allocates 21 MB of zeroed histograms and never touches them.
 
-pub(crate) const MIN_BYTES: usize = 512 << 10;
+use std::ops::Range;
+
+/// Larger zeroed blocks are read buffers, which would only take more page faults.
+pub(crate) const SIZES: Range<usize> = 512 << 10..1 << 20;
 
 /// # Safety
-/// The caller must own these bytes, at least [`MIN_BYTES`] of private anonymous memory.
+/// The caller must own these bytes, which are private anonymous memory of one of the [`SIZES`].
 #[cold]
 pub(crate) unsafe fn fill_lazily(block: *mut u8, size: usize) {
     // SAFETY: no page is larger than the block, so all three ranges lie within it. Linux replaces discarded anonymous
@@ -29,8 +32,8 @@ mod tests {
     #[test]
     fn exactly_the_block_is_zeroed() {
         for (offset, extra) in [(0, 0), (0, 1), (1, 0), (8, 4095), (4095, 4097)] {
-            let mut memory = vec![7u8; MIN_BYTES * 2];
-            let (start, size) = (memory.as_ptr().align_offset(64 << 10) + offset, MIN_BYTES + extra);
+            let mut memory = vec![7u8; SIZES.start * 2];
+            let (start, size) = (memory.as_ptr().align_offset(64 << 10) + offset, SIZES.start + extra);
             let mut expected = memory.clone();
             expected[start..start + size].fill(0);
             // SAFETY: the range lies within the vector.
