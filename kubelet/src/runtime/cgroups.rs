@@ -6,7 +6,9 @@ use super::resources::{self, QosClass, cpu_quota, cpu_shares};
 use super::slices;
 use crate::config::CgroupDriver;
 use api::core::v1::{Container, Pod};
-use std::collections::HashMap;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -460,11 +462,21 @@ impl CgroupManager {
         found
     }
 
+    /// Kills the processes in a cgroup and below it.
+    pub(crate) fn kill_processes(&self, path: &Path) {
+        let pids: BTreeSet<i32> = self.directories(path).iter().flat_map(|it| processes(it)).collect();
+        // A process of another PID namespace is listed as 0, which would signal the kubelet's own group.
+        for pid in pids.into_iter().filter(|pid| *pid > 0) {
+            // The removal reports any process that remains.
+            let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+        }
+    }
+
     /// Removes a cgroup recursively. Fails with `EBUSY` while it has processes; a missing cgroup is not an error.
     pub fn remove(&self, path: &Path) -> Result<()> {
         let directories = self.directories(path);
         if self.driver == CgroupDriver::Systemd && directories.iter().any(|directory| directory.exists()) {
-            if let Some(busy) = directories.iter().find(|directory| has_processes(directory)) {
+            if let Some(busy) = directories.iter().find(|directory| !processes(directory).is_empty()) {
                 return Err(cgroup_error(busy, "remove", io::ErrorKind::ResourceBusy.into()));
             }
             slices::remove(path).map_err(|source| cgroup_error(path, "remove systemd slice", source))?;
@@ -487,12 +499,15 @@ fn unreclaimable_memory(current: &str, stat: &str, reclaimable: &[&str]) -> u64 
         .map_or(0, |current: u64| current.saturating_sub(spare))
 }
 
-/// Whether a process is in a cgroup or below it.
-fn has_processes(directory: &Path) -> bool {
+/// The processes in a cgroup and below it.
+fn processes(directory: &Path) -> Vec<i32> {
     let own = std::fs::read_to_string(directory.join("cgroup.procs")).unwrap_or_default();
     let below = std::fs::read_dir(directory).into_iter().flatten().flatten();
-    let mut directories = below.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-    !own.is_empty() || directories.any(|directory| has_processes(&directory.path()))
+    let directories = below.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+    own.lines()
+        .filter_map(|pid| pid.parse().ok())
+        .chain(directories.flat_map(|directory| processes(&directory.path())))
+        .collect()
 }
 
 /// Converts v1 shares to a v2 weight, with the formula of runc and systemd.

@@ -7,6 +7,7 @@ use api::meta::Quantity;
 use kubelet::pinning::{PinningPolicy, TopologyPolicy};
 use kubelet::runtime::cgroups::CgroupVersion;
 use serde_json::json;
+use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 
 /// A limit in a cgroup below the pod's; "" is the pod's own.
@@ -266,4 +267,32 @@ async fn exclusive_cpu_leaves_the_shared_pool_while_its_pod_runs() -> anyhow::Re
     node.delete("uid-pinned", 1).await?;
     node.eventually("whole pool", || cpus(&shared) == all).await?;
     node.delete("uid-shared", 1).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn process_that_the_runtime_lost_does_not_block_deletion() -> anyhow::Result<()> {
+    let containerd = TestContainerd::start()?;
+    containerd.import_busybox(super::IMAGE)?;
+    let node = TestKubelet::start(
+        &containerd,
+        FakeCluster::default().into(),
+        &containerd.directory.path().join("kubelet"),
+    )
+    .await?;
+    node.apply(pod(
+        "lost",
+        json!({"containers": [{"name": "c", "command": ["sleep", "1000"]}]}),
+    )?);
+    let running = node.until("uid-lost", "start", |pod| phase(pod) == "Running").await?;
+    let cgroups = &node.deps.cgroups;
+    let directory = cgroups
+        .directory("pids", &cgroups.pod_path(&running).join("lost"))
+        .unwrap_or_default();
+    std::fs::create_dir(&directory)?;
+    let mut process = std::process::Command::new("sleep").arg("300").spawn()?;
+    std::fs::write(directory.join("cgroup.procs"), process.id().to_string())?;
+    node.delete("uid-lost", 1).await?;
+    assert_eq!(process.wait()?.signal(), Some(libc::SIGKILL));
+    assert!(!directory.exists());
+    Ok(())
 }
