@@ -19,6 +19,7 @@ RELEASES = (
     "28127754e32319824e5dc52c0044541c67d45af3",
     "65358c82e5ee37ff2d496fd3601121ab449587fb",
     "f2230b6b4f4cedd3e6393196dd1aa83c56b9f0c2",
+    "d361a4c91cc5953e989194e7eaac09bd90c98d09",
 )
 UPSTREAM_MODULE = "integration-tests/upstream"
 GO_COMPILER_FLAGS = "all=-l -dwarf=false"

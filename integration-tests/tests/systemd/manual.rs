@@ -58,7 +58,7 @@ const ORDER: [&str; 19] = [
 const PLACEHOLDERS: [(&str, &str); 4] = [
     ("remove NAME", "remove beta"),
     ("NAME", "alpha"),
-    ("keelson_0.2.0_amd64.tar", "/keelson/new-programs"),
+    ("keelson_0.3.0_amd64.tar", "/keelson/new-programs"),
     (
         "restore FILE",
         "restore /srv/backups/* --replace --passphrase-file backup-passphrase",
