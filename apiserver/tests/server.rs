@@ -57,10 +57,15 @@ impl<'a> TestPki<'a> {
 
     /// Issues a certificate whose files trust the CA named `ca`.
     fn issue(&self, name: &str, group: &str) -> TlsFiles {
+        self.issue_with(name, group, |_| {})
+    }
+
+    fn issue_with(&self, name: &str, group: &str, change: impl FnOnce(&mut CertificateParams)) -> TlsFiles {
         let names = ["localhost", "127.0.0.1", "kubernetes.default.svc"].map(String::from);
         let mut leaf = CertificateParams::new(names).unwrap();
         leaf.distinguished_name.push(DnType::CommonName, name);
         leaf.distinguished_name.push(DnType::OrganizationName, group);
+        change(&mut leaf);
         let key = KeyPair::generate().unwrap();
         let (certificate, path) = (leaf.signed_by(&key, &self.issuer).unwrap(), self.dir.join(name));
         let files = TlsFiles {

@@ -48,8 +48,8 @@ async fn serve_until(config: Config, listener: TcpListener, shutdown: Shutdown) 
     let metrics = controller::WorkqueueMetrics::new();
     metrics.register(&registry).context("register metrics")?;
     let target = client::Config::from_kubeconfig(&config.kubeconfig)?.user_agent(NAME);
-    target.reload_on_change(shutdown.clone());
-    let client = Client::new(target)?;
+    let client = Client::new(target.clone())?;
+    target.keep_current(&client, shutdown.clone());
     let admin = daemon::tasks::spawn_critical(
         "pages",
         admin_server(&config, &registry, &client)?.serve(listener, shutdown.clone()),

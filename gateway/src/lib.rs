@@ -85,8 +85,8 @@ async fn serve_until(config: Config, admin: Option<TcpListener>, shutdown: Shutd
     let registry = daemon::metrics::registry();
     let metrics = metrics::Metrics::new(&registry).context("cannot register metrics")?;
     let target = client::Config::from_kubeconfig(&config.kubeconfig)?.user_agent("keelson-gateway");
-    target.reload_on_change(served.clone());
-    let client = Client::new(target)?;
+    let client = Client::new(target.clone())?;
+    target.keep_current(&client, served.clone());
     let budget =
         status_budget::StatusBudget::new(&client, &config.host, &registry).context("cannot register metrics")?;
     let news = ChangeNotifier::default();

@@ -78,8 +78,8 @@ async fn serve_until(config: Config, admin: TcpListener, shutdown: Shutdown) -> 
         .map_err(|error| ConfigError::Usage(error.to_string()))?;
     tls.reload_on_change(shutdown.clone());
     let target = client::Config::from_kubeconfig(&config.kubeconfig)?.user_agent("kube-proxy");
-    target.reload_on_change(shutdown.clone());
     let client = Client::new(target.clone())?;
+    target.keep_current(&client, shutdown.clone());
     let access = client::reviews::delegated_access(&client).with_node_user(format!("system:node:{}", config.node_name));
     let wakes = Arc::new(SyncSignals::default());
     let state = config.state.as_deref();

@@ -110,9 +110,9 @@ async fn serve_until(
         std::fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
     }
     let config = client::Config::from_kubeconfig(&settings.kubeconfig)?.user_agent("kubelet");
-    config.reload_on_change(shutdown.clone());
     let own_certificate = config.tls.clone();
-    let client = Client::with_listener(config, Some(Arc::new(metrics.client.clone())))?;
+    let client = Client::with_listener(config.clone(), Some(Arc::new(metrics.client.clone())))?;
+    config.keep_current(&client, shutdown.clone());
     let relist = Arc::new(Relister::default());
     let admin = admin(&settings, figures, relist.clone(), &client)?;
     if settings.file.healthz_port > 0 {

@@ -77,8 +77,8 @@ pub fn run(config: Config, listener: TcpListener, shutdown: Shutdown) -> daemon:
 
 async fn serve_until(config: Config, listener: TcpListener, shutdown: Shutdown) -> anyhow::Result<()> {
     let target = client::Config::from_kubeconfig(&config.kubeconfig)?.user_agent("kube-scheduler");
-    target.reload_on_change(shutdown.clone());
-    let client = Client::new(target)?;
+    let client = Client::new(target.clone())?;
+    target.keep_current(&client, shutdown.clone());
     let registry = daemon::metrics::registry();
     let metrics = Metrics::new(&registry, &config.scheduler_names().join(",")).context("register metrics")?;
 

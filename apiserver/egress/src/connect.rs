@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use daemon::tls::ClientStream;
 use futures_util::future::BoxFuture;
 use http::Uri;
 use hyper::rt::{Read, ReadBufCursor, Write};
@@ -16,7 +17,6 @@ use rustls::pki_types::ServerName;
 use rustls::{CertificateError, ClientConfig};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
 
 use super::ServiceReference;
 use super::resolve::{ResolveError, ServiceResolver};
@@ -169,13 +169,13 @@ pub(super) async fn handshake(
 ) -> Result<EgressConnection, ConnectError> {
     let name = ServerName::try_from(host.to_owned())
         .map_err(|_| ConnectError::Tls(format!("tls: {host:?} is no server name")))?;
-    let handshake = TlsConnector::from(config.clone()).connect(name, stream);
+    let handshake = ClientStream::connect(config.clone(), name, stream);
     let stream = match tokio::time::timeout(CONNECT_TIMEOUT, handshake).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => return Err(ConnectError::Tls(handshake_error(&error, host))),
         Err(_) => return Err(ConnectError::Tls("net/http: TLS handshake timeout".into())),
     };
-    let h2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
+    let h2 = stream.is_http2();
     Ok(EgressConnection {
         io: Box::new(stream),
         h2,

@@ -65,7 +65,12 @@ pub fn config(roots: &TrustRoots, identity: Option<Arc<ClientIdentity>>) -> Resu
         .dangerous() // The verifiers are defined below: webpki's with one addition, and the one that upstream's proxies use.
         .with_custom_certificate_verifier(verifier);
     Ok(Arc::new(match identity {
-        Some(identity) => builder.with_client_cert_resolver(identity),
+        Some(identity) => {
+            let mut config = builder.with_client_cert_resolver(identity);
+            // A resumed session would keep the certificate from before a reload.
+            config.resumption = rustls::client::Resumption::disabled();
+            config
+        }
         None => builder.with_no_client_auth(),
     }))
 }
@@ -200,7 +205,7 @@ impl ClientIdentity {
         }))
     }
 
-    /// From PEM files, which are checked for changes before each connection.
+    /// From PEM files, which are checked for changes before and during each connection.
     ///
     /// # Errors
     ///

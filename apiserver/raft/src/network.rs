@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use daemon::tls::ClientStream;
 use futures_util::{Stream, StreamExt, stream};
 use hyper_util::rt::TokioIo;
 use openraft::error::{
@@ -19,7 +20,6 @@ use parking_lot::Mutex;
 use proto::raft as pb;
 use proto::raft::raft_client::RaftClient;
 use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
 use tonic::body::Body;
 use tonic::codegen::http;
 use tonic::transport::{Channel, Endpoint, Uri};
@@ -74,15 +74,15 @@ pub fn channel_transports(connect: ChannelFactory) -> PeerTransportFactory {
 /// Channels over mutual TLS; `tls` must offer ALPN `h2`.
 pub fn tls_channels(tls: Arc<rustls::ClientConfig>) -> ChannelFactory {
     Arc::new(move |address| {
-        let connector = TlsConnector::from(tls.clone());
+        let tls = tls.clone();
         let connect = move |uri: Uri| {
-            let connector = connector.clone();
+            let tls = tls.clone();
             async move {
                 let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
                 let name = rustls_pki_types::ServerName::try_from(host.clone()).map_err(std::io::Error::other)?;
                 let tcp = TcpStream::connect((host.as_str(), uri.port_u16().unwrap_or(443))).await?;
                 tcp.set_nodelay(true)?;
-                Ok::<_, std::io::Error>(TokioIo::new(connector.connect(name, tcp).await?))
+                Ok::<_, std::io::Error>(TokioIo::new(ClientStream::connect(tls, name, tcp).await?))
             }
         };
         Ok(endpoint(address)?.connect_with_connector_lazy(tower::service_fn(connect)))

@@ -676,7 +676,7 @@ impl LocalApiServerProbe {
         let address = address?;
         if self.client.as_ref().is_none_or(|(known, _)| *known != address) {
             let target = client::Config {
-                servers: vec![address.to_string()],
+                servers: [address.to_string()].into(),
                 ..self.target.clone()
             };
             self.client = Some((address, Client::new(target).ok()?));

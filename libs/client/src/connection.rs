@@ -7,18 +7,18 @@ use std::time::Duration;
 
 use daemon::Shutdown;
 use daemon::config::ConfigError;
-use daemon::tls::ClientTls;
+use daemon::tls::{ClientStream, ClientTls};
 use hyper_util::rt::TokioIo;
 use proto::cluster::cluster_client::ClusterClient;
+use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
 use tonic::transport::Endpoint;
 
 use crate::calls::RawClient;
 use crate::failover::{AbortableStream, ActiveConnections, Channel, InProcessServer, ResponseObserver};
 use crate::lanes::{ConnectionPool, WatchSlot};
+use crate::servers::{self, ServerAddresses};
 use crate::typed::Api;
 use crate::{DynamicApi, kubeconfig};
 
@@ -31,17 +31,20 @@ struct ConnectionTimeouts {
     silence: Duration,
     /// Time to wait for the ping response.
     ping: Duration,
+    ping_while_idle: bool,
 }
 
 const DEFAULT_TIMEOUTS: ConnectionTimeouts = ConnectionTimeouts {
     connect: Duration::from_secs(3),
     silence: Duration::from_secs(10),
     ping: Duration::from_secs(5),
+    ping_while_idle: true,
 };
 const FAST_FAILOVER_TIMEOUTS: ConnectionTimeouts = ConnectionTimeouts {
     connect: Duration::from_secs(1),
     silence: Duration::from_secs(1),
     ping: Duration::from_secs(1),
+    ping_while_idle: true,
 };
 /// The largest message to accept: a chunk of a list or a batch of watch events.
 const MAX_MESSAGE: usize = 64 << 20;
@@ -49,8 +52,7 @@ const MAX_MESSAGE: usize = 64 << 20;
 /// How to reach the API servers.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// `host:port` of each API server.
-    pub servers: Vec<String>,
+    pub servers: ServerAddresses,
     pub tls: Arc<ClientTls>,
     /// Names the component in the API server's log and metrics.
     pub user_agent: String,
@@ -65,7 +67,7 @@ impl Config {
     pub fn from_kubeconfig(path: &Path) -> Result<Self, ConfigError> {
         let kubeconfig::KubeconfigTarget { servers, tls } = kubeconfig::read(path)?;
         Ok(Self {
-            servers,
+            servers: servers.into(),
             tls,
             user_agent: "keelson".to_owned(),
         })
@@ -76,9 +78,11 @@ impl Config {
         self
     }
 
-    /// Reloads the certificates when their files change, until shutdown.
-    pub fn reload_on_change(&self, shutdown: Shutdown) {
-        self.tls.reload_on_change(shutdown);
+    /// Until shutdown, keeps all clients with this configuration current: reloads the certificates when their files
+    /// change, and asks `client` for the list of API servers.
+    pub fn keep_current(&self, client: &Client, shutdown: Shutdown) {
+        self.tls.reload_on_change(shutdown.clone());
+        daemon::spawn(servers::follow(client.clone(), self.servers.clone(), shutdown));
     }
 }
 
@@ -90,21 +94,13 @@ pub struct Client {
     opener: Option<Arc<Connector>>,
 }
 
+#[derive(Debug)]
 struct Connector {
     endpoint: Endpoint,
-    tls: TlsConnector,
+    tls: Arc<ClientConfig>,
     servers: Arc<ServerList>,
     listener: Option<Arc<dyn ResponseObserver>>,
     opened: AtomicUsize,
-}
-
-impl std::fmt::Debug for Connector {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // `TlsConnector` does not implement `Debug`.
-        f.debug_struct("Opener")
-            .field("servers", &self.servers)
-            .finish_non_exhaustive()
-    }
 }
 
 impl Connector {
@@ -147,12 +143,12 @@ impl Client {
     ///
     /// As [`Client::new`].
     pub fn with_fast_failover(config: Config) -> Result<Self, ConfigError> {
-        let timeout = if config.servers.len() > 1 {
-            FAST_FAILOVER_TIMEOUTS
-        } else {
-            DEFAULT_TIMEOUTS
+        // More servers may join later, but an idle connection to the only one is not worth a ping every second.
+        let timeouts = ConnectionTimeouts {
+            ping_while_idle: config.servers.current().len() > 1,
+            ..FAST_FAILOVER_TIMEOUTS
         };
-        Self::make(config, None, timeout)
+        Self::make(config, None, timeouts)
     }
 
     fn make(
@@ -161,17 +157,17 @@ impl Client {
         timeout: ConnectionTimeouts,
     ) -> Result<Self, ConfigError> {
         let usage = |error: &dyn std::fmt::Display| ConfigError::Usage(format!("client configuration: {error}"));
-        if config.servers.is_empty() {
+        if config.servers.current().is_empty() {
             return Err(usage(&"no API server is named"));
         }
-        let tls = TlsConnector::from(config.tls.config(&["h2"]).map_err(|error| usage(&error))?);
+        let tls = config.tls.api_server_config(&["h2"]).map_err(|error| usage(&error))?;
         // The scheme is ignored: the connector below always uses TLS.
         let endpoint = Endpoint::from_static("http://kube-apiserver")
             .user_agent(config.user_agent)
             .map_err(|error| usage(&error))?
             .http2_keep_alive_interval(timeout.silence)
             .keep_alive_timeout(timeout.ping)
-            .keep_alive_while_idle(true)
+            .keep_alive_while_idle(timeout.ping_while_idle)
             .initial_stream_window_size(1 << 20)
             .initial_connection_window_size(16 << 20);
         let servers = Arc::new(ServerList {
@@ -242,7 +238,7 @@ impl Client {
 
 #[derive(Debug)]
 pub(crate) struct ServerList {
-    addresses: Vec<String>,
+    addresses: ServerAddresses,
     connect: Duration,
     next: AtomicUsize,
     current: ActiveConnections,
@@ -250,14 +246,25 @@ pub(crate) struct ServerList {
 
 impl ServerList {
     /// Tries each server once, starting with the most recently used one.
-    async fn connect(&self, lane: usize, tls: &TlsConnector) -> std::io::Result<AbortableStream<TlsStream<TcpStream>>> {
+    async fn connect(
+        &self,
+        lane: usize,
+        tls: &Arc<ClientConfig>,
+    ) -> std::io::Result<AbortableStream<ClientStream<TcpStream>>> {
+        let addresses = self.addresses.current();
+        // Giving up early helps only if there is another server to try.
+        let timeout = if addresses.len() > 1 {
+            self.connect
+        } else {
+            DEFAULT_TIMEOUTS.connect
+        };
         let mut last = None;
-        for _ in 0..self.addresses.len() {
-            let index = self.next.load(Ordering::Relaxed) % self.addresses.len();
-            let address = &self.addresses[index];
-            let attempt = tokio::time::timeout(self.connect, open(address, tls)).await;
+        for _ in 0..addresses.len() {
+            let index = self.next.load(Ordering::Relaxed) % addresses.len();
+            let address = &addresses[index];
+            let attempt = tokio::time::timeout(timeout, open(address, tls)).await;
             match attempt.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into())) {
-                Ok(stream) => return Ok(self.current.wrap(lane, index, stream)),
+                Ok(stream) => return Ok(self.current.wrap(lane, address, stream)),
                 Err(error) => {
                     tracing::debug!(%address, %error, "API server not reached");
                     self.next.store(index + 1, Ordering::Relaxed);
@@ -270,20 +277,24 @@ impl ServerList {
 
     /// Fails over to the next server, because the one on this lane is unavailable.
     pub(crate) fn fail_over(&self, lane: usize) {
-        if self.addresses.len() < 2 {
+        let addresses = self.addresses.current();
+        // The connection may be to a server that has since left the list.
+        if let [only] = addresses.as_slice()
+            && self.current.is_connected_to(lane, only)
+        {
             return;
         }
-        if let Some(left) = self.current.abort_server(lane) {
-            if self.next.load(Ordering::Relaxed) % self.addresses.len() == left {
-                self.next.store(left + 1, Ordering::Relaxed);
+        if let Some(address) = self.current.abort_server(lane) {
+            let index = self.next.load(Ordering::Relaxed) % addresses.len();
+            if addresses[index] == address {
+                self.next.store(index + 1, Ordering::Relaxed);
             }
-            let address = &self.addresses[left];
             tracing::debug!(%address, "API server cannot serve, trying the next one");
         }
     }
 }
 
-async fn open(address: &str, tls: &TlsConnector) -> std::io::Result<TlsStream<TcpStream>> {
+async fn open(address: &str, tls: &Arc<ClientConfig>) -> std::io::Result<ClientStream<TcpStream>> {
     let host = address
         .rsplit_once(':')
         .map_or(address, |(host, _)| host)
@@ -291,5 +302,5 @@ async fn open(address: &str, tls: &TlsConnector) -> std::io::Result<TlsStream<Tc
     let name = ServerName::try_from(host.to_owned()).map_err(std::io::Error::other)?;
     let tcp = TcpStream::connect(address).await?;
     tcp.set_nodelay(true)?;
-    tls.connect(name, tcp).await
+    ClientStream::connect(tls.clone(), name, tcp).await
 }

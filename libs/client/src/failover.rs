@@ -25,15 +25,19 @@ pub(crate) struct ActiveConnections(Mutex<Vec<ActiveConnection>>);
 #[derive(Debug)]
 struct ActiveConnection {
     lane: usize,
-    server: usize,
+    server: String,
     leave: Arc<AbortSignal>,
 }
 
 impl ActiveConnections {
-    /// Aborts all connections to this lane's server and returns its index; `None` if already done.
-    pub(crate) fn abort_server(&self, lane: usize) -> Option<usize> {
+    pub(crate) fn is_connected_to(&self, lane: usize, server: &str) -> bool {
+        self.0.lock().iter().any(|it| it.lane == lane && it.server == server)
+    }
+
+    /// Aborts all connections to this lane's server and returns its address; `None` if already done.
+    pub(crate) fn abort_server(&self, lane: usize) -> Option<String> {
         let mut in_use = self.0.lock();
-        let server = in_use.iter().find(|it| it.lane == lane)?.server;
+        let server = in_use.iter().find(|it| it.lane == lane)?.server.clone();
         in_use.retain(|it| {
             if it.server == server {
                 it.leave.trigger();
@@ -44,13 +48,13 @@ impl ActiveConnections {
     }
 
     /// Makes `stream` the connection in use on this lane.
-    pub(crate) fn wrap<S>(&self, lane: usize, server: usize, stream: S) -> AbortableStream<S> {
+    pub(crate) fn wrap<S>(&self, lane: usize, server: &str, stream: S) -> AbortableStream<S> {
         let leave = Arc::new(AbortSignal::default());
         let mut in_use = self.0.lock();
         in_use.retain(|it| it.lane != lane);
         in_use.push(ActiveConnection {
             lane,
-            server,
+            server: server.to_owned(),
             leave: leave.clone(),
         });
         AbortableStream { stream, leave }
@@ -220,17 +224,17 @@ mod tests {
     fn failover_aborts_all_connections_to_the_server() {
         let current = ActiveConnections::default();
         let wanted = |stream: &AbortableStream<()>| stream.leave.wanted.load(Ordering::Acquire);
-        let (calls, watches) = (current.wrap(0, 7, ()), current.wrap(1, 7, ()));
-        let elsewhere = current.wrap(2, 8, ());
-        assert_eq!(current.abort_server(1), Some(7));
+        let (calls, watches) = (current.wrap(0, "a", ()), current.wrap(1, "a", ()));
+        let elsewhere = current.wrap(2, "b", ());
+        assert_eq!(current.abort_server(1), Some("a".into()));
         assert!(wanted(&calls) && wanted(&watches) && !wanted(&elsewhere));
         assert_eq!(
             current.abort_server(0),
             None,
             "a late answer of a server that was left moves nobody"
         );
-        let again = current.wrap(0, 8, ());
-        assert_eq!(current.abort_server(2), Some(8));
+        let again = current.wrap(0, "b", ());
+        assert_eq!(current.abort_server(2), Some("b".into()));
         assert!(wanted(&again) && wanted(&elsewhere));
     }
 }

@@ -15,6 +15,7 @@ mod lanes;
 pub mod leader;
 mod rest;
 pub mod reviews;
+pub mod servers;
 mod store;
 mod typed;
 mod watch;

@@ -4,6 +4,8 @@
 //! handshake whether it is trusted, so an unknown or expired certificate gets a 401 instead of a broken connection.
 //! With [`ClientAuth::Required`] the handshake itself decides.
 
+mod api_server;
+mod client_stream;
 pub mod insecure;
 mod options;
 mod subject;
@@ -26,6 +28,8 @@ use rustls::sign::CertifiedKey;
 use rustls::{DigitallySignedStruct, DistinguishedName, RootCertStore, SignatureScheme};
 
 use crate::{Shutdown, file_watch};
+pub use api_server::ApiServerVerifier;
+pub use client_stream::ClientStream;
 pub use options::TlsOptions;
 
 /// Invalid TLS material. The message names the file.
@@ -235,6 +239,9 @@ impl ServerTls {
             .with_protocol_versions(self.offer.versions)?
             .with_client_cert_verifier(Arc::new(ReloadingClientVerifier(self.clone())))
             .with_cert_resolver(Arc::new(ReloadingServerCert(self.clone())));
+        // A resumed session keeps its client certificate, so a client that resumes would never present a renewed one.
+        config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
+        config.send_tls13_tickets = 0;
         config.alpn_protocols = alpn.iter().map(|name| name.as_bytes().to_vec()).collect();
         Ok(Arc::new(config))
     }
@@ -374,7 +381,7 @@ impl ClientTls {
             .map_err(|error| file_error(path, error))
     }
 
-    /// Reloads the files when they change, until shutdown. Only new connections are affected.
+    /// Reloads the files when they change, until shutdown. A new certificate ends each open [`ClientStream`].
     pub fn reload_on_change(self: &Arc<Self>, shutdown: Shutdown) {
         let this = self.clone();
         let paths = self.files.paths();
@@ -405,11 +412,31 @@ impl ClientTls {
     ///
     /// If rustls cannot offer TLS 1.2 and 1.3.
     pub fn config(self: &Arc<Self>, alpn: &[&str]) -> Result<Arc<rustls::ClientConfig>, rustls::Error> {
+        self.config_with(Arc::new(ReloadingServerVerifier(self.clone())), alpn)
+    }
+
+    /// Like [`Self::config`], but accepts only API servers.
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::config`].
+    pub fn api_server_config(self: &Arc<Self>, alpn: &[&str]) -> Result<Arc<rustls::ClientConfig>, rustls::Error> {
+        let verifier = ApiServerVerifier(Arc::new(ReloadingServerVerifier(self.clone())));
+        self.config_with(Arc::new(verifier), alpn)
+    }
+
+    fn config_with(
+        self: &Arc<Self>,
+        verifier: Arc<dyn ServerCertVerifier>,
+        alpn: &[&str],
+    ) -> Result<Arc<rustls::ClientConfig>, rustls::Error> {
         let mut config = rustls::ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()?
             .dangerous() // Not a weaker check: it is the standard verifier, behind a pointer that reloads swap.
-            .with_custom_certificate_verifier(Arc::new(ReloadingServerVerifier(self.clone())))
+            .with_custom_certificate_verifier(verifier)
             .with_client_cert_resolver(Arc::new(ReloadingClientCert(self.clone())));
+        // A resumed session would keep the certificate from before a reload.
+        config.resumption = rustls::client::Resumption::disabled();
         config.alpn_protocols = alpn.iter().map(|name| name.as_bytes().to_vec()).collect();
         Ok(Arc::new(config))
     }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use anyhow::{Context, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use daemon::file_watch::FileStamps;
 use daemon::http_client::{PooledHttpClient, ResponseLimits, system_roots};
 use daemon::tls::insecure::AcceptAnyServerVerifier;
 use http::{Method, StatusCode, header};
@@ -15,6 +16,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use serde_json::Value;
+use tokio::sync::Mutex;
 
 use super::settings::{ExtenderConfig, ExtenderTlsConfig};
 
@@ -23,8 +25,9 @@ const MAX_RESPONSE_SIZE: usize = 256 << 20;
 
 #[derive(Debug)]
 pub(crate) struct ExtenderTransport {
-    url: String,
-    web: PooledHttpClient,
+    settings: ExtenderConfig,
+    /// The client, and the state of the TLS files that it was built from.
+    client: Mutex<(FileStamps, PooledHttpClient)>,
 }
 
 impl ExtenderTransport {
@@ -34,6 +37,26 @@ impl ExtenderTransport {
     ///
     /// If they are unusable. The message names the extender and the file or key.
     pub(crate) fn new(settings: &ExtenderConfig) -> anyhow::Result<Self> {
+        let stamps = FileStamps::read(&tls_files(&settings.tls));
+        Ok(Self {
+            client: Mutex::new((stamps, Self::build_client(settings)?)),
+            settings: settings.clone(),
+        })
+    }
+
+    /// The client for the current certificates.
+    async fn client(&self) -> PooledHttpClient {
+        let (stamps, client) = &mut *self.client.lock().await;
+        if stamps.refresh(&tls_files(&self.settings.tls)) {
+            match Self::build_client(&self.settings) {
+                Ok(renewed) => *client = renewed,
+                Err(error) => tracing::warn!("{error:#}; keeping the previous certificates until this is fixed"),
+            }
+        }
+        client.clone()
+    }
+
+    fn build_client(settings: &ExtenderConfig) -> anyhow::Result<PooledHttpClient> {
         let about = || format!("extender {}", settings.url);
         let tls = &settings.tls;
         let config = config(tls, settings.url.starts_with("https:")).with_context(about)?;
@@ -41,16 +64,12 @@ impl ExtenderTransport {
             time: settings.timeout,
             size: MAX_RESPONSE_SIZE,
         };
-        let web = match tls.server_name.as_str() {
+        Ok(match tls.server_name.as_str() {
             "" => PooledHttpClient::new(config, limits),
             name => {
                 let name = ServerName::try_from(name.to_owned()).context("tlsConfig.serverName");
                 PooledHttpClient::with_server_name(config, name.with_context(about)?, limits)
             }
-        };
-        Ok(Self {
-            url: settings.url.clone(),
-            web,
         })
     }
 
@@ -60,7 +79,7 @@ impl ExtenderTransport {
     ///
     /// The failure, including the URL.
     pub(crate) async fn call(&self, verb: &str, question: &Value) -> Result<Value, String> {
-        let url = format!("{}/{verb}", self.url);
+        let url = format!("{}/{verb}", self.settings.url);
         let answer = self.post(&url, question).await;
         answer.map_err(|error| format!("extender {url}: {error:#}"))
     }
@@ -71,11 +90,16 @@ impl ExtenderTransport {
             .uri(url)
             .header(header::CONTENT_TYPE, "application/json")
             .body(Full::from(question.to_string()))?;
-        let answer = self.web.send(request).await?;
+        let answer = self.client().await.send(request).await?;
         let status = answer.status();
         ensure!(status == StatusCode::OK, "unexpected status {status}");
         serde_json::from_slice(answer.body()).context("response is not valid JSON")
     }
+}
+
+fn tls_files(tls: &ExtenderTlsConfig) -> Vec<&Path> {
+    let files = [&tls.cert_file, &tls.key_file, &tls.ca_file];
+    files.into_iter().filter_map(Option::as_deref).collect()
 }
 
 fn config(tls: &ExtenderTlsConfig, is_needed: bool) -> anyhow::Result<ClientConfig> {

@@ -81,3 +81,47 @@ fn invalid_certificates_are_reported() {
         );
     }
 }
+
+#[tokio::test]
+async fn renewed_client_certificate_is_presented() {
+    use daemon::http::{ServerLimits, TlsPeer};
+    use daemon::tls::{CertificateIdentity, ClientAuth, ServerTls, TlsFiles};
+
+    let directory = tempfile::tempdir().unwrap();
+    let files = TlsFiles {
+        certificate: directory.path().join("own.crt"),
+        key: directory.path().join("own.key"),
+        ca: directory.path().join("own.crt"),
+    };
+    let issue = |user: &str| {
+        let mut params = rcgen::CertificateParams::default();
+        params.distinguished_name.push(rcgen::DnType::CommonName, user);
+        let key = rcgen::KeyPair::generate().unwrap();
+        std::fs::write(&files.certificate, params.self_signed(&key).unwrap().pem()).unwrap();
+        std::fs::write(&files.key, key.serialize_pem()).unwrap();
+    };
+    issue("old");
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let entries = json!([{"urlPrefix": format!("https://{}", listener.local_addr().unwrap()),
+        "tlsConfig": {"insecure": true, "certFile": files.certificate, "keyFile": files.key}}]);
+    let tls = ServerTls::load(files.clone(), ClientAuth::Requested).unwrap();
+    let echo_user = |request: Request<Incoming>| async move {
+        let peer = request.extensions().get::<TlsPeer>().unwrap();
+        let user = CertificateIdentity::from_certificate(&peer.certificates[0])
+            .unwrap()
+            .user;
+        Ok(Response::new(Full::<Bytes>::from(json!(user).to_string())))
+    };
+    tokio::spawn(daemon::http::serve(
+        listener,
+        tls.config(&[]).unwrap(),
+        ServerLimits::default(),
+        daemon::Shutdown::new(),
+        echo_user,
+    ));
+    let entries: Vec<ExtenderEntry> = serde_json::from_value(entries).unwrap();
+    let transport = ExtenderTransport::new(&validate_extenders(&entries).unwrap().0[0]).unwrap();
+    assert_eq!(transport.call("filter", &json!({})).await.unwrap(), "old");
+    issue("the renewed one");
+    assert_eq!(transport.call("filter", &json!({})).await.unwrap(), "the renewed one");
+}

@@ -53,7 +53,7 @@ impl MembershipClient {
 
     fn client(&self, address: &str) -> Result<RaftClient<client::Channel>> {
         let client = Client::new(Config {
-            servers: vec![address.to_owned()],
+            servers: [address.to_owned()].into(),
             tls: self.tls.clone(),
             user_agent: "keelson".into(),
         })?;
