@@ -166,6 +166,7 @@ impl InMemoryServer {
         let signer = JwtSigner::from_pem(key.as_bytes()).unwrap();
         let shutdown = Shutdown::new();
         let state = Arc::new(ServerState {
+            members: Box::new(|| Ok(Vec::new())),
             registry: registry.clone(),
             authenticator: Arc::new(FixedUserAuthenticator),
             started: Arc::new(AtomicBool::new(true)),
@@ -355,6 +356,7 @@ fn every_path_outside_of_resources() {
         "/openapi/v3",
         "/openapi/v3/api/v1",
         "/openid/v1/jwks",
+        "/keelson/api-servers",
         "/.well-known/openid-configuration",
         "/logs",
         "/debug/pprof",

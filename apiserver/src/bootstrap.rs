@@ -3,7 +3,6 @@
 //!
 //! Everything goes through the registry as `system:apiserver`. Existing objects are updated, never replaced.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +12,7 @@ use api::{At, Error};
 use daemon::Shutdown;
 use egress::failure_latch::FailureLatch;
 use endpoints::flowcontrol::defaults;
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use kinds::{allocators, ip};
 use registry::{AuthorizedRequest, Registry};
 use serde_json::{Value, json};
@@ -21,10 +20,11 @@ use store::{ListQuery, ReadAt, Store};
 use types::access::RequestAttributes;
 use types::errors::store_error;
 use types::meta;
-use types::options::{DeleteOptions, ListOptions, WriteOptions};
+use types::options::{DeleteOptions, WriteOptions};
 
 use crate::config::{Config, DefaultObjects, StorageBackend};
 use crate::flow_schemas;
+use crate::server_leases::{self, LEASES, ServerLeases};
 
 const NAMESPACES: &[&str] = &["default", "kube-system", "kube-public", "kube-node-lease"];
 /// Name, value and description of the system priority classes.
@@ -49,24 +49,18 @@ const ADMINISTRATORS_MARK: &str = "keelson.dev/administrators";
 /// The group in administrator certificates, and the name of its ClusterRoleBinding.
 const ADMINISTRATORS: &str = "keelson:administrators";
 const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(10);
-const LEASE_SECONDS: i64 = 30;
-/// Upstream's label for the Leases of API servers.
-const IDENTITY: &str = "apiserver.kubernetes.io/identity";
-/// Lease annotation with the server's address.
-const ADDRESS: &str = "keelson.dev/address";
 /// Same period as upstream's service allocation repair.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(180);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A resource by group, version and plural.
 pub(crate) type Gvr = (&'static str, &'static str, &'static str);
-const LEASES: Gvr = ("coordination.k8s.io", "v1", "leases");
 
 /// Creates missing objects, retrying until done. Returns `false` on shutdown.
-pub(crate) async fn run(registry: &Arc<Registry>, config: &Config, shutdown: &Shutdown) -> bool {
+pub(crate) async fn run(registry: &Arc<Registry>, config: &Config, leases: &ServerLeases, shutdown: &Shutdown) -> bool {
     let boot = Bootstrap { registry, config };
     loop {
-        match boot.once().await {
+        match boot.once(leases).await {
             Ok(()) => return true,
             Err(error) => tracing::warn!(%error, "cluster is not set up yet"),
         }
@@ -77,7 +71,12 @@ pub(crate) async fn run(registry: &Arc<Registry>, config: &Config, shutdown: &Sh
 }
 
 /// Renews this server's Lease and reconciles the `kubernetes` Service and its endpoints until shutdown.
-pub(crate) async fn run_endpoint_reconciler(registry: Arc<Registry>, config: Config, shutdown: Shutdown) {
+pub(crate) async fn run_endpoint_reconciler(
+    registry: Arc<Registry>,
+    config: Config,
+    leases: Arc<ServerLeases>,
+    shutdown: Shutdown,
+) {
     let boot = Bootstrap {
         registry: &registry,
         config: &config,
@@ -93,7 +92,7 @@ pub(crate) async fn run_endpoint_reconciler(registry: Arc<Registry>, config: Con
                 false
             });
         }
-        let (endpoints, service) = (boot.endpoints().await, boot.ensure_kubernetes_service().await);
+        let (endpoints, service) = (boot.endpoints(&leases).await, boot.ensure_kubernetes_service().await);
         match endpoints.and(service) {
             Err(error) if told.record_failure() => {
                 tracing::warn!(%error, "cannot update the kubernetes Service and its endpoints; retrying every {LEASE_RENEW_INTERVAL:?}");
@@ -161,11 +160,18 @@ pub(crate) async fn flow_control(registry: &Arc<Registry>, config: &Config) -> R
 /// # Errors
 ///
 /// Store errors.
-pub(crate) async fn leave(registry: &Arc<Registry>, config: &Config) -> Result<(), Error> {
+pub(crate) async fn leave(registry: &Arc<Registry>, config: &Config, leases: &ServerLeases) -> Result<(), Error> {
     let boot = Bootstrap { registry, config };
-    let access = boot.access("delete", LEASES, "kube-system", &boot.lease_name()).await?;
+    let access = boot
+        .access(
+            "delete",
+            LEASES,
+            "kube-system",
+            &server_leases::lease_name(config.advertise),
+        )
+        .await?;
     registry.delete(&access, &DeleteOptions::default()).await?;
-    boot.write_endpoints().await
+    boot.write_endpoints(leases).await
 }
 
 /// Reads an object from the local replica.
@@ -188,22 +194,6 @@ pub(crate) async fn read(
     }
 }
 
-/// The addresses of the API servers whose Lease has not expired.
-pub(crate) async fn live_servers(registry: &Registry) -> Result<Vec<SocketAddr>, Error> {
-    let attributes = RequestAttributes::for_resource("list", LEASES).named("kube-system", "");
-    let list = registry.authorize_loopback(attributes).await?;
-    let options = ListOptions {
-        label_selector: format!("{IDENTITY}=kube-apiserver"),
-        ..ListOptions::default()
-    };
-    let now = Timestamp::now();
-    let mut live = Vec::new();
-    for entry in registry.list(&list, &options).await?.entries {
-        live.extend(live_address(&list.kind.value(&entry)?, now));
-    }
-    Ok(live)
-}
-
 /// Writes a cluster's initial objects.
 pub(crate) struct Bootstrap<'a> {
     pub registry: &'a Arc<Registry>,
@@ -211,13 +201,17 @@ pub(crate) struct Bootstrap<'a> {
 }
 
 impl Bootstrap<'_> {
-    async fn once(&self) -> Result<(), Error> {
+    async fn once(&self, leases: &ServerLeases) -> Result<(), Error> {
         for default in roles::defaults().into_iter().filter(|d| d.namespace.is_empty()) {
             self.reconcile_role(default).await?;
         }
         for name in NAMESPACES {
-            self.ensure(("", "v1", "namespaces"), json!({"metadata": {"name": name}}))
-                .await?;
+            let mut namespace = json!({"metadata": {"name": name}});
+            if *name == "kube-system" {
+                // Only a new cluster gets this, because an existing namespace is left as it is.
+                namespace["metadata"]["annotations"] = json!({admission::ENFORCE_DRA_AUTHORIZATION: "true"});
+            }
+            self.ensure(("", "v1", "namespaces"), namespace).await?;
         }
         for default in roles::defaults().into_iter().filter(|d| !d.namespace.is_empty()) {
             self.reconcile_role(default).await?;
@@ -240,7 +234,7 @@ impl Bootstrap<'_> {
             self.reconcile(("", "v1", "services"), self.dns_service(), with_missing_labels)
                 .await?;
         }
-        self.endpoints().await
+        self.endpoints(leases).await
     }
 
     /// Labels this server's node as a control plane node. Returns whether the node exists.
@@ -469,33 +463,21 @@ impl Bootstrap<'_> {
         })
     }
 
-    fn lease_name(&self) -> String {
-        format!(
-            "apiserver-{}",
-            self.config.advertise.to_string().replace([':', '[', ']'], "-")
-        )
-    }
-
     /// Renews this server's Lease, then writes the endpoints.
-    async fn endpoints(&self) -> Result<(), Error> {
-        let now = Timestamp::now();
-        let renew = now.strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string();
-        let lease = json!({
-            "metadata": {"name": self.lease_name(), "namespace": "kube-system", "labels": {IDENTITY: "kube-apiserver"},
-                "annotations": {ADDRESS: self.config.advertise.to_string()}},
-            "spec": {"holderIdentity": self.lease_name(), "leaseDurationSeconds": LEASE_SECONDS, "renewTime": renew},
-        });
+    async fn endpoints(&self, leases: &ServerLeases) -> Result<(), Error> {
+        let lease = server_leases::lease(self.config.advertise, Timestamp::now());
         self.reconcile(LEASES, lease, |existing, wanted| {
             let mut new = existing.clone();
             new["spec"] = wanted["spec"].clone();
             Some(new)
         })
         .await?;
-        self.write_endpoints().await
+        self.write_endpoints(leases).await
     }
 
-    async fn write_endpoints(&self) -> Result<(), Error> {
-        let ips = live_servers(self.registry)
+    async fn write_endpoints(&self, leases: &ServerLeases) -> Result<(), Error> {
+        let ips = leases
+            .live_servers(self.registry)
             .await?
             .into_iter()
             .map(|address| address.ip());
@@ -561,19 +543,6 @@ fn with_missing_labels(existing: &Value, wanted: &Value) -> Option<Value> {
     (new != *existing).then_some(new)
 }
 
-/// The address of a server with an unexpired Lease.
-fn live_address(lease: &Value, now: Timestamp) -> Option<SocketAddr> {
-    let renewed: Timestamp = lease.at("/spec/renewTime")?.as_str()?.parse().ok()?;
-    let life = lease.at("/spec/leaseDurationSeconds")?.as_i64()?;
-    let address: SocketAddr = lease
-        .at("/metadata/annotations")?
-        .get(ADDRESS)?
-        .as_str()?
-        .parse()
-        .ok()?;
-    (now.duration_since(renewed) < SignedDuration::from_secs(life)).then_some(address)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -601,14 +570,5 @@ mod tests {
         assert!(
             has_address(&node, "10.0.0.1") && !has_address(&node, "10.0.0.2") && !has_address(&json!({}), "10.0.0.1")
         );
-    }
-
-    #[test]
-    fn server_with_expired_lease_is_not_an_endpoint() {
-        let lease = json!({"metadata": {"annotations": {ADDRESS: "10.0.0.1:6443"}},
-            "spec": {"renewTime": "2026-01-01T00:00:00.000000Z", "leaseDurationSeconds": 30}});
-        let at = |time: &str| live_address(&lease, time.parse().unwrap());
-        assert_eq!(at("2026-01-01T00:00:29Z"), "10.0.0.1:6443".parse().ok());
-        assert_eq!(at("2026-01-01T00:00:31Z"), None);
     }
 }

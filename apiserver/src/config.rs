@@ -246,6 +246,8 @@ pub enum StorageBackend {
         peers: Vec<String>,
         /// Forces a single-member cluster from the local data, once per value.
         recover: Option<String>,
+        /// Whether an empty data directory becomes a new cluster only if it holds a request for that.
+        bootstrap_on_request: bool,
     },
 }
 
@@ -435,6 +437,8 @@ impl Config {
                 join: s.raft_join,
                 peers: s.raft_peers,
                 recover: s.raft_recover.filter(|text| !text.is_empty()),
+                // Not a flag, which an earlier release would refuse after a rollback.
+                bootstrap_on_request: std::env::var_os("KEELSON_BOOTSTRAP_ON_REQUEST").is_some(),
             },
             drain: Duration::from_secs(10),
         })

@@ -50,6 +50,7 @@ mod flow_schemas;
 mod gateway_api;
 mod peer_refresh;
 mod reviews;
+mod server_leases;
 mod storage_quota;
 mod token_setup;
 mod unix_channel;
@@ -59,6 +60,7 @@ use config::{Config, StorageBackend};
 use encryption::EncryptionKeys;
 use encryption::config::EncryptionSource;
 use reviews::ReviewHandler;
+use server_leases::ServerLeases;
 
 /// Writes the store revision into an object's `resourceVersion`.
 const STAMP: RevisionStamper = api::codec::set_resource_version;
@@ -90,6 +92,8 @@ const POST_START_CHECKS: &[&str] = &[
     "poststarthook/apiservice-openapi-controller",
     "poststarthook/apiservice-openapiv3-controller",
 ];
+/// The file in the data directory with which `keelson init` lets one start create a cluster.
+const BOOTSTRAP_REQUEST_FILE: &str = "bootstrap";
 /// How long a stopping server tries to remove itself from the endpoints.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 const OBJECT_COUNT_INTERVAL: Duration = Duration::from_secs(60);
@@ -116,7 +120,7 @@ async fn serve_until(config: Config, listener: std::net::TcpListener, shutdown: 
     let peer = ClientTls::load(config.peer.clone())?;
     tls.reload_on_change(shutdown.clone());
     peer.reload_on_change(shutdown.clone());
-    let connect = tls_channels(peer.config(&["h2"])?);
+    let connect = tls_channels(peer.api_server_config(&["h2"])?);
     let metrics = ServerMetrics::new(daemon::metrics::registry())?;
     let encryption = load_encryption(&config, &metrics).await?;
     let keys = encryption.as_ref().map(|(keys, _)| keys.clone());
@@ -124,7 +128,7 @@ async fn serve_until(config: Config, listener: std::net::TcpListener, shutdown: 
         Some(keys) => keys.clone(),
         None => Arc::new(PlaintextVault),
     };
-    let (store, raft) = open_store(&config, connect.clone(), &metrics, keys).await?;
+    let (store, raft) = open_store(&config, connect, &metrics, keys).await?;
     let (store, bounded) = with_quota(&config, store, raft.as_ref());
     let kms = Arc::new(parking_lot::Mutex::new(Ok(())));
     if let (Some((keys, source)), Some(raft)) = (encryption, raft.clone()) {
@@ -206,7 +210,7 @@ async fn serve_until(config: Config, listener: std::net::TcpListener, shutdown: 
         Some(tunnel) => {
             Arc::new(move |address| Ok(raft::endpoint(address)?.connect_with_connector_lazy(tunnel.clone())))
         }
-        None => connect,
+        None => tls_channels(peer.config(&["h2"])?),
     };
     let state = Arc::new(http::ServerState {
         registry: registry.clone(),
@@ -224,6 +228,15 @@ async fn serve_until(config: Config, listener: std::net::TcpListener, shutdown: 
         grpc: services,
         shutdown: leaving.clone(),
         address: config.advertise.to_string(),
+        members: {
+            let raft = raft.clone();
+            let own = config.advertise;
+            Box::new(move || match &raft {
+                // A member that is cut off or was removed has an outdated list.
+                Some(raft) => raft.health().map(|()| raft.voter_addresses()),
+                None => Ok(vec![own.to_string()]),
+            })
+        },
         proxied: outgoing.proxied(egress::tls::config(&TrustRoots::Unchecked, None)?),
         outgoing,
         aggregator,
@@ -246,8 +259,9 @@ async fn serve_until(config: Config, listener: std::net::TcpListener, shutdown: 
         move |request| serve(chain.clone(), request),
     ));
 
+    let leases = Arc::new(ServerLeases::default());
     tokio::select! {
-        () = start(&state, &config, &authorizers, raft.as_deref(), &shutdown) => {}
+        () = start(&state, &config, &authorizers, &leases, raft.as_deref(), &shutdown) => {}
         why = wait_for_store_failure(raft.as_deref()) => anyhow::bail!("the store has stopped: {why}"),
     }
     if let Some(bounded) = bounded {
@@ -269,7 +283,7 @@ async fn serve_until(config: Config, listener: std::net::TcpListener, shutdown: 
         raft.hand_over().await;
     }
     if state.started.load(Ordering::Relaxed) {
-        let left = tokio::time::timeout(LEAVE_TIMEOUT, bootstrap::leave(&registry, &config)).await;
+        let left = tokio::time::timeout(LEAVE_TIMEOUT, bootstrap::leave(&registry, &config, &leases)).await;
         tracing::info!(
             done = matches!(left, Ok(Ok(()))),
             "left the endpoints of the kubernetes service"
@@ -290,6 +304,7 @@ async fn start(
     state: &Arc<http::ServerState>,
     config: &Config,
     authorizers: &Authorizers,
+    leases: &Arc<ServerLeases>,
     raft: Option<&RaftStore>,
     shutdown: &Shutdown,
 ) {
@@ -310,7 +325,7 @@ async fn start(
             tracing::warn!(%error, "waiting for CRDs");
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
-        let done = bootstrap::run(registry, config, shutdown).await;
+        let done = bootstrap::run(registry, config, leases, shutdown).await;
         while let Err(error) = authorizers.catch_up(&**registry.store()).await {
             tracing::warn!(%error, "waiting for the default roles");
             tokio::time::sleep(Duration::from_millis(200)).await;
@@ -325,7 +340,7 @@ async fn start(
     tracing::info!(address = %config.advertise, "serving");
     critical::spawn(
         "endpoints of the kubernetes service",
-        bootstrap::run_endpoint_reconciler(registry.clone(), config.clone(), shutdown.child()),
+        bootstrap::run_endpoint_reconciler(registry.clone(), config.clone(), leases.clone(), shutdown.child()),
     );
     critical::spawn(
         "API services",
@@ -355,7 +370,7 @@ async fn start(
     }
     critical::spawn("counts of objects", count_objects(state.clone(), shutdown.clone()));
     if config.aggregation.peer_ca.is_some() {
-        let refresh = peer_refresh::run(state.clone(), config.advertise, shutdown.clone());
+        let refresh = peer_refresh::run(state.clone(), leases.clone(), config.advertise, shutdown.clone());
         critical::spawn("resources of other API servers", refresh);
     }
     if state.flow.is_fair() {
@@ -444,6 +459,7 @@ async fn open_store(
         join,
         peers,
         recover,
+        bootstrap_on_request,
     } = &config.storage
     else {
         return Ok((Arc::new(MemoryStore::new(STAMP)), None));
@@ -456,9 +472,11 @@ async fn open_store(
     raft.node_id = this.id;
     raft.founders = members.iter().map(|m| m.address.clone()).collect();
     raft.peers = peers.clone();
-    if let Some(address) = join {
+    let bootstrap_request = data_dir.join(BOOTSTRAP_REQUEST_FILE);
+    let is_bootstrap_requested = bootstrap_request.exists();
+    if join.is_some() || *bootstrap_on_request && !is_bootstrap_requested {
         raft.peers.append(&mut raft.founders);
-        raft.peers.push(address.clone());
+        raft.peers.extend(join.clone());
     }
     raft.recover = recover.clone();
     if let Some(keys) = keys {
@@ -469,6 +487,10 @@ async fn open_store(
         Some(remedy) => anyhow::anyhow!("{error}; {remedy}"),
         None => error.into(),
     })?;
+    if is_bootstrap_requested {
+        std::fs::remove_file(&bootstrap_request)
+            .with_context(|| format!("cannot remove {}", bootstrap_request.display()))?;
+    }
     let store = Arc::new(store);
     Ok((store.clone(), Some(store)))
 }

@@ -15,6 +15,8 @@ use super::{AdmissionPlugin, PluginContext};
 
 const GROUP: &str = "resource.k8s.io";
 const GATE: Feature = Feature::DRAResourceClaimGranularStatusAuthorization;
+/// The annotation on `kube-system` with which a cluster enforces the check, whether or not the gate is named.
+pub const ENFORCE_DRA_AUTHORIZATION: &str = "keelson.dev/enforce-dra-authorization";
 
 pub(super) struct ClaimStatusAuthorization;
 
@@ -94,6 +96,18 @@ async fn check(cx: &PluginContext, request: &AdmissionRequest<'_>, permission: P
     })
 }
 
+async fn is_enforced(cx: &PluginContext) -> Result<bool, Error> {
+    if GATE.enabled_explicitly() {
+        return Ok(true);
+    }
+    let namespace = cx.get("", "namespaces", "", "kube-system").await?;
+    Ok(namespace.is_some_and(|namespace| {
+        namespace["metadata"]["annotations"]
+            .get(ENFORCE_DRA_AUTHORIZATION)
+            .is_some()
+    }))
+}
+
 #[async_trait]
 impl AdmissionPlugin for ClaimStatusAuthorization {
     fn applies(&self, request: &AdmissionRequest<'_>) -> bool {
@@ -107,11 +121,11 @@ impl AdmissionPlugin for ClaimStatusAuthorization {
         for permission in required_permissions(request.user, &claim["status"], &old["status"]) {
             faults.extend(check(cx, request, permission).await);
         }
-        if !faults.is_empty() && GATE.enabled_explicitly() {
+        if !faults.is_empty() && is_enforced(cx).await? {
             let kind = GroupKind::new(GROUP, "ResourceClaim");
             return Err(Error::invalid(&kind, &request.attributes.name, faults));
         }
-        // The roles of installed drivers were written for a version without this check.
+        // In an upgraded cluster, the roles of installed drivers were written for a version without this check.
         for fault in faults {
             request.warn(format!("{}: {}", fault.field, fault.detail));
         }
@@ -157,7 +171,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn missing_permission_is_refused_only_with_the_explicit_gate() {
+    async fn upgraded_cluster_refuses_only_with_the_explicit_gate() {
         let fixture = PluginFixture {
             user: UserInfo::default(),
             subresource: "status",

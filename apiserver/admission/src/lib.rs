@@ -50,6 +50,8 @@ mod tolerations;
 mod topology_labels;
 pub mod webhook;
 
+pub use claim_status::ENFORCE_DRA_AUTHORIZATION;
+
 use std::sync::Arc;
 use std::time::Instant;
 

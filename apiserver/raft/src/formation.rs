@@ -113,7 +113,9 @@ fn next_bootstrap_action(id: u64, known: &BootstrapConfig, answers: &[(String, P
         ));
     }
     if known.founders.is_empty() {
-        return BootstrapAction::Wait("none of the queried servers is in a cluster yet".into());
+        return BootstrapAction::Wait(
+            "the data directory is empty, and no server in --raft-join or --raft-peers is in a cluster: check that its disk is mounted, add a running member to --raft-peers, or restore a backup with `keelson restore --replace`".into(),
+        );
     }
     if known.founders.iter().min() != Some(&known.me.address) {
         return BootstrapAction::Wait(format!(

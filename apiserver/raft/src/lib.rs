@@ -378,6 +378,17 @@ impl RaftStore {
         }
     }
 
+    /// The sorted addresses of the voting members.
+    pub fn voter_addresses(&self) -> Vec<String> {
+        let server = self.node.server.borrow();
+        let membership = server.membership_config.membership();
+        let voters = membership.voter_ids().filter_map(|id| membership.get_node(&id));
+        let mut addresses = Vec::from_iter(voters.map(|member| member.address.clone()));
+        addresses.sort();
+        addresses.dedup();
+        addresses
+    }
+
     /// Approximate size of all objects.
     pub fn bytes(&self) -> u64 {
         self.machine.bytes()

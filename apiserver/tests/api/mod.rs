@@ -17,6 +17,7 @@ mod flow;
 mod gateways;
 mod heap_allocations;
 mod http;
+mod identities;
 mod kinds;
 mod kubelet;
 mod large;

@@ -67,6 +67,8 @@ pub struct ServerState {
     pub shutdown: Shutdown,
     /// The `address:port` advertised to clients.
     pub address: String,
+    /// The addresses of all API servers, or the reason why this one may not know them.
+    pub members: Box<dyn Fn() -> Result<Vec<String>, String> + Send + Sync>,
     pub outgoing: Egress,
     /// Client for proxy targets: pods, Service endpoints and node ports.
     pub proxied: EgressClient,

@@ -49,6 +49,10 @@ pub(crate) async fn handle(state: &Arc<ServerState>, request: &Request) -> Resul
         ["metrics"] => Ok(metrics(render_metrics(&state.metrics.registry))),
         ["metrics", "slis"] => Ok(metrics(state.health.render_slis())),
         ["version"] => indented(&discovery::version()),
+        ["keelson", "api-servers"] => match (state.members)() {
+            Ok(servers) => indented(&json!({"servers": servers})),
+            Err(reason) => Ok(build_response(StatusCode::SERVICE_UNAVAILABLE, TEXT, full(reason))),
+        },
         ["api" | "apis"] => groups(state, headers, parts[0] == "api"),
         ["api", version] => listed(headers, discovery::resources(&kinds(), "", version)),
         ["apis", group] => {
