@@ -88,7 +88,7 @@ pub fn run(arguments: &ConsoleArguments) -> Result<()> {
             token: random_token()?,
             names: ["127.0.0.1", "localhost"].map(|name| format!("{name}:{port}")),
             servers: target.servers,
-            tls: target.tls.config(&["http/1.1"])?,
+            tls: target.tls.api_server_config(&["http/1.1"])?,
         });
         let link = door.new_link()?;
         console::line(&link);

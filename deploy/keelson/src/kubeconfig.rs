@@ -67,10 +67,46 @@ pub fn servers(text: &[u8]) -> Option<Vec<SocketAddr>> {
     Some(urls.iter().filter_map(address).collect()).filter(|found: &Vec<_>| !found.is_empty())
 }
 
+/// Edits the server URLs of a kubeconfig with one cluster entry, and returns whether they changed. Nothing else is
+/// touched.
+pub fn edit_servers(config: &mut Value, edit: impl FnOnce(&mut Vec<String>)) -> bool {
+    let Some([entry]) = config
+        .get_mut("clusters")
+        .and_then(Value::as_array_mut)
+        .map(Vec::as_mut_slice)
+    else {
+        return false;
+    };
+    let Some(first) = entry["cluster"]["server"].as_str() else {
+        return false;
+    };
+    let extensions = entry["cluster"]["extensions"].as_array().into_iter().flatten().cloned();
+    let (lists, mut extensions): (Vec<_>, Vec<_>) = extensions.partition(|it| it["name"] == SERVERS_EXTENSION);
+    let listed = lists
+        .iter()
+        .filter_map(|list| list["extension"]["servers"].as_array())
+        .flatten();
+    let others = listed.filter_map(Value::as_str).filter(|url| *url != first);
+    let before = Vec::from_iter([first].into_iter().chain(others).map(String::from));
+    let mut servers = before.clone();
+    edit(&mut servers);
+    if servers == before {
+        return false;
+    }
+    extensions.push(servers_extension(&servers));
+    entry["cluster"]["server"] = json!(servers.first());
+    entry["cluster"]["extensions"] = extensions.into();
+    true
+}
+
+fn servers_extension(servers: &[String]) -> Value {
+    json!({ "name": SERVERS_EXTENSION, "extension": { "servers": servers } })
+}
+
 fn document(cluster: &str, servers: &[String], user: &str, mut endpoint: Value, credentials: Value) -> Value {
     endpoint["server"] = json!(servers.first());
     if servers.len() > 1 {
-        endpoint["extensions"] = json!([{ "name": SERVERS_EXTENSION, "extension": { "servers": servers } }]);
+        endpoint["extensions"] = json!([servers_extension(servers)]);
     }
     let context = format!("{user}@{cluster}");
     json!({

@@ -8,7 +8,7 @@ use anyhow::{Result, bail, ensure};
 use proto::raft as pb;
 
 use crate::{console, report};
-pub use servers::MembershipClient;
+pub use servers::{MemberState, MembershipClient};
 
 const PKI_DIR: &str = "/etc/kubernetes/pki";
 

@@ -186,7 +186,7 @@ async fn query_scheduler(
 ) -> Result<(StatusCode, String)> {
     let request = Request::get(format!("/debug/pods/{namespace}/{name}")).body(Default::default())?;
     let server = std::net::SocketAddr::new(address, SCHEDULER_PORT).to_string();
-    let (status, body) = https::send(api.tls(), &server, request).await?;
+    let (status, body) = https::send(api.daemon_tls(), &server, request).await?;
     Ok((
         status,
         String::from_utf8(body.to_vec()).context("the response is not valid UTF-8")?,
@@ -219,7 +219,7 @@ async fn query_gateways(api: &ApiClient, url: &str) -> Result<String> {
     for address in published.iter().copied().chain(own) {
         let request = Request::get(format!("/debug/request?url={coded}")).body(Default::default())?;
         let server = std::net::SocketAddr::new(address, GATEWAY_ADMIN_PORT).to_string();
-        match https::send(api.tls(), &server, request).await {
+        match https::send(api.daemon_tls(), &server, request).await {
             Ok((StatusCode::OK, body)) => {
                 return String::from_utf8(body.to_vec()).context("the response is not valid UTF-8");
             }

@@ -63,7 +63,7 @@ async fn daemon_states(node: &LocalNode, api: &ApiClient) -> Vec<(&'static str, 
                 "not running; see {}",
                 process::log_file(node, name).display()
             )),
-            Some(_) => api.at(address).read("/readyz").await.map(|_| "ready".to_owned()),
+            Some(_) => api.at_daemon(address).read("/readyz").await.map(|_| "ready".to_owned()),
         };
         states.push((name, state));
     }

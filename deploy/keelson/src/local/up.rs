@@ -262,7 +262,7 @@ impl ClusterStartup {
     async fn start_daemon(self: Arc<Self>, node: LocalNode, name: &'static str, address: SocketAddr) -> Result<()> {
         let daemon = daemons::prepare(&self.cluster, &node, name)?;
         let mut running = process::ensure(&self.cluster, &node, &daemon).await?;
-        let ready = self.retry_until_deadline(|| async { self.api.at(address).read("/readyz").await.map(drop) });
+        let ready = self.retry_until_deadline(|| async { self.api.at_daemon(address).read("/readyz").await.map(drop) });
         self.while_running(&node, &mut running, ready)
             .await?
             .with_context(|| format!("{}: {name} is not ready", node.name))?;

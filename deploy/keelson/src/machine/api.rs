@@ -5,12 +5,14 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, anyhow};
 use daemon::http_client::tls_error;
+use daemon::tls::ApiServerVerifier;
 use daemon::tls::insecure::AcceptAnyServerVerifier;
 use hyper::body::Bytes;
 use hyper::{Method, Request};
 use rustls::CertificateError::{
     Expired, ExpiredContext, NotValidForName, NotValidForNameContext, NotValidYet, NotValidYetContext, UnknownIssuer,
 };
+use rustls::client::WebPkiServerVerifier;
 use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -53,7 +55,10 @@ pub fn status_code(error: &anyhow::Error) -> Option<u16> {
 #[derive(Clone)]
 pub struct ApiClient {
     servers: Vec<String>,
+    /// Accepts only API servers.
     tls: Arc<ClientConfig>,
+    /// Accepts any daemon of the cluster.
+    daemon_tls: Arc<ClientConfig>,
     token: Option<String>,
 }
 
@@ -64,8 +69,10 @@ impl ApiClient {
         for certificate in CertificateDer::pem_slice_iter(authority.as_bytes()) {
             roots.add(certificate.context("invalid CA certificate")?)?;
         }
-        let builder = builder()?.with_root_certificates(roots);
-        let (tls, token) = match caller {
+        let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), ring::default_provider().into());
+        let verifier = verifier.build().context("invalid CA certificate")?;
+        let builder = builder()?.with_webpki_verifier(verifier.clone());
+        let (daemon_tls, token) = match caller {
             ApiCredentials::Certificate(certificate, key) => {
                 let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(certificate.as_bytes()).collect();
                 let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).context("invalid client key")?;
@@ -74,9 +81,13 @@ impl ApiClient {
             }
             ApiCredentials::Token(token) => (builder.with_no_client_auth(), Some((*token).to_owned())),
         };
+        let mut tls = daemon_tls.clone();
+        tls.dangerous()
+            .set_certificate_verifier(Arc::new(ApiServerVerifier(verifier)));
         Ok(Self {
             servers,
             tls: Arc::new(tls),
+            daemon_tls: Arc::new(daemon_tls),
             token,
         })
     }
@@ -86,9 +97,11 @@ impl ApiClient {
         // The caller checks the response against a fingerprint obtained out of band.
         let verifier = AcceptAnyServerVerifier::verifier();
         let builder = builder()?.dangerous().with_custom_certificate_verifier(verifier);
+        let tls = Arc::new(builder.with_no_client_auth());
         Ok(Self {
             servers: vec![server.to_owned()],
-            tls: Arc::new(builder.with_no_client_auth()),
+            daemon_tls: tls.clone(),
+            tls,
             token: None,
         })
     }
@@ -103,7 +116,8 @@ impl ApiClient {
         let target = client::kubeconfig::read_all(paths)?;
         Ok(Self {
             servers: target.servers,
-            tls: target.tls.config(&["http/1.1"])?,
+            tls: target.tls.api_server_config(&["http/1.1"])?,
+            daemon_tls: target.tls.config(&["http/1.1"])?,
             token: None,
         })
     }
@@ -113,6 +127,11 @@ impl ApiClient {
     }
 
     /// The TLS configuration, for calling other daemons as the same user.
+    pub fn daemon_tls(&self) -> &Arc<ClientConfig> {
+        &self.daemon_tls
+    }
+
+    /// The TLS configuration for API servers.
     pub fn tls(&self) -> &Arc<ClientConfig> {
         &self.tls
     }
@@ -137,6 +156,14 @@ impl ApiClient {
     }
 
     /// The same credentials for a single server, which may be any daemon.
+    pub fn at_daemon(&self, server: impl ToString) -> Self {
+        Self {
+            tls: self.daemon_tls.clone(),
+            ..self.at(server)
+        }
+    }
+
+    /// The same credentials for a single API server.
     pub fn at(&self, server: impl ToString) -> Self {
         Self {
             servers: vec![server.to_string()],

@@ -52,17 +52,21 @@ pub fn parse_nodes(nodes: &Value, endpoints: &Value) -> Vec<ClusterNode> {
         Some(ClusterNode {
             name: node["metadata"]["name"].as_str()?.to_owned(),
             address,
-            control_plane: servers.contains(&address) || node["metadata"]["labels"].get(CONTROL_PLANE_LABEL).is_some(),
+            control_plane: node["metadata"]["labels"].get(CONTROL_PLANE_LABEL).is_some(),
             is_ready: ready == Some("True"),
             is_silent: ready == Some("Unknown"),
         })
     };
-    nodes["items"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .filter_map(node)
-        .collect()
+    let items = nodes["items"].as_array().into_iter().flatten();
+    let mut nodes: Vec<ClusterNode> = items.filter_map(node).collect();
+    for server in servers {
+        // A worker can report a control plane node's address as its own.
+        let mut claimants = nodes.iter_mut().filter(|node| node.address == server);
+        if let (Some(only), None) = (claimants.next(), claimants.next()) {
+            only.control_plane = true;
+        }
+    }
+    nodes
 }
 
 /// The addresses of the running API servers.
@@ -132,13 +136,15 @@ mod tests {
             node("one", "10.0.0.1", json!({ CONTROL_PLANE_LABEL: "" }), "Unknown"),
             node("two", "10.0.0.2", json!({}), "True"),
             node("three", "10.0.0.3", json!({}), "True"),
+            node("impostor", "10.0.0.1", json!({}), "True"),
             { "metadata": { "name": "new" } },
         ]});
-        let endpoints = json!({ "subsets": [{ "addresses": [{ "ip": "10.0.0.2" }] }] });
+        let endpoints = json!({ "subsets": [{ "addresses": [{ "ip": "10.0.0.1" }, { "ip": "10.0.0.2" }] }] });
         let expected = [
             neighbour("one", 1, true, "Unknown"),
             neighbour("two", 2, true, "True"),
             neighbour("three", 3, false, "True"),
+            neighbour("impostor", 1, false, "True"),
         ];
         assert_eq!(parse_nodes(&nodes, &endpoints), expected);
     }

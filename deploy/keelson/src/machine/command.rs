@@ -167,6 +167,7 @@ pub fn init(arguments: &InitArguments) -> Result<()> {
         revision,
         ..register.add(&name, address, true)?
     };
+    super::bootstrap::request()?;
     install_bundle(&bundle, arguments.without_gateway)?;
     if let Some(revision) = &bundle.revision {
         block_on(config::init::finish(&register.api()?, revision))??;
@@ -320,6 +321,7 @@ pub fn renew(directory: Option<&Path>) -> Result<bool> {
     if let (true, None, Some(machine)) = (register.is_empty(), directory, found.machine) {
         if !found.has_authority {
             block_on(renewal::renew_node())??;
+            super::api_servers::update(&machine)?;
             console::line("renewed this node's certificates; its daemons reload them automatically");
             return Ok(true);
         }

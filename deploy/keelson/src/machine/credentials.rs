@@ -34,7 +34,7 @@ pub fn recover(directory: &Path) -> Result<()> {
 }
 
 /// `None` before the first installation, when nothing else writes here.
-fn lock(directory: &Path) -> Option<File> {
+pub fn lock(directory: &Path) -> Option<File> {
     File::open(directory).ok().filter(|file| file.lock().is_ok())
 }
 

@@ -130,17 +130,20 @@ pub fn install_settings(machine: &NodeDescription) -> Result<CgroupDriver> {
     let gateway = (!host::has_default_route()).then(|| settings::for_gateway(machine));
     let settings = settings::for_node(machine, &directory.join("pki"), host::upstream_resolv_conf(), cgroups);
     for setting in settings.into_iter().chain(gateway) {
-        let path = directory.join(setting.file);
-        let present = match daemon::text::read(&path) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
-            present => Some(present.with_context(|| format!("cannot read {}", path.display()))?),
-        };
-        let text = setting.merge(present.as_deref());
-        if present.as_ref() != Some(&text) {
-            write(&path, &text)?;
-        }
+        update_settings_file(&setting)?;
     }
     Ok(cgroups)
+}
+
+/// Replaces the file atomically, if the settings change it.
+pub(super) fn update_settings_file(settings: &settings::SettingsFile) -> Result<()> {
+    let path = format!("{CONFIG_DIR}/{}", settings.file);
+    let present = config::local::read_file(&path)?;
+    let text = settings.merge(present.as_deref());
+    if present.as_ref() != Some(&text) {
+        config::local::write_file(&path, Some(&text), false)?;
+    }
+    Ok(())
 }
 
 /// Fails if the bundle would replace the key that this host's data is encrypted with.

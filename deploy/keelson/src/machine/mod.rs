@@ -5,7 +5,9 @@
 //! a [`bundle::JoinBundle`], which this module installs.
 
 pub mod api;
+pub mod api_servers;
 pub mod arguments;
+mod bootstrap;
 mod bundle;
 pub mod cluster_nodes;
 mod command;

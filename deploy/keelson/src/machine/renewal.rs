@@ -2,11 +2,9 @@
 //! its current ones.
 
 use std::fs;
-use std::net::SocketAddr;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use client::kubeconfig;
 use time::OffsetDateTime;
 
 use super::api::{self, ApiClient};
@@ -15,7 +13,7 @@ use super::command::{block_on, sync_node_list};
 use super::host_state::HostState;
 use super::install::{self, CONFIG_DIR};
 use super::node_list::NodeList;
-use super::{CLUSTER_DIR, cluster_nodes, csr, gateway, rotation, units};
+use super::{CLUSTER_DIR, api_servers, csr, gateway, rotation, units};
 use crate::pki::rotation::SharedKeyFiles;
 use crate::timer::SystemdTimer;
 use crate::{console, pki};
@@ -37,6 +35,10 @@ pub fn renew_due(now: OffsetDateTime) -> Result<()> {
     };
     let pki = Path::new(CONFIG_DIR).join("pki");
     install::recover_credentials()?;
+    // For nodes from earlier releases, which may not run the agent.
+    if let Err(error) = api_servers::update(&machine) {
+        console::line(format_args!("{error:#}"));
+    }
     let (name, left) = next_to_expire(&pki, now)?;
     let is_due = left <= pki::RENEW_BEFORE;
     if is_due {
@@ -176,7 +178,7 @@ fn client_file(pki: &Path) -> &'static str {
     }
 }
 
-/// Requests new certificates for this node and updates its list of API servers. The daemons reload them automatically.
+/// Requests new certificates for this node. The daemons reload them automatically.
 pub async fn renew_node() -> Result<()> {
     install::recover_credentials()?;
     let pki = Path::new(CONFIG_DIR).join("pki");
@@ -184,19 +186,11 @@ pub async fn renew_node() -> Result<()> {
     let machine =
         machine.with_context(|| format!("{CONFIG_DIR}/kubelet.env: --hostname-override or --node-ip is missing"))?;
     let file = client_file(&pki);
-    let mut servers = kubeconfig::read(&pki.join("kubelet.kubeconfig"))?.servers;
     let api = ApiClient::from_kubeconfig(&pki.join("kubelet.kubeconfig"))?;
     // The CAs may have changed since this node joined.
     let authority = rotation::published_ca_bundle(&api).await.map_err(with_rejoin_advice)?;
-    let endpoints = api.get(cluster_nodes::API_ENDPOINTS_PATH).await?;
-    for address in cluster_nodes::servers(&endpoints) {
-        let server = SocketAddr::new(address, 6443).to_string();
-        if !servers.contains(&server) {
-            servers.push(server);
-        }
-    }
     let client = csr::request_node_client_certificate(&api, &machine.name).await?;
-    let credentials = csr::node_credentials(&machine, &client, &authority, &servers).await?;
+    let credentials = csr::node_credentials(&machine, &client, &authority, api.servers()).await?;
     install::install_credentials(&JoinBundle {
         machine,
         credentials,

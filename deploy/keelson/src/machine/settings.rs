@@ -18,6 +18,8 @@ pub struct SettingsFile {
 enum SettingsContent {
     /// Flags in an environment variable.
     Arguments(&'static str, Vec<(&'static str, FlagSetting)>),
+    /// The flags of kube-apiserver, and its bootstrap guard.
+    ApiServer(Vec<(&'static str, FlagSetting)>),
     /// A configuration file.
     Document(Value),
 }
@@ -29,6 +31,11 @@ impl SettingsFile {
             SettingsContent::Arguments(variable, wanted) => {
                 arguments::merge(present.unwrap_or_default(), variable, wanted)
             }
+            SettingsContent::ApiServer(wanted) => super::bootstrap::with_guard(&arguments::merge(
+                present.unwrap_or_default(),
+                "KUBE_APISERVER_ARGS",
+                wanted,
+            )),
             SettingsContent::Document(wanted) => merge_document(present, wanted),
         }
     }
@@ -101,10 +108,6 @@ pub fn for_node(
             Some(server) => (FlagSetting::Not, is(server)),
             None => (is(&members), FlagSetting::Not),
         };
-        let peers = match machine.raft_peers.as_slice() {
-            [] => FlagSetting::Not,
-            peers => is(&peers.join(",")),
-        };
         let server = vec![
             ("--advertise-address", is(&address)),
             ("--service-cluster-ip-range", usually(SERVICE_CIDR)),
@@ -113,7 +116,7 @@ pub fn for_node(
             ("--raft-name", is(name)),
             ("--raft-members", members),
             ("--raft-join", join),
-            ("--raft-peers", peers),
+            raft_peers_flag(&machine.raft_peers),
         ];
         let manager = vec![
             ("--cluster-cidr", usually(POD_CIDR)),
@@ -121,11 +124,27 @@ pub fn for_node(
             ("--service-cluster-ip-range", usually(SERVICE_CIDR)),
         ];
         settings.extend([
-            arguments("kube-apiserver.env", "KUBE_APISERVER_ARGS", server),
+            for_api_server(server),
             arguments("kube-controller-manager.env", "KUBE_CONTROLLER_MANAGER_ARGS", manager),
         ]);
     }
     settings
+}
+
+pub fn for_api_server(flags: Vec<(&'static str, FlagSetting)>) -> SettingsFile {
+    SettingsFile {
+        file: "kube-apiserver.env",
+        content: SettingsContent::ApiServer(flags),
+    }
+}
+
+pub fn raft_peers_flag(peers: &[String]) -> (&'static str, FlagSetting) {
+    let setting = if peers.is_empty() {
+        FlagSetting::Not
+    } else {
+        FlagSetting::Is(peers.join(","))
+    };
+    ("--raft-peers", setting)
 }
 
 /// The gateway's settings on a node without a default route, from which it would otherwise detect its address.
@@ -164,7 +183,7 @@ mod tests {
         assert_eq!(
             first,
             format!(
-                "KUBE_APISERVER_ARGS=--advertise-address=10.0.0.1 --service-cluster-ip-range={SERVICE_CIDR} \
+                "KEELSON_BOOTSTRAP_ON_REQUEST=1\nKUBE_APISERVER_ARGS=--advertise-address=10.0.0.1 --service-cluster-ip-range={SERVICE_CIDR} \
                  --service-account-issuer={ISSUER} --raft-id=1 --raft-name=one --raft-members=1=one@10.0.0.1:6443\n"
             )
         );

@@ -40,6 +40,7 @@ pub fn status() -> Result<()> {
         return Ok(());
     };
     let mut troubles = report_units(&machine);
+    troubles += block_on(super::api_servers::report_status())?;
     if machine.raft_id.is_some() {
         let mut register = NodeList::load(Path::new(CLUSTER_DIR))?;
         troubles += block_on(report_cluster(&mut register))?;
@@ -151,6 +152,7 @@ async fn report_cluster(register: &mut NodeList) -> usize {
     let states = async { MembershipClient::at(register.servers())?.states().await };
     match states.await {
         Ok(states) => {
+            troubles += report_separate_clusters(register, &states).await;
             for (member, state) in states {
                 member::record(&member, &state);
                 troubles += usize::from(state.is_err());
@@ -166,16 +168,61 @@ async fn report_cluster(register: &mut NodeList) -> usize {
     console::line("\nnodes");
     match neighbours {
         Ok(neighbours) => {
-            troubles
+            let problems = troubles
                 + report_nodes(register, &neighbours).await
                 + report_clock_skew(register, &neighbours).await
                 + report_store_usage(register).await
-                + report_backups(register).await
+                + report_backups(register).await;
+            report_dra_authorization(register).await;
+            problems
         }
         Err(error) => {
             console::line(format_args!("  unknown: {error:#}"));
             troubles + 1
         }
+    }
+}
+
+/// Reports control plane nodes that serve another cluster with this one's keys.
+async fn report_separate_clusters(nodes: &NodeList, members: &[member::MemberState]) -> usize {
+    let Ok(client) = MembershipClient::at(Vec::new()) else {
+        return 0;
+    };
+    let mut problems = 0;
+    for address in nodes.servers() {
+        if members.iter().any(|(member, _)| member.address == address) {
+            continue;
+        }
+        let Ok(reply) = client.query(&address).await else {
+            continue;
+        };
+        if reply.leader != 0 && !members.iter().any(|(member, _)| reply.voters.contains(&member.node_id)) {
+            let warning = format!(
+                "{address} serves a separate cluster; see \"Merge a split cluster\" in docs/operate/disaster-recovery.md"
+            );
+            console::line(format_args!("  {warning}"));
+            report::push("warnings", warning);
+            problems += 1;
+        }
+    }
+    problems
+}
+
+/// Reminds the administrator of an upgraded cluster of a check that new clusters enforce.
+async fn report_dra_authorization(nodes: &NodeList) {
+    const ANNOTATION: &str = "keelson.dev/enforce-dra-authorization";
+    let namespace = async { nodes.api()?.get("/api/v1/namespaces/kube-system").await };
+    let Ok(namespace) = namespace.await else {
+        return;
+    };
+    let flags = daemon::text::read(&Path::new(CONFIG_DIR).join("kube-apiserver.env")).unwrap_or_default();
+    let is_gate_named = flags.contains("DRAResourceClaimGranularStatusAuthorization=");
+    if !is_gate_named && namespace["metadata"]["annotations"].get(ANNOTATION).is_none() {
+        let warning = format!(
+            "unauthorized changes to the status of ResourceClaims only get a warning; update the roles of any DRA drivers, then run `kubectl annotate namespace kube-system {ANNOTATION}=true`"
+        );
+        console::line(format_args!("\nsecurity: {warning}"));
+        report::push("warnings", warning);
     }
 }
 

@@ -141,7 +141,7 @@ async fn request_client_certificate(api: &ApiClient, name: &str, own: Option<&st
             return csr::request_node_client_certificate(&as_node, name).await;
         }
     }
-    // A kubelet's connection outlives its certificate, so it would keep reporting.
+    // The kubelet may still be reporting over a connection that it opened earlier.
     console::line(
         "stopping the kubelet: this node can rejoin after 40 seconds without a heartbeat; its pods keep running",
     );

@@ -170,6 +170,9 @@ fn upgrade_this_node(
     }
     release.update_metapackages()?;
     kept.finish()?;
+    if let Some(Err(error)) = machine::this_node().as_ref().map(machine::api_servers::update) {
+        console::line(format_args!("{error:#}"));
+    }
     console::line("upgrade complete; to roll it back, run `keelson upgrade --back`");
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! `keelson config agent`: keeps this node at the revision that the cluster has for it.
+//! `keelson config agent`: keeps this node at the revision that the cluster has for it, and its list of API
+//! servers current.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -13,7 +14,7 @@ use crate::cluster_config::ClusterConfig;
 use crate::machine::api::{ApiClient, is_not_found};
 use crate::machine::bundle::NodeDescription;
 use crate::machine::install::CONFIG_DIR;
-use crate::machine::{CLUSTER_DIR, NodeList, block_on, this_node};
+use crate::machine::{CLUSTER_DIR, NodeList, api_servers, block_on, this_node};
 use crate::{console, host, timer};
 
 pub const UNIT: &str = "keelson-config.service";
@@ -79,7 +80,8 @@ pub fn run() -> Result<()> {
     };
     let mut logged = None;
     while std::env::current_exe().is_ok_and(|path| path.exists()) {
-        let error = agent.step().err();
+        let servers = api_servers::update(&agent.machine);
+        let error = agent.step().and(servers).err();
         // `keelson status` reports an unreachable API server by itself.
         let lasting = error
             .as_ref()

@@ -45,7 +45,7 @@ fn read_json<T: DeserializeOwned>(path: &str) -> Result<Option<T>> {
     parsed.transpose().with_context(|| format!("cannot parse {path}"))
 }
 
-pub(super) fn write_file(path: &str, text: Option<&str>, is_private: bool) -> Result<()> {
+pub fn write_file(path: &str, text: Option<&str>, is_private: bool) -> Result<()> {
     let path = Path::new(path);
     let directory = path.parent().unwrap_or(path);
     let set_mode = |path, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode));

@@ -79,7 +79,7 @@ async fn probe_server(server: &str, path: &str, shown: &CaProbe, caller: &CaProb
     let Ok(api) = ApiClient::new(vec![server.to_owned()], &shown.authority, &caller) else {
         return ProbeResult::None;
     };
-    match api.read(path).await {
+    match api.at_daemon(server).read(path).await {
         Ok(_) => ProbeResult::Everybody,
         Err(error) if api::status_code(&error).is_none() => ProbeResult::None,
         Err(error) if error.to_string().contains(PROBE_USER) => ProbeResult::Known,
