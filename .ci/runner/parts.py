@@ -132,7 +132,7 @@ SKIPPABLE: dict[str, str] = {
     "python-clients": "test(=clients_work_unchanged) | test(=k9s_works_unchanged)",
     "release-2812775": "test(release_2812775_)",
     "release-65358c8": "test(release_65358c8_)",
-    "release-d361a4c": "test(release_d361a4c_)",
+    "release-d361a4c": UPGRADE,
     "release-f2230b6": "test(release_f2230b6_)",
     "s3-server": "binary(=systemd) & test(/^s3::/)",
     "systemd-resolved": "test(/^node_network::dns_/)",

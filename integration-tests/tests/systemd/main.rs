@@ -8,6 +8,7 @@ mod coexistence;
 mod faults;
 mod firewalls;
 mod gateway;
+mod grown_cluster;
 mod host_problems;
 mod joining;
 mod kernel;

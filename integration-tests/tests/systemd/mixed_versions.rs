@@ -1,4 +1,4 @@
-//! Control planes of Kubernetes 1.35 and 1.37 in one cluster, under load.
+//! Control planes of the previous minor version and this one in one cluster, under load.
 
 use std::time::Instant;
 
@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::joining::join_commands;
 use crate::machine::{Machine, poll};
-use crate::releases::{check, stage};
+use crate::releases::{PREVIOUS_MINOR, check, stage};
 use crate::traffic::ClientTraffic;
 use crate::{ADDRESS, DAEMONS, TIMEOUT, kubectl};
 
@@ -28,8 +28,8 @@ fn legacy_objects() -> Value {
 
 #[test]
 #[ignore = "needs a build of the release; make test-full PART=upgrade"]
-fn release_f2230b6_with_three_control_planes_upgrades_and_rolls_back() {
-    let directory = stage(&testing::tool("release-f2230b6"));
+fn release_d361a4c_with_three_control_planes_upgrades_and_rolls_back() {
+    let directory = stage(&testing::tool(PREVIOUS_MINOR));
     let hosts = ["mix1", "mix2", "mix3"].map(|label| Machine::boot(label, &[(directory.path(), "/keelson")]));
     let first = &hosts[0];
     first.connect_all(ADDRESS, &[(&hosts[1], NODES[1].1), (&hosts[2], NODES[2].1)]);
@@ -60,28 +60,29 @@ fn release_f2230b6_with_three_control_planes_upgrades_and_rolls_back() {
         r#"-n rounds patch deployment rolling -p {"spec":{"template":{"spec":{"terminationGracePeriodSeconds":1}}}}"#,
     );
 
-    let mut levels = ["35"; 3];
+    let mut versions = ["old"; 3];
     let steps = [
-        (0, "37"),
-        (1, "37"),
-        (2, "37"),
-        (2, "35"),
-        (1, "35"),
-        (0, "35"),
-        (0, "37"),
+        (0, "new"),
+        (1, "new"),
+        (2, "new"),
+        (2, "old"),
+        (1, "old"),
+        (0, "old"),
+        (0, "new"),
     ];
-    for (round, (node, level)) in steps.into_iter().enumerate() {
-        levels[node] = level;
-        eprintln!("--- {levels:?}");
-        let (argument, binaries) = if level == "37" {
-            ("/keelson/new", "new")
-        } else {
-            ("--back", "old")
-        };
+    for (round, (node, version)) in steps.into_iter().enumerate() {
+        versions[node] = version;
+        eprintln!("--- {versions:?}");
+        let argument = if version == "new" { "/keelson/new" } else { "--back" };
         hosts[node].run(["/keelson/new/keelson", "upgrade", argument]);
-        check(&hosts[node], DAEMONS[0], binaries);
+        check(&hosts[node], DAEMONS[0], version);
+        // The release left the first node without its peers. The agent adds them, and a rollback keeps them.
+        poll(Instant::now() + TIMEOUT, "the first node to know the others", || {
+            let mut files = ["kube-apiserver.env", "pki/kubelet.kubeconfig"].into_iter();
+            files.all(|file| first.sh(&format!("cat /etc/kubernetes/{file}")).contains(NODES[2].1))
+        });
         // The other daemons wait for the last API server, and then for a second run.
-        if levels == ["37"; 3] {
+        if versions == ["new"; 3] {
             for host in &hosts {
                 host.run(["/keelson/new/keelson", "upgrade", argument]);
                 DAEMONS.iter().for_each(|daemon| check(host, daemon, "new"));
@@ -91,18 +92,9 @@ fn release_f2230b6_with_three_control_planes_upgrades_and_rolls_back() {
                 .iter()
                 .for_each(|daemon| check(&hosts[node], daemon, "old"));
         }
-        if round == 0 {
-            // A kind that the other members do not know.
-            let rule = json!({"apiVersion": "resource.k8s.io/v1", "kind": "DeviceTaintRule", "metadata": {"name": "kept"},
-                "spec": {"taint": {"key": "example.com/a", "effect": "NoSchedule"}}});
-            first.write("/root/rule.json", rule.to_string().as_bytes());
-            on(
-                0,
-                "create --raw /apis/resource.k8s.io/v1/devicetaintrules -f /root/rule.json",
-            );
-        }
-        for (server, level) in levels.into_iter().enumerate() {
-            assert!(on(server, "get --raw /version").contains(&format!("v1.{level}.")));
+        for (server, version) in versions.into_iter().enumerate() {
+            let is_new = on(server, "get --raw /version").contains(concat!("keelson-", env!("CARGO_PKG_VERSION")));
+            assert_eq!(is_new, version == "new");
             let name = format!("written-{round}-{server}");
             on(server, &format!("create configmap {name}"));
             assert_eq!(
@@ -112,8 +104,6 @@ fn release_f2230b6_with_three_control_planes_upgrades_and_rolls_back() {
                 ),
                 "policy"
             );
-            let rule = on(server, "get --raw /apis/resource.k8s.io/v1/devicetaintrules/kept");
-            assert_eq!(rule.contains("example.com/a"), level == "37");
         }
         assert_eq!(create(node, legacy_objects()), 3);
         // Whichever version leads, the controllers and the scheduler work.

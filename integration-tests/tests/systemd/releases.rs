@@ -9,6 +9,8 @@ use crate::packages::host;
 use crate::traffic::{self, ClientTraffic};
 use crate::{ADDRESS, DAEMONS, build_dir, copy_kubectl, kubectl, wait_until_active};
 
+/// The control plane of an older release is upgraded through this one.
+pub const PREVIOUS_MINOR: &str = "release-d361a4c";
 const SECOND: &str = "192.0.2.2";
 /// Lists objects that are stored by the release and read by both versions.
 const LIST_STORED_OBJECTS: &str =
@@ -63,6 +65,12 @@ fn release_f2230b6_upgrades_and_rolls_back() {
     upgrade_and_roll_back(&testing::tool("release-f2230b6"));
 }
 
+#[test]
+#[ignore = "needs a build of the release; make test-full PART=upgrade"]
+fn release_d361a4c_upgrades_and_rolls_back() {
+    upgrade_and_roll_back(&testing::tool(PREVIOUS_MINOR));
+}
+
 /// The directory that the hosts see as `/keelson`.
 pub fn stage(release: &Path) -> tempfile::TempDir {
     let directory = tempfile::tempdir().expect("temporary folder");
@@ -72,6 +80,7 @@ pub fn stage(release: &Path) -> tempfile::TempDir {
         place
     };
     copy_stripped(release, &place("old"));
+    copy_stripped(&testing::tool(PREVIOUS_MINOR), &place("previous"));
     copy_stripped(&build_dir(), &place("new"));
     copy_kubectl(directory.path());
     traffic::copy_sample(directory.path());
@@ -116,15 +125,36 @@ fn upgrade_and_roll_back(release: &Path) {
         assert_eq!(kubectl(&one, "get secret kept -o jsonpath={.data.a}"), "Yg==");
     };
 
+    if !release.ends_with(PREVIOUS_MINOR) {
+        eprintln!("--- this version opens the release's data directly, but an upgrade skips no minor version");
+        for directory in ["new", "old"] {
+            one.sh(&format!(
+                "install /keelson/{directory}/kube-apiserver /usr/local/bin; systemctl restart kube-apiserver"
+            ));
+            check(&one, DAEMONS[0], directory);
+            check_all();
+        }
+        one.sh("/keelson/new/keelson upgrade /keelson/new 2>&1 | grep 'cannot skip a minor version'");
+        let components = DAEMONS[..3].join(" --component ");
+        one.sh(&format!(
+            "/keelson/previous/keelson upgrade /keelson/previous --component {components}"
+        ));
+    }
+
     // The first release has no gateway.
     let released = Vec::from_iter(DAEMONS.into_iter().filter(|daemon| release.join(daemon).exists()));
     for (machine, name, daemons) in [(&one, "one", &released[..]), (&two, "two", &released[3..])] {
         for daemon in daemons {
             eprintln!("--- {daemon} of {name}, there, back, and there to stay");
             let upgrade = format!("/keelson/new/keelson upgrade /keelson/new --component {daemon}");
+            let before = if DAEMONS[..3].contains(daemon) {
+                "previous"
+            } else {
+                "old"
+            };
             for (line, directory) in [
                 (upgrade.as_str(), "new"),
-                ("/keelson/new/keelson upgrade --back", "old"),
+                ("/keelson/new/keelson upgrade --back", before),
                 (&upgrade, "new"),
             ] {
                 eprint!("{}", run(machine, line));
@@ -135,6 +165,15 @@ fn upgrade_and_roll_back(release: &Path) {
         run(machine, "/keelson/new/keelson upgrade /keelson/new");
         run(machine, "cmp /usr/local/bin/keelson /keelson/new/keelson");
     }
+
+    eprintln!("--- the upgrade adds the bootstrap guard, and leaves the DRA check to the administrator");
+    one.sh("grep ^KEELSON_BOOTSTRAP_ON_REQUEST= /etc/kubernetes/kube-apiserver.env");
+    one.sh("keelson status | grep enforce-dra-authorization");
+    kubectl(
+        &one,
+        "annotate namespace kube-system keelson.dev/enforce-dra-authorization=true",
+    );
+    one.sh("! keelson status | grep enforce-dra-authorization");
 
     eprintln!("--- the cluster gets a configuration that describes it, and follows a change");
     run(&two, "keelson config enable");
