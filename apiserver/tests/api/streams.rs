@@ -7,6 +7,7 @@ use serde_json::Value;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
+use tokio_tungstenite::tungstenite::protocol::CloseFrame;
 
 use super::kubelet::{kubelet, running_pod};
 use crate::{TestApiServer, TestClient};
@@ -111,6 +112,28 @@ async fn logs_and_commands_stream_over_websocket() {
     socket.send(Message::binary(&b"\0ping"[..])).await.unwrap();
     assert_eq!(socket.next().await.unwrap().unwrap().into_data(), &b"\0ping"[..]);
     drop(socket);
+    shutdown.request();
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn close_frame_is_answered() {
+    let (server, admin) = TestApiServer::start().await;
+    let shutdown = Shutdown::new();
+    running_pod(&admin, kubelet(&server, &shutdown)).await;
+    for suffix in [
+        "?watch=true",
+        "/p/exec?command=cat&stdin=true&stdout=true",
+        "/p/attach?stdout=true",
+    ] {
+        let (mut socket, _) = websocket(&admin, &format!("/api/v1/namespaces/default/pods{suffix}"), "").await;
+        let normal = CloseFrame {
+            code: 1000.into(),
+            reason: "".into(),
+        };
+        socket.close(Some(normal)).await.unwrap();
+        rest(socket).await;
+    }
     shutdown.request();
     server.stop().await;
 }

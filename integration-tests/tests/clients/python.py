@@ -1,5 +1,6 @@
 """The official Python client: typed and dynamic calls, watches, streams into a pod."""
 
+import functools
 import json
 import threading
 import time
@@ -54,6 +55,7 @@ def pods(core):
     refused(404, "NotFound", core.read_namespaced_pod, "none", NAMESPACE)
     until("a running pod", lambda: core.read_namespaced_pod("p", NAMESPACE).status.phase == "Running")
     streams(core)
+    uploads(core)
     core.patch_namespaced_pod("p", NAMESPACE, {"metadata": {"labels": {"x": "y"}}})
     core.delete_namespaced_pod("p", NAMESPACE)
     follower.join()
@@ -77,6 +79,19 @@ def streams(core):
     socket.setblocking(True)
     socket.sendall(b"GET / HTTP/1.0\r\n\r\n")
     assert socket.recv(4096).startswith(b"HTTP/1.1 200 OK")
+
+
+def uploads(core: client.CoreV1Api) -> None:
+    """Protocol v4 cannot half-close, so a client ends its input by closing the connection."""
+    execute = functools.partial(stream, core.connect_get_namespaced_pod_exec, "p", NAMESPACE, stdout=True, stderr=True)
+    for index, (size, delay) in enumerate([(0, 0), (1000, 0), (1_000_000, 0), (5_000_000, 0), (1_000_000, 6)]):
+        script = f"sleep {delay}; wc -c > /dev/shm/{index} && echo ok"
+        upload = execute(command=["sh", "-c", script], stdin=True, _preload_content=False)
+        upload.write_stdin("x" * size)
+        upload.close()
+        read = ["sh", "-c", f"cat /dev/shm/{index} 2>/dev/null"]
+        received = until("the end of the upload", functools.partial(execute, command=read))
+        assert int(received) == size, (received, size)
 
 
 def deployments(core, apps):

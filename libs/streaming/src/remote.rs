@@ -4,8 +4,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use futures_util::stream::{SplitSink, SplitStream};
+use futures_util::{SinkExt, StreamExt};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
+use tokio_tungstenite::{WebSocketStream, tungstenite};
 
 use crate::UpgradedConnection;
 use crate::spdy::{FrameError, Headers, Role, SpdyReader, SpdySession, SpdyStream, SpdyWriter};
@@ -26,8 +29,13 @@ pub const WEBSOCKET_PROTOCOLS: &[&str] = &[
 
 /// How long a client has to open its streams.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the reply to a client's Close frame waits for the command to exit. A client that uploads a file takes the
+/// reply to mean that the file is written.
+const CLOSE_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Messages buffered in each direction.
 const CHANNEL_CAPACITY: usize = 16;
+/// Some clients send a whole file as one message, which can exceed the kubelet's limit for a gRPC message.
+const MAX_STDIN_CHUNK: usize = 64 << 10;
 
 const STDIN: u8 = 0;
 const STDOUT: u8 = 1;
@@ -76,7 +84,7 @@ pub enum CommandOutput {
 /// One side of a remote command, receiving `I` and sending `O`. Dropping both channels closes the connection.
 #[derive(Debug)]
 pub struct RemoteCommand<I, O> {
-    /// Closed when the connection closes.
+    /// Closed after everything that the peer sent before it disconnected.
     pub incoming: mpsc::Receiver<I>,
     pub outgoing: mpsc::Sender<O>,
 }
@@ -176,8 +184,9 @@ async fn serve_spdy(connection: Box<dyn UpgradedConnection>, options: StreamOpti
     // Nothing is ever written to these. Closing them signals that the command is over, on which clients close standard
     // input.
     let mut silent = Vec::new();
+    let mut stdin_task = None;
     if let Some(stream) = streams.stdin {
-        tokio::spawn(read_stdin(stream.reader, input.clone()));
+        stdin_task = Some(tokio::spawn(read_stdin(stream.reader, input.clone())));
         silent.push(stream.writer);
     }
     if let Some(stream) = streams.resize {
@@ -199,7 +208,10 @@ async fn serve_spdy(connection: Box<dyn UpgradedConnection>, options: StreamOpti
                 // The client closes after reading the status; do not wait long for one that does not.
                 let _ = tokio::time::timeout(Duration::from_secs(5), session.closed()).await;
             }
-            () = session.closed() => {}
+            // After a failed write, input may still be unread. Dropping `silent` would discard it.
+            () = session.closed() => if let Some(task) = stdin_task {
+                let _ = task.await;
+            }
         }
         drop(input);
     });
@@ -270,67 +282,99 @@ fn plain_status(status: &[u8]) -> Bytes {
     }
 }
 
+type Socket = WebSocketStream<Box<dyn UpgradedConnection>>;
+
 async fn serve_websocket(
     connection: Box<dyn UpgradedConnection>,
     protocol: &str,
     options: StreamOptions,
 ) -> ServerCommand {
-    use futures_util::{SinkExt, StreamExt};
-    let coding = ChannelEncoding::for_protocol(protocol);
-    let is_plain = !protocol.starts_with('v');
-    let (mut sink, mut stream) = websocket::server(connection).await.split();
+    let protocol = protocol.to_owned();
+    let (mut sink, stream) = websocket::server(connection).await.split();
     let (input, incoming) = mpsc::channel(CHANNEL_CAPACITY);
     let (outgoing, mut output) = mpsc::channel(CHANNEL_CAPACITY);
-    let reading = async move {
-        while let Some(message) = websocket::next(&mut stream, coding).await {
-            let next = match message {
-                ChannelMessage::Data(STDIN, data) if options.stdin && !data.is_empty() => CommandInput::Stdin(data),
-                ChannelMessage::Closed(STDIN) if options.stdin => CommandInput::StdinClosed,
-                ChannelMessage::Data(RESIZE, data) => match serde_json::from_slice(&data) {
-                    Ok(size) => CommandInput::Resize(size),
-                    Err(_) => continue,
-                },
-                _ => continue,
-            };
-            if input.send(next).await.is_err() {
-                // The command has exited, so further client input has no reader.
+    tokio::spawn(async move {
+        let writing = async {
+            if write_messages(&mut sink, &mut output, &protocol, options)
+                .await
+                .is_err()
+            {
+                // The client is gone, but its last input may still be unread.
+                output.close();
                 std::future::pending::<()>().await;
             }
-        }
-    };
-    let writing = async move {
-        // Signals to the client that the connection is established, as upstream does.
-        let first = if options.stdout {
-            STDOUT
-        } else if options.stderr {
-            STDERR
-        } else {
-            ERROR
         };
-        let mut outcome = sink.send(websocket::encode(coding, first, b"")).await;
-        while let (Ok(()), Some(next)) = (&outcome, output.recv().await) {
-            let (channel, data, last) = match next {
-                CommandOutput::Stdout(data) => (STDOUT, data, false),
-                CommandOutput::Stderr(data) => (STDERR, data, false),
-                CommandOutput::Status(data) if is_plain => (ERROR, plain_status(&data), true),
-                CommandOutput::Status(data) => (ERROR, data, true),
-            };
-            if !(last && data.is_empty()) {
-                outcome = sink.send(websocket::encode(coding, channel, &data)).await;
-            }
-            if last {
-                break;
-            }
-        }
-        websocket::close(&mut sink).await;
-    };
-    tokio::spawn(async move {
         tokio::select! {
-            () = reading => {}
+            () = read_messages(stream, input, &protocol, options) => if !options.tty {
+                let exit = async { while output.recv().await.is_some() {} };
+                let _ = tokio::time::timeout(CLOSE_REPLY_TIMEOUT, exit).await;
+            },
             () = writing => {}
         }
+        drop(output);
+        websocket::close(&mut sink).await;
     });
     RemoteCommand { incoming, outgoing }
+}
+
+async fn read_messages(
+    mut stream: SplitStream<Socket>,
+    input: mpsc::Sender<CommandInput>,
+    protocol: &str,
+    options: StreamOptions,
+) {
+    let coding = ChannelEncoding::for_protocol(protocol);
+    while let Some(message) = websocket::next(&mut stream, coding).await {
+        let next = match message {
+            ChannelMessage::Data(STDIN, mut data) if options.stdin && !data.is_empty() => {
+                while data.len() > MAX_STDIN_CHUNK {
+                    let _ = input.send(CommandInput::Stdin(data.split_to(MAX_STDIN_CHUNK))).await;
+                }
+                CommandInput::Stdin(data)
+            }
+            ChannelMessage::Closed(STDIN) if options.stdin => CommandInput::StdinClosed,
+            ChannelMessage::Data(RESIZE, data) => match serde_json::from_slice(&data) {
+                Ok(size) => CommandInput::Resize(size),
+                Err(_) => continue,
+            },
+            _ => continue,
+        };
+        // Once the command has exited, input has no reader.
+        let _ = input.send(next).await;
+    }
+}
+
+async fn write_messages(
+    sink: &mut SplitSink<Socket, tungstenite::Message>,
+    output: &mut mpsc::Receiver<CommandOutput>,
+    protocol: &str,
+    options: StreamOptions,
+) -> Result<(), tungstenite::Error> {
+    let coding = ChannelEncoding::for_protocol(protocol);
+    // Signals to the client that the connection is established, as upstream does.
+    let first = if options.stdout {
+        STDOUT
+    } else if options.stderr {
+        STDERR
+    } else {
+        ERROR
+    };
+    sink.send(websocket::encode(coding, first, b"")).await?;
+    while let Some(next) = output.recv().await {
+        let (channel, data) = match next {
+            CommandOutput::Stdout(data) => (STDOUT, data),
+            CommandOutput::Stderr(data) => (STDERR, data),
+            CommandOutput::Status(data) if protocol.starts_with('v') => (ERROR, data),
+            CommandOutput::Status(data) => (ERROR, plain_status(&data)),
+        };
+        if !data.is_empty() {
+            sink.send(websocket::encode(coding, channel, &data)).await?;
+        }
+        if channel == ERROR {
+            break;
+        }
+    }
+    Ok(())
 }
 
 /// Calls a container runtime's streaming server over a connection upgraded to SPDY.
@@ -531,8 +575,6 @@ mod tests {
 
     #[tokio::test]
     async fn command_runs_over_websocket() {
-        use futures_util::{SinkExt, StreamExt};
-        use tokio_tungstenite::WebSocketStream;
         use tokio_tungstenite::tungstenite::{Message, protocol};
         let (near, far) = tokio::io::duplex(4096);
         let mut served = serve(far, Transport::WebSocket, "v5.channel.k8s.io", ALL_STREAMS)
@@ -566,5 +608,26 @@ mod tests {
             panic!("a close with a code")
         };
         assert_eq!(frame.code, protocol::frame::coding::CloseCode::Normal);
+    }
+
+    #[tokio::test]
+    async fn stdin_is_delivered_after_the_client_has_disconnected() {
+        let (near, far) = tokio::io::duplex(1 << 20);
+        let mut client = WebSocketStream::from_raw_socket(near, tungstenite::protocol::Role::Client, None).await;
+        for _ in 0..100 {
+            client
+                .send(tungstenite::Message::binary(vec![STDIN, b'x']))
+                .await
+                .unwrap();
+        }
+        drop(client);
+        let mut served = serve(far, Transport::WebSocket, "v4.channel.k8s.io", ALL_STREAMS)
+            .await
+            .unwrap();
+        served.outgoing.closed().await;
+        for _ in 0..100 {
+            assert_eq!(served.incoming.recv().await, Some(CommandInput::Stdin("x".into())));
+        }
+        assert_eq!(served.incoming.recv().await, None);
     }
 }

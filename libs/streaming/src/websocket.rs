@@ -63,7 +63,7 @@ where
             item = items.next() => item,
             message = incoming.next() => match message {
                 Some(Ok(message)) if !message.is_close() => continue,
-                _ => return,
+                _ => None,
             },
         };
         let message = match item {
@@ -129,7 +129,7 @@ where
     }
 }
 
-/// Closes the connection gracefully.
+/// Sends a Close frame, or the reply to the peer's.
 pub(crate) async fn close<W>(sink: &mut W)
 where
     W: futures_util::Sink<Message, Error = tokio_tungstenite::tungstenite::Error> + Unpin,

@@ -1,6 +1,8 @@
 //! `exec` and `attach`.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use api::Error;
 use proto::node::exec_input::Input as ToNode;
@@ -22,6 +24,10 @@ use crate::http::request_info::RequestInfo;
 
 /// Capacity of the message queue to the kubelet.
 const QUEUE: usize = 16;
+/// How long a command has to read its remaining input after the client has disconnected.
+const DRAIN_TIMEOUT: Duration = Duration::from_mins(5);
+/// The same with a terminal or without any input, where the command often does not exit.
+const SHORT_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serves `pods/exec` and `pods/attach`.
 ///
@@ -86,7 +92,7 @@ pub(crate) async fn handle(
         upgrade,
         move |connection| async move {
             match remote::serve(connection, transport, protocol, options).await {
-                Ok(served) => bridge(served, to_node, from_node).await,
+                Ok(served) => bridge(served, options, to_node, from_node).await,
                 Err(error) => tracing::debug!(%error, "remote command not served"),
             }
         },
@@ -113,21 +119,46 @@ fn options(query: &Query, exec: bool) -> Result<StreamOptions, Error> {
     Ok(options)
 }
 
-/// Relays messages until the command exits or the client disconnects.
-async fn bridge(mut served: ServerCommand, to_node: mpsc::Sender<ExecInput>, mut from_node: Streaming<ExecOutput>) {
+/// Relays messages until the command exits.
+///
+/// Before version 5 of the protocol, a client can end its input only by disconnecting. The call then stays open for a
+/// limited time, because cancelling it discards the input that is queued here, in the kubelet and in the runtime.
+async fn bridge(
+    mut served: ServerCommand,
+    options: StreamOptions,
+    to_node: mpsc::Sender<ExecInput>,
+    mut from_node: Streaming<ExecOutput>,
+) {
+    let is_upload = AtomicBool::new(false);
+    let send = async |input| {
+        // This fails once the command has exited, when its last output may still be pending.
+        let _ = to_node.send(ExecInput { input: Some(input) }).await;
+    };
     let incoming = async {
         while let Some(input) = served.incoming.recv().await {
             let input = match input {
-                CommandInput::Stdin(data) => ToNode::Stdin(data),
+                CommandInput::Stdin(data) => {
+                    is_upload.store(!options.tty, Ordering::Relaxed);
+                    ToNode::Stdin(data)
+                }
                 CommandInput::StdinClosed => ToNode::StdinClosed(true),
                 CommandInput::Resize(size) => ToNode::Resize(TerminalSize {
                     width: size.width.into(),
                     height: size.height.into(),
                 }),
             };
-            if to_node.send(ExecInput { input: Some(input) }).await.is_err() {
-                return;
-            }
+            send(input).await;
+        }
+        if options.stdin {
+            send(ToNode::StdinClosed(true)).await;
+            std::future::pending::<()>().await;
+        }
+    };
+    let drain_deadline = async {
+        served.outgoing.closed().await;
+        tokio::time::sleep(SHORT_DRAIN_TIMEOUT).await;
+        if is_upload.load(Ordering::Relaxed) {
+            tokio::time::sleep(DRAIN_TIMEOUT.saturating_sub(SHORT_DRAIN_TIMEOUT)).await;
         }
     };
     let outgoing = async {
@@ -146,7 +177,9 @@ async fn bridge(mut served: ServerCommand, to_node: mpsc::Sender<ExecInput>, mut
                 }
             };
             let last = matches!(output, CommandOutput::Status(_));
-            if served.outgoing.send(output).await.is_err() || last {
+            // Without a client, output is discarded, so that the command can go on reading.
+            let _ = served.outgoing.send(output).await;
+            if last {
                 return;
             }
         }
@@ -154,6 +187,7 @@ async fn bridge(mut served: ServerCommand, to_node: mpsc::Sender<ExecInput>, mut
     tokio::select! {
         () = incoming => {}
         () = outgoing => {}
+        () = drain_deadline => {}
     }
     // The streaming library flushes when both ends are dropped.
 }
