@@ -1,5 +1,6 @@
 //! NodeRestriction: a kubelet may write only its own Node, Lease and pods' status, and request tokens only for its
-//! pods. Also limits the Leases that gateways create. Source: `plugin/pkg/admission/noderestriction`.
+//! pods. Also limits the other identities on a worker, kube-proxy and the gateway.
+//! Source: `plugin/pkg/admission/noderestriction`.
 
 use access::authz::gateway;
 use access::authz::node::node_of;
@@ -16,6 +17,18 @@ pub(super) const MIRROR: &str = "/metadata/annotations/kubernetes.io~1config.mir
 const KUBELET_SIGNERS: [&str; 2] = [
     "kubernetes.io/kubelet-serving",
     "kubernetes.io/kube-apiserver-client-kubelet",
+];
+const KUBE_PROXY_USER: &str = "system:kube-proxy";
+const API_SERVER_LABEL: &str = "/metadata/labels/apiserver.kubernetes.io~1identity";
+/// The fields of its own Node that a kubelet cannot set.
+const PROTECTED_NODE_FIELDS: [(&str, &str); 4] = [
+    // It could have itself garbage collected, and register again without its taints and labels.
+    ("metadata", "ownerReferences"),
+    // It could prevent its removal.
+    ("metadata", "finalizers"),
+    // The other nodes route these addresses to it.
+    ("spec", "podCIDR"),
+    ("spec", "podCIDRs"),
 ];
 const LABEL_GROUPS: [&str; 2] = ["kubernetes.io", "k8s.io"];
 const KUBELET_LABELS: [&str; 12] = [
@@ -38,12 +51,22 @@ pub(super) struct NodeRestriction;
 #[async_trait]
 impl AdmissionPlugin for NodeRestriction {
     fn applies(&self, request: &AdmissionRequest<'_>) -> bool {
-        node_of(request.user).is_some() || gateway::is_gateway(request.user)
+        node_of(request.user).is_some() || gateway::is_gateway(request.user) || request.user.name == KUBE_PROXY_USER
     }
 
     async fn validate(&self, cx: &PluginContext, request: &AdmissionRequest<'_>, object: &Value) -> Result<(), Error> {
+        if request.attributes.resource == "leases" && object.at(API_SERVER_LABEL).is_some() {
+            return Err(forbidden(
+                request,
+                "a node cannot set the label apiserver.kubernetes.io/identity",
+            ));
+        }
+        if gateway::is_gateway(request.user) {
+            gateways_lease(request, object)?;
+            gateways_status(request, object)?;
+        }
         let Some(node) = node_of(request.user) else {
-            return gateways_lease(request, object);
+            return Ok(());
         };
         let a = request.attributes;
         match (a.group.as_str(), a.resource.as_str(), a.subresource.as_str()) {
@@ -194,7 +217,7 @@ fn own_node(node: &str, request: &AdmissionRequest<'_>, object: &Value) -> Resul
     let old = request.old.unwrap_or(&Value::Null);
     match request.operation {
         AdmissionOperation::Create => {
-            check_owners(node, request, object, old)?;
+            check_protected_fields(node, request, object, old)?;
             check_labels(node, request, object, old)
         }
         AdmissionOperation::Update => {
@@ -204,7 +227,7 @@ fn own_node(node: &str, request: &AdmissionRequest<'_>, object: &Value) -> Resul
                     format!("node {node:?} is not allowed to modify taints"),
                 ));
             }
-            check_owners(node, request, object, old)?;
+            check_protected_fields(node, request, object, old)?;
             check_labels(node, request, object, old)
         }
         AdmissionOperation::Delete => Err(forbidden(
@@ -215,16 +238,33 @@ fn own_node(node: &str, request: &AdmissionRequest<'_>, object: &Value) -> Resul
     }
 }
 
-/// With an owner reference, a node could have itself garbage collected and re-register without its taints and labels.
-fn check_owners(node: &str, request: &AdmissionRequest<'_>, object: &Value, old: &Value) -> Result<(), Error> {
-    const OWNERS: &str = "/metadata/ownerReferences";
-    match list(old, OWNERS) == list(object, OWNERS) {
-        true => Ok(()),
-        false => Err(forbidden(
-            request,
-            format!("node {node:?} is not allowed to modify ownerReferences"),
-        )),
+fn check_protected_fields(
+    node: &str,
+    request: &AdmissionRequest<'_>,
+    object: &Value,
+    old: &Value,
+) -> Result<(), Error> {
+    for (parent, field) in PROTECTED_NODE_FIELDS {
+        if differs(&old[parent][field], &object[parent][field]) {
+            return Err(forbidden(
+                request,
+                format!("node {node:?} is not allowed to modify {field}"),
+            ));
+        }
     }
+    Ok(())
+}
+
+/// Encodings differ in whether they omit an empty value.
+fn differs(old: &Value, new: &Value) -> bool {
+    let is_empty = |value: &Value| match value {
+        Value::Null => true,
+        Value::String(text) => text.is_empty(),
+        Value::Array(items) => items.is_empty(),
+        Value::Object(fields) => fields.is_empty(),
+        Value::Bool(_) | Value::Number(_) => false,
+    };
+    old != new && !(is_empty(old) && is_empty(new))
 }
 
 fn check_labels(node: &str, request: &AdmissionRequest<'_>, object: &Value, old: &Value) -> Result<(), Error> {
@@ -330,6 +370,24 @@ fn gateways_lease(request: &AdmissionRequest<'_>, object: &Value) -> Result<(), 
         true => Err(forbidden(request, "a gateway can only create leases of gateways")),
         false => Ok(()),
     }
+}
+
+/// A status update keeps the spec but not the metadata, and an Ingress has its access control in annotations.
+fn gateways_status(request: &AdmissionRequest<'_>, object: &Value) -> Result<(), Error> {
+    if request.attributes.subresource != "status" {
+        return Ok(());
+    }
+    let old = &request.old.unwrap_or(&Value::Null)["metadata"];
+    let new = &object["metadata"];
+    for (field, _) in [old, new].into_iter().filter_map(Value::as_object).flatten() {
+        if !matches!(field.as_str(), "resourceVersion" | "managedFields") && differs(&old[field], &new[field]) {
+            return Err(forbidden(
+                request,
+                format!("a gateway can only update the status, not metadata.{field}"),
+            ));
+        }
+    }
+    Ok(())
 }
 
 fn csi_node(node: &str, request: &AdmissionRequest<'_>, object: &Value) -> Result<(), Error> {

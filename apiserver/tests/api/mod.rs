@@ -36,4 +36,5 @@ mod tls_server;
 mod usage;
 mod webhook_coverage;
 mod webhooks;
+mod workers;
 mod writes;

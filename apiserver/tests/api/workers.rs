@@ -1,0 +1,99 @@
+//! What the three identities on a worker cannot write.
+
+use ::http::{Method, StatusCode};
+use serde_json::{Value, json};
+
+use crate::{TestApiServer, TestClient, TestPki};
+
+const KUBELET: (&str, &str) = ("system:node:one", "system:nodes");
+const PROXY: (&str, &str) = ("system:kube-proxy", "system:node-proxier");
+const GATEWAY: (&str, &str) = ("system:keelson-gateway", "keelson:gateways");
+
+fn client(server: &TestApiServer, (user, group): (&str, &str)) -> TestClient {
+    TestPki::load(server.dir.path()).issue(user, group);
+    server.client(user)
+}
+
+async fn patch(client: &TestClient, path: &str, patch: Value) -> StatusCode {
+    client
+        .call(Method::PATCH, path, "application/merge-patch+json", patch)
+        .await
+        .0
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn gateway_changes_only_the_status_of_an_ingress() {
+    let (server, admin) = TestApiServer::start().await;
+    let gateway = client(&server, GATEWAY);
+    let ingresses = "/apis/networking.k8s.io/v1/namespaces/default/ingresses";
+    let ingress = json!({"metadata": {"name": "a", "annotations": {"a": "b"}},
+        "spec": {"defaultBackend": {"service": {"name": "a", "port": {"number": 80}}}}});
+    assert_eq!(admin.create(ingresses, ingress).await.0, StatusCode::CREATED);
+    let path = format!("{ingresses}/a/status");
+    for metadata in [
+        json!({"annotations": null}),
+        json!({"labels": {"a": "b"}}),
+        json!({"finalizers": ["example.com/a"]}),
+        json!({"ownerReferences": [{"apiVersion": "v1", "kind": "Pod", "name": "none", "uid": "1"}]}),
+    ] {
+        let code = patch(&gateway, &path, json!({"metadata": metadata})).await;
+        assert_eq!(code, StatusCode::FORBIDDEN, "{metadata}");
+    }
+    let status = json!({"status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}}});
+    assert_eq!(patch(&gateway, &path, status).await, StatusCode::OK);
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn worker_cannot_label_a_lease_as_an_api_server() {
+    let (server, _) = TestApiServer::start().await;
+    for (identity, namespace, name) in [
+        (GATEWAY, "kube-system", "keelson-gateway-one"),
+        (KUBELET, "kube-node-lease", "one"),
+        (PROXY, "kube-public", "one"),
+    ] {
+        let worker = client(&server, identity);
+        let leases = format!("/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases");
+        let labelled =
+            json!({"metadata": {"name": name, "labels": {"apiserver.kubernetes.io/identity": "kube-apiserver"}}});
+        let codes = [
+            worker.create(&leases, labelled.clone()).await.0,
+            worker.create(&leases, json!({"metadata": {"name": name}})).await.0,
+            patch(&worker, &format!("{leases}/{name}"), labelled).await,
+        ];
+        assert_eq!(codes, [403, 201, 403], "{identity:?}");
+    }
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn kubelet_cannot_choose_its_pod_cidr_or_block_its_removal() {
+    let (server, admin) = TestApiServer::start().await;
+    let kubelet = client(&server, KUBELET);
+    let forbidden = [
+        json!({"metadata": {"name": "one"}, "spec": {"podCIDR": "10.244.1.0/25"}}),
+        json!({"metadata": {"name": "one"}, "spec": {"podCIDR": "fd00::/64", "podCIDRs": ["fd00::/64"]}}),
+        json!({"metadata": {"name": "one", "finalizers": ["example.com/a"]}}),
+    ];
+    for node in &forbidden {
+        assert_eq!(
+            kubelet.create("/api/v1/nodes", node.clone()).await.0,
+            StatusCode::FORBIDDEN,
+            "{node}"
+        );
+    }
+    let plain = json!({"metadata": {"name": "one"}});
+    assert_eq!(kubelet.create("/api/v1/nodes", plain).await.0, StatusCode::CREATED);
+    let path = "/api/v1/nodes/one";
+    for node in &forbidden {
+        assert_eq!(
+            patch(&kubelet, path, node.clone()).await,
+            StatusCode::FORBIDDEN,
+            "{node}"
+        );
+    }
+    assert_eq!(patch(&admin, path, forbidden[0].clone()).await, StatusCode::OK);
+    let label = json!({"metadata": {"labels": {"a": "b"}}});
+    assert_eq!(patch(&kubelet, path, label).await, StatusCode::OK);
+    server.stop().await;
+}
