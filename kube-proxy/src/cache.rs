@@ -13,8 +13,10 @@ use ipnet::IpNet;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use crate::config::Config;
 use crate::dns::ServiceLookup;
 use crate::metrics::ProxyMetrics;
+use crate::network::PodCidrFilter;
 use crate::snapshot::ClusterSnapshot;
 use crate::wireguard::{self, PublicKey};
 
@@ -156,12 +158,26 @@ impl ProxyCaches {
             .map_or_else(|| self.nodes.list(), |saved| saved.nodes.values().cloned().collect())
     }
 
-    /// All nodes except `own`, sorted by name.
-    pub(crate) fn other_nodes(&self, own: &str) -> Vec<NodeNetworkInfo> {
+    /// All other nodes with their usable pod CIDRs, and why the rest is ignored. In a conflict, the older node wins.
+    pub(crate) fn other_nodes(&self, config: &Config, own_cidrs: &[IpNet]) -> (Vec<NodeNetworkInfo>, Vec<String>) {
         let mut nodes = self.all_nodes();
-        nodes.retain(|node| node.name() != own);
-        nodes.sort_by(|a, b| a.name().cmp(b.name()));
-        nodes.iter().map(|node| node_network_info(node)).collect()
+        nodes.retain(|node| node.name() != config.node_name);
+        let created = |node: &Node| node.metadata.creation_timestamp.as_ref().map(|time| time.0);
+        nodes.sort_by(|a, b| (created(a), a.name()).cmp(&(created(b), b.name())));
+        let mut filter = PodCidrFilter::new(own_cidrs, &config.cluster_cidrs);
+        let mut others = Vec::new();
+        let mut problems = Vec::new();
+        for node in nodes {
+            let mut info = node_network_info(&node);
+            for cidr in std::mem::take(&mut info.pod_cidrs) {
+                match filter.accept(cidr) {
+                    Ok(()) => info.pod_cidrs.push(cidr.trunc()),
+                    Err(reason) => problems.push(format!("node {}: {reason}", node.name())),
+                }
+            }
+            others.push(info);
+        }
+        (others, problems)
     }
 
     pub(crate) fn node(&self, name: &str) -> Option<Arc<Node>> {

@@ -47,9 +47,9 @@ pub struct Flags {
     /// object.
     #[arg(long, value_name = "CIDRS", value_delimiter = ',')]
     pub nodeport_addresses: Option<Vec<String>>,
-    /// Address for /healthz, /livez, /readyz and /metrics.
-    #[arg(long, default_value = "0.0.0.0", value_name = "IP")]
-    pub bind_address: IpAddr,
+    /// Address for /healthz, /livez, /readyz and /metrics. Defaults to that of metricsBindAddress, or 0.0.0.0.
+    #[arg(long, value_name = "IP")]
+    pub bind_address: Option<IpAddr>,
     /// Port for /healthz, /livez, /readyz and /metrics (HTTPS).
     #[arg(long, default_value_t = 10249, value_name = "PORT")]
     pub secure_port: u16,
@@ -104,6 +104,8 @@ pub struct Config {
     pub state: Option<PathBuf>,
     /// Kernel connection tracking settings.
     pub conntrack: ConntrackConfig,
+    /// Address of the admin endpoints.
+    pub bind_address: IpAddr,
     /// Health check address for load balancers.
     pub healthz_address: SocketAddr,
     /// Settings that upstream does not have.
@@ -287,7 +289,7 @@ impl TryFrom<String> for GoDuration {
 }
 
 /// Upstream keys that are accepted but have no effect.
-const IGNORED_KEYS: [&str; 19] = [
+const IGNORED_KEYS: [&str; 18] = [
     "bindAddress",
     "bindAddressHardFail",
     "clientConnection.acceptContentTypes",
@@ -301,7 +303,6 @@ const IGNORED_KEYS: [&str; 19] = [
     "iptables",
     "ipvs",
     "logging",
-    "metricsBindAddress",
     "oomScoreAdj",
     "portRange",
     "showHiddenMetricsForVersion",
@@ -324,6 +325,8 @@ struct KubeProxyConfiguration {
     nftables: NftablesConfig,
     node_network: NodeNetworkConfig,
     healthz_bind_address: Option<String>,
+    /// Earlier releases started with any value.
+    metrics_bind_address: serde_json::Value,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -472,10 +475,25 @@ impl Config {
                 .max(min_sync_period),
             conntrack: file.conntrack,
             state,
+            bind_address: flags
+                .bind_address
+                .unwrap_or_else(|| metrics_address(&file.metrics_bind_address)),
             healthz_address: healthz_address(file.healthz_bind_address.as_deref().unwrap_or_default())?,
             network,
         })
     }
+}
+
+/// Only the IP address applies: `keelson status` and Prometheus expect the port of `--secure-port`.
+fn metrics_address(value: &serde_json::Value) -> IpAddr {
+    if value.is_null() {
+        return Ipv4Addr::UNSPECIFIED.into();
+    }
+    if let Some(Ok(address)) = value.as_str().map(healthz_address) {
+        return address.ip();
+    }
+    tracing::error!("metricsBindAddress: expected an IP address, found {value}; using 127.0.0.1");
+    Ipv4Addr::LOCALHOST.into()
 }
 
 /// Uses the default port if none is given.
@@ -682,5 +700,19 @@ mod tests {
             Config::merge(&flags, KubeProxyConfiguration::load(&flags)?).map(drop)
         });
         assert!(refused > 150, "{refused}");
+    }
+
+    #[test]
+    fn metrics_bind_address_restricts_the_listener() {
+        for (flags, value, expected) in [
+            (&[][..], Value::Null, "0.0.0.0"),
+            (&[], json!(""), "0.0.0.0"),
+            (&[], json!("[::1]:10249"), "::1"),
+            (&[], json!("localhost"), "127.0.0.1"),
+            (&["--bind-address=192.0.2.1"], json!("127.0.0.1"), "192.0.2.1"),
+        ] {
+            let config = read(flags, json!({"metricsBindAddress": value})).unwrap();
+            assert_eq!(config.bind_address.to_string(), expected, "{value}");
+        }
     }
 }

@@ -19,7 +19,7 @@ fn main() -> ExitCode {
             return Ok(kube_proxy::check_firewalls(&pod_networks(&flags)?).await?);
         }
         let config = Config::load(&flags)?;
-        let listener = cli::listen(SocketAddr::new(flags.bind_address, flags.secure_port))?;
+        let listener = cli::listen(SocketAddr::new(config.bind_address, flags.secure_port))?;
         kube_proxy::run(config, listener, shutdown).await
     })
 }

@@ -62,6 +62,10 @@ pub(crate) async fn run(
         settings: SysctlManager::default(),
         mesh: (config.network.mode == NetworkMode::Wireguard).then(|| WireguardMesh::new(&config)),
         told: None,
+        ignored_cidrs: FailureLog::new(
+            "route the pod CIDRs of all nodes",
+            "remove that node and join it again, or correct clusterCIDR",
+        ),
     };
     if shutdown.run_until(network.caches.usable()).await.is_none() {
         return;
@@ -112,6 +116,7 @@ struct PodNetworkReconciler {
     mesh: Option<WireguardMesh>,
     /// The last logged outcome of writing the CNI configuration.
     told: Option<CniWriteOutcome>,
+    ignored_cidrs: FailureLog,
 }
 
 impl PodNetworkReconciler {
@@ -127,7 +132,11 @@ impl PodNetworkReconciler {
         let has = |ipv6| own.pod_cidrs.iter().any(|cidr| cidr.addr().is_ipv6() == ipv6);
         self.settings.apply(has(false), has(true), &config.conntrack);
 
-        let others = self.caches.other_nodes(&config.node_name);
+        let (others, problems) = self.caches.other_nodes(&config, &own.pod_cidrs);
+        match problems.first() {
+            Some(problem) => self.ignored_cidrs.failed(problem),
+            None => self.ignored_cidrs.succeeded(),
+        }
         let peers: Vec<PeerNode> = others.iter().map(PeerNode::from).collect();
         let tunnel = VxlanEndpoint::new(&own.addresses, own.pod_cidrs[0]);
         let mut routes = plan_routes(&peers, &self.kernel.links().await?, network.mode);
@@ -160,14 +169,15 @@ impl PodNetworkReconciler {
             self.kernel.ensure_wireguard_device(mtu).await?;
             mesh.configure(&config, &own, &others)?;
         }
-        self.kernel.apply_routes(&routes, tunnel, network.vxlan_port).await?;
+        // A failure can concern a single node, and the others need the remaining steps.
+        let routed = self.kernel.apply_routes(&routes, tunnel, network.vxlan_port).await;
         // With these source addresses, replies to the node's own traffic return through the tunnel.
         let inner: Vec<IpAddr> = own.pod_cidrs.iter().map(IpNet::network).collect();
         self.kernel.add_addresses(device, &inner).await?;
         if let Some(mesh) = self.mesh.as_mut().filter(|_| self.caches.fallback().is_none()) {
             mesh.publish(&config, &own).await?;
         }
-        Ok(())
+        Ok(routed?)
     }
 
     /// Completes when the WireGuard key is due for rotation.

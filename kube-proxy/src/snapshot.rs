@@ -223,7 +223,10 @@ fn encode(services: &[Arc<Service>], slices: &[Arc<EndpointSlice>], nodes: &[Arc
     });
     let nodes = nodes.iter().map(|node| {
         let light = Node {
-            metadata: strip_metadata(&node.metadata),
+            metadata: ObjectMeta {
+                creation_timestamp: node.metadata.creation_timestamp.clone(),
+                ..strip_metadata(&node.metadata)
+            },
             spec: node.spec.clone(),
             status: Some(NodeStatus {
                 addresses: node.status.as_ref().and_then(|status| status.addresses.clone()),

@@ -22,7 +22,6 @@ use crate::rules::{
     LocalNodeInfo, NftError, NftFamily, NoEndpointsAction, RuleApplier, ServiceRuleSet, TABLE, plan_rules,
 };
 use crate::tables::{LoadedTable, NftTableWatcher};
-use crate::wireguard;
 
 /// A periodic full reload undoes external changes to the tables.
 const RELOAD_PERIOD: Duration = Duration::from_secs(3600);
@@ -226,8 +225,13 @@ impl ServiceRuleSyncer {
             rules.local_pods.clear();
         }
         if self.config.network.mode == NetworkMode::Wireguard {
-            let networks = wireguard::encrypted_networks(&node.pod_cidrs, &self.caches.other_nodes(&node.name));
-            rules.encrypted = networks.into_iter().map(|cidr| (cidr, ())).collect();
+            let (others, _) = self.caches.other_nodes(&self.config, &node.pod_cidrs);
+            // Also those of nodes without a key.
+            rules.encrypted = others
+                .into_iter()
+                .flat_map(|other| other.pod_cidrs)
+                .map(|cidr| (cidr, ()))
+                .collect();
         }
         if let Some((address, server)) = *self.wakes.api.lock() {
             rules.forward(address, server);

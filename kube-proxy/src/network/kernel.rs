@@ -190,8 +190,10 @@ impl NetlinkClient {
             Some(own) if !tunnels.is_empty() => Some(self.ensure_tunnel_device(own, port).await?),
             _ => self.device_index(TUNNEL_DEVICE).await?,
         };
+        // A node can report an address that the kernel rejects, which must not affect the routes to the others.
+        let mut result = Ok(());
         if let Some(tunnel) = tunnel {
-            self.apply_neighbours(tunnel, &tunnels).await?;
+            result = self.apply_neighbours(tunnel, &tunnels).await;
         }
         let wireguard = self.device_index(wireguard::DEVICE).await?;
         let existing = self.our_routes().await?;
@@ -214,8 +216,10 @@ impl NetlinkClient {
                 removed.map_err(netlink_error(format!("cannot replace the route to {cidr}")))?;
             }
             let added = self.handle.route().add(wanted).replace().execute().await;
-            added.map_err(netlink_error(format!("cannot add the route to {cidr}")))?;
-            tracing::info!(%cidr, ?hop, "route");
+            if added.is_ok() {
+                tracing::info!(%cidr, ?hop, "route");
+            }
+            result = result.and(added.map_err(netlink_error(format!("cannot add the route to {cidr}"))));
             kept.insert(*cidr);
         }
         for (cidr, message) in existing.into_iter().filter(|(cidr, _)| !kept.contains(cidr)) {
@@ -223,7 +227,7 @@ impl NetlinkClient {
             removed.map_err(netlink_error(format!("cannot remove the route to {cidr}")))?;
             tracing::info!(%cidr, "route removed");
         }
-        Ok(())
+        result
     }
 
     /// Removes kube-proxy's routes and the tunnel device.
@@ -371,6 +375,7 @@ impl NetlinkClient {
 
     /// Reconciles the tunnel's neighbour entries (inner address to MAC) and FDB entries (MAC to node).
     async fn apply_neighbours(&self, device: u32, ends: &[VxlanEndpoint]) -> Result<(), NetworkError> {
+        let mut result = Ok(());
         for end in ends {
             let neighbours = self.handle.neighbours();
             let inner = neighbours
@@ -379,10 +384,10 @@ impl NetlinkClient {
                 .replace()
                 .execute()
                 .await;
-            inner.map_err(netlink_error(format!("cannot add neighbour {}", end.inner)))?;
+            result = result.and(inner.map_err(netlink_error(format!("cannot add neighbour {}", end.inner))));
             let outer = neighbours.add_bridge(device, &end.mac()).destination(end.node);
             let outer = outer.flags(NeighbourFlags::Own).replace().execute().await;
-            outer.map_err(netlink_error(format!("cannot add the tunnel to {}", end.node)))?;
+            result = result.and(outer.map_err(netlink_error(format!("cannot add the tunnel to {}", end.node))));
         }
         let known: HashSet<Vec<u8>> = ends.iter().map(|end| end.mac().to_vec()).collect();
         for family in [AddressFamily::Inet, AddressFamily::Inet6, AddressFamily::Bridge] {
@@ -404,7 +409,7 @@ impl NetlinkClient {
                 }
             }
         }
-        Ok(())
+        result
     }
 }
 

@@ -22,7 +22,6 @@ use crate::cache::NodeNetworkInfo;
 use crate::config::Config;
 use keys::KeyRing;
 pub(crate) use keys::PublicKey;
-pub(crate) use peers::encrypted_networks;
 
 pub(crate) const DEVICE: &str = "keelson-wg";
 pub(crate) const KEY_ANNOTATION: &str = "keelson.dev/wireguard-public-key";

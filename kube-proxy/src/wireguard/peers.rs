@@ -17,9 +17,9 @@ pub(super) struct PeerConfig {
 
 pub(super) type Peers = BTreeMap<PublicKey, PeerConfig>;
 
+/// The pod CIDRs of `others` must not overlap.
 pub(super) fn plan(own: &NodeNetworkInfo, others: &[NodeNetworkInfo], port: u16) -> Peers {
     let is_reachable = |ip: &&IpAddr| own.addresses.iter().any(|own| own.is_ipv6() == ip.is_ipv6());
-    let mut unclaimed = encrypted_networks(&own.pod_cidrs, others);
     let mut peers = Peers::new();
     for node in others {
         let Some(key) = node.wireguard_key else { continue };
@@ -31,20 +31,9 @@ pub(super) fn plan(own: &NodeNetworkInfo, others: &[NodeNetworkInfo], port: u16)
             .filter(|_| !peers.contains_key(&key));
         let peer = peers.entry(key).or_default();
         peer.endpoint = address.map(|ip| SocketAddr::new(*ip, port));
-        peer.allowed_ips
-            .extend(node.pod_cidrs.iter().filter_map(|cidr| unclaimed.take(&cidr.trunc())));
+        peer.allowed_ips.extend(&node.pod_cidrs);
     }
     peers
-}
-
-/// The pod CIDRs of other nodes, with or without a key. They overlap neither each other nor `own`.
-pub(crate) fn encrypted_networks(own: &[IpNet], nodes: &[NodeNetworkInfo]) -> BTreeSet<IpNet> {
-    let cidrs = nodes.iter().flat_map(|node| &node.pod_cidrs).map(IpNet::trunc);
-    let mut cidrs =
-        Vec::from_iter(cidrs.filter(|cidr| !own.iter().any(|own| own.contains(cidr) || cidr.contains(own))));
-    cidrs.sort_unstable();
-    cidrs.dedup_by(|later, earlier| earlier.contains(&*later));
-    cidrs.into_iter().collect()
 }
 
 #[cfg(test)]
@@ -68,7 +57,6 @@ mod tests {
             node(None, "192.0.2.3", "10.0.3.0/24"),
             node(Some(4), "192.0.2.4", "10.0.4.0/24"),
             node(Some(4), "192.0.2.5", "10.0.5.0/24"),
-            node(Some(6), "192.0.2.6", "0.0.0.0/0 10.0.2.0/24 10.0.2.128/25"),
         ];
         let describe =
             |(key, peer): (PublicKey, PeerConfig)| format!("{} {:?} {:?}", key.0[0], peer.endpoint, peer.allowed_ips);
@@ -77,9 +65,7 @@ mod tests {
             [
                 "2 Some(192.0.2.2:9) {10.0.2.0/24, fd00:2::/64}",
                 "4 None {10.0.4.0/24, 10.0.5.0/24}",
-                "6 Some(192.0.2.6:9) {}"
             ]
         );
-        assert!(encrypted_networks(&own.pod_cidrs, &others).contains(&others[1].pod_cidrs[0]));
     }
 }

@@ -149,3 +149,26 @@ fn externally_removed_routes_and_tunnels_are_restored() {
         }
     }
 }
+
+#[test]
+fn unusable_node_address_does_not_block_other_routes() {
+    for (mode, unusable) in [(NetworkMode::Auto, "192.0.2.255"), (NetworkMode::Vxlan, "224.0.0.1")] {
+        let host = NetnsHost::new();
+        let other = NetnsHost::new();
+        host.link("eth0", &other, "eth0");
+        host.sh("ip addr add 192.0.2.1/24 dev eth0");
+        let peers = [(unusable, "10.244.2.0/24"), ("192.0.2.3", "10.244.3.0/24")].map(|(address, cidr)| PeerNode {
+            addresses: vec![address.parse().unwrap()],
+            pod_cidrs: vec![cidr.parse().unwrap()],
+        });
+        let applied = with_kernel(&host, move |kernel| async move {
+            let routes = plan_routes(&peers, &kernel.links().await.unwrap(), mode);
+            let own = VxlanEndpoint {
+                node: [192, 0, 2, 1].into(),
+                inner: [10, 244, 1, 0].into(),
+            };
+            kernel.apply_routes(&routes, Some(own), 4789).await
+        });
+        assert!(host.sh("ip route").contains("10.244.3.0/24"), "{mode:?}: {applied:?}");
+    }
+}
