@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 
 use crate::body::BackendBody;
-use crate::client_auth::{ClientAuth, PeerCertificates};
+use crate::client_auth::ClientAuth;
 use crate::endpoints::OutlierEjection;
 use crate::htpasswd::HtpasswdUsers;
 use crate::ingress::IngressTable;
@@ -85,8 +85,6 @@ pub(crate) struct AccessGrant {
 pub(crate) struct AccessRequest<'a> {
     /// With the headers as a backend would receive them.
     pub variables: RequestVariables<'a>,
-    /// `None` if the TLS handshake did not ask for a certificate.
-    pub certificates: Option<&'a PeerCertificates>,
     /// For an `auth-url` on the requested host.
     pub table: Option<&'a IngressTable>,
 }
@@ -97,12 +95,16 @@ impl AccessControl {
         !is_among(&self.denied) && (self.allowed.is_empty() || is_among(&self.allowed))
     }
 
-    /// Runs all checks on a request.
+    /// Runs the checks that follow that of the client certificate, whose result is `pass`.
     ///
     /// # Errors
     ///
     /// The response to send instead of the backend's.
-    pub(crate) async fn admit(&self, subject: AccessRequest<'_>) -> Result<AccessGrant, AccessDenial> {
+    pub(crate) async fn admit(
+        &self,
+        subject: AccessRequest<'_>,
+        mut pass: AccessGrant,
+    ) -> Result<AccessGrant, AccessDenial> {
         let (client, headers) = (subject.variables.origin.client, subject.variables.request.headers);
         if !self.allows_address(client) {
             return Err(AccessDenial::new(
@@ -110,17 +112,8 @@ impl AccessControl {
                 "access from this address is not allowed",
             ));
         }
-        let mut pass = AccessGrant::default();
         if let Some(rates) = &self.rates {
             pass.turn = rates.acquire(client, Instant::now())?;
-        }
-        if let Some(client_auth) = &self.client_auth {
-            let why = "this host must be requested over a separate connection";
-            let certificates = subject
-                .certificates
-                .ok_or_else(|| AccessDenial::new(StatusCode::MISDIRECTED_REQUEST, why))?;
-            pass.request = client_auth.check(certificates)?;
-            pass.reserved.extend(crate::headers::CLIENT_CERTIFICATE_HEADERS);
         }
         if let Some(passwords) = &self.passwords {
             passwords.check(headers).await?;

@@ -110,13 +110,21 @@ fn explain_port(port_config: &PortConfig, host: &str, url: &Uri, is_secure: bool
             url.path()
         );
     };
+    let table = port_config.ingress_table().filter(|_| whose == HostHandler::Ingress);
+    let host_check = match table.and_then(|table| table.fallback_client_auth(host, rule)) {
+        Some(Some(_)) => CHECKS_CERTIFICATE,
+        Some(None) => return format!("  {who}\n  returns 503: the host's client certificates cannot be verified\n"),
+        None => "",
+    };
     format!(
-        "  {who}\n  {}, rule for {}\n{}",
+        "  {who}\n{host_check}  {}, rule for {}\n{}",
         rule.action.owner,
         describe_paths(&rule.terms.paths),
         describe_action(rule, url, is_secure)
     )
 }
+
+const CHECKS_CERTIFICATE: &str = "  checks the client certificate, and returns 400 or 403 if it is not accepted\n";
 
 fn describe_paths(paths: &PathMatcher) -> String {
     match paths {
@@ -136,10 +144,14 @@ fn describe_action(rule: &RoutingRule, url: &Uri, is_secure: bool) -> String {
     if action.is_closed() {
         return "  returns 503: its access control cannot be enforced, see its events or status\n".to_owned();
     }
-    if let Some(redirect) = &action.filters.redirect {
-        return format!("  redirects with status {}\n", redirect.status.as_u16());
+    let mut text = String::new();
+    if action.guard().is_some_and(|guard| guard.client_auth.is_some()) {
+        text += CHECKS_CERTIFICATE;
     }
-    let mut text = action.guard().map(describe_access).unwrap_or_default();
+    if let Some(redirect) = &action.filters.redirect {
+        return format!("{text}  redirects with status {}\n", redirect.status.as_u16());
+    }
+    text += &action.guard().map(describe_access).unwrap_or_default();
     if let Some(path) = action
         .filters
         .rewrite
@@ -181,10 +193,6 @@ fn describe_access(guard: &AccessControl) -> String {
             .rates
             .as_ref()
             .map(|_| "rejects clients above its rate or connection limit"),
-        guard
-            .client_auth
-            .as_ref()
-            .map(|_| "checks the client certificate, and returns 400 or 403 if it is not accepted"),
         guard.passwords.as_ref().map(|_| "returns 401 without a valid password"),
         guard
             .external_auth

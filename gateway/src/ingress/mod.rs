@@ -111,6 +111,8 @@ pub struct IngressTable {
     pub secrets: BTreeMap<String, ObjectKey>,
     /// By host, with the same keys.
     handshakes: HashMap<String, HostHandshake>,
+    /// By host or wildcard: its owner, and the client certificates that the owner requires.
+    client_auth: HashMap<String, (String, ClientAuthOutcome)>,
     owners: Arc<HostOwners>,
     pub(crate) settings: Arc<ControllerSettings>,
 }
@@ -120,11 +122,36 @@ impl IngressTable {
         if self.handshakes.is_empty() {
             return None;
         }
+        if let Some((name, _)) = self.host_client_auth(host) {
+            return self.handshakes.get(name);
+        }
         match self.hosts.contains_key(host) {
             true => self.handshakes.get(host),
             false if self.has_host(host) => self.handshakes.get(&wildcard(host)?),
             false => self.handshakes.get("").filter(|_| self.owners.owner(host).is_none()),
         }
+    }
+
+    /// The client certificates that a host's owner requires, and the host or wildcard that they are required for.
+    fn host_client_auth(&self, host: &str) -> Option<(&str, &ClientAuthOutcome)> {
+        if self.client_auth.is_empty() {
+            return None;
+        }
+        let (name, (owner, outcome)) = match self.client_auth.get_key_value(host) {
+            Some(entry) => entry,
+            None if self.hosts.contains_key(host) => return None,
+            None => self.client_auth.get_key_value(&wildcard(host)?)?,
+        };
+        (name == host || self.owners.may_serve(owner, host)).then_some((name, outcome))
+    }
+
+    /// The client certificates that a host requires when a rule of other hosts, such as a default backend, serves it.
+    /// Its own rules already have the requirement.
+    pub(crate) fn fallback_client_auth(&self, host: &str, rule: &RoutingRule) -> Option<&ClientAuthOutcome> {
+        let (name, outcome) = self.host_client_auth(host)?;
+        let mut own_rules = self.hosts.get(name).into_iter().flatten();
+        let is_own = own_rules.any(|own| std::ptr::eq(own, rule));
+        (!is_own).then_some(outcome)
     }
 
     /// Whether a client's connection may be passed through. Its paths are unknown, so every rule of the host must admit it.
@@ -210,6 +237,7 @@ pub fn build_table(
     all.iter()
         .filter(|asked| asked.nginx_annotations.canary.is_none())
         .for_each(|asked| making.add(asked));
+    let client_auth = making.protect_whole_hosts();
     all.iter().for_each(|asked| making.add_passthrough(asked));
     let hosts = making.rules.into_iter().map(|(host, mut rules)| {
         rules.sort_by_key(|(rank, _)| *rank);
@@ -226,6 +254,7 @@ pub fn build_table(
             .map(|(host, secret)| (host.as_str().to_owned(), secret))
             .collect(),
         handshakes: making.handshakes,
+        client_auth,
         settings: means.settings.clone(),
         owners: means.owners.clone(),
     };
@@ -308,6 +337,24 @@ impl IngressTableBuilder<'_> {
                     .or_insert_with(|| outcome.clone());
             }
         }
+    }
+
+    /// Returns the requirements of the hosts' owners, and requests certificates also for hosts that have no paths.
+    fn protect_whole_hosts(&mut self) -> HashMap<String, (String, ClientAuthOutcome)> {
+        let mut required = HashMap::new();
+        for ((host, namespace), outcome) in &self.client_auth {
+            let host = host.as_str();
+            if host.is_empty() || self.means.owners.owner(host).is_some_and(|owner| owner != namespace) {
+                continue;
+            }
+            if let Some(policy) = outcome {
+                self.handshakes
+                    .entry(host.to_owned())
+                    .or_insert_with(|| HostHandshake::RequestCertificate(policy.clone()));
+            }
+            required.insert(host.to_owned(), (namespace.clone(), outcome.clone()));
+        }
+        required
     }
 
     /// Requires the client certificates that the Ingress, its namespace or the host's owner asks for.
@@ -487,9 +534,12 @@ impl IngressTableBuilder<'_> {
                 path: Some(PathRewrite::Whole(root.clone())),
                 ..RedirectFilter::with_status(StatusCode::FOUND)
             };
+            let mut action = leads(redirect);
+            self.require_client_auth(&mut action, host, asked);
+            action.is_secure = action.authenticates() && asked.requires_https(host);
             let rule = RoutingRule {
                 terms: RequestMatcher::path(PathMatcher::exact("/")),
-                action: Arc::new(leads(redirect)),
+                action: Arc::new(action),
             };
             let rules = self.rules.entry(host.clone()).or_default();
             rules.insert(0, (RulePriority::default(), rule));
@@ -568,10 +618,7 @@ impl IngressTableBuilder<'_> {
             filters: RouteFilters::default(),
         };
         let mut action = RouteAction {
-            is_secure: asked
-                .nginx_annotations
-                .to_https
-                .unwrap_or_else(|| asked.has_tls(host.as_str())),
+            is_secure: asked.requires_https(host),
             choices: vec![choice(port)],
             ..RouteAction::for_owner(Arc::new(asked.owner()))
         };
@@ -619,6 +666,12 @@ impl AnnotatedIngress<'_> {
             kind: "Ingress",
             key: self.key.clone(),
         }
+    }
+
+    fn requires_https(&self, host: &RoutableHost) -> bool {
+        self.nginx_annotations
+            .to_https
+            .unwrap_or_else(|| self.has_tls(host.as_str()))
     }
 
     /// Whether the Ingress has a certificate for a host.

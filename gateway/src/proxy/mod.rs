@@ -21,12 +21,12 @@ use http_body_util::{BodyExt as _, Full};
 use hyper_util::rt::TokioIo;
 use ipnet::IpNet;
 
-use crate::access_control::{AccessGrant, AccessRequest, RequestPermit};
+use crate::access_control::{AccessDenial, AccessGrant, AccessRequest, RequestPermit};
 use crate::access_log::{AccessLog, AccessLogEntry};
 use crate::actions::{CorsPolicy, RedirectFilter, RequestOrigin, RouteAction, RouteFilters, RouteOwner, pick_backend};
 use crate::body::{BackendBody, GuardedBody, IncomingBody, RetryableBody};
 use crate::buffering::RequestBuffering;
-use crate::client_auth::PeerCertificates;
+use crate::client_auth::{ClientAuth, PeerCertificates};
 use crate::endpoints::OutlierEjection;
 use crate::headers::{self, ForwardingContext, PeerAddress};
 use crate::ingress::annotations::cookie_value as cookie_of;
@@ -326,12 +326,24 @@ impl HttpProxy {
         if action.is_closed() {
             return Err(ACCESS_CONTROL_UNENFORCEABLE);
         }
+        // Client certificates cover the whole host, including its redirects.
+        let of_host = table.and_then(|table| table.fallback_client_auth(came.host, rule));
+        let of_host = of_host
+            .map(|policy| policy.as_ref().ok_or(ACCESS_CONTROL_UNENFORCEABLE))
+            .transpose()?;
+        let of_rule = action.guard().and_then(|guard| guard.client_auth.as_ref());
+        let mut pass = AccessGrant::default();
+        for policy in of_host.into_iter().chain(of_rule) {
+            pass = match check_client_certificate(policy, visit) {
+                Ok(pass) => pass,
+                Err(denial) => return Ok(denial_response(denial, action, request.headers())),
+            };
+        }
         if let Some(answer) = direct_response(&[&action.filters], &request, came, rule) {
             return Ok(answer);
         }
         let extras = action.extras.as_deref();
 
-        let mut pass = AccessGrant::default();
         if let Some(guard) = action.guard() {
             let forwarded = guard.external_auth.is_some().then(|| {
                 let mut all = request.headers().clone();
@@ -340,24 +352,9 @@ impl HttpProxy {
             });
             let mut variables = variables(&request, came, rule);
             variables.request.headers = forwarded.as_ref().unwrap_or(request.headers());
-            let without_tls = visit.server_name.is_none().then(Box::<PeerCertificates>::default);
-            let certificates = visit.certificates.as_deref().or(without_tls.as_deref());
-            pass = match Box::pin(guard.admit(AccessRequest {
-                variables,
-                certificates,
-                table,
-            }))
-            .await
-            {
+            pass = match Box::pin(guard.admit(AccessRequest { variables, table }, pass)).await {
                 Ok(pass) => pass,
-                Err(denial) => {
-                    let mut answer = error_response(denial.status, denial.why);
-                    answer.headers_mut().extend(denial.headers);
-                    if let Some(cors) = &action.filters.cors {
-                        cors.set_response_headers(request.headers(), answer.headers_mut());
-                    }
-                    return Ok(answer);
-                }
+                Err(denial) => return Ok(denial_response(denial, action, request.headers())),
             };
         }
         let cookie = extras.and_then(|extras| extras.cookie.as_ref());
@@ -760,6 +757,29 @@ fn direct_response(
     }
     filters.iter().for_each(|all| all.response.apply(answer.headers_mut()));
     Some(answer)
+}
+
+fn check_client_certificate(policy: &Arc<ClientAuth>, visit: &ConnectionInfo) -> Result<AccessGrant, AccessDenial> {
+    let request = match &visit.certificates {
+        Some(certificates) => policy.check(certificates)?,
+        None if visit.server_name.is_none() => policy.check(&PeerCertificates::default())?,
+        // The handshake did not ask for a certificate.
+        None => return Err(AccessDenial::new(MISDIRECTED.0, MISDIRECTED.1)),
+    };
+    Ok(AccessGrant {
+        request,
+        reserved: headers::CLIENT_CERTIFICATE_HEADERS.into(),
+        ..AccessGrant::default()
+    })
+}
+
+fn denial_response(denial: AccessDenial, action: &RouteAction, request_headers: &HeaderMap) -> ProxyResponse {
+    let mut answer = error_response(denial.status, denial.why);
+    answer.headers_mut().extend(denial.headers);
+    if let Some(cors) = &action.filters.cors {
+        cors.set_response_headers(request_headers, answer.headers_mut());
+    }
+    answer
 }
 
 fn redirect_response(

@@ -185,6 +185,17 @@ fn client_certificate_is_checked_for_each_request() {
         ingress("web", "broken.test/", ""),
         ingress("web", "open.test/", SHARED),
         ingress("guest/web", "open.test/guest", "~auth-tls-secret: gone"),
+        ingress("web", "part.test/app", "~auth-tls-secret: ca, ~app-root: /app"),
+        ingress("web", "part.test/old", "~permanent-redirect: 'https://hidden.test'"),
+        ingress("web", "part.test/.well-known/acme-challenge/token", ""),
+        ingress("web", "*.parts.test/app", "~auth-tls-secret: ca"),
+        ingress("web", "free.parts.test/app", ""),
+        ingress("web", "closed.test/app", "~auth-tls-secret: gone"),
+        format!(
+            "kind: Ingress\nmetadata: {{name: bare, annotations: {{{}auth-tls-secret: ca}}}}\nspec: {{rules: [{{host: bare.test}}]}}\n---\n",
+            nginx::PREFIX
+        ),
+        "kind: Ingress\nmetadata: {name: rest}\nspec: {defaultBackend: {service: {name: web, port: {number: 80}}}}\n---\n".to_owned(),
     ];
     objects.extend(CLIENT_CERTIFICATE_HOSTS.map(|(place, annotations)| ingress("web", place, annotations)));
     let user = |name: &str, url: &str| format!("--cert {}/{name} https://{url}", directory.path().display());
@@ -217,6 +228,18 @@ fn client_certificate_is_checked_for_each_request() {
         (&user("ben", "crl.test/"), " 400 "),
         ("https://broken.test/", " 503 "),
         ("https://open.test/", " 200 "),
+        ("https://part.test/other", " 400 "),
+        (&user("anna", "part.test/other"), " 200 |verify: SUCCESS"),
+        ("https://part.test/old", " 400 |!hidden"),
+        (&user("anna", "part.test/old"), "location: https://hidden.test"),
+        ("https://part.test/", " 400 "),
+        (&user("anna", "part.test/"), " 302 "),
+        ("http://part.test/.well-known/acme-challenge/token", " 200 "),
+        ("https://x.parts.test/other", " 400 "),
+        ("https://free.parts.test/other", " 200 "),
+        ("https://closed.test/other", " 503 "),
+        ("https://bare.test/", " 400 "),
+        (&user("anna", "bare.test/"), " 200 "),
     ]);
 }
 
@@ -306,4 +329,10 @@ fn tcp_service_takes_precedence_over_a_tenants_listener() {
     let _gateway = LiveGateway::start(&world, &[port]);
     let greeting = read_until(&mut connect(port), "\n");
     assert!(greeting.starts_with("PROXY TCP4 127.0.0.1 "), "{greeting}");
+}
+
+#[test]
+fn invalid_force_ssl_redirect_requires_https() {
+    let objects = [ingress("web", "a.test/", "~force-ssl-redirect: ture")];
+    LiveGateway::start(&cluster(&objects, &["web"]), &[]).expect(&[("http://a.test/", " 308 ")]);
 }

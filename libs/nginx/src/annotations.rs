@@ -396,7 +396,12 @@ impl<'a> AnnotationParser<'a> {
     }
 
     fn parse_all(&mut self) -> NginxAnnotations {
-        let forced = self.boolean("force-ssl-redirect").filter(|forced| *forced);
+        // A misspelled `true` must not allow plain HTTP.
+        let forced = self.boolean("force-ssl-redirect").or_else(|| {
+            let invalid = self.text("force-ssl-redirect")?;
+            Some(!crate::access::is_off(&invalid))
+        });
+        let forced = forced.filter(|forced| *forced);
         let allowed = self.allowlist();
         let exempt =
             ["limit-whitelist", "limit-allowlist"].map(|name| self.parsed(name, EXPECTED_NETWORKS, parse_networks));
