@@ -36,7 +36,7 @@ const IMAGE_GC_PERIOD: Duration = Duration::from_secs(300);
 /// Dead containers kept per pod and container name, besides the newest.
 const DEAD_CONTAINERS_TO_KEEP: usize = 1;
 /// A sandbox younger than this may belong to a pod that is still being added.
-const ORPHAN_GRACE_NANOS: i64 = 1_000_000_000;
+const ORPHAN_GRACE_NANOS: u64 = 1_000_000_000;
 
 /// Everything that can hold leftovers of a pod.
 pub struct GcTargets {
@@ -156,7 +156,7 @@ async fn collect_pods(pods: &PodWorkers, places: &GcTargets) -> anyhow::Result<(
         let Some(uid) = sandbox.labels.get(labels::POD_UID) else {
             continue;
         };
-        if known.contains(uid) || now.saturating_sub(sandbox.created_at) < ORPHAN_GRACE_NANOS {
+        if known.contains(uid) || now.abs_diff(sandbox.created_at) < ORPHAN_GRACE_NANOS {
             continue;
         }
         tracing::info!(uid, sandbox = sandbox.id, "stopping the sandbox of a deleted pod");
@@ -251,7 +251,9 @@ fn dead_containers(containers: &[cri::Container], keep: impl Fn(&str) -> usize) 
         if uid.is_empty() {
             continue;
         }
-        list.sort_by_key(|container| std::cmp::Reverse(container.created_at));
+        // The clock may have been set back between two attempts.
+        let attempt = |container: &cri::Container| container.metadata.as_ref().map(|metadata| metadata.attempt);
+        list.sort_by_key(|container| std::cmp::Reverse((attempt(container), container.created_at)));
         let old = list.into_iter().skip(keep(&uid));
         surplus.extend(
             old.filter(|container| ObservedContainerState::from_cri(container.state) == ObservedContainerState::Exited),
@@ -262,16 +264,22 @@ fn dead_containers(containers: &[cri::Container], keep: impl Fn(&str) -> usize) 
 
 /// Stopped sandboxes that have no containers and are not their pod's newest.
 fn surplus_sandboxes(sandboxes: &[cri::PodSandbox], containers: &[cri::Container]) -> Vec<String> {
-    let mut newest: HashMap<&str, i64> = HashMap::new();
+    let order = |sandbox: &cri::PodSandbox| {
+        (
+            sandbox.metadata.as_ref().map(|metadata| metadata.attempt),
+            sandbox.created_at,
+        )
+    };
+    let mut newest = HashMap::new();
     for sandbox in sandboxes {
         let uid = sandbox.labels.get(labels::POD_UID).map_or("", String::as_str);
-        let at = newest.entry(uid).or_insert(sandbox.created_at);
-        *at = (*at).max(sandbox.created_at);
+        let at = newest.entry(uid).or_insert(order(sandbox));
+        *at = (*at).max(order(sandbox));
     }
     let unused = |sandbox: &&cri::PodSandbox| {
         let uid = sandbox.labels.get(labels::POD_UID).map_or("", String::as_str);
         sandbox.state != cri::PodSandboxState::SandboxReady as i32
-            && newest.get(uid).is_some_and(|at| *at > sandbox.created_at)
+            && newest.get(uid).is_some_and(|at| *at > order(sandbox))
             && !containers
                 .iter()
                 .any(|container| container.pod_sandbox_id == sandbox.id)
@@ -332,5 +340,29 @@ mod tests {
         let all = [sandbox("s0", 0), sandbox("s1", 1), sandbox("s2", 2)];
         let containers = [container("1", "a", 1, cri::ContainerState::ContainerExited)];
         assert_eq!(surplus_sandboxes(&all, &containers), ["s0"]);
+    }
+
+    #[test]
+    fn latest_attempt_is_kept_after_the_clock_was_set_back() {
+        let attempts = [("old", 0, 100), ("new", 1, 50)];
+        let containers = attempts.map(|(id, attempt, created_at)| cri::Container {
+            metadata: Some(cri::ContainerMetadata {
+                name: "a".into(),
+                attempt,
+            }),
+            ..container(id, "a", created_at, cri::ContainerState::ContainerExited)
+        });
+        assert_eq!(dispensable_containers(&containers, &BTreeSet::new()), [&containers[0]]);
+        let sandboxes = attempts.map(|(id, attempt, created_at)| cri::PodSandbox {
+            id: id.into(),
+            created_at,
+            metadata: Some(cri::PodSandboxMetadata {
+                attempt,
+                ..Default::default()
+            }),
+            state: cri::PodSandboxState::SandboxNotready as i32,
+            ..Default::default()
+        });
+        assert_eq!(surplus_sandboxes(&sandboxes, &[]), ["old"]);
     }
 }

@@ -56,8 +56,7 @@ async fn rotate_one(runtime: &CriClient, id: &str, policy: LogRotatePolicy) -> a
     if meta.len() < policy.max_size {
         return Ok(());
     }
-    let stamp = jiff::Timestamp::now().strftime("%Y%m%d-%H%M%S").to_string();
-    let rotated = PathBuf::from(format!("{}.{stamp}", path.display()));
+    let rotated = rotated_name(&path, jiff::Timestamp::now());
     tokio::fs::rename(&path, &rotated).await?;
     if let Err(error) = runtime.reopen_log(id).await {
         // The container is still writing to the renamed file, so rename it back.
@@ -70,8 +69,19 @@ async fn rotate_one(runtime: &CriClient, id: &str, policy: LogRotatePolicy) -> a
     Ok(())
 }
 
-/// Rotated files beyond the limit, oldest first.
-fn excess_files(path: &Path, max_files: usize) -> Vec<PathBuf> {
+/// A name that sorts after those of all rotated files, even if the clock was set back.
+fn rotated_name(path: &Path, now: jiff::Timestamp) -> PathBuf {
+    const FORMAT: &str = "%Y%m%d-%H%M%S";
+    let after_existing = rotated_files(path).into_iter().filter_map(|file| {
+        let time = jiff::civil::DateTime::strptime(FORMAT, file.extension()?.to_str()?).ok()?;
+        time.checked_add(jiff::SignedDuration::from_secs(1)).ok()
+    });
+    let time = after_existing.fold(jiff::tz::Offset::UTC.to_datetime(now), Ord::max);
+    format!("{}.{}", path.display(), time.strftime(FORMAT)).into()
+}
+
+/// Oldest first.
+fn rotated_files(path: &Path) -> Vec<PathBuf> {
     let (Some(directory), Some(name)) = (path.parent(), path.file_name().and_then(|name| name.to_str())) else {
         return Vec::new();
     };
@@ -82,6 +92,12 @@ fn excess_files(path: &Path, max_files: usize) -> Vec<PathBuf> {
         .map(|entry| entry.path())
         .collect();
     rotated.sort();
+    rotated
+}
+
+/// Rotated files beyond the limit.
+fn excess_files(path: &Path, max_files: usize) -> Vec<PathBuf> {
+    let mut rotated = rotated_files(path);
     let keep = max_files.saturating_sub(1).max(1);
     rotated.truncate(rotated.len().saturating_sub(keep));
     rotated
@@ -101,6 +117,12 @@ mod tests {
         std::fs::write(directory.path().join("1.log.20260101-000000"), "")?;
         assert_eq!(excess_files(&path, 3), [directory.path().join("0.log.20260101-000000")]);
         assert!(excess_files(&path, 5).is_empty());
+        for (now, expected) in [
+            ("2026-02-01T00:00:00Z", "0.log.20260201-000000"),
+            ("2025-01-01T00:00:00Z", "0.log.20260103-000001"),
+        ] {
+            assert_eq!(rotated_name(&path, now.parse()?), directory.path().join(expected));
+        }
         Ok(())
     }
 }

@@ -26,7 +26,10 @@ pub(crate) fn held_until(pod: &Pod, observed: &ObservedPod, now: Timestamp) -> O
                 .checked_add(STATUS_HOLD_DURATION)
                 .ok()
         });
-    young.filter(|until| *until > now).max()
+    // A start in the future means that the clock was set back.
+    young
+        .filter(|until| *until > now && until.duration_since(now) <= STATUS_HOLD_DURATION)
+        .max()
 }
 
 #[cfg(test)]
@@ -59,6 +62,11 @@ mod tests {
             ..Default::default()
         };
         let at = |seconds: i64| Timestamp::from_second(seconds).unwrap();
+        assert_eq!(
+            held_until(&pod(true), &observed(ObservedContainerState::Running), at(1)),
+            None,
+            "the clock was set back"
+        );
         assert_eq!(
             held_until(&pod(true), &observed(ObservedContainerState::Running), at(10)),
             Some(at(11))

@@ -253,6 +253,10 @@ impl PodWorker {
     }
 
     async fn wait(&mut self, until: Option<Timestamp>) {
+        if self.clock.has_jumped() {
+            // `until` may be from before the jump.
+            return self.reset_timers();
+        }
         let pause = until.map_or(Duration::from_secs(3600), |until| {
             Duration::try_from(until.duration_since(Timestamp::now())).unwrap_or(Duration::ZERO)
         });

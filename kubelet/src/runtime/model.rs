@@ -78,6 +78,14 @@ pub struct ObservedContainer {
 }
 
 impl ObservedPod {
+    /// By attempt, because the clock may have been set back between two of them.
+    fn sort_newest_first(&mut self) {
+        self.sandboxes
+            .sort_by_key(|sandbox| std::cmp::Reverse((sandbox.attempt, sandbox.created_at)));
+        self.containers
+            .sort_by_key(|container| std::cmp::Reverse((container.attempt, container.created_at)));
+    }
+
     /// The newest container of that name.
     pub(crate) fn container(&self, name: &str) -> Option<&ObservedContainer> {
         self.containers.iter().find(|container| container.name == name)
@@ -120,12 +128,7 @@ impl CriClient {
                 Err(error) => return Err(error),
             }
         }
-        observed
-            .sandboxes
-            .sort_by_key(|sandbox| std::cmp::Reverse((sandbox.attempt, sandbox.created_at)));
-        observed
-            .containers
-            .sort_by_key(|container| std::cmp::Reverse((container.created_at, container.attempt)));
+        observed.sort_newest_first();
         Ok(observed)
     }
 
@@ -232,5 +235,26 @@ impl ObservedContainer {
             log_path: status.log_path,
             id: status.id,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn latest_attempt_is_current_after_the_clock_was_set_back() {
+        let container = |attempt, created_at| ObservedContainer {
+            name: "a".into(),
+            attempt,
+            created_at,
+            ..Default::default()
+        };
+        let mut pod = ObservedPod {
+            containers: vec![container(0, 100), container(1, 50)],
+            ..Default::default()
+        };
+        pod.sort_newest_first();
+        assert_eq!(pod.container("a").map(|container| container.attempt), Some(1));
     }
 }

@@ -169,7 +169,7 @@ impl StatsProvider {
 
 impl StatsSnapshot {
     fn record_rates(&mut self, rates: &rates::CpuRateTracker) {
-        let now = self.at;
+        let now = crate::clock::monotonic_now();
         let note = |group: &mut CgroupStats| {
             let total = group.usage.cpu.map(|cpu| cpu.total);
             group.rate = total.and_then(|total| rates.record(&group.path, total, now));

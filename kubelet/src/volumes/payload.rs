@@ -226,6 +226,8 @@ impl PayloadCollector<'_> {
         out.limit_validity(VolumeValidity::For(
             token.renew_at.saturating_duration_since(Instant::now()),
         ));
+        // A clock jump makes it due earlier.
+        out.limit_validity(VolumeValidity::PERIODIC);
         self.insert_restricted(out, &source.path, token.text, mode);
         Ok(())
     }

@@ -1,6 +1,7 @@
 //! Service account tokens bound to pods: cached, and renewed after 80% of their lifetime, or after a day at most.
 
 use super::VolumeError;
+use crate::clock::ClockJumpDetector;
 use crate::cluster::ClusterApi;
 use api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec, TokenRequestStatus};
 use api::core::v1::{Pod, ServiceAccountTokenProjection};
@@ -25,6 +26,14 @@ struct CachedToken {
     /// The expiry in monotonic time.
     ends: Instant,
     backoff: Backoff,
+    clock: ClockJumpDetector,
+}
+
+impl CachedToken {
+    /// If the clock jumped, so may the API server's, by which the token has then expired or is not valid yet.
+    fn is_due(&mut self) -> bool {
+        self.clock.has_jumped() || self.grant.renew_at <= Instant::now()
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -50,11 +59,8 @@ impl TokenManager {
         let audience = source.audience.clone().unwrap_or_default();
         let life = source.expiration_seconds.unwrap_or(DEFAULT_LIFETIME_SECONDS);
         let key = (uid.clone(), audience.clone(), life);
-        if let Some(token) = self
-            .0
-            .lock()
-            .get(&key)
-            .filter(|token| token.grant.renew_at > Instant::now())
+        if let Some(token) = self.0.lock().get_mut(&key)
+            && !token.is_due()
         {
             return Ok(token.grant.clone());
         }
@@ -116,6 +122,7 @@ impl TokenManager {
         let token = CachedToken {
             grant: grant.clone(),
             ends: now + life,
+            clock: ClockJumpDetector::default(),
             backoff: Backoff::new(RENEWAL_BACKOFF.0, RENEWAL_BACKOFF.1),
         };
         self.0.lock().insert(key, token);
