@@ -11,6 +11,7 @@ use crate::pods::source::{from_api, is_mirror};
 use crate::pods::status_writer::PodStatusWriter;
 use crate::runtime::cgroups::CgroupManager;
 use crate::volumes::copy::jobs::CopyJobs;
+use crate::volumes::copy::reserve::DiskThresholds;
 use crate::volumes::{NodeVolumes, provisioned};
 use api::Object as _;
 use api::core::v1::{Node, Pod, Service};
@@ -37,6 +38,7 @@ pub(crate) struct ApiPodSource {
     pub metrics: Arc<Metrics>,
     pub volumes: Arc<NodeVolumes>,
     pub cgroups: CgroupManager,
+    pub disk_thresholds: DiskThresholds,
     /// The garbage collector, started once all pods are known.
     pub collector: Arc<GarbageCollector>,
     pub shutdown: Shutdown,
@@ -72,7 +74,13 @@ impl ApiPodSource {
         if !self.is_ready {
             daemon::notify::ready(&self.shutdown);
         }
-        let copies = CopyJobs::new(self.client.clone(), cache.clone(), self.cgroups, &self.shutdown);
+        let copies = CopyJobs::new(
+            self.client.clone(),
+            cache.clone(),
+            self.cgroups,
+            self.disk_thresholds,
+            &self.shutdown,
+        );
         let looking_after = provisioned::run_reconciler(
             self.client.clone(),
             self.node,

@@ -33,6 +33,7 @@ use crate::stats::StatsProvider;
 use crate::stats::disk::DiskUsageCache;
 use crate::streams::StreamDeps;
 use crate::volumes::NodeVolumes;
+use crate::volumes::copy::reserve::DiskThresholds;
 use crate::volumes::csi::{self, drivers};
 use crate::{pause, server};
 use anyhow::Context as _;
@@ -63,19 +64,6 @@ pub fn listen(settings: &KubeletSettings) -> Result<std::net::TcpListener, Confi
         address => address,
     };
     daemon::cli::listen((address, settings.file.port).into())
-}
-
-/// Released versions started with any value of these keys. An invalid value is skipped, and the others still apply.
-fn tls_options(min_version: &str, suites: &[String]) -> TlsOptions {
-    let is_valid = |version: Option<&str>, suites: &[String]| {
-        TlsOptions::new(version, suites)
-            .inspect_err(|why| tracing::warn!(why, "ignoring a value of tlsMinVersion or tlsCipherSuites"))
-            .is_ok()
-    };
-    let min_version = Some(min_version).filter(|version| is_valid(Some(version), &[]));
-    let mut suites = suites.to_vec();
-    suites.retain(|suite| is_valid(None, std::slice::from_ref(suite)));
-    TlsOptions::new(min_version, &suites).unwrap_or_default()
 }
 
 /// Runs until shutdown. Pods keep running afterwards.
@@ -130,6 +118,7 @@ async fn serve_until(
     }
     let machine = MachineCapacity::read(&settings.root).context("cannot read the node's capacity")?;
     machine.validate_reservations(&settings)?;
+    let _unmet_restrictions = report_unmet_restrictions(&settings, &machine, cgroups.version());
 
     let services = Informer::<Service>::new(&client, &ListParams::default()).start(&shutdown);
     let recorder = EventRecorder::new(&client, "kubelet", &settings.node_name);
@@ -368,6 +357,7 @@ async fn serve_until(
             metrics: metrics.clone(),
             volumes: volumes.clone(),
             cgroups: deps.cgroups.clone(),
+            disk_thresholds: disk_thresholds(&settings, &runtime).await,
             collector,
             shutdown: shutdown.clone(),
             is_ready: settings.has_static_pod_source(),
@@ -388,6 +378,8 @@ async fn serve_until(
         admin,
         own_certificate,
         config: settings.file.to_configz(),
+        is_enabled: settings.file.enable_server,
+        has_debugging_handlers: settings.file.enable_debugging_handlers,
         node_logs: settings.file.enable_system_log_handler.then(|| NodeLogs {
             directory: "/var/log".into(),
             has_queries: settings.file.enable_system_log_query && Feature::NodeLogQuery.enabled(),
@@ -395,6 +387,14 @@ async fn serve_until(
     };
     server::serve(listener, service, shutdown).await?;
     writer.await.context("cannot write the final pod statuses")
+}
+
+async fn disk_thresholds(settings: &KubeletSettings, runtime: &CriClient) -> DiskThresholds {
+    DiskThresholds {
+        thresholds: settings.eviction.thresholds.clone(),
+        node_fs: settings.root.clone(),
+        image_fs: runtime.image_fs_path().await.unwrap_or_else(|| settings.root.clone()),
+    }
 }
 
 /// Serves device plugin registration, the pod resources API and the Pods API.
@@ -436,6 +436,32 @@ async fn register_and_report(client: Client, reporter: NodeStatusReporter, stop:
         lease::run(client, node.clone(), life, stop.clone()),
         reporter.run(node, stop.clone())
     );
+}
+
+/// `keelson status` shows the failure while the result exists. Upstream refuses to start instead, but that would take
+/// down nodes that ran with earlier versions.
+fn report_unmet_restrictions(
+    settings: &KubeletSettings,
+    machine: &MachineCapacity,
+    cgroups: CgroupVersion,
+) -> Option<FailureLog> {
+    const REMEDY: &str = "correct the configuration or the host, and restart the kubelet";
+    let mut errors = settings.invalid_restrictions.clone();
+    if settings.file.fail_swap_on && machine.swap > 0 {
+        errors.push("failSwapOn: the host has swap".into());
+    }
+    if settings.file.fail_cgroup_v1 && cgroups == CgroupVersion::V1 {
+        errors.push("failCgroupV1: the host uses cgroup v1".into());
+    }
+    if errors.is_empty() {
+        return None;
+    }
+    for error in &errors {
+        tracing::error!(%error, remedy = REMEDY, "cannot apply a restriction as configured");
+    }
+    let failure = FailureLog::new("apply the restrictions in the kubelet's configuration", REMEDY);
+    failure.record_failure(&errors.join("; "));
+    Some(failure)
 }
 
 fn warn_unsupported_settings(settings: &KubeletSettings, cgroups: CgroupVersion) {
@@ -579,7 +605,9 @@ fn admin(
         key,
         ca: settings.file.authentication.x509.client_ca_file.clone(),
     };
-    let options = tls_options(&settings.file.tls_min_version, &settings.file.tls_cipher_suites);
+    let options = TlsOptions::new(Some(&settings.file.tls_min_version), &settings.file.tls_cipher_suites)
+        .map_err(ConfigError::Usage)?
+        .with_groups(&settings.file.tls_curve_preferences);
     let tls = ServerTls::load_with_options(files, ClientAuth::Requested, options)?;
     let mut health = HealthChecks::new();
     health.add("pleg", HealthScope::Ready, move || relist.healthy());

@@ -10,6 +10,7 @@ mod load_balancing;
 mod members;
 mod node_access;
 mod node_pods;
+mod node_restrictions;
 mod node_suite;
 mod objects;
 mod restarts;

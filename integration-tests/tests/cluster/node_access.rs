@@ -8,7 +8,7 @@ use integration_tests::{Cluster, eventually, poll};
 use crate::{has, namespace};
 
 /// The status code and body of a `curl` to the kubelet on its own node.
-fn ask(address: &str, path: &str, arguments: &[&str]) -> (String, String) {
+pub fn ask(address: &str, path: &str, arguments: &[&str]) -> (String, String) {
     let mut curl = Command::new("curl");
     curl.args(["-sk", "--max-time", "20", "-w", "\n%{http_code}"]);
     curl.args(arguments).arg(format!("https://{address}:10250{path}"));

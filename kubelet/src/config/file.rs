@@ -2,7 +2,7 @@
 
 use super::duration;
 use super::override_flags::OverrideFlags;
-use super::unsupported;
+use super::{restrictions, unsupported};
 use daemon::config::{ConfigError, deserialize_lenient, remove_nulls};
 use jiff::SignedDuration;
 use serde::{Deserialize, Serialize};
@@ -27,6 +27,12 @@ pub struct KubeletConfiguration {
     pub tls_private_key_file: PathBuf,
     pub tls_min_version: String,
     pub tls_cipher_suites: Vec<String>,
+    /// IANA numbers of the allowed key exchange groups; empty for all.
+    pub tls_curve_preferences: Vec<u16>,
+    /// Whether the port serves more than health checks.
+    pub enable_server: bool,
+    /// Whether logs, exec, attach, port forwarding and the debugging endpoints are served.
+    pub enable_debugging_handlers: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tracing: Option<traces::TracingConfiguration>,
     pub authentication: KubeletAuthentication,
@@ -60,6 +66,12 @@ pub struct KubeletConfiguration {
     #[serde(with = "duration")]
     pub http_check_frequency: Duration,
     pub max_pods: u32,
+    /// Lowers `max_pods`, unless it is zero.
+    pub pods_per_core: i64,
+    /// Whether swap is reported as a failure.
+    pub fail_swap_on: bool,
+    /// Whether cgroup v1 is reported as a failure.
+    pub fail_cgroup_v1: bool,
     /// Maximum processes per pod; -1 for no limit.
     pub pod_pids_limit: i64,
     pub pod_logs_dir: PathBuf,
@@ -292,6 +304,9 @@ impl Default for KubeletConfiguration {
             feature_gates: BTreeMap::new(),
             tls_min_version: String::new(),
             tls_cipher_suites: Vec::new(),
+            tls_curve_preferences: Vec::new(),
+            enable_server: true,
+            enable_debugging_handlers: true,
             tracing: None,
             cgroup_driver: CgroupDriver::Cgroupfs,
             single_process_oom_kill: None,
@@ -306,6 +321,9 @@ impl Default for KubeletConfiguration {
             static_pod_url_header: BTreeMap::new(),
             http_check_frequency: Duration::from_secs(20),
             max_pods: 110,
+            pods_per_core: 0,
+            fail_swap_on: false,
+            fail_cgroup_v1: false,
             pod_pids_limit: -1,
             pod_logs_dir: "/var/log/pods".into(),
             container_log_max_size: "10Mi".into(),
@@ -386,9 +404,17 @@ const NESTED_KEYS: [&str; 6] = [
 pub(super) const API_VERSION: &str = "kubelet.config.k8s.io/v1beta1";
 pub(super) const KIND: &str = "KubeletConfiguration";
 
+/// What is wrong with a configuration that the kubelet still starts with.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct ConfigProblems {
+    /// The keys that request unsupported behaviour.
+    pub unsupported: Vec<String>,
+    /// A message for each restriction with an invalid value.
+    pub invalid: Vec<String>,
+}
+
 impl KubeletConfiguration {
-    /// Reads the file, if any, and applies the drop-in files and then the flags. Also returns the keys that request
-    /// unsupported behaviour.
+    /// Reads the file, if any, and applies the drop-in files and then the flags.
     ///
     /// # Errors
     ///
@@ -397,7 +423,7 @@ impl KubeletConfiguration {
         path: Option<&Path>,
         drop_ins: Option<&Path>,
         flags: &OverrideFlags,
-    ) -> Result<(Self, Vec<String>), ConfigError> {
+    ) -> Result<(Self, ConfigProblems), ConfigError> {
         let mut document = match path {
             Some(path) => daemon::config::load_document(path, API_VERSION, KIND)?,
             None => Map::new(),
@@ -413,7 +439,7 @@ impl KubeletConfiguration {
     pub(super) fn from_document(
         mut document: Map<String, Value>,
         path: &Path,
-    ) -> Result<(Self, Vec<String>), ConfigError> {
+    ) -> Result<(Self, ConfigProblems), ConfigError> {
         // As in Go, a null value means unset.
         document.retain(|_, value| !value.is_null());
         for key in NESTED_KEYS {
@@ -425,13 +451,20 @@ impl KubeletConfiguration {
                 document.remove(key);
             }
         }
-        let unserved = unsupported::remove_unsupported(&mut document);
+        let invalid = restrictions::replace_invalid(&mut document);
+        let problems = ConfigProblems {
+            unsupported: unsupported::remove_unsupported(&mut document),
+            invalid: invalid
+                .iter()
+                .map(|error| format!("{}: {error}", path.display()))
+                .collect(),
+        };
         let mut file: Self = deserialize_lenient(Value::Object(document)).map_err(|what| ConfigError::Content {
             path: path.to_owned(),
             what,
         })?;
         file.apply_defaults();
-        Ok((file, unserved))
+        Ok((file, problems))
     }
 
     /// The effective configuration for `/configz`, including the fixed values of unsupported keys.

@@ -6,6 +6,7 @@ mod duration;
 mod file;
 mod override_flags;
 mod policies;
+mod restrictions;
 mod unsupported;
 
 use crate::credential_providers::{self, config::ProviderConfig};
@@ -181,6 +182,8 @@ pub struct KubeletSettings {
     pub file: KubeletConfiguration,
     /// Keys and flags that request unsupported behaviour.
     pub unserved: Vec<String>,
+    /// A message for each restriction with an invalid value.
+    pub(crate) invalid_restrictions: Vec<String>,
     pub eviction: EvictionConfig,
     /// The number of CPUs in `reservedSystemCPUs`.
     pub reserved_cpus: u64,
@@ -201,9 +204,10 @@ pub struct KubeletSettings {
 impl KubeletSettings {
     /// Reads the file and applies the flags. Every error is one line that names the key.
     pub fn load(flags: &Flags) -> Result<Self, ConfigError> {
-        let (mut file, mut unserved) =
+        let (mut file, problems) =
             KubeletConfiguration::read(flags.config.as_deref(), flags.config_dir.as_deref(), &flags.keys)?;
         flags.features.install_leniently(&file.feature_gates)?;
+        let mut unserved = problems.unsupported;
         unserved.extend(flags.keys.ignored_flags());
         if let Some(endpoint) = &flags.container_runtime_endpoint {
             file.container_runtime_endpoint = endpoint.clone();
@@ -260,8 +264,7 @@ impl KubeletSettings {
                 .map(|name| name.to_string_lossy().to_lowercase())
         };
         let node_name = flags.hostname_override.clone().or_else(hostname).unwrap_or_default();
-        let problems = api::names::dns1123_subdomain(&node_name);
-        if let Some(problem) = problems.first() {
+        if let Some(problem) = api::names::dns1123_subdomain(&node_name).first() {
             return Err(ConfigError::Usage(format!(
                 "--hostname-override {node_name:?}: {problem}"
             )));
@@ -283,6 +286,7 @@ impl KubeletSettings {
             remote_pods,
             file,
             unserved,
+            invalid_restrictions: problems.invalid,
             eviction,
             reserved_cpus,
             node_name,
@@ -538,8 +542,9 @@ volumeStatsAggPeriod: 0s
         let directory = tempfile::tempdir()?;
         let path = directory.path().join("config.yaml");
         std::fs::write(&path, KUBEADM)?;
-        let (file, unserved) = KubeletConfiguration::read(Some(&path), None, &OverrideFlags::default())?;
-        assert!(unserved.is_empty() && file.rotate_certificates, "{unserved:?}");
+        let (file, problems) = KubeletConfiguration::read(Some(&path), None, &OverrideFlags::default())?;
+        assert_eq!(problems, file::ConfigProblems::default());
+        assert!(file.rotate_certificates);
         validate_serving(&file)?;
         assert_eq!(file.node_status_update_frequency.as_secs(), 10);
         assert_eq!(file.authentication.webhook.cache_ttl.as_secs(), 120);
@@ -570,13 +575,13 @@ volumePluginDir: /usr/libexec/kubernetes/kubelet-plugins/volume/exec/
 ";
 
     #[test]
-    fn explicit_defaults_report_only_missing_features() -> anyhow::Result<()> {
+    fn explicit_defaults_are_not_reported() -> anyhow::Result<()> {
         let directory = tempfile::tempdir()?;
         let path = directory.path().join("config.yaml");
         std::fs::write(&path, DEFAULTS)?;
         assert_eq!(
             KubeletConfiguration::read(Some(&path), None, &OverrideFlags::default())?.1,
-            ["failSwapOn"]
+            file::ConfigProblems::default()
         );
         Ok(())
     }
@@ -595,9 +600,9 @@ volumePluginDir: /usr/libexec/kubernetes/kubelet-plugins/volume/exec/
             )?)
         };
         let empty = "evictionSoft:\n#  memory.available: 300Mi\nstaticPodPath:\nmaxPods: null\ncgroupsPerQOS:\nauthentication:\n  x509:\n    clientCAFile:\n";
-        let (file, unserved) = read(empty)?;
+        let (file, problems) = read(empty)?;
         assert_eq!(file.to_configz(), read("")?.0.to_configz());
-        assert!(unserved.is_empty(), "{unserved:?}");
+        assert_eq!(problems, file::ConfigProblems::default());
         assert!(
             read("evictionHard: {memory.available: }\n").is_err(),
             "a floor without an amount"

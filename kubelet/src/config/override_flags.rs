@@ -56,6 +56,8 @@ const FLAGS: &[(&str, &str, FlagSyntax)] = &[
     ("cpu-manager-policy", "cpuManagerPolicy", Text),
     ("cpu-manager-policy-options", "cpuManagerPolicyOptions", Amounts),
     ("cpu-manager-reconcile-period", "cpuManagerReconcilePeriod", Text),
+    ("enable-debugging-handlers", "enableDebuggingHandlers", Switch),
+    ("enable-server", "enableServer", Switch),
     ("enforce-node-allocatable", "enforceNodeAllocatable", List),
     ("event-burst", "eventBurst", Number),
     ("event-qps", "eventRecordQPS", Number),

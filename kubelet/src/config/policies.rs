@@ -64,10 +64,7 @@ impl NodePolicies {
             "NeverVerifyAllowlistedImages" => {
                 policies.image_verification = ImageVerificationPolicy::Except(allowed.clone())
             }
-            "AlwaysVerify" => policies.image_verification = ImageVerificationPolicy::Except(Vec::new()),
-            _ => ignore(
-                "imagePullCredentialsVerificationPolicy (expected NeverVerify, NeverVerifyPreloadedImages, NeverVerifyAllowlistedImages or AlwaysVerify)",
-            ),
+            _ => policies.image_verification = ImageVerificationPolicy::Except(Vec::new()),
         }
         if !allowed.is_empty() && file.image_pull_credentials_verification_policy != "NeverVerifyAllowlistedImages" {
             ignore("preloadedImagesVerificationAllowlist (needs the policy NeverVerifyAllowlistedImages)");

@@ -108,8 +108,7 @@ impl EvictionManager {
     }
 
     async fn find_image_fs(&self) -> Option<ImageFsLocation> {
-        let answer = self.meter.runtime.image_fs().await.ok()?;
-        let place = PathBuf::from(&answer.image_filesystems.first()?.fs_id.as_ref()?.mountpoint);
+        let place = self.meter.runtime.image_fs_path().await?;
         Some(ImageFsLocation {
             is_dedicated: stats::on_different_file_systems(&place, &self.meter.root),
             place,

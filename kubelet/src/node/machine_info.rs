@@ -70,6 +70,14 @@ impl MachineCapacity {
         })
     }
 
+    pub(crate) fn max_pods(&self, settings: &KubeletSettings) -> u32 {
+        let file = &settings.file;
+        match u32::try_from(file.pods_per_core.unsigned_abs().saturating_mul(self.cpus)) {
+            Ok(0) | Err(_) => file.max_pods,
+            Ok(limit) => file.max_pods.min(limit),
+        }
+    }
+
     /// Capacity as the node's status shows it.
     pub(crate) fn capacity(&self, max_pods: u32) -> ResourceList {
         let capacity = amounts([
@@ -164,7 +172,7 @@ impl MachineCapacity {
             ("cpu", cpu),
             ("memory", format!("{}Ki", memory / 1024)),
             ("ephemeral-storage", storage.to_string()),
-            ("pods", file.max_pods.to_string()),
+            ("pods", self.max_pods(settings).to_string()),
         ]);
         allocatable.into_iter().chain(self.huge_amounts()).collect()
     }

@@ -392,7 +392,7 @@ impl NodeStatusReporter {
         let (features, runtime_handlers) = state.features.to_node_status();
         let volumes: Vec<String> = self.volumes.borrow().iter().cloned().collect();
         let (mut capacity, mut allocatable) = self.devices.capacity();
-        capacity.extend(self.machine.capacity(settings.file.max_pods));
+        capacity.extend(self.machine.capacity(self.machine.max_pods(settings)));
         allocatable.extend(self.machine.allocatable(settings));
         NodeStatus {
             features: Some(features),

@@ -579,6 +579,12 @@ impl CriClient {
         )
         .await
     }
+
+    /// A path on the image file system, if the runtime reports one.
+    pub(crate) async fn image_fs_path(&self) -> Option<std::path::PathBuf> {
+        let response = self.image_fs().await.ok()?;
+        Some(response.image_filesystems.into_iter().next()?.fs_id?.mountpoint.into())
+    }
 }
 
 fn image_spec(name: &str) -> cri::ImageSpec {

@@ -33,6 +33,9 @@ use std::time::Duration;
 use tonic::body::Body;
 use tower::ServiceExt as _;
 
+/// The port stays open, because a CA rotation probes it.
+const SERVER_DISABLED: &str = "Only health checks are served: the kubelet has enableServer: false";
+
 /// Builds the authentication and authorization of the HTTP endpoints. `node` is this node's name.
 pub(crate) fn access_control(
     client: &Client,
@@ -84,6 +87,9 @@ async fn handle_request(request: Request<Incoming>, admin: &AdminServer, node: A
         };
         return answer.map(|body| Body::new(body.map_err(|never| match never {})));
     }
+    if !node.is_enabled {
+        return tonic::Status::failed_precondition(SERVER_DISABLED).into_http();
+    }
     let node = NodeServer::from_arc(node);
     let identity = request
         .extensions()
@@ -125,6 +131,9 @@ async fn serve_endpoint(request: Request<Incoming>, admin: &AdminServer, node: &
         *response.status_mut() = status;
         response
     };
+    if !node.is_enabled {
+        return refuse(StatusCode::NOT_FOUND, SERVER_DISABLED);
+    }
     let (parts, _) = request.into_parts();
     let path = parts.uri.path();
     let checkpoint = path
@@ -140,6 +149,9 @@ async fn serve_endpoint(request: Request<Incoming>, admin: &AdminServer, node: &
         .collect();
     if let Err(refusal) = admin.access.check(admin.identity(&parts), &parts, &targets).await {
         return refuse(refusal.status, &format!("{}\n", refusal.message));
+    }
+    if node.is_disabled(path) {
+        return refuse(StatusCode::METHOD_NOT_ALLOWED, service::DEBUGGING_DISABLED);
     }
     let method = if checkpoint.is_some() {
         http::Method::POST

@@ -30,9 +30,16 @@ pub struct NodeService {
     pub own_certificate: Arc<ClientTls>,
     /// The effective configuration, for `/configz`.
     pub config: serde_json::Value,
+    /// `enableServer`.
+    pub is_enabled: bool,
+    /// `enableDebuggingHandlers`.
+    pub has_debugging_handlers: bool,
     /// `None` without `enableSystemLogHandler`.
     pub node_logs: Option<NodeLogs>,
 }
+
+pub(super) const DEBUGGING_DISABLED: &str =
+    "Debug endpoints are disabled: the kubelet has enableDebuggingHandlers: false";
 
 type Stream<T> = BoxStream<'static, Result<T, Status>>;
 
@@ -41,7 +48,7 @@ impl Node for NodeService {
     type LogsStream = Stream<node::LogsReply>;
 
     async fn logs(&self, request: Request<node::LogsRequest>) -> Result<Response<Self::LogsStream>, Status> {
-        container_logs::serve(&self.containers, request.into_inner())
+        container_logs::serve(self.debugging()?, request.into_inner())
             .await
             .map(Response::new)
     }
@@ -49,7 +56,7 @@ impl Node for NodeService {
     type ExecStream = Stream<node::ExecOutput>;
 
     async fn exec(&self, request: Request<Streaming<node::ExecInput>>) -> Result<Response<Self::ExecStream>, Status> {
-        streams::exec(&self.containers, request.into_inner())
+        streams::exec(self.debugging()?, request.into_inner())
             .await
             .map(Response::new)
     }
@@ -60,7 +67,7 @@ impl Node for NodeService {
         &self,
         request: Request<Streaming<node::ExecInput>>,
     ) -> Result<Response<Self::AttachStream>, Status> {
-        streams::attach(&self.containers, request.into_inner())
+        streams::attach(self.debugging()?, request.into_inner())
             .await
             .map(Response::new)
     }
@@ -71,7 +78,7 @@ impl Node for NodeService {
         &self,
         request: Request<Streaming<node::PortForwardInput>>,
     ) -> Result<Response<Self::PortForwardStream>, Status> {
-        streams::port_forward(&self.containers, request.into_inner())
+        streams::port_forward(self.debugging()?, request.into_inner())
             .await
             .map(Response::new)
     }
@@ -98,6 +105,20 @@ impl Node for NodeService {
 }
 
 impl NodeService {
+    /// Access to containers, unless it is disabled.
+    fn debugging(&self) -> Result<&StreamDeps, Status> {
+        if !self.has_debugging_handlers {
+            return Err(Status::failed_precondition(DEBUGGING_DISABLED));
+        }
+        Ok(&self.containers)
+    }
+
+    /// Lists what stays available, so that a new endpoint is disabled by default.
+    pub(super) fn is_disabled(&self, path: &str) -> bool {
+        const ALWAYS_SERVED: [&str; 6] = ["/healthz", "/livez", "/readyz", "/metrics", "/pods", "/stats"];
+        !self.has_debugging_handlers && !ALWAYS_SERVED.iter().any(|root| attributes::is_below(path, root))
+    }
+
     async fn collect_stats(&self, detail: StatsDetail) -> Result<StatsSnapshot, Status> {
         let figures = self.meter.collect(detail).await;
         figures.map_err(|error| Status::unavailable(error.to_string()))
@@ -129,6 +150,9 @@ impl NodeService {
         let json = || "application/json".to_owned();
         let plain = || "text/plain; charset=utf-8".to_owned();
         let prometheus = || daemon::metrics::CONTENT_TYPE.to_owned();
+        if self.is_disabled(path) {
+            return Ok((405, plain(), DEBUGGING_DISABLED.into()));
+        }
         if let Some((code, content_type, body)) = daemon::zpages::respond(path, "") {
             return Ok((code.into(), content_type, body));
         }

@@ -9,11 +9,11 @@ use std::ffi::{CStr, CString};
 use std::fs::{File, Metadata};
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::{MetadataExt as _, lchown};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, lchown};
 use std::path::Path;
 
 /// How much is copied between two checks.
-const CHUNK_SIZE: u64 = 16 << 20;
+pub(super) const CHUNK_SIZE: u64 = 16 << 20;
 /// The kernel's limit for an extended attribute, and for the list of their names.
 const MAX_XATTR_SIZE: usize = 64 << 10;
 
@@ -25,32 +25,71 @@ pub(super) fn flush(file: &File) -> io::Result<()> {
     Ok(())
 }
 
-/// Uses a reflink if possible. Otherwise, copies `size` bytes and keeps holes, until `check` fails.
+/// Returns whether the file system could share the contents. It waits for direct writes in flight.
+pub(super) fn reflink(from: &File, to: &File) -> bool {
+    // SAFETY: the call takes no pointers.
+    unsafe { libc::ioctl(to.as_raw_fd(), libc::FICLONE, from.as_raw_fd()) == 0 }
+}
+
+/// Leaves two empty files in `directory`.
+pub(super) fn supports_reflinks(directory: &Path) -> io::Result<bool> {
+    let from = File::create_new(directory.join("reflink-source"))?;
+    let to = File::create_new(directory.join("reflink-target"))?;
+    Ok(reflink(&from, &to))
+}
+
+/// The start and the length of the next chunk between `offset` and `size` that is not a hole.
+fn next_chunk(file: &File, offset: u64, size: u64) -> io::Result<Option<(u64, u64)>> {
+    if offset >= size {
+        return Ok(None);
+    }
+    let data = lseek(file, offset.cast_signed(), Whence::SeekData);
+    match data.and_then(|start| Ok((start, lseek(file, start, Whence::SeekHole)?))) {
+        Ok((start, hole)) => Ok(Some((start.cast_unsigned(), hole.abs_diff(start).clamp(1, CHUNK_SIZE)))),
+        Err(Errno::ENXIO) => Ok(None),
+        Err(errno) => Err(errno.into()),
+    }
+}
+
+/// Copies `size` bytes and keeps holes, until `check` fails.
 pub(super) fn copy_contents(
     mut from: &File,
     mut to: &File,
     size: u64,
     check: &dyn Fn() -> io::Result<()>,
 ) -> io::Result<()> {
-    // SAFETY: the call takes no pointers.
-    if unsafe { libc::ioctl(to.as_raw_fd(), libc::FICLONE, from.as_raw_fd()) } == 0 {
-        return Ok(());
-    }
     let mut offset = 0;
-    while offset < size {
+    while let Some((start, length)) = next_chunk(from, offset, size)? {
         check()?;
-        let data = lseek(from, offset.cast_signed(), Whence::SeekData);
-        let (start, hole) = match data.and_then(|start| Ok((start, lseek(from, start, Whence::SeekHole)?))) {
-            Err(Errno::ENXIO) => break,
-            extent => extent?,
-        };
-        let (start, length) = (start.cast_unsigned(), hole.abs_diff(start).clamp(1, CHUNK_SIZE));
         from.seek(SeekFrom::Start(start))?;
         to.seek(SeekFrom::Start(start))?;
         io::copy(&mut from.take(length), &mut to)?;
         offset = start + length;
     }
     to.set_len(size)
+}
+
+/// Whether `copy` has all the data of `original`.
+pub(super) fn has_contents(original: &File, copy: &File, check: &dyn Fn() -> io::Result<()>) -> io::Result<bool> {
+    let size = copy.metadata()?.size();
+    let mut expected = Vec::new();
+    let mut found = Vec::new();
+    let mut offset = 0;
+    while let Some((start, length)) = next_chunk(original, offset, size)? {
+        check()?;
+        for (file, buffer) in [(original, &mut expected), (copy, &mut found)] {
+            buffer.resize(length as usize, 0);
+            match file.read_exact_at(buffer, start) {
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(false),
+                result => result?,
+            }
+        }
+        if expected != found {
+            return Ok(false);
+        }
+        offset = start + length;
+    }
+    Ok(true)
 }
 
 /// `from` and `to` have the same file type. A change of owner clears setuid bits and capabilities, so it comes first.

@@ -1,6 +1,7 @@
 //! Runs the copies that kube-controller-manager requests, and reports their results in the PersistentVolumes.
 
 use super::freezer::FrozenCgroup;
+use super::reserve::DiskThresholds;
 use crate::runtime::cgroups::CgroupManager;
 use crate::volumes::provisioned::ProvisionedVolume;
 use crate::volumes::source::PodVolumeSource;
@@ -31,7 +32,7 @@ const COPIED_AT: &str = "keelson.dev/copied-at";
 const ERROR: &str = "keelson.dev/copy-error";
 /// The label with the namespace that requested the copy.
 const NAMESPACE: &str = "keelson.dev/namespace";
-const MAX_CONCURRENT_COPIES: usize = 4;
+pub(super) const MAX_CONCURRENT_COPIES: usize = 4;
 const FIRST_RETRY: Duration = Duration::from_secs(10);
 const LAST_RETRY: Duration = Duration::from_secs(600);
 
@@ -50,11 +51,18 @@ pub(crate) struct CopyJobs {
 }
 
 impl CopyJobs {
-    pub(crate) fn new(client: Client, pods: Cache<Pod>, cgroups: CgroupManager, shutdown: &Shutdown) -> Self {
+    pub(crate) fn new(
+        client: Client,
+        pods: Cache<Pod>,
+        cgroups: CgroupManager,
+        eviction: DiskThresholds,
+        shutdown: &Shutdown,
+    ) -> Self {
         let copier = Copier {
             client,
             pods,
             cgroups,
+            eviction,
             slots: Semaphore::new(MAX_CONCURRENT_COPIES),
             namespaces: Mutex::default(),
         };
@@ -135,6 +143,7 @@ struct Copier {
     client: Client,
     pods: Cache<Pod>,
     cgroups: CgroupManager,
+    eviction: DiskThresholds,
     slots: Semaphore,
     /// A namespace gets one slot at a time, so that it cannot starve the others or pause a pod twice.
     namespaces: Mutex<HashMap<Option<String>, Arc<tokio::sync::Mutex<()>>>>,
@@ -198,8 +207,10 @@ impl Copier {
         let (source, claim) = find()?;
         let target = ProvisionedVolume::from_volume(volume).context("not a volume of the built-in provisioner")?;
         let (copier, cancel) = (self.clone(), cancel.clone());
-        tokio::task::spawn_blocking(move || super::create(&source, &target, &cancel, || copier.pause(&claim)))
-            .await??;
+        tokio::task::spawn_blocking(move || {
+            super::create(&source, &target, &copier.eviction, &cancel, || copier.pause(&claim))
+        })
+        .await??;
         find().map(drop)
     }
 

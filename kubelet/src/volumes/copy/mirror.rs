@@ -3,14 +3,18 @@
 //! Each pass copies what changed since the previous one. If a pass finds no change, every file was unchanged from its
 //! copy until after the pass began, so the copy is the tree's state at that instant.
 //!
+//! A write changes a file's times when it starts, and a direct one can end long after the file was read. So the last
+//! pass also compares the contents of files that were read soon after a change. It then has every write that ended
+//! before it began.
+//!
 //! The source is reached only through descriptors, so that a symlink is never followed and a FIFO or device never opened.
 
-use super::file;
+use super::{cannot, file};
 use crate::walk;
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, open, openat2, readlinkat};
 use nix::sys::stat::{Mode, SFlag, mknod};
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::fd::AsRawFd;
@@ -21,6 +25,8 @@ use std::time::Duration;
 /// File times come from a clock that ticks at least every 10 ms. A file that changed more recently than this can change
 /// again without getting a new time.
 pub(super) const SETTLE_TIME: Duration = Duration::from_millis(25);
+/// How long a write is assumed to take at most: twice the time after which the kernel gives up on a disk request.
+const MAX_WRITE_TIME: Duration = Duration::from_secs(60);
 /// These bound the descriptors and the memory that a tenant's volume can take.
 pub(super) const MAX_DEPTH: usize = 256;
 const MAX_FILES: usize = 3_000_000;
@@ -39,16 +45,20 @@ impl FileVersion {
     /// `None` if the file has not settled.
     fn of(metadata: &Metadata) -> Option<Self> {
         let changed = (metadata.ctime(), metadata.ctime_nsec());
-        let nanoseconds = i128::from(changed.0) * 1_000_000_000 + i128::from(changed.1);
         // Some file systems store whole seconds.
         let margin = SETTLE_TIME + Duration::from_secs((changed.1 == 0).into());
-        (jiff::Timestamp::now().as_nanosecond().abs_diff(nanoseconds) >= margin.as_nanos()).then(|| Self {
+        (!changed_within(metadata, margin)).then(|| Self {
             device: metadata.dev(),
             inode: metadata.ino(),
             size: metadata.size(),
             changed,
         })
     }
+}
+
+fn changed_within(metadata: &Metadata, period: Duration) -> bool {
+    let changed = i128::from(metadata.ctime()) * 1_000_000_000 + i128::from(metadata.ctime_nsec());
+    jiff::Timestamp::now().as_nanosecond().abs_diff(changed) < period.as_nanos()
 }
 
 pub(super) struct Mirror<'a> {
@@ -58,6 +68,10 @@ pub(super) struct Mirror<'a> {
     links: PathBuf,
     /// By the inode of the copy.
     copied: HashMap<u64, Option<FileVersion>>,
+    /// The inodes of the copies whose original may have had a write in flight when it was last read.
+    unconfirmed: HashSet<u64>,
+    /// The path in the volume that is being copied, for errors.
+    position: PathBuf,
     changes: usize,
     /// Aborts the copy by failing.
     check: &'a dyn Fn() -> io::Result<()>,
@@ -73,6 +87,8 @@ impl<'a> Mirror<'a> {
             target: staging.join("data"),
             links,
             copied: HashMap::new(),
+            unconfirmed: HashSet::new(),
+            position: "/".into(),
             changes: 0,
             check,
         })
@@ -83,7 +99,8 @@ impl<'a> Mirror<'a> {
         self.changes = 0;
         // An administrator may have replaced the volume itself with a symlink.
         let source = open(self.source, PATH_FLAGS, Mode::empty())?.into();
-        self.update(&source, &self.target.clone(), 0)?;
+        let updated = self.update(&source, &self.target.clone(), 0);
+        updated.map_err(cannot("copy", &self.position))?;
         Ok(self.changes == 0)
     }
 
@@ -96,6 +113,9 @@ impl<'a> Mirror<'a> {
         let (version, changes) = (FileVersion::of(&metadata), self.changes);
         if metadata.is_dir() {
             self.update_entries(source, target, depth)?;
+        }
+        if metadata.is_file() && self.is_current(target, version) {
+            self.confirm(source, target, &metadata)?;
         }
         if changes == self.changes && self.is_current(target, version) {
             return Ok(());
@@ -110,7 +130,8 @@ impl<'a> Mirror<'a> {
             }
             self.create(source, target, &metadata, version.is_some())?;
         }
-        file::copy_metadata(&descriptor_path(source), target, &metadata)?;
+        file::copy_metadata(&descriptor_path(source), target, &metadata)
+            .map_err(cannot("copy the attributes of", &self.position))?;
         self.copied.insert(target.symlink_metadata()?.ino(), version);
         if is_linked {
             walk::remove(&link)?;
@@ -124,7 +145,27 @@ impl<'a> Mirror<'a> {
         version.is_some() && copy.symlink_metadata().is_ok_and(is_recorded)
     }
 
-    fn create(&self, source: &File, target: &Path, metadata: &Metadata, is_settled: bool) -> io::Result<()> {
+    /// Marks an unconfirmed copy as outdated if its contents differ.
+    fn confirm(&mut self, source: &File, target: &Path, metadata: &Metadata) -> io::Result<()> {
+        let is_final = !changed_within(metadata, MAX_WRITE_TIME);
+        if !is_final && self.changes > 0 {
+            // The next pass would have to compare it again.
+            return Ok(());
+        }
+        let inode = target.symlink_metadata()?.ino();
+        if !self.unconfirmed.contains(&inode) {
+            return Ok(());
+        }
+        let copy = File::options().read(true).custom_flags(libc::O_NOATIME).open(target)?;
+        if !file::has_contents(&open_contents(source)?, &copy, self.check)? {
+            self.copied.insert(inode, None);
+        } else if is_final {
+            self.unconfirmed.remove(&inode);
+        }
+        Ok(())
+    }
+
+    fn create(&mut self, source: &File, target: &Path, metadata: &Metadata, is_settled: bool) -> io::Result<()> {
         if metadata.is_symlink() {
             return symlink(readlinkat(source, "")?, target);
         }
@@ -132,18 +173,17 @@ impl<'a> Mirror<'a> {
             let kind = SFlag::from_bits_truncate(metadata.mode() & libc::S_IFMT);
             return Ok(mknod(target, kind, Mode::empty(), metadata.rdev())?);
         }
-        // A lease on the file must not block the kubelet.
-        let from = File::options()
-            .read(true)
-            .custom_flags(libc::O_NONBLOCK)
-            .open(descriptor_path(source))?;
+        let from = open_contents(source)?;
         let to = File::create_new(target)?;
         file::flush(&from)?;
-        match is_settled {
-            true => file::copy_contents(&from, &to, metadata.size(), self.check),
-            // The next pass replaces it anyway.
-            false => Ok(()),
+        // The next pass replaces the copy of a file that has not settled.
+        if !is_settled || file::reflink(&from, &to) {
+            return Ok(());
         }
+        if changed_within(metadata, MAX_WRITE_TIME) {
+            self.unconfirmed.insert(to.metadata()?.ino());
+        }
+        file::copy_contents(&from, &to, metadata.size(), self.check)
     }
 
     fn update_entries(&mut self, source: &File, target: &Path, depth: usize) -> io::Result<()> {
@@ -160,7 +200,11 @@ impl<'a> Mirror<'a> {
         for entry in fs::read_dir(descriptor_path(source))? {
             let name = entry?.file_name();
             match openat2(source, name.as_os_str(), how) {
-                Ok(entry) => self.update(&entry.into(), &target.join(&name), depth + 1)?,
+                Ok(entry) => {
+                    self.position.push(&name);
+                    self.update(&entry.into(), &target.join(&name), depth + 1)?;
+                    self.position.pop();
+                }
                 Err(Errno::ENOENT) => self.changes += 1,
                 // What is mounted in a volume is not part of it.
                 Err(Errno::EXDEV) => {}
@@ -180,6 +224,14 @@ impl<'a> Mirror<'a> {
         }
         Ok(())
     }
+}
+
+fn open_contents(source: &File) -> io::Result<File> {
+    // A lease on the file must not block the kubelet.
+    File::options()
+        .read(true)
+        .custom_flags(libc::O_NONBLOCK)
+        .open(descriptor_path(source))
 }
 
 fn too_large() -> io::Error {

@@ -7,14 +7,16 @@ mod file;
 mod freezer;
 pub(crate) mod jobs;
 mod mirror;
+pub(crate) mod reserve;
 #[cfg(test)]
 mod tests;
 
 use super::provisioned::ProvisionedVolume;
 use super::quota;
-use crate::node::machine_info::FsSpace;
+use crate::stats::dir_usage::{self, DiskUsage};
 use crate::walk;
 use mirror::Mirror;
+use reserve::{DiskReserve, DiskThresholds};
 use std::fs::{DirBuilder, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -23,8 +25,6 @@ use tokio_util::sync::CancellationToken;
 
 const PASSES_BEFORE_PAUSE: usize = 3;
 const PASSES_DURING_PAUSE: usize = 10;
-/// A copy leaves a tenth of the file system free for the other volumes, up to this many bytes.
-const MAX_RESERVE: u64 = 2 << 30;
 
 /// Creates `target` with the data that `source` had at one instant. If the data keeps changing, calls `pause` and holds
 /// its result while it finishes.
@@ -32,24 +32,40 @@ const MAX_RESERVE: u64 = 2 << 30;
 /// # Errors
 ///
 /// On I/O errors, if cancelled, or if the data changes even then. No partial copy is left.
-pub fn create<P>(
+pub(crate) fn create<P>(
     source: &Path,
     target: &ProvisionedVolume,
+    eviction: &DiskThresholds,
     cancel: &CancellationToken,
     pause: impl FnOnce() -> P,
 ) -> io::Result<()> {
-    remove_staging(&target.path)?;
-    if !target.path.try_exists()? {
-        let built = build(source, target, cancel, pause);
-        built.and(remove_staging(&target.path))?;
+    let clean_up = || remove_staging(&target.path).map_err(cannot("remove", &staging_path(&target.path)));
+    clean_up()?;
+    if !target.path.try_exists().map_err(cannot("read", &target.path))? {
+        let built = build(source, target, eviction, cancel, pause).map_err(cannot("create", &target.path));
+        built.and(clean_up())?;
     }
-    target.apply_size()?;
-    target.sync_parent()
+    // The volume exists, so this sets its size as for a provisioned one.
+    target.create().map_err(cannot("set the size of", &target.path))?;
+    target.sync_parent().map_err(cannot("sync", &target.path))
+}
+
+/// Adds the operation and its path to a bare system error.
+fn cannot(operation: &str, path: &Path) -> impl FnOnce(io::Error) -> io::Error {
+    move |error| {
+        if error.raw_os_error().is_none() {
+            return error;
+        }
+        // A tenant chooses the names, and the message goes into an annotation.
+        let path: String = path.to_string_lossy().chars().take(256).collect();
+        io::Error::new(error.kind(), format!("cannot {operation} {path:?}: {error}"))
+    }
 }
 
 fn build<P>(
     source: &Path,
     target: &ProvisionedVolume,
+    eviction: &DiskThresholds,
     cancel: &CancellationToken,
     pause: impl FnOnce() -> P,
 ) -> io::Result<()> {
@@ -65,17 +81,21 @@ fn build<P>(
     let file_system = File::open(&staging)?;
     if !target.is_device {
         // The copy inherits the project. Until it is complete, a renamed directory can be in it twice.
-        quota::apply(&staging, target.size.saturating_mul(2))?;
+        // A volume works without its quota, and the reconciler reports the error.
+        let _ = quota::apply(&staging, target.size.saturating_mul(2));
     }
+    // Inside a project, the free space is that of its quota.
+    let reserve = DiskReserve::new(staging.parent().unwrap_or(&staging), eviction)?;
+    let mut needed = dir_usage::measure(&source.canonicalize()?);
+    if file::supports_reflinks(&staging)? {
+        needed.bytes = 0;
+    }
+    reserve.check(needed)?;
     let check = || {
-        let space = FsSpace::read(staging.parent().unwrap_or(&staging))?;
-        match () {
-            () if cancel.is_cancelled() => Err(io::Error::other("the copy was cancelled")),
-            () if space.available < MAX_RESERVE.min(space.total / 10) => {
-                Err(io::Error::other("the disk has too little free space"))
-            }
-            () => Ok(()),
+        if cancel.is_cancelled() {
+            return Err(io::Error::other("the copy was cancelled"));
         }
+        reserve.check(DiskUsage::default())
     };
     let mut mirror = Mirror::new(source, &staging, &check)?;
     if !converge(&mut mirror, PASSES_BEFORE_PAUSE)? {

@@ -1,4 +1,8 @@
 use super::*;
+use crate::eviction::threshold::{EvictionSignal, EvictionThreshold, ThresholdValue};
+use std::io::Read as _;
+use std::os::fd::{AsRawFd as _, FromRawFd as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -35,12 +39,21 @@ impl Disk {
     }
 
     fn copy<P>(&self, pause: impl FnOnce() -> P) -> io::Result<()> {
+        self.copy_with(&DiskThresholds::default(), &CancellationToken::new(), pause)
+    }
+
+    fn copy_with<P>(
+        &self,
+        eviction: &DiskThresholds,
+        cancel: &CancellationToken,
+        pause: impl FnOnce() -> P,
+    ) -> io::Result<()> {
         let target = ProvisionedVolume {
             path: self.0.path().join("volumes/copy"),
             is_device: false,
             size: 1 << 30,
         };
-        create(&self.0.path().join("source"), &target, &CancellationToken::new(), pause)
+        create(&self.0.path().join("source"), &target, eviction, cancel, pause)
     }
 }
 
@@ -127,10 +140,8 @@ fn volume_larger_than_the_free_space_needs_reflinks_as_root() {
     ] {
         let disk = Disk::new(kind);
         disk.sh("yes | head -c 160M > source/file");
-        assert_eq!(
-            disk.copy(|| ()).err().map(|error| error.to_string()).as_deref(),
-            expected
-        );
+        let error = disk.copy(|| ()).err().map(|error| error.to_string());
+        assert_eq!(error.as_deref().and_then(|error| error.split(':').next()), expected);
         assert_eq!(disk.sh("ls -A volumes"), left);
     }
 }
@@ -157,5 +168,121 @@ fn missing_or_too_deep_source_is_rejected_as_root() {
         let error = disk.copy(|| ()).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
         assert_eq!(disk.sh("ls -A volumes"), "");
+    }
+}
+
+/// Starts a direct write of 4096 zeros, which stays in flight until the result is called. Its buffer is a page that
+/// userfaultfd(2) withholds.
+fn start_direct_write(path: &Path) -> impl FnOnce() + use<> {
+    const UFFDIO_API: libc::Ioctl = 0xc018_aa3f;
+    const UFFDIO_REGISTER: libc::Ioctl = 0xc020_aa00;
+    const MAPPING_SIZE: usize = 64 << 10;
+    // SAFETY: the descriptor and the mapping are new, and the arrays have the layouts of the requests' structures.
+    let (mut faults, buffer) = unsafe {
+        let descriptor = libc::syscall(libc::SYS_userfaultfd, libc::O_CLOEXEC) as i32;
+        assert_eq!(libc::ioctl(descriptor, UFFDIO_API, [0xaa_u64, 0, 0].as_mut_ptr()), 0);
+        let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
+        let buffer = libc::mmap(std::ptr::null_mut(), MAPPING_SIZE, libc::PROT_READ, flags, -1, 0) as u64;
+        let mut missing_pages = [buffer, MAPPING_SIZE as u64, 1, 0];
+        assert_eq!(libc::ioctl(descriptor, UFFDIO_REGISTER, missing_pages.as_mut_ptr()), 0);
+        (File::from_raw_fd(descriptor), buffer)
+    };
+    let file = File::options()
+        .write(true)
+        .custom_flags(libc::O_DIRECT)
+        .open(path)
+        .unwrap();
+    // SAFETY: the buffer is never unmapped.
+    let write = std::thread::spawn(move || unsafe { libc::pwrite(file.as_raw_fd(), buffer as *const _, 4096, 0) });
+    faults.read_exact(&mut [0; 32]).unwrap();
+    move || {
+        drop(faults);
+        assert_eq!(write.join().unwrap(), 4096);
+    }
+}
+
+#[test]
+fn direct_write_that_ends_after_the_file_was_read_is_copied_as_root() {
+    let disk = Disk::new("ext4");
+    // Only a write over existing blocks lets the file be read meanwhile.
+    disk.sh("mkdir staging; yes | head -c 4096 > source/data; ln source/data source/link; sync -f .");
+    let source = disk.0.path().join("source");
+    let mut mirror = Mirror::new(&source, &disk.0.path().join("staging"), &|| Ok(())).unwrap();
+    let finish_write = start_direct_write(&source.join("data"));
+    assert!(converge(&mut mirror, 3).unwrap());
+    finish_write();
+    disk.sh("echo commit > source/log");
+    assert!(converge(&mut mirror, 3).unwrap());
+    disk.sh("diff -r source staging/data");
+}
+
+/// Makes a system call fail with EPERM in this thread, as a container's filter does.
+fn deny_system_call(number: libc::c_long) {
+    let instruction = |code: u32, jf, k| libc::sock_filter {
+        code: code as u16,
+        jt: 0,
+        jf,
+        k,
+    };
+    let mut filter = [
+        instruction(libc::BPF_LD | libc::BPF_ABS, 0, 0),
+        instruction(libc::BPF_JMP | libc::BPF_JEQ, 1, number as u32),
+        instruction(libc::BPF_RET, 0, libc::SECCOMP_RET_ERRNO | libc::EPERM as u32),
+        instruction(libc::BPF_RET, 0, libc::SECCOMP_RET_ALLOW),
+    ];
+    let program = libc::sock_fprog {
+        len: filter.len() as u16,
+        filter: filter.as_mut_ptr(),
+    };
+    // SAFETY: the call reads the program, which points to that many instructions.
+    let result = unsafe { libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER, &raw const program) };
+    assert_eq!(result, 0);
+}
+
+#[test]
+fn copy_needs_no_quotas_and_its_errors_name_the_file_as_root() {
+    for (denied, expected) in [
+        (libc::SYS_quotactl_fd, None),
+        (
+            libc::SYS_mknodat,
+            Some(r#"cannot copy "/dir/fifo": Operation not permitted (os error 1)"#),
+        ),
+    ] {
+        let disk = Disk::new("ext4");
+        disk.sh("mkdir source/dir; mkfifo source/dir/fifo");
+        let copy = std::thread::spawn(move || {
+            deny_system_call(denied);
+            disk.copy(|| ()).err().map(|error| error.to_string())
+        });
+        assert_eq!(copy.join().unwrap().as_deref(), expected);
+    }
+}
+
+#[test]
+fn copy_that_would_cause_evictions_does_not_start_as_root() {
+    let disk = Disk::new("ext4");
+    disk.sh("yes | head -c 90M > source/file; sync -f .");
+    // A copy notices this as soon as it starts.
+    let cancelled = CancellationToken::new();
+    cancelled.cancel();
+    for (signal, percent, expected) in [
+        (EvictionSignal::ImageFs, 35.0, "too little free space"),
+        (EvictionSignal::ImageFsInodes, 99.5, "too few free inodes"),
+        (EvictionSignal::ImageFs, 1.0, "cancelled"),
+        (EvictionSignal::NodeFs, 35.0, "cancelled"),
+    ] {
+        let threshold = EvictionThreshold {
+            signal,
+            floor: ThresholdValue::Part(percent),
+            grace: std::time::Duration::ZERO,
+            reclaim: None,
+        };
+        let eviction = DiskThresholds {
+            thresholds: vec![threshold],
+            node_fs: "/".into(),
+            image_fs: disk.0.path().into(),
+        };
+        let error = disk.copy_with(&eviction, &cancelled, || ()).unwrap_err().to_string();
+        assert!(error.contains(expected), "{signal:?} {percent}: {error}");
     }
 }

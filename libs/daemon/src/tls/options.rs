@@ -53,6 +53,16 @@ impl TlsOptions {
         }
         Ok(offer)
     }
+
+    /// Keeps only the key exchange groups with these IANA numbers; an empty list means all.
+    #[must_use]
+    pub fn with_groups(mut self, numbers: &[u16]) -> Self {
+        if !numbers.is_empty() {
+            let groups = &mut Arc::make_mut(&mut self.provider).kx_groups;
+            groups.retain(|group| numbers.contains(&group.name().into()));
+        }
+        self
+    }
 }
 
 #[cfg(test)]
