@@ -41,11 +41,16 @@ fn shorten_certificates(machine: &Machine, control_plane: &Machine, expiry: Inst
         fs::write(directory.path().join("old"), certificate).unwrap();
         // openssl counts in days, so it signs almost a day ago.
         let offset = 86_400 - (expiry - Instant::now()).as_secs();
+        let script = format!(
+            "openssl x509 -in old -pubkey -noout -out key
+            openssl x509 -in old -x509toreq -key {ca} -copy_extensions copy -out request
+            LD_PRELOAD=$0 FAKETIME=-{offset} openssl x509 -req -in request -force_pubkey key \
+                -copy_extensions copy -days 1 -CA {ca} -out new"
+        );
         host(
-            Command::new("openssl")
-                .args(["x509", "-in", "old", "-out", "new", "-days", "1", "-CA", ca])
-                .env("LD_PRELOAD", &library)
-                .env("FAKETIME", format!("-{offset}"))
+            Command::new("sh")
+                .args(["-ec", &script])
+                .arg(&library)
                 .current_dir(directory.path()),
         );
         fs::read(directory.path().join("new")).unwrap()
