@@ -4,6 +4,7 @@
 
 mod aggregated;
 mod cached_pod;
+mod clock;
 mod conditions;
 pub mod config;
 pub mod controllers;

@@ -10,10 +10,10 @@ use api::{Object, ObjectKey, Resource};
 use client::{Cache, Client, DeleteParams, EventRecorder, EventType};
 use controller::{Error, Expectations, slow_start};
 use futures_util::future::join_all;
-use jiff::Timestamp;
 use parking_lot::Mutex;
 
 use crate::cached_pod::CachedPod;
+use crate::clock::Now;
 use crate::replacement_backoff::ReplacementBackoff;
 use crate::setup::OWNER;
 use crate::{ownership, pods};
@@ -76,7 +76,7 @@ impl PodControl {
         pods: &[Arc<CachedPod>],
         missing: usize,
     ) -> (usize, Option<Duration>) {
-        let allowance = self.backoff.lock().allow(owner, pods, missing, Timestamp::now());
+        let allowance = self.backoff.lock().allow(owner, pods, missing, Now::read());
         if let Some((pod, pause)) = allowance.paused_by {
             let status = pod.to_pod().status.unwrap_or_default();
             let cause: Vec<String> = [status.reason, status.message].into_iter().flatten().collect();

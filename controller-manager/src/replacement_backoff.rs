@@ -4,13 +4,14 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use api::{Object, ObjectKey};
 use daemon::backoff::BackoffSchedule;
 use jiff::Timestamp;
 
 use crate::cached_pod::CachedPod;
+use crate::clock::Now;
 use crate::pods;
 
 const BACKOFF: BackoffSchedule = BackoffSchedule::new(Duration::from_secs(1), Duration::from_secs(5 * 60));
@@ -52,8 +53,8 @@ struct OwnerBackoff {
 enum BackoffState {
     #[default]
     Open,
-    Paused(Timestamp, Duration),
-    Trial(Timestamp),
+    Paused(Instant, Duration),
+    Trial(Instant),
 }
 
 impl ReplacementBackoff {
@@ -63,13 +64,13 @@ impl ReplacementBackoff {
         owner: &impl Object,
         pods: &[Arc<CachedPod>],
         missing: usize,
-        now: Timestamp,
+        now: Now,
     ) -> CreationAllowance {
         let mut allowance = CreationAllowance {
             count: missing,
             ..CreationAllowance::default()
         };
-        let failed: Vec<_> = pods.iter().filter(|pod| has_failed_early(pod, now)).collect();
+        let failed: Vec<_> = pods.iter().filter(|pod| has_failed_early(pod, now.wall)).collect();
         if failed.is_empty() && !self.0.contains_key(&owner.key()) {
             return allowance;
         }
@@ -84,14 +85,14 @@ impl ReplacementBackoff {
             (known.rounds, known.is_counted) = (known.rounds.saturating_add(1), true);
             if known.rounds > FREE_ROUNDS {
                 let pause = BACKOFF.delay_after(known.rounds - FREE_ROUNDS);
-                known.state = BackoffState::Paused(now, pause);
+                known.state = BackoffState::Paused(now.monotonic, pause);
                 allowance.paused_by = Some((Arc::clone(pod), pause));
             }
         }
         (known.spec, known.running) = (spec, running);
         known.failed = failed.iter().map(|pod| pod.uid().to_owned()).collect();
         if missing > 0 {
-            (allowance.count, allowance.wait) = known.admit(missing, now);
+            (allowance.count, allowance.wait) = known.admit(missing, now.monotonic);
         }
         allowance
     }
@@ -102,11 +103,11 @@ impl ReplacementBackoff {
 }
 
 impl OwnerBackoff {
-    fn admit(&mut self, missing: usize, now: Timestamp) -> (usize, Option<Duration>) {
+    fn admit(&mut self, missing: usize, now: Instant) -> (usize, Option<Duration>) {
         let left = match self.state {
             BackoffState::Open => Duration::ZERO,
-            BackoffState::Paused(since, pause) => pause.saturating_sub(pods::elapsed(since, now)),
-            BackoffState::Trial(since) => TRIAL_PERIOD.saturating_sub(pods::elapsed(since, now)),
+            BackoffState::Paused(since, pause) => pause.saturating_sub(now.duration_since(since)),
+            BackoffState::Trial(since) => TRIAL_PERIOD.saturating_sub(now.duration_since(since)),
         };
         if !left.is_zero() {
             return (0, Some(left));
@@ -144,19 +145,27 @@ mod tests {
 
     #[test]
     fn rejected_pods_are_replaced_one_at_a_time_with_growing_backoff() {
-        let (set, mut backoff, mut now) = (ReplicaSet::default(), ReplacementBackoff::default(), now());
+        let (set, mut backoff, mut now) = (ReplicaSet::default(), ReplacementBackoff::default(), Now::read());
         for round in 0..2 {
-            assert_eq!(backoff.allow(&set, &[created(round, "Failed", now)], 5, now).count, 5);
+            assert_eq!(
+                backoff.allow(&set, &[created(round, "Failed", now.wall)], 5, now).count,
+                5
+            );
         }
         for (round, seconds) in (2..).zip([1, 2, 4, 8, 16, 32, 64, 128, 256, 300, 300]) {
-            let (pods, pause) = ([created(round, "Failed", now)], Duration::from_secs(seconds));
+            let (pods, pause) = ([created(round, "Failed", now.wall)], Duration::from_secs(seconds));
             let held = backoff.allow(&set, &pods, 5, now);
             assert_eq!((held.count, held.wait), (0, Some(pause)));
-            now += pause;
+            now.monotonic += pause;
+            // A step of the wall clock does not extend the pause.
+            now.wall -= Duration::from_secs(3600);
             assert_eq!(backoff.allow(&set, &pods, 5, now).count, 1);
             assert_eq!(backoff.allow(&set, &pods, 4, now).count, 0);
         }
-        assert_eq!(backoff.allow(&set, &[created(99, "Running", now)], 4, now).count, 4);
+        assert_eq!(
+            backoff.allow(&set, &[created(99, "Running", now.wall)], 4, now).count,
+            4
+        );
     }
 
     #[test]
@@ -164,7 +173,20 @@ mod tests {
         let (set, mut backoff) = (ReplicaSet::default(), ReplacementBackoff::default());
         for round in 0..10 {
             let evicted = [created(round, "Failed", now() - EARLY_FAILURE_WINDOW)];
-            assert_eq!(backoff.allow(&set, &evicted, 1, now()).count, 1);
+            assert_eq!(
+                backoff
+                    .allow(
+                        &set,
+                        &evicted,
+                        1,
+                        Now {
+                            wall: now(),
+                            ..Now::read()
+                        }
+                    )
+                    .count,
+                1
+            );
         }
     }
 }

@@ -84,9 +84,14 @@ impl ControlPlane {
 
     /// Kills the controller manager and starts it again.
     pub fn restart_controllers(&mut self) {
+        self.restart_controllers_as(Command::new(program("kube-controller-manager")));
+    }
+
+    /// Like `restart_controllers`, with a prepared command.
+    pub fn restart_controllers_as(&mut self, command: Command) {
         let mut old = self.daemons.remove(1);
         old.kill().and_then(|()| old.wait()).expect("end the controllers");
-        self.spawn("kube-controller-manager", &self.controllers.clone());
+        self.spawn_as(command, "kube-controller-manager", &self.controllers.clone());
         let new = self.daemons.pop().expect("it was started");
         self.daemons.insert(1, new);
     }

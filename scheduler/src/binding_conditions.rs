@@ -1,6 +1,6 @@
 //! Device binding conditions (KEP-5007): a pod is bound only after the drivers report its devices as ready.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use api::Object;
 use api::resource::v1::{DeviceRequestAllocationResult, ResourceClaim};
@@ -66,7 +66,10 @@ pub(crate) async fn wait(
 ) -> Result<(), String> {
     let key = written.key();
     let since = allocation(written).and_then(|it| it.allocation_timestamp.as_ref());
-    let since = since.map_or_else(Timestamp::now, |time| time.0);
+    // The wall clock is read only once, so that a step does not change the wait.
+    let age = since.and_then(|time| Duration::try_from(Timestamp::now().duration_since(time.0)).ok());
+    let remaining = timeout.saturating_sub(age.unwrap_or_default());
+    let started = Instant::now();
     loop {
         // Until the cache has caught up, it shows an earlier state of the claim.
         if claims.revision() >= revision(written) {
@@ -76,7 +79,7 @@ pub(crate) async fn wait(
                 return Ok(());
             }
         }
-        if Duration::try_from(Timestamp::now().duration_since(since)).is_ok_and(|waited| waited >= timeout) {
+        if started.elapsed() >= remaining {
             return Err(format!(
                 "claim {key} binding timeout: its devices did not become ready within {timeout:?}"
             ));

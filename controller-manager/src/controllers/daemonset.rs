@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Instant;
 
 use api::apps::v1::{ControllerRevision, DaemonSet, DaemonSetSpec, DaemonSetStatus};
 use api::core::v1::{
@@ -52,6 +53,8 @@ pub(crate) struct DaemonSetState<'a> {
     pub hash: &'a str,
     /// Backoff state for failed pods.
     pub failures: &'a FailedPodBackoff,
+    /// The time at which `failures` is evaluated.
+    pub at: Instant,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -194,7 +197,7 @@ pub(crate) fn plan(observed: &DaemonSetState<'_>, now: Timestamp) -> DaemonSetPl
             continue;
         }
         for pod in here.iter().filter(|pod| pods::is_terminated(pod) && !pod.is_deleting()) {
-            let left = observed.failures.remaining(observed.set, node.name(), now);
+            let left = observed.failures.remaining(observed.set, node.name(), observed.at);
             match left.filter(|_| has_failed(pod)) {
                 Some(left) => plan.wait = Some(plan.wait.map_or(left, |wait| wait.min(left))),
                 None => plan.ended.push((*pod).clone()),
@@ -447,17 +450,19 @@ impl DaemonSetController {
         let mut nodes = self.nodes.list();
         nodes.sort_by(|left, right| left.name().cmp(right.name()));
         let plan = {
-            let (mut failures, now) = (self.failures.lock(), Timestamp::now());
+            let mut failures = self.failures.lock();
+            let at = Instant::now();
             let observed = DaemonSetState {
                 set: &set,
                 nodes: &nodes,
                 pods: &pods,
                 hash: &hash,
                 failures: &failures,
+                at,
             };
-            let plan = plan(&observed, now);
+            let plan = plan(&observed, Timestamp::now());
             let failed = plan.ended.iter().filter(|pod| has_failed(pod));
-            failures.record_replacements(&set, failed.filter_map(|pod| target_node(pod)), now);
+            failures.record_replacements(&set, failed.filter_map(|pod| target_node(pod)), at);
             plan
         };
         for pod in &plan.ended {
@@ -555,6 +560,7 @@ mod tests {
                 pods: &pods,
                 hash: "new",
                 failures: &FailedPodBackoff::default(),
+                at: Instant::now(),
             },
             now(),
         )
@@ -643,7 +649,8 @@ mod tests {
     fn repeatedly_failing_pod_is_replaced_with_backoff() {
         let (set, nodes) = (set(), [node("n1", &[]), node("n2", &[])]);
         let mut failures = FailedPodBackoff::default();
-        failures.record_replacements(&set, ["n1", "n2"].into_iter(), now());
+        let at = Instant::now();
+        failures.record_replacements(&set, ["n1", "n2"].into_iter(), at);
         let pods = [("failed", "Failed", "n1"), ("done", "Succeeded", "n2")];
         let observed = DaemonSetState {
             set: &set,
@@ -651,12 +658,17 @@ mod tests {
             pods: &pods.map(|(name, phase, node)| cached(&on_node(pod(name, phase), node))),
             hash: "new",
             failures: &failures,
+            at,
         };
         let second = std::time::Duration::from_secs(1);
         let first = plan(&observed, now());
         assert_eq!((names(&first.delete), first.wait), (vec!["done"], Some(second)));
         assert_eq!(first.create, [""; 0]);
-        assert_eq!(names(&plan(&observed, now() + second).delete), ["failed", "done"]);
+        let later = DaemonSetState {
+            at: at + second,
+            ..observed
+        };
+        assert_eq!(names(&plan(&later, now()).delete), ["failed", "done"]);
     }
 
     fn daemon_for(node: &str) -> Pod {

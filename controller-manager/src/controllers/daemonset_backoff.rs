@@ -3,12 +3,11 @@
 //! The kubelet may reject each new pod immediately, and nothing else would slow that loop down.
 
 use std::collections::HashMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use api::Object;
 use api::apps::v1::DaemonSet;
 use daemon::backoff::BackoffSchedule;
-use jiff::Timestamp;
 
 const BACKOFF: BackoffSchedule = BackoffSchedule::new(Duration::from_secs(1), Duration::from_secs(15 * 60));
 /// The backoff resets after this long without a failure.
@@ -21,16 +20,10 @@ type BackoffKey = (String, Option<i64>, String);
 #[derive(Debug, Default)]
 pub(crate) struct FailedPodBackoff(HashMap<BackoffKey, LastReplacement>);
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct LastReplacement {
-    at: Timestamp,
+    at: Instant,
     times: u32,
-}
-
-impl LastReplacement {
-    fn since(&self, now: Timestamp) -> Duration {
-        now.duration_since(self.at).try_into().unwrap_or_default()
-    }
 }
 
 fn backoff_key(set: &DaemonSet, node: &str) -> BackoffKey {
@@ -39,9 +32,11 @@ fn backoff_key(set: &DaemonSet, node: &str) -> BackoffKey {
 
 impl FailedPodBackoff {
     /// The remaining backoff on this node, if any.
-    pub(crate) fn remaining(&self, set: &DaemonSet, node: &str, now: Timestamp) -> Option<Duration> {
+    pub(crate) fn remaining(&self, set: &DaemonSet, node: &str, now: Instant) -> Option<Duration> {
         let last = self.0.get(&backoff_key(set, node))?;
-        let left = BACKOFF.delay_after(last.times).saturating_sub(last.since(now));
+        let left = BACKOFF
+            .delay_after(last.times)
+            .saturating_sub(now.duration_since(last.at));
         (!left.is_zero()).then_some(left)
     }
 
@@ -50,11 +45,15 @@ impl FailedPodBackoff {
         &mut self,
         set: &DaemonSet,
         nodes: impl Iterator<Item = impl AsRef<str>>,
-        now: Timestamp,
+        now: Instant,
     ) {
-        self.0.retain(|_, last| last.since(now) < BACKOFF_RESET_AFTER);
+        self.0
+            .retain(|_, last| now.duration_since(last.at) < BACKOFF_RESET_AFTER);
         for node in nodes {
-            let last = self.0.entry(backoff_key(set, node.as_ref())).or_default();
+            let last = self
+                .0
+                .entry(backoff_key(set, node.as_ref()))
+                .or_insert(LastReplacement { at: now, times: 0 });
             (last.at, last.times) = (now, last.times.saturating_add(1));
         }
     }
@@ -67,7 +66,7 @@ mod tests {
     #[test]
     fn backoff_doubles_with_each_failure() {
         let (set, mut failures) = (DaemonSet::default(), FailedPodBackoff::default());
-        let mut now = Timestamp::UNIX_EPOCH;
+        let mut now = Instant::now();
         assert_eq!(failures.remaining(&set, "n", now), None);
         for seconds in [1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 900, 900] {
             failures.record_replacements(&set, ["n"].into_iter(), now);
@@ -86,8 +85,8 @@ mod tests {
     #[test]
     fn new_template_resets_backoff() {
         let (mut set, mut failures) = (DaemonSet::default(), FailedPodBackoff::default());
-        failures.record_replacements(&set, ["n"].into_iter(), Timestamp::UNIX_EPOCH);
+        failures.record_replacements(&set, ["n"].into_iter(), Instant::now());
         set.metadata.generation = Some(2);
-        assert_eq!(failures.remaining(&set, "n", Timestamp::UNIX_EPOCH), None);
+        assert_eq!(failures.remaining(&set, "n", Instant::now()), None);
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A node's Lease or status must change within the grace period. Otherwise its conditions become Unknown, its pods are
 //! marked not ready, and taints keep new pods away and let [`super::taint_eviction`] evict the existing ones.
-//! Heartbeats are timed with this process's clock, so that a node with a wrong clock does not look dead.
+//! Heartbeats are timed with this process's monotonic clock, so that no wrong or stepped clock makes a node look dead.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use serde_json::json;
 
 use super::node_zones::{ClusterHealth, EvictionRates, ZoneEvictionLimiter};
 use crate::cached_pod::CachedPod;
-use crate::pods::{self, elapsed};
+use crate::pods;
 use crate::setup::{ControllerSetup, NODE};
 
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
@@ -45,8 +45,8 @@ const PRESSURES: [(&str, &str); 4] = [
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NodeHealthState<'a> {
     pub node: &'a Node,
-    /// When this process last saw the node's Lease or status change.
-    pub heartbeat: Timestamp,
+    /// The time since this process last saw the node's Lease or status change.
+    pub silence: Duration,
     /// The node monitor grace period.
     pub grace: Duration,
     /// Whether eviction is deferred: either no node is ready, which suggests a control plane problem, or other nodes
@@ -68,7 +68,7 @@ pub(crate) enum NodeChange {
 
 pub(crate) fn plan(observed: NodeHealthState<'_>, now: Timestamp) -> Vec<NodeChange> {
     let mut changes = Vec::new();
-    let silence = elapsed(observed.heartbeat, now);
+    let silence = observed.silence;
     let shown = (silence >= observed.grace)
         .then(|| with_unknown_conditions(observed.node, now))
         .flatten();
@@ -232,17 +232,16 @@ fn suspect_after(grace: Duration) -> Duration {
 
 /// When each node's last heartbeat was observed, by this process's clock.
 #[derive(Default)]
-struct NodeHeartbeats(Mutex<HashMap<String, NodeHeartbeat>>);
+pub(super) struct NodeHeartbeats(Mutex<HashMap<String, NodeHeartbeat>>);
 
-#[derive(Default)]
 struct NodeHeartbeat {
     lease: Option<Timestamp>,
     status: Option<Timestamp>,
-    seen: Timestamp,
+    seen: Instant,
 }
 
 impl NodeHeartbeats {
-    fn observe_lease(&self, lease: &Lease, now: Timestamp) {
+    pub(super) fn observe_lease(&self, lease: &Lease, now: Instant) {
         let renewed = lease
             .spec
             .as_ref()
@@ -254,7 +253,7 @@ impl NodeHeartbeats {
     }
 
     /// Conditions written by this process do not change the heartbeat time.
-    fn observe_status(&self, node: &Node, now: Timestamp) {
+    fn observe_status(&self, node: &Node, now: Instant) {
         let reported = condition(node, "Ready")
             .and_then(|ready| ready.last_heartbeat_time.as_ref())
             .map(|time| time.0);
@@ -263,27 +262,32 @@ impl NodeHeartbeats {
         });
     }
 
-    fn observe(&self, node: &str, now: Timestamp, changes: impl FnOnce(&mut NodeHeartbeat) -> bool) {
+    fn observe(&self, node: &str, now: Instant, changes: impl FnOnce(&mut NodeHeartbeat) -> bool) {
         let mut beats = self.0.lock();
         let beat = beats.entry(node.to_owned()).or_insert_with(|| NodeHeartbeat {
+            lease: None,
+            status: None,
             seen: now,
-            ..Default::default()
         });
         if changes(beat) {
             beat.seen = now;
         }
     }
 
-    fn last(&self, node: &str, now: Timestamp) -> Timestamp {
-        self.0.lock().get(node).map_or(now, |beat| beat.seen)
+    /// The time since the last heartbeat; zero for a node that has not been observed yet.
+    pub(super) fn silence(&self, node: &str, now: Instant) -> Duration {
+        self.0
+            .lock()
+            .get(node)
+            .map_or(Duration::ZERO, |beat| now.duration_since(beat.seen))
     }
 
     /// Whether a node is suspected of having failed.
-    fn is_late(&self, node: &str, grace: Duration, now: Timestamp) -> bool {
-        elapsed(self.last(node, now), now) >= suspect_after(grace)
+    fn is_late(&self, node: &str, grace: Duration, now: Instant) -> bool {
+        self.silence(node, now) >= suspect_after(grace)
     }
 
-    fn forget(&self, node: &str) {
+    pub(super) fn forget(&self, node: &str) {
         self.0.lock().remove(node);
     }
 }
@@ -295,7 +299,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     setup.informers.leases.on_event(move |event| {
         // Lease events enqueue nothing; each node's own timer checks them. 5000 nodes renew 500 times per second.
         if !matches!(event, Event::Deleted(_)) {
-            beats.observe_lease(event.object(), Timestamp::now());
+            beats.observe_lease(event.object(), Instant::now());
         }
     });
     let (waking, beats) = (queue.clone(), heartbeats.clone());
@@ -352,7 +356,7 @@ fn handle_node_event(event: &Event<Node>, heartbeats: &NodeHeartbeats, queue: &Q
     let node = event.object();
     match event {
         Event::Deleted(_) => heartbeats.forget(node.name()),
-        _ => heartbeats.observe_status(node, Timestamp::now()),
+        _ => heartbeats.observe_status(node, Instant::now()),
     }
     queue.add(node.key());
 }
@@ -377,16 +381,16 @@ impl NodeLifecycleController {
             return Ok(Action::Done);
         };
         let now = Timestamp::now();
-        let heartbeat = self.heartbeats.last(&key.name, now);
-        let alive = elapsed(heartbeat, now) < self.grace;
+        let silence = self.heartbeats.silence(&key.name, Instant::now());
+        let alive = silence < self.grace;
         let is_well = alive && is_ready(&node);
         let (spared, next) = match is_well {
             true => (false, None),
-            false => self.should_defer_eviction(&node, now),
+            false => self.should_defer_eviction(&node, Instant::now()),
         };
         let observed = NodeHealthState {
             node: &node,
-            heartbeat,
+            silence,
             grace: self.grace,
             spared,
         };
@@ -419,18 +423,15 @@ impl NodeLifecycleController {
     }
 
     /// Whether eviction from an unhealthy node is deferred, and when to check again.
-    fn should_defer_eviction(&self, node: &Node, now: Timestamp) -> (bool, Option<Duration>) {
+    fn should_defer_eviction(&self, node: &Node, now: Instant) -> (bool, Option<Duration>) {
         let is_healthy = |other: &Node| is_ready(other) && !self.heartbeats.is_late(other.name(), self.grace, now);
         let count = || ClusterHealth::count(&self.nodes.list(), is_healthy);
         let period = MONITOR_PERIOD.min(self.grace - suspect_after(self.grace));
         let mut zones = self.zones.lock();
         if has_eviction_taint(node) {
-            return (
-                !zones.health(count, Instant::now()).has_ready_node_besides(node),
-                Some(period),
-            );
+            return (!zones.health(count, now).has_ready_node_besides(node), Some(period));
         }
-        match zones.try_acquire(node, count, &self.pace, Instant::now()) {
+        match zones.try_acquire(node, count, &self.pace, now) {
             Ok(()) => (false, None),
             Err(wait) => (true, Some(wait.map_or(period, |wait| wait.min(period)))),
         }
@@ -514,10 +515,10 @@ mod tests {
         node
     }
 
-    fn planned(node: &Node, silence: i64, spared: bool) -> Vec<NodeChange> {
+    fn planned(node: &Node, silence: u64, spared: bool) -> Vec<NodeChange> {
         let observed = NodeHealthState {
             node,
-            heartbeat: ago(silence).0,
+            silence: Duration::from_secs(silence),
             grace: Duration::from_secs(40),
             spared,
         };
@@ -646,24 +647,42 @@ mod tests {
     #[test]
     fn only_lease_or_status_change_counts_as_heartbeat() {
         let beats = NodeHeartbeats::default();
-        let at = |seconds| Timestamp::from_second(seconds).unwrap();
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
         let mut lease = Lease::default();
         lease.metadata.name = Some("n1".into());
         beats.observe_lease(&lease, at(10));
         beats.observe_lease(&lease, at(20));
-        assert_eq!(beats.last("n1", at(99)), at(10), "a relist shows the same lease again");
-        lease.spec.get_or_insert_default().renew_time = Some(MicroTime(at(1)));
+        assert_eq!(
+            beats.silence("n1", at(99)).as_secs(),
+            89,
+            "a relist shows the same lease again"
+        );
+        lease.spec.get_or_insert_default().renew_time = Some(MicroTime(ago(9999).0));
         beats.observe_lease(&lease, at(30));
-        assert_eq!(beats.last("n1", at(99)), at(30), "its own clock does not matter");
-        beats.observe_status(&with_unknown_conditions(&node("True"), at(40)).unwrap(), at(40));
-        assert_eq!(beats.last("n1", at(99)), at(30), "our own mark is no sign of life");
-        assert_eq!(beats.last("n2", at(99)), at(99), "a node nobody saw yet has its time");
+        assert_eq!(
+            beats.silence("n1", at(99)).as_secs(),
+            69,
+            "its own clock does not matter"
+        );
+        beats.observe_status(&with_unknown_conditions(&node("True"), now()).unwrap(), at(40));
+        assert_eq!(
+            beats.silence("n1", at(99)).as_secs(),
+            69,
+            "our own mark is no sign of life"
+        );
+        assert_eq!(
+            beats.silence("n2", at(99)).as_secs(),
+            0,
+            "a node nobody saw yet has its time"
+        );
     }
 
     #[test]
     fn nodes_failing_together_are_evaluated_together() {
         let (beats, grace) = (NodeHeartbeats::default(), Duration::from_secs(50));
-        let at = |seconds| Timestamp::from_second(seconds).unwrap();
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
         let nodes: Vec<_> = (0..5)
             .map(|number| {
                 let mut node = node("True");
@@ -674,7 +693,7 @@ mod tests {
         let beat = |number: usize, seconds| {
             let mut lease = Lease::default();
             lease.metadata.name = Some(format!("n{number}"));
-            lease.spec.get_or_insert_default().renew_time = Some(MicroTime(at(seconds)));
+            lease.spec.get_or_insert_default().renew_time = Some(MicroTime(now() + Duration::from_secs(seconds)));
             beats.observe_lease(&lease, at(seconds));
         };
         // All but one are partitioned at 109.

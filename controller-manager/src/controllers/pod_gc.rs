@@ -5,18 +5,17 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use api::core::v1::Node;
 use api::{Object, ObjectKey};
 use client::{Cache, Client, DeleteParams};
 use controller::Error;
-use jiff::Timestamp;
 
 use super::node_lifecycle;
 use crate::cached_pod::CachedPod;
 use crate::disrupt::{self, Disruption};
-use crate::pods::{self, elapsed};
+use crate::pods;
 use crate::setup::ControllerSetup;
 
 const GC_INTERVAL: Duration = Duration::from_secs(20);
@@ -104,7 +103,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             missing: HashMap::new(),
         };
         while shutdown.run_until(tokio::time::sleep(GC_INTERVAL)).await.is_some() {
-            collector.collect(Timestamp::now()).await;
+            collector.collect(Instant::now()).await;
         }
     });
 }
@@ -115,11 +114,11 @@ struct PodGcController {
     nodes: Cache<Node>,
     threshold: usize,
     /// Nodes that pods reference but the cache lacks, and since when.
-    missing: HashMap<String, Timestamp>,
+    missing: HashMap<String, Instant>,
 }
 
 impl PodGcController {
-    async fn collect(&mut self, now: Timestamp) {
+    async fn collect(&mut self, now: Instant) {
         let pods = self.pods.list();
         let nodes: HashMap<_, _> = self
             .nodes
@@ -139,7 +138,7 @@ impl PodGcController {
     }
 
     /// The nodes that have been missing long enough, confirmed with the API server.
-    async fn confirmed_missing_nodes(&mut self, pods: &[Arc<CachedPod>], now: Timestamp) -> HashSet<String> {
+    async fn confirmed_missing_nodes(&mut self, pods: &[Arc<CachedPod>], now: Instant) -> HashSet<String> {
         let named = pods.iter().map(|pod| pods::node(pod)).filter(|node| !node.is_empty());
         let absent: HashSet<&str> = named
             .filter(|node| self.nodes.get(&ObjectKey::new("", *node)).is_none())
@@ -150,7 +149,7 @@ impl PodGcController {
         }
         let mut confirmed = HashSet::new();
         for (node, since) in &self.missing {
-            let asked = elapsed(*since, now) >= QUARANTINE;
+            let asked = now.duration_since(*since) >= QUARANTINE;
             if asked && matches!(disrupt::get_live_node(&self.client, node).await, Ok(None)) {
                 confirmed.insert(node.clone());
             }

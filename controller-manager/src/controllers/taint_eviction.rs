@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use predicates::node::tolerates;
 
 use crate::cached_pod::CachedPod;
+use crate::clock::{AnchoredClock, Now};
 use crate::disrupt::{self, Disruption};
 use crate::pods::{self, elapsed};
 use crate::setup::{ControllerSetup, NODE};
@@ -29,8 +30,13 @@ pub(crate) enum EvictionDecision {
 ///
 /// `tolerationSeconds` counts from when the taint was added, so that a restart of this process does not reset it. A
 /// manually added taint has no timestamp, so it counts from `seen`. A pod scheduled onto an already tainted node gets
-/// its full time.
-pub(crate) fn plan(pod: &CachedPod, taints: &[Taint], seen: Timestamp, now: Timestamp) -> EvictionDecision {
+/// its full time. `now_for` gives the current time to compare a start time with.
+pub(crate) fn plan(
+    pod: &CachedPod,
+    taints: &[Taint],
+    seen: Timestamp,
+    mut now_for: impl FnMut(Timestamp) -> Timestamp,
+) -> EvictionDecision {
     let pod = pod.to_pod();
     let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
     let scheduled = conditions.find(|condition| condition.type_ == "PodScheduled");
@@ -54,7 +60,7 @@ pub(crate) fn plan(pod: &CachedPod, taints: &[Taint], seen: Timestamp, now: Time
         let Some(seconds) = seconds else { continue };
         let allowed = Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
         let since = taint.time_added.as_ref().map_or(seen, |time| time.0).max(came);
-        let rest = allowed.saturating_sub(elapsed(since, now));
+        let rest = allowed.saturating_sub(elapsed(since, now_for(since)));
         left = Some(left.map_or(rest, |shortest| shortest.min(rest)));
     }
     match left {
@@ -113,24 +119,34 @@ struct TaintEvictionController {
     events: EventRecorder,
     pods: Cache<CachedPod>,
     nodes: Cache<Node>,
-    /// Each pod's UID and when it was first seen under a taint that it tolerates for a limited time.
-    seen: Mutex<HashMap<ObjectKey, (String, Timestamp)>>,
+    /// The pods under a taint that they tolerate for a limited time.
+    seen: Mutex<HashMap<ObjectKey, ToleratingPod>>,
+}
+
+struct ToleratingPod {
+    uid: String,
+    first_seen: Timestamp,
+    clock: AnchoredClock,
 }
 
 impl TaintEvictionController {
     fn decide(&self, key: &ObjectKey, pod: &CachedPod, node: &Node) -> EvictionDecision {
-        let (mut seen, now) = (self.seen.lock(), Timestamp::now());
-        let known = seen
-            .get(key)
-            .filter(|(uid, _)| uid == pod.uid())
-            .map(|(_, since)| *since);
-        let since = known.unwrap_or(now);
-        let verdict = plan(pod, &no_execute_taints(node), since, now);
-        match verdict {
-            EvictionDecision::After(_) => drop(seen.insert(key.clone(), (pod.uid().to_owned(), since))),
-            // Keep the entry: `Stay` needs it to report the cancellation, and `Evict` so that a failed attempt is
-            // retried immediately.
-            EvictionDecision::Stay | EvictionDecision::Evict => {}
+        let mut seen = self.seen.lock();
+        let now = Now::read();
+        let known = seen.remove(key).filter(|known| known.uid == pod.uid());
+        let was_known = known.is_some();
+        let mut state = known.unwrap_or_else(|| ToleratingPod {
+            uid: pod.uid().to_owned(),
+            first_seen: now.wall,
+            clock: AnchoredClock::default(),
+        });
+        let verdict = plan(pod, &no_execute_taints(node), state.first_seen, |since| {
+            state.clock.now_for(since, now)
+        });
+        // `Stay` needs an existing entry to report the cancellation, and `Evict` so that a failed attempt is retried
+        // immediately.
+        if was_known || matches!(verdict, EvictionDecision::After(_)) {
+            seen.insert(key.clone(), state);
         }
         verdict
     }
@@ -265,7 +281,7 @@ mod tests {
         for (case, tolerations, taints, expected) in cases {
             let mut pod = pod("a", "Running");
             pod.spec.as_mut().unwrap().tolerations = Some(tolerations);
-            assert_eq!(plan(&cached(&pod), &taints, now(), now()), expected, "{case}");
+            assert_eq!(plan(&cached(&pod), &taints, now(), |_| now()), expected, "{case}");
         }
     }
 
@@ -279,15 +295,15 @@ mod tests {
         };
         let after = |seconds| EvictionDecision::After(Duration::from_secs(seconds));
         assert_eq!(
-            plan(&cached(&pod), std::slice::from_ref(&by_hand), now(), now()),
+            plan(&cached(&pod), std::slice::from_ref(&by_hand), now(), |_| now()),
             after(300)
         );
         assert_eq!(
-            plan(&cached(&pod), std::slice::from_ref(&by_hand), ago(100).0, now()),
+            plan(&cached(&pod), std::slice::from_ref(&by_hand), ago(100).0, |_| now()),
             after(200)
         );
         assert_eq!(
-            plan(&cached(&pod), &[by_hand], ago(300).0, now()),
+            plan(&cached(&pod), &[by_hand], ago(300).0, |_| now()),
             EvictionDecision::Evict
         );
 
@@ -299,7 +315,7 @@ mod tests {
         }]);
         let old = [taint("NoExecute", 999)];
         assert_eq!(
-            plan(&cached(&pod), &old, now(), now()),
+            plan(&cached(&pod), &old, now(), |_| now()),
             after(290),
             "it came under an old taint"
         );

@@ -3,6 +3,7 @@
 //! `KEELSON_SEED` sets the first seed and `KEELSON_CASES` the number of rounds.
 
 mod chaos_cluster;
+mod clock_step;
 mod faults;
 mod ledger;
 mod machine;

@@ -5,18 +5,19 @@ mod names;
 mod rules;
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use api::authorization::v1::{ResourceAttributes, SubjectAccessReview};
 use api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestCondition};
 use api::coordination::v1::Lease;
 use api::meta::Time;
 use api::{ByteString, Object, ObjectKey};
-use client::{Cache, Client, DeleteParams};
+use client::{Cache, Client, DeleteParams, Event};
 use controller::{Action, Error};
 use jiff::{SignedDuration, Timestamp};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
+use super::node_lifecycle::NodeHeartbeats;
 use crate::pods::elapsed;
 use crate::setup::{Caches, ControllerSetup, enqueue};
 pub use issue::{CertificateTemplate, SigningCa};
@@ -79,17 +80,29 @@ fn add_condition(request: &mut CertificateSigningRequest, kind: &str, reason: &s
 pub(crate) fn start_approving(setup: &mut ControllerSetup) {
     let queue = setup.queue("certificate_approving");
     setup.informers.signing_requests.on_event(enqueue(&queue));
+    let heartbeats = Arc::new(NodeHeartbeats::default());
+    let observer = heartbeats.clone();
+    setup.informers.leases.on_event(move |event| match event {
+        Event::Deleted(lease) => observer.forget(lease.name()),
+        _ => observer.observe_lease(event.object(), Instant::now()),
+    });
     let client = setup.client.clone();
     setup.run("certificate_approving", queue, 1, move |caches| {
         let caches = Arc::new(caches);
         move |key| {
             let (client, caches) = (client.clone(), caches.clone());
-            async move { approve(&client, &caches, key).await }
+            let heartbeats = heartbeats.clone();
+            async move { approve(&client, &caches, &heartbeats, key).await }
         }
     });
 }
 
-async fn approve(client: &Client, caches: &Caches, key: ObjectKey) -> Result<Action, Error> {
+async fn approve(
+    client: &Client,
+    caches: &Caches,
+    heartbeats: &NodeHeartbeats,
+    key: ObjectKey,
+) -> Result<Action, Error> {
     let Some(request) = caches.signing_requests.get(&key) else {
         return Ok(Action::Done);
     };
@@ -110,7 +123,7 @@ async fn approve(client: &Client, caches: &Caches, key: ObjectKey) -> Result<Act
             return Ok(Action::Done);
         }
         if let ("nodeclient", Some(node)) = (*permission, wanted.node()) {
-            let left = node_alive_for(caches, node, Timestamp::now());
+            let left = node_alive_for(caches, node, heartbeats.silence(node, Instant::now()));
             if !left.is_zero() {
                 tracing::warn!(
                     request = key.name,
@@ -149,21 +162,19 @@ async fn approve(client: &Client, caches: &Caches, key: ObjectKey) -> Result<Act
 
 /// How long a node still counts as alive, based on its Lease. A bootstrap token must not let a host impersonate a live
 /// node and read its Secrets. A node that was reset can rejoin once its Lease expires.
-fn node_alive_for(caches: &Caches, node: &str, now: Timestamp) -> Duration {
+fn node_alive_for(caches: &Caches, node: &str, silence: Duration) -> Duration {
     if caches.nodes.get(&ObjectKey::new("", node)).is_none() {
         return Duration::ZERO;
     }
     let lease = caches.leases.get(&ObjectKey::new("kube-node-lease", node));
-    lease.map_or(Duration::ZERO, |lease| lease_time_left(&lease, now))
+    lease.map_or(Duration::ZERO, |lease| lease_time_left(&lease, silence))
 }
 
-fn lease_time_left(lease: &Lease, now: Timestamp) -> Duration {
-    let spec = lease.spec.as_ref();
+/// Counts from the last observed renewal. `renewTime` would make a live node look dead if either clock is wrong.
+fn lease_time_left(lease: &Lease, silence: Duration) -> Duration {
+    let spec = lease.spec.as_ref().filter(|spec| spec.renew_time.is_some());
     let length = spec.and_then(|spec| u64::try_from(spec.lease_duration_seconds?).ok());
-    let renewed = spec.and_then(|spec| Some(spec.renew_time.as_ref()?.0));
-    renewed.map_or(Duration::ZERO, |renewed| {
-        Duration::from_secs(length.unwrap_or_default()).saturating_sub(elapsed(renewed, now))
-    })
+    Duration::from_secs(length.unwrap_or_default()).saturating_sub(silence)
 }
 
 /// Deletes the admission policy with which `keelson node remove` blocked a node, so that it can rejoin.
@@ -425,17 +436,17 @@ mod tests {
     }
 
     #[test]
-    fn lease_time_counts_from_last_renewal() {
+    fn lease_time_counts_from_last_observed_renewal() {
         let mut lease = Lease::default();
-        assert_eq!(lease_time_left(&lease, now()), Duration::ZERO);
+        assert_eq!(lease_time_left(&lease, Duration::ZERO), Duration::ZERO);
         let spec = lease.spec.get_or_insert_default();
         spec.lease_duration_seconds = Some(40);
-        spec.renew_time = Some(MicroTime(now() - SignedDuration::from_secs(10)));
-        assert_eq!(lease_time_left(&lease, now()), Duration::from_secs(30));
+        spec.renew_time = Some(MicroTime(Timestamp::UNIX_EPOCH));
         assert_eq!(
-            lease_time_left(&lease, now() + SignedDuration::from_secs(31)),
-            Duration::ZERO
+            lease_time_left(&lease, Duration::from_secs(10)),
+            Duration::from_secs(30)
         );
+        assert_eq!(lease_time_left(&lease, Duration::from_secs(41)), Duration::ZERO);
     }
 
     #[test]

@@ -18,6 +18,7 @@ use predicates::device::{allocated, rule_selects};
 
 use self::plan::{EVICTION_IN_PROGRESS, Eviction, NO_EFFECT, NO_EXECUTE, RuleImpact, TaintSource};
 use crate::cached_pod::CachedPod;
+use crate::clock::{AnchoredClock, Now};
 use crate::disrupt::{self, Disruption};
 use crate::setup::{Caches, ControllerSetup, LazyCache, is_new_spec};
 use crate::{conditions, pods};
@@ -133,7 +134,7 @@ struct DeviceTaintEvictionController {
     caches: Caches,
     queues: Queues,
     /// Pods whose eviction is scheduled, so that its cancellation can be reported.
-    waiting: Mutex<BTreeSet<ObjectKey>>,
+    waiting: Mutex<HashMap<ObjectKey, AnchoredClock>>,
     /// By rule: its UID and the UIDs of the pods evicted for it.
     evicted: Mutex<HashMap<ObjectKey, (String, BTreeSet<String>)>>,
 }
@@ -156,7 +157,7 @@ impl DeviceTaintEvictionController {
     }
 
     async fn reconcile_pod(&self, key: ObjectKey) -> Result<Action, Error> {
-        let was_waiting = self.waiting.lock().remove(&key);
+        let waiting = self.waiting.lock().remove(&key);
         let Some(pod) = self.caches.pods.get(&key).filter(|pod| is_evictable(pod)) else {
             return Ok(Action::Done);
         };
@@ -166,14 +167,15 @@ impl DeviceTaintEvictionController {
         };
         let evictions = self.evictions(&pod);
         let Some(first) = evictions.iter().min_by_key(|eviction| eviction.at) else {
-            if was_waiting {
+            if waiting.is_some() {
                 record("Cancelling deletion");
             }
             return Ok(Action::Done);
         };
-        let left = pods::elapsed(Timestamp::now(), first.at);
+        let mut clock = waiting.unwrap_or_default();
+        let left = pods::elapsed(clock.now_for(first.at, Now::read()), first.at);
         if !left.is_zero() {
-            self.waiting.lock().insert(key);
+            self.waiting.lock().insert(key, clock);
             return Ok(Action::RequeueAfter(left));
         }
         let is_current = match &first.source {

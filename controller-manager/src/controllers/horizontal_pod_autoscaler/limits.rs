@@ -1,11 +1,8 @@
 //! Limits a recommendation by the replica bounds, the scaling rate and the stabilization window.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use api::autoscaling::v2::{HPAScalingRules, HorizontalPodAutoscalerBehavior};
-use jiff::Timestamp;
-
-use crate::pods::elapsed;
 
 /// An autoscaler's recent history. In memory only, as upstream.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -21,7 +18,7 @@ pub(crate) struct ScalingHistory {
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct TimestampedReplicas {
     replicas: i32,
-    at: Timestamp,
+    at: Instant,
 }
 
 /// The replica bounds and the current count.
@@ -110,7 +107,7 @@ impl ScalingLimit {
 
 impl ScalingHistory {
     /// Seeds an empty history with the current replicas, so that a restart does not scale down immediately.
-    pub(crate) fn seed(&mut self, current: i32, now: Timestamp) {
+    pub(crate) fn seed(&mut self, current: i32, now: Instant) {
         if self.wishes.is_empty() {
             self.wishes.push(TimestampedReplicas {
                 replicas: current,
@@ -125,9 +122,9 @@ impl ScalingHistory {
         wish: i32,
         range: ReplicaBounds,
         window: Duration,
-        now: Timestamp,
+        now: Instant,
     ) -> LimitedRecommendation {
-        self.wishes.retain(|moment| elapsed(moment.at, now) <= window);
+        self.wishes.retain(|moment| now.duration_since(moment.at) <= window);
         let highest = self.wishes.iter().map(|moment| moment.replicas).fold(wish, i32::max);
         self.wishes.push(TimestampedReplicas {
             replicas: wish,
@@ -158,7 +155,7 @@ impl ScalingHistory {
         wish: i32,
         range: ReplicaBounds,
         window: Duration,
-        now: Timestamp,
+        now: Instant,
     ) -> LimitedRecommendation {
         let (up, down) = (behavior.scale_up.as_ref(), behavior.scale_down.as_ref());
         let up_window = stabilization_window(up).unwrap_or_default();
@@ -167,7 +164,7 @@ impl ScalingHistory {
             let recent = self
                 .wishes
                 .iter()
-                .filter(move |moment| elapsed(moment.at, now) < window);
+                .filter(move |moment| now.duration_since(moment.at) < window);
             recent.map(|moment| moment.replicas)
         };
         // No change while the current count is between the lowest recommendation of the scale-up window and the
@@ -178,7 +175,7 @@ impl ScalingHistory {
         );
         let steady = range.current.max(lowest).min(highest);
         self.wishes
-            .retain(|moment| elapsed(moment.at, now) <= up_window.max(down_window));
+            .retain(|moment| now.duration_since(moment.at) <= up_window.max(down_window));
         self.wishes.push(TimestampedReplicas {
             replicas: wish,
             at: now,
@@ -228,7 +225,7 @@ impl ScalingHistory {
         behavior: &HorizontalPodAutoscalerBehavior,
         from: i32,
         to: i32,
-        now: Timestamp,
+        now: Instant,
     ) {
         let (changes, rules) = if to > from {
             (&mut self.growth, behavior.scale_up.as_ref())
@@ -240,7 +237,7 @@ impl ScalingHistory {
             .map(|policy| seconds(policy.period_seconds))
             .max()
             .unwrap_or_default();
-        changes.retain(|moment| elapsed(moment.at, now) <= longest);
+        changes.retain(|moment| now.duration_since(moment.at) <= longest);
         changes.push(TimestampedReplicas {
             replicas: to.abs_diff(from).try_into().unwrap_or(i32::MAX),
             at: now,
@@ -248,7 +245,7 @@ impl ScalingHistory {
     }
 
     /// The highest replica count that the policies allow.
-    fn scale_up_limit(&self, rules: Option<&HPAScalingRules>, current: i32, now: Timestamp) -> i32 {
+    fn scale_up_limit(&self, rules: Option<&HPAScalingRules>, current: i32, now: Instant) -> i32 {
         let grown = |start: i32, kind: &str, value: i32| match kind {
             "Pods" => start.saturating_add(value),
             // Rounded up, or a small target would never grow.
@@ -263,7 +260,7 @@ impl ScalingHistory {
     }
 
     /// The lowest replica count that the policies allow.
-    fn scale_down_limit(&self, rules: Option<&HPAScalingRules>, current: i32, now: Timestamp) -> i32 {
+    fn scale_down_limit(&self, rules: Option<&HPAScalingRules>, current: i32, now: Instant) -> i32 {
         let shrunk = |start: i32, kind: &str, value: i32| match kind {
             "Pods" => start.saturating_sub(value),
             _ => (f64::from(start) * (1.0 - f64::from(value) / 100.0)) as i32,
@@ -281,14 +278,14 @@ impl ScalingHistory {
         &'a self,
         rules: Option<&'a HPAScalingRules>,
         current: i32,
-        now: Timestamp,
+        now: Instant,
         change: impl Fn(i32, &str, i32) -> i32 + 'a,
     ) -> (impl Iterator<Item = i32> + 'a, &'a str) {
         let policies = rules.and_then(|rules| rules.policies.as_ref()).into_iter().flatten();
         let allowed = policies.map(move |policy| {
             let period = seconds(policy.period_seconds);
             let sum = |changes: &[TimestampedReplicas]| {
-                let recent = changes.iter().filter(|moment| elapsed(moment.at, now) < period);
+                let recent = changes.iter().filter(|moment| now.duration_since(moment.at) < period);
                 recent.fold(0i32, |sum, moment| sum.saturating_add(moment.replicas))
             };
             let start = current

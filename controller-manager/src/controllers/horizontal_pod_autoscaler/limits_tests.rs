@@ -1,13 +1,19 @@
 //! Test cases from upstream.
 
+use std::sync::LazyLock;
+
 use api::autoscaling::v2::HPAScalingPolicy;
 
 use super::*;
-use crate::pods::testing::{ago, now};
 
 const FIVE_MINUTES: Duration = Duration::from_secs(300);
 
 type Policies<'a> = &'a [(&'a str, i32, i32)];
+
+fn now() -> Instant {
+    static NOW: LazyLock<Instant> = LazyLock::new(Instant::now);
+    *NOW
+}
 
 /// Rules with policies of type, value and period.
 fn rules(policies: Policies<'_>, select: &str, window: Option<i32>) -> Option<HPAScalingRules> {
@@ -40,7 +46,7 @@ fn behavior(up: Policies<'_>, down: Policies<'_>) -> HorizontalPodAutoscalerBeha
 fn history_entries(moments: &[(i32, i64)]) -> Vec<TimestampedReplicas> {
     let moment = |(replicas, seconds): &(i32, i64)| TimestampedReplicas {
         replicas: *replicas,
-        at: ago(*seconds).0,
+        at: now() - Duration::from_secs(seconds.unsigned_abs()),
     };
     moments.iter().map(moment).collect()
 }

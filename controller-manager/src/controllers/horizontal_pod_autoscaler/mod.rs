@@ -35,6 +35,7 @@ use self::plan::{AutoscalerState, Measurement, Rescale, ScalingMode, current_rep
 use self::selection::SelectorError;
 use self::sources::MetricsClient;
 use self::status::StatusBuilder;
+use crate::clock::Now;
 use crate::label_index::select_pods;
 use crate::semantic;
 use crate::setup::{Caches, ControllerSetup};
@@ -136,7 +137,7 @@ impl HorizontalController {
             scale: &scale,
             measurement: &measurement,
         };
-        let now = Timestamp::now();
+        let now = Now::read();
         let change = {
             let mut known = self.known.lock();
             let history = known.histories.entry(key.clone()).or_default();
@@ -159,7 +160,7 @@ impl HorizontalController {
                 if let (Some(behavior), Some(history)) =
                     (&spec(autoscaler).behavior, self.known.lock().histories.get_mut(&key))
                 {
-                    history.record_scale_event(behavior, before, replicas, now);
+                    history.record_scale_event(behavior, before, replicas, now.monotonic);
                 }
             }
             Err(error) => report.rescale_failed(replicas, &why, &error.to_string()),

@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use api::Object;
 use api::autoscaling::v1::Scale;
@@ -18,6 +18,7 @@ use super::replicas::{ScaleTarget, Tolerances};
 use super::selection::SelectorError;
 use super::status::{HpaConditionType, StatusBuilder};
 use crate::cached_pod::CachedPod;
+use crate::clock::Now;
 
 /// Settings from the controller manager's flags.
 #[derive(Clone, Copy, Debug)]
@@ -105,13 +106,13 @@ pub(crate) fn plan(
     settings: AutoscalerSettings,
     history: &mut ScalingHistory,
     report: &mut StatusBuilder,
-    now: Timestamp,
+    now: Now,
 ) -> Option<Rescale> {
     let autoscaler = seen.autoscaler;
     let (spec, current) = (spec(autoscaler), current_replicas(seen.scale));
     let message = "the HPA controller was able to get the target's current scale";
     report.set_condition(HpaConditionType::AbleToScale, true, "SucceededGetScale", message);
-    history.seed(current, now);
+    history.seed(current, now.monotonic);
     // A user scaled it up. If they scale it to zero again, it has to stay there.
     if current > 0 && report.is_scaled_to_zero() {
         report.set_scaled_to_zero(false);
@@ -127,12 +128,15 @@ pub(crate) fn plan(
             (Some(Rescale { replicas, why }), Vec::new())
         }
         ScalingMode::Measured => {
-            let (wish, metrics) = best_proposal(seen, settings, report, now);
+            let (wish, metrics) = best_proposal(seen, settings, report, now.wall);
             let Some(wish) = wish else {
                 report.set_observed(autoscaler, current, metrics);
                 return None;
             };
-            (limit(spec, wish, current, settings, history, report, now), metrics)
+            (
+                limit(spec, wish, current, settings, history, report, now.monotonic),
+                metrics,
+            )
         }
     };
     report.set_observed(autoscaler, current, metrics);
@@ -223,7 +227,7 @@ fn limit(
     settings: AutoscalerSettings,
     history: &mut ScalingHistory,
     report: &mut StatusBuilder,
-    now: Timestamp,
+    now: Instant,
 ) -> Option<Rescale> {
     let range = ReplicaBounds {
         least: min_replicas(spec),

@@ -113,7 +113,16 @@ fn run(
         measurement: &measurement,
     };
     let mut report = StatusBuilder::new(autoscaler, now());
-    let change = plan(&seen, SETTINGS, history, &mut report, now());
+    let change = plan(
+        &seen,
+        SETTINGS,
+        history,
+        &mut report,
+        Now {
+            wall: now(),
+            ..Now::read()
+        },
+    );
     PlanOutcome {
         change: change.map(|change| (change.replicas, change.why)),
         report,

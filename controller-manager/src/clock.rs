@@ -1,0 +1,59 @@
+//! Waiting for times that are stored in objects, unaffected by steps of the system clock.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use jiff::Timestamp;
+
+/// A reading of both clocks: the wall clock for times in objects, the monotonic one for this process's own intervals.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Now {
+    pub wall: Timestamp,
+    pub monotonic: Instant,
+}
+
+impl Now {
+    pub(crate) fn read() -> Self {
+        Self {
+            wall: Timestamp::now(),
+            monotonic: Instant::now(),
+        }
+    }
+}
+
+/// Compares each stored time with the wall clock only once, and follows the monotonic clock from then on.
+#[derive(Debug, Default)]
+pub(crate) struct AnchoredClock(BTreeMap<Timestamp, Now>);
+
+impl AnchoredClock {
+    /// The current time to compare `stored` with.
+    pub(crate) fn now_for(&mut self, stored: Timestamp, now: Now) -> Timestamp {
+        let anchor = self.0.entry(stored).or_insert(now);
+        anchor.wall + now.monotonic.duration_since(anchor.monotonic)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use jiff::SignedDuration;
+
+    use super::*;
+
+    #[test]
+    fn clock_step_does_not_change_the_age_of_a_known_time() {
+        for step in [3600, -3600] {
+            let mut clock = AnchoredClock::default();
+            let start = Now::read();
+            let stored = start.wall - Duration::from_secs(100);
+            assert_eq!(clock.now_for(stored, start), start.wall);
+            let later = Now {
+                wall: start.wall + SignedDuration::from_secs(10 + step),
+                monotonic: start.monotonic + Duration::from_secs(10),
+            };
+            assert_eq!(clock.now_for(stored, later), stored + Duration::from_secs(110));
+            assert_eq!(clock.now_for(later.wall, later), later.wall, "written after the step");
+        }
+    }
+}
