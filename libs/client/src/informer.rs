@@ -1,6 +1,7 @@
 //! Informers: caches that track a resource by list and watch, and notify handlers of changes.
 //!
-//! A broken watch resumes from the last revision seen; the informer relists only when that revision is compacted.
+//! A broken watch resumes from the last revision seen; the informer relists when that revision is compacted, or when
+//! watches from it keep failing.
 
 use std::sync::Arc;
 
@@ -17,8 +18,12 @@ use tokio::time::Instant;
 use crate::dynamic::{DynamicApi, PartialObject};
 use crate::store::{Cache, CacheState, Event, IndexFn};
 use crate::typed::{ListParams, resource_of};
-use crate::watch::{ListWatch, MAX_BACKOFF, RawList, backoff, list_once};
+use crate::watch::{ListWatch, MAX_BACKOFF, RawList, WatchStream, backoff, list_once};
 use crate::{Client, Error, Result};
+
+/// After this many watches were accepted and then failed without progress, the informer relists. An API server of
+/// version 0.2 or older, for example, cannot send more than 16 MiB of pending events.
+const MAX_FAILED_WATCHES: u32 = 3;
 
 type Handler<T> = Box<dyn Fn(&Event<T>) + Send + Sync>;
 
@@ -148,6 +153,7 @@ impl<T: Send + Sync + 'static> Informer<T> {
         let follower = Reflector {
             source: self.source,
             mirror: Box::new(mirror),
+            failed_watches: 0,
         };
         follower.start(shutdown.clone());
         Cache::new(state, receiver)
@@ -168,6 +174,9 @@ trait ReflectorStore: Send {
 struct Reflector {
     source: ListWatch,
     mirror: Box<dyn ReflectorStore>,
+    /// Accepted watches that failed since the last event. Failures to connect do not count, or all daemons would relist
+    /// after each restart of an API server.
+    failed_watches: u32,
 }
 
 impl Reflector {
@@ -189,7 +198,8 @@ impl Reflector {
                 self.watch(&mut backoff).await
             };
             let Err(error) = outcome else {
-                told = false;
+                // A successful list does not show that watches work again.
+                told &= self.failed_watches > 0;
                 continue;
             };
             if begun.elapsed() > MAX_BACKOFF {
@@ -238,14 +248,36 @@ impl Reflector {
 
     /// Applies events until the watch ends.
     async fn watch(&mut self, backoff: &mut Backoff) -> Result<()> {
-        let mut stream = self.source.watch(self.mirror.revision()).await?;
+        let stream = self.source.watch(self.mirror.revision()).await?;
+        let outcome = self.apply_events(stream, backoff).await;
+        match &outcome {
+            Err(error) if recovery_action(error) == RecoveryAction::TryAgain => self.record_failed_watch(error),
+            _ => self.failed_watches = 0,
+        }
+        outcome
+    }
+
+    async fn apply_events(&mut self, mut stream: WatchStream, backoff: &mut Backoff) -> Result<()> {
         while let Some(reply) = stream.message().await? {
-            backoff.reset();
             for event in reply.events {
                 self.mirror.apply(&event)?;
+                self.failed_watches = 0;
+                backoff.reset();
             }
         }
         Ok(())
+    }
+
+    fn record_failed_watch(&mut self, error: &Error) {
+        self.failed_watches += 1;
+        if self.failed_watches == MAX_FAILED_WATCHES {
+            let resource = self.source.name();
+            let revision = self.mirror.revision();
+            tracing::warn!(%resource, revision, %error, "watch keeps failing at the same revision, listing again");
+        }
+        if self.failed_watches.is_multiple_of(MAX_FAILED_WATCHES) {
+            self.mirror.request_relist(false);
+        }
     }
 }
 

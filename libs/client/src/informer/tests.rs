@@ -3,6 +3,7 @@
 use api::core::v1::ConfigMap;
 use api::meta::{StatusCause, StatusDetails};
 use bytes::Bytes;
+use http_body_util::{BodyExt, Full};
 use parking_lot::Mutex;
 
 use super::*;
@@ -192,6 +193,45 @@ async fn only_an_optional_resource_counts_as_synced_while_it_is_not_served() {
         let cache = if is_optional { informer.optional() } else { informer }.start(&shutdown);
         let synced = tokio::time::timeout(MAX_BACKOFF, cache.synced()).await;
         assert_eq!(synced.is_ok(), expected, "{error}");
+        shutdown.request();
+    }
+}
+
+fn grpc_response(message: &impl prost::Message) -> http::Response<tonic::body::Body> {
+    let message = message.encode_to_vec();
+    let frame = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
+    let trailers = tonic::Status::ok("").into_http::<()>().headers().clone();
+    let body = Full::new(Bytes::from(frame)).with_trailers(std::future::ready(Some(Ok(trailers))));
+    http::Response::new(tonic::body::Body::new(body))
+}
+
+#[tokio::test(start_paused = true)]
+async fn failing_watch_causes_a_relist_but_an_outage_does_not() {
+    for (is_outage, last_call) in [(false, "List"), (true, "Watch")] {
+        let (sender, mut calls) = tokio::sync::mpsc::unbounded_channel();
+        let server = tower::service_fn(move |request: http::Request<_>| {
+            let method = request.uri().path().rsplit('/').next().unwrap();
+            let _ = sender.send(method.to_owned());
+            std::future::ready(Ok(match method {
+                "List" => grpc_response(&pb::ListReply {
+                    resource_version: "7".into(),
+                    ..Default::default()
+                }),
+                _ if is_outage => tonic::Status::unavailable("connection refused").into_http(),
+                _ => grpc_response(&pb::WatchReply {
+                    events: vec![event(
+                        pb::EventType::Error,
+                        api::Error::internal("too large").encode().into(),
+                    )],
+                }),
+            }))
+        });
+        let client = Client::in_process(crate::InProcessServer::new(server));
+        let shutdown = Shutdown::new();
+        let _cache = Informer::<ConfigMap>::new(&client, &ListParams::default()).start(&shutdown);
+        for expected in ["List", "Watch", "Watch", "Watch", last_call] {
+            assert_eq!(calls.recv().await.unwrap(), expected, "outage: {is_outage}");
+        }
         shutdown.request();
     }
 }
