@@ -42,6 +42,8 @@ pub(super) struct SledDatabase {
     objects: sled::Tree,
     history: sled::Tree,
     path: PathBuf,
+    /// Last, so that it is dropped after sled.
+    _cleanup: DeferredCleanup,
 }
 
 fn error_to_string(e: sled::Error) -> String {
@@ -63,6 +65,7 @@ impl SledDatabase {
             objects,
             history,
             path: path.to_owned(),
+            _cleanup: DeferredCleanup,
         })
     }
 
@@ -107,17 +110,20 @@ impl StateDatabase for SledDatabase {
         self.db.flush().map_err(error_to_string)?;
         let path = self.path.clone();
         drop(self);
-        run_deferred_destructors();
         wait_for_unlock(&path).map_err(|e| e.to_string())?;
         sync_all(&path).map_err(|e| e.to_string())
     }
 }
 
 /// sled frees its pages and its segment buffer during later operations, and a closed database has none.
-fn run_deferred_destructors() {
-    // Each flush advances the epoch and frees a few hundred objects.
-    for _ in 0..256 {
-        crossbeam_epoch::pin().flush();
+struct DeferredCleanup;
+
+impl Drop for DeferredCleanup {
+    fn drop(&mut self) {
+        // Each flush advances the epoch and frees a few hundred objects.
+        for _ in 0..256 {
+            crossbeam_epoch::pin().flush();
+        }
     }
 }
 

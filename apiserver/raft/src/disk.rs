@@ -48,6 +48,10 @@ pub trait Disk: fmt::Debug + Send + Sync + 'static {
     fn lock(&self, path: &Path) -> io::Result<Option<Box<dyn fmt::Debug + Send>>>;
     /// Opens or creates the database in a directory.
     fn open_database(&self, path: &Path) -> Result<Box<dyn StateDatabase>, String>;
+    /// The bytes available on the file system of `path`, if known.
+    fn free_bytes(&self, _path: &Path) -> Option<u64> {
+        None
+    }
     /// `None` for a real disk, whose blocking work runs on threads. A simulated disk uses no threads and returns the
     /// time that such work should take.
     fn simulated_delay(&self) -> Option<Duration> {
@@ -125,6 +129,12 @@ impl Disk for LocalDisk {
 
     fn open_database(&self, path: &Path) -> Result<Box<dyn StateDatabase>, String> {
         Ok(Box::new(SledDatabase::open(path)?))
+    }
+
+    fn free_bytes(&self, path: &Path) -> Option<u64> {
+        let stat = nix::sys::statvfs::statvfs(path).ok()?;
+        // A file system without a size limit reports no blocks at all.
+        (stat.blocks() > 0).then(|| stat.blocks_available().saturating_mul(stat.fragment_size()))
     }
 }
 

@@ -30,6 +30,7 @@ mod snapshot;
 mod start_error;
 mod state_file;
 mod state_machine;
+mod state_writer;
 mod tasks;
 mod types;
 mod vote;
@@ -64,7 +65,8 @@ use self::node::{CurrentLeader, RaftNode};
 use self::snapshot::SnapshotStore;
 use self::start_error::PathContext;
 use self::state_file::StateFile;
-use self::state_machine::{AppliedState, RaftStateMachineAdapter, StateWriter};
+use self::state_machine::{AppliedState, RaftStateMachineAdapter};
+use self::state_writer::StateWriter;
 use self::types::Raft;
 
 pub use self::metrics::RaftMetrics;

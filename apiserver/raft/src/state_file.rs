@@ -147,6 +147,14 @@ impl StateFile {
         self.open.as_deref().ok_or_else(|| "not open".to_owned())
     }
 
+    pub(super) fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    pub(super) fn free_bytes(&self) -> Option<u64> {
+        self.disk.free_bytes(&self.dir)
+    }
+
     pub(super) fn is_open(&self) -> bool {
         self.open.is_some()
     }
@@ -221,7 +229,7 @@ impl StateFile {
 
     /// Clean shutdown: writes the marker that makes the next start trust the state.
     pub(super) fn close<'a>(
-        mut self,
+        &mut self,
         compacted: Revision,
         history: impl Iterator<Item = &'a HistoryRecord>,
     ) -> Result<(), String> {

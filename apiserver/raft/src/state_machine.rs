@@ -6,7 +6,6 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use openraft::storage::{RaftStateMachine, Snapshot};
@@ -16,7 +15,7 @@ use store::{EntryChange, Revision, StoreStateMachine};
 use tokio::sync::watch;
 
 use super::codec::{self, MalformedRecord};
-use super::disk::{BackgroundJob, Disk, OpenMode, run_blocking};
+use super::disk::{OpenMode, run_blocking};
 use super::snapshot::{self, SnapshotStore};
 use super::state_file::{AppliedPosition, PendingWrite, StateFile, WRITE_BATCH_ENTRIES};
 use super::types::{
@@ -24,16 +23,10 @@ use super::types::{
 };
 
 /// A longer interval coalesces more writes to frequently changing keys.
-const STATE_FLUSH_INTERVAL: Duration = Duration::from_secs(5);
-/// Limits the history saved at clean shutdown, so that shutdown stays fast.
-const MAX_SAVED_HISTORY_BYTES: usize = 16 << 20;
+pub(super) const STATE_FLUSH_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum pause between two write batches.
 const MAX_BATCH_PAUSE: Duration = Duration::from_millis(20);
 
-/// An open sled database keeps tens of megabytes after a burst, whatever its cache size. It is therefore closed when
-/// the backlog is below the first size, and reopened at the second, which bounds the writes left for shutdown.
-const CLOSE_BELOW_BYTES: usize = 512 << 10;
-const REOPEN_AT_BYTES: usize = 8 << 20;
 /// The cost of writing a key, as if it were part of the value.
 const KEY_COST_BYTES: usize = 2 << 10;
 
@@ -57,6 +50,10 @@ struct ApplyProgress {
 
 impl ApplyProgress {
     fn record_change(&mut self, change: &EntryChange) {
+        // A rewrite needs no list of changes, and may wait for disk space indefinitely.
+        if self.rewrite {
+            return;
+        }
         let now = change.current().cloned();
         match self.pending.get_mut(change.key()) {
             Some(pending) => pending.now = now,
@@ -156,24 +153,26 @@ impl AppliedState {
 
     /// Makes the next flush a full rewrite.
     pub(super) fn request_rewrite(&self) {
-        self.progress.lock().rewrite = true;
+        let mut progress = self.progress.lock();
+        progress.rewrite = true;
+        progress.pending = HashMap::new();
     }
 
-    /// The size of the changes that sled does not have yet.
-    fn backlog_bytes(&self) -> usize {
+    /// The size of the changes that sled does not have yet; `None` if it needs a full rewrite.
+    pub(super) fn backlog_bytes(&self) -> Option<usize> {
         let progress = self.progress.lock();
-        if progress.rewrite || progress.pending.len() * KEY_COST_BYTES >= REOPEN_AT_BYTES {
-            return usize::MAX;
+        if progress.rewrite {
+            return None;
         }
         let entries = progress
             .pending
             .values()
             .flat_map(|write| write.stored.iter().chain(&write.now));
-        progress.pending.len() * KEY_COST_BYTES + entries.map(|entry| entry.value.len()).sum::<usize>()
+        Some(progress.pending.len() * KEY_COST_BYTES + entries.map(|entry| entry.value.len()).sum::<usize>())
     }
 
-    /// Writes the state to sled. `wait` is called between batches.
-    fn flush(&self, file: &mut StateFile, mut wait: impl FnMut(Duration)) -> Result<(), String> {
+    /// Writes the state to sled. `wait` is called between batches. After an error, sled needs a full rewrite.
+    pub(super) fn flush(&self, file: &mut StateFile, mut wait: impl FnMut(Duration)) -> Result<(), String> {
         let mut progress = self.progress.lock();
         let pending = std::mem::take(&mut progress.pending);
         let rewrite = std::mem::take(&mut progress.rewrite);
@@ -187,96 +186,10 @@ impl AppliedState {
         // Spread the batches over at most about one flush interval.
         let portions = entries.len().max(pending.len()) / WRITE_BATCH_ENTRIES + 1;
         let pause = MAX_BATCH_PAUSE.min(STATE_FLUSH_INTERVAL.div_f64(portions as f64));
-        let written = if rewrite {
+        if rewrite {
             file.rewrite(&entries, &point, || wait(pause))
         } else {
             file.write(&pending, &point, || wait(pause))
-        };
-        if written.is_err() {
-            self.progress.lock().rewrite = true;
-        }
-        written
-    }
-}
-
-/// The thread that writes to sled. If dropped, it exits without writing the clean-shutdown marker.
-#[derive(Debug)]
-pub(super) struct StateWriter {
-    stop: Option<mpsc::Sender<()>>,
-    writing: Option<BackgroundJob<()>>,
-}
-
-impl StateWriter {
-    pub(super) fn start(disk: &dyn Disk, applied: Arc<AppliedState>, file: StateFile) -> std::io::Result<Self> {
-        let (stop, stopped) = mpsc::channel();
-        let run = move || write_state(&applied, file, &stopped);
-        let writing = BackgroundJob::start(disk, "store-state", run)?;
-        Ok(Self {
-            stop: Some(stop),
-            writing: Some(writing),
-        })
-    }
-
-    /// Flushes the remaining changes and writes the clean-shutdown marker.
-    pub(super) fn close(self) {
-        if let Some(stop) = &self.stop {
-            // If the writer has exited, it already logged the reason.
-            let _ = stop.send(());
-        }
-    }
-}
-
-impl Drop for StateWriter {
-    fn drop(&mut self) {
-        drop(self.stop.take());
-        if self.writing.take().is_some_and(|writing| writing.join().is_err()) {
-            tracing::warn!("the state writer panicked, the next start rebuilds the state");
-        }
-    }
-}
-
-/// A failure only slows down the next start and never loses data, so it is logged and the next flush is a full rewrite.
-fn write_state(applied: &AppliedState, mut file: StateFile, stopped: &mpsc::Receiver<()>) {
-    let mut heard = Err(RecvTimeoutError::Timeout);
-    loop {
-        if heard == Err(RecvTimeoutError::Timeout) {
-            heard = stopped.recv_timeout(STATE_FLUSH_INTERVAL);
-        }
-        let orderly = match heard {
-            Ok(()) => true,
-            Err(RecvTimeoutError::Timeout) => false,
-            Err(RecvTimeoutError::Disconnected) => return,
-        };
-        let backlog = applied.backlog_bytes();
-        if !orderly && !file.is_open() && backlog < REOPEN_AT_BYTES {
-            continue;
-        }
-        let mut flushed = applied.flush(&mut file, |pause| {
-            // Do not pause once shutdown has begun.
-            if heard == Err(RecvTimeoutError::Timeout) {
-                heard = stopped.recv_timeout(pause);
-            }
-        });
-        if heard == Err(RecvTimeoutError::Timeout) && backlog < CLOSE_BELOW_BYTES {
-            flushed = flushed
-                .and_then(|()| file.release())
-                .inspect_err(|_| applied.request_rewrite());
-        }
-        if let Err(why) = &flushed {
-            tracing::warn!(why, "cannot write the state");
-        }
-        if orderly {
-            if flushed.is_ok() {
-                let closed = applied
-                    .machine
-                    .with_history(MAX_SAVED_HISTORY_BYTES, |compacted, history| {
-                        file.close(compacted, history)
-                    });
-                if let Err(why) = closed {
-                    tracing::warn!(why, "cannot close the state, the next start rebuilds it");
-                }
-            }
-            return;
         }
     }
 }

@@ -163,3 +163,27 @@ async fn leader_with_full_disk_does_not_block_others() {
     cluster.assert_same_everywhere(401).await;
     cluster.stop().await;
 }
+
+#[tokio::test]
+async fn state_database_yields_its_space_on_a_nearly_full_disk() {
+    let disk = SmallDisk::mount(200);
+    let database = disk.path().join("data/state/sled");
+    let store = RaftStore::start(config(disk.path())).await.unwrap();
+    create(&store, "core/configmaps/a/first", "x").await;
+    eventually("the database is written", async || database.exists().then_some(())).await;
+
+    let ballast = disk.path().join("ballast");
+    std::fs::write(&ballast, vec![0; 100 << 20]).unwrap();
+    eventually("the database is removed", async || (!database.exists()).then_some(())).await;
+    create(&store, "core/configmaps/a/second", "x").await;
+    store.shutdown().await;
+    drop(store);
+    assert!(!database.exists());
+
+    std::fs::remove_file(ballast).unwrap();
+    let store = RaftStore::start(config(disk.path())).await.unwrap();
+    let objects = list(&store, "core/configmaps/", ReadAt::Latest).await.unwrap();
+    assert_eq!(objects.entries.len(), 2);
+    store.shutdown().await;
+    assert!(disk.path().join("data/state/clean").exists());
+}
