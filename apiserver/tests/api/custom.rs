@@ -745,3 +745,34 @@ async fn crds_propagate_to_all_servers() {
         server.stop().await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn library_functions_have_upstream_cost_estimates() {
+    let (server, admin) = TestApiServer::start().await;
+    let expected = [
+        ("isURL(self)", "accepted"),
+        ("url(self).getScheme() == 'https'", "3.1x"),
+        ("!format.dns1123Label().validate(self).hasValue()", "more than 100x"),
+        ("cidr('10.0.0.0/8').containsIP(self)", "3.1x"),
+        ("cidr('10.0.0.0/8').containsCIDR(self)", "3.1x"),
+        ("[self].join(',') == 'a'", "more than 100x"),
+    ];
+    let mut factors = Vec::new();
+    for (rule, _) in expected {
+        let mut crd = crd();
+        crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["list"] = json!({
+            "type": "array", "maxItems": 100, "items": {"type": "string", "x-kubernetes-validations": [{"rule": rule}]}});
+        let (_, response) = admin.create(&format!("{CRDS}?dryRun=All"), crd).await;
+        let message = response["message"].as_str().unwrap_or("accepted");
+        let factor = message
+            .split(" (try")
+            .next()
+            .unwrap()
+            .rsplit("factor of ")
+            .next()
+            .unwrap();
+        factors.push((rule, factor.to_owned()));
+    }
+    assert_eq!(factors, expected.map(|(rule, factor)| (rule, factor.to_owned())));
+    server.stop().await;
+}

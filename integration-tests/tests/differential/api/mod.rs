@@ -1,6 +1,7 @@
 //! Our API server and upstream's get the same requests and must send the same responses.
 
 mod accepted;
+mod cel_costs;
 mod compare;
 mod history;
 mod objects;

@@ -20,7 +20,8 @@ pub struct Url {
 
 pub(super) const FUNCTIONS: &[Function] = &[
     f("url", make, Cost::Scan, "(string)URL"),
-    f("isURL", is_url, Cost::Scan, "(string)bool"),
+    // Upstream charges `url` by length, but not `isURL`, and published CRDs rely on that.
+    f("isURL", is_url, ONE, "(string)bool"),
     f(
         "getScheme",
         |a, l| part(a, l, |u| u.scheme.clone()),
