@@ -4,6 +4,7 @@
 pub mod aggregation;
 mod calls;
 pub mod console;
+mod expiring;
 pub mod flowcontrol;
 pub mod grpc;
 pub mod http;

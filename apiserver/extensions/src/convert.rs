@@ -18,10 +18,8 @@ use super::schema::metadata;
 
 /// Timeout for a whole call, as upstream.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum response size in bytes: a page of objects.
+/// Maximum response size in bytes.
 const MAX_RESPONSE_SIZE: usize = 64 << 20;
-/// Maximum number of objects in one review.
-pub const BATCH: usize = 500;
 const MAX_CACHED_CLIENTS: usize = 256;
 
 /// The webhooks of all CRDs, each with its connections.

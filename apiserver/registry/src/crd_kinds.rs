@@ -32,6 +32,7 @@ pub fn kind_for_version(definition: &Arc<CompiledCrd>, index: usize) -> Option<A
         prefix: format!("{}/{}/", definition.group, definition.names.plural),
         storage: info.clone(),
         gated_fields: Default::default(),
+        conversions: Default::default(),
         info,
         strategy: KindStrategy::Custom(Arc::new(custom)),
     }))

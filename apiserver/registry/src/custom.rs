@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use api::Error;
 use bytes::Bytes;
-use extensions::convert::{BATCH, SharedConversionWebhooks};
+use extensions::convert::SharedConversionWebhooks;
+use extensions::custom::CustomStrategy;
 use extensions::definition::{condition, list};
 use serde_json::Value;
 use store::{ListQuery, MAX_VALUE_BYTES, ReadAt, StoreEntry};
@@ -21,54 +22,36 @@ use super::{AuthorizedRequest, Registry, ServedResource};
 /// How long a request waits for an established CRD to reach this server's catalog.
 const NEW_KIND_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Converts entries to the requested version.
+/// Converts entries to the requested version in one review.
 ///
 /// # Errors
-/// 500 if a webhook fails.
-pub(super) async fn convert_entries(
+/// 500 if the webhook fails.
+pub(super) async fn call_webhook(
     webhooks: &SharedConversionWebhooks,
-    kind: &ServedResource,
-    mut entries: Vec<Arc<StoreEntry>>,
+    custom: &CustomStrategy,
+    entries: &[Arc<StoreEntry>],
 ) -> Result<Vec<Arc<StoreEntry>>, Error> {
-    let Some(custom) = kind.custom() else {
-        return Ok(entries);
-    };
-    let foreign: Vec<usize> = (0..entries.len())
-        .filter(|index| custom.needs_webhook(&entries[*index].value))
-        .collect();
-    for part in foreign.chunks(BATCH) {
-        let objects = part.iter().map(|index| custom.as_written(&entries[*index].value));
-        let objects = objects.collect::<Result<Vec<Value>, Error>>()?;
-        let converted = webhooks.convert(custom, &custom.version().name, objects).await?;
-        for (index, mut object) in part.iter().zip(converted) {
-            let old = &entries[*index];
-            custom.normalize(&mut object).map_err(Error::internal)?;
-            let value = api::codec::set_resource_version(&custom.encode(&object)?, old.revision);
-            entries[*index] = Arc::new(StoreEntry::new(
-                old.key.clone(),
-                old.create_revision,
-                old.revision,
-                value.into(),
-                old.expires_at,
-            ));
-        }
+    let objects = entries
+        .iter()
+        .map(|entry| custom.as_written(&entry.value))
+        .collect::<Result<Vec<Value>, Error>>()?;
+    let objects = webhooks.convert(custom, &custom.version().name, objects).await?;
+    let mut converted = Vec::with_capacity(entries.len());
+    for (old, mut object) in entries.iter().zip(objects) {
+        custom.normalize(&mut object).map_err(Error::internal)?;
+        let value = api::codec::set_resource_version(&custom.encode(&object)?, old.revision);
+        converted.push(Arc::new(StoreEntry::new(
+            old.key.clone(),
+            old.create_revision,
+            old.revision,
+            value.into(),
+            old.expires_at,
+        )));
     }
-    Ok(entries)
+    Ok(converted)
 }
 
 impl Registry {
-    /// Converts entries to the requested version.
-    ///
-    /// # Errors
-    /// 500 if a webhook fails.
-    pub(super) async fn convert_entries(
-        &self,
-        kind: &ServedResource,
-        entries: Vec<Arc<StoreEntry>>,
-    ) -> Result<Vec<Arc<StoreEntry>>, Error> {
-        convert_entries(self.catalog.webhooks(), kind, entries).await
-    }
-
     /// Converts one entry to the requested version.
     ///
     /// # Errors
@@ -78,11 +61,11 @@ impl Registry {
         kind: &ServedResource,
         entry: Arc<StoreEntry>,
     ) -> Result<Arc<StoreEntry>, Error> {
-        if kind.custom().is_none() {
+        let Some(custom) = kind.custom().filter(|custom| custom.needs_webhook(&entry.value)) else {
             return Ok(entry);
-        }
-        let shown = self.convert_entries(kind, vec![entry]).await?.pop();
-        shown.ok_or_else(|| Error::internal("conversion lost an object"))
+        };
+        let converted = call_webhook(self.catalog.webhooks(), custom, &[entry]).await?.pop();
+        converted.ok_or_else(|| Error::internal("conversion lost an object"))
     }
 
     /// Encodes an object of the requested version for storage, without a resource version.

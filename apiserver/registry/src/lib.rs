@@ -28,6 +28,7 @@ use types::{meta, text};
 pub mod admission;
 pub mod apply;
 mod autoscaling_v1_metrics;
+mod batch;
 pub mod catalog;
 mod conversion_cache;
 pub mod convert;
@@ -50,6 +51,7 @@ pub mod runtime_config;
 pub mod scale;
 mod select;
 pub mod served;
+mod shared_conversion;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 mod unsafe_delete;
@@ -332,6 +334,7 @@ pub struct ServedResource {
     /// Store key prefix of all its objects, such as `core/pods/`.
     pub prefix: String,
     gated_fields: gated_fields::GatedFields,
+    conversions: shared_conversion::SharedConversions,
 }
 
 /// 406 for custom objects in protobuf.
@@ -592,6 +595,7 @@ fn register(info: &Arc<ResourceInfo>, all: &[Arc<ResourceInfo>]) -> ServedResour
     ServedResource {
         prefix: format!("{group}/{}/", storage.resource),
         gated_fields: gated_fields::GatedFields::of(storage.message),
+        conversions: Default::default(),
         info: info.clone(),
         storage,
         strategy: KindStrategy::BuiltIn(strategy),

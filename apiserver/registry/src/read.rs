@@ -12,9 +12,8 @@ use store::{ListQuery, ReadAt, Revision, StoreEntry, StoreError};
 use types::errors::store_error;
 use types::options::ListOptions;
 
-use super::redaction;
 use super::select::SelectionPredicate;
-use super::{AuthorizedRequest, Registry, ServedResource};
+use super::{AuthorizedRequest, Registry, ServedResource, conversion_cache, redaction, shared_conversion};
 
 /// Entries read at a time when a selector may filter out any number of them.
 const LIST_CHUNK_SIZE: usize = 500;
@@ -76,9 +75,32 @@ impl Registry {
         if redaction::applies_to(access) {
             page.entries
                 .iter_mut()
-                .for_each(|entry| *entry = redaction::redact_pod(entry));
+                .for_each(|entry| *entry = redaction::shared_redacted_pod(entry));
         }
         Ok(page)
+    }
+
+    /// The entries for a watch's initial events, and their revision. The watch converts and redacts them as it sends
+    /// them. Those that may need a webhook are not filtered yet.
+    pub(super) async fn initial_entries(
+        &self,
+        access: &AuthorizedRequest,
+        prefix: &str,
+        options: &ListOptions,
+    ) -> Result<(Vec<Arc<StoreEntry>>, Revision), Error> {
+        if !conversion_cache::may_be_needed(&access.kind) {
+            let page = self.list_unredacted(access, options).await?;
+            return Ok((page.entries, page.revision));
+        }
+        let (at, _) = self.list_start(options)?;
+        let query = ListQuery {
+            prefix,
+            start_after: None,
+            limit: 0,
+            at,
+        };
+        let list = self.store.list(query).await.map_err(store_error)?;
+        Ok((list.entries, list.revision))
     }
 
     async fn list_unredacted(&self, access: &AuthorizedRequest, options: &ListOptions) -> Result<ListPage, Error> {
@@ -129,7 +151,14 @@ impl Registry {
             query_at = ReadAt::Exact(answer.revision);
             let total = answer.entries.len();
             let mut taken = 0;
-            for entry in self.convert_entries(&access.kind, answer.entries).await? {
+            let mut entries = answer.entries;
+            if conversion_cache::may_be_needed(&access.kind) {
+                shared_conversion::convert_missing(self.catalog.webhooks(), &access.kind, entries.clone()).await?;
+                for entry in &mut entries {
+                    *entry = shared_conversion::converted(&access.kind, entry);
+                }
+            }
+            for entry in entries {
                 if wanted > 0 && page.entries.len() == wanted {
                     break;
                 }

@@ -4,9 +4,9 @@
 //! compromising one node would expose the environment of every container in the cluster, which the kubelet's own
 //! certificate does not allow.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
-use store::StoreEntry;
+use store::{EntryView, StoreEntry};
 
 use crate::AuthorizedRequest;
 use crate::partial::{FieldProjection, project};
@@ -59,6 +59,16 @@ const POD_FIELDS: &[FieldProjection] = &[
 pub(crate) fn applies_to(access: &AuthorizedRequest) -> bool {
     let asked = &access.attributes;
     access.user.name == KUBE_PROXY_USER && asked.group.is_empty() && asked.resource == "pods"
+}
+
+/// Like [`redact_pod`], for lists. A list holds all its pods at once, so the lists of all nodes share one copy.
+pub(crate) fn shared_redacted_pod(pod: &StoreEntry) -> Arc<StoreEntry> {
+    static REDACTED: LazyLock<EntryView> = LazyLock::new(EntryView::default);
+    REDACTED.get(pod).unwrap_or_else(|| {
+        let redacted = redact_pod(pod);
+        REDACTED.insert(pod, redacted.clone());
+        redacted
+    })
 }
 
 /// The pod as kube-proxy sees it. Malformed bytes yield an empty pod.

@@ -93,12 +93,6 @@ impl SelectionPredicate {
         self.labels.is_empty() && self.fields.is_empty()
     }
 
-    /// Whether the result depends on the version that an object is served in.
-    pub(crate) fn depends_on_version(&self) -> bool {
-        let of_kind = |requirement: &FieldRequirement| matches!(requirement.source, FieldSource::Strategy(_));
-        self.fields.iter().any(of_kind)
-    }
-
     /// The key prefix of all possible matches: a single object's key if a name is selected and its namespace is known.
     pub(crate) fn prefix(&self, access: &AuthorizedRequest) -> String {
         match &self.name {

@@ -4,22 +4,21 @@
 //! encoded frame among all watchers; encoding is left to the front ends.
 
 use std::collections::VecDeque;
+use std::pin::Pin;
 use std::sync::Arc;
 
 use api::{Error, FieldError};
 use bytes::Bytes;
 use extensions::convert::SharedConversionWebhooks;
-use extensions::definition::ConversionStrategy;
 use store::{EntryChange, Revision, StoreEntry, StoreError, StoreEvent, StoreWatcher};
 use tokio_util::sync::CancellationToken;
 use types::errors::store_error;
 use types::options::{ListOptions, WatchOptions};
 
-use super::custom::convert_entries;
+use super::batch::BatchLimit;
 use super::read::{check_option_errors, parse_revision};
-use super::redaction;
 use super::select::SelectionPredicate;
-use super::{AuthorizedRequest, Registry, ServedResource};
+use super::{AuthorizedRequest, Registry, ServedResource, conversion_cache, redaction, shared_conversion};
 
 /// What happened to an object, from the watcher's point of view.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -94,15 +93,22 @@ pub fn entry_at_revision(entry: &Arc<StoreEntry>, revision: Option<Revision>) ->
     }
 }
 
-/// Initial events are delivered in batches because the consumer copies each batch.
-const INITIAL_BATCH_SIZE: usize = 256;
+/// The consumer encodes each batch into one buffer, which it holds until the client has read it.
+const BATCH_LIMIT: BatchLimit = BatchLimit {
+    objects: 256,
+    bytes: 256 << 10,
+};
+
+type BatchConversion = Pin<Box<dyn Future<Output = Result<(), Error>> + Send>>;
 
 pub struct ResourceWatch {
     pub kind: Arc<ServedResource>,
-    initial: VecDeque<WatcherEvent>,
+    /// Events still to be delivered. They point to the store's entries and hold no copies. A webhook can change what
+    /// the selectors see, so its kinds are filtered on the way out, and all others on the way in.
+    pending: VecDeque<WatcherEvent>,
     watcher: StoreWatcher,
-    /// Events that wait for a conversion webhook. They stay here until it answers, because `next` may be cancelled.
-    converting: Vec<Arc<StoreEvent>>,
+    /// The conversion of the first pending batch. Kept here so that cancelling `next` does not restart it.
+    conversion: Option<BatchConversion>,
     filter: SelectionPredicate,
     bookmarks: bool,
     /// The revision that the watch started after.
@@ -112,7 +118,7 @@ pub struct ResourceWatch {
     /// Cancelled when the kind's CRD changes.
     retired: CancellationToken,
     /// Whether the caller gets redacted pods.
-    glimpses: bool,
+    is_redacted: bool,
 }
 
 impl ResourceWatch {
@@ -121,111 +127,114 @@ impl ResourceWatch {
     /// # Errors
     /// 410 if the watcher was too slow. An error ends the watch.
     pub async fn next(&mut self) -> Option<Result<Vec<WatcherEvent>, Error>> {
-        if !self.initial.is_empty() {
-            let portion = self
-                .initial
-                .drain(..INITIAL_BATCH_SIZE.min(self.initial.len()))
-                .collect();
-            if self.initial.is_empty() {
-                self.initial.shrink_to_fit();
-            }
-            return Some(Ok(portion));
-        }
         loop {
-            if let Some(webhooks) = self.webhooks.as_ref().filter(|_| !self.converting.is_empty()) {
-                let events = self.convert_events(webhooks, self.converting.clone()).await;
-                self.converting = Vec::new();
-                if !events.as_ref().is_ok_and(Vec::is_empty) {
-                    return Some(events);
+            while !self.pending.is_empty() {
+                let batch = self.take_batch().await;
+                if !batch.as_ref().is_ok_and(Vec::is_empty) {
+                    return Some(batch);
                 }
             }
-            let batch = tokio::select! {
+            let events = tokio::select! {
                 // Deliver events from before the CRD change first.
                 biased;
-                batch = self.watcher.next() => batch?,
+                events = self.watcher.next() => events?,
                 () = self.retired.cancelled() => return None,
             };
-            let batch = match batch {
-                Ok(batch) => batch,
+            match events {
+                Ok(events) => {
+                    self.pending = events
+                        .into_iter()
+                        .filter_map(|event| self.filter_event(event))
+                        .collect()
+                }
                 Err(error) => return Some(Err(watch_error(error, self.from))),
-            };
-            if self.webhooks.is_some() {
-                self.converting = batch;
-                continue;
-            }
-            match self.filter_events(batch) {
-                events if events.is_empty() => {}
-                events if self.glimpses => return Some(Ok(events.iter().map(redact_event).collect())),
-                events => return Some(Ok(events)),
             }
         }
     }
 
-    fn filter_events(&self, batch: Vec<Arc<StoreEvent>>) -> Vec<WatcherEvent> {
-        batch.into_iter().filter_map(|event| self.filter_event(event)).collect()
-    }
-
-    /// Filters events and converts their objects to the requested version.
-    async fn convert_events(
-        &self,
-        webhooks: &SharedConversionWebhooks,
-        batch: Vec<Arc<StoreEvent>>,
-    ) -> Result<Vec<WatcherEvent>, Error> {
-        if self.filter.depends_on_version() {
-            return self.filter_converted(webhooks, batch).await;
-        }
-        let events = self.filter_events(batch);
-        let mut presented = Vec::with_capacity(events.len());
-        for event in events {
-            let Some((kind, entry, revision)) = event.parts() else {
-                presented.push(event);
-                continue;
-            };
-            let shown = convert_entries(webhooks, &self.kind, vec![entry.clone()]).await?;
-            presented.extend(
-                shown
-                    .into_iter()
-                    .map(|entry| WatcherEvent::Own { kind, entry, revision }),
-            );
-        }
-        Ok(presented)
-    }
-
-    /// Filters events when the selectors refer to fields that only the converted objects have.
-    async fn filter_converted(
-        &self,
-        webhooks: &SharedConversionWebhooks,
-        batch: Vec<Arc<StoreEvent>>,
-    ) -> Result<Vec<WatcherEvent>, Error> {
-        let news = batch.iter().filter(|event| event.revision > self.from);
-        let sides: Vec<_> = news
-            .map(|event| (event.revision, event.change.previous(), event.change.current()))
-            .collect();
-        let entries = sides.iter().flat_map(|(_, previous, current)| [*previous, *current]);
-        let entries = entries.flatten().cloned().collect();
-        let mut shown = convert_entries(webhooks, &self.kind, entries).await?.into_iter();
-        let mut passing = |side: Option<&Arc<StoreEntry>>| {
-            let entry = side.and_then(|_| shown.next());
-            entry.filter(|entry| self.filter.matches(&entry.value))
+    /// Removes the first batch from `pending`, in the form that the client gets. Cancel-safe.
+    async fn take_batch(&mut self) -> Result<Vec<WatcherEvent>, Error> {
+        let count = BATCH_LIMIT.fitting(self.pending.iter().map(|event| self.event_size(event)));
+        self.convert_pending(count).await?;
+        let batch: Vec<_> = if count == self.pending.len() {
+            std::mem::take(&mut self.pending).into()
+        } else {
+            self.pending.drain(..count).collect()
         };
-        let mut events = Vec::new();
-        for (revision, previous, current) in sides {
-            let (kind, entry, revision) = match (passing(previous), passing(current)) {
-                (None, None) => continue,
-                (None, Some(entry)) => (WatchEventType::Added, entry, None),
-                (Some(_), Some(entry)) => (WatchEventType::Modified, entry, None),
-                (Some(entry), None) => (WatchEventType::Deleted, entry, Some(revision)),
-            };
-            events.push(WatcherEvent::Own { kind, entry, revision });
+        Ok(if self.webhooks.is_some() {
+            batch.iter().filter_map(|event| self.filter_converted(event)).collect()
+        } else if self.is_redacted {
+            batch.iter().map(redact_event).collect()
+        } else {
+            batch
+        })
+    }
+
+    fn event_size(&self, event: &WatcherEvent) -> usize {
+        self.needed_entries(event).map(|entry| entry.value.len()).sum()
+    }
+
+    /// The event's object, and the one that it replaced if that is still to be filtered.
+    fn needed_entries<'a>(&self, event: &'a WatcherEvent) -> impl Iterator<Item = &'a Arc<StoreEntry>> {
+        let object = event.parts().map(|(_, entry, _)| entry);
+        self.unfiltered_previous(event).into_iter().chain(object)
+    }
+
+    fn unfiltered_previous<'a>(&self, event: &'a WatcherEvent) -> Option<&'a Arc<StoreEntry>> {
+        match event {
+            WatcherEvent::Shared(event) if self.webhooks.is_some() && !self.filter.is_empty() => {
+                event.change.current().and(event.change.previous())
+            }
+            _ => None,
         }
-        Ok(events)
+    }
+
+    /// Waits until the objects of the first `count` pending events are converted. Cancel-safe.
+    async fn convert_pending(&mut self, count: usize) -> Result<(), Error> {
+        let Some(webhooks) = self.webhooks.clone() else {
+            return Ok(());
+        };
+        let mut entries = Vec::new();
+        for event in self.pending.range(..count) {
+            entries.extend(self.needed_entries(event).cloned());
+        }
+        // One event's object can be the previous object of a later one.
+        entries.sort_unstable_by_key(|entry| entry.revision);
+        entries.dedup_by(|a, b| Arc::ptr_eq(a, b));
+        let kind = self.kind.clone();
+        let conversion = self.conversion.get_or_insert_with(|| {
+            Box::pin(async move { shared_conversion::convert_missing(&webhooks, &kind, entries).await })
+        });
+        let result = conversion.await;
+        self.conversion = None;
+        result
+    }
+
+    /// Applies the selectors to an event whose objects have been converted.
+    fn filter_converted(&self, event: &WatcherEvent) -> Option<WatcherEvent> {
+        let Some((kind, stored, revision)) = event.parts() else {
+            return Some(event.clone());
+        };
+        let selected = |entry| {
+            Some(shared_conversion::converted(&self.kind, entry)).filter(|entry| self.filter.matches(&entry.value))
+        };
+        let Some(previous) = self.unfiltered_previous(event) else {
+            return selected(stored).map(|entry| WatcherEvent::Own { kind, entry, revision });
+        };
+        let (kind, entry, revision) = match (selected(previous), selected(stored)) {
+            (None, None) => return None,
+            (None, Some(entry)) => (WatchEventType::Added, entry, None),
+            (Some(_), Some(entry)) => (WatchEventType::Modified, entry, None),
+            (Some(entry), None) => (WatchEventType::Deleted, entry, Some(stored.revision)),
+        };
+        Some(WatcherEvent::Own { kind, entry, revision })
     }
 
     /// A bookmark at the current revision, if the caller requested bookmarks.
     pub fn bookmark(&mut self) -> Option<WatcherEvent> {
         let revision = self.watcher.progress();
         // A client resuming from it would miss the events that are still to be sent.
-        let is_drained = self.initial.is_empty() && self.converting.is_empty();
+        let is_drained = self.pending.is_empty();
         (self.bookmarks && is_drained && revision > 0 && revision >= self.from).then_some(WatcherEvent::Bookmark {
             revision,
             initial: false,
@@ -237,7 +246,7 @@ impl ResourceWatch {
         if event.revision <= self.from {
             return None;
         }
-        if self.filter.is_empty() {
+        if self.filter.is_empty() || self.webhooks.is_some() {
             return Some(WatcherEvent::Shared(event));
         }
         let passes = |entry: Option<&Arc<StoreEntry>>| entry.is_some_and(|entry| self.filter.matches(&entry.value));
@@ -295,6 +304,7 @@ impl Registry {
         validate_watch_options(options)?;
         let after = parse_revision(&options.resource_version)?;
         let initial = options.send_initial_events.unwrap_or(matches!(after, None | Some(0)));
+        let prefix = filter.prefix(access);
         let mut events = VecDeque::new();
         let revision = match (initial, after) {
             (false, Some(revision)) if revision > 0 => revision,
@@ -306,8 +316,8 @@ impl Registry {
                     resource_version: options.resource_version.clone(),
                     ..ListOptions::default()
                 };
-                let page = self.list(access, &list).await?;
-                let added = page.entries.into_iter().map(|entry| WatcherEvent::Own {
+                let (entries, revision) = self.initial_entries(access, &prefix, &list).await?;
+                let added = entries.into_iter().map(|entry| WatcherEvent::Own {
                     kind: WatchEventType::Added,
                     entry,
                     revision: None,
@@ -315,17 +325,17 @@ impl Registry {
                 events.extend(added);
                 if options.send_initial_events == Some(true) && options.allow_bookmarks {
                     events.push_back(WatcherEvent::Bookmark {
-                        revision: page.revision,
+                        revision,
                         initial: true,
                     });
                 }
-                page.revision
+                revision
             }
         };
         let custom = access.kind.custom();
         // The client's revision may come from a replica that is ahead. Events that it has already seen are skipped
         // when they arrive here.
-        let (prefix, after) = (filter.prefix(access), revision.min(self.store.revision()));
+        let after = revision.min(self.store.revision());
         let watcher = match filter.topic() {
             Some(topic) => self.store.watch_topic(&prefix, topic, after),
             None => self.store.watch(&prefix, after),
@@ -333,17 +343,15 @@ impl Registry {
         let watcher = watcher.map_err(|error| watch_error(error, revision))?;
         Ok(ResourceWatch {
             kind: access.kind.clone(),
-            initial: events,
+            pending: events,
             watcher,
-            converting: Vec::new(),
+            conversion: None,
             filter,
             bookmarks: options.allow_bookmarks,
             from: revision,
-            webhooks: custom
-                .filter(|custom| custom.definition.conversion != ConversionStrategy::None)
-                .map(|_| self.catalog.webhooks().clone()),
+            webhooks: conversion_cache::may_be_needed(&access.kind).then(|| self.catalog.webhooks().clone()),
             retired: custom.map_or_else(CancellationToken::new, |custom| custom.definition.retired.clone()),
-            glimpses: redaction::applies_to(access),
+            is_redacted: redaction::applies_to(access),
         })
     }
 }

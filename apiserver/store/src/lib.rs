@@ -19,6 +19,7 @@ pub mod state;
 pub mod steps;
 mod topic_index;
 pub mod vault;
+mod view;
 mod watch;
 
 use std::sync::{Arc, OnceLock, Weak};
@@ -30,6 +31,7 @@ use parking_lot::Mutex;
 pub use machine::StoreStateMachine;
 pub use memory::MemoryStore;
 pub use state::HistoryWindow;
+pub use view::EntryView;
 pub use watch::{StoreWatcher, WatchTopic};
 
 /// A point in the store's history. `0` is the empty store.
@@ -54,6 +56,7 @@ pub struct StoreEntry {
     /// Unix time in seconds after which the key is deleted.
     pub expires_at: Option<i64>,
     json: Mutex<Weak<Bytes>>,
+    derived: view::DerivedEntries,
 }
 
 impl StoreEntry {
@@ -71,6 +74,7 @@ impl StoreEntry {
             value,
             expires_at,
             json: Mutex::default(),
+            derived: OnceLock::new(),
         }
     }
 

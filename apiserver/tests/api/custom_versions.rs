@@ -1,5 +1,7 @@
 //! Versions of custom resources: defaults, deprecation, conversion webhooks and managed fields.
 
+use std::sync::{Arc, Mutex};
+
 use ::http::{Method, StatusCode};
 use api::At;
 use http_body_util::BodyExt;
@@ -384,4 +386,88 @@ async fn bookmark_does_not_skip_an_event_that_is_being_converted() {
     assert_eq!(watch.into_body().collect().await.unwrap().to_bytes(), "");
     drop(unanswered);
     server.task.await.unwrap().unwrap();
+}
+
+/// Installs the CRD with a webhook that fails for the object `unconvertible`. Returns the object count of each review.
+async fn establish_with_recording_webhook(admin: &TestClient) -> Arc<Mutex<Vec<usize>>> {
+    let reviews = Arc::new(Mutex::new(Vec::new()));
+    let recorded = reviews.clone();
+    let hook = tls_server::serve(&["localhost"], move |request| {
+        let mut review = convert(&request.body);
+        let objects = review["response"]["convertedObjects"].as_array().unwrap();
+        recorded.lock().unwrap().push(objects.len());
+        if objects
+            .iter()
+            .any(|object| object["metadata"]["name"] == "unconvertible")
+        {
+            review["response"]["result"]["status"] = "Failed".into();
+        }
+        (StatusCode::OK, Vec::new(), review.to_string().into())
+    })
+    .await;
+    establish(admin, two_version_crd(hook.address.port(), &hook.bundle)).await;
+    reviews
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watches_and_lists_share_conversions_until_the_crd_changes() {
+    let (server, admin) = TestApiServer::start().await;
+    let reviews = establish_with_recording_webhook(&admin).await;
+    let mut watches = Vec::new();
+    for _ in 0..5 {
+        watches.push(WatchStream::watch(&admin, &format!("{FOOS2}?watch=true")).await);
+    }
+    for name in ["a", "b", "c"] {
+        admin.create(FOOS, foo(name, json!({"color": "red"}))).await;
+        for watch in &mut watches {
+            assert_eq!(watch.next().await.unwrap()["object"]["spec"]["paint"], "red");
+        }
+    }
+    assert_eq!(admin.get(FOOS2).await.1["items"][2]["spec"]["paint"], "red");
+    assert_eq!(*reviews.lock().unwrap(), [1, 1, 1]);
+
+    let change = json!([{"op": "add", "path": "/spec/versions/1/deprecated", "value": true}]);
+    patch(
+        &admin,
+        &format!("{CRDS}/foos.a.example"),
+        "application/json-patch+json",
+        change,
+    )
+    .await;
+    assert_eq!(watches[0].next().await, None);
+    admin.get(FOOS2).await;
+    assert_eq!(*reviews.lock().unwrap(), [1, 1, 1, 3]);
+    server.stop().await;
+}
+
+fn large_foo(name: &str) -> Value {
+    foo(name, json!({"color": "red", "free": {"text": "x".repeat(400_000)}}))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn conversion_reviews_are_bounded_by_size() {
+    let (server, admin) = TestApiServer::start().await;
+    let reviews = establish_with_recording_webhook(&admin).await;
+    for name in ["a", "b", "c", "d", "e"] {
+        admin.create(FOOS, large_foo(name)).await;
+    }
+    assert_eq!(admin.get(FOOS2).await.1["items"][4]["spec"]["paint"], "red");
+    assert_eq!(*reviews.lock().unwrap(), [2, 2, 1]);
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn converted_events_do_not_wait_for_later_batches() {
+    let (server, admin) = TestApiServer::start().await;
+    establish_with_recording_webhook(&admin).await;
+    let (_, list) = admin.get(FOOS).await;
+    for name in ["a", "unconvertible"] {
+        admin.create(FOOS, large_foo(name)).await;
+    }
+    for revision in [list["metadata"]["resourceVersion"].as_str().unwrap(), "0"] {
+        let mut watch = WatchStream::watch(&admin, &format!("{FOOS2}?watch=true&resourceVersion={revision}")).await;
+        assert_eq!(watch.next().await.unwrap()["object"]["spec"]["paint"], "red");
+        assert_eq!(watch.next().await.unwrap()["object"]["code"], 500);
+    }
+    server.stop().await;
 }

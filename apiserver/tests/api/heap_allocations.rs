@@ -10,6 +10,7 @@ use crate::TestApiServer;
 
 thread_local! {
     static COUNT: Cell<usize> = const { Cell::new(0) };
+    pub(super) static LARGEST_ALLOCATION: Cell<usize> = const { Cell::new(0) };
 }
 
 struct CountingAllocator;
@@ -18,6 +19,7 @@ struct CountingAllocator;
 unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         COUNT.set(COUNT.get() + 1);
+        LARGEST_ALLOCATION.set(LARGEST_ALLOCATION.get().max(layout.size()));
         // SAFETY: the caller's contract is the same.
         unsafe { System.alloc(layout) }
     }

@@ -20,6 +20,7 @@ mod http;
 mod kinds;
 mod kubelet;
 mod large;
+mod large_reads;
 mod lifecycle;
 mod managers;
 mod members;

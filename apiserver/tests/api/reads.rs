@@ -572,3 +572,28 @@ async fn browser_can_watch_over_websocket() {
     assert_eq!(frames[4 + length], 0x88);
     server.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn revision_errors_are_websocket_messages() {
+    let (server, admin) = TestApiServer::start_with(|_, settings| {
+        settings.etcd_compaction_interval = Some("100ms".into());
+    })
+    .await;
+    let exact = format!("{MAPS}?resourceVersion=2&resourceVersionMatch=Exact");
+    super::custom::until(&admin, &exact, |code, _| code == 410).await;
+    for (query, code) in [
+        ("resourceVersion=2", 410),
+        (
+            "resourceVersion=99999999&sendInitialEvents=true&resourceVersionMatch=NotOlderThan",
+            504,
+        ),
+    ] {
+        let (socket, _) = super::streams::websocket(&admin, &format!("{MAPS}?watch=1&{query}"), "").await;
+        let messages = super::streams::rest(socket).await;
+        assert_eq!(messages.len(), 1);
+        let event = value(messages[0].to_text().unwrap().as_bytes());
+        assert_eq!(event["type"], "ERROR");
+        assert_eq!(event["object"]["code"], code);
+    }
+    server.stop().await;
+}

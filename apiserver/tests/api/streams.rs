@@ -14,7 +14,7 @@ use crate::{TestApiServer, TestClient};
 type Socket = WebSocketStream<tokio_rustls::client::TlsStream<tokio::net::TcpStream>>;
 
 /// Opens a WebSocket and returns the negotiated subprotocol.
-async fn websocket(client: &TestClient, path: &str, protocols: &str) -> (Socket, String) {
+pub(super) async fn websocket(client: &TestClient, path: &str, protocols: &str) -> (Socket, String) {
     let tls = ClientTls::load(client.files.clone())
         .unwrap()
         .config(&["http/1.1"])
@@ -37,7 +37,7 @@ async fn websocket(client: &TestClient, path: &str, protocols: &str) -> (Socket,
 }
 
 /// Reads all messages up to a clean close.
-async fn rest(mut socket: Socket) -> Vec<Message> {
+pub(super) async fn rest(mut socket: Socket) -> Vec<Message> {
     let mut heard = Vec::new();
     while let Some(message) = socket.next().await {
         match message.unwrap() {

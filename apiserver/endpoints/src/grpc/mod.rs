@@ -2,6 +2,7 @@
 //! module.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use access::audit;
 use api::Error;
@@ -31,12 +32,15 @@ mod watch;
 pub use services::GrpcServices;
 
 use crate::calls::{self, CallResult, PatchOperation, WriteBody};
+use crate::expiring::ExpiringStream;
 use crate::flowcontrol;
 use crate::http::body;
 use crate::http::request_info::named_by_selector;
 
 /// Total size of the objects in one `ListReply`, in bytes; well below tonic's message limit of 4 MiB.
 const LIST_CHUNK: usize = 1 << 20;
+/// An unread list keeps deleted objects in memory. The limit is long because a daemon on a slow link must finish.
+const LIST_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Maximum request size in bytes; sized for a batch of statuses.
 const REQUEST_LIMIT: usize = 16 << 20;
 /// Concurrency of a batch call's items, which then share one Raft log entry.
@@ -312,7 +316,8 @@ impl ClusterService {
             }
             Some(Ok(reply))
         });
-        Ok(stream::iter(replies).boxed())
+        let timeout = Err(Status::deadline_exceeded("the list was not read in time"));
+        Ok(ExpiringStream::new(stream::iter(replies), LIST_TIMEOUT, Some(timeout)).boxed())
     }
 
     async fn bind_one(&self, user: Arc<UserInfo>, binding: Binding) -> Result<(), Error> {

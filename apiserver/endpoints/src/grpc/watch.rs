@@ -1,4 +1,4 @@
-//! A watch as a stream of replies: one message carries every event that was ready.
+//! A watch as a stream of replies: one message per batch of events.
 
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::{encode_status, status};
+use crate::expiring::ExpiringStream;
 
 const BOOKMARK_EVERY: Duration = Duration::from_secs(60);
 /// Maximum watch duration in seconds, so that load rebalances to restarted servers.
@@ -19,7 +20,6 @@ const MAX_WATCH_SECONDS: i64 = 3600;
 
 struct GrpcWatch {
     watch: ResourceWatch,
-    deadline: Instant,
     bookmark: Instant,
     shutdown: Shutdown,
     finished: bool,
@@ -35,19 +35,17 @@ pub(crate) fn replies(
     } else {
         MAX_WATCH_SECONDS
     };
-    let now = Instant::now();
-    let deadline = now + Duration::from_secs(seconds.unsigned_abs());
     let running = GrpcWatch {
         watch,
-        deadline,
-        bookmark: now + BOOKMARK_EVERY,
+        bookmark: Instant::now() + BOOKMARK_EVERY,
         shutdown,
         finished: false,
     };
-    futures_util::stream::unfold(running, |mut running| async move {
+    let replies = futures_util::stream::unfold(running, |mut running| async move {
         let reply = running.next().await?;
         Some((reply, running))
-    })
+    });
+    ExpiringStream::new(replies, Duration::from_secs(seconds.unsigned_abs()), None)
 }
 
 impl GrpcWatch {
@@ -65,7 +63,6 @@ impl GrpcWatch {
                         None => continue,
                     }
                 }
-                () = tokio::time::sleep_until(self.deadline) => return None,
                 () = self.shutdown.cancelled() => {
                     // With a current revision, the client can resume after the restart instead of relisting.
                     self.finished = true;

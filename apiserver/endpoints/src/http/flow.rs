@@ -1,17 +1,13 @@
 //! Priority and fairness layer: a request waits for a seat and holds it until the response is sent.
 
-use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use api::Error;
-use bytes::Bytes;
+use futures_util::StreamExt;
 use http::{HeaderName, HeaderValue, StatusCode, header};
-use http_body::{Body as _, Frame, SizeHint};
-use http_body_util::BodyExt;
-use parking_lot::Mutex;
-use tokio::task::JoinHandle;
+use http_body::Body as _;
+use http_body_util::{BodyExt, BodyStream, StreamBody};
 use tower::ServiceExt;
 use types::access::RequestAttributes;
 
@@ -21,6 +17,7 @@ use super::layer::Next;
 use super::metrics::QueueWait;
 use super::router::{info, is_grpc, user};
 use super::timeout::REQUEST_TIMEOUT;
+use crate::expiring::ExpiringStream;
 use crate::flowcontrol::{self, ClassificationUids, TooManyRequests, call};
 
 /// The Raft service between API servers is never queued behind client requests.
@@ -57,7 +54,7 @@ pub(crate) async fn queue(state: Arc<ServerState>, request: Request, next: Next)
     if watch || response.body().size_hint().exact().is_some() {
         return Ok(response);
     }
-    Ok(response.map(|body| SeatedBody::new(body, permit, REQUEST_TIMEOUT).boxed_unsync()))
+    Ok(response.map(|body| seated_body(body, permit, REQUEST_TIMEOUT)))
 }
 
 /// Number of objects of the resource that a list or watch scans.
@@ -107,67 +104,18 @@ fn too_many() -> Response {
 ///
 /// After the request timeout both are dropped, so a client that does not read holds no resources and gets a truncated
 /// response.
-struct SeatedBody {
-    held: Arc<Mutex<SeatedBodyState>>,
-    timer: JoinHandle<()>,
-}
-
-#[derive(Default)]
-struct SeatedBodyState {
-    body: Option<Body>,
-    /// The task waiting for the next chunk of the body.
-    reader: Option<Waker>,
-}
-
-impl SeatedBody {
-    fn new(body: Body, seat: impl Send + 'static, limit: Duration) -> Self {
-        let held = Arc::new(Mutex::new(SeatedBodyState {
-            body: Some(body),
-            reader: None,
-        }));
-        let expiring = held.clone();
-        let timer = daemon::spawn(async move {
-            let _seat = seat;
-            tokio::time::sleep(limit).await;
-            let SeatedBodyState { reader, .. } = std::mem::take(&mut *expiring.lock());
-            reader.iter().for_each(Waker::wake_by_ref);
-        });
-        Self { held, timer }
-    }
-}
-
-impl Drop for SeatedBody {
-    fn drop(&mut self) {
-        self.timer.abort();
-    }
-}
-
-impl http_body::Body for SeatedBody {
-    type Data = Bytes;
-    type Error = BodyError;
-
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        let mut held = self.held.lock();
-        let Some(body) = held.body.as_mut() else {
-            return Poll::Ready(Some(Err("the response was not read in time".into())));
-        };
-        let polled = Pin::new(body).poll_frame(cx);
-        held.reader = polled.is_pending().then(|| cx.waker().clone());
-        polled
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.held.lock().body.as_ref().is_some_and(|body| body.is_end_stream())
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        let held = self.held.lock();
-        held.body.as_ref().map_or_else(SizeHint::new, |body| body.size_hint())
-    }
+fn seated_body(body: Body, seat: impl Send + 'static, limit: Duration) -> Body {
+    let frames = BodyStream::new(body).inspect(move |_| {
+        let _held = &seat;
+    });
+    let timeout = Err(BodyError::from("the response was not read in time"));
+    StreamBody::new(ExpiringStream::new(frames, limit, Some(timeout))).boxed_unsync()
 }
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+
     use super::*;
     use crate::http::body::stream;
 
@@ -179,7 +127,7 @@ mod tests {
             let _kept = kept;
             std::future::pending::<Result<Bytes, BodyError>>().await
         });
-        let mut body = SeatedBody::new(stream(endless), seat, Duration::from_millis(20));
+        let mut body = seated_body(stream(endless), seat, Duration::from_millis(20));
         // This also applies to a reader that is waiting for more data.
         assert!(body.frame().await.is_some_and(|frame| frame.is_err()));
         assert!(given_up.await.is_err() && dropped.await.is_err());

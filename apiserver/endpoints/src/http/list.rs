@@ -2,7 +2,6 @@
 
 use std::io::Write;
 use std::sync::Arc;
-use std::vec::IntoIter;
 
 use api::Error;
 use api::codec::{self, Encoding};
@@ -19,10 +18,9 @@ use types::table::IncludeObject;
 use types::wire;
 
 use super::body::{Body, BodyError, Response, build_response, full, json as json_answer, stream};
+use super::list_encoder::{CHUNK_SIZE, ListEncoder};
 use super::negotiate::{ResponseForm, ResponseFormat};
 use super::render::{self, GZIP_THRESHOLD, mark_compressed};
-
-const CHUNK_SIZE: usize = 64 << 10;
 
 /// Renders one page of a list.
 ///
@@ -41,8 +39,35 @@ pub(crate) fn list(
         let place = |entry: &Arc<StoreEntry>| kind.stored_value(entry).as_ref().map_or(i64::MAX, order);
         page.entries.sort_by_cached_key(place);
     }
-    let maker = ListEncoder::new(kind, page, format, include)?;
-    let (body, zipped) = send(maker, gzip)?;
+    let mut metadata = json!({"resourceVersion": page.revision.to_string()});
+    if !page.continue_.is_empty() {
+        metadata["continue"] = page.continue_.into();
+    }
+    if let Some(remaining) = page.remaining {
+        metadata["remainingItemCount"] = remaining.into();
+    }
+    let envelope = match format.encoding {
+        Encoding::Protobuf => proto_head(&kind, format.form, &page.entries, &metadata)?,
+        _ => json_envelope(&kind, format.form, &metadata),
+    };
+    let items = ItemEncoder::new(kind, format, include);
+    let chunks = ListEncoder::new(format, envelope, page.entries.into_iter(), move |entry, out| {
+        items.put(&entry, out)
+    })?;
+    response(chunks, format, gzip)
+}
+
+/// The response with the chunks of a list.
+///
+/// # Errors
+///
+/// One of the first items cannot be encoded.
+pub(crate) fn response(
+    chunks: impl Iterator<Item = Result<Bytes, Error>> + Send + 'static,
+    format: ResponseFormat,
+    gzip: bool,
+) -> Result<Response, Error> {
+    let (body, zipped) = send(chunks, gzip)?;
     let mut response = build_response(StatusCode::OK, format.content_type(), body);
     if zipped {
         mark_compressed(&mut response);
@@ -65,25 +90,19 @@ pub(crate) fn expired(error: &Error, token: &str, format: ResponseFormat) -> Res
 }
 
 /// Buffers small responses and streams large ones. Returns whether the body is compressed.
-fn send(mut maker: ListEncoder, gzip: bool) -> Result<(Body, bool), Error> {
-    let whole = maker.format.pretty || maker.format.encoding == Encoding::Yaml;
-    if whole {
-        let format = maker.format;
-        let mut json = Vec::new();
-        for chunk in maker {
-            json.extend_from_slice(&chunk?);
-        }
-        return Ok((full(format.text(json.into())?), false));
-    }
+fn send(
+    mut chunks: impl Iterator<Item = Result<Bytes, Error>> + Send + 'static,
+    gzip: bool,
+) -> Result<(Body, bool), Error> {
     let mut first = Vec::new();
     while first.len() < GZIP_THRESHOLD {
-        match maker.next() {
+        match chunks.next() {
             Some(chunk) => first.extend_from_slice(&chunk?),
             None => return Ok((full(first), false)),
         }
     }
     let chunks = std::iter::once(Ok(Bytes::from(first)))
-        .chain(maker)
+        .chain(chunks)
         .map(|chunk| chunk.map_err(BodyError::from));
     if !gzip {
         return Ok((stream(futures_util::stream::iter(chunks)), false));
@@ -125,39 +144,17 @@ impl<I: Iterator<Item = Result<Bytes, BodyError>>> Iterator for GzipChunks<I> {
     }
 }
 
-struct ListEncoder {
+struct ItemEncoder {
     kind: Arc<ServedResource>,
-    entries: IntoIter<Arc<StoreEntry>>,
     format: ResponseFormat,
     include: IncludeObject,
     /// The `kind` and `apiVersion` prefix to strip from each item.
     type_meta: Option<String>,
     now: Timestamp,
-    head: Option<Vec<u8>>,
-    tail: &'static [u8],
-    first: bool,
-    done: bool,
 }
 
-impl ListEncoder {
-    fn new(
-        kind: Arc<ServedResource>,
-        page: ListPage,
-        format: ResponseFormat,
-        include: IncludeObject,
-    ) -> Result<Self, Error> {
-        let mut metadata = json!({"resourceVersion": page.revision.to_string()});
-        if !page.continue_.is_empty() {
-            metadata["continue"] = page.continue_.into();
-        }
-        if let Some(remaining) = page.remaining {
-            metadata["remainingItemCount"] = remaining.into();
-        }
-        let (head, tail): (Vec<u8>, &'static [u8]) = match format.encoding {
-            Encoding::Protobuf => (proto_head(&kind, format.form, &page.entries, &metadata)?, b""),
-            _ => (json_head(&kind, format.form, &metadata), b"]}\n"),
-        };
-        let entries = page.entries.into_iter();
+impl ItemEncoder {
+    fn new(kind: Arc<ServedResource>, format: ResponseFormat, include: IncludeObject) -> Self {
         let type_meta = match kind.custom() {
             None => Some(format!(
                 "{{\"kind\":\"{}\",\"apiVersion\":\"{}\",",
@@ -166,27 +163,19 @@ impl ListEncoder {
             )),
             Some(_) => None,
         };
-        Ok(Self {
-            type_meta,
+        Self {
             kind,
-            entries,
             format,
             include,
+            type_meta,
             now: Timestamp::now(),
-            head: Some(head),
-            tail,
-            first: true,
-            done: false,
-        })
+        }
     }
 
-    fn put(&mut self, entry: &StoreEntry, out: &mut Vec<u8>) -> Result<(), Error> {
+    fn put(&self, entry: &StoreEntry, out: &mut Vec<u8>) -> Result<(), Error> {
         if self.format.encoding == Encoding::Protobuf {
             wire::put_bytes(out, 2, &proto_item(&self.kind, self.format.form, entry)?);
             return Ok(());
-        }
-        if !std::mem::take(&mut self.first) {
-            out.push(b',');
         }
         match self.format.form {
             ResponseForm::Object => {
@@ -213,39 +202,15 @@ impl ListEncoder {
     }
 }
 
-impl Iterator for ListEncoder {
-    type Item = Result<Bytes, Error>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        if self.done {
-            return None;
-        }
-        let mut out = self.head.take().unwrap_or_default();
-        out.reserve(CHUNK_SIZE + CHUNK_SIZE / 4);
-        while out.len() < CHUNK_SIZE {
-            let Some(entry) = self.entries.next() else {
-                self.done = true;
-                out.extend_from_slice(self.tail);
-                return Some(Ok(out.into()));
-            };
-            if let Err(error) = self.put(&entry, &mut out) {
-                self.done = true;
-                return Some(Err(error));
-            }
-        }
-        Some(Ok(out.into()))
-    }
-}
-
-fn json_head(kind: &ServedResource, form: ResponseForm, metadata: &Value) -> Vec<u8> {
+fn json_envelope(kind: &ServedResource, form: ResponseForm, metadata: &Value) -> Vec<u8> {
     match form {
-        ResponseForm::Object => format!(r#"{{"kind":"{}","apiVersion":"{}","metadata":{metadata},"items":["#, kind.info.list_kind, kind.api_version()),
+        ResponseForm::Object => format!(r#"{{"kind":"{}","apiVersion":"{}","metadata":{metadata},"items":[]}}"#, kind.info.list_kind, kind.api_version()),
         ResponseForm::Metadata(api_version) => {
-            format!(r#"{{"kind":"PartialObjectMetadataList","apiVersion":"{api_version}","metadata":{metadata},"items":["#)
+            format!(r#"{{"kind":"PartialObjectMetadataList","apiVersion":"{api_version}","metadata":{metadata},"items":[]}}"#)
         }
         ResponseForm::Table(api_version) => {
             let columns = columns::of_kind(kind);
-            format!(r#"{{"kind":"Table","apiVersion":"{api_version}","metadata":{metadata},"columnDefinitions":{columns},"rows":["#)
+            format!(r#"{{"kind":"Table","apiVersion":"{api_version}","metadata":{metadata},"columnDefinitions":{columns},"rows":[]}}"#)
         }
     }
     .into_bytes()

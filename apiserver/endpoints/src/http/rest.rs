@@ -10,6 +10,7 @@ use api::resources::ResourceInfo;
 use api::{Error, FieldError, GroupKind, schema};
 use bytes::Bytes;
 use discovery::returns_deleted;
+use futures_util::{StreamExt, stream};
 use http::{HeaderMap, StatusCode, header};
 use hyper::upgrade::OnUpgrade;
 use registry::admission::add_warnings;
@@ -228,18 +229,19 @@ impl RestCall {
             state.metrics.long_running(&state.registry, &self.info),
             state.metrics.watched(&self.kind().info),
         );
-        let running = match state.registry.watch(&self.access, &options).await {
-            Ok(running) => running,
-            // Revision errors are reported in the stream.
-            Err(error) if matches!(error.code, 410 | 504) => return Ok(watch::error_response(&error, self.format)),
-            Err(error) => return Err(error),
-        };
         let terms = watch::WatchResponseOptions {
             format: self.format,
             include,
             timeout,
         };
-        let frames = watch::frames(running, &terms, state.shutdown.clone(), meters);
+        let frames = match state.registry.watch(&self.access, &options).await {
+            Ok(running) => watch::frames(running, &terms, state.shutdown.clone(), meters).left_stream(),
+            // Revision errors are reported in the stream.
+            Err(error) if matches!(error.code, 410 | 504) => {
+                stream::iter([watch::error_frame(&error, self.format.encoding)]).right_stream()
+            }
+            Err(error) => return Err(error),
+        };
         match self.upgrade.clone().filter(|_| is_upgrade(&self.headers)) {
             Some(upgrade) => watch::websocket_response(frames, self.format, &self.headers, upgrade),
             None if options.send_initial_events == Some(true)

@@ -31,6 +31,7 @@ use super::body::{BodyError, Response, build_response, full, stream};
 use super::metrics::{GaugeGuard, WatchMeter};
 use super::negotiate::{ResponseForm, ResponseFormat};
 use super::{gzip_stream, render};
+use crate::expiring::ExpiringStream;
 
 /// Upstream sends a bookmark about every minute.
 const BOOKMARK_EVERY: Duration = Duration::from_secs(60);
@@ -43,7 +44,6 @@ struct RestWatch {
     watch: ResourceWatch,
     encoder: WatchEncoder,
     deadline: Instant,
-    bookmark: Instant,
     /// This and `shutdown` stay registered between events, since registering takes locks that all watches share.
     timer: Pin<Box<Sleep>>,
     shutdown: BoxFuture<'static, ()>,
@@ -72,6 +72,7 @@ pub(crate) fn frames(
         .and_then(|t| u64::try_from(t).ok())
         .filter(|t| *t > 0)
         .unwrap_or_else(|| rand::rng().random_range(MIN_TIMEOUT..2 * MIN_TIMEOUT));
+    let timeout = Duration::from_secs(seconds.min(1 << 30));
     let now = Instant::now();
     let mut running = RestWatch {
         encoder: WatchEncoder {
@@ -81,8 +82,7 @@ pub(crate) fn frames(
             headed: false,
         },
         watch,
-        deadline: now + Duration::from_secs(seconds.min(1 << 30)),
-        bookmark: now,
+        deadline: now + timeout,
         timer: Box::pin(tokio::time::sleep_until(now)),
         shutdown: Box::pin(shutdown.token().child_token().cancelled_owned()),
         finished: false,
@@ -90,10 +90,11 @@ pub(crate) fn frames(
         _gauge: gauge,
     };
     running.schedule_bookmark(now);
-    futures_util::stream::unfold(Box::new(running), |mut running| async move {
+    let frames = futures_util::stream::unfold(Box::new(running), |mut running| async move {
         let bytes = running.next().await?;
         Some((bytes, running))
-    })
+    });
+    ExpiringStream::new(frames, timeout, None)
 }
 
 pub(crate) fn watch_response(frames: impl Stream<Item = Bytes> + Send + 'static, format: ResponseFormat) -> Response {
@@ -152,21 +153,15 @@ fn split(mut frame: Bytes, text: bool) -> Vec<Bytes> {
     events
 }
 
-/// A watch response with a single ERROR event.
-pub(crate) fn error_response(error: &Error, format: ResponseFormat) -> Response {
-    let frame = error_frame(error, format.encoding);
-    build_response(StatusCode::OK, format.watch_content_type(), full(frame))
-}
-
 impl RestWatch {
     /// A bookmark is due about every minute, and shortly before the end.
     fn schedule_bookmark(&mut self, now: Instant) {
         let last = self.deadline.checked_sub(LAST_BOOKMARK).unwrap_or(now);
-        self.bookmark = match now + BOOKMARK_EVERY {
+        let due = match now + BOOKMARK_EVERY {
             regular if last > now => regular.min(last),
             regular => regular,
         };
-        self.timer.as_mut().reset(self.bookmark.min(self.deadline));
+        self.timer.as_mut().reset(due);
     }
 
     async fn next(&mut self) -> Option<Bytes> {
@@ -174,9 +169,6 @@ impl RestWatch {
             let outcome = tokio::select! {
                 events = self.watch.next() => events?,
                 () = &mut self.timer => {
-                    if self.deadline <= self.bookmark {
-                        return None;
-                    }
                     self.schedule_bookmark(Instant::now());
                     Ok(self.watch.bookmark().into_iter().collect())
                 }
@@ -357,7 +349,7 @@ impl WatchEncoder {
     }
 }
 
-fn error_frame(error: &Error, encoding: codec::Encoding) -> Bytes {
+pub(crate) fn error_frame(error: &Error, encoding: codec::Encoding) -> Bytes {
     let mut out = Vec::new();
     match encoding {
         codec::Encoding::Protobuf => proto_frame("ERROR", &codec::wrap("v1", "Status", &error.encode()), &mut out),

@@ -7,6 +7,7 @@ mod sample;
 
 use std::collections::BTreeSet;
 
+use api::codec::Encoding;
 use api::{Error, GroupResource};
 use discovery::columns;
 use http::{HeaderMap, StatusCode};
@@ -16,13 +17,14 @@ use serde_json::{Value, json};
 use types::access::RequestAttributes;
 use types::options::ListOptions;
 use types::table::{self, IncludeObject, TableColumn};
+use types::text;
 use types::wire::{self, WirePath};
 
-use crate::http::ServerState;
 use crate::http::body::Response;
+use crate::http::list_encoder::ListEncoder;
 use crate::http::negotiate::{ResponseForm, ResponseFormat, SupportedFormats, include_object};
-use crate::http::render;
 use crate::http::request_info::RequestInfo;
+use crate::http::{ServerState, list, render};
 pub use collector::UsageCollector;
 use sample::ResourceUsage;
 
@@ -35,6 +37,9 @@ pub(crate) fn versions() -> &'static [&'static str] {
         _ => &["v1beta1"],
     }
 }
+
+/// Metrics objects, built as they are sent.
+type MetricsItems = Box<dyn Iterator<Item = Value> + Send>;
 
 const COLUMNS: &[TableColumn] = &[
     TableColumn::NAME,
@@ -70,24 +75,26 @@ pub(crate) async fn handle(state: &ServerState, info: &RequestInfo, headers: &He
     let format = ResponseFormat::from_request(headers, info.query.get("pretty"), SupportedFormats::ALL)?;
     let include = include_object(format.form, info.query.get("includeObject"))?;
     let objects = objects(state, asked).await?;
-    let mut items = match of_pods {
-        true => pod_metrics(state, &objects).await,
-        false => node_metrics(state, &objects).await,
+    let items = match of_pods {
+        true => pod_metrics(state, objects).await,
+        false => node_metrics(state, objects).await,
     };
     let api_version = format!("{GROUP}/{}", asked.version);
-    items
-        .iter_mut()
-        .for_each(|item| item["apiVersion"] = api_version.as_str().into());
+    let item_version = json!(api_version);
+    let mut items = items.map(move |mut item| {
+        item["apiVersion"] = item_version.clone();
+        item
+    });
     if asked.verb == "list" {
         let kind = if of_pods { "PodMetricsList" } else { "NodeMetricsList" };
-        return answer(&items, Some((&api_version, kind)), format, include);
+        return list_response(Box::new(items), &api_version, kind, format, include);
     }
     let name = match of_pods {
         true => format!("{}/{}", asked.namespace, asked.name),
         false => asked.name.clone(),
     };
-    match items.first() {
-        Some(_) => answer(&items, None, format, include),
+    match items.next() {
+        Some(item) => item_response(item, format, include),
         None => Err(Error::not_found(&resource, &name)),
     }
 }
@@ -113,31 +120,31 @@ fn name(object: &[u8]) -> (&str, &str) {
     (wire::text(metadata, wire::NAMESPACE), wire::text(metadata, wire::NAME))
 }
 
-async fn node_metrics(state: &ServerState, nodes: &ListPage) -> Vec<Value> {
+async fn node_metrics(state: &ServerState, nodes: ListPage) -> MetricsItems {
     let names = nodes
         .entries
         .iter()
         .map(|node| name(&node.value).1.to_owned())
         .collect();
     let usage = state.usage.usage(&state.registry, &state.nodes, names).await;
-    let of_node = |object: &[u8]| {
+    let of_node = move |object: &[u8]| {
         let usage = usage.get(name(object).1)?.node.as_ref()?;
         let mut item = item("NodeMetrics", object, usage);
         item["usage"] = amounts(usage);
         Some(item)
     };
-    nodes.entries.iter().filter_map(|node| of_node(&node.value)).collect()
+    Box::new(nodes.entries.into_iter().filter_map(move |node| of_node(&node.value)))
 }
 
-async fn pod_metrics(state: &ServerState, pods: &ListPage) -> Vec<Value> {
+async fn pod_metrics(state: &ServerState, pods: ListPage) -> MetricsItems {
     let message = api::schema::for_kind("", "v1", "Pod");
     let Some(node) = message.and_then(|message| WirePath::resolve(message, "spec.nodeName")) else {
-        return Vec::new();
+        return Box::new(std::iter::empty());
     };
     let nodes: BTreeSet<String> = pods.entries.iter().map(|pod| node.read(&pod.value)).collect();
     let nodes = nodes.into_iter().filter(|name| !name.is_empty()).collect();
     let usage = state.usage.usage(&state.registry, &state.nodes, nodes).await;
-    let of_pod = |object: &[u8]| {
+    let of_pod = move |object: &[u8]| {
         let (namespace, name) = name(object);
         let containers = usage.get(&node.read(object))?.pod(namespace, name)?;
         let longest = containers
@@ -151,7 +158,7 @@ async fn pod_metrics(state: &ServerState, pods: &ListPage) -> Vec<Value> {
         item["containers"] = told.collect();
         Some(item)
     };
-    pods.entries.iter().filter_map(|pod| of_pod(&pod.value)).collect()
+    Box::new(pods.entries.into_iter().filter_map(move |pod| of_pod(&pod.value)))
 }
 
 fn item(kind: &str, object: &[u8], usage: &ResourceUsage) -> Value {
@@ -208,36 +215,51 @@ fn cells(item: &Value) -> Vec<Value> {
     vec![table::name(item), sum("cpu"), sum("memory"), item["window"].clone()]
 }
 
-/// One item, or all of them as a list of that API version and kind.
-fn answer(
-    items: &[Value],
-    list: Option<(&str, &str)>,
-    format: ResponseFormat,
+/// The item itself, its metadata or its table row.
+fn in_form(item: Value, form: ResponseForm, include: IncludeObject) -> Value {
+    match form {
+        ResponseForm::Object => item,
+        ResponseForm::Metadata(version) => table::partial_metadata(&item, version),
+        ResponseForm::Table(version) => table::row(cells(&item), &item, include, version),
+    }
+}
+
+fn table_of(version: &str, rows: &[Value]) -> Value {
+    let columns = columns::definitions("", COLUMNS);
+    json!({"kind": "Table", "apiVersion": version, "metadata": {}, "columnDefinitions": columns, "rows": rows})
+}
+
+fn item_response(item: Value, format: ResponseFormat, include: IncludeObject) -> Result<Response, Error> {
+    let mut value = in_form(item, format.form, include);
+    if let ResponseForm::Table(version) = format.form {
+        value = table_of(version, &[value]);
+    }
+    render::value(&value, None, format, StatusCode::OK)
+}
+
+fn list_response(
+    items: MetricsItems,
+    api_version: &str,
+    kind: &str,
+    mut format: ResponseFormat,
     include: IncludeObject,
 ) -> Result<Response, Error> {
-    let shown = match (format.form, list) {
-        (ResponseForm::Table(version), _) => {
-            let row = |item: &Value| table::row(cells(item), item, include, version);
-            json!({"kind": "Table", "apiVersion": version, "metadata": {}, "columnDefinitions": columns::definitions("", COLUMNS),
-                "rows": items.iter().map(row).collect::<Vec<_>>()})
-        }
-        (ResponseForm::Metadata(version), None) => items
-            .first()
-            .map(|item| table::partial_metadata(item, version))
-            .unwrap_or_default(),
-        (ResponseForm::Metadata(version), Some(_)) => {
-            let items: Vec<Value> = items
-                .iter()
-                .map(|item| table::partial_metadata(item, version))
-                .collect();
-            json!({"kind": "PartialObjectMetadataList", "apiVersion": version, "metadata": {}, "items": items})
-        }
-        (ResponseForm::Object, None) => items.first().cloned().unwrap_or_default(),
-        (ResponseForm::Object, Some((api_version, kind))) => {
-            json!({"kind": kind, "apiVersion": api_version, "metadata": {}, "items": items})
-        }
+    // These kinds have no protobuf schema.
+    if format.encoding == Encoding::Protobuf {
+        format.encoding = Encoding::Json;
+    }
+    let empty_list = |version, kind| json!({"kind": kind, "apiVersion": version, "metadata": {}, "items": []});
+    let envelope = match format.form {
+        ResponseForm::Object => empty_list(api_version, kind),
+        ResponseForm::Metadata(version) => empty_list(version, "PartialObjectMetadataList"),
+        ResponseForm::Table(version) => table_of(version, &[]),
     };
-    render::value(&shown, None, format, StatusCode::OK)
+    let envelope = text::to_ordered_json(&envelope, None);
+    let chunks = ListEncoder::new(format, envelope, items, move |item, out| {
+        out.extend(text::to_ordered_json(&in_form(item, format.form, include), None));
+        Ok(())
+    })?;
+    list::response(chunks, format, false)
 }
 
 #[cfg(test)]
