@@ -255,7 +255,17 @@ impl Estimator<'_> {
         Some(match function {
             "_+_" => size(0).add(size(1)),
             "dyn" | "lowerAscii" | "upperAscii" | "trim" | "reverse" => size(0),
-            "substring" | "split" | "find" | "findAll" => CostEstimate {
+            "split" => {
+                let limit = match args.get(2).map(|id| self.program.ast.node(*id)) {
+                    Some(Node::Literal(Literal::Int(limit))) => u64::try_from(*limit).ok(),
+                    _ => None,
+                };
+                CostEstimate {
+                    min: 0,
+                    max: limit.unwrap_or(UNBOUNDED).min(size(0).max),
+                }
+            }
+            "substring" | "find" | "findAll" => CostEstimate {
                 min: 0,
                 max: size(0).max,
             },

@@ -349,6 +349,8 @@ fn estimates_follow_declared_sizes() {
     );
     assert_eq!(estimate(u64::MAX, "self.l.all(x, true)").max, u64::MAX);
     assert_eq!(estimate(5, "self.l.exists_one(x, x == 'a')").min, 2 + 2);
+    let parts = |limit| estimate(1, &format!("self.l[0].split(',', {limit}).all(x, true)")).max;
+    assert_eq!(parts(3) - parts(2), 3, "the limit bounds the number of parts");
 }
 
 #[test]

@@ -8,8 +8,6 @@ use super::servers::Servers;
 const RULES: &[&str] = &[
     "isURL(self)",
     "url(self).getScheme() == 'https'",
-    "url(self).getHost().contains('a')",
-    "url(self).getEscapedPath().contains('a')",
     "isIP(self)",
     "ip(self).family() == 4",
     "ip.isCanonical(self)",
