@@ -21,6 +21,7 @@ mod identities;
 mod kinds;
 mod kubelet;
 mod large;
+mod large_reads;
 mod lifecycle;
 mod managers;
 mod members;
