@@ -130,8 +130,9 @@ test-ecosystem: python
 	@PYTHONPATH=.ci python3 -B -m runner.ecosystem --programs $(TARGET)/$(PROFILE) $(ONLY)
 
 # The schema table and the feature gate table, from the Kubernetes modules that integration-tests/upstream/go.mod pins.
-generate:
-	go run -C integration-tests/upstream ./generate $(CURDIR)
+generate: python
+	@$(RUNNER) install go
+	env -u GOROOT $(TOOLS_DIR)/go/root/bin/go run -C integration-tests/upstream ./generate $(CURDIR)
 
 docs: python
 	@$(RUNNER) install mdbook

@@ -114,7 +114,9 @@ def main() -> int:
         if name not in known:
             raise ValueError(f"unknown name {name!r}; choose from {', '.join(known)}")
     if command == "install":
-        names = names or list(parts.MAIN.tools)
+        if not names:
+            install_packages("test")
+            names = list(parts.MAIN.tools)
         tools.check_installable(names)
         for name in names:
             tools.install(name)

@@ -42,7 +42,8 @@ def without_descriptions(node: dict[str, object]) -> dict[str, object]:
 def check_crds(kubeconfig: Path) -> None:
     """The release's CRDs must apply without conflicts, and change nothing but descriptions in a served version."""
     module = ["go", "list", "-m", "-f", "{{.Dir}}", "sigs.k8s.io/gateway-api"]
-    directory = subprocess.check_output(module, cwd=ROOT / "gateway/tests/conformance", text=True).strip()
+    pins = ROOT / "gateway/tests/conformance"
+    directory = subprocess.check_output(module, cwd=pins, env=tools.go_environment(), text=True).strip()
 
     def served(*verb: str) -> dict[tuple[str, str], object]:
         command = ["kubectl", f"--kubeconfig={kubeconfig}", *verb, "-ojson", "-f", f"{directory}/config/crd/standard"]

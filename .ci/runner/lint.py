@@ -70,15 +70,16 @@ def linters() -> None:
             # The flags of the tools' builds, so that Kubernetes is not compiled a second time.
             *("-trimpath", f"-gcflags={tools.GO_COMPILER_FLAGS}", "./..."),
         ]
-    failed = [name for name, command in checks.items() if not passes(name, command)]
+    environment = tools.go_environment()
+    failed = [name for name, command in checks.items() if not passes(name, command, environment)]
     if failed:
         raise LintError(f"problems reported by {', '.join(failed)}")
 
 
-def passes(name: str, command: list[str | Path]) -> bool:
+def passes(name: str, command: list[str | Path], environment: dict[str, str]) -> bool:
     try:
         done = subprocess.run(
-            command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False
+            command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False
         )
     except FileNotFoundError:
         print(f"{name}: {command[0]} is not installed: run `deploy/install-packages lint` as root", flush=True)

@@ -24,7 +24,7 @@ def any_of(*filters: str) -> str:
 
 
 INSTALLATION = "binary(=systemd) & test(=every_daemon_starts_under_systemd_and_restarts)"
-UPGRADE = "binary(=systemd) & test(_upgrades_and_rolls_back)"
+UPGRADE = "binary(=systemd) & test(/_upgrades_and_rolls_back|::release_/)"
 KERNEL = "binary(=systemd) & test(/^kernel::/)"
 PLATFORMS = "binary(=systemd) & test(/^platforms::/)"
 SYSTEMD = f"binary(=systemd) - {any_of(INSTALLATION, UPGRADE, KERNEL, PLATFORMS)}"

@@ -22,6 +22,12 @@ RELEASES = (
     "d361a4c91cc5953e989194e7eaac09bd90c98d09",
 )
 UPSTREAM_MODULE = "integration-tests/upstream"
+GO_VERSION = "1.26.8"
+# The go.sum hashes of the module golang.org/toolchain, in which the Go project publishes its releases.
+GO_CHECKSUMS = {
+    "amd64": "h1:ZOmGe1OnfREDMIdb1Qi4G9JSuDPBLGExZMQ4nis1RXM=",
+    "arm64": "h1:sYL/O6MqS68ML0kjsQ36WoYIpJqkw60TxizWUYUKQMc=",
+}
 GO_COMPILER_FLAGS = "all=-l -dwarf=false"
 UPSTREAM_COMMANDS = ("kube-apiserver", "kube-controller-manager", "kube-proxy", "kube-scheduler", "kubectl", "kubelet")
 E2E_IMAGE_COMMANDS = (
@@ -47,6 +53,7 @@ class Tool:
     # A glob for the files of this repository that the script uses; a change in them installs the tool again.
     sources: str | None = None
     needs_micromamba: bool = False
+    needs_go: bool = False
 
 
 def debian(package: str) -> Tool:
@@ -81,6 +88,24 @@ def emulated_worker(arguments: str) -> Tool:
     return Tool(f'bash "$REPOSITORY/{script}" {arguments}', sources=script)
 
 
+def go_toolchain() -> Tool:
+    """Debian 12's Go can neither build Kubernetes nor switch toolchains, but it can download and verify a module."""
+    module = "golang.org/toolchain"
+    version = f"v0.0.1-go{GO_VERSION}.linux"
+    checksums = "\n".join(f"{module} {version}-{machine} {checksum}" for machine, checksum in GO_CHECKSUMS.items())
+    return Tool(f"""
+        "$REPOSITORY/deploy/install-packages" go
+        echo 'module download' > go.mod
+        echo '{checksums}' > go.sum
+        release={module}@{version}-$(go env GOHOSTARCH)
+        GOMODCACHE=$PWD/cache go mod download -modcacherw "$release"
+        mv "cache/$release" root && rm -rf cache go.mod go.sum
+        # A module can contain neither executables nor other go.mod files.
+        chmod -R +x root/bin root/pkg/tool
+        find root -name _go.mod | while read -r file; do cp "$file" "${{file%_go.mod}}go.mod"; done
+    """)
+
+
 def kubernetes_programs(*packages: str, then: str = "", compiler_flags: str = GO_COMPILER_FLAGS) -> Tool:
     """Upstream's programs from the modules that integration-tests/upstream pins, static so that images need no libraries."""
     return Tool(
@@ -96,12 +121,13 @@ def kubernetes_programs(*packages: str, then: str = "", compiler_flags: str = GO
         {then}
         """,
         sources=f"{UPSTREAM_MODULE}/go.*",
+        needs_go=True,
     )
 
 
 def go_program(name: str) -> Tool:
     """One of our own programs in that module."""
-    return Tool(kubernetes_programs(f"./{name}").script, sources=f"{UPSTREAM_MODULE}/{name}/*")
+    return Tool(kubernetes_programs(f"./{name}").script, sources=f"{UPSTREAM_MODULE}/{name}/*", needs_go=True)
 
 
 def release(commit: str) -> Tool:
@@ -167,15 +193,19 @@ TOOLS: dict[str, Tool] = {
         go build "${{flags[@]}}" -o "$PWD/echo-basic" sigs.k8s.io/gateway-api/conformance/echo-basic
         """,
         sources="gateway/tests/conformance/*",
+        needs_go=True,
     ),
+    "go": go_toolchain(),
     "grpc-go": Tool(
         'go build -C "$REPOSITORY/kubelet/tests/grpc_go" -buildvcs=false -o "$PWD/client"',
         sources="kubelet/tests/grpc_go/*",
+        needs_go=True,
     ),
     "h2spec": Tool(
         f'CGO_ENABLED=0 go build -C "$REPOSITORY/gateway/tests/h2spec" -trimpath -gcflags="{GO_COMPILER_FLAGS}" '
         '-o "$PWD/h2spec" github.com/summerwind/h2spec/cmd/h2spec',
         sources="gateway/tests/h2spec/go.*",
+        needs_go=True,
     ),
     # Later versions need a newer Node.js than Debian 12 has.
     "javascript-client": npm("@kubernetes/client-node@1.3.0"),
@@ -201,6 +231,7 @@ TOOLS: dict[str, Tool] = {
         ln -s "$(go list -C "$module" -m -f '{{.Dir}}' sigs.k8s.io/kwok)/kustomize/stage" stages
         """,
         sources="integration-tests/kwok/go.*",
+        needs_go=True,
     ),
     "libfaketime": debian("libfaketime"),
     "mdbook": crate("mdbook", "0.5.2"),
@@ -210,7 +241,8 @@ TOOLS: dict[str, Tool] = {
     "old-kubectl": debian("kubernetes-client"),
     "pebble": debian("pebble"),
     "peers": go_program("peers"),
-    "playwright": npm("playwright-core@1.66.1 axe-core@4.14.1"),
+    # Later versions refuse to start on Debian 12's Node.js 18.
+    "playwright": npm("playwright-core@1.61.0 axe-core@4.14.1"),
     "pods-client": go_program("podsclient"),
     "prometheus": debian("prometheus"),
     # websocket-client has Debian 12's version, whose Origin header begins with http://.
@@ -251,6 +283,12 @@ def check_installable(names: Iterable[str]) -> None:
         )
 
 
+def go_environment() -> dict[str, str]:
+    """This process's environment with the pinned Go, which is installed if it is missing."""
+    root = install("go") / "root"
+    return {**os.environ, "GOROOT": str(root), "PATH": f"{root}/bin:{os.environ['PATH']}"}
+
+
 def install(name: str, tool: Tool | None = None) -> Path:
     """`tool` defines one that is not in TOOLS."""
     tool = tool or TOOLS[name]
@@ -261,6 +299,7 @@ def install(name: str, tool: Tool | None = None) -> Path:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if is_installed(name, tool):
             return directory
+        environment = go_environment() if tool.needs_go else dict(os.environ)
         print(f"installing {name}", flush=True)
         started = time.monotonic()
         if directory.exists():
@@ -272,7 +311,7 @@ def install(name: str, tool: Tool | None = None) -> Path:
             status = subprocess.call(
                 ["bash", "-eo", "pipefail", "-c", tool.script],
                 cwd=directory,
-                env={**os.environ, "REPOSITORY": str(ROOT), "PATH": f"{os.environ['PATH']}:/usr/sbin:/sbin"},
+                env={**environment, "REPOSITORY": str(ROOT), "PATH": f"{environment['PATH']}:/usr/sbin:/sbin"},
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=subprocess.STDOUT,

@@ -47,6 +47,7 @@ def go_programs(module: str, *packages: str, pinned_in: str, variables: Mapping[
         ln -s "$(go list -C "$pins" -m -f '{{{{.Dir}}}}' {module})" module
         """,
         sources=f"{MODULES}/{pinned_in}/go.mod",
+        needs_go=True,
     )
 
 

@@ -1,7 +1,7 @@
 import re
 import unittest
 
-from runner import parts, tools
+from runner import lint, parts, tools
 from runner.paths import ROOT
 from runner.report import Phase, Report, parse_junit
 
@@ -46,3 +46,17 @@ class PartsTest(unittest.TestCase):
     def test_contributing_guide_lists_every_part(self):
         rows = re.findall(r"^\| `([a-z-]+)` \|", (ROOT / "CONTRIBUTING.md").read_text(), re.MULTILINE)
         self.assertLessEqual(set(parts.FULL), set(rows))
+
+
+class GoTest(unittest.TestCase):
+    def test_pinned_go_builds_every_module(self):
+        def numbers(version):
+            return [int(part) for part in version.split(".")]
+
+        for module in lint.files("*go.mod"):
+            needed = re.search(r"^go (\S+)", (ROOT / module).read_text(), re.MULTILINE)[1]
+            self.assertLessEqual(numbers(needed), numbers(tools.GO_VERSION), module)
+
+    def test_go_programs_are_built_with_the_pinned_go(self):
+        for name, tool in tools.TOOLS.items():
+            self.assertEqual(tool.needs_go, "go build" in tool.script, name)

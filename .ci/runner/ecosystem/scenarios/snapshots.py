@@ -19,6 +19,7 @@ CRDS = Tool(
     ln -s "$(go list -C "$pins" -m -f '{{{{.Dir}}}}' {MODULE}/client/v8)/config/crd" crd
     """,
     sources=f"{MODULES}/storage/go.mod",
+    needs_go=True,
 )
 
 
