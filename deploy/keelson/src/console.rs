@@ -1,8 +1,10 @@
 //! Operator output: plain lines on standard output.
 
 use std::fmt::Display;
-use std::io::Write;
+use std::io::{IsTerminal, Write};
 use std::time::Instant;
+
+use anyhow::{Result, ensure};
 
 use crate::report;
 
@@ -15,6 +17,19 @@ pub fn line(text: impl Display) {
         return;
     }
     let _ = writeln!(std::io::stdout().lock(), "{text}");
+}
+
+/// Fails unless the operator types yes. For commands that have `--yes`.
+pub fn confirm() -> Result<()> {
+    ensure!(
+        std::io::stdin().is_terminal(),
+        "cannot ask for confirmation because stdin is not a terminal; use --yes"
+    );
+    line("type yes to continue:");
+    let mut answer = String::new();
+    std::io::stdin().read_line(&mut answer)?;
+    ensure!(matches!(answer.trim(), "yes" | "y"), "aborted; nothing was deleted");
+    Ok(())
 }
 
 /// Prints progress lines with the elapsed time.

@@ -2,6 +2,8 @@
 
 use integration_tests::{eventually, poll};
 
+use crate::cluster_config::{assert_fails, run, wait_for};
+use crate::machine::Machine;
 use crate::{ADDRESS, keelson, kubectl, machine_with_kubectl};
 
 /// In the reverse of the order in which they can be created.
@@ -59,6 +61,7 @@ fn manifests_are_applied_reported_and_pruned() {
     write("broken.yaml", "metadata:\n\tname: x\n");
     write("shop/all.yaml", ADD_ON);
     write("settings.yml", &format!("{SETTINGS}data: {{a: b, c: d}}"));
+    eventually("the ConfigMap", || !data().is_empty());
     write("twice.yaml", SETTINGS);
     eventually("the custom resource", || {
         !uid("-n shop widgets.example.test/first").is_empty()
@@ -104,6 +107,8 @@ fn manifests_are_applied_reported_and_pruned() {
         assert_ne!(kubectl(&one, line), "", "{line}");
     }
     keelson(&one, "manifests enable").expect("enabled");
+    reported("pruning needs a confirmation");
+    keelson(&one, "manifests prune --yes").expect("pruned");
     for gone in [
         "ns/scratch",
         "-n shop widgets.example.test/first",
@@ -129,4 +134,124 @@ fn manifests_are_applied_reported_and_pruned() {
     keelson(&one, "reset --yes").expect("reset");
     assert_eq!(service("ActiveState"), "inactive");
     sh("test -f addons/settings.yaml; test ! -e /var/lib/keelson/cluster");
+}
+
+const FOLDER: &str = "/etc/kubernetes/addons";
+const CONFIG_MAPS: &str = "kubectl get configmaps a b c d e --ignore-not-found -o jsonpath={..data.key}";
+const STATUS: &str = "keelson status || true";
+
+fn config_map(name: &str) -> String {
+    format!("---\napiVersion: v1\nkind: ConfigMap\nmetadata: {{name: {name}}}\ndata:\n  key: {name}\n")
+}
+
+/// A cluster whose folder is a mount, with ConfigMaps in `abc.yaml`, `d.yaml` and `sub/e.yaml`.
+fn cluster_with_config_maps(label: &str) -> (tempfile::TempDir, Machine) {
+    let (programs, one) = machine_with_kubectl(label);
+    keelson(&one, &format!("init --name one --address {ADDRESS}")).expect("a cluster");
+    run(&one, "mkdir -p files/sub");
+    one.write("files/abc.yaml", ["a", "b", "c"].map(config_map).concat().as_bytes());
+    one.write("files/d.yaml", config_map("d").as_bytes());
+    one.write("files/sub/e.yaml", config_map("e").as_bytes());
+    run(&one, &format!("mount --bind files {FOLDER}; keelson manifests apply"));
+    (programs, one)
+}
+
+/// Moves the delay of every missing object to this point, and restarts the service.
+fn set_waited_seconds(machine: &Machine, seconds: u32) {
+    let script = format!(
+        r#"systemctl stop keelson-manifests.path keelson-manifests.service
+        sed -i 's/"seconds":[0-9]*/"seconds":{seconds}/g' /var/lib/keelson/cluster/manifests.json
+        systemctl reset-failed; systemctl start keelson-manifests.path"#
+    );
+    run(machine, &script);
+}
+
+#[test]
+fn accidents_in_the_folder_change_no_object() {
+    let (_programs, one) = cluster_with_config_maps("accidents");
+    let mut failures = Vec::new();
+    for (accident, repair, message) in [
+        ("umount $folder", "mount --bind files $folder", "as if unmounted"),
+        ("mv files/sub/e.yaml .", "mv e.yaml files/sub", "as if unmounted"),
+        ("mv files/abc.yaml .", "mv abc.yaml files", "3 of 5 objects left"),
+        (
+            "cp files/abc.yaml .; sed -i 5q files/abc.yaml",
+            "mv abc.yaml files",
+            "looks truncated",
+        ),
+        (
+            "sed 's/key: d/key: old/' files/d.yaml >files/d.old.yaml",
+            "rm files/d.old.yaml",
+            "d.old.yaml: ConfigMap default/d: already defined in d.yaml",
+        ),
+    ] {
+        // The unmount would fail while the service reads the folder.
+        run(&one, "systemctl stop keelson-manifests.path keelson-manifests.service");
+        run(
+            &one,
+            &format!("folder={FOLDER}; {accident}; keelson manifests apply || true"),
+        );
+        set_waited_seconds(&one, 600);
+        run(&one, "keelson manifests apply || true");
+        let objects = run(&one, CONFIG_MAPS);
+        if objects != "a b c d e" || !run(&one, STATUS).contains(message) {
+            failures.push(format!("{accident}: {objects}"));
+        }
+        let repaired = run(&one, &format!("folder={FOLDER}; {repair}; keelson manifests apply"));
+        assert!(!repaired.contains("will be"), "{repaired}");
+    }
+    assert!(failures.is_empty(), "{failures:#?}");
+}
+
+/// The StatefulSet owns a ConfigMap, which owns the claim.
+const DATABASE: &str = r#"{apiVersion: apps/v1, kind: StatefulSet, metadata: {name: db}, spec: {replicas: 0,
+  selector: {matchLabels: {a: b}}, template: {metadata: {labels: {a: b}}, spec: {containers: [{name: a, image: a}]}}}}"#;
+const CREATE_CLAIM: &str = r#"owner() { kubectl get $1 -o go-template='ownerReferences: [{apiVersion: {{.apiVersion}}, kind: {{.kind}}, name: db, uid: {{.metadata.uid}} }]'; }
+    create() { printf 'apiVersion: v1\nkind: %s\nmetadata: {name: db, %s}\n%s' "$@" | kubectl create --validate=false -f -; }
+    create ConfigMap "$(owner sts/db)"
+    create PersistentVolumeClaim "$(owner cm/db)" 'spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}'"#;
+
+#[test]
+fn pruning_is_delayed_previewed_and_confirmed() {
+    let (_programs, one) = cluster_with_config_maps("pruning");
+
+    eprintln!("--- the delay continues across restarts of the service");
+    run(&one, "rm files/d.yaml; keelson manifests apply");
+    assert_eq!(run(&one, CONFIG_MAPS), "a b c d e");
+    wait_for(&one, STATUS, "ConfigMap default/d left d.yaml and will be deleted in ");
+    set_waited_seconds(&one, 599);
+    wait_for(&one, CONFIG_MAPS, "a b c e");
+
+    eprintln!("--- a preview changes nothing");
+    run(
+        &one,
+        "cp -r files next; rm -r next/sub; sed -i 's/key: a/key: z/' next/abc.yaml",
+    );
+    one.write("next/shop.yaml", ADD_ON.as_bytes());
+    let preview = run(&one, "keelson manifests diff next");
+    for line in [
+        "ConfigMap default/a would change in .data.key\n",
+        "ServiceAccount shop/shared would be created",
+        "ConfigMap default/e left sub/e.yaml and will be deleted in 10 min",
+    ] {
+        assert!(preview.contains(line), "{preview}");
+    }
+    assert_eq!(run(&one, "keelson manifests diff"), "");
+    assert_fails(&one, "kubectl get namespace shop", "NotFound");
+
+    eprintln!("--- an owner of data waits for a confirmation");
+    one.write("files/db.yaml", DATABASE.as_bytes());
+    run(
+        &one,
+        &format!("keelson manifests apply; {CREATE_CLAIM}; rm files/db.yaml"),
+    );
+    assert_fails(&one, "keelson manifests apply", "owns PersistentVolumeClaim default/db");
+    set_waited_seconds(&one, 600);
+    assert_fails(&one, "keelson manifests prune </dev/null", "use --yes");
+    run(&one, "kubectl get sts/db pvc/db; keelson manifests prune --yes");
+    assert_fails(&one, "kubectl get sts/db", "NotFound");
+
+    eprintln!("--- a file that only looks truncated is applied once confirmed");
+    run(&one, "sed -i 5q files/abc.yaml; keelson manifests prune --yes");
+    assert_eq!(run(&one, CONFIG_MAPS), "e");
 }

@@ -148,6 +148,27 @@ impl ApiClient {
         self.call(Method::GET, path, None).await
     }
 
+    /// The items of a collection, read in pages because the size of a response is limited.
+    pub async fn list(&self, path: &str, label_selector: &str) -> Result<Vec<Value>> {
+        let first_page = format!(
+            "{path}?limit=500&labelSelector={}",
+            https::percent_encode(label_selector)
+        );
+        let mut page = self.get(&first_page).await?;
+        let mut items = Vec::new();
+        loop {
+            if let Some(Value::Array(more)) = page.get_mut("items") {
+                items.append(more);
+            }
+            let Some(token) = page["metadata"]["continue"].as_str().filter(|token| !token.is_empty()) else {
+                return Ok(items);
+            };
+            page = self
+                .get(&format!("{first_page}&continue={}", https::percent_encode(token)))
+                .await?;
+        }
+    }
+
     /// Gets a raw response body.
     pub async fn read(&self, path: &str) -> Result<Bytes> {
         self.send(Method::GET, path, None).await

@@ -32,6 +32,7 @@ impl ServedResource {
         let namespace = id
             .namespace
             .as_ref()
+            .filter(|_| self.is_namespaced)
             .map(|name| format!("/namespaces/{}", percent_encode(name)));
         format!(
             "{}{}/{}/{}",
@@ -96,7 +97,7 @@ impl ObjectClient {
     }
 
     /// The version in which an object was applied may have been removed since.
-    pub(super) async fn discover_any_version(&mut self, id: &ObjectId) -> Result<Option<ServedResource>> {
+    async fn discover_any_version(&mut self, id: &ObjectId) -> Result<Option<ServedResource>> {
         if id.group.is_empty() {
             return self.discover(id, "v1").await;
         }
@@ -109,6 +110,16 @@ impl ObjectClient {
         Ok(None)
     }
 
+    /// The object's path and content, if it exists.
+    pub(super) async fn find(&mut self, id: &ObjectId) -> Result<Option<(String, Value)>> {
+        let Some(resource) = self.discover_any_version(id).await? else {
+            return Ok(None);
+        };
+        let path = resource.path(id);
+        let live = self.get(&path).await?;
+        Ok((!live.is_null()).then_some((path, live)))
+    }
+
     /// Null if not found.
     pub(super) async fn get(&self, path: &str) -> Result<Value> {
         match self.send(Method::GET, path, JSON, String::new()).await {
@@ -117,8 +128,9 @@ impl ObjectClient {
         }
     }
 
-    pub(super) async fn apply(&self, path: &str, object: &Value) -> Result<Value> {
-        let path = format!("{path}?fieldManager={FIELD_MANAGER}&force=true&fieldValidation=Strict");
+    pub(super) async fn apply(&self, path: &str, object: &Value, is_dry_run: bool) -> Result<Value> {
+        let dry_run = if is_dry_run { "&dryRun=All" } else { "" };
+        let path = format!("{path}?fieldManager={FIELD_MANAGER}&force=true&fieldValidation=Strict{dry_run}");
         self.send(Method::PATCH, &path, "application/apply-patch+yaml", object.to_string())
             .await
     }

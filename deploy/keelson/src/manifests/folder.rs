@@ -44,6 +44,12 @@ pub(super) fn read(path: &Path) -> Result<Vec<u8>> {
     Ok(fs::read(path)?)
 }
 
+/// Whether the closest directory that is left of a removed file's path is empty, as a mount point is without its mount.
+pub(super) fn left_empty_directory(file: &Path) -> bool {
+    let closest = file.ancestors().find_map(|directory| fs::read_dir(directory).ok());
+    closest.is_some_and(|mut entries| entries.next().is_none())
+}
+
 /// Changes whenever a manifest is added, changed or removed.
 pub(super) fn fingerprint(directory: &Path) -> impl PartialEq + use<> {
     let stamp = |path: PathBuf| {

@@ -1,4 +1,4 @@
-//! Parses manifests, orders them, and decides what may be pruned.
+//! Parses manifests, orders them, and decides which to apply and which objects have left the folder.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -65,6 +65,21 @@ pub(super) struct Manifest {
     pub id: ObjectId,
     pub version: String,
     pub object: Value,
+    /// Its number in the file, from 1.
+    pub position: usize,
+    /// Its length as JSON.
+    pub size: usize,
+}
+
+impl Manifest {
+    /// Works before discovery has shown whether the kind is namespaced.
+    fn defines(&self, applied: &ObjectId) -> bool {
+        let namespace = self.id.namespace.as_deref().unwrap_or("default");
+        self.id.name == applied.name
+            && self.id.kind == applied.kind
+            && self.id.group == applied.group
+            && applied.namespace.as_deref().is_none_or(|applied| applied == namespace)
+    }
 }
 
 pub(super) fn parse(file: &str, content: &[u8]) -> Result<Vec<Manifest>> {
@@ -84,11 +99,11 @@ pub(super) fn parse(file: &str, content: &[u8]) -> Result<Vec<Manifest>> {
     );
     let numbered = objects.into_iter().zip(1..);
     numbered
-        .map(|(object, number)| identify(file, object).with_context(|| format!("object {number}")))
+        .map(|(object, number)| identify(file, number, object).with_context(|| format!("object {number}")))
         .collect()
 }
 
-fn identify(file: &str, object: Value) -> Result<Manifest> {
+fn identify(file: &str, position: usize, object: Value) -> Result<Manifest> {
     let text = |value: &Value, key: &str| {
         let found = value.as_str().filter(|text| !text.is_empty());
         found
@@ -119,25 +134,86 @@ fn identify(file: &str, object: Value) -> Result<Manifest> {
         file: file.to_owned(),
         id,
         version: version.to_owned(),
+        position,
+        size: object.to_string().len(),
         object,
     })
+}
+
+/// Which of an object's definitions to apply. `owner` is the file that it was last applied from, and `is_owner_faulty`
+/// says that this file cannot be parsed now.
+pub(super) fn choose<'a>(
+    definitions: &[&'a Manifest],
+    owner: Option<&str>,
+    is_owner_faulty: bool,
+) -> Option<&'a Manifest> {
+    if let Some(owned) = definitions
+        .iter()
+        .find(|manifest| Some(manifest.file.as_str()) == owner)
+    {
+        return Some(owned);
+    }
+    let first = *definitions.first()?;
+    let is_unambiguous = definitions
+        .iter()
+        .all(|other| other.file == first.file || other.object == first.object);
+    (is_unambiguous && !is_owner_faulty).then_some(first)
+}
+
+/// The files that seem to end in the middle of an object, and that object: it has shrunk, and those after it are gone.
+/// `manifests` are in the order of their files.
+pub(super) fn truncated(applied: &[AppliedObject], manifests: &[Manifest]) -> BTreeMap<String, ObjectId> {
+    let mut truncated = BTreeMap::new();
+    for last in manifests
+        .chunk_by(|a, b| a.file == b.file)
+        .filter_map(<[Manifest]>::last)
+    {
+        let of_file = || applied.iter().filter(|object| object.file == last.file);
+        let Some(before) = of_file().find(|object| last.defines(&object.id) && last.size < object.size) else {
+            continue;
+        };
+        let is_gone = |object: &AppliedObject| !manifests.iter().any(|manifest| manifest.defines(&object.id));
+        if of_file().any(|object| object.position > before.position && is_gone(object)) {
+            truncated.insert(last.file.clone(), before.id.clone());
+        }
+    }
+    truncated
+}
+
+/// The paths of the fields that differ, without their values, which may be secret.
+pub(super) fn changed_fields(path: &str, old: &Value, new: &Value) -> Vec<String> {
+    const BOOKKEEPING: [&str; 3] = [
+        ".metadata.managedFields",
+        ".metadata.generation",
+        ".metadata.resourceVersion",
+    ];
+    if old == new || BOOKKEEPING.contains(&path) {
+        return Vec::new();
+    }
+    let (Some(old_fields), Some(new_fields)) = (old.as_object(), new.as_object()) else {
+        return vec![path.to_owned()];
+    };
+    let keys: BTreeSet<&String> = old_fields.keys().chain(new_fields.keys()).collect();
+    keys.into_iter()
+        .flat_map(|key| changed_fields(&format!("{path}.{key}"), &old[key], &new[key]))
+        .collect()
 }
 
 /// The objects that have left the folder, in pruning order. `faulty` has the text of each file that failed. Such a file
 /// keeps its earlier objects, and any that it names, because it may have been renamed and edited in one step.
 pub(super) fn removed(
     applied: &[AppliedObject],
-    present: &BTreeMap<ObjectId, String>,
+    present: &BTreeSet<ObjectId>,
     faulty: &BTreeMap<String, String>,
 ) -> Vec<AppliedObject> {
     let words = faulty
         .values()
         .flat_map(|text| text.split(|c: char| c.is_whitespace() || "\"',{}[]".contains(c)));
     let words: BTreeSet<&str> = words.collect();
-    let is_kept = |AppliedObject { id, file }: &AppliedObject| {
+    let is_kept = |AppliedObject { id, file, .. }: &AppliedObject| {
         // The faulty entry may be a link that has replaced a directory.
         let is_faulty = faulty.keys().any(|entry| Path::new(file).starts_with(entry));
-        present.contains_key(id) || is_faulty || words.contains(id.name.as_str())
+        present.contains(id) || is_faulty || words.contains(id.name.as_str())
     };
     let mut removed = Vec::from_iter(applied.iter().filter(|object| !is_kept(object)).cloned());
     removed.sort_by_key(|object| std::cmp::Reverse(object.id.rank()));
@@ -220,13 +296,56 @@ mod tests {
                 name: name.into(),
             },
             file: file.into(),
+            position: 0,
+            size: 0,
+            removal: None,
         });
-        let present = [(applied[0].id.clone(), "b".into())].into();
+        let present = [applied[0].id.clone()].into();
         let faulty = [("bad".into(), "metadata: {name: 'named'".into())].into();
         let names = removed(&applied, &present, &faulty)
             .into_iter()
             .map(|object| object.id.name);
         assert_eq!(Vec::from_iter(names), ["p", "n"]);
+    }
+
+    #[test]
+    fn copy_never_replaces_the_original() -> Result<()> {
+        let copy = &parse("copy", CONFIG_MAP.replace("two", "old").as_bytes())?[0];
+        let real = &parse("real", CONFIG_MAP.as_bytes())?[0];
+        let same = &parse("same", CONFIG_MAP.as_bytes())?[0];
+        for (definitions, owner, is_owner_faulty, expected) in [
+            (vec![copy, real], Some("real"), false, Some(real)),
+            (vec![copy, real], Some("deleted"), false, None),
+            (vec![copy, real], None, false, None),
+            (vec![real, same], None, false, Some(real)),
+            (vec![copy], Some("real"), true, None),
+            (vec![copy], Some("real"), false, Some(copy)),
+        ] {
+            assert_eq!(choose(&definitions, owner, is_owner_faulty), expected);
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn truncation_is_distinguished_from_edits() -> Result<()> {
+        let whole = |name: &str| CONFIG_MAP.replace("name: a", &format!("name: {name}"));
+        let cut = |name: &str| whole(name).replace("    two\n", "");
+        let file = |objects: &[String]| parse("f", objects.join("---\n").as_bytes());
+        let applied = Vec::from_iter(file(&[whole("a"), whole("b")])?.iter().map(AppliedObject::from));
+        for (objects, expected) in [
+            (vec![cut("a")], true),
+            (vec![whole("a")], false),
+            (vec![cut("b")], false),
+            (vec![whole("b"), cut("a")], false),
+            (vec![cut("a"), whole("c")], false),
+        ] {
+            assert_eq!(
+                truncated(&applied, &file(&objects)?).contains_key("f"),
+                expected,
+                "{objects:?}"
+            );
+        }
+        Ok(())
     }
 
     #[test]

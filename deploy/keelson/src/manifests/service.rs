@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use daemon::backoff::Backoff;
 
-use super::state::STATE_FILE;
-use super::{FOLDER, folder, sync};
+use super::state::{ManifestState, STATE_FILE};
+use super::sync::{self, PassOptions, PassOutcome};
+use super::{FOLDER, folder};
 use crate::{console, host, timer};
 
 const PATH_UNIT: &str = "keelson-manifests.path";
@@ -17,9 +18,11 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const INITIAL_BACKOFF: Duration = Duration::from_secs(5);
 /// Changes made in the cluster are reverted this often.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
+/// The interval while objects wait to be pruned, and the most that one pass counts toward their delay.
+const COUNTDOWN_INTERVAL: Duration = Duration::from_secs(60);
 
 pub fn enable() -> Result<()> {
-    // If the folder is lost, an empty one would prune everything.
+    // If the folder is lost, an empty one would hide that.
     if !Path::new(STATE_FILE).exists() {
         // Whoever can write here controls the cluster.
         let created = DirBuilder::new().recursive(true).mode(0o700).create(FOLDER);
@@ -49,6 +52,7 @@ pub(super) fn has_work() -> bool {
 pub(super) fn watch() {
     let mut backoff = Backoff::new(INITIAL_BACKOFF, RESYNC_INTERVAL);
     let (mut seen, mut due, mut logged) = (None, Instant::now(), Vec::new());
+    let mut last_pass = Instant::now();
     let program = std::env::current_exe().ok();
     while has_work() && std::env::current_exe().ok() == program {
         let found = Some(folder::fingerprint(Path::new(FOLDER)));
@@ -57,18 +61,29 @@ pub(super) fn watch() {
             (seen, due) = (found, Instant::now());
             backoff.reset();
         } else if due <= Instant::now() {
-            let problems = sync::run().map_or_else(|error| vec![format!("{error:#}")], |state| state.problems);
-            problems
-                .iter()
-                .filter(|problem| !logged.contains(*problem))
-                .for_each(console::line);
-            if problems.is_empty() {
+            let options = PassOptions {
+                elapsed: last_pass.elapsed().min(COUNTDOWN_INTERVAL),
+                ..PassOptions::default()
+            };
+            let (state, outcome) =
+                sync::run(&options).unwrap_or_else(|error| (ManifestState::failed(&error), PassOutcome::default()));
+            last_pass = Instant::now();
+            let mut delay = RESYNC_INTERVAL;
+            if state.problems.is_empty() {
                 backoff.reset();
-                due = Instant::now() + RESYNC_INTERVAL;
             } else {
-                due = Instant::now() + backoff.next_delay();
+                delay = backoff.next_delay();
             }
-            logged = problems;
+            if !outcome.announced.is_empty() && !outcome.is_held {
+                delay = delay.min(COUNTDOWN_INTERVAL);
+            }
+            due = last_pass + delay;
+            let lines = [state.pending, state.problems].concat();
+            lines
+                .iter()
+                .filter(|line| !logged.contains(*line))
+                .for_each(console::line);
+            logged = lines;
         }
         std::thread::sleep(POLL_INTERVAL);
     }

@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
-use super::plan::ObjectId;
+use super::plan::{Manifest, ObjectId};
 
 /// `keelson-manifests.path` has this path too.
 pub(super) const STATE_FILE: &str = "/var/lib/keelson/cluster/manifests.json";
@@ -15,12 +15,43 @@ pub(super) const STATE_FILE: &str = "/var/lib/keelson/cluster/manifests.json";
 pub(super) struct ManifestState {
     pub objects: Vec<AppliedObject>,
     pub problems: Vec<String>,
+    /// A line for each object that has left the folder and is not pruned yet.
+    #[serde(default)]
+    pub pending: Vec<String>,
 }
 
-#[derive(Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(super) struct AppliedObject {
     pub id: ObjectId,
     pub file: String,
+    /// These two are those of its [`Manifest`], and reveal a truncated file.
+    #[serde(default)]
+    pub position: usize,
+    #[serde(default)]
+    pub size: usize,
+    /// Set while the object is missing from the folder.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub removal: Option<Removal>,
+}
+
+impl From<&Manifest> for AppliedObject {
+    fn from(manifest: &Manifest) -> Self {
+        Self {
+            id: manifest.id.clone(),
+            file: manifest.file.clone(),
+            position: manifest.position,
+            size: manifest.size,
+            removal: None,
+        }
+    }
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct Removal {
+    /// For how long the service has seen it missing. Unlike a timestamp, neither a clock step nor downtime adds to it.
+    pub seconds: u64,
+    /// Why the removal looks like an accident. It stays, so that later changes to the folder do not confirm it.
+    pub suspicion: Option<String>,
 }
 
 impl ManifestState {
@@ -32,12 +63,20 @@ impl ManifestState {
         }
     }
 
+    /// What to report if the state cannot be read or written.
+    pub(super) fn failed(error: &anyhow::Error) -> Self {
+        Self {
+            problems: vec![format!("{error:#}")],
+            ..Self::default()
+        }
+    }
+
     /// Called before the object is applied, so that an interruption leaves no untracked object.
     pub(super) fn track(&mut self, object: AppliedObject) -> Result<()> {
-        if self.objects.contains(&object) {
+        if let Some(known) = self.objects.iter_mut().find(|known| known.id == object.id) {
+            *known = object;
             return Ok(());
         }
-        self.objects.retain(|known| known.id != object.id);
         self.objects.push(object);
         self.save()
     }
