@@ -2,8 +2,9 @@
 
 use std::time::Instant;
 
+use crate::cluster_config::{assert_fails, run};
 use crate::machine::{Machine, poll};
-use crate::{ADDRESS, TIMEOUT, copy_binaries, copy_kubectl, keelson, kubectl};
+use crate::{ADDRESS, TIMEOUT, copy_binaries, copy_kubectl, keelson, kubectl, machine_with_kubectl};
 
 #[test]
 fn cluster_is_restored_from_a_backup() {
@@ -43,11 +44,13 @@ fn cluster_is_restored_from_a_backup() {
     one.run([
         "sh",
         "-c",
-        "cd /srv/backups && set -- * && for day in 18 19 20; do cp $1 keelson-202512${day}T000000Z.tar.gz.age; done",
+        "cd /srv/backups && set -- * && for day in 18 19 20; do cp $1 keelson-202512${day}T000000Z${1#*Z}; done",
     ]);
     // The next backup may be taken within the same second, and would get the same name.
     let taken = format!("/srv/backups/{}", first.trim_end());
-    one.run(["mv", &taken, "/srv/backups/keelson-20251221T120000Z.tar.gz.age"]);
+    one.sh(&format!(
+        "set {taken}; mv $1 /srv/backups/keelson-20251221T120000Z${{1#*Z}}"
+    ));
     one.run(["systemctl", "start", "keelson-backup"]);
     let kept = files();
     assert!(kept.lines().count() == 2 && !kept.contains("T000000Z"), "{kept}");
@@ -93,6 +96,7 @@ fn cluster_is_restored_from_a_backup() {
     two.run(["test", "!", "-e", "/etc/kubernetes/pki"]);
     keelson(&two, &format!("restore /root/backup --address {SECOND}")).expect("restored");
     assert_eq!(secret(&two), "Yg==");
+    assert_eq!(two.property("keelson-backup.timer", "ActiveState"), "inactive");
     let members = keelson(&two, "member list").expect("listed");
     assert!(
         members.contains("192.0.2.2:6443") && members.trim_end().ends_with("leader"),
@@ -135,4 +139,54 @@ fn second_control_plane_node_joins_the_restored_cluster() {
         let members = keelson(&two, "member list").unwrap_or_default();
         members.contains(" leader\n") && members.contains(" follower\n")
     });
+}
+
+#[test]
+fn daily_backups_survive_a_typo_and_report_a_failure_at_once() {
+    let (_programs, one) = machine_with_kubectl("typo");
+    keelson(&one, &format!("init --name one --address {ADDRESS}")).expect("a cluster");
+    run(&one, "echo secret >key; keelson backup enable --passphrase-file key");
+    let status = || run(&one, "(keelson status || true) | grep ^backups:");
+    let settings = || run(&one, "cat /etc/kubernetes/keelson-backup.env");
+    let working = settings();
+    for (flag, value) in [
+        ("--passphrase-file", "/root/typo"),
+        ("--folder", "/usr/read-only"),
+        ("--folder", "/tmp"),
+    ] {
+        assert_fails(&one, &format!("keelson backup enable {flag} {value}"), value);
+        assert_eq!(settings(), working);
+        assert!(status().contains("last taken"), "{}", status());
+    }
+
+    run(&one, "mv key away; ! systemctl start keelson-backup; keelson backup");
+    assert_fails(&one, "keelson status", "the last run failed: cannot read /root/key");
+    run(&one, "mv away key; systemctl start keelson-backup");
+    assert!(status().contains("last taken"), "{}", status());
+    run(&one, "systemctl stop keelson-backup.timer");
+    assert_fails(&one, "keelson status", "the timer is off");
+}
+
+#[test]
+fn daily_backups_continue_after_a_restore_on_an_empty_host() {
+    let (_programs, one) = machine_with_kubectl("resume");
+    keelson(&one, &format!("init --name one --address {ADDRESS}")).expect("a cluster");
+    run(
+        &one,
+        "echo secret >key; keelson backup enable --keep 1 --passphrase-file key; keelson reset --yes; mv key copy",
+    );
+    let restored = run(&one, "keelson restore /var/backups/keelson/* --passphrase-file copy");
+    assert_eq!(one.property("keelson-backup.timer", "ActiveState"), "active");
+    assert!(restored.contains("release-key.asc"), "{restored}");
+    assert_fails(&one, "keelson status", "put back /root/key");
+
+    eprintln!("--- the restored cluster replaces its own backups, and a new cluster leaves them alone");
+    let count = || run(&one, "ls /var/backups/keelson").lines().count();
+    run(&one, "mv copy key; systemctl start keelson-backup");
+    assert_eq!(count(), 1);
+    run(
+        &one,
+        &format!("keelson reset --yes; keelson init --name one --address {ADDRESS}; keelson backup --keep 1"),
+    );
+    assert_eq!(count(), 2);
 }

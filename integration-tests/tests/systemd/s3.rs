@@ -100,6 +100,11 @@ fn cluster_is_restored_from_s3() {
     eprintln!("--- a new host restores the newest backup");
     kubectl(&one, "create secret generic kept --from-literal=a=b");
     keelson(&one, &format!("backup --s3 {REMOTE}")).expect("uploaded");
+    let full = list(REMOTE);
+    let objects_only = "backup --keep 1 --kubeconfig /var/lib/keelson/cluster/pki/admin.kubeconfig";
+    keelson(&one, &format!("{objects_only} --s3 {REMOTE}")).expect("uploaded");
+    let all = list(REMOTE);
+    assert!(full.lines().all(|backup| all.contains(backup)), "{all}");
     drop(one);
     keelson(&two, &format!("restore {REMOTE} --address 192.0.2.2")).expect("restored");
     assert_eq!(kubectl(&two, "get secret kept -o jsonpath={.data.a}"), "Yg==");

@@ -70,7 +70,11 @@ impl BackupSource {
 
 pub fn run(arguments: BackupArguments) -> Result<()> {
     match arguments.command {
-        None => take_backup(&arguments.take),
+        None => {
+            let outcome = take_backup(&arguments.take);
+            schedule::record_run(&outcome);
+            outcome.map(drop)
+        }
         Some(BackupCommand::Check(source)) => {
             let contents = source.with_file(|file| archive::read(file, source.passphrase()?.as_ref(), |_| Ok(())))?;
             describe(&contents).into_iter().for_each(console::line);

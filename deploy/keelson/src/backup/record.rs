@@ -19,6 +19,8 @@ pub struct BackupRecord {
     pub directory: String,
     /// When the last backup was taken.
     pub taken: Option<Timestamp>,
+    /// What has gone wrong since then.
+    pub problem: Option<String>,
 }
 
 impl BackupRecord {
@@ -28,7 +30,18 @@ impl BackupRecord {
             machine: text("machine"),
             directory: text("folder"),
             taken: text("taken").parse().ok(),
+            // An older release updates the time but does not clear the problem.
+            problem: Some(text("problem"))
+                .filter(|problem| !problem.is_empty() && text("problemAfter") == text("taken")),
         }
+    }
+
+    /// On the backup node, adds what the service could not record, such as being killed.
+    pub fn with_unit_state(mut self) -> Self {
+        if self.problem.is_none() && crate::machine::this_node().is_some_and(|node| node.name == self.machine) {
+            self.problem = super::schedule::unit_problem().map(str::to_owned);
+        }
+        self
     }
 
     /// A status line, and whether it is a warning.
@@ -37,14 +50,20 @@ impl BackupRecord {
             machine,
             directory,
             taken,
+            problem,
         } = self;
+        let last = taken.map_or("none".to_owned(), |taken| taken.strftime("%F").to_string());
+        if let Some(problem) = problem {
+            return (
+                format!("daily backups on {machine} need attention (last backup: {last}): {problem}"),
+                true,
+            );
+        }
         match taken {
-            Some(taken) if now.duration_since(*taken) <= MAX_BACKUP_AGE => (
-                format!("last taken {} on {machine}, in {directory}", taken.strftime("%F")),
-                false,
-            ),
-            taken => {
-                let last = taken.map_or("none".to_owned(), |taken| taken.strftime("%F").to_string());
+            Some(taken) if now.duration_since(*taken) <= MAX_BACKUP_AGE => {
+                (format!("last taken {last} on {machine}, in {directory}"), false)
+            }
+            _ => {
                 let remedy = "check `systemctl status keelson-backup` on that node, or run `keelson backup enable` on another control plane node";
                 (
                     format!("daily backups on {machine} have stopped (last backup: {last}); {remedy}"),
@@ -63,9 +82,18 @@ pub async fn read(api: &ApiClient) -> Result<Option<BackupRecord>> {
     }
 }
 
-/// Records that `machine` has just taken a daily backup.
-pub async fn record_backup(api: &ApiClient, machine: &str, directory: &str, now: Timestamp) -> Result<()> {
-    let data = json!({"machine": machine, "folder": directory, "taken": now.strftime("%FT%TZ").to_string()});
+pub async fn write(api: &ApiClient, record: &BackupRecord) -> Result<()> {
+    let taken = record
+        .taken
+        .map(|taken| taken.strftime("%FT%TZ").to_string())
+        .unwrap_or_default();
+    let data = json!({
+        "machine": record.machine,
+        "folder": record.directory,
+        "taken": taken,
+        "problem": record.problem.as_deref().unwrap_or_default(),
+        "problemAfter": taken,
+    });
     let patched = api
         .patch(&format!("{CONFIG_MAPS_PATH}/{CONFIG_MAP_NAME}"), &json!({"data": data}))
         .await;
@@ -101,9 +129,10 @@ mod tests {
                 "daily backups on alpha have stopped (last backup: 2026-03-01);",
                 true,
             ),
+            ("2026-03-04T00:00:00Z", "(last backup: 2026-03-04): disk full", true),
             ("", "(last backup: none);", true),
         ] {
-            let map = json!({"data": {"machine": "alpha", "folder": "/srv", "taken": taken}});
+            let map = json!({"data": {"machine": "alpha", "folder": "/srv", "taken": taken, "problem": "disk full", "problemAfter": "2026-03-04T00:00:00Z"}});
             let (text, trouble) = BackupRecord::from_config_map(&map).describe(now);
             assert!(text.contains(expected), "{text}");
             assert_eq!(trouble, is_trouble, "{taken}");

@@ -20,7 +20,7 @@ use time::OffsetDateTime;
 use super::archive::{self, BackupContents, BackupEntry};
 use super::command::{BackupSource, taken_at};
 use super::files::{BackupFile, CLUSTER_DIR, CONFIG_DIR};
-use super::retention;
+use super::{retention, schedule};
 use crate::machine::{self, NodeList, STORE_PARTS};
 use crate::member::MembershipClient;
 use crate::{console, host, pki};
@@ -195,6 +195,31 @@ fn restore_from(path: &Path, arguments: &RestoreArguments) -> Result<()> {
             "{other}: run `rm -r /var/lib/kube-apiserver` on that node before starting its API server; it will then rejoin"
         ));
     }
+    finish(&contents, &files)
+}
+
+/// Continues the daily backups, and lists what a backup cannot bring back.
+fn finish(contents: &BackupContents, mode: &RestoreMode) -> Result<()> {
+    if *mode == RestoreMode::Replace {
+        console::line(
+            "a backup does not contain these; put back those that the old host had:
+  volume data (see `kubectl get pv -o wide`)
+  images from `keelson image load`
+  drop-ins from `systemctl edit`, such as a proxy or the backup schedule
+  /etc/keelson/release-key.asc, without which upgrades check no signatures",
+        );
+        for other in &contents.note.others {
+            console::line(format_args!(
+                "  {} of {}, if that node is lost too",
+                crate::manifests::FOLDER,
+                other.name
+            ));
+        }
+    }
+    let backups = schedule::resume(jiff::Timestamp::from_second(contents.store.head.taken_at)?);
+    console::line(
+        backups.context("the cluster is restored, but its daily backups are not; run `keelson backup enable`")?,
+    );
     Ok(())
 }
 

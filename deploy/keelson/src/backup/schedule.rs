@@ -4,12 +4,15 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
+use jiff::Timestamp;
 
+use super::passphrase::Passphrase;
+use super::record::{self, BackupRecord};
 use super::s3::S3Arguments;
 use super::take::{self, DEFAULT_BACKUP_DIR};
 use crate::machine::arguments::{self, FlagSetting};
 use crate::timer::SystemdTimer;
-use crate::{console, host, machine};
+use crate::{console, host, machine, pki};
 
 const UNITS: SystemdTimer = SystemdTimer {
     name: "keelson-backup",
@@ -20,6 +23,8 @@ const SERVICE: &str = "keelson-backup.service";
 /// Environment file with extra flags for the service.
 const ENV_FILE: &str = "/etc/kubernetes/keelson-backup.env";
 const ARGS_VARIABLE: &str = "KEELSON_BACKUP_ARGS";
+/// A line in [`ENV_FILE`]. Backups contain that file but not the state of the timer.
+const DISABLED_MARK: &str = "# Disabled by `keelson backup disable`.\n";
 
 /// Settings for daily backups. Options that are not given keep their current values.
 #[derive(clap::Args)]
@@ -54,6 +59,11 @@ impl EnableArguments {
         };
         let mut wanted = Vec::new();
         if let Some(folder) = &self.folder {
+            let absolute = std::path::absolute(folder)?;
+            ensure!(
+                !absolute.starts_with("/tmp") && !absolute.starts_with("/var/tmp") || self.remote.s3.is_some(),
+                "--folder: the service's /tmp and /var/tmp are deleted after each run; choose another directory"
+            );
             wanted.push(path("--folder", folder)?);
         }
         if let Some(keep) = self.keep {
@@ -97,16 +107,40 @@ pub fn enable(arguments: &EnableArguments) -> Result<()> {
     if let Some(remote) = arguments.remote.open()? {
         remote.list()?;
     }
-    let settings = Path::new(ENV_FILE);
-    let present = if settings.exists() {
-        daemon::text::read(settings).with_context(|| format!("cannot read {ENV_FILE}"))?
-    } else {
-        String::new()
-    };
-    let merged = arguments::merge(&present, ARGS_VARIABLE, &arguments.service_flags()?);
-    fs::write(settings, &merged).with_context(|| format!("cannot write {ENV_FILE}"))?;
+    arguments.passphrase_file.as_deref().map(Passphrase::read).transpose()?;
+    let old_settings = read_settings()?;
+    let old_record = read_record()?;
+    let had_failed = has_failed();
+    let present = old_settings.as_deref().unwrap_or_default().replace(DISABLED_MARK, "");
+    write_settings(&arguments::merge(&present, ARGS_VARIABLE, &arguments.service_flags()?))?;
+    if let Err(error) = run_service() {
+        match old_settings {
+            Some(settings) => write_settings(&settings)?,
+            None => fs::remove_file(ENV_FILE).context(ENV_FILE)?,
+        }
+        // The failure says nothing about the old settings. If it stays on record, the next run clears it.
+        let _ = old_record.as_ref().map(write_record);
+        if !had_failed {
+            let _ = host::run("systemctl", &["reset-failed", SERVICE]);
+        }
+        bail!("{error:#}; the settings were not changed");
+    }
+    UNITS.enable()?;
+    let folder = destination();
+    write_record(&own_record(&folder, Timestamp::now())?)
+        .context("the backup succeeded, but recording it in the cluster failed")?;
+    console::line(format_args!(
+        "backup written to {folder}; daily backups are enabled (see `systemctl list-timers keelson-backup.timer`)"
+    ));
+    if setting("--passphrase-file").is_none() {
+        console::line(take::UNENCRYPTED_WARNING);
+    }
+    Ok(())
+}
+
+/// Runs the service as the timer will, so that problems show up now.
+fn run_service() -> Result<()> {
     UNITS.install()?;
-    // Run the service as the timer will, so that problems show up now.
     if host::run("systemctl", &["start", SERVICE]).is_err() {
         let said = host::run("journalctl", &["--output=cat", "--lines=20", "--unit", SERVICE]).unwrap_or_default();
         let cause = said.lines().rev().find_map(|line| line.strip_prefix("keelson: "));
@@ -115,22 +149,127 @@ pub fn enable(arguments: &EnableArguments) -> Result<()> {
             cause.unwrap_or("no error was logged")
         );
     }
-    UNITS.enable()?;
-    let folder = setting("--s3").or_else(|| setting("--folder"));
-    let folder = folder.as_deref().unwrap_or(DEFAULT_BACKUP_DIR);
-    take::update_backup_record(folder).context("the backup succeeded, but recording it in the cluster failed")?;
-    console::line(format_args!(
-        "backup written to {folder}; daily backups are enabled (see `systemctl list-timers keelson-backup.timer`)"
-    ));
-    if arguments::get(&merged, ARGS_VARIABLE, "--passphrase-file").is_none() {
-        console::line(take::UNENCRYPTED_WARNING);
-    }
     Ok(())
 }
 
 pub fn disable() -> Result<()> {
     UNITS.disable()?;
-    take::clear_backup_record().context("daily backups are disabled, but recording that in the cluster failed")?;
+    if let Some(settings) = read_settings()?.filter(|settings| !settings.contains(DISABLED_MARK)) {
+        write_settings(&format!("{DISABLED_MARK}{settings}"))?;
+    }
+    let (nodes, name) = take::load_local_control_plane()?;
+    machine::block_on(record::clear(&nodes.api()?, &name))?
+        .context("daily backups are disabled, but recording that in the cluster failed")?;
     console::line("daily backups are disabled; existing backups are kept");
     Ok(())
+}
+
+/// Continues the daily backups after the restore of a backup from `taken`, and returns what the operator must know.
+/// Takes none now, because it would displace an older backup before the restore has been verified.
+pub(super) fn resume(taken: Timestamp) -> Result<String> {
+    if !is_enabled() && read_settings()?.is_none_or(|settings| settings.contains(DISABLED_MARK)) {
+        let Some(mut record) = read_record()? else {
+            return Ok("daily backups are off; run `keelson backup enable`".to_owned());
+        };
+        let remedy = "run `keelson backup enable` there, or with the same options on another control plane node";
+        record.problem = Some(format!("none has run since the restore; {remedy}"));
+        write_record(&record)?;
+        return Ok(format!("{} took the daily backups; {remedy}", record.machine));
+    }
+    UNITS.install()?;
+    UNITS.enable()?;
+    let paths = ["--passphrase-file", "--s3-config", "--folder"]
+        .into_iter()
+        .filter_map(setting);
+    let missing = Vec::from_iter(paths.filter(|path| !Path::new(path).exists()));
+    let mut record = own_record(&destination(), taken)?;
+    if !missing.is_empty() {
+        record.problem = Some(format!(
+            "put back {}, then run `keelson backup enable`",
+            missing.join(" and ")
+        ));
+    }
+    write_record(&record)?;
+    Ok(format!(
+        "daily backups to {} are on{}; if this restore is only a test, run `keelson backup disable`",
+        record.directory,
+        record.problem.map(|problem| format!(": {problem}")).unwrap_or_default()
+    ))
+}
+
+/// Records a run of the service in the cluster. A manual backup does not count, or it would hide that they fail.
+pub(super) fn record_run(outcome: &Result<String>) {
+    // A flag would be missing from the units that older releases installed.
+    let is_service = fs::read_to_string("/proc/self/cgroup").is_ok_and(|cgroups| cgroups.contains(SERVICE));
+    if !is_service || !is_enabled() {
+        return;
+    }
+    let recorded = match outcome {
+        Ok(folder) => own_record(folder, Timestamp::now()).and_then(|record| write_record(&record)),
+        Err(error) => record_failure(error),
+    };
+    if let Err(error) = recorded {
+        console::line(format_args!("cannot record this run in the cluster: {error:#}"));
+    }
+}
+
+fn record_failure(error: &anyhow::Error) -> Result<()> {
+    let (_, name) = take::load_local_control_plane()?;
+    let Some(mut record) = read_record()?.filter(|record| record.machine == name) else {
+        return Ok(());
+    };
+    record.problem = Some(format!(
+        "the last run failed: {error:#}; fix that, then run `keelson backup enable` there"
+    ));
+    write_record(&record)
+}
+
+/// What is wrong with the units on the node that should take the daily backups.
+pub(super) fn unit_problem() -> Option<&'static str> {
+    if !is_enabled() || host::run("systemctl", &["is-active", "--quiet", "keelson-backup.timer"]).is_err() {
+        return Some("the timer is off; run `keelson backup enable`");
+    }
+    has_failed().then_some("the last run failed; see `journalctl -u keelson-backup`")
+}
+
+fn has_failed() -> bool {
+    host::run("systemctl", &["is-failed", "--quiet", SERVICE]).is_ok()
+}
+
+fn destination() -> String {
+    setting("--s3")
+        .or_else(|| setting("--folder"))
+        .unwrap_or_else(|| DEFAULT_BACKUP_DIR.to_owned())
+}
+
+fn read_settings() -> Result<Option<String>> {
+    let path = Path::new(ENV_FILE);
+    path.exists()
+        .then(|| daemon::text::read(path))
+        .transpose()
+        .with_context(|| format!("cannot read {ENV_FILE}"))
+}
+
+fn write_settings(settings: &str) -> Result<()> {
+    Ok(pki::write_private(Path::new(ENV_FILE), settings.as_bytes())?)
+}
+
+fn own_record(directory: &str, taken: Timestamp) -> Result<BackupRecord> {
+    let (_, machine) = take::load_local_control_plane()?;
+    Ok(BackupRecord {
+        machine,
+        directory: directory.to_owned(),
+        taken: Some(taken),
+        problem: None,
+    })
+}
+
+fn read_record() -> Result<Option<BackupRecord>> {
+    let (nodes, _) = take::load_local_control_plane()?;
+    machine::block_on(record::read(&nodes.api()?))?
+}
+
+fn write_record(record: &BackupRecord) -> Result<()> {
+    let (nodes, _) = take::load_local_control_plane()?;
+    machine::block_on(record::write(&nodes.api()?, record))?
 }

@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use client::{Client, Config};
-use jiff::Timestamp;
 use proto::backup as pb;
 use proto::backup::backup_client::BackupClient;
 use time::OffsetDateTime;
@@ -16,8 +15,9 @@ use super::archive::{self, BackupContents, BackupWriter, ControlPlanePeer};
 use super::passphrase::Passphrase;
 use super::s3::S3Arguments;
 use super::store::{SnapshotSummary, SnapshotVerifier};
-use super::{files, record, retention, schedule};
+use super::{files, retention, schedule};
 use crate::console;
+use crate::machine::api::{self, ApiClient};
 use crate::machine::{self, ADMIN_KUBECONFIG, NodeList, cluster_nodes};
 
 pub(super) const DEFAULT_BACKUP_DIR: &str = "/var/backups/keelson";
@@ -37,7 +37,7 @@ pub struct TakeArguments {
     /// Directory to write a timestamped backup to [default: /var/backups/keelson].
     #[arg(long, value_name = "DIR")]
     folder: Option<PathBuf>,
-    /// Keep this many backups in the directory, and in S3, and delete older ones.
+    /// Keep this many backups of this cluster and kind in the directory, and in S3, and delete older ones.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     keep: Option<u16>,
     /// Encrypt the backup with the passphrase in this file. Keep a copy elsewhere: the backup cannot be restored
@@ -51,9 +51,15 @@ pub struct TakeArguments {
     remote: S3Arguments,
 }
 
-pub fn take_backup(arguments: &TakeArguments) -> Result<()> {
+/// Returns the directory or S3 prefix that has the backup.
+pub fn take_backup(arguments: &TakeArguments) -> Result<String> {
     let passphrase = arguments.passphrase_file.as_deref().map(Passphrase::read).transpose()?;
-    let name = retention::file_name(OffsetDateTime::now_utc(), passphrase.is_some());
+    let has_keys = arguments.kubeconfig.is_none();
+    if has_keys {
+        load_local_control_plane()?;
+    }
+    let identity = cluster_identity(arguments.kubeconfig.as_deref().unwrap_or(ADMIN_KUBECONFIG.as_ref()))?;
+    let name = retention::file_name(OffsetDateTime::now_utc(), &identity, has_keys, passphrase.is_some());
     let path = match &arguments.output {
         Some(path) => std::path::absolute(path)?,
         None => arguments
@@ -89,7 +95,6 @@ pub fn take_backup(arguments: &TakeArguments) -> Result<()> {
         contents.store.head.revision,
         size.div_ceil(1000)
     ));
-    let has_keys = contents.note.machine.is_some();
     if has_keys && passphrase.is_none() {
         console::line(UNENCRYPTED_WARNING);
         if let Some(file) = schedule::setting("--passphrase-file") {
@@ -103,30 +108,26 @@ pub fn take_backup(arguments: &TakeArguments) -> Result<()> {
         .open()
         .and_then(|remote| remote.map_or(Ok(()), |remote| remote.upload(&path, &name, arguments.keep)));
     let url = arguments.remote.s3.as_ref().map(ToString::to_string);
-    // A local backup must not silence the alert for failing uploads.
-    let is_complete = uploaded.is_ok() && (url.is_some() || schedule::setting("--s3").is_none());
-    if has_keys
-        && is_complete
-        && arguments.output.is_none()
-        && schedule::is_enabled()
-        && let Err(error) = update_backup_record(&url.unwrap_or_else(|| folder.display().to_string()))
-    {
-        console::line(format_args!("cannot record this backup in the cluster: {error:#}"));
-    }
     // Also after a failed upload, so that an S3 outage does not fill the disk.
-    let removed = arguments.keep.map_or(Ok(()), |keep| remove_old(folder, keep.into()));
-    uploaded.and(removed)
+    let removed = arguments
+        .keep
+        .map_or(Ok(()), |keep| remove_old(folder, &name, keep.into()));
+    uploaded.and(removed)?;
+    Ok(url.unwrap_or_else(|| folder.display().to_string()))
 }
 
-pub(super) fn update_backup_record(folder: &str) -> Result<()> {
-    let (register, name) = load_local_control_plane()?;
-    let noted = async { record::record_backup(&register.api()?, &name, folder, Timestamp::now()).await };
-    machine::block_on(noted)?
-}
-
-pub(super) fn clear_backup_record() -> Result<()> {
-    let (register, name) = load_local_control_plane()?;
-    machine::block_on(async { record::clear(&register.api()?, &name).await })?
+/// The UID of kube-system. Unlike the CA, it outlasts a rotation, and differs in a cluster rebuilt with the same keys.
+fn cluster_identity(kubeconfig: &Path) -> Result<String> {
+    let api = ApiClient::from_kubeconfig(kubeconfig)?;
+    match machine::block_on(api.get("/api/v1/namespaces/kube-system"))? {
+        Ok(namespace) => Ok(namespace["metadata"]["uid"]
+            .as_str()
+            .context("kube-system has no UID")?
+            .to_owned()),
+        // The user may be allowed nothing but backups.
+        Err(error) if matches!(api::status_code(&error), Some(401 | 403)) => Ok(api.servers().join(",")),
+        Err(error) => Err(error),
+    }
 }
 
 /// Locks the directory. Fails if another backup is being written to it.
@@ -174,7 +175,7 @@ fn write(path: &Path, passphrase: Option<&Passphrase>, kubeconfig: Option<&Path>
 }
 
 /// This control plane node's node list and its own name.
-fn load_local_control_plane() -> Result<(NodeList, String)> {
+pub(super) fn load_local_control_plane() -> Result<(NodeList, String)> {
     let register = NodeList::load(&Path::new("/").join(files::CLUSTER_DIR))?;
     let first = register.local_node().context(
         "this host is not a control plane node; run the backup on one, or use --kubeconfig to back up only the API objects",
@@ -234,9 +235,9 @@ pub(super) fn list_local(folder: &Path) -> Result<Vec<(String, u64)>> {
     Ok(backups)
 }
 
-fn remove_old(folder: &Path, keep: usize) -> Result<()> {
+fn remove_old(folder: &Path, taken: &str, keep: usize) -> Result<()> {
     let names = list_local(folder)?.into_iter().map(|(name, _)| name);
-    for name in retention::expired_backups(names, keep) {
+    for name in retention::expired_backups(names, taken, keep) {
         let path = folder.join(name);
         fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
     }

@@ -248,7 +248,7 @@ fn store_usage(metrics: &str) -> Option<(String, bool)> {
 async fn report_backups(register: &NodeList) -> usize {
     let record = async { record::read(&register.api()?).await };
     let (text, is_trouble) = match record.await {
-        Ok(Some(record)) => record.describe(Timestamp::now()),
+        Ok(Some(record)) => record.with_unit_state().describe(Timestamp::now()),
         Ok(None) => (
             "not enabled; run `keelson backup enable` to take one every day".to_owned(),
             false,

@@ -72,16 +72,11 @@ impl S3Folder {
             "backups above 5 GB cannot be uploaded"
         );
         // First, because a server that rejects a large upload may close the connection without saying why.
-        let others = self
-            .list()?
-            .into_iter()
-            .map(|(other, _)| other)
-            .filter(|other| other != name);
+        let others = self.list()?.into_iter().map(|(other, _)| other);
         block_on(client.put(&url.key(name), std::fs::read(file)?.into()))?
             .with_context(|| format!("cannot upload {url}{name}"))?;
         console::line(format_args!("{url}{name}: uploaded"));
-        let keep_others = keep.map_or(usize::MAX, |keep| usize::from(keep) - 1);
-        for old in retention::expired_backups(others, keep_others) {
+        for old in retention::expired_backups(others, name, keep.map_or(usize::MAX, usize::from)) {
             block_on(client.delete(&url.key(&old)))?.with_context(|| format!("cannot delete {url}{old}"))?;
         }
         Ok(())
@@ -95,10 +90,12 @@ pub(super) fn download(url: &str, config: &Path) -> Result<NamedTempFile> {
         _ => (url, None),
     };
     let folder = S3Folder::open(prefix.parse().map_err(anyhow::Error::msg)?, config)?;
-    let found = folder
-        .list()?
-        .into_iter()
-        .rfind(|(name, _)| wanted.is_none_or(|wanted| name == wanted));
+    let backups = folder.list()?;
+    let wanted = match wanted {
+        Some(name) => Some(name),
+        None => retention::newest(&Vec::from_iter(backups.iter().map(|(name, _)| name.as_str())))?,
+    };
+    let found = backups.iter().find(|(name, _)| Some(name.as_str()) == wanted).cloned();
     let (name, size) = found.with_context(|| format!("found no backup at {url}; see `keelson backup list`"))?;
     console::line(format_args!("downloading {}{name}", folder.url));
     let directory = std::env::var_os("TMPDIR").unwrap_or(DOWNLOAD_DIR.into());
