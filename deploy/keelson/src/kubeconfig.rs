@@ -4,6 +4,8 @@ use std::net::SocketAddr;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use rustls::pki_types::PrivatePkcs8KeyDer;
+use rustls::pki_types::pem::PemObject;
 use serde_json::{Value, json};
 
 /// The name of the cluster entry's extension that lists every API server.
@@ -25,8 +27,34 @@ pub fn embedded(cluster: &str, servers: &[String], user: &str, authority: &str, 
 pub fn embedded_credentials(certificate: &str, key: &str) -> Value {
     json!({
         "client-certificate-data": STANDARD.encode(certificate),
-        "client-key-data": STANDARD.encode(key),
+        "client-key-data": STANDARD.encode(to_sec1(key).as_deref().unwrap_or(key)),
     })
+}
+
+/// Rewrites one of our P-256 keys as an `EC PRIVATE KEY` (RFC 5915), because fabric8 takes every PKCS #8 key for RSA.
+/// `None` for any other key.
+fn to_sec1(pem: &str) -> Option<String> {
+    const P256_OID: &[u8] = b"\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07";
+    /// The outer SEQUENCE, the version, and the algorithm up to its curve.
+    const PKCS8_HEADER: &[u8] = b"\x30\x81\x87\x02\x01\x00\x30\x13\x06\x07\x2a\x86\x48\xce\x3d\x02\x01";
+    /// An OCTET STRING around the ECPrivateKey SEQUENCE.
+    const KEY_HEADER: &[u8] = b"\x04\x6d\x30\x6b";
+    const VERSION_AND_SECRET_BYTES: usize = 3 + 34;
+
+    let key = PrivatePkcs8KeyDer::from_pem_slice(pem.as_bytes()).ok()?;
+    let fields = key
+        .secret_pkcs8_der()
+        .strip_prefix(PKCS8_HEADER)?
+        .strip_prefix(P256_OID)?
+        .strip_prefix(KEY_HEADER)?;
+    let (secret, public) = fields.split_at_checked(VERSION_AND_SECRET_BYTES)?;
+    // Without the wrapper, the key must name its curve itself, in the field [0].
+    let encoded = STANDARD.encode([b"\x30\x77", secret, b"\xa0\x0a", P256_OID, public].concat());
+    let lines = Vec::from_iter(encoded.as_bytes().chunks(64).map(String::from_utf8_lossy));
+    Some(format!(
+        "-----BEGIN EC PRIVATE KEY-----\n{}\n-----END EC PRIVATE KEY-----\n",
+        lines.join("\n")
+    ))
 }
 
 /// A kubeconfig that references `ca.crt`, `<user>.crt` and `<user>.key` in its directory, so that renewed certificates
