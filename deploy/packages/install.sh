@@ -34,7 +34,7 @@ has() {
 download() {
     case $url in
         file://*) cp "${url#file://}/$1" "$work/" ;;
-        *) curl --fail --silent --show-error --location --retry 2 --output "$work/${1##*/}" "$url/$1" ;;
+        *) curl --fail --silent --show-error --location --netrc-optional --retry 2 --output "$work/${1##*/}" "$url/$1" ;;
     esac || fail "cannot get $url/$1"
 }
 
@@ -71,7 +71,7 @@ install_offline() {
     [ "$host" = "$bundle" ] || fail "this bundle is for $bundle, but this host is $host"
     verify_apt "$url/offline"
     save_key
-    isolated_apt install --yes --no-remove "$package" keelson-gateway gpgv dbus
+    isolated_apt -o DPkg::Lock::Timeout=300 install --yes --no-remove "$package" keelson-gateway gpgv dbus
 }
 
 install_apt() {
@@ -79,7 +79,7 @@ install_apt() {
     save_key
     echo "deb [signed-by=$KEY_FILE] \"$url/apt\" ./" > /etc/apt/sources.list.d/keelson.list
     apt-get update
-    apt-get install --yes --no-remove "$package" keelson-gateway gpgv
+    apt-get -o DPkg::Lock::Timeout=300 install --yes --no-remove "$package" keelson-gateway gpgv
 }
 
 install_dnf() {

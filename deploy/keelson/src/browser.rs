@@ -38,6 +38,7 @@ const ACCEPT_PARAMETER: &str = "x-accept";
 /// Proxied pod pages have unguessable URLs and are cross-origin to the console itself.
 const POD_PAGES_PREFIX: &str = "/console/page/";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const BROWSER_START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Open the web console in a browser, signed in as the kubeconfig's user.
 #[derive(clap::Args)]
@@ -98,8 +99,12 @@ pub fn run(arguments: &ConsoleArguments) -> Result<()> {
             let proxy = door.clone();
             std::thread::spawn(move || print_links(&proxy));
         }
-        if !arguments.no_browser {
-            open_browser(&link);
+        if !arguments.no_browser
+            && let Err(error) = open_browser(&link)
+        {
+            console::line(format_args!(
+                "cannot start a browser ({error:#}); open the link yourself"
+            ));
         }
         serve(listener, door).await
     })
@@ -127,19 +132,35 @@ fn random_token() -> Result<String> {
 }
 
 /// Opens the link in a browser, if there is a desktop session.
-fn open_browser(link: &str) {
+fn open_browser(link: &str) -> Result<()> {
     let has_screen = ["DISPLAY", "WAYLAND_DISPLAY"]
         .iter()
         .any(|name| std::env::var_os(name).is_some());
     if let Some(opener) = host::find_program("xdg-open").filter(|_| has_screen) {
-        let started = Command::new(opener)
-            .arg(link)
+        // On a command line, another user could read the link and log in first. A browser in a snap can read neither
+        // /tmp nor hidden files.
+        let home = std::env::home_dir().context("no home directory")?;
+        let page = tempfile::Builder::new()
+            .prefix("keelson-console-")
+            .suffix(".html")
+            .tempfile_in(home)?;
+        std::fs::write(
+            &page,
+            format!(r#"<!DOCTYPE html><meta http-equiv="refresh" content="0;url={link}">"#),
+        )?;
+        // xdg-open hands the page over and exits.
+        Command::new(opener)
+            .arg(page.path())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
-            .spawn();
-        // xdg-open hands the link over and exits.
-        drop(started);
+            .spawn()
+            .map(drop)?;
+        std::thread::spawn(move || {
+            std::thread::sleep(BROWSER_START_TIMEOUT);
+            drop(page);
+        });
     }
+    Ok(())
 }
 
 async fn serve(listener: TcpListener, door: Arc<ConsoleProxy>) -> Result<()> {

@@ -3,6 +3,8 @@
 use std::net::IpAddr;
 use std::process::Command;
 
+use anyhow::{Context, Result};
+
 /// A shell command on this host.
 pub fn local_command(line: &str) -> Command {
     let mut shell = Command::new("sh");
@@ -27,8 +29,18 @@ pub fn command_with_options(options: &[String], user: &str, host: &str, line: &s
     ssh
 }
 
+/// The `User` that ssh's configuration sets for `host`, or else root.
+pub fn configured_user(host: &str) -> Result<String> {
+    // ssh does not say whether a user was configured or is its own default. It takes the first value that it finds.
+    let config = tempfile::NamedTempFile::new().context("cannot create a temporary file")?;
+    std::fs::write(&config, "Include config\nInclude /etc/ssh/ssh_config\nUser root\n")?;
+    let settings = crate::host::run("ssh", &["-G", "-F", &config.path().to_string_lossy(), host])?;
+    let user = settings.lines().find_map(|line| line.strip_prefix("user "));
+    Ok(user.unwrap_or("root").to_owned())
+}
+
 /// Quotes a word for the remote shell.
-fn quote(text: &str) -> String {
+pub fn quote(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }
 

@@ -74,3 +74,26 @@ fn json_output_is_one_object_on_success_and_failure() {
     assert_eq!(report["objects"][0]["findings"][0]["verdict"], "Supported");
     assert_eq!(report["messages"][0], "default/a");
 }
+
+/// Creates a PKI in a temporary directory and enters it.
+const WITH_PKI: &str = r#"set -e; cd "$(mktemp -d)"; trap 'rm -r "$PWD"' EXIT
+    keelson pki init --dir . --control-plane one=127.0.0.1 >&2"#;
+
+#[test]
+fn kubeconfig_key_is_in_sec1_form_also_after_renewal() {
+    let check =
+        r#"grep client-key-data admin.kubeconfig | cut -d'"' -f4 | base64 -d | cmp - <(openssl ec -in admin.key)"#;
+    assert_eq!(
+        bash(&format!("{WITH_PKI}; {check}; keelson pki renew --dir .; {check}")).0,
+        0
+    );
+}
+
+#[test]
+fn console_link_is_not_on_the_command_line_of_the_browser() {
+    let script = r#"mkfifo opened; printf '#!/bin/sh\necho "$1" >opened' >xdg-open; chmod +x xdg-open
+        HOME=$PWD DISPLAY=none PATH=$PWD:$PATH timeout 60 keelson console --kubeconfig admin.kubeconfig >link &
+        page=$(timeout 60 cat opened); kill $!
+        stat -c %a "$page"; grep -cF "$(head -1 link)" "$page""#;
+    assert_eq!(bash(&format!("{WITH_PKI}; {script}")).1, "600\n1\n");
+}

@@ -76,6 +76,92 @@ fn five_hosts_are_installed_from_the_manual() {
     assert_fails(&workstation, &format!("{nodes} worker-2"), "NotFound");
 }
 
+/// Records all command lines whenever the kubelet starts, which is in the middle of a join.
+const RECORD_PROCESSES: &str = r#"mkdir -p /etc/systemd/system/kubelet.service.d
+    printf '[Service]\nExecStartPre=-+/bin/sh -c "cat /proc/[0-9]*/cmdline >>/root/processes"\n' >/etc/systemd/system/kubelet.service.d/ps.conf"#;
+
+fn assert_join_showed_no_token(host: &Machine) {
+    let processes = run(host, r"tr '\0' ' ' <processes; rm processes");
+    assert!(
+        processes.contains("keelson join ") && !processes.contains("--token "),
+        "{processes}"
+    );
+}
+
+#[test]
+fn join_token_is_not_in_the_process_list() {
+    let builds = MarkedBuilds::with_binaries(&["old"]);
+    let (workstation, hosts) = boot("token", &builds, 2);
+    workstation.write("cluster.yaml", two_hosts_file("worker").as_bytes());
+    run(&hosts[1], RECORD_PROCESSES);
+    run(&workstation, APPLY);
+    assert_join_showed_no_token(&hosts[1]);
+    for (create, form) in [
+        ("keelson token create", "--token "),
+        ("script -qc 'keelson token create' /dev/null", "<<<"),
+    ] {
+        let command = run(&hosts[0], create);
+        assert!(command.contains(form), "{command}");
+        hosts[1].write("join", format!("{} --name two", command.trim()).as_bytes());
+        run(&hosts[1], "keelson reset --yes");
+        run(&hosts[0], "keelson node remove two --force");
+        run(&hosts[1], "bash join");
+        assert_join_showed_no_token(&hosts[1]);
+    }
+}
+
+#[test]
+fn user_of_the_ssh_configuration_is_the_default() {
+    let builds = MarkedBuilds::with_binaries(&["old"]);
+    let (workstation, _hosts) = boot("user", &builds, 2);
+    workstation.write("cluster.yaml", two_hosts_file("worker").as_bytes());
+    run(&workstation, r"printf 'Host 10.0.0.2\nUser jane\n' >>.ssh/config");
+    assert_fails(
+        &workstation,
+        &format!("{APPLY} --dry-run"),
+        "jane@10.0.0.2: Permission denied",
+    );
+    run(
+        &workstation,
+        &format!("echo 'ssh: {{user: root}}' >>cluster.yaml; {APPLY} --dry-run"),
+    );
+}
+
+const CLAIM: &str = "apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: data, annotations: {volume.kubernetes.io/selected-node: two}}
+spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}";
+
+#[test]
+fn volumes_are_named_before_their_node_is_removed() {
+    const VOLUME: &str = "PersistentVolumeClaim default/data (1Mi) in /var/lib/keelson/volumes/pvc-";
+    let builds = MarkedBuilds::with_binaries(&["old"]);
+    let (workstation, hosts) = boot("volumes", &builds, 2);
+    workstation.write("cluster.yaml", two_hosts_file("worker").as_bytes());
+    run(&workstation, &format!("{APPLY}; sed -i /two/d cluster.yaml"));
+    hosts[0].write("claim.yaml", CLAIM.as_bytes());
+    run(&hosts[0], "kubectl create --validate=false -f claim.yaml");
+    wait_for(&hosts[0], "kubectl get pvc", "Bound");
+
+    assert_fails(&workstation, &format!("{APPLY} --remove two"), VOLUME);
+    assert_fails(&hosts[0], "keelson node remove two", VOLUME);
+    assert_fails(&hosts[1], "keelson reset </dev/null", VOLUME);
+    assert_fails(&workstation, &format!("{APPLY} --remove tow"), "node tow not found");
+    assert!(run(&hosts[0], "kubectl get node two").contains(" Ready "));
+
+    let remove = format!("{APPLY} --remove two --abandon-volumes");
+    assert!(run(&workstation, &remove).contains(VOLUME));
+    assert!(run(&workstation, &remove).contains("nothing to do"));
+    assert!(run(&hosts[0], "keelson why").contains("has its data on two"));
+    assert!(run(&hosts[1], "keelson reset --yes").contains(VOLUME));
+}
+
+/// Holds dpkg's lock until another apt-get has been running for a while.
+const HOLD_DPKG_LOCK: &str = r#"rm -f /run/locked
+    echo 'touch /run/locked; until grep -qx apt-get /proc/[0-9]*/comm; do sleep 0.1; done; sleep 5' >hold
+    systemd-run perl -MFcntl -e 'open(F, ">/var/lib/dpkg/lock-frontend"); fcntl(F, F_SETLKW, my $lock = pack("s x30", F_WRLCK)) or die; system("sh /root/hold")'
+    timeout 60 sh -c 'until test -e /run/locked; do sleep 0.1; done'"#;
+
 fn two_hosts_file(second_role: &str) -> String {
     format!(
         "apiVersion: config.keelson.dev/v1\nkind: ClusterConfiguration\nhosts:\n\
@@ -87,6 +173,10 @@ fn resume_and_upgrade(label: &str, builds: &MarkedBuilds, suffix: &str, second_r
     let (workstation, hosts) = boot(label, builds, 2);
     workstation.write("cluster.yaml", two_hosts_file(second_role).as_bytes());
     let [old, new] = ["old", "new"].map(|mark| format!("{APPLY} --release /keelson/{mark}{suffix}"));
+    let is_packaged = suffix.is_empty();
+    if is_packaged {
+        run(&hosts[1], HOLD_DPKG_LOCK);
+    }
     // Each host fails once after it has received its keys and settings.
     let obstacle = "/etc/systemd/system/kube-proxy.service.d";
     for host in &hosts {
@@ -100,6 +190,9 @@ fn resume_and_upgrade(label: &str, builds: &MarkedBuilds, suffix: &str, second_r
         run(host, &format!("rm -r {obstacle}"));
     }
     assert!(run(&workstation, &old).contains("one (10.0.0.1): installed"));
+    if is_packaged {
+        run(&hosts[1], HOLD_DPKG_LOCK);
+    }
     run(&workstation, &new);
     check_daemons(&hosts[0], &DAEMONS, "new", directory);
     check_daemons(&hosts[1], &DAEMONS[3..], "new", directory);
@@ -156,4 +249,21 @@ fn released_cluster_upgrades_and_rolls_back_with_apply() {
     run(&hosts[1], "keelson upgrade --back");
     crate::releases::check(&hosts[1], "kubelet", "old");
     wait_for(&hosts[1], "systemctl show -p ActiveState keelson-config", "=inactive");
+}
+
+#[test]
+#[ignore = "needs a build of the release; make test-full PART=upgrade"]
+fn release_d361a4c_joins_without_a_visible_token() {
+    let directory = crate::releases::stage(&testing::tool("release-d361a4c"));
+    let builds = MarkedBuilds { directory };
+    let (workstation, hosts) = boot("older", &builds, 2);
+    workstation.write("cluster.yaml", two_hosts_file("control-plane").as_bytes());
+    run(&hosts[1], RECORD_PROCESSES);
+    run(&workstation, &format!("/keelson/new/{APPLY} --release /keelson/old"));
+    assert_join_showed_no_token(&hosts[1]);
+    let removed = run(
+        &workstation,
+        &format!("sed -i /two/d cluster.yaml; /keelson/new/{APPLY} --remove two"),
+    );
+    assert!(removed.contains("cannot list the volumes of two"), "{removed}");
 }

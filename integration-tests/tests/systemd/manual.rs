@@ -131,11 +131,12 @@ fn joining(line: &str, printed: &str) -> String {
     };
     let own = printed.lines().find(is_alike).expect("init says how to join");
     let mut words: Vec<&str> = line.split_whitespace().collect();
-    for flag in ["--token", "--ca"] {
+    // Without a terminal, `keelson init` prints the token as an argument.
+    for (flag, printed_flag) in [("<<<", "--token"), ("--ca", "--ca")] {
         let at = words.iter().position(|word| *word == flag).expect(flag);
         words[at + 1] = own
             .split_whitespace()
-            .skip_while(|word| *word != flag)
+            .skip_while(|word| *word != printed_flag)
             .nth(1)
             .expect(flag);
     }

@@ -12,6 +12,7 @@ mod pod;
 mod ports;
 mod report;
 mod rules;
+mod selector;
 mod snapshot;
 mod source;
 
@@ -19,6 +20,7 @@ use jiff::Timestamp;
 
 use findings::Findings;
 pub use report::{Fix, FixAction, LogRef, ObjectRef, Problem, Report, Severity, Tally, Unchecked};
+pub use selector::volume_fits_node;
 use snapshot::Snapshot;
 use source::Reader;
 pub use source::{Get, ReadError, Source};

@@ -152,13 +152,7 @@ impl Pod {
     pub fn matches(&self, selector: &Value) -> bool {
         let holds = |expression: &Value| {
             let value = self.metadata.labels.get(expression["key"].text());
-            let is_listed = value.is_some_and(|value| expression["values"].items().iter().any(|item| item == value));
-            match expression["operator"].text() {
-                "In" => is_listed,
-                "NotIn" => !is_listed,
-                "Exists" => value.is_some(),
-                _ => value.is_none(),
-            }
+            crate::selector::satisfies(expression, value.map(String::as_str))
         };
         self.has_labels(&selector["matchLabels"].pairs()) && selector["matchExpressions"].items().iter().all(holds)
     }

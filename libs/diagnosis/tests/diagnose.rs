@@ -252,3 +252,22 @@ async fn control_plane_failures_are_told_apart() {
         );
     }
 }
+
+#[tokio::test]
+async fn claim_names_the_removed_node_that_has_its_data() {
+    for (host, expected) in [
+        ("one", None),
+        ("two", Some("has its data on two, which is not in the cluster")),
+    ] {
+        let term = json!({"matchExpressions": [{"key": "host", "operator": "In", "values": [host]}]});
+        let mut node = node("True");
+        node["metadata"]["labels"] = json!({"host": "one"});
+        let cluster = json!({
+            "nodes": [node],
+            "persistentvolumeclaims": [object(json!({"volumeName": "pv"}), json!({"phase": "Bound"}))],
+            "persistentvolumes": [{"metadata": {"name": "pv"}, "spec": {"nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}}}],
+        });
+        let report = report(Check::Resources, "", cluster).await;
+        assert_eq!(report.problems.first().map(|problem| &*problem.summary), expected);
+    }
+}

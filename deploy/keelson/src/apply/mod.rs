@@ -28,6 +28,9 @@ pub struct ApplyArguments {
     /// Drain and remove this node, which the file must no longer list. Can be repeated.
     #[arg(long, value_name = "NAME", value_parser = crate::pki::node_name)]
     remove: Vec<String>,
+    /// Remove the nodes even if they have volumes that no other node can use.
+    #[arg(long, requires = "remove")]
+    abandon_volumes: bool,
     /// Write the admin kubeconfig to this file, replacing it.
     #[arg(long, value_name = "FILE")]
     write_kubeconfig: Option<PathBuf>,

@@ -39,20 +39,28 @@ pub struct Remote<'a> {
 }
 
 impl Remote<'_> {
-    fn command(&self, script: &str) -> Command {
+    fn command(&self, script: &str) -> Result<Command> {
         let (own, all) = (&self.host.ssh, self.defaults);
         let mut options = Vec::from(["-oConnectTimeout=15", "-oServerAliveInterval=15"].map(String::from));
         options.extend(own.port.or(all.port).map(|port| format!("-p{port}")));
         if let Some(path) = own.key_path.as_ref().or(all.key_path.as_ref()) {
             options.extend(["-i".into(), path.clone()]);
         }
-        let user = own.user.as_deref().or(all.user.as_deref()).unwrap_or("root");
         let target = self
             .host
             .ssh_host
             .clone()
             .unwrap_or_else(|| self.host.address.to_string());
-        ssh::command_with_options(&options, user, &target, &format!("{PREAMBLE}{script}"))
+        let user = match own.user.as_ref().or(all.user.as_ref()) {
+            Some(user) => user.clone(),
+            None => ssh::configured_user(&target)?,
+        };
+        Ok(ssh::command_with_options(
+            &options,
+            &user,
+            &target,
+            &format!("{PREAMBLE}{script}"),
+        ))
     }
 
     fn execute(
@@ -61,7 +69,7 @@ impl Remote<'_> {
         stdout: Stdio,
         feed: &dyn Fn(&mut dyn Write) -> std::io::Result<()>,
     ) -> Result<String> {
-        let mut command = self.command(script);
+        let mut command = self.command(script)?;
         let child = command
             .stdin(Stdio::piped())
             .stdout(stdout)
@@ -99,6 +107,28 @@ impl Remote<'_> {
             "mkdir -p {STAGE_DIR}; echo {name} >{STEP_FILE}; PATH={STAGE_DIR}:$PATH\n{script}\nrm -r $(dirname {STEP_FILE})"
         );
         self.run(&script, input)
+    }
+
+    /// Whether a command of the host's `keelson`, which may be an older release, has a flag.
+    pub fn has_flag(&self, command: &str, flag: &str) -> Result<bool> {
+        let help = self.run(&format!("{command} --help"), "")?;
+        Ok(help.contains(flag))
+    }
+
+    /// Installs the uploaded packages. On a new host, unattended-upgrades may hold apt's locks, and the package lists
+    /// may be missing. They are updated only if needed, because an air-gapped host cannot.
+    pub fn install_packages(&self) -> Result<()> {
+        // Daemons that the packages start must not inherit our lock. apt's timeout does not cover that of its lists.
+        let script = format!(
+            "export DEBIAN_FRONTEND=noninteractive
+install_packages() {{ apt-get -o DPkg::Lock::Timeout=300 install --yes {STAGE_DIR}/*.deb 9>&-; }}
+if ! install_packages 2>/dev/null; then
+    for attempt in 1 2 3 4 5 6; do apt-get update 9>&- && break; sleep 10; done
+    install_packages
+fi
+rm -r {STAGE_DIR}"
+        );
+        self.run(&script, "").map(drop)
     }
 
     pub fn probe(&self, with_checksums: bool) -> Result<HostFacts> {

@@ -13,7 +13,7 @@ use crate::cluster_config::file::{self, ConfigFile};
 use crate::console::{self, Progress};
 use crate::machine::ADMIN_KUBECONFIG;
 use crate::machine::config::ClusterSummary;
-use crate::pki;
+use crate::{pki, ssh};
 
 /// sshd, also on a jump host, drops more than ten unauthenticated connections by default.
 const PARALLEL_HOSTS: usize = 10;
@@ -55,6 +55,7 @@ pub fn apply(arguments: &ApplyArguments) -> Result<()> {
         leader: &remotes[plan.leader],
         hosts,
         release,
+        abandon_volumes: arguments.abandon_volumes,
         progress,
     };
     let summary = match &facts[plan.leader] {
@@ -65,7 +66,15 @@ pub fn apply(arguments: &ApplyArguments) -> Result<()> {
             ..ClusterSummary::default()
         },
     };
-    if !run.print_plan(&summary, &arguments.remove) {
+    let has_work = run.print_plan(&summary, &arguments.remove);
+    for name in &arguments.remove {
+        ensure!(
+            facts[plan.leader].is_member(),
+            "--remove {name}: there is no cluster yet"
+        );
+        run.check_removal(name, &summary)?;
+    }
+    if !has_work {
         console::line("nothing to do");
     } else if !arguments.dry_run {
         run.execute(&summary, &arguments.remove)
@@ -106,6 +115,7 @@ struct Run<'a> {
     /// Control plane hosts first.
     hosts: Vec<(&'a Remote<'a>, &'a HostPlan)>,
     release: Option<Release>,
+    abandon_volumes: bool,
     progress: Progress,
 }
 
@@ -173,6 +183,28 @@ impl Run<'_> {
         !removed.is_empty() || !summary.changes.is_empty() || self.with(Action::Keep).count() < self.hosts.len()
     }
 
+    /// The command that removes a node, if the leader's release checks its volumes.
+    fn checked_removal(&self, name: &str) -> Result<Option<String>> {
+        let flag = if self.abandon_volumes { "--abandon-volumes" } else { "" };
+        let is_checked = self.leader.has_flag("keelson node remove", "--abandon-volumes")?;
+        Ok(is_checked.then(|| format!("keelson node remove {name} {flag}")))
+    }
+
+    /// Shows the node's volumes, and fails before anything has changed if its removal would.
+    fn check_removal(&self, name: &str, summary: &ClusterSummary) -> Result<()> {
+        if let Some(command) = self.checked_removal(name)? {
+            return self.leader.show(&format!("{command} --dry-run"), "");
+        }
+        ensure!(
+            summary.nodes.is_empty() || summary.nodes.contains_key(name),
+            "--remove {name}: node not found; see `kubectl get nodes`"
+        );
+        console::line(format_args!(
+            "warning: the cluster's release cannot list the volumes of {name}; check `kubectl get pv -o wide` before you wipe it"
+        ));
+        Ok(())
+    }
+
     fn execute(&self, summary: &ClusterSummary, remove: &[String]) -> Result<()> {
         in_parallel(&self.hosts, |(remote, plan)| self.prepare(remote, plan))?;
         self.upgrade()?;
@@ -194,7 +226,10 @@ impl Run<'_> {
             // The new nodes must be able to take over its pods.
             self.wait_until_ready()?;
             if self.summary(self.leader, "keelson")?.nodes.contains_key(name) {
-                self.leader.show(&format!("keelson node remove {name}"), "")?;
+                let command = self
+                    .checked_removal(name)?
+                    .unwrap_or_else(|| format!("keelson node remove {name}"));
+                self.leader.show(&command, "")?;
             }
         }
         Ok(())
@@ -210,13 +245,7 @@ impl Run<'_> {
         remote.upload(release)?;
         self.say(remote, "uploaded the release");
         if release.has_packages && plan.action != Action::Upgrade {
-            // Daemons that the packages start must not inherit the lock.
-            remote.run(
-                &format!(
-                    "DEBIAN_FRONTEND=noninteractive apt-get install --yes {STAGE_DIR}/*.deb 9>&-; rm -r {STAGE_DIR}"
-                ),
-                "",
-            )?;
+            remote.install_packages()?;
             self.say(remote, "installed the packages");
         }
         Ok(())
@@ -268,25 +297,41 @@ impl Run<'_> {
     }
 
     fn join(&self, control_plane: bool) -> Result<()> {
-        let joining = Vec::from_iter(
+        let role = if control_plane { "--control-plane" } else { "" };
+        let hosts = Vec::from_iter(
             self.with(Action::Join)
                 .filter(|remote| remote.host.is_control_plane() == control_plane),
         );
+        let staged_join = format!("PATH={STAGE_DIR}:$PATH keelson join");
+        let has_token_file = in_parallel(&hosts, |remote| remote.has_flag(&staged_join, "--token-file"))?;
+        let mut joining = Vec::new();
+        for (remote, has_token_file) in hosts.into_iter().zip(has_token_file) {
+            if has_token_file {
+                joining.push(remote);
+            } else {
+                self.join_with_bundle(remote, role)?;
+            }
+        }
         if joining.is_empty() {
             return Ok(());
         }
-        let role = if control_plane { "--control-plane" } else { "" };
         let printed = self.leader.run(&format!("keelson token create --ttl 1h {role}"), "")?;
         let flags = printed
             .lines()
             .find_map(|line| line.strip_prefix("keelson join "))
             .context("no join token was created")?;
+        let [server, "--token", token, "--ca", ca, ..] = Vec::from_iter(flags.split_whitespace())[..] else {
+            bail!("cannot parse the output of `keelson token create`");
+        };
         let join = |remote: &&Remote<'_>| {
             let script = format!(
-                "set -f; keelson join $(cat) --name {} --address {}",
-                remote.host.name, remote.host.address
+                "keelson join {} --ca {} --token-file - {role} --name {} --address {}",
+                ssh::quote(server),
+                ssh::quote(ca),
+                remote.host.name,
+                remote.host.address
             );
-            self.set_up(remote, "join", &script, flags)?;
+            self.set_up(remote, "join", &script, token)?;
             self.say(remote, "joined");
             Ok(())
         };
@@ -295,13 +340,25 @@ impl Run<'_> {
             true => joining.iter().try_for_each(join),
             false => in_parallel(&joining, join).map(drop),
         };
-        let token = flags
-            .split(' ')
-            .skip_while(|word| *word != "--token")
-            .nth(1)
-            .unwrap_or_default();
         let revoked = self.leader.run("keelson token delete \"$(cut -d. -f1)\"", token);
         joined.and(revoked.map(drop))
+    }
+
+    /// Releases up to 0.2.0 take a token only on the command line, where every user of the host could read it.
+    fn join_with_bundle(&self, remote: &Remote<'_>, role: &str) -> Result<()> {
+        const TEMPORARY_FILE: &str = "bundle=$(mktemp -p /run); trap 'rm -f $bundle' EXIT";
+        let add = format!(
+            "keelson node add {} --address {} {role}",
+            remote.host.name, remote.host.address
+        );
+        let printed = self.leader.run(
+            &format!("{TEMPORARY_FILE}; {add} --output $bundle; base64 -w0 $bundle"),
+            "",
+        )?;
+        let script = format!("{TEMPORARY_FILE}; base64 -d >$bundle; keelson join $bundle");
+        self.set_up(remote, "join", &script, printed.lines().last().unwrap_or_default())?;
+        self.say(remote, "joined");
+        Ok(())
     }
 
     /// Without the pod network, nodes become Ready only after the operator has installed another.

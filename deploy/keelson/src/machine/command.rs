@@ -14,8 +14,8 @@ use super::node_list::NodeList;
 use super::token::JoinToken;
 use super::token_join::JoiningNode;
 use super::{
-    CLUSTER_DIR, cluster_nodes, config, gateway, install, load_balancing, preflight, removal, renewal, token_command,
-    units, virtual_address,
+    CLUSTER_DIR, cluster_nodes, config, gateway, install, load_balancing, node_volumes, preflight, removal, renewal,
+    token_command, units, virtual_address,
 };
 use crate::backup::record;
 use crate::console;
@@ -51,24 +51,28 @@ pub struct InitArguments {
 /// Join this host to a cluster, with a join token or a bundle from `keelson node add`.
 #[derive(clap::Args)]
 pub struct JoinArguments {
-    /// With --token, the address of an API server. Otherwise a bundle file, which contains private keys and should be
+    /// With a token, the address of an API server. Otherwise a bundle file, which contains private keys and should be
     /// deleted afterwards.
     #[arg(value_name = "SERVER|FILE")]
     from: PathBuf,
-    /// Join token, from `keelson token create` on a control plane node.
-    #[arg(long, requires = "ca")]
+    /// Join token, from `keelson token create` on a control plane node. Prefer --token-file: other users of this host
+    /// can read command lines.
+    #[arg(long, requires = "ca", group = "token_source")]
     token: Option<JoinToken>,
+    /// File containing the join token, or - for standard input.
+    #[arg(long, value_name = "FILE", requires = "ca", group = "token_source")]
+    token_file: Option<PathBuf>,
     /// Fingerprint of the cluster's CA, as printed with the token.
-    #[arg(long, value_name = "sha256:...", requires = "token")]
+    #[arg(long, value_name = "sha256:...", requires = "token_source")]
     ca: Option<String>,
     /// Join as a control plane node.
-    #[arg(long, requires = "token")]
+    #[arg(long, requires = "token_source")]
     control_plane: bool,
     /// Node name of this host [default: the hostname].
-    #[arg(long, value_parser = node_name, requires = "token")]
+    #[arg(long, value_parser = node_name, requires = "token_source")]
     name: Option<String>,
     /// Address at which other nodes reach this host [default: the source address used to reach the server].
-    #[arg(long, value_name = "IP", requires = "token")]
+    #[arg(long, value_name = "IP", requires = "token_source")]
     address: Option<IpAddr>,
     /// Do not run the gateway (Ingress and Gateway API) on this node.
     #[arg(long)]
@@ -98,9 +102,15 @@ pub enum NodeCommand {
         /// Name of the node.
         #[arg(value_parser = node_name)]
         name: String,
-        /// Do not wait for its pods to be evicted.
+        /// For a lost host: do not wait for its pods to be evicted. Implies --abandon-volumes.
         #[arg(long)]
         force: bool,
+        /// Continue even if it has volumes that no other node can use.
+        #[arg(long)]
+        abandon_volumes: bool,
+        /// List those volumes and change nothing.
+        #[arg(long)]
+        dry_run: bool,
         /// How long to wait for its pods to be evicted.
         #[arg(long, default_value = "5m", value_name = "DURATION", value_parser = duration)]
         timeout: Duration,
@@ -205,7 +215,11 @@ pub fn init(arguments: &InitArguments) -> Result<()> {
 }
 
 pub fn join(arguments: JoinArguments) -> Result<()> {
-    let (Some(token), Some(authority)) = (&arguments.token, &arguments.ca) else {
+    if let Some(token) = &arguments.token {
+        return token.restart_without_argument();
+    }
+    let token = arguments.token_file.as_deref().map(JoinToken::read).transpose()?;
+    let (Some(token), Some(authority)) = (&token, &arguments.ca) else {
         let file = &arguments.from;
         ensure!(
             file.exists(),
@@ -254,7 +268,25 @@ pub fn node(command: &NodeCommand) -> Result<()> {
             sync_node_list_or_warn(&mut register)?;
             add(&mut register, name, *address, *control_plane, output)
         }
-        NodeCommand::Remove { name, force, timeout } => remove(&mut register, name, *force, *timeout),
+        NodeCommand::Remove {
+            name,
+            force,
+            abandon_volumes,
+            dry_run,
+            timeout,
+        } => {
+            let is_own = register.local_node().is_some_and(|own| own.name == *name);
+            ensure!(
+                !is_own,
+                "{name} is this node; use `keelson reset` to remove it from the cluster"
+            );
+            let api = register.api()?;
+            block_on(node_volumes::check_removal(&api, name, *abandon_volumes || *force))??;
+            if *dry_run {
+                return block_on(removal::ensure_known(&api, name))?;
+            }
+            remove(&mut register, name, *force, *timeout)
+        }
     }
 }
 
@@ -282,11 +314,6 @@ fn add(register: &mut NodeList, name: &str, address: IpAddr, control_plane: bool
 }
 
 fn remove(register: &mut NodeList, name: &str, forced: bool, timeout: Duration) -> Result<()> {
-    let is_own = register.local_node().is_some_and(|own| own.name == name);
-    ensure!(
-        !is_own,
-        "{name} is this node; use `keelson reset` to remove it from the cluster"
-    );
     let neighbours = block_on(async { cluster_nodes::list(&register.api()?).await })??;
     let server = neighbours
         .iter()

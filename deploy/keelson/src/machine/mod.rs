@@ -19,6 +19,7 @@ mod host_state;
 mod install;
 pub mod load_balancing;
 mod node_list;
+mod node_volumes;
 mod preflight;
 mod removal;
 mod renewal;

@@ -42,6 +42,20 @@ pub async fn remove(api: &ApiClient, name: &str, forced: bool, timeout: Duration
     api.delete(&path).await
 }
 
+/// Fails for a mistyped name, but not for a node that has been removed already.
+pub async fn ensure_known(api: &ApiClient, name: &str) -> Result<()> {
+    for path in [
+        format!("/api/v1/nodes/{name}"),
+        format!("{POLICIES}/{BLOCK_POLICY_PREFIX}{name}"),
+    ] {
+        match api.get(&path).await {
+            Err(error) if api::is_not_found(&error) => (),
+            found => return found.map(drop),
+        }
+    }
+    bail!("node {name} not found; see `kubectl get nodes`")
+}
+
 /// Evicts the node's pods, as their disruption budgets allow, and waits until they are gone.
 async fn drain(api: &ApiClient, node: &str, timeout: Duration) -> Result<()> {
     let (start, mut is_told) = (Instant::now(), false);

@@ -1,11 +1,10 @@
 //! `keelson reset`: removes the cluster from this host. Files that Keelson did not create are left alone.
 
 use std::fs;
-use std::io::{BufRead, IsTerminal};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use client::kubeconfig;
 
 use super::command::block_on;
@@ -89,6 +88,8 @@ pub fn reset(arguments: &ResetArguments) -> Result<()> {
         console::line("this host is not part of a cluster; nothing to reset");
         return Ok(());
     }
+    let name = found.machine.as_ref().map(|machine| machine.name.as_str());
+    super::node_volumes::print_local(name, Path::new(VOLUMES_DIR));
     if !arguments.yes {
         confirm(&found)?;
     }
@@ -198,17 +199,7 @@ fn confirm(found: &HostState) -> Result<()> {
     console::line(format_args!(
         "{who} will leave its cluster: its pods will be stopped and its configuration and data deleted{data}"
     ));
-    ensure!(
-        std::io::stdin().is_terminal(),
-        "cannot ask for confirmation because stdin is not a terminal; use --yes"
-    );
-    console::line("type yes to continue:");
-    let mut answer = String::new();
-    std::io::stdin().lock().read_line(&mut answer)?;
-    match answer.trim() {
-        "yes" | "y" => Ok(()),
-        _ => bail!("aborted; nothing was changed"),
-    }
+    console::confirm()
 }
 
 /// The Keelson files that exist.

@@ -4,9 +4,13 @@
 //! the cluster stores only the data sealed with it.
 
 use std::fmt;
+use std::io::Write;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::Command;
 use std::str::FromStr;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Context, Result, anyhow};
 use rustls::crypto::ring::default_provider;
 
 /// The characters that upstream allows.
@@ -33,6 +37,38 @@ impl JoinToken {
             secret: random_string(SECRET_LEN)?,
             key: control_plane.then(|| random_string(KEY_LEN)).transpose()?,
         })
+    }
+
+    /// Reads a token from a file, or for `-` from a line of standard input.
+    pub fn read(path: &Path) -> Result<Self> {
+        let describe = || format!("--token-file {}", path.display());
+        let text = if path == Path::new("-") {
+            std::io::stdin()
+                .lines()
+                .next()
+                .transpose()
+                .with_context(describe)?
+                .unwrap_or_default()
+        } else {
+            daemon::text::read(path).with_context(describe)?
+        };
+        text.parse().map_err(anyhow::Error::msg).with_context(describe)
+    }
+
+    /// Replaces this process with one that gets its `--token` through a pipe, because every user can read command lines.
+    /// Returns only on failure.
+    pub fn restart_without_argument(&self) -> Result<()> {
+        let mut command = Command::new(std::env::current_exe()?);
+        for argument in std::env::args_os().skip(1).filter(|argument| argument != "--token") {
+            if argument.to_string_lossy().contains(&self.bearer()) {
+                command.arg("--token-file=-");
+            } else {
+                command.arg(argument);
+            }
+        }
+        let (reader, mut writer) = std::io::pipe()?;
+        writeln!(writer, "{self}")?;
+        Err(command.stdin(reader).exec()).context("cannot restart keelson; use --token-file")
     }
 
     /// The bearer token for API servers, without the key.

@@ -1,5 +1,6 @@
 //! The `keelson token` command, and the join commands it prints.
 
+use std::io::IsTerminal;
 use std::path::Path;
 use std::time::Duration;
 
@@ -105,6 +106,12 @@ fn create(register: &NodeList, control_plane: bool, life: Option<Duration>) -> R
     let server = register.server()?;
     let role = if control_plane { " --control-plane" } else { "" };
     let fingerprint = register.fingerprint()?;
+    // A here-string is on no command line, not even sudo's. Scripts and older releases parse the other form.
+    if std::io::stdout().is_terminal() {
+        return Ok(format!(
+            "keelson join {server} --ca {fingerprint}{role} --token-file - <<< {token}"
+        ));
+    }
     Ok(format!(
         "keelson join {server} --token {token} --ca {fingerprint}{role}"
     ))

@@ -27,6 +27,8 @@ pub fn extract(file: &Path, directory: &Path) -> Result<()> {
 }
 
 pub fn install(file: &Path) -> Result<()> {
+    // Unlike apt, dpkg cannot wait for a lock that unattended-upgrades holds. It reports whatever is still wrong.
+    let _ = host::run("apt-get", &["-o", "DPkg::Lock::Timeout=300", "check"]);
     let options = ["--force-confold", "--install"];
     host::run("dpkg", &[&options[..], &[&file.to_string_lossy()]].concat())?;
     Ok(())

@@ -6,7 +6,7 @@ use super::{PROGRESS_SECONDS, REACTION_SECONDS};
 use crate::findings::Findings;
 use crate::json::{Json, listed};
 use crate::snapshot::Snapshot;
-use crate::{FixAction, ObjectRef, Problem};
+use crate::{FixAction, ObjectRef, Problem, volume_fits_node};
 
 pub(super) fn check(snapshot: &Snapshot, findings: &mut Findings) {
     for claim in snapshot.all("PersistentVolumeClaim") {
@@ -23,6 +23,8 @@ pub(super) fn check(snapshot: &Snapshot, findings: &mut Findings) {
             && let Some(problem) = pending(snapshot, claim)
         {
             findings.add(problem);
+        } else if let Some(problem) = without_node(snapshot, claim) {
+            findings.add(problem);
         }
     }
     for volume in snapshot
@@ -36,6 +38,38 @@ pub(super) fn check(snapshot: &Snapshot, findings: &mut Findings) {
                 .fix(FixAction::Open),
         );
     }
+}
+
+fn without_node(snapshot: &Snapshot, claim: &Value) -> Option<Problem> {
+    let volume = snapshot.get("PersistentVolume", "", claim["spec"]["volumeName"].text())?;
+    let term = volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"].get(0)?;
+    if !snapshot.knows("Node") || snapshot.all("Node").any(|node| volume_fits_node(volume, node)) {
+        return None;
+    }
+    let expressions = term["matchExpressions"]
+        .items()
+        .iter()
+        .chain(term["matchFields"].items());
+    let place = listed(
+        expressions
+            .flat_map(|expression| expression["values"].items())
+            .map(Json::text),
+    );
+    Some(
+        Problem::critical(
+            ObjectRef::of(claim),
+            "VolumeNodeMissing",
+            format!("has its data on {place}, which is not in the cluster"),
+        )
+        .detail(format!(
+            "No node matches the node affinity of PersistentVolume {}.",
+            volume.name()
+        ))
+        .remedy(
+            "Join that host again under the same name. To start with an empty volume, delete the claim and its pod.",
+        )
+        .fix(FixAction::Open),
+    )
 }
 
 fn pending(snapshot: &Snapshot, claim: &Value) -> Option<Problem> {
