@@ -25,6 +25,7 @@ fn usage_error(line: &Line) -> Option<String> {
     let words: Vec<String> = line
         .text
         .split_whitespace()
+        .take_while(|word| *word != "<<<")
         .map(|word| example(word).to_owned())
         .collect();
     if line.is_whole {
@@ -57,8 +58,6 @@ fn usage_error(line: &Line) -> Option<String> {
 /// Replaces a placeholder with a valid value.
 fn example(word: &str) -> &str {
     match word {
-        "..." => "abcdef.0123456789abcdef",
-        "ghijkl.0123456789abcdef...." => "ghijkl.0123456789abcdef.0123456789abcdefghijklmnop",
         "NAME" => "name",
         word => word,
     }

@@ -152,7 +152,7 @@ fn volumes_are_named_before_their_node_is_removed() {
     let remove = format!("{APPLY} --remove two --abandon-volumes");
     assert!(run(&workstation, &remove).contains(VOLUME));
     assert!(run(&workstation, &remove).contains("nothing to do"));
-    assert!(run(&hosts[0], "keelson why").contains("has its data on two"));
+    assert!(run(&hosts[0], "keelson why cluster").contains("has its data on two"));
     assert!(run(&hosts[1], "keelson reset --yes").contains(VOLUME));
 }
 

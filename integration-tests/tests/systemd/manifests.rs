@@ -160,7 +160,7 @@ fn cluster_with_config_maps(label: &str) -> (tempfile::TempDir, Machine) {
 fn set_waited_seconds(machine: &Machine, seconds: u32) {
     let script = format!(
         r#"systemctl stop keelson-manifests.path keelson-manifests.service
-        sed -i 's/"seconds":[0-9]*/"seconds":{seconds}/g' /var/lib/keelson/cluster/manifests.json
+        find /var/lib/keelson/cluster -name manifests.json -exec sed -i 's/"seconds":[0-9]*/"seconds":{seconds}/g' {{}} +
         systemctl reset-failed; systemctl start keelson-manifests.path"#
     );
     run(machine, &script);
