@@ -59,4 +59,4 @@ class GoTest(unittest.TestCase):
 
     def test_go_programs_are_built_with_the_pinned_go(self):
         for name, tool in tools.TOOLS.items():
-            self.assertEqual(tool.needs_go, "go build" in tool.script, name)
+            self.assertEqual(tool.needs_go, bool(re.search(r"\bgo build", tool.script)), name)
