@@ -31,10 +31,7 @@ impl SyncPass<'_> {
             self.state.pending.clear();
             return Ok(());
         }
-        let claim_owners = self
-            .claim_owners()
-            .await
-            .context("cannot find the owners of PersistentVolumeClaims, so nothing was pruned")?;
+        let claim_owners = self.claim_owners().await;
         let mut candidates = Vec::new();
         for object in removed {
             match self.inspect(object, &claim_owners, removed).await {
@@ -64,7 +61,8 @@ impl SyncPass<'_> {
                 continue;
             }
             let fate = match (&candidate.kept_because, &candidate.held_because) {
-                (Some(reason), _) => format!("kept: {reason}"),
+                (Some(reason), None) => format!("kept: {reason}"),
+                (Some(reason), Some(suspicion)) => format!("kept: {reason}; confirm the change: {suspicion}"),
                 (None, Some(reason)) => format!("deleted once confirmed: {reason}"),
                 (None, None) if is_held => "deleted once confirmed".to_owned(),
                 (None, None) => format!("deleted in {} min", seconds_left.div_ceil(60)),
@@ -80,7 +78,7 @@ impl SyncPass<'_> {
     async fn inspect<'a>(
         &mut self,
         object: &'a AppliedObject,
-        claim_owners: &HashMap<String, String>,
+        claim_owners: &Result<HashMap<String, String>>,
         removed: &[AppliedObject],
     ) -> Result<Option<Candidate<'a>>> {
         let found = self.client.find(&object.id).await?;
@@ -93,9 +91,15 @@ impl SyncPass<'_> {
             None if plan::may_delete(&object.id.kind, &live) => None,
             None => Some(format!("{PRUNE_ANNOTATION} is not \"true\"")),
         };
-        let held_because = safeguards::data_at_risk(&object.id, &live, claim_owners, removed)
-            .or_else(|| object.removal.as_ref()?.suspicion.clone())
-            .filter(|_| kept_because.is_none());
+        let risk = match claim_owners {
+            _ if kept_because.is_some() => None,
+            Ok(owners) => safeguards::data_at_risk(&object.id, &live, owners, removed),
+            Err(error) => Some(format!(
+                "cannot check whether it owns a PersistentVolumeClaim: {error:#}"
+            )),
+        };
+        // Also for an object that is kept: once it is forgotten, the rest of a truncated file would be applied.
+        let held_because = risk.or_else(|| object.removal.as_ref()?.suspicion.clone());
         Ok(Some(Candidate {
             object,
             path,
