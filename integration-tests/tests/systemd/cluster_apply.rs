@@ -244,6 +244,10 @@ fn released_cluster_upgrades_and_rolls_back_with_apply() {
         &format!("/keelson/new/{APPLY}"),
         "add --release to upgrade it",
     );
+    run(
+        &hosts[0],
+        "/keelson/previous/keelson upgrade /keelson/previous; keelson config enable",
+    );
     run(&workstation, &format!("/keelson/new/{APPLY} --release /keelson/new"));
     wait_for(&hosts[0], "kubectl get nodes -o jsonpath={..capacity.pods}", "77 77");
     run(&hosts[1], "keelson upgrade --back");

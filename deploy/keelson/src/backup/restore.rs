@@ -165,6 +165,8 @@ fn restore_from(path: &Path, arguments: &RestoreArguments) -> Result<()> {
     ));
     // Write the snapshot, which may run out of disk space, before stopping anything.
     write_snapshot(&store, path, arguments, &contents)?;
+    // The agent would write into the directories that are being replaced.
+    machine::config::stop();
     stop_control_plane()?;
     let aside = format!("replaced-{}", retention::timestamp(now));
     let mut moved = move_store_aside(&store, &aside)?;

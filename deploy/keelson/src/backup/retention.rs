@@ -69,6 +69,10 @@ fn series(name: &str) -> Option<Series<'_>> {
     })
 }
 
+pub fn names_cluster(name: &str) -> bool {
+    series(name).is_some_and(|series| series.cluster.is_some())
+}
+
 pub fn is_backup(name: &str) -> bool {
     series(name).is_some()
 }

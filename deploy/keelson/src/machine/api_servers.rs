@@ -99,6 +99,10 @@ pub fn update(machine: &NodeDescription) -> Result<()> {
 }
 
 fn update_files(machine: &NodeDescription) -> Result<()> {
+    ensure!(
+        super::this_node().is_some_and(|node| node.raft_id == machine.raft_id),
+        "the daemons' settings in /etc/kubernetes are missing or were replaced; restore them, or run `systemctl restart keelson-config`"
+    );
     let own = machine
         .raft_id
         .map(|_| SocketAddr::new(machine.address, 6443).to_string());

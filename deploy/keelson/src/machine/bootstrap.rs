@@ -14,8 +14,11 @@ const GUARD_VARIABLE: &str = "KEELSON_BOOTSTRAP_ON_REQUEST";
 /// kube-apiserver deletes it at its next start, whether or not it has data.
 const REQUEST_FILE: &str = "/var/lib/kube-apiserver/bootstrap";
 
-pub(super) fn request() -> Result<()> {
-    Ok(pki::write_private(Path::new(REQUEST_FILE), b"")?)
+/// Lets the API server that `start` starts create a cluster, and no later one.
+pub(super) fn permit_during(start: impl FnOnce() -> Result<()>) -> Result<()> {
+    pki::write_private(Path::new(REQUEST_FILE), b"")?;
+    let started = start();
+    started.and(super::config::local::write_file(REQUEST_FILE, None, true))
 }
 
 /// Adds the guard to the text of `kube-apiserver.env`.

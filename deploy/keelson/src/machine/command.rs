@@ -177,8 +177,7 @@ pub fn init(arguments: &InitArguments) -> Result<()> {
         revision,
         ..register.add(&name, address, true)?
     };
-    super::bootstrap::request()?;
-    install_bundle(&bundle, arguments.without_gateway)?;
+    super::bootstrap::permit_during(|| install_bundle(&bundle, arguments.without_gateway))?;
     if let Some(revision) = &bundle.revision {
         block_on(config::init::finish(&register.api()?, revision))??;
     }

@@ -98,6 +98,12 @@ pub(super) fn download(url: &str, config: &Path) -> Result<NamedTempFile> {
     let found = backups.iter().find(|(name, _)| Some(name.as_str()) == wanted).cloned();
     let (name, size) = found.with_context(|| format!("found no backup at {url}; see `keelson backup list`"))?;
     console::line(format_args!("downloading {}{name}", folder.url));
+    let unidentified = backups.iter().rfind(|(other, _)| !retention::names_cluster(other));
+    if let Some((older, _)) = unidentified.filter(|_| prefix == url && retention::names_cluster(&name)) {
+        console::line(format_args!(
+            "warning: {older} does not name its cluster; if the cluster was rebuilt since then, add that name to the URL to get the earlier one"
+        ));
+    }
     let directory = std::env::var_os("TMPDIR").unwrap_or(DOWNLOAD_DIR.into());
     let mut file = NamedTempFile::with_suffix_in(format!("-{name}"), directory)?;
     for start in (0..size).step_by(DOWNLOAD_CHUNK_BYTES as usize) {
