@@ -162,6 +162,20 @@ fn schema_has_the_keys_and_defaults_of_the_types() {
 }
 
 #[test]
+fn kubelet_restrictions_are_accepted() {
+    for (key, value) in [
+        ("enableDebuggingHandlers", json!(false)),
+        ("enableServer", json!(false)),
+        ("failCgroupV1", json!(true)),
+        ("failSwapOn", json!(true)),
+        ("podsPerCore", json!(10)),
+        ("tlsCurvePreferences", json!([24])),
+    ] {
+        assert_eq!(config(&format!("kubelet:\n  {key}: {value}")).kubelet[key], value);
+    }
+}
+
+#[test]
 fn k3s_registries_file_becomes_hosts_files() {
     let directory = tempfile::tempdir().unwrap();
     let registries = "\u{feff}mirrors:\n  docker.io:\n    endpoint: [https://m:5000/, http://n/v2/hub]\n  '*':\nconfigs:\n  m:5000:\n    auth: {username: a, password: b}\n    tls:\n      cert_file:\n      ca_file: ca.crt\n";
