@@ -484,7 +484,7 @@ impl Config {
     }
 }
 
-/// Only the IP address applies: `keelson status` and Prometheus expect the port of `--secure-port`.
+/// Only the IP address applies: the support bundle and Prometheus expect the port of `--secure-port`.
 fn metrics_address(value: &serde_json::Value) -> IpAddr {
     if value.is_null() {
         return Ipv4Addr::UNSPECIFIED.into();
