@@ -19,15 +19,13 @@ use crate::value::{CelString, Entries, Key, Opaque, Value};
 pub const COST_LIMIT: u64 = 1_000_000;
 /// Maximum number of attributes or capacities per device.
 const MAX_PROPERTIES: u64 = 32;
-/// A driver name, or the domain or name of an attribute.
-const NAME: Type = Type::String(63);
 const TYPE: &str = "kubernetes.DRADevice";
 
 /// `device`, with its driver, and its attributes and capacities by domain and name.
 static ENVIRONMENT: LazyLock<Env> = LazyLock::new(|| {
-    let by_name = |value: Type| Type::Map(Arc::new(NAME), Arc::new(value), MAX_PROPERTIES);
+    let by_name = |value: Type| Type::Map(Arc::new(Type::STRING), Arc::new(value), MAX_PROPERTIES);
     let device = ObjectType::new(TYPE, [])
-        .with("driver", NAME)
+        .with("driver", Type::STRING)
         .with("allowMultipleAllocations", Type::Bool)
         .with("attributes", by_name(by_name(Type::Dyn)))
         .with("capacity", by_name(by_name(Type::Opaque("kubernetes.Quantity"))));

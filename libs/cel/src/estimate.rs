@@ -21,9 +21,6 @@ const UNKNOWN: CostEstimate = CostEstimate { min: 0, max: UNBOUNDED };
 /// Upper bound of any size within a request.
 const MAX_REQUEST_SIZE: u64 = (3 << 20) - 2;
 
-/// Upstream estimates a format check like a match against a pattern of 128 characters.
-const FORMAT_PATTERN_COST: u64 = 128 / 4;
-
 impl CostEstimate {
     fn add(self, other: CostEstimate) -> CostEstimate {
         CostEstimate {
@@ -190,17 +187,11 @@ impl Estimator<'_> {
             return exactly(1);
         };
         let size = |at: usize| args.get(at).map_or(exactly(1), |id| self.size(*id));
-        // A dynamic argument is not charged: device attributes are short, but their type does not say so.
-        let string_argument = match args.get(1).map(|id| self.ty(*id)) {
-            Some(Type::String(_)) => size(1),
-            _ => exactly(0),
-        };
         let result = self.result_size(function, args);
         let cost = match functions::get(*builtin).function.cost {
             Cost::Fixed(cost) => exactly(cost),
             // Upstream uses the affix size for the estimate, but the string size at runtime.
             Cost::Scan if matches!(&**function, "startsWith" | "endsWith") => size(1).tenth(),
-            Cost::Scan if &**function == "validate" => string_argument.tenth().times(exactly(FORMAT_PATTERN_COST)),
             Cost::Scan => size(0).tenth(),
             Cost::Rewrite => size(0).times(exactly(2)).tenth(),
             Cost::Join => result.unwrap_or(UNKNOWN).tenth(),
@@ -237,8 +228,7 @@ impl Estimator<'_> {
             },
             Cost::Address(passes, extra) => {
                 let bytes = CostEstimate { min: 4, max: 16 };
-                let comparison = bytes.times(exactly(passes)).tenth().add(exactly(extra));
-                comparison.add(string_argument.tenth())
+                bytes.times(exactly(passes)).tenth().add(exactly(extra))
             }
         };
         let cost = match &**function {
@@ -283,11 +273,8 @@ impl Estimator<'_> {
                 CostEstimate { min: 0, max }
             }
             "join" => {
-                let list = *args.first()?;
-                // Upstream takes the size of items from the schema, where a list literal has no place.
-                let is_literal = matches!(self.program.ast.node(list), Node::List { .. });
-                let item = match self.ty(list) {
-                    Type::List(item, ..) if !is_literal => type_size(item),
+                let item = match args.first().map(|id| self.ty(*id)) {
+                    Some(Type::List(item, ..)) => type_size(item),
                     _ => UNKNOWN,
                 };
                 let count = size(0);

@@ -30,7 +30,7 @@ pub fn validate(crd: &Value, old: Option<&Value>) -> ErrorList {
     spec.get("scope")
         .required_one_of(&mut errors, &["Cluster", "Namespaced"]);
     check_versions(&spec, &mut errors);
-    check_shared(&spec, old, &mut errors);
+    check_shared(&spec, &mut errors);
     check_names(&spec.get("names"), true, &mut errors);
     parts::conversion(&spec.get("conversion"), old, &mut errors);
     if let Some(old) = old {
@@ -111,7 +111,7 @@ fn check_versions(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 /// Validates the parts that may differ between versions: per version, or once if all versions are identical.
-fn check_shared(spec: &FieldCursor<'_>, old: Option<&Value>, errors: &mut ErrorList) {
+fn check_shared(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     let versions = list(spec.value, "/versions");
     let any_status = versions
         .iter()
@@ -122,12 +122,9 @@ fn check_shared(spec: &FieldCursor<'_>, old: Option<&Value>, errors: &mut ErrorL
             None => any_status,
         };
         if let Some(schema) = part.get("openAPIV3Schema") {
-            let mut old_versions = old.into_iter().flat_map(|old| list(old, "/spec/versions"));
-            let is_stored = old_versions.any(|version| version.get("schema") == Some(part));
             check_schema(
                 &FieldCursor::root(&format!("{path}.openAPIV3Schema"), schema),
                 status,
-                is_stored,
                 errors,
             );
         }
@@ -166,7 +163,7 @@ fn each(versions: &[Value], part: &str, shared: &str, mut check: impl FnMut(&str
     }
 }
 
-fn check_schema(schema: &FieldCursor<'_>, status: bool, is_stored: bool, errors: &mut ErrorList) {
+fn check_schema(schema: &FieldCursor<'_>, status: bool, errors: &mut ErrorList) {
     if structural::is_too_deep(schema.value) {
         return schema
             .with_value(&Value::Null)
@@ -189,9 +186,8 @@ fn check_schema(schema: &FieldCursor<'_>, status: bool, is_stored: bool, errors:
     let (mut said, path) = (ErrorList::new(), schema.to_string());
     openapi::check(schema, &openapi::SchemaContext::ROOT, &mut said);
     said.extend(expressions::check::texts(schema.value, &path));
-    // Rules can only be type-checked against a structural schema. A stored one has passed, perhaps with an earlier
-    // release's cost estimates, and must not block other updates such as the removal of a finalizer.
-    let compiled = (structural && !is_stored).then(|| expressions::check::check(schema.value, &path, &said));
+    // Rules can only be type-checked against a structural schema.
+    let compiled = structural.then(|| expressions::check::check(schema.value, &path, &said));
     errors.extend(said);
     errors.extend(compiled.into_iter().flatten());
 }
@@ -437,16 +433,5 @@ mod tests {
             texts(&crd, None),
             ["spec.versions[1].schema.openAPIV3Schema.properties[spec].items: Required value: must be specified"]
         );
-    }
-
-    #[test]
-    fn stored_schema_is_exempt_from_cost_limits() {
-        let rules = json!([{"rule": "[self.spec.a].join(',') == 'a'"}]);
-        let expensive = with(
-            "/spec/versions/0/schema/openAPIV3Schema/x-kubernetes-validations",
-            rules,
-        );
-        assert!(texts(&expensive, Some(&crd()))[0].contains("exceeds budget"));
-        assert_eq!(texts(&expensive, Some(&expensive)), [""; 0]);
     }
 }

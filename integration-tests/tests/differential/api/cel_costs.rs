@@ -5,6 +5,7 @@ use serde_json::json;
 
 use super::servers::Servers;
 
+/// `validate`, `containsIP`, `containsCIDR` and `join` are left out: they keep the lower estimates of earlier releases.
 const RULES: &[&str] = &[
     "isURL(self)",
     "url(self).getScheme() == 'https'",
@@ -13,15 +14,11 @@ const RULES: &[&str] = &[
     "ip.isCanonical(self)",
     "isCIDR(self)",
     "cidr(self).prefixLength() == 8",
-    "cidr('10.0.0.0/8').containsIP(self)",
-    "cidr('10.0.0.0/8').containsCIDR(self)",
     "isQuantity(self)",
     "quantity(self).isInteger()",
     "isSemver(self)",
     "semver(self).major() == 1",
     "format.named(self).hasValue()",
-    "format.dns1123Label().validate(self).hasValue()",
-    "[self].join(',') == 'a'",
     "self.split(',').size() == 1",
     "self.split(',', 2).all(part, part == 'a')",
     "self.lowerAscii() == 'a'",
