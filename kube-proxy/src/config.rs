@@ -475,9 +475,11 @@ impl Config {
                 .max(min_sync_period),
             conntrack: file.conntrack,
             state,
-            bind_address: flags
-                .bind_address
-                .unwrap_or_else(|| metrics_address(&file.metrics_bind_address)),
+            bind_address: match (flags.bind_address, metrics_address(&file.metrics_bind_address)) {
+                // A wildcard flag only selects the IP family, so it does not lift the file's restriction.
+                (Some(flag), key) if !flag.is_unspecified() || key.is_unspecified() => flag,
+                (_, key) => key,
+            },
             healthz_address: healthz_address(file.healthz_bind_address.as_deref().unwrap_or_default())?,
             network,
         })
@@ -708,6 +710,8 @@ mod tests {
             (&[][..], Value::Null, "0.0.0.0"),
             (&[], json!(""), "0.0.0.0"),
             (&[], json!("[::1]:10249"), "::1"),
+            (&["--bind-address=::"], Value::Null, "::"),
+            (&["--bind-address=::"], json!("[::1]:10249"), "::1"),
             (&[], json!("localhost"), "127.0.0.1"),
             (&["--bind-address=192.0.2.1"], json!("127.0.0.1"), "192.0.2.1"),
         ] {

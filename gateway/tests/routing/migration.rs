@@ -190,6 +190,8 @@ fn client_certificate_is_checked_for_each_request() {
         ingress("web", "part.test/.well-known/acme-challenge/token", ""),
         ingress("web", "*.parts.test/app", "~auth-tls-secret: ca"),
         ingress("web", "free.parts.test/app", ""),
+ingress("web", "typo.test/app", "~auth-tls-secrets: ca"),
+ingress("web", "half.test/app", "~auth-tls-verify-client: 'on'"),
         ingress("web", "closed.test/app", "~auth-tls-secret: gone"),
         format!(
             "kind: Ingress\nmetadata: {{name: bare, annotations: {{{}auth-tls-secret: ca}}}}\nspec: {{rules: [{{host: bare.test}}]}}\n---\n",
@@ -237,6 +239,8 @@ fn client_certificate_is_checked_for_each_request() {
         ("http://part.test/.well-known/acme-challenge/token", " 200 "),
         ("https://x.parts.test/other", " 400 "),
         ("https://free.parts.test/other", " 200 "),
+        ("https://typo.test/other", " 503 "),
+        ("https://half.test/other", " 503 "),
         ("https://closed.test/other", " 503 "),
         ("https://bare.test/", " 400 "),
         (&user("anna", "bare.test/"), " 200 "),
