@@ -19,8 +19,8 @@ use crate::{ADDRESS, DAEMONS, TIMEOUT, copy_binaries, copy_kubectl, keelson, kub
 const FIRST: &str = "192.0.2.11";
 const THIRD: &str = "192.0.2.13";
 const WORKER: &str = "192.0.2.20";
-/// Long enough to restart all daemons and then renew.
-const SHORT_LIFETIME: Duration = Duration::from_secs(150);
+/// Long enough to restart a node's daemons and then renew.
+const SHORT_LIFETIME: Duration = Duration::from_secs(90);
 
 fn wait_for_success(machine: &Machine, script: &str) {
     poll(Instant::now() + TIMEOUT, script, || {
@@ -150,13 +150,17 @@ fn grown_cluster_survives_expiry_loss_of_first_node_and_restore() {
     wait_for_success(one, "keelson status");
 
     eprintln!("--- every daemon runs with a certificate that is renewed and then expires");
-    let expiry = Instant::now() + SHORT_LIFETIME;
+    let mut expiry = Instant::now();
+    // The worker is last, so that no restart of an API server replaces its connections.
     for machine in &hosts {
+        expiry = Instant::now() + SHORT_LIFETIME;
         shorten_certificates(machine, two, expiry);
-        machine.sh("systemctl try-restart 'kube*.service' keelson-gateway");
-    }
-    for machine in &hosts {
-        machine.sh("systemctl start keelson-renew");
+        for daemon in DAEMONS {
+            machine.sh(&format!(
+                "! systemctl is-enabled {daemon} || systemctl restart {daemon}"
+            ));
+        }
+        machine.sh("systemctl start keelson-renew || { journalctl -u keelson-renew; false; }");
     }
     let before = worker_pids();
     std::thread::sleep(expiry + Duration::from_secs(2) - Instant::now());
