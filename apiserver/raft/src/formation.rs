@@ -217,8 +217,8 @@ fn membership_status(
             true => MembershipStatus::Kept,
             false => MembershipStatus::Tell(address.clone()),
         },
-        // Removal is in progress.
-        Some(_) if voted => MembershipStatus::Unclear,
+        // Removal is in progress. A leader that removes itself sees the end of it before the others do.
+        Some(_) if voted || own.get_node(&id).is_none() => MembershipStatus::Unclear,
         None if voted || own.get_node(&id).is_none() => MembershipStatus::Lost,
         // If it was partitioned while joining, the others may not know about it.
         _ => MembershipStatus::Tell(address.clone()),
@@ -485,6 +485,11 @@ mod tests {
             // A learner is either joining or leaving.
             (&uniform, vec![without_vote()], MembershipStatus::Unclear),
             (&leaving, vec![without_vote()], MembershipStatus::Unclear),
+            (
+                &membership(&[&[2, 3]], &[]),
+                vec![without_vote()],
+                MembershipStatus::Unclear,
+            ),
             (&learning, vec![without_vote()], tell()),
             (&joining, vec![without_vote()], tell()),
             // It was down during its removal, or saw half of the change, or all of it.
