@@ -162,19 +162,27 @@ pub(super) fn choose<'a>(
 
 /// The files that seem to end in the middle of an object, and that object: it has shrunk, and those after it are gone.
 /// `manifests` are in the order of their files.
-pub(super) fn truncated(applied: &[AppliedObject], manifests: &[Manifest]) -> BTreeMap<String, ObjectId> {
+pub(super) fn truncated(applied: &[AppliedObject], manifests: &[Manifest]) -> BTreeMap<String, AppliedObject> {
     let mut truncated = BTreeMap::new();
     for last in manifests
         .chunk_by(|a, b| a.file == b.file)
         .filter_map(<[Manifest]>::last)
     {
         let of_file = || applied.iter().filter(|object| object.file == last.file);
-        let Some(before) = of_file().find(|object| last.defines(&object.id) && last.size < object.size) else {
+        // A cut inside the metadata can shorten the name or drop the namespace.
+        let is_cut_identity = |object: &AppliedObject| {
+            object.position == last.position
+                && object.id.kind == last.id.kind
+                && object.id.name.starts_with(&last.id.name)
+        };
+        let Some(before) =
+            of_file().find(|object| (last.defines(&object.id) || is_cut_identity(object)) && last.size < object.size)
+        else {
             continue;
         };
         let is_gone = |object: &AppliedObject| !manifests.iter().any(|manifest| manifest.defines(&object.id));
         if of_file().any(|object| object.position > before.position && is_gone(object)) {
-            truncated.insert(last.file.clone(), before.id.clone());
+            truncated.insert(last.file.clone(), last.into());
         }
     }
     truncated
@@ -345,6 +353,8 @@ mod tests {
                 "{objects:?}"
             );
         }
+        let applied = Vec::from_iter(file(&[whole("abc"), whole("b")])?.iter().map(AppliedObject::from));
+        assert!(truncated(&applied, &file(&[cut("ab")])?).contains_key("f"));
         Ok(())
     }
 

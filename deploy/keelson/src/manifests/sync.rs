@@ -91,7 +91,7 @@ pub(super) struct SyncPass<'a> {
     present: BTreeSet<ObjectId>,
     unparsed: BTreeSet<String>,
     /// See [`plan::truncated`].
-    truncated: BTreeMap<String, ObjectId>,
+    truncated: BTreeMap<String, AppliedObject>,
     crd_deadline: Instant,
 }
 
@@ -144,7 +144,7 @@ impl SyncPass<'_> {
         }
         self.prune(&removed).await?;
         // After pruning, because a faulty file's objects could not be confirmed.
-        for (file, id) in std::mem::take(&mut self.truncated) {
+        for (file, AppliedObject { id, .. }) in std::mem::take(&mut self.truncated) {
             self.fail(
                 &file,
                 anyhow!("{id}: not updated, because the file looks truncated there"),
@@ -212,7 +212,11 @@ impl SyncPass<'_> {
             )
         })?;
         ensure!(std::ptr::eq(chosen, manifest), "already defined in {}", chosen.file);
-        if self.truncated.get(&manifest.file) == Some(&manifest.id) {
+        if self
+            .truncated
+            .get(&manifest.file)
+            .is_some_and(|cut| cut.position == manifest.position)
+        {
             return Ok(());
         }
         self.apply(manifest, resource).await
