@@ -151,6 +151,12 @@ async fn report_cluster(register: &mut NodeList) -> usize {
     let mut troubles = 0;
     let states = async { MembershipClient::at(register.servers())?.states().await };
     match states.await {
+        Ok(states) if states.is_empty() => {
+            troubles += 1;
+            console::line(
+                "  this API server has no data and finds no cluster; check that /var/lib/kube-apiserver is mounted, start the other members, or run `keelson restore --replace`",
+            );
+        }
         Ok(states) => {
             troubles += report_separate_clusters(register, &states).await;
             for (member, state) in states {
@@ -365,6 +371,8 @@ fn report_warnings(machine: &NodeDescription) {
         "--quiet",
         "--no-hostname",
         "--priority=warning",
+        // With --since, journalctl would otherwise pick the oldest lines.
+        "--reverse",
         WARNING_LINES_FLAG,
         WARNING_SINCE_FLAG,
     ];

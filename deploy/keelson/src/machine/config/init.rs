@@ -123,6 +123,9 @@ pub async fn finish(api: &ApiClient, revision: &Revision) -> Result<()> {
             store::grant_nodes(api).await?;
             objects::update(api, &ClusterConfig::default(), &revision.config).await?;
             StoredConfig::new(revision.clone(), digests).write(api).await?;
+            if !is_new_cluster() {
+                crate::console::line("warning: the cluster had lost its configuration, and may be empty; if you expected data, stop kube-apiserver and mount /var/lib/kube-apiserver, or run `keelson restore --replace`");
+            }
         }
         Ok(())
     })
