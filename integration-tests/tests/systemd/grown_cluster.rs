@@ -161,6 +161,8 @@ fn grown_cluster_survives_expiry_loss_of_first_node_and_restore() {
             ));
         }
         machine.sh("systemctl start keelson-renew || { journalctl -u keelson-renew; false; }");
+        // Open watches outlive a certificate, so a gateway with the old one would still pass the next checks.
+        machine.sh("cmp {/run/credentials/keelson-gateway.service,/etc/kubernetes/pki}/keelson-gateway.crt");
     }
     let before = worker_pids();
     std::thread::sleep(expiry + Duration::from_secs(2) - Instant::now());

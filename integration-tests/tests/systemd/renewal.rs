@@ -93,6 +93,13 @@ fn certificates_renew_and_cas_rotate_under_load() {
     one.run(["systemctl", "start", "keelson-renew"]);
     assert!(first_to_expire(&one).contains(" is valid for 36"));
     DAEMONS.iter().for_each(|daemon| wait_until_active(&one, daemon));
+    eprintln!("--- a renewal that was interrupted before the restarts is reported and completed");
+    let before = one.property("kube-scheduler", "MainPID");
+    one.sh(&format!(
+        "touch {PKI}/kube-scheduler.crt; keelson status | grep 'still uses earlier ones'"
+    ));
+    one.run(["systemctl", "start", "keelson-renew"]);
+    assert_ne!(one.property("kube-scheduler", "MainPID"), before);
     // Both nodes report again with their new certificates.
     for (machine, node) in [(&one, "one"), (&two, "two")] {
         machine.run(["systemctl", "restart", "kubelet"]);

@@ -83,9 +83,9 @@ pub fn is_active() -> bool {
     systemctl_check("is-active", GATEWAY)
 }
 
-/// Restarts an enabled gateway that is stopped or has not loaded the credentials in `pki`.
+/// Restarts a gateway that has not loaded the credentials in `pki`, or that is enabled but stopped.
 pub fn reload_credentials(pki: &Path) {
-    if is_enabled() && (units::have_stale_credentials(&[GATEWAY], pki) || !is_active()) {
+    if units::have_stale_credentials(&[GATEWAY], pki) || (is_enabled() && !is_active()) {
         restart();
     }
 }

@@ -65,6 +65,13 @@ pub fn renew_due(now: OffsetDateTime) -> Result<()> {
         }
         is_due || is_new
     };
+    // An interrupted run or another command may have installed certificates that the daemons have not loaded.
+    if units::have_stale_credentials(&units::control_plane_units(), &pki) {
+        restart_control_plane()?;
+    }
+    if units::have_stale_credentials(&[gateway::GATEWAY], &pki) {
+        gateway::reload_credentials(&pki);
+    }
     match is_renewed {
         true => console::line("renewed this node's certificates"),
         false => console::line(format_args!(
@@ -116,14 +123,16 @@ fn renew_control_plane(
     let is_new = install::install_credentials(&bundle)?;
     // The settings list the other API servers, which one that lost its data queries before bootstrapping.
     install::install_settings(&bundle.machine)?;
-    // An interrupted run may have installed certificates that the daemons have not loaded.
-    let is_late = is_new || units::have_stale_credentials(&units::control_plane_units(), pki);
-    if is_late {
-        console::line("restarting the daemons to load the new certificates");
-        units::restart_control_plane()?;
+    if is_new {
+        restart_control_plane()?;
     }
     gateway::reload_credentials(pki);
-    Ok(is_late)
+    Ok(is_new)
+}
+
+fn restart_control_plane() -> Result<()> {
+    console::line("restarting the daemons to load the new certificates");
+    units::restart_control_plane()
 }
 
 /// This control plane node's node list. A node that joined with a bundle has the CA keys but no list, so one is

@@ -351,6 +351,8 @@ fn report_certificates(now: OffsetDateTime) -> Result<usize> {
     );
     let remedy = if first.not_after - now < pki::RENEW_BEFORE {
         "; renew them with `keelson pki renew`"
+    } else if units::have_stale_credentials(&super::UNITS.map(|(unit, _)| unit), &Path::new(CONFIG_DIR).join("pki")) {
+        "; a daemon still uses earlier ones, so run `keelson pki renew --due`"
     } else {
         ""
     };

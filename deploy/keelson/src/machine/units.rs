@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::time::SystemTime;
 
 use anyhow::{Result, anyhow};
 
@@ -44,16 +45,49 @@ pub(super) fn control_plane_units() -> Vec<&'static str> {
     [API_SERVER_UNITS, LEADER_ELECTED_UNITS].concat()
 }
 
-/// Whether any of these units runs with credential copies that differ from those in `pki`.
+/// Whether any of these units started before its credentials in `pki` were replaced. Their copies cannot be compared:
+/// systemd hides them from a sandboxed service such as keelson-renew.
 pub(super) fn have_stale_credentials(units: &[&str], pki: &Path) -> bool {
-    let copies = |unit: &&str| fs::read_dir(format!("/run/credentials/{unit}.service"));
-    let mut copies = units.iter().filter_map(|unit| copies(unit).ok()).flatten().flatten();
-    let is_old = |copy: fs::DirEntry| {
-        let name = copy.file_name();
-        let is_config = name.to_string_lossy().ends_with(".kubeconfig");
-        !is_config && fs::read(copy.path()).ok() != fs::read(pki.join(name)).ok()
-    };
-    copies.any(is_old)
+    units.iter().any(|unit| {
+        let Some(started) = start_time(unit) else {
+            return false;
+        };
+        let now = SystemTime::now();
+        let modified = |file| fs::metadata(pki.join(file)).ok()?.modified().ok();
+        // A start in the future means that the clock was set back, and the order is unknown.
+        credential_files(unit)
+            .filter_map(modified)
+            .any(|modified| started > now || (started..=now).contains(&modified))
+    })
+}
+
+/// The certificates and keys that systemd copies for a daemon.
+fn credential_files(unit: &str) -> impl Iterator<Item = &'static str> {
+    let text = super::UNITS
+        .iter()
+        .find(|(name, _)| *name == unit)
+        .map_or("", |(_, text)| text);
+    text.lines()
+        .filter_map(|line| line.strip_prefix("LoadCredential=")?.split(':').next())
+        .filter(|file| !file.ends_with(".kubeconfig"))
+}
+
+/// `None` if the unit is not running.
+fn start_time(unit: &str) -> Option<SystemTime> {
+    let state = host::run(
+        "systemctl",
+        &[
+            "show",
+            "--timestamp=us+utc",
+            "--property=MainPID,ExecMainStartTimestamp",
+            unit,
+        ],
+    )
+    .ok()?;
+    let property = |key| state.lines().find_map(|line| line.strip_prefix(key));
+    property("MainPID=").filter(|pid| *pid != "0")?;
+    let (_weekday, time) = property("ExecMainStartTimestamp=")?.split_once(' ')?;
+    Some(time.replace(" UTC", "Z").parse::<jiff::Timestamp>().ok()?.into())
 }
 
 /// Restarts the node daemons. Pods keep running.
