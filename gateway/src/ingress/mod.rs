@@ -319,11 +319,6 @@ impl IngressTableBuilder<'_> {
                 .map_err(|message| self.record_problem(&key, "Annotation", message))
                 .ok()
         });
-        // A mistake in these annotations must not leave the rest of the host open.
-        let is_about_certificates = |reason: &String| reason.trim_start_matches(nginx::PREFIX).starts_with("auth-tls-");
-        let is_invalid =
-            nginx_annotations.canary.is_none() && nginx_annotations.unenforceable.iter().any(is_about_certificates);
-        let client_auth = if is_invalid { Some(None) } else { client_auth };
         AnnotatedIngress {
             ingress,
             key,
