@@ -16,7 +16,8 @@ impl Now {
     pub(crate) fn read() -> Self {
         Self {
             wall: Timestamp::now(),
-            monotonic: Instant::now(),
+            // The runtime's clock, which the simulation controls.
+            monotonic: tokio::time::Instant::now().into_std(),
         }
     }
 }

@@ -451,7 +451,7 @@ impl DaemonSetController {
         nodes.sort_by(|left, right| left.name().cmp(right.name()));
         let plan = {
             let mut failures = self.failures.lock();
-            let at = Instant::now();
+            let at = crate::clock::Now::read().monotonic;
             let observed = DaemonSetState {
                 set: &set,
                 nodes: &nodes,

@@ -103,7 +103,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             missing: HashMap::new(),
         };
         while shutdown.run_until(tokio::time::sleep(GC_INTERVAL)).await.is_some() {
-            collector.collect(Instant::now()).await;
+            collector.collect(crate::clock::Now::read().monotonic).await;
         }
     });
 }
