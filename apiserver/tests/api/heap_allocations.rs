@@ -56,22 +56,22 @@ async fn hottest_requests_keep_their_allocation_counts() {
     let renewal = |i| json!({"spec": {"renewTime": format!("2026-01-01T00:00:{i}.000000Z")}});
     let map = |i| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "m"}, "data": {"a": format!("{}", i % 2)}});
     let requests: [(_, _, _, Body, usize); 5] = [
-        (Method::POST, format!("{core}/pods"), JSON, pod, 1089),
-        (Method::GET, format!("{core}/pods/p10"), "", |_| Value::Null, 622),
+        (Method::POST, format!("{core}/pods"), JSON, pod, 1030),
+        (Method::GET, format!("{core}/pods/p10"), "", |_| Value::Null, 563),
         (
             Method::PATCH,
             format!("{core}/pods/p10/status"),
             STRATEGIC,
             status,
-            1433,
+            1374,
         ),
-        (Method::PATCH, format!("{leases}/default"), STRATEGIC, renewal, 580),
+        (Method::PATCH, format!("{leases}/default"), STRATEGIC, renewal, 521),
         (
             Method::PATCH,
             format!("{core}/configmaps/m"),
             "application/apply-patch+yaml",
             map,
-            695,
+            636,
         ),
     ];
     let mut changed = Vec::new();

@@ -121,6 +121,8 @@ fn custom_resource_scales_on_an_external_metric() {
     wait_for_field(&kubectl, "farm/acre", "{.spec.replicas}", "1");
     kubectl.run("scale farm acre --replicas=0");
     wait_for_field(&kubectl, "hpa/acre", active, "ScalingDisabled");
+    // Enough jobs to stay at the maximum until the metrics API is gone.
+    kubectl.run(r#"patch jobs.external.metrics.k8s.io a --type=merge -p '{"value":"900"}'"#);
     kubectl.run("scale farm acre --replicas=9");
     wait_for_field(&kubectl, "farm/acre", "{.spec.replicas}", "5");
 

@@ -267,6 +267,14 @@ pub const ACCEPTED: &[Rule<Exchange>] = &[
         targets: &[("=/api/v1", Leaf("body.apiVersion"))],
     },
     Rule {
+        reason: "only clusters that were created with the DRA authorization check enforce it",
+        when: only_ours,
+        targets: &[(
+            "=/api/v1/namespaces",
+            Leaf("body.items[kube-system].metadata.annotations.keelson.dev/enforce-dra-authorization"),
+        )],
+    },
+    Rule {
         reason: "we record which default objects were created on the kube-system namespace",
         when: only_ours,
         targets: &[
