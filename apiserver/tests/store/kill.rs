@@ -16,6 +16,7 @@ use crate::fixture::{eventually, list, single, text, value};
 use crate::members::{RaftTestCluster, create, serve};
 
 const ROUNDS: u64 = 200;
+const MIN_WRITES: usize = 2_000;
 const WRITERS: usize = 8;
 const KEYS: usize = 20;
 
@@ -107,7 +108,11 @@ async fn acknowledged_writes_survive_kill_9() {
     let dir = tempfile::tempdir().unwrap();
     let mut known: HashMap<String, u64> = HashMap::new();
     let (mut writes, mut revision) = (0, 0);
-    for round in 0..ROUNDS {
+    for round in 0..ROUNDS * 10 {
+        // A busy machine needs more rounds for the same number of writes.
+        if round >= ROUNDS && writes > MIN_WRITES {
+            break;
+        }
         // The kill time ranges from mid-startup to a few hundred writes later.
         let acknowledged = run_and_kill(dir.path(), Duration::from_millis(10 + round * 67 % 190));
         writes += acknowledged.len();
@@ -134,7 +139,7 @@ async fn acknowledged_writes_survive_kill_9() {
             store.shutdown().await;
         }
     }
-    assert!(writes > 2_000, "only {writes} writes were made");
+    assert!(writes > MIN_WRITES, "only {writes} writes were made");
     assert_eq!(known.values().sum::<u64>(), revision, "one revision a write");
 }
 
