@@ -4,7 +4,8 @@
 use anyhow::Result;
 use clap::{Arg, ArgMatches, Command, CommandFactory, FromArgMatches};
 
-use crate::{Cli, console};
+use crate::Cli;
+use crate::system::output;
 
 /// The reporting commands, and the lists in their JSON output.
 const REPORTS: &[(&str, &[&str])] = &[
@@ -75,6 +76,6 @@ pub fn print_completion(shell: clap_complete::Shell) -> Result<()> {
     // The generator panics if its output is a closed pipe.
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Invocation::command(), "keelson", &mut script);
-    console::line(String::from_utf8(script)?.trim_end());
+    output::line(String::from_utf8(script)?.trim_end());
     Ok(())
 }

@@ -1,36 +1,28 @@
 //! `keelson`, the operator CLI: certificates, multi-node and local clusters, backups, upgrades and diagnostics.
+//!
+//! Each layer uses only those after it: [`commands`], [`local`], [`fleet`], [`node`], [`cluster`], [`release`],
+//! [`config`], [`pki`], [`system`].
 
-mod apply;
-mod backup;
-mod browser;
-mod cluster_config;
-mod configuration;
-mod console;
-mod containerd_config;
-mod host;
-mod https;
-mod image;
-mod ingress;
+mod cluster;
+mod commands;
+mod config;
+mod fleet;
 mod invocation;
-mod kubeconfig;
-mod kubectl;
 mod local;
-mod machine;
-mod manifests;
 #[cfg(test)]
 mod manual;
-mod member;
+mod node;
 mod pki;
-mod report;
-mod runtime;
-mod selinux;
-mod ssh;
-mod support;
-mod timer;
-mod upgrade;
-mod why;
+mod release;
+mod system;
 
 use std::process::ExitCode;
+
+use commands::{
+    apply, backup, console, image, ingress, init_config, kubectl, manifests, member, reset, setup, status, support,
+    token, upgrade, virtual_address, why,
+};
+use system::report;
 
 /// Set up and operate Keelson, a Kubernetes cluster manager.
 #[derive(clap::Parser)]
@@ -44,24 +36,24 @@ struct Cli {
 enum Command {
     /// Manage the cluster's certificates.
     #[command(subcommand)]
-    Pki(pki::PkiCommand),
+    Pki(commands::pki::PkiCommand),
     /// Run test clusters on this host, each node in its own network namespace with its own containerd.
     #[command(subcommand)]
     Local(local::LocalCommand),
     /// Check whether this host meets the requirements for a cluster node, and warn about likely problems.
-    Preflight(machine::config::ConfigFlags),
+    Preflight(init_config::ConfigFlags),
     /// Create a new cluster with this host as its first control plane node.
-    Init(machine::InitArguments),
+    Init(setup::InitArguments),
     /// View and change the cluster configuration.
     #[command(subcommand)]
-    Config(machine::config::ConfigCommand),
+    Config(commands::config::ConfigCommand),
     /// Install, join, reconfigure and upgrade the hosts of a cluster configuration over SSH.
     Apply(apply::ApplyArguments),
     /// Add and remove nodes. Run on a control plane node.
     #[command(subcommand)]
-    Node(machine::NodeCommand),
+    Node(setup::NodeCommand),
     /// Join this host to a cluster, with a join token or a bundle from `keelson node add`.
-    Join(machine::JoinArguments),
+    Join(setup::JoinArguments),
     /// Back up the running cluster to a single file. Run on a control plane node.
     Backup(backup::BackupArguments),
     /// Restore a cluster from a backup, on a new host or on its first node.
@@ -71,16 +63,16 @@ enum Command {
     /// Upgrade this node's binaries, restarting one daemon at a time.
     Upgrade(upgrade::UpgradeArguments),
     /// Serve the API on a virtual IP, held by a node with a ready API server. Run on each control plane node.
-    VirtualAddress(machine::VirtualAddressArguments),
+    VirtualAddress(virtual_address::VirtualAddressArguments),
     /// Manage join tokens. Run on a control plane node.
     #[command(subcommand)]
-    Token(machine::TokenCommand),
+    Token(token::TokenCommand),
     /// Show the status of this node and its cluster: daemons, API servers, nodes, certificates and warnings.
     Status,
     /// Take this host out of its cluster: stop its daemons and pods, and delete their files.
-    Reset(machine::ResetArguments),
+    Reset(reset::ResetArguments),
     /// Open the web console in a browser, signed in as the kubeconfig's user.
-    Console(browser::ConsoleArguments),
+    Console(console::ConsoleArguments),
     /// Explain what is wrong with the cluster or an object, or how a request is routed.
     #[command(subcommand)]
     Why(why::WhyCommand),
@@ -105,23 +97,23 @@ enum Command {
 fn main() -> ExitCode {
     let invocation::Invocation { cli, json_lists } = daemon::cli::parse();
     let run = || match cli.command {
-        Command::Pki(command) => pki::run(command),
+        Command::Pki(command) => commands::pki::run(command),
         Command::Local(command) => local::run(command),
-        Command::Preflight(flags) => flags.check_networks().and_then(|()| machine::preflight()),
-        Command::Init(arguments) => machine::init(&arguments).inspect(|()| kubectl::suggest_if_missing()),
-        Command::Config(command) => machine::config::run(&command),
+        Command::Preflight(flags) => flags.check_networks().and_then(|()| node::preflight::run()),
+        Command::Init(arguments) => setup::init(&arguments).inspect(|()| kubectl::suggest_if_missing()),
+        Command::Config(command) => commands::config::run(&command),
         Command::Apply(arguments) => apply::apply(&arguments),
-        Command::Node(command) => machine::node(&command),
+        Command::Node(command) => setup::node(&command),
         Command::Backup(arguments) => backup::run(arguments),
         Command::Restore(arguments) => backup::restore(&arguments),
         Command::Member(arguments) => member::run(&arguments),
         Command::Upgrade(arguments) => upgrade::upgrade(&arguments),
-        Command::Join(arguments) => machine::join(arguments),
-        Command::VirtualAddress(arguments) => machine::virtual_address(&arguments),
-        Command::Token(command) => machine::token(&command),
-        Command::Status => machine::status(),
-        Command::Reset(arguments) => machine::reset(&arguments),
-        Command::Console(arguments) => browser::run(&arguments),
+        Command::Join(arguments) => setup::join(arguments),
+        Command::VirtualAddress(arguments) => virtual_address::virtual_address(&arguments),
+        Command::Token(command) => token::token(&command),
+        Command::Status => status::status(),
+        Command::Reset(arguments) => reset::reset(&arguments),
+        Command::Console(arguments) => console::run(&arguments),
         Command::Why(question) => why::why(question),
         Command::SupportBundle(arguments) => support::run(arguments),
         Command::Manifests(command) => manifests::run(&command),

@@ -7,7 +7,7 @@ use std::process::Command;
 use clap::CommandFactory;
 
 use crate::invocation::Invocation;
-use crate::machine;
+use crate::node;
 use lines::Line;
 
 #[path = "../../../integration-tests/src/manual.rs"]
@@ -111,7 +111,7 @@ fn documented_flags_exist() {
     let directory = std::env::current_exe().expect("this program");
     let directory = directory.ancestors().nth(2).expect("cargo's directory").to_owned();
     let mut known = BTreeSet::new();
-    for (daemon, _) in machine::UNITS {
+    for (daemon, _) in node::UNITS {
         let help = Command::new(directory.join(daemon)).arg("--help").output();
         let help = help.unwrap_or_else(|error| panic!("{daemon}: {error}; run cargo build --workspace first"));
         let help = String::from_utf8_lossy(&help.stdout).into_owned();

@@ -11,7 +11,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use super::cluster::{LocalCluster, LocalNode};
-use crate::host::{self, MountInfo};
+use crate::system::host::{self, MountInfo};
 
 /// The controllers that pods need, which cgroup v2 must delegate explicitly.
 const CONTROLLERS: [&str; 5] = ["cpu", "cpuset", "io", "memory", "pids"];

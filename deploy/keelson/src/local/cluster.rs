@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::daemons;
-use crate::machine::api::ApiClient;
+use crate::cluster::api::ApiClient;
 use crate::pki;
 
 /// The last octet of the first node's address; the host has .1.

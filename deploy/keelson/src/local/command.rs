@@ -8,8 +8,8 @@ use anyhow::{Context, Result};
 
 use super::cluster::{Component, LocalCluster};
 use super::{down, enter, status, up};
-use crate::host::RuntimeSupport;
-use crate::{console, runtime};
+use crate::system::host::RuntimeSupport;
+use crate::system::{output, runtime};
 
 const DEFAULT_DIR: &str = ".keelson";
 
@@ -117,7 +117,7 @@ async fn import(dir: &Path, archives: &[PathBuf]) -> Result<()> {
     let cluster = LocalCluster::existing(dir)?;
     for archive in archives {
         import_on_all_nodes(&cluster, archive, |node| {
-            console::line(format_args!("{node}: imported {}", archive.display()));
+            output::line(format_args!("{node}: imported {}", archive.display()));
         })
         .await?;
     }

@@ -10,9 +10,9 @@ use serde_json::{Value, json};
 
 use super::cluster::{Component, LocalCluster, LocalNode};
 use super::process::DaemonSpec;
-use crate::configuration::{self, ISSUER, POD_CIDR, SERVICE_CIDR};
-use crate::host::{self, RuntimeSupport};
 use crate::pki;
+use crate::system::configuration::{self, ISSUER, POD_CIDR, SERVICE_CIDR};
+use crate::system::host::{self, RuntimeSupport};
 
 /// The control plane daemons, and the port on which each serves `/readyz`.
 pub const CONTROL_PLANE_DAEMONS: [(&str, u16); 3] = [

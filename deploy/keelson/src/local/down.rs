@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use super::cgroup::CgroupHierarchies;
 use super::{cluster, egress, enter, network};
-use crate::{console, host};
+use crate::system::{host, output};
 
 /// The kernel needs a moment to kill processes and release their cgroups.
 const KILL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -41,14 +41,14 @@ pub async fn down(dir: &Path) -> Result<()> {
         }
     }
     if !is_cluster {
-        console::line(format_args!("no cluster in {}", dir.display()));
+        output::line(format_args!("no cluster in {}", dir.display()));
         return Ok(());
     }
     for mount in host::mounts_below(&dir)? {
         umount2(&mount, MntFlags::MNT_DETACH).with_context(|| format!("cannot unmount {}", mount.display()))?;
     }
     fs::remove_dir_all(&dir).with_context(|| format!("cannot remove {}", dir.display()))?;
-    console::line(format_args!("deleted the cluster in {}", dir.display()));
+    output::line(format_args!("deleted the cluster in {}", dir.display()));
     Ok(())
 }
 

@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use ipnet::Ipv4Net;
 
 use super::cluster::LocalCluster;
-use crate::host::{find_program, run, run_with_input};
+use crate::system::host::{find_program, run, run_with_input};
 
 const IP_FORWARD_SYSCTL: &str = "/proc/sys/net/ipv4/ip_forward";
 /// Exists while IP forwarding is on only because of a local cluster.

@@ -22,8 +22,8 @@ use nix::unistd::sethostname;
 use super::cgroup::{CgroupHierarchies, processes_in};
 use super::cluster::{Component, LocalCluster, LocalNode};
 use super::network;
-use crate::containerd_config::cni_links;
-use crate::host;
+use crate::system::containerd_config::cni_links;
+use crate::system::host;
 
 /// Where device plugins and DRA drivers look for the kubelet's sockets.
 const KUBELET_DIR: &str = "/var/lib/kubelet";

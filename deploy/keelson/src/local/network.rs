@@ -12,7 +12,7 @@ use nix::net::if_::{if_nameindex, if_nametoindex};
 use serde_json::Value;
 
 use super::cluster::{LocalCluster, LocalNode};
-use crate::host::{mounts_below, run, run_with_input};
+use crate::system::host::{mounts_below, run, run_with_input};
 
 /// Where `ip netns` stores named namespaces.
 pub const NETNS_DIR: &str = "/run/netns";

@@ -6,8 +6,8 @@ use anyhow::{Result, bail};
 
 use super::cluster::{LocalCluster, LocalNode};
 use super::{daemons, network, process, up};
-use crate::console;
-use crate::machine::api::ApiClient;
+use crate::cluster::api::ApiClient;
+use crate::system::output;
 
 /// Prints a line for each daemon and node; fails if any is unhealthy.
 pub async fn status(dir: &Path) -> Result<()> {
@@ -15,19 +15,19 @@ pub async fn status(dir: &Path) -> Result<()> {
     network::require_bridge(&cluster)?;
     let api = cluster.api()?;
     let mut troubles = 0;
-    console::line(format_args!(
+    output::line(format_args!(
         "{:<10} {:<24} {:>8}  {}",
         "NODE", "DAEMON", "PID", "STATE"
     ));
     for node in cluster.nodes() {
         for (name, state) in daemon_states(&node, &api).await {
             let pid = process::running(&node, name).map_or("-".to_owned(), |process| process.pid().to_string());
-            crate::report::push(
+            crate::system::report::push(
                 "daemons",
                 serde_json::json!({"node": node.name, "name": name, "ready": state.is_ok()}),
             );
             troubles += usize::from(state.is_err());
-            console::line(format_args!(
+            output::line(format_args!(
                 "{:<10} {name:<24} {pid:>8}  {}",
                 node.name,
                 state.unwrap_or_else(|e| format!("{e:#}"))
@@ -38,17 +38,17 @@ pub async fn status(dir: &Path) -> Result<()> {
         Ok(list) => {
             for node in cluster.nodes() {
                 let trouble = up::why_not_ready(&list, &node.name);
-                crate::report::push(
+                crate::system::report::push(
                     "nodes",
                     serde_json::json!({"name": node.name, "ready": trouble.is_none()}),
                 );
                 troubles += usize::from(trouble.is_some());
-                console::line(trouble.unwrap_or_else(|| format!("{} is Ready", node.name)));
+                output::line(trouble.unwrap_or_else(|| format!("{} is Ready", node.name)));
             }
         }
-        Err(error) => console::line(format_args!("cannot get the node conditions: {error:#}")),
+        Err(error) => output::line(format_args!("cannot get the node conditions: {error:#}")),
     }
-    console::line(format_args!("export KUBECONFIG={}", cluster.kubeconfig().display()));
+    output::line(format_args!("export KUBECONFIG={}", cluster.kubeconfig().display()));
     if troubles > 0 {
         bail!("{troubles} daemon(s) or node(s) not ready; run `keelson local up` to start whatever is not running");
     }

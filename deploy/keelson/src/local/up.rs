@@ -17,12 +17,13 @@ use tokio::time::{Instant, sleep};
 use super::cluster::{Component, LocalCluster, LocalNode, MAX_CONTROL_PLANES, MAX_NODES};
 use super::process::{self, RunningDaemon};
 use super::{daemons, egress, enter, network};
-use crate::console::{self, Progress};
-use crate::containerd_config::cni_links;
-use crate::host::RuntimeSupport;
-use crate::machine::api::ApiClient;
-use crate::machine::load_balancing;
-use crate::{host, pki, runtime};
+use crate::cluster::api::ApiClient;
+use crate::cluster::load_balancing;
+use crate::pki;
+use crate::system::containerd_config::cni_links;
+use crate::system::host::{self, RuntimeSupport};
+use crate::system::output::{self, Progress};
+use crate::system::runtime;
 
 /// Required system binaries, with the Debian package of each.
 const REQUIRED_BINARIES: [(&str, &str); 5] = [
@@ -92,7 +93,7 @@ pub async fn up(options: UpOptions) -> Result<()> {
     if is_new && up.cluster.shape.has(Component::LoadBalancer) {
         up.configure_load_balancer_pool().await?;
     }
-    console::line(format_args!("export KUBECONFIG={}", up.cluster.kubeconfig().display()));
+    output::line(format_args!("export KUBECONFIG={}", up.cluster.kubeconfig().display()));
     Ok(())
 }
 

@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use super::files::{read_key, read_optional, write_private};
+use super::files::{self, read_key, read_optional, write_private};
 use super::plan::FRONT_PROXY_CLIENT;
-use super::{CertificateInfo, CertificateSpec, Error, files};
+use super::{CertificateInfo, CertificateSpec, Error};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rcgen::{

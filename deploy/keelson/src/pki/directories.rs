@@ -8,8 +8,7 @@ use time::OffsetDateTime;
 
 use super::files::{read, read_optional, update_private};
 use super::plan::{CONTROL_PLANE_CLIENTS, NODE_CLIENTS};
-use super::{CaKind, Error, IssueOutcome, PkiCluster, PkiNode, ensure};
-use crate::kubeconfig;
+use super::{CaKind, Error, IssueOutcome, PkiCluster, PkiNode, ensure, kubeconfig};
 
 const CLUSTER_NAME: &str = "keelson";
 /// The file stem and user name of each administrator kubeconfig.

@@ -13,15 +13,14 @@
 
 mod authority;
 mod certificate;
-mod command;
 mod directories;
 mod files;
+pub mod kubeconfig;
 mod plan;
 pub mod rotation;
 
 pub use authority::{CaKind, CertificateAuthority};
 pub use certificate::CertificateInfo;
-pub use command::{PkiCommand, node_name, run};
 pub use directories::{copy_keys, ensure_cluster, replace_shared_keys, shared_keys};
 pub use files::write_private;
 pub use plan::{ApiNames, CertificateSpec, FRONT_PROXY_CLIENT, PkiCluster, PkiNode};
@@ -184,6 +183,18 @@ pub fn first_address(network: ipnet::IpNet) -> IpAddr {
 pub fn nth_address(network: ipnet::IpNet, n: usize) -> IpAddr {
     let mut hosts = network.hosts().filter(|address| *address != network.network());
     hosts.nth(n - 1).unwrap_or(network.addr())
+}
+
+/// Validates a node name.
+pub fn node_name(name: &str) -> Result<String, String> {
+    let is_label = |part: &str| !part.is_empty() && !part.starts_with('-') && !part.ends_with('-');
+    let is_name = name.split('.').all(is_label) && name.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '-' | '.'));
+    if !is_name || name.len() > 253 {
+        return Err(format!(
+            "invalid node name {name:?}: use only lowercase letters, digits, '-' and '.'"
+        ));
+    }
+    Ok(name.to_owned())
 }
 
 #[cfg(test)]

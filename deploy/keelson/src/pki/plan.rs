@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use crate::configuration::{DOMAIN, SERVICE_CIDR};
+use crate::system::configuration::{DOMAIN, SERVICE_CIDR};
 
 /// A certificate to issue.
 #[derive(Debug, Clone, PartialEq, Eq)]

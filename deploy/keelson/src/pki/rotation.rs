@@ -215,8 +215,8 @@ mod tests {
 
     fn shared() -> SharedKeyFiles {
         let directory = tempfile::tempdir().expect("folder");
-        super::super::ensure(directory.path(), &[], now()).expect("keys");
-        let mut shared = super::super::shared_keys(directory.path()).expect("keys");
+        crate::pki::ensure(directory.path(), &[], now()).expect("keys");
+        let mut shared = crate::pki::shared_keys(directory.path()).expect("keys");
         shared.remove("encryption.key");
         shared
     }

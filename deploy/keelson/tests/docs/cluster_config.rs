@@ -31,7 +31,7 @@ fn code(value: &Value) -> String {
 
 #[test]
 fn cluster_configuration_reference_is_current() {
-    let schema = serde_json::from_str(&read("deploy/keelson/src/cluster_config/schema.json")).expect("JSON");
+    let schema = serde_json::from_str(&read("deploy/keelson/src/config/schema.json")).expect("JSON");
     let mut page = "# Cluster configuration keys\n\n\
         This page lists the keys of the [cluster configuration](../install/cluster-configuration.md). \
         The keys under `kubelet` are in the [kubelet's reference](configuration.md#kubelet).\n\n\

@@ -1,0 +1,179 @@
+//! The API objects that follow the configuration: ConfigMaps, default objects, and the labels and taints of Nodes.
+
+use anyhow::{Context, Result};
+use serde_json::{Map, Value, json};
+
+use super::api::{ApiClient, is_not_found};
+use super::load_balancing::{API_KEY, SERVICES_KEY};
+use crate::config::nodes::NodeSettings;
+use crate::config::{ACME_KEYS, ClusterConfig};
+
+const KUBE_SYSTEM: &str = "/api/v1/namespaces/kube-system";
+const CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
+/// Marks a Node that has received its labels, so that new ones can be listed cheaply.
+const LABELED: &str = "keelson.dev/labeled";
+
+/// An object, or null if it does not exist.
+pub async fn get_optional(api: &ApiClient, path: &str) -> Result<Value> {
+    match api.get(path).await {
+        Err(error) if is_not_found(&error) => Ok(Value::Null),
+        answer => answer,
+    }
+}
+
+/// Applies a merge patch, creating the object if necessary.
+pub async fn upsert(api: &ApiClient, collection: &str, name: &str, mut patch: Value) -> Result<()> {
+    let path = format!("{collection}/{name}");
+    let mut written = api.patch(&path, &patch).await;
+    if written.as_ref().is_err_and(is_not_found) {
+        patch["metadata"]["name"] = name.into();
+        daemon::config::remove_nulls(&mut patch);
+        written = api.create(collection, &patch).await;
+    }
+    written.map(drop).with_context(|| format!("cannot write {path}"))
+}
+
+/// `config` with the present contents of the ConfigMaps, which can also be edited directly.
+pub async fn with_config_maps(api: &ApiClient, config: &ClusterConfig) -> Result<ClusterConfig> {
+    let mut live = config.clone();
+    let addresses = get_optional(api, &format!("{CONFIG_MAPS}/load-balancing")).await?;
+    let text = |key: &str| addresses["data"][key].as_str().unwrap_or_default().trim();
+    live.api.virtual_address = text(API_KEY).parse().ok();
+    if config.components.load_balancer {
+        live.load_balancer.pools = text(SERVICES_KEY)
+            .replace(',', " ")
+            .split_whitespace()
+            .map(String::from)
+            .collect();
+    }
+    let acme = get_optional(api, &format!("{CONFIG_MAPS}/acme")).await?;
+    let values = ACME_KEYS
+        .iter()
+        .filter_map(|(key, name)| Some((key.to_string(), acme["data"][name].as_str()?.to_owned())));
+    live.acme = (config.components.gateway && !acme.is_null()).then(|| values.collect());
+    Ok(live)
+}
+
+/// `live` without the ConfigMap settings that neither configuration has, and which therefore stay as they are.
+pub fn managed_part(mut live: ClusterConfig, configs: [&ClusterConfig; 2]) -> ClusterConfig {
+    if configs.iter().all(|config| config.api.virtual_address.is_none()) {
+        live.api.virtual_address = None;
+    }
+    if configs.iter().all(|config| config.load_balancer.pools.is_empty()) {
+        live.load_balancer.pools.clear();
+    }
+    if configs.iter().all(|config| config.acme.is_none()) {
+        live.acme = None;
+    }
+    live
+}
+
+/// Updates the cluster-wide objects, once all API servers run with `new`.
+pub async fn update(api: &ApiClient, old: &ClusterConfig, new: &ClusterConfig) -> Result<()> {
+    let pools =
+        |config: &ClusterConfig| json!(Some(config.load_balancer.pools.join(",")).filter(|list| !list.is_empty()));
+    for (key, old, new) in [
+        (API_KEY, json!(old.api.virtual_address), json!(new.api.virtual_address)),
+        (SERVICES_KEY, pools(old), pools(new)),
+    ] {
+        if !old.is_null() || !new.is_null() {
+            upsert(api, CONFIG_MAPS, "load-balancing", json!({"data": {key: new}})).await?;
+        }
+    }
+    if old.api.extra_names != new.api.extra_names {
+        // Keeps nodes from getting a serving certificate for one of these names.
+        upsert(
+            api,
+            CONFIG_MAPS,
+            "api-names",
+            json!({"data": {"names": new.api.extra_names.join(",")}}),
+        )
+        .await?;
+    }
+    if let Some(acme) = &new.acme {
+        let data = Map::from_iter(ACME_KEYS.map(|(key, name)| (name.to_owned(), json!(acme.get(key)))));
+        upsert(api, CONFIG_MAPS, "acme", json!({"data": data})).await?;
+    } else if old.acme.is_some() {
+        api.delete(&format!("{CONFIG_MAPS}/acme")).await?;
+    }
+    let (was, is) = (&old.components, &new.components);
+    if was.default_storage_class && !is.default_storage_class {
+        remove_class(api, "storage.k8s.io/v1/storageclasses/standard", "storage-class").await?;
+    }
+    if was.gateway && !is.gateway {
+        remove_class(api, "networking.k8s.io/v1/ingressclasses/keelson", "ingress-class").await?;
+        remove_class(
+            api,
+            "gateway.networking.k8s.io/v1/gatewayclasses/keelson",
+            "gateway-class",
+        )
+        .await?;
+    }
+    if (was.dns, was.service_proxy, was.pod_network) != (is.dns, is.service_proxy, is.pod_network) {
+        update_dns_service(api, new).await?;
+    }
+    Ok(())
+}
+
+/// Also removes the API server's record of having created the class, so that it can be turned on again.
+async fn remove_class(api: &ApiClient, path: &str, mark: &str) -> Result<()> {
+    let path = format!("/apis/{path}");
+    let class = get_optional(api, &path).await?;
+    if class["provisioner"]
+        .as_str()
+        .is_none_or(|provisioner| provisioner.starts_with("keelson.dev/"))
+    {
+        api.delete(&path).await?;
+    }
+    let patch = json!({"metadata": {"annotations": {format!("keelson.dev/{mark}"): null}}});
+    api.patch(KUBE_SYSTEM, &patch).await.map(drop)
+}
+
+async fn update_dns_service(api: &ApiClient, config: &ClusterConfig) -> Result<()> {
+    let path = format!("{KUBE_SYSTEM}/services/kube-dns");
+    let service = get_optional(api, &path).await?;
+    // With a selector, the Service belongs to another DNS server.
+    if service.is_null() || service["spec"]["selector"].is_object() {
+        return Ok(());
+    }
+    if !config.components.dns {
+        return api.delete(&path).await.map(drop);
+    }
+    // Another service proxy would reject the queries, because the Service has no endpoints. Some CNI plugins
+    // handle cluster IPs even beside kube-proxy.
+    let proxy = (!config.components.service_proxy || !config.components.pod_network).then_some("keelson");
+    let patch = json!({"metadata": {"labels": {"service.kubernetes.io/service-proxy-name": proxy}}});
+    api.patch(&path, &patch).await.map(drop)
+}
+
+pub async fn update_node(api: &ApiClient, name: &str, old: &NodeSettings, new: &NodeSettings) -> Result<()> {
+    if (&old.labels, &old.taints) == (&new.labels, &new.taints) {
+        return Ok(());
+    }
+    let path = format!("/api/v1/nodes/{name}");
+    let node = get_optional(api, &path).await?;
+    if !node.is_null() {
+        api.patch(&path, &new.patch(old, &node)).await?;
+    }
+    Ok(())
+}
+
+/// Labels the nodes that have joined since the last call. A kubelet may not give itself labels such as its role.
+pub async fn label_new_nodes(api: &ApiClient, config: &ClusterConfig) -> Result<()> {
+    let nodes = api.get(&format!("/api/v1/nodes?labelSelector=%21{LABELED}")).await?;
+    for name in nodes["items"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(|node| node["metadata"]["name"].as_str())
+    {
+        let mut labels = NodeSettings::new(config, name, false).labels;
+        labels.insert(LABELED.into(), "true".into());
+        api.patch(
+            &format!("/api/v1/nodes/{name}"),
+            &json!({"metadata": {"labels": labels}}),
+        )
+        .await?;
+    }
+    Ok(())
+}

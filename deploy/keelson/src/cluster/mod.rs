@@ -1,0 +1,14 @@
+//! The API client, and what `keelson` reads and stores through it.
+
+pub mod api;
+pub mod ca_rotation;
+pub mod config_objects;
+pub mod config_store;
+pub mod https;
+pub mod load_balancing;
+pub mod nodes;
+pub mod removal;
+pub mod rollout;
+pub mod sealed;
+pub mod token;
+pub mod token_secrets;

@@ -1,0 +1,141 @@
+//! The cluster's record of its daily backups: the node, the directory and the last backup time. `keelson status` on
+//! every control plane node and an alert read it, even if the backup node is gone.
+
+use anyhow::Result;
+use jiff::{SignedDuration, Timestamp};
+use serde_json::{Value, json};
+
+use crate::cluster::api::{self, ApiClient};
+
+const CONFIG_MAPS_PATH: &str = "/api/v1/namespaces/kube-system/configmaps";
+const CONFIG_MAP_NAME: &str = "keelson-backups";
+/// Daily backups count as stopped if the last one is older than this.
+const MAX_BACKUP_AGE: SignedDuration = SignedDuration::from_hours(48);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BackupRecord {
+    /// The node that takes the backups.
+    pub machine: String,
+    pub directory: String,
+    /// When the last backup was taken.
+    pub taken: Option<Timestamp>,
+    /// What has gone wrong since then.
+    pub problem: Option<String>,
+}
+
+impl BackupRecord {
+    fn from_config_map(map: &Value) -> Self {
+        let text = |key: &str| map["data"][key].as_str().unwrap_or_default().to_owned();
+        Self {
+            machine: text("machine"),
+            directory: text("folder"),
+            taken: text("taken").parse().ok(),
+            // An older release updates the time but does not clear the problem.
+            problem: Some(text("problem"))
+                .filter(|problem| !problem.is_empty() && text("problemAfter") == text("taken")),
+        }
+    }
+
+    /// On the backup node, adds what the service could not record, such as being killed.
+    pub fn with_unit_state(mut self) -> Self {
+        if self.problem.is_none() && crate::node::this_node().is_some_and(|node| node.name == self.machine) {
+            self.problem = super::schedule::unit_problem().map(str::to_owned);
+        }
+        self
+    }
+
+    /// A status line, and whether it is a warning.
+    pub fn describe(&self, now: Timestamp) -> (String, bool) {
+        let Self {
+            machine,
+            directory,
+            taken,
+            problem,
+        } = self;
+        let last = taken.map_or("none".to_owned(), |taken| taken.strftime("%F").to_string());
+        if let Some(problem) = problem {
+            return (
+                format!("daily backups on {machine} need attention (last backup: {last}): {problem}"),
+                true,
+            );
+        }
+        match taken {
+            Some(taken) if now.duration_since(*taken) <= MAX_BACKUP_AGE => {
+                (format!("last taken {last} on {machine}, in {directory}"), false)
+            }
+            _ => {
+                let remedy = "check `systemctl status keelson-backup` on that node, or run `keelson backup enable` on another control plane node";
+                (
+                    format!("daily backups on {machine} have stopped (last backup: {last}); {remedy}"),
+                    true,
+                )
+            }
+        }
+    }
+}
+
+/// Reads the record; `None` if daily backups are not enabled.
+pub async fn read(api: &ApiClient) -> Result<Option<BackupRecord>> {
+    match api.get(&format!("{CONFIG_MAPS_PATH}/{CONFIG_MAP_NAME}")).await {
+        Err(error) if api::is_not_found(&error) => Ok(None),
+        map => Ok(Some(BackupRecord::from_config_map(&map?))),
+    }
+}
+
+pub async fn write(api: &ApiClient, record: &BackupRecord) -> Result<()> {
+    let taken = record
+        .taken
+        .map(|taken| taken.strftime("%FT%TZ").to_string())
+        .unwrap_or_default();
+    let data = json!({
+        "machine": record.machine,
+        "folder": record.directory,
+        "taken": taken,
+        "problem": record.problem.as_deref().unwrap_or_default(),
+        "problemAfter": taken,
+    });
+    let patched = api
+        .patch(&format!("{CONFIG_MAPS_PATH}/{CONFIG_MAP_NAME}"), &json!({"data": data}))
+        .await;
+    match patched {
+        Err(error) if api::is_not_found(&error) => {
+            let map =
+                json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": CONFIG_MAP_NAME}, "data": data});
+            api.create(CONFIG_MAPS_PATH, &map).await.map(drop)
+        }
+        patched => patched.map(drop),
+    }
+}
+
+/// Deletes the record, unless it belongs to another node.
+pub async fn clear(api: &ApiClient, machine: &str) -> Result<()> {
+    if read(api).await?.is_some_and(|record| record.machine == machine) {
+        api.delete(&format!("{CONFIG_MAPS_PATH}/{CONFIG_MAP_NAME}")).await?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stopped_backups_are_a_warning() {
+        let now = "2026-03-04T12:00:00Z".parse().expect("a time");
+        for (taken, expected, is_trouble) in [
+            ("2026-03-03T12:00:00Z", "last taken 2026-03-03 on alpha, in /srv", false),
+            (
+                "2026-03-01T12:00:00Z",
+                "daily backups on alpha have stopped (last backup: 2026-03-01);",
+                true,
+            ),
+            ("2026-03-04T00:00:00Z", "(last backup: 2026-03-04): disk full", true),
+            ("", "(last backup: none);", true),
+        ] {
+            let map = json!({"data": {"machine": "alpha", "folder": "/srv", "taken": taken, "problem": "disk full", "problemAfter": "2026-03-04T00:00:00Z"}});
+            let (text, trouble) = BackupRecord::from_config_map(&map).describe(now);
+            assert!(text.contains(expected), "{text}");
+            assert_eq!(trouble, is_trouble, "{taken}");
+        }
+    }
+}

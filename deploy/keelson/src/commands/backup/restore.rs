@@ -1,0 +1,451 @@
+//! `keelson restore`: restores a cluster from a backup on this host.
+//!
+//! The backup is read twice: first to verify it and decide what to do, without changing anything, then to write. The
+//! store snapshot goes into the file `restore` next to the store, and kube-apiserver loads it at its next start,
+//! because only it knows the store's file format and has the keys. The rest is `keelson init`, which configures the
+//! host from its files.
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, File};
+use std::io::{BufWriter, Write};
+use std::net::IpAddr;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, bail, ensure};
+use clap::Parser;
+use prost::Message;
+use time::OffsetDateTime;
+
+use super::archive::{self, BackupContents, BackupEntry};
+use super::command::{BackupSource, taken_at};
+use super::files::{BackupFile, CLUSTER_DIR, CONFIG_DIR};
+use super::{retention, schedule};
+use crate::commands::member::MembershipClient;
+use crate::commands::setup;
+use crate::node::{self, NodeList, STORE_PARTS};
+use crate::pki;
+use crate::system::{host, output};
+
+/// The store's directory.
+const STORE_DIR: &str = "var/lib/kube-apiserver";
+/// The snapshot that kube-apiserver loads at startup, and its name while it is being written.
+const SNAPSHOT_FILE: &str = "restore";
+const PARTIAL_SNAPSHOT_FILE: &str = "restore.part";
+/// The control plane daemons, in stop order.
+const CONTROL_PLANE_DAEMONS: [&str; 3] = ["kube-controller-manager", "kube-scheduler", "kube-apiserver"];
+
+/// Restore a cluster from a backup, on a new host or on its first node.
+#[derive(clap::Args)]
+pub struct RestoreArguments {
+    #[command(flatten)]
+    source: BackupSource,
+    /// Address at which other nodes reach this host, if it differs from the one in the backup.
+    #[arg(long, value_name = "IP")]
+    address: Option<IpAddr>,
+    /// Replace this host's current cluster, or discard its changes since the backup. The old files are moved aside, not
+    /// deleted.
+    #[arg(long)]
+    replace: bool,
+}
+
+/// The cluster state already on this host.
+#[derive(Debug, Default)]
+struct ExistingState {
+    /// The CA certificate.
+    authority: Option<Vec<u8>>,
+    /// Whether this is the first node of a cluster.
+    is_first: bool,
+    /// Whether the store holds any data.
+    has_data: bool,
+}
+
+impl ExistingState {
+    fn read(root: &Path) -> Self {
+        Self {
+            authority: fs::read(root.join(CONFIG_DIR).join("pki/ca.crt")).ok(),
+            is_first: root.join(CLUSTER_DIR).join("machines.json").exists(),
+            has_data: STORE_PARTS.iter().any(|part| root.join(STORE_DIR).join(part).exists()),
+        }
+    }
+}
+
+/// How a restore treats existing files.
+#[derive(Debug, PartialEq, Eq)]
+enum RestoreMode {
+    /// They belong to the same cluster and are newer than the backup (added nodes, renewed certificates). Only missing
+    /// files are written.
+    Complete,
+    /// They belong to another cluster and are moved aside, or there are none.
+    Replace,
+}
+
+/// Chooses the mode for a backup with this CA certificate, which is `None` if it holds only API objects.
+fn choose_mode(
+    present: &ExistingState,
+    authority: Option<&[u8]>,
+    replace: bool,
+    taken_at: &str,
+) -> Result<RestoreMode> {
+    let Some(authority) = authority else {
+        ensure!(
+            present.is_first,
+            "the backup contains only API objects; restore it on the cluster's first node, which has the keys"
+        );
+        ensure!(
+            replace || !present.has_data,
+            "this host already has a cluster; to roll it back to {taken_at} and lose all later changes, add --replace"
+        );
+        return Ok(RestoreMode::Complete);
+    };
+    match &present.authority {
+        Some(own) if own == authority => {
+            ensure!(
+                replace || !present.has_data,
+                "this host already runs the backed-up cluster; to roll it back to {taken_at} and lose all later changes, add --replace"
+            );
+            Ok(RestoreMode::Complete)
+        }
+        None if !present.has_data && !present.is_first => Ok(RestoreMode::Replace),
+        _ => {
+            ensure!(
+                replace,
+                "this host belongs to another cluster; to replace that cluster, add --replace"
+            );
+            Ok(RestoreMode::Replace)
+        }
+    }
+}
+
+pub fn restore(arguments: &RestoreArguments) -> Result<()> {
+    ensure!(nix::unistd::geteuid().is_root(), "this command must be run as root");
+    arguments.source.with_file(|path| restore_from(path, arguments))
+}
+
+fn restore_from(path: &Path, arguments: &RestoreArguments) -> Result<()> {
+    let root = Path::new("/");
+    let passphrase = arguments.source.passphrase()?;
+    let mut kept = BTreeMap::new();
+    let contents = archive::read(path, passphrase.as_ref(), |item| {
+        if let BackupEntry::File(file) = item {
+            kept.insert(file.path.clone(), file);
+        }
+        Ok(())
+    })?;
+    let now = OffsetDateTime::now_utc();
+    ensure!(
+        contents.store.head.taken_at <= now.unix_timestamp(),
+        "this host's clock is earlier than the backup's time, {}; correct the clock first",
+        taken_at(&contents)
+    );
+    let content = |directory: &str, name: &str| kept.get(&Path::new(directory).join(name)).map(|file| &*file.content);
+    let authority = content(CONFIG_DIR, "pki/ca.crt");
+    let files = choose_mode(
+        &ExistingState::read(root),
+        authority,
+        arguments.replace,
+        &taken_at(&contents),
+    )?;
+    let register = match (&files, NodeList::load(&root.join(CLUSTER_DIR))?) {
+        (RestoreMode::Complete, present) if !present.is_empty() => present,
+        _ => NodeList::from_backup(
+            content(CLUSTER_DIR, "machines.json").context("the backup contains no node list")?,
+            content(CONFIG_DIR, "pki/kubelet.kubeconfig").unwrap_or_default(),
+        )?,
+    };
+    let first = register.local_node().context("the node list is empty")?;
+    let address = arguments.address.unwrap_or(first.address);
+    check_address(address, files == RestoreMode::Complete && address == first.address)?;
+    let others = other_control_planes(&register, &contents);
+    ensure_peers_stopped(&others, &kept)?;
+
+    let store = root.join(STORE_DIR);
+    output::line(format_args!(
+        "restoring {} objects from the backup taken at {}",
+        contents.store.object_count(),
+        taken_at(&contents)
+    ));
+    // Write the snapshot, which may run out of disk space, before stopping anything.
+    write_snapshot(&store, path, arguments, &contents)?;
+    // The agent would write into the directories that are being replaced.
+    node::agent::stop();
+    stop_control_plane()?;
+    let aside = format!("replaced-{}", retention::timestamp(now));
+    let mut moved = move_store_aside(&store, &aside)?;
+    if files == RestoreMode::Replace {
+        for directory in [CONFIG_DIR, CLUSTER_DIR] {
+            let directory = root.join(directory);
+            let target = directory.with_extension(&aside);
+            if directory.exists() {
+                fs::rename(&directory, &target).with_context(|| format!("cannot move {}", directory.display()))?;
+                moved.push(target);
+            }
+        }
+    }
+    for file in kept.values() {
+        restore_file(root, file)?;
+    }
+    let (unfinished, copy) = (store.join(PARTIAL_SNAPSHOT_FILE), store.join(SNAPSHOT_FILE));
+    fs::rename(&unfinished, &copy).with_context(|| format!("cannot write {}", copy.display()))?;
+    run_init(&first.name, address)?;
+    for directory in moved {
+        output::line(format_args!(
+            "the previous data was moved to {}; delete it once you have verified the restore",
+            directory.display()
+        ));
+    }
+    for (other, _) in others {
+        output::line(format_args!(
+            "{other}: run `rm -r /var/lib/kube-apiserver` on that node before starting its API server; it will then rejoin"
+        ));
+    }
+    finish(&contents, &files)
+}
+
+/// Continues the daily backups, and lists what a backup cannot bring back.
+fn finish(contents: &BackupContents, mode: &RestoreMode) -> Result<()> {
+    if *mode == RestoreMode::Replace {
+        output::line(
+            "a backup does not contain these; put back those that the old host had:
+  volume data (see `kubectl get pv -o wide`)
+  images from `keelson image load`
+  drop-ins from `systemctl edit`, such as a proxy or the backup schedule
+  /etc/keelson/release-key.asc, without which upgrades check no signatures",
+        );
+        for other in &contents.note.others {
+            output::line(format_args!(
+                "  {} of {}, if that node is lost too",
+                crate::commands::manifests::FOLDER,
+                other.name
+            ));
+        }
+    }
+    let backups = schedule::resume(jiff::Timestamp::from_second(contents.store.head.taken_at)?);
+    output::line(
+        backups.context("the cluster is restored, but its daily backups are not; run `keelson backup enable`")?,
+    );
+    Ok(())
+}
+
+/// The name and address of each other control plane node, from the node list and from the backup's manifest.
+fn other_control_planes(register: &NodeList, contents: &BackupContents) -> Vec<(String, String)> {
+    let mut others = register.other_servers();
+    for server in &contents.note.others {
+        match others.iter_mut().find(|(_, address)| *address == server.address) {
+            Some((name, _)) => name.clone_from(&server.name),
+            None => others.push((server.name.clone(), server.address.clone())),
+        }
+    }
+    others
+}
+
+/// Fails if the address is not on this host. A previously used address is accepted, because it may belong to a NAT
+/// router.
+fn check_address(address: IpAddr, is_proven: bool) -> Result<()> {
+    let own = host::addresses()?;
+    ensure!(
+        is_proven || own.contains(&address),
+        "{address} is not an address of this host; use --address to give the address at which other nodes reach it"
+    );
+    Ok(())
+}
+
+/// Fails if another API server still serves the cluster, which would cause a split brain.
+fn ensure_peers_stopped(others: &[(String, String)], kept: &BTreeMap<PathBuf, BackupFile>) -> Result<()> {
+    let read = |name: &str| {
+        let path = Path::new(CONFIG_DIR).join("pki").join(name);
+        let present = fs::read(Path::new("/").join(&path)).ok();
+        present
+            .or_else(|| kept.get(&path).map(|file| file.content.clone()))
+            .with_context(|| path.display().to_string())
+    };
+    if others.is_empty() {
+        return Ok(());
+    }
+    let servers = MembershipClient::with_credentials(
+        &read("kube-apiserver.crt")?,
+        &read("kube-apiserver.key")?,
+        &read("ca.crt")?,
+    )?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    for (other, server) in others {
+        let answer = runtime.block_on(servers.query(server));
+        if answer.is_ok_and(|reply| !reply.voters.is_empty()) {
+            bail!(
+                "{other} is still serving the cluster and would keep running alongside the restored one; first run `systemctl stop kube-apiserver` and `rm -r /var/lib/kube-apiserver` on that node"
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Writes the snapshot next to the store.
+fn write_snapshot(store: &Path, backup: &Path, arguments: &RestoreArguments, contents: &BackupContents) -> Result<()> {
+    let path = store.join(PARTIAL_SNAPSHOT_FILE);
+    let describe = || format!("cannot write {}", path.display());
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(store)
+        .with_context(describe)?;
+    let file = File::options()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(&path);
+    let mut file = BufWriter::new(file.with_context(describe)?);
+    let again = archive::read(backup, arguments.source.passphrase()?.as_ref(), |item| {
+        if let BackupEntry::Part(part) = item {
+            file.write_all(&part.encode_length_delimited_to_vec())
+                .with_context(describe)?;
+        }
+        Ok(())
+    });
+    let written = again.and_then(|again| {
+        ensure!(
+            again == *contents,
+            "{}: the file changed during the restore",
+            arguments.source.file.display()
+        );
+        let file = file
+            .into_inner()
+            .map_err(std::io::IntoInnerError::into_error)
+            .with_context(describe)?;
+        // Give the file to the daemon's user, which owns the directory. For a new directory, systemd changes the
+        // ownership recursively.
+        let owner = fs::metadata(store)?;
+        chown(&path, Some(owner.uid()), Some(owner.gid())).with_context(describe)?;
+        file.sync_all().with_context(describe)
+    });
+    if written.is_err() {
+        // Free the disk space.
+        let _ = fs::remove_file(&path);
+    }
+    written
+}
+
+/// Stops the control plane daemons, if installed.
+fn stop_control_plane() -> Result<()> {
+    let has_unit = |unit: &&str| host::run("systemctl", &["cat", unit]).is_ok();
+    let units: Vec<_> = CONTROL_PLANE_DAEMONS.into_iter().filter(has_unit).collect();
+    if units.is_empty() {
+        return Ok(());
+    }
+    host::run("systemctl", &[&["stop"], units.as_slice()].concat()).map(drop)
+}
+
+/// Moves the store's data into a subdirectory, since the store may be on its own disk. Returns that directory if
+/// anything was moved.
+fn move_store_aside(store: &Path, name: &str) -> Result<Vec<PathBuf>> {
+    let directory = store.join(name);
+    let mut moved = Vec::new();
+    for part in STORE_PARTS
+        .iter()
+        .map(|part| store.join(part))
+        .filter(|part| part.exists())
+    {
+        let put = fs::create_dir_all(&directory)
+            .and_then(|()| fs::rename(&part, directory.join(part.file_name().unwrap_or_default())));
+        put.with_context(|| format!("cannot move {}", part.display()))?;
+        moved = vec![directory.clone()];
+    }
+    Ok(moved)
+}
+
+/// Writes a file from the backup, unless it exists.
+fn restore_file(root: &Path, file: &BackupFile) -> Result<()> {
+    let path = root.join(&file.path);
+    if !path.exists() {
+        pki::write_private(&path, &file.content)?;
+        let mode = fs::Permissions::from_mode(file.mode);
+        fs::set_permissions(&path, mode).with_context(|| format!("cannot write {}", path.display()))?;
+    }
+    Ok(())
+}
+
+/// Parses `keelson init` arguments, to get their defaults.
+#[derive(clap::Parser)]
+struct InitCli {
+    #[command(flatten)]
+    arguments: setup::InitArguments,
+}
+
+fn run_init(name: &str, address: IpAddr) -> Result<()> {
+    let line = ["init", "--name", name, "--address", &address.to_string()];
+    setup::init(&InitCli::try_parse_from(line)?.arguments)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn overwriting_data_requires_replace() {
+        let present = |authority: Option<&[u8]>, is_first, has_data| ExistingState {
+            authority: authority.map(<[u8]>::to_vec),
+            is_first,
+            has_data,
+        };
+        let (ours, other) = (Some(&b"ours"[..]), Some(&b"other"[..]));
+        for (machine, backup, unasked, asked) in [
+            (
+                present(None, false, false),
+                ours,
+                Some(RestoreMode::Replace),
+                Some(RestoreMode::Replace),
+            ),
+            // The disk with the store was lost, but the keys were not.
+            (
+                present(ours, true, false),
+                ours,
+                Some(RestoreMode::Complete),
+                Some(RestoreMode::Complete),
+            ),
+            (present(ours, true, true), ours, None, Some(RestoreMode::Complete)),
+            (present(other, true, true), ours, None, Some(RestoreMode::Replace)),
+            (present(other, false, false), ours, None, Some(RestoreMode::Replace)),
+            (present(None, false, true), ours, None, Some(RestoreMode::Replace)),
+            (present(None, false, false), None, None, None),
+            (
+                present(ours, true, false),
+                None,
+                Some(RestoreMode::Complete),
+                Some(RestoreMode::Complete),
+            ),
+            (present(ours, true, true), None, None, Some(RestoreMode::Complete)),
+        ] {
+            for (replace, expected) in [(false, unasked), (true, asked)] {
+                let decided = choose_mode(&machine, backup, replace, "monday").ok();
+                assert_eq!(decided, expected, "{machine:?}, {backup:?}, --replace: {replace}");
+            }
+        }
+    }
+
+    #[test]
+    fn store_is_moved_aside_and_existing_files_are_kept() {
+        let root = tempfile::tempdir().expect("folder");
+        let store = root.path().join(STORE_DIR);
+        assert_eq!(
+            move_store_aside(&store, "old").expect("nothing to move"),
+            Vec::<PathBuf>::new()
+        );
+        fs::create_dir_all(store.join("raft")).expect("made");
+        fs::write(store.join("raft/0.log"), "log").expect("written");
+        assert!(ExistingState::read(root.path()).has_data);
+        assert_eq!(move_store_aside(&store, "old").expect("moved"), [store.join("old")]);
+        assert!(store.join("old/raft/0.log").exists() && !ExistingState::read(root.path()).has_data);
+
+        let file = BackupFile {
+            path: Path::new(CONFIG_DIR).join("kubelet.env"),
+            mode: 0o644,
+            content: b"A=1\n".to_vec(),
+        };
+        let path = root.path().join(&file.path);
+        restore_file(root.path(), &file).expect("written");
+        assert_eq!(fs::metadata(&path).expect("there").permissions().mode() & 0o777, 0o644);
+        fs::write(&path, "A=2\n").expect("changed");
+        restore_file(root.path(), &file).expect("kept");
+        assert_eq!(fs::read_to_string(&path).expect("read"), "A=2\n");
+    }
+}

@@ -1,0 +1,114 @@
+//! Backups in S3-compatible storage.
+//!
+//! A backup is uploaded with a single PUT, which is atomic. Unlike a multipart upload, an interrupted one leaves nothing
+//! to clean up.
+
+mod client;
+mod settings;
+mod signature;
+
+use std::io::Write;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use tempfile::NamedTempFile;
+
+use super::retention;
+use crate::system::{block_on, output};
+use client::S3Client;
+use settings::S3Settings;
+pub(super) use settings::S3Url;
+
+/// S3's limit for a single PUT.
+const MAX_UPLOAD_BYTES: u64 = 5_000_000_000;
+const DOWNLOAD_CHUNK_BYTES: u64 = 8 << 20;
+/// `/tmp` is often in memory.
+const DOWNLOAD_DIR: &str = "/var/tmp";
+
+#[derive(clap::Args)]
+pub(super) struct S3Arguments {
+    /// Bucket and prefix for backups in S3-compatible storage, as s3://BUCKET/PREFIX.
+    #[arg(long, value_name = "URL", requires = "s3_config")]
+    pub s3: Option<S3Url>,
+    /// YAML file with the S3 endpoint and credentials.
+    #[arg(long, value_name = "FILE", requires = "s3")]
+    pub s3_config: Option<PathBuf>,
+}
+
+impl S3Arguments {
+    pub(super) fn open(&self) -> Result<Option<S3Folder>> {
+        let given = self.s3.clone().zip(self.s3_config.as_deref());
+        given.map(|(url, config)| S3Folder::open(url, config)).transpose()
+    }
+}
+
+/// The backups directly under one prefix.
+pub(super) struct S3Folder {
+    url: S3Url,
+    client: S3Client,
+}
+
+impl S3Folder {
+    fn open(url: S3Url, config: &Path) -> Result<Self> {
+        let client = S3Client::new(S3Settings::read(config)?, &url.bucket)?;
+        Ok(Self { url, client })
+    }
+
+    /// The names and sizes of the backups, oldest first.
+    pub(super) fn list(&self) -> Result<Vec<(String, u64)>> {
+        let listed = block_on(self.client.list(&self.url.prefix))?;
+        let mut backups = listed.with_context(|| format!("cannot list {}", self.url))?;
+        backups.retain(|(name, _)| retention::is_backup(name));
+        backups.sort();
+        Ok(backups)
+    }
+
+    /// Uploads `file`, and only then deletes older backups so that `keep` remain.
+    pub(super) fn upload(&self, file: &Path, name: &str, keep: Option<u16>) -> Result<()> {
+        let Self { url, client } = self;
+        ensure!(
+            file.metadata()?.len() <= MAX_UPLOAD_BYTES,
+            "backups above 5 GB cannot be uploaded"
+        );
+        // First, because a server that rejects a large upload may close the connection without saying why.
+        let others = self.list()?.into_iter().map(|(other, _)| other);
+        block_on(client.put(&url.key(name), std::fs::read(file)?.into()))?
+            .with_context(|| format!("cannot upload {url}{name}"))?;
+        output::line(format_args!("{url}{name}: uploaded"));
+        for old in retention::expired_backups(others, name, keep.map_or(usize::MAX, usize::from)) {
+            block_on(client.delete(&url.key(&old)))?.with_context(|| format!("cannot delete {url}{old}"))?;
+        }
+        Ok(())
+    }
+}
+
+/// Downloads the backup that `url` names, or the newest one if it names a prefix.
+pub(super) fn download(url: &str, config: &Path) -> Result<NamedTempFile> {
+    let (prefix, wanted) = match url.rsplit_once('/') {
+        Some((prefix, name)) if retention::is_backup(name) => (prefix, Some(name)),
+        _ => (url, None),
+    };
+    let folder = S3Folder::open(prefix.parse().map_err(anyhow::Error::msg)?, config)?;
+    let backups = folder.list()?;
+    let wanted = match wanted {
+        Some(name) => Some(name),
+        None => retention::newest(&Vec::from_iter(backups.iter().map(|(name, _)| name.as_str())))?,
+    };
+    let found = backups.iter().find(|(name, _)| Some(name.as_str()) == wanted).cloned();
+    let (name, size) = found.with_context(|| format!("found no backup at {url}; see `keelson backup list`"))?;
+    output::line(format_args!("downloading {}{name}", folder.url));
+    let unidentified = backups.iter().rfind(|(other, _)| !retention::names_cluster(other));
+    if let Some((older, _)) = unidentified.filter(|_| prefix == url && retention::names_cluster(&name)) {
+        output::line(format_args!(
+            "warning: {older} does not name its cluster; if the cluster was rebuilt since then, add that name to the URL to get the earlier one"
+        ));
+    }
+    let directory = std::env::var_os("TMPDIR").unwrap_or(DOWNLOAD_DIR.into());
+    let mut file = NamedTempFile::with_suffix_in(format!("-{name}"), directory)?;
+    for start in (0..size).step_by(DOWNLOAD_CHUNK_BYTES as usize) {
+        let range = start..size.min(start + DOWNLOAD_CHUNK_BYTES);
+        let chunk = block_on(folder.client.get(&folder.url.key(&name), range))?;
+        file.write_all(&chunk.with_context(|| format!("cannot download {}{name}", folder.url))?)?;
+    }
+    Ok(file)
+}

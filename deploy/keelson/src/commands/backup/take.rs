@@ -1,0 +1,246 @@
+//! Takes a backup. The host files and the store snapshot are written to a temporary file, which is renamed after it has
+//! been verified.
+
+use std::fs::{self, DirBuilder, File, TryLockError};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use client::{Client, Config};
+use proto::backup as pb;
+use proto::backup::backup_client::BackupClient;
+use time::OffsetDateTime;
+
+use super::archive::{self, BackupContents, BackupWriter, ControlPlanePeer};
+use super::passphrase::Passphrase;
+use super::s3::S3Arguments;
+use super::store::{SnapshotSummary, SnapshotVerifier};
+use super::{files, retention, schedule};
+use crate::cluster::api::{self, ApiClient};
+use crate::cluster::nodes;
+use crate::node::{ADMIN_KUBECONFIG, NodeList};
+use crate::system::{block_on, output};
+
+pub(super) const DEFAULT_BACKUP_DIR: &str = "/var/backups/keelson";
+/// Printed for backups without a passphrase.
+pub(super) const UNENCRYPTED_WARNING: &str =
+    "the backup contains the cluster's private keys and is not encrypted; store it securely, or use --passphrase-file";
+/// The temporary file. The name is fixed, so that interrupted backups do not accumulate.
+const PARTIAL_FILE: &str = ".keelson-backup.part";
+
+/// Destination and contents of a backup.
+#[derive(clap::Args)]
+#[command(args_override_self = true)]
+pub struct TakeArguments {
+    /// File to write the backup to.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["folder", "keep", "s3"])]
+    output: Option<PathBuf>,
+    /// Directory to write a timestamped backup to [default: /var/backups/keelson].
+    #[arg(long, value_name = "DIR")]
+    folder: Option<PathBuf>,
+    /// Keep this many backups of this cluster and kind in the directory, and in S3, and delete older ones.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    keep: Option<u16>,
+    /// Encrypt the backup with the passphrase in this file. Keep a copy elsewhere: the backup cannot be restored
+    /// without it.
+    #[arg(long, alias = "encrypt", value_name = "FILE")]
+    passphrase_file: Option<PathBuf>,
+    /// Back up only the API objects of this kubeconfig's cluster, without this host's keys and configuration.
+    #[arg(long, value_name = "FILE")]
+    kubeconfig: Option<PathBuf>,
+    #[command(flatten)]
+    remote: S3Arguments,
+}
+
+/// Returns the directory or S3 prefix that has the backup.
+pub fn take_backup(arguments: &TakeArguments) -> Result<String> {
+    let passphrase = arguments.passphrase_file.as_deref().map(Passphrase::read).transpose()?;
+    let has_keys = arguments.kubeconfig.is_none();
+    if has_keys {
+        load_local_control_plane()?;
+    }
+    let identity = cluster_identity(arguments.kubeconfig.as_deref().unwrap_or(ADMIN_KUBECONFIG.as_ref()))?;
+    let name = retention::file_name(OffsetDateTime::now_utc(), &identity, has_keys, passphrase.is_some());
+    let path = match &arguments.output {
+        Some(path) => std::path::absolute(path)?,
+        None => arguments
+            .folder
+            .as_deref()
+            .unwrap_or(DEFAULT_BACKUP_DIR.as_ref())
+            .join(&name),
+    };
+    let folder = path.parent().context("--output must name a file")?;
+    if arguments.output.is_none() {
+        let made = DirBuilder::new().recursive(true).mode(0o700).create(folder);
+        made.with_context(|| format!("cannot create {}", folder.display()))?;
+    }
+    let _only_one = lock(folder)?;
+    let unfinished = folder.join(PARTIAL_FILE);
+    let written = write(&unfinished, passphrase.as_ref(), arguments.kubeconfig.as_deref())
+        .and_then(|written| verify_backup(&unfinished, passphrase.as_ref(), &written))
+        .and_then(|contents| {
+            fs::rename(&unfinished, &path).with_context(|| format!("cannot write {}", path.display()))?;
+            File::open(folder).and_then(|folder| folder.sync_all())?;
+            Ok(contents)
+        });
+    if written.is_err() {
+        // If this fails too, the next backup overwrites the file.
+        let _ = fs::remove_file(&unfinished);
+    }
+    let contents = written?;
+    let size = fs::metadata(&path)?.len();
+    output::line(format_args!(
+        "{}: {} objects at revision {}, {} kB, verified",
+        path.display(),
+        contents.store.object_count(),
+        contents.store.head.revision,
+        size.div_ceil(1000)
+    ));
+    if has_keys && passphrase.is_none() {
+        output::line(UNENCRYPTED_WARNING);
+        if let Some(file) = schedule::setting("--passphrase-file") {
+            output::line(format_args!(
+                "the daily backups are encrypted; add --passphrase-file {file} to encrypt manual backups too"
+            ));
+        }
+    }
+    let uploaded = arguments
+        .remote
+        .open()
+        .and_then(|remote| remote.map_or(Ok(()), |remote| remote.upload(&path, &name, arguments.keep)));
+    let url = arguments.remote.s3.as_ref().map(ToString::to_string);
+    // Also after a failed upload, so that an S3 outage does not fill the disk.
+    let removed = arguments
+        .keep
+        .map_or(Ok(()), |keep| remove_old(folder, &name, keep.into()));
+    uploaded.and(removed)?;
+    Ok(url.unwrap_or_else(|| folder.display().to_string()))
+}
+
+/// The UID of kube-system. Unlike the CA, it outlasts a rotation, and differs in a cluster rebuilt with the same keys.
+fn cluster_identity(kubeconfig: &Path) -> Result<String> {
+    let api = ApiClient::from_kubeconfig(kubeconfig)?;
+    match block_on(api.get("/api/v1/namespaces/kube-system"))? {
+        Ok(namespace) => Ok(namespace["metadata"]["uid"]
+            .as_str()
+            .context("kube-system has no UID")?
+            .to_owned()),
+        // The user may be allowed nothing but backups.
+        Err(error) if matches!(api::status_code(&error), Some(401 | 403)) => Ok(api.servers().join(",")),
+        Err(error) => Err(error),
+    }
+}
+
+/// Locks the directory. Fails if another backup is being written to it.
+fn lock(folder: &Path) -> Result<File> {
+    let opened = File::open(folder).with_context(|| format!("cannot open {}", folder.display()))?;
+    match opened.try_lock() {
+        Err(TryLockError::WouldBlock) => anyhow::bail!("another backup is being written to {}", folder.display()),
+        // Some network file systems cannot lock directories.
+        Ok(()) | Err(TryLockError::Error(_)) => Ok(opened),
+    }
+}
+
+/// Writes the backup and returns a summary of the server's snapshot.
+fn write(path: &Path, passphrase: Option<&Passphrase>, kubeconfig: Option<&Path>) -> Result<SnapshotSummary> {
+    let machine = match kubeconfig {
+        Some(_) => None,
+        None => {
+            let (register, name) = load_local_control_plane()?;
+            Some((name, other_control_planes(&register)))
+        }
+    };
+    let describe = || format!("cannot write {}", path.display());
+    let mut options = File::options();
+    let file = options.write(true).create(true).truncate(true).mode(0o600).open(path);
+    let is_whole = machine.is_some();
+    let mut writer = BackupWriter::new(file.with_context(describe)?, passphrase, machine)?;
+    if is_whole {
+        files::collect(Path::new("/"), |file| writer.add_file(&file).with_context(describe))?;
+    }
+    let mut follower = SnapshotVerifier::default();
+    // The connection runs on its own thread, so that it stays alive while this one blocks on the disk.
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()?;
+    runtime.block_on(stream_snapshot(
+        kubeconfig.unwrap_or(ADMIN_KUBECONFIG.as_ref()),
+        |part| {
+            follower.add_part(part)?;
+            writer.add_part(part).with_context(describe)
+        },
+    ))?;
+    writer.finish().with_context(describe)?;
+    follower.finish()
+}
+
+/// This control plane node's node list and its own name.
+pub(super) fn load_local_control_plane() -> Result<(NodeList, String)> {
+    let register = NodeList::load(&Path::new("/").join(files::CLUSTER_DIR))?;
+    let first = register.local_node().context(
+        "this host is not a control plane node; run the backup on one, or use --kubeconfig to back up only the API objects",
+    )?;
+    Ok((register, first.name))
+}
+
+/// The other control plane nodes, according to the cluster. The local node list may lack those that joined through
+/// another node.
+fn other_control_planes(register: &NodeList) -> Vec<ControlPlanePeer> {
+    let asked = block_on(async { nodes::list(&register.api()?).await });
+    let Ok(Ok(neighbours)) = asked else {
+        return Vec::new();
+    };
+    let own = register.local_node().map(|machine| machine.name);
+    let others = neighbours
+        .into_iter()
+        .filter(|machine| machine.control_plane && Some(&machine.name) != own.as_ref());
+    others
+        .map(|machine| ControlPlanePeer {
+            address: machine.server(),
+            name: machine.name,
+        })
+        .collect()
+}
+
+/// Streams a store snapshot from an API server.
+async fn stream_snapshot(kubeconfig: &Path, mut each: impl FnMut(&pb::Part) -> Result<()>) -> Result<()> {
+    let config = Config::from_kubeconfig(kubeconfig)?.user_agent("keelson");
+    let mut service = BackupClient::new(Client::new(config)?.channel());
+    let answer = service.take(pb::TakeRequest {}).await;
+    let mut parts = answer.map_err(client::Error::from)?.into_inner();
+    while let Some(part) = parts.message().await.map_err(client::Error::from)? {
+        each(&part)?;
+    }
+    Ok(())
+}
+
+/// Verifies the new backup, so that a bad one is found now and not during a restore.
+fn verify_backup(path: &Path, passphrase: Option<&Passphrase>, written: &SnapshotSummary) -> Result<BackupContents> {
+    let contents = archive::read(path, passphrase, |_| Ok(())).context("the new backup failed verification")?;
+    ensure!(
+        contents.store == *written,
+        "the new backup differs from the data that was written; check the disk for errors"
+    );
+    Ok(contents)
+}
+
+/// The names and sizes of the backups in a directory, oldest first.
+pub(super) fn list_local(folder: &Path) -> Result<Vec<(String, u64)>> {
+    let entries = fs::read_dir(folder).with_context(|| format!("cannot read {}", folder.display()))?;
+    let files = entries
+        .flatten()
+        .filter_map(|entry| Some((entry.file_name().into_string().ok()?, entry.metadata().ok()?.len())));
+    let mut backups = Vec::from_iter(files.filter(|(name, _)| retention::is_backup(name)));
+    backups.sort();
+    Ok(backups)
+}
+
+fn remove_old(folder: &Path, taken: &str, keep: usize) -> Result<()> {
+    let names = list_local(folder)?.into_iter().map(|(name, _)| name);
+    for name in retention::expired_backups(names, taken, keep) {
+        let path = folder.join(name);
+        fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,225 @@
+//! The command line of `keelson config`.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Result, bail, ensure};
+use serde::{Deserialize, Serialize};
+use time::OffsetDateTime;
+
+use crate::cluster::api::ApiClient;
+use crate::cluster::config_store::{self, NodeReport, NotApproved, Revision, StoredConfig};
+use crate::cluster::rollout::Rollout;
+use crate::cluster::{config_objects, nodes};
+use crate::config::file::{self, ConfigFile};
+use crate::config::{ClusterConfig, adopt, diff, schema};
+use crate::node::host_state::HostState;
+use crate::node::install::CONFIG_DIR;
+use crate::node::node_list::sync_node_list;
+use crate::node::{NodeList, agent, files, renewal};
+use crate::system::{block_on, output};
+
+/// View and change the cluster configuration.
+#[derive(clap::Subcommand)]
+pub enum ConfigCommand {
+    /// Print the cluster's configuration, including registry passwords. Run on a control plane node.
+    Get,
+    /// Show what applying a file would change. Run on a control plane node.
+    Diff(FileArgument),
+    /// Change the configuration, one node at a time, and roll back if a node fails. Run on a control plane node.
+    Apply(FileArgument),
+    /// Check a file for errors, without a cluster.
+    Validate(FileArgument),
+    /// Print the JSON schema of the file, for editors.
+    Schema,
+    /// Make a node that an earlier release set up follow the cluster configuration.
+    Enable,
+    /// Apply changes to this node. Used by keelson-config.service.
+    #[command(hide = true)]
+    Agent,
+    /// Print the cluster's nodes and the changes that a file would make, as JSON. Used by `keelson apply`.
+    #[command(hide = true)]
+    Summary(FileArgument),
+}
+
+#[derive(clap::Args)]
+pub struct FileArgument {
+    /// The cluster configuration file, or - for standard input.
+    #[arg(short, long, value_name = "FILE")]
+    file: PathBuf,
+}
+
+/// What `keelson apply` needs to know about a running cluster.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct ClusterSummary {
+    /// Whether each node is Ready.
+    pub nodes: BTreeMap<String, bool>,
+    pub changes: Vec<String>,
+    /// Why an API server is not ready.
+    pub server_problem: Option<String>,
+}
+
+pub fn run(command: &ConfigCommand) -> Result<()> {
+    match command {
+        ConfigCommand::Schema => output::line(schema::TEXT.trim_end()),
+        ConfigCommand::Validate(FileArgument { file }) => {
+            ConfigFile::read(file)?.check(None)?;
+            output::line(format_args!("{} is valid", file.display()));
+        }
+        ConfigCommand::Enable => agent::enable()?,
+        ConfigCommand::Agent => agent::run()?,
+        ConfigCommand::Get => output::line(file::to_yaml(&Cluster::open()?.live)?.trim_end()),
+        ConfigCommand::Diff(FileArgument { file }) => {
+            let cluster = Cluster::open()?;
+            print_changes(&cluster.compare(file)?.1);
+            block_on(cluster.check_reports())??;
+        }
+        ConfigCommand::Apply(FileArgument { file }) => Cluster::open()?.apply(file)?,
+        ConfigCommand::Summary(FileArgument { file }) => {
+            output::line(serde_json::to_string(&Cluster::open()?.summary(file)?)?)
+        }
+    }
+    Ok(())
+}
+
+fn print_changes(changes: &[String]) {
+    changes.iter().for_each(output::line);
+    if changes.is_empty() {
+        output::line("no changes");
+    }
+}
+
+struct Cluster {
+    api: ApiClient,
+    stored: StoredConfig,
+    /// False if `stored` had to be made from this node's files.
+    is_stored: bool,
+    /// The stored configuration with the ConfigMaps' present contents.
+    live: ClusterConfig,
+}
+
+fn node_list() -> Result<NodeList> {
+    ensure!(nix::unistd::geteuid().is_root(), "this command must be run as root");
+    let found = HostState::read(Path::new("/"));
+    let Some(machine) = found.machine.clone().filter(|_| found.has_authority) else {
+        bail!(found.not_control_plane_message());
+    };
+    renewal::load_or_create_node_list(
+        machine,
+        &Path::new(CONFIG_DIR).join("pki"),
+        OffsetDateTime::now_utc(),
+        None,
+    )
+}
+
+/// This control plane node's revision, or one that describes a cluster from an earlier release.
+pub fn local_revision() -> Result<Revision> {
+    match files::applied()? {
+        Some(revision) => Ok(revision),
+        None => Ok(Revision {
+            adopted: true,
+            ..Revision::new(adopt::adopt(&files::read_file)?)?
+        }),
+    }
+}
+
+impl Cluster {
+    fn open() -> Result<Self> {
+        let api = node_list()?.api()?;
+        block_on(async {
+            let stored = match StoredConfig::read(&api).await {
+                Err(error) if error.is::<NotApproved>() => {
+                    eprintln!("warning: using this node's copy of the configuration: {error}");
+                    None
+                }
+                stored => stored?,
+            };
+            let is_stored = stored.is_some();
+            let stored = match stored {
+                Some(stored) => stored,
+                None => StoredConfig::new(local_revision()?, config_store::approved_digests(&api).await?),
+            };
+            let live = config_objects::with_config_maps(&api, &stored.current.config).await?;
+            Ok(Self {
+                api,
+                stored,
+                is_stored,
+                live,
+            })
+        })?
+    }
+
+    /// The configuration in a file, and what applying it would change.
+    fn compare(&self, file: &Path) -> Result<(ClusterConfig, Vec<String>)> {
+        let old = &self.stored.current.config;
+        let new = ConfigFile::read(file)?.check(Some(old))?;
+        let managed = config_objects::managed_part(self.live.clone(), [old, &new]);
+        ensure!(
+            new.components.service_proxy || managed.api.virtual_address == self.live.api.virtual_address,
+            "the API's virtual IP needs components.serviceProxy; remove it from the ConfigMap kube-system/load-balancing first"
+        );
+        if let Some(address) = new.api.virtual_address {
+            let nodes = block_on(nodes::list(&self.api))??;
+            ensure!(
+                nodes.iter().all(|node| node.address != address),
+                "api.virtualAddress: {address} is the address of a node; choose an unused one"
+            );
+        }
+        let mut changes = diff::lines(&managed, &new);
+        if changes.is_empty() && (!self.is_stored || !diff::lines(old, &new).is_empty()) {
+            changes.push("store the present settings as the cluster configuration".into());
+        }
+        if let Some(next) = &self.stored.next {
+            let action = if next.config == new { "resume" } else { "roll back" };
+            changes.push(format!("{action} an unfinished change"));
+        }
+        Ok((new, changes))
+    }
+
+    /// Fails if a node that missed a rollout could not apply it later.
+    async fn check_reports(&self) -> Result<()> {
+        let nodes = self.api.get("/api/v1/nodes").await?;
+        for node in nodes["items"].as_array().into_iter().flatten() {
+            if let Some(NodeReport {
+                revision,
+                error: Some(error),
+            }) = NodeReport::of(node)
+                && revision == self.stored.current.id
+            {
+                bail!(
+                    "node {} could not apply the present configuration: {error:?}; to retry, run `systemctl restart keelson-config` on it",
+                    node["metadata"]["name"]
+                );
+            }
+        }
+        Ok(())
+    }
+
+    fn apply(self, file: &Path) -> Result<()> {
+        let (new, changes) = self.compare(file)?;
+        print_changes(&changes);
+        if changes.is_empty() {
+            return block_on(self.check_reports())?;
+        }
+        agent::enable()?;
+        let has_new_address = new.api.virtual_address != self.stored.current.config.api.virtual_address;
+        block_on(async { Rollout::new(&self.api, self.stored).await?.run(new).await })??;
+        if has_new_address {
+            // Updates the address in the admin kubeconfig.
+            let mut register = node_list()?;
+            sync_node_list(&mut register)??;
+            register.refresh()?;
+        }
+        Ok(())
+    }
+
+    fn summary(&self, file: &Path) -> Result<ClusterSummary> {
+        let nodes = block_on(nodes::list(&self.api))??;
+        let servers = block_on(nodes::check_servers(&self.api, &nodes))?;
+        Ok(ClusterSummary {
+            nodes: nodes.into_iter().map(|node| (node.name, node.is_ready)).collect(),
+            changes: self.compare(file)?.1,
+            server_problem: servers.err().map(|error| format!("{error:#}")),
+        })
+    }
+}

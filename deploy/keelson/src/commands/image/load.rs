@@ -1,0 +1,151 @@
+//! `keelson image load`: imports images into the nodes' containerd without a registry.
+
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+
+use anyhow::{Context, Result, ensure};
+
+use super::source::{self, ImageArchive};
+use super::{names, platforms};
+use crate::cluster::nodes;
+use crate::fleet::ssh;
+use crate::local;
+use crate::node::{self, NodeList};
+use crate::system::{block_on, containerd_config, output, runtime};
+
+const CONTAINERD_SOCKET: &str = "/run/containerd/containerd.sock";
+const CLUSTER_DIR: &str = "/var/lib/keelson/cluster";
+/// The command run on remote nodes, with the archive on stdin. A non-interactive shell may not have the binaries in its
+/// PATH.
+const REMOTE_COMMAND: &str = "PATH=$PATH:/usr/local/bin:/usr/bin keelson image load -";
+
+/// Load images without a registry: onto every node of the local cluster, onto this node, or, with --ssh, onto every
+/// node of its cluster.
+#[derive(clap::Args)]
+pub struct LoadArguments {
+    /// An archive from `docker save`, `podman save` or `buildx` (optionally compressed), an OCI layout directory, - for
+    /// stdin, or the name of a local Docker or Podman image.
+    #[arg(required = true, value_name = "IMAGE")]
+    sources: Vec<String>,
+    /// Name to give the image, instead of the one in its archive.
+    #[arg(long, value_name = "NAME")]
+    name: Option<String>,
+    /// Directory of the local cluster [default: .keelson, if it exists].
+    #[arg(long, value_name = "DIR", conflicts_with = "ssh")]
+    dir: Option<PathBuf>,
+    /// Load onto every node of the cluster over SSH as this user. Run on a control plane node.
+    #[arg(long, value_name = "USER")]
+    ssh: Option<String>,
+}
+
+pub fn load(arguments: &LoadArguments) -> Result<()> {
+    ensure!(
+        arguments.name.is_none() || arguments.sources.len() == 1,
+        "--name can only be used with a single image"
+    );
+    let progress = output::Progress::start();
+    for source in &arguments.sources {
+        let archive = source::prepare(source, arguments.name.as_deref())?;
+        let megabytes = archive.file.as_file().metadata()?.len().div_ceil(1_000_000);
+        progress.step(format_args!("{} ({megabytes} MB)", archive.names.join(", ")));
+        distribute(&archive, arguments, &progress)?;
+        for name in &archive.names {
+            output::line(format_args!("use it in a pod as: {}", pod_spec_hint(name)));
+        }
+    }
+    Ok(())
+}
+
+/// How to reference a loaded image in a pod spec.
+fn pod_spec_hint(name: &str) -> String {
+    let short = names::shorten(name);
+    match short.strip_suffix(":latest") {
+        // The default pull policy for this tag is `Always`.
+        Some(_) => format!("image: {short} with imagePullPolicy: IfNotPresent"),
+        None => format!("image: {short}"),
+    }
+}
+
+fn distribute(archive: &ImageArchive, arguments: &LoadArguments, progress: &output::Progress) -> Result<()> {
+    let path = archive.file.path();
+    if let Some(user) = &arguments.ssh {
+        return load_over_ssh(path, user, progress);
+    }
+    if let Some(cluster) = local::find_cluster(arguments.dir.as_deref())? {
+        return block_on(local::import_on_all_nodes(&cluster, path, |node| {
+            progress.step(format_args!("loaded on {node}"));
+        }))?;
+    }
+    ensure!(
+        node::this_node().is_some(),
+        "no cluster found; create one with `keelson local up`, or use --dir for a local cluster in another directory"
+    );
+    load_on_this_node(path)?;
+    progress.step("loaded on this node; use --ssh USER to load it on all nodes");
+    Ok(())
+}
+
+fn load_on_this_node(archive: &Path) -> Result<()> {
+    ensure!(nix::unistd::geteuid().is_root(), "this command must be run as root");
+    block_on(runtime::import(
+        Path::new(CONTAINERD_SOCKET),
+        archive,
+        &containerd_config::snapshotter()?,
+    ))?
+}
+
+fn load_over_ssh(archive: &Path, user: &str, progress: &output::Progress) -> Result<()> {
+    let register = NodeList::load(Path::new(CLUSTER_DIR))?;
+    let own = register
+        .local_node()
+        .context("--ssh must be run on a control plane node")?;
+    let machines = block_on(async { nodes::list(&register.api()?).await })??;
+    let nodes = block_on(async { register.api()?.get("/api/v1/nodes").await })??;
+    let architectures = platforms::architectures(std::fs::File::open(archive)?)?;
+    let mut is_loaded = false;
+    for machine in machines {
+        let mut nodes = nodes["items"].as_array().into_iter().flatten();
+        if let Some(node) = nodes.find(|node| node["metadata"]["name"] == machine.name)
+            && let Some(architecture) = node["status"]["nodeInfo"]["architecture"].as_str()
+            && platforms::is_for_other_nodes(&architectures, architecture)
+        {
+            progress.step(format_args!(
+                "skipped {}: the image is not built for {architecture}",
+                machine.name
+            ));
+            continue;
+        }
+        if machine.name == own.name {
+            load_on_this_node(archive)?;
+        } else {
+            let input = std::fs::File::open(archive)?;
+            let mut command = ssh::remote_command(user, machine.address, REMOTE_COMMAND);
+            let loaded = command.stdin(Stdio::from(input)).output().context("cannot run ssh")?;
+            let said = String::from_utf8_lossy(&loaded.stderr).into_owned();
+            ensure!(loaded.status.success(), "{}: {}", machine.name, said.trim());
+        }
+        progress.step(format_args!("loaded on {}", machine.name));
+        is_loaded = true;
+    }
+    ensure!(is_loaded, "no node has the image's architecture");
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pod_spec_hint_sets_pull_policy_for_latest() {
+        for (name, expected) in [
+            ("docker.io/library/web:1", "image: web:1"),
+            (
+                "docker.io/library/web:latest",
+                "image: web:latest with imagePullPolicy: IfNotPresent",
+            ),
+            ("localhost/web:2", "image: localhost/web:2"),
+        ] {
+            assert_eq!(pod_spec_hint(name), expected);
+        }
+    }
+}

@@ -1,0 +1,169 @@
+//! REST calls for objects of any kind.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use anyhow::{Result, anyhow};
+use daemon::http_client::{PooledHttpClient, ResponseLimits};
+use hyper::{Method, Request};
+use serde_json::{Value, json};
+
+use super::plan::ObjectId;
+use crate::cluster::api::{ApiClient, is_not_found, status_error};
+use crate::cluster::https::percent_encode;
+
+const FIELD_MANAGER: &str = "keelson-manifests";
+const JSON: &str = "application/json";
+/// An admission webhook may take 30 seconds.
+const LIMITS: ResponseLimits = ResponseLimits {
+    time: Duration::from_secs(60),
+    size: 32 << 20,
+};
+
+#[derive(Clone)]
+pub(super) struct ServedResource {
+    group_path: String,
+    plural: String,
+    pub is_namespaced: bool,
+}
+
+impl ServedResource {
+    pub(super) fn path(&self, id: &ObjectId) -> String {
+        let namespace = id
+            .namespace
+            .as_ref()
+            .filter(|_| self.is_namespaced)
+            .map(|name| format!("/namespaces/{}", percent_encode(name)));
+        format!(
+            "{}{}/{}/{}",
+            self.group_path,
+            namespace.unwrap_or_default(),
+            self.plural,
+            percent_encode(&id.name)
+        )
+    }
+}
+
+/// Uses one API server, which therefore knows each CustomResourceDefinition that it has listed in discovery.
+pub(super) struct ObjectClient {
+    http: PooledHttpClient,
+    server: String,
+    /// By group path and kind.
+    resources: HashMap<(String, String), ServedResource>,
+}
+
+impl ObjectClient {
+    pub(super) async fn connect(api: &ApiClient) -> Result<Self> {
+        let mut last = anyhow!("no address is configured");
+        for server in api.servers() {
+            if let Err(error) = api.at(server).read("/readyz").await {
+                last = error;
+                continue;
+            }
+            let mut tls = rustls::ClientConfig::clone(api.tls());
+            tls.alpn_protocols.clear();
+            return Ok(Self {
+                http: PooledHttpClient::new(tls, LIMITS),
+                server: server.clone(),
+                resources: HashMap::new(),
+            });
+        }
+        Err(last.context("no API server is ready"))
+    }
+
+    /// `None` if the kind is not served in this version.
+    pub(super) async fn discover(&mut self, id: &ObjectId, version: &str) -> Result<Option<ServedResource>> {
+        let group_path = match id.group.as_str() {
+            "" => format!("/api/{}", percent_encode(version)),
+            group => format!("/apis/{}/{}", percent_encode(group), percent_encode(version)),
+        };
+        let key = (group_path.clone(), id.kind.clone());
+        if !self.resources.contains_key(&key) {
+            let listed = self.get(&group_path).await?;
+            for entry in listed["resources"].as_array().into_iter().flatten() {
+                if let (Some(kind), Some(plural)) = (entry["kind"].as_str(), entry["name"].as_str())
+                    && !plural.contains('/')
+                {
+                    let resource = ServedResource {
+                        group_path: group_path.clone(),
+                        plural: plural.to_owned(),
+                        is_namespaced: entry["namespaced"] == true,
+                    };
+                    self.resources.insert((group_path.clone(), kind.to_owned()), resource);
+                }
+            }
+        }
+        Ok(self.resources.get(&key).cloned())
+    }
+
+    /// The version in which an object was applied may have been removed since.
+    async fn discover_any_version(&mut self, id: &ObjectId) -> Result<Option<ServedResource>> {
+        if id.group.is_empty() {
+            return self.discover(id, "v1").await;
+        }
+        let group = self.get(&format!("/apis/{}", percent_encode(&id.group))).await?;
+        for entry in group["versions"].as_array().into_iter().flatten() {
+            if let Some(resource) = self.discover(id, entry["version"].as_str().unwrap_or_default()).await? {
+                return Ok(Some(resource));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The object's path and content, if it exists.
+    pub(super) async fn find(&mut self, id: &ObjectId) -> Result<Option<(String, Value)>> {
+        let Some(resource) = self.discover_any_version(id).await? else {
+            return Ok(None);
+        };
+        let path = resource.path(id);
+        let live = self.get(&path).await?;
+        Ok((!live.is_null()).then_some((path, live)))
+    }
+
+    /// Null if not found.
+    pub(super) async fn get(&self, path: &str) -> Result<Value> {
+        match self.send(Method::GET, path, JSON, String::new()).await {
+            Err(error) if is_not_found(&error) => Ok(Value::Null),
+            found => found,
+        }
+    }
+
+    pub(super) async fn apply(&self, path: &str, object: &Value, is_dry_run: bool) -> Result<Value> {
+        let dry_run = if is_dry_run { "&dryRun=All" } else { "" };
+        let path = format!("{path}?fieldManager={FIELD_MANAGER}&force=true&fieldValidation=Strict{dry_run}");
+        self.send(Method::PATCH, &path, "application/apply-patch+yaml", object.to_string())
+            .await
+    }
+
+    /// Sets or removes an annotation, unless the object has changed since `live`.
+    pub(super) async fn annotate(&self, path: &str, live: &Value, key: &str, value: Option<String>) -> Result<()> {
+        let patch =
+            json!({"metadata": {"resourceVersion": live["metadata"]["resourceVersion"], "annotations": {key: value}}});
+        self.send(Method::PATCH, path, "application/merge-patch+json", patch.to_string())
+            .await
+            .map(drop)
+    }
+
+    /// Deletes the object and its dependents, unless it has changed since `live`.
+    pub(super) async fn delete(&self, path: &str, live: &Value) -> Result<()> {
+        let unchanged = json!({"uid": live["metadata"]["uid"], "resourceVersion": live["metadata"]["resourceVersion"]});
+        let options = json!({"propagationPolicy": "Background", "preconditions": unchanged});
+        self.send(Method::DELETE, path, JSON, options.to_string())
+            .await
+            .map(drop)
+    }
+
+    async fn send(&self, method: Method, path: &str, content_type: &str, body: String) -> Result<Value> {
+        let request = Request::builder()
+            .method(method)
+            .uri(format!("https://{}{path}", self.server))
+            .header("accept", JSON)
+            .header("content-type", content_type)
+            .header("user-agent", FIELD_MANAGER);
+        let response = self.http.send(request.body(body.into())?).await?;
+        match response.status() {
+            status if status.is_success() => Ok(serde_json::from_slice(response.body())?),
+            status => Err(status_error(status.as_u16(), response.body()).into()),
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! The service that watches the folder. A path unit starts it, so it runs only on nodes that use the folder.
+
+use std::fs::{self, DirBuilder};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use daemon::backoff::Backoff;
+
+use super::state::{ManifestState, STATE_FILE};
+use super::sync::{self, PassOptions, PassOutcome};
+use super::{FOLDER, folder};
+use crate::system::{host, output, timer};
+
+const PATH_UNIT: &str = "keelson-manifests.path";
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(5);
+/// Changes made in the cluster are reverted this often.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
+/// The interval while objects wait to be pruned, and the most that one pass counts toward their delay.
+const COUNTDOWN_INTERVAL: Duration = Duration::from_secs(60);
+
+pub fn enable() -> Result<()> {
+    // If the folder is lost, an empty one would hide that.
+    if !Path::new(STATE_FILE).exists() {
+        // Whoever can write here controls the cluster.
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(FOLDER);
+        created.with_context(|| format!("cannot create {FOLDER}"))?;
+    }
+    timer::install_units([
+        (
+            "keelson-manifests.service",
+            include_str!("../../../../systemd/keelson-manifests.service"),
+        ),
+        (PATH_UNIT, include_str!("../../../../systemd/keelson-manifests.path")),
+    ])?;
+    host::run("systemctl", &["enable", "--quiet", "--now", PATH_UNIT]).map(drop)
+}
+
+pub(super) fn is_active() -> bool {
+    host::run("systemctl", &["is-active", "--quiet", PATH_UNIT]).is_ok()
+}
+
+/// The path unit's condition.
+pub(super) fn has_work() -> bool {
+    Path::new(STATE_FILE).exists() || fs::read_dir(FOLDER).is_ok_and(|mut entries| entries.next().is_some())
+}
+
+/// Returns when nothing is left to watch, or when an upgrade has replaced this program. The path unit then starts the
+/// new one.
+pub(super) fn watch() {
+    let mut backoff = Backoff::new(INITIAL_BACKOFF, RESYNC_INTERVAL);
+    let (mut seen, mut due, mut logged) = (None, Instant::now(), Vec::new());
+    let mut last_pass = Instant::now();
+    let program = std::env::current_exe().ok();
+    while has_work() && std::env::current_exe().ok() == program {
+        let found = Some(folder::fingerprint(Path::new(FOLDER)));
+        if found != seen {
+            // Applied after one quiet interval, so that a copy in progress can finish.
+            (seen, due) = (found, Instant::now());
+            backoff.reset();
+        } else if due <= Instant::now() {
+            let options = PassOptions {
+                elapsed: last_pass.elapsed().min(COUNTDOWN_INTERVAL),
+                ..PassOptions::default()
+            };
+            let (state, outcome) =
+                sync::run(&options).unwrap_or_else(|error| (ManifestState::failed(&error), PassOutcome::default()));
+            last_pass = Instant::now();
+            let mut delay = RESYNC_INTERVAL;
+            if state.problems.is_empty() {
+                backoff.reset();
+            } else {
+                delay = backoff.next_delay();
+            }
+            if !outcome.announced.is_empty() && !outcome.is_held {
+                delay = delay.min(COUNTDOWN_INTERVAL);
+            }
+            due = last_pass + delay;
+            let lines = [state.pending, state.problems].concat();
+            lines
+                .iter()
+                .filter(|line| !logged.contains(*line))
+                .for_each(output::line);
+            logged = lines;
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}

@@ -1,0 +1,163 @@
+//! `keelson member`: lists and removes the API servers that replicate the cluster's store.
+
+mod servers;
+
+use std::path::PathBuf;
+
+use anyhow::{Result, bail, ensure};
+use proto::raft as pb;
+
+use crate::system::{output, report};
+pub use servers::{MemberState, MembershipClient};
+
+const PKI_DIR: &str = "/etc/kubernetes/pki";
+
+/// Manage the API servers that replicate the cluster's store.
+#[derive(clap::Args)]
+pub struct MemberArguments {
+    /// Directory with the credentials of a control plane node.
+    #[arg(long, global = true, value_name = "DIR", default_value = PKI_DIR)]
+    pki: PathBuf,
+    #[command(subcommand)]
+    command: MemberCommand,
+}
+
+#[derive(clap::Subcommand)]
+enum MemberCommand {
+    /// List the members, showing the leader and any that are not responding.
+    List,
+    /// Remove a member that is permanently gone, so that it no longer counts towards quorum.
+    Remove {
+        /// Name of the member, or its address if the name is ambiguous.
+        name: String,
+    },
+}
+
+pub fn run(arguments: &MemberArguments) -> Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(async {
+        let servers = MembershipClient::from_pki_dir(&arguments.pki)?;
+        match &arguments.command {
+            MemberCommand::List => {
+                for (member, state) in servers.states().await? {
+record(&member, &state);
+                    let state = state.map_or_else(|error| format!("not responding: {error:#}"), str::to_owned);
+                    output::line(format_args!("{:<20} {:<24} {state}", member.name, member.address));
+                }
+                Ok(())
+            }
+            MemberCommand::Remove { name } => {
+                let known = servers.members().await?;
+                let gone = find_member(&known, name)?;
+                if servers.query(&gone.address).await.is_ok_and(|reply| reply.node_id == gone.node_id) {
+                    let states = servers.states().await?;
+                    let running = states.iter().filter(|(_, state)| state.is_ok()).count();
+                    bail!("{name} is still running; {}", removal_advice(running, states.len()));
+                }
+                servers.remove(gone.node_id).await?;
+                output::line(format_args!(
+                    "removed {name}; if its host comes back, delete /var/lib/kube-apiserver on it before its API server starts"
+                ));
+                Ok(())
+            }
+        }
+    })
+}
+
+/// Adds a member to the JSON output.
+pub fn record(member: &pb::Member, state: &Result<&str>) {
+    let (state, error) = (
+        state.as_ref().ok(),
+        state.as_ref().err().map(|error| format!("{error:#}")),
+    );
+    report::push(
+        "members",
+        serde_json::json!({"name": member.name, "address": member.address, "state": state, "error": error}),
+    );
+}
+
+/// How to remove a running member. Stopping it must leave a quorum, or the removal cannot be committed.
+fn removal_advice(running: usize, members: usize) -> &'static str {
+    match running.saturating_sub(1) > members / 2 {
+        true => "first run `systemctl disable --now kube-apiserver` on that node",
+        false => {
+            "do not stop it, because the others need it for quorum; run `keelson reset` on that node to remove it safely"
+        }
+    }
+}
+
+/// Finds a member by name or address.
+fn find_member<'a>(known: &'a pb::MembersReply, name: &str) -> Result<&'a pb::Member> {
+    let is_meant = |member: &&pb::Member| member.name == name || member.address == name;
+    let meant: Vec<_> = known.members.iter().filter(is_meant).collect();
+    ensure!(
+        known.members.len() > 1 || meant.is_empty(),
+        "cannot remove {name}: it is the only member and holds all the data"
+    );
+    match meant.as_slice() {
+        [member] => Ok(*member),
+        [] => {
+            let names: Vec<_> = known.members.iter().map(|member| member.name.as_str()).collect();
+            bail!("member {name} not found; the members are {}", names.join(", "))
+        }
+        several => {
+            let addresses: Vec<_> = several.iter().map(|member| member.address.as_str()).collect();
+            bail!(
+                "several members are named {name}; give one of their addresses instead: {}",
+                addresses.join(", ")
+            )
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A cluster whose first member is the leader and whose first two are voters.
+    pub(super) fn members_reply(members: &[(u64, &str, &str)]) -> pb::MembersReply {
+        let member = |(id, name, address): &(u64, &str, &str)| pb::Member {
+            node_id: *id,
+            name: (*name).to_owned(),
+            address: (*address).to_owned(),
+        };
+        pb::MembersReply {
+            members: members.iter().map(member).collect(),
+            voters: members.iter().map(|(id, ..)| *id).take(2).collect(),
+            leader: 1,
+            ..pb::MembersReply::default()
+        }
+    }
+
+    #[test]
+    fn advice_never_stops_a_member_needed_for_quorum() {
+        for (running, members, may_stop) in [(2, 2, false), (3, 3, true), (2, 3, false), (4, 5, true), (3, 4, false)] {
+            assert_eq!(
+                removal_advice(running, members).contains("disable"),
+                may_stop,
+                "{running} of {members}"
+            );
+        }
+    }
+
+    #[test]
+    fn name_must_match_exactly_one_member() {
+        let three = members_reply(&[(1, "a", "x:1"), (2, "b", "y:1"), (3, "b", "z:1")]);
+        for (name, expected) in [
+            ("a", Ok(1)),
+            ("z:1", Ok(3)),
+            (
+                "b",
+                Err("several members are named b; give one of their addresses instead: y:1, z:1"),
+            ),
+            ("c", Err("member c not found; the members are a, b, b")),
+        ] {
+            let chosen = find_member(&three, name).map(|member| member.node_id);
+            assert_eq!(chosen.map_err(|e| e.to_string()), expected.map_err(str::to_owned));
+        }
+        assert!(
+            find_member(&members_reply(&[(1, "a", "x:1")]), "a").is_err(),
+            "the last one stays"
+        );
+    }
+}

@@ -1,0 +1,321 @@
+//! `keelson reset`: removes the cluster from this host. Files that Keelson did not create are left alone.
+
+mod host_ports;
+mod wipe;
+
+use std::fs;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use client::kubeconfig;
+
+use super::member::MembershipClient;
+use crate::local::CgroupHierarchies;
+use crate::node::host_state::HostState;
+use crate::node::install::{CONFIG_DIR, UNITS};
+use crate::node::{CLUSTER_DIR, agent, containerd, files};
+use crate::pki;
+use crate::system::configuration::PAUSE_IMAGE;
+use crate::system::{block_on, host, output, runtime};
+use wipe::wipe;
+
+/// The kubelet's pod cgroup, with the cgroupfs and systemd drivers.
+const PODS_CGROUP: &str = "kubepods";
+const PODS_SLICE: &str = "kubepods.slice";
+const CONTAINERD_SOCKET: &str = "/run/containerd/containerd.sock";
+/// Volume data, which outlives pods and the cluster.
+const VOLUMES_DIR: &str = "/var/lib/keelson/volumes";
+/// Exists until the reset is complete, because the leftovers of an interrupted reset could look like another
+/// installation.
+const RESET_MARKER: &str = "/var/lib/keelson/reset";
+/// The daemons that run as their own users.
+const DAEMON_USERS: [&str; 3] = ["kube-apiserver", "kube-scheduler", "kube-controller-manager"];
+
+/// Files and directories that are removed entirely.
+const OWNED_PATHS: [&str; 26] = [
+    files::LAST_REVISION_FILE,
+    files::STATE_DIR,
+    crate::config::render::GENERATED_DIR,
+    "/etc/systemd/system/keelson-config.service",
+    "/var/lib/keelson/apply",
+    "/etc/kubernetes/pki",
+    "/etc/kubernetes/kubelet.yaml",
+    "/etc/kubernetes/kube-proxy.yaml",
+    "/etc/kubernetes/keelson-backup.env",
+    "/etc/systemd/system/keelson-backup.service",
+    "/etc/systemd/system/keelson-backup.timer",
+    "/etc/systemd/system/keelson-manifests.path",
+    "/etc/systemd/system/keelson-manifests.service",
+    "/etc/systemd/system/keelson-renew.service",
+    "/etc/systemd/system/keelson-renew.timer",
+    "/etc/sysusers.d/keelson.conf",
+    "/etc/tmpfiles.d/keelson.conf",
+    "/etc/cni/net.d/10-keelson.conflist",
+    "/etc/cni/net.d/00-keelson.conflist",
+    "/etc/systemd/logind.conf.d/zz-kubelet.conf",
+    "/var/lib/cni/networks/keelson",
+    "/var/lib/kubelet",
+    "/var/lib/kube-proxy",
+    "/var/lib/kube-apiserver",
+    "/var/lib/keelson/upgrade",
+    CLUSTER_DIR,
+];
+/// Directories that other software may use too; removed only if empty.
+const SHARED_DIRS: [&str; 7] = [
+    super::manifests::FOLDER,
+    CONFIG_DIR,
+    "/var/lib/keelson",
+    "/var/log/kube-apiserver",
+    "/var/log/pods",
+    "/var/log/containers",
+    "/var/lib/cni/networks",
+];
+
+/// Take this host out of its cluster: stop its daemons and pods, and delete their files.
+#[derive(clap::Args)]
+pub struct ResetArguments {
+    /// Do not ask for confirmation.
+    #[arg(long)]
+    yes: bool,
+    /// Continue even if the other control plane nodes cannot be notified that this one is leaving.
+    #[arg(long)]
+    force: bool,
+}
+
+pub fn reset(arguments: &ResetArguments) -> Result<()> {
+    ensure!(nix::unistd::geteuid().is_root(), "this command must be run as root");
+    let root = Path::new("/");
+    let found = HostState::read(root);
+    if !is_keelson_installed(&found, root) {
+        output::line("this host is not part of a cluster; nothing to reset");
+        return Ok(());
+    }
+    let name = found.machine.as_ref().map(|machine| machine.name.as_str());
+    crate::node::node_volumes::print_local(name, Path::new(VOLUMES_DIR));
+    if !arguments.yes {
+        confirm(&found)?;
+    }
+    if let Err(error) = leave_raft_group(&found) {
+        ensure!(
+            arguments.force,
+            "{error:#}; the other control plane nodes may lose quorum without this one: start them first, or use --force"
+        );
+    }
+    let took_backups = super::backup::is_daily();
+    output::line("stopping the daemons");
+    stop_units()?;
+    // Ignore errors: a full disk must not prevent the cleanup.
+    let _ = pki::write_private(Path::new(RESET_MARKER), b"");
+    let mut troubles = Vec::new();
+    let mut step = |what: &str, outcome: Result<()>| {
+        if let Err(error) = outcome {
+            troubles.push(format!("{what}: {error:#}"));
+        }
+    };
+    step("cannot stop the pods", remove_pods());
+    step("cannot remove the nftables rules and routes", clean_kernel());
+    step("cannot remove the host port rules", host_ports::remove_unused_rules());
+    step(
+        "cannot remove the registry and hardening files",
+        found.machine.as_ref().map_or(Ok(()), files::uninstall),
+    );
+    for path in own_files(root) {
+        let kept = wipe(&path, Path::new(VOLUMES_DIR));
+        for mount in kept.iter().flatten() {
+            output::line(format_args!(
+                "{} is a mount point; it was emptied but left mounted",
+                mount.display()
+            ));
+        }
+        step("remove", kept.map(drop));
+    }
+    step("systemd", host::run("systemctl", &["daemon-reload"]).map(drop));
+    step("containerd", restore_runtime(root));
+    step("cannot remove the system users", remove_users());
+    if troubles.is_empty() && Path::new(RESET_MARKER).exists() {
+        fs::remove_file(RESET_MARKER).context(RESET_MARKER)?;
+    }
+    for directory in SHARED_DIRS {
+        // A non-empty directory is in use by something else.
+        let _ = fs::remove_dir(directory);
+    }
+    if fs::read_dir(VOLUMES_DIR).is_ok_and(|mut volumes| volumes.next().is_some()) {
+        output::line(format_args!("kept {VOLUMES_DIR}, which holds the data of pod volumes"));
+    }
+    ensure!(troubles.is_empty(), "the reset is incomplete: {}", troubles.join("; "));
+    if took_backups {
+        output::line(
+            "this node was taking the cluster's daily backups; run `keelson backup enable` on another control plane node to continue them",
+        );
+    }
+    output::line("this host is no longer part of a cluster; the Keelson binaries remain installed");
+    Ok(())
+}
+
+/// Whether Keelson installed anything here. Another Kubernetes has a kubelet and directories with the same names.
+fn is_keelson_installed(found: &HostState, root: &Path) -> bool {
+    let traces = [CLUSTER_DIR, RESET_MARKER, "/etc/sysusers.d/keelson.conf"];
+    found.machine.is_some()
+        || traces
+            .iter()
+            .any(|path| root.join(path.trim_start_matches('/')).exists())
+}
+
+/// Removes this node from the Raft group, while it can still vote for the change.
+fn leave_raft_group(found: &HostState) -> Result<()> {
+    let Some(machine) = found.machine.as_ref().filter(|machine| machine.raft_id.is_some()) else {
+        return Ok(());
+    };
+    let path = Path::new(CONFIG_DIR).join("pki/kubelet.kubeconfig");
+    if !found.has_data || !path.exists() {
+        return Ok(());
+    }
+    let own = SocketAddr::new(machine.address, 6443).to_string();
+    let servers = kubeconfig::read(&path)?.servers;
+    match block_on(async { MembershipClient::at(servers.clone())?.remove_at(&own).await })? {
+        Ok(true) => output::line(
+            "removed this node from the store's members; the other control plane nodes continue without it",
+        ),
+        Ok(false) => (),
+        // After a failed first start there are no other members.
+        Err(_) if servers.iter().all(|server| *server == own) => (),
+        Err(error) => return Err(error),
+    }
+    Ok(())
+}
+
+fn confirm(found: &HostState) -> Result<()> {
+    let who = found
+        .machine
+        .as_ref()
+        .map_or("this host", |machine| machine.name.as_str());
+    let data = match found.has_data {
+        true => {
+            ", including its copy of the cluster's objects and keys, which are lost permanently if it is the only control plane node"
+        }
+        false => "",
+    };
+    output::line(format_args!(
+        "{who} will leave its cluster: its pods will be stopped and its configuration and data deleted{data}"
+    ));
+    output::confirm()
+}
+
+/// The Keelson files that exist.
+fn own_files(root: &Path) -> Vec<PathBuf> {
+    let below = |path: &str| root.join(path.trim_start_matches('/'));
+    let of_daemons = UNITS.iter().flat_map(|(name, _)| {
+        [
+            format!("{CONFIG_DIR}/{name}.env"),
+            format!("/etc/systemd/system/{name}.service"),
+        ]
+    });
+    let all = of_daemons.map(|path| below(&path)).chain(OWNED_PATHS.map(below));
+    all.filter(|path| path.symlink_metadata().is_ok()).collect()
+}
+
+/// Stops the units. The kubelet must stop before the pods, or it would restart them.
+fn stop_units() -> Result<()> {
+    let daemons = UNITS.iter().rev().map(|(name, _)| format!("{name}.service"));
+    let timers = ["backup", "renew"].map(|name| format!("keelson-{name}.timer"));
+    // The agent goes first, because it restarts daemons.
+    let daemons = [agent::UNIT.to_owned()].into_iter().chain(daemons);
+    for unit in daemons.chain(timers).chain(["keelson-manifests.path".to_owned()]) {
+        if host::run("systemctl", &["cat", &unit]).is_ok() {
+            host::run("systemctl", &["disable", "--quiet", "--now", &unit])?;
+        }
+    }
+    Ok(())
+}
+
+fn remove_pods() -> Result<()> {
+    let socket = Path::new(CONTAINERD_SOCKET);
+    if !socket.exists() {
+        return Ok(());
+    }
+    let ended = block_on(runtime::remove_pods(socket))??;
+    output::line(format_args!("stopped {ended} pods"));
+    // The image is missing if the first start was interrupted.
+    let _ = host::run("ctr", &["--namespace=k8s.io", "images", "remove", PAUSE_IMAGE]);
+    let cgroups = CgroupHierarchies::find()?;
+    cgroups.remove(PODS_CGROUP)?;
+    if !cgroups.is_gone(PODS_SLICE) {
+        host::run("systemctl", &["stop", PODS_SLICE])?;
+    }
+    cgroups.remove(PODS_SLICE)
+}
+
+fn clean_kernel() -> Result<()> {
+    let configuration = Path::new(CONFIG_DIR).join("kube-proxy.yaml");
+    if !configuration.exists() {
+        return Ok(());
+    }
+    let proxy = host::sibling_binary("kube-proxy").or_else(|error| host::find_program("kube-proxy").ok_or(error))?;
+    let configuration = format!("--config={}", configuration.display());
+    host::run(&proxy.to_string_lossy(), &["--cleanup", &configuration]).map(drop)
+}
+
+fn restore_runtime(root: &Path) -> Result<()> {
+    if containerd::restore(root)? {
+        host::run("systemctl", &["restart", "containerd"])?;
+    }
+    Ok(())
+}
+
+/// Users created by a package are left to the package manager.
+fn remove_users() -> Result<()> {
+    if Path::new("/usr/lib/sysusers.d/keelson.conf").exists() {
+        return Ok(());
+    }
+    for user in DAEMON_USERS {
+        if nix::unistd::User::from_name(user)?.is_some() {
+            host::run("userdel", &[user])?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unrelated_files_are_kept() {
+        let root = tempfile::tempdir().expect("folder");
+        let put = |path: &str| {
+            let path = root.path().join(path);
+            fs::create_dir_all(path.parent().expect("a folder")).expect("make it");
+            fs::write(&path, "").expect("write");
+        };
+        let own = [
+            "etc/kubernetes/kubelet.env",
+            "etc/kubernetes/pki/ca.crt",
+            "etc/systemd/system/kubelet.service",
+            "etc/cni/net.d/10-keelson.conflist",
+            "var/lib/keelson/cluster/machines.json",
+        ];
+        let others = [
+            "etc/kubernetes/audit.yaml",
+            "etc/systemd/system/kubelet.service.d/own.conf",
+            "etc/cni/net.d/87-podman.conflist",
+            "etc/containerd/certs.d/own/hosts.toml",
+            "var/lib/keelson/volumes/pvc-1/data",
+            "var/lib/containerd/own",
+        ];
+        others.iter().for_each(|path| put(path));
+        assert!(!is_keelson_installed(&HostState::read(root.path()), root.path()));
+        own.iter().for_each(|path| put(path));
+        assert!(is_keelson_installed(&HostState::read(root.path()), root.path()));
+        for path in own_files(root.path()) {
+            wipe(&path, Path::new(VOLUMES_DIR)).expect("removed");
+        }
+        assert_eq!(own_files(root.path()), Vec::<PathBuf>::new());
+        for path in own {
+            assert!(!root.path().join(path).exists(), "{path}");
+        }
+        for path in others {
+            assert!(root.path().join(path).exists(), "{path}");
+        }
+    }
+}

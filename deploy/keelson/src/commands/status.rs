@@ -1,0 +1,425 @@
+//! `keelson status`: a one-screen summary of this node and its cluster.
+
+use std::path::Path;
+
+use anyhow::{Result, ensure};
+use jiff::Timestamp;
+use serde_json::{Value, json};
+use time::OffsetDateTime;
+
+use super::backup::record;
+use super::member::{self, MembershipClient};
+use crate::cluster::nodes::{self, ClusterNode};
+use crate::node::bundle::NodeDescription;
+use crate::node::gateway::{self, GATEWAY};
+use crate::node::host_state::HostState;
+use crate::node::install::CONFIG_DIR;
+use crate::node::node_list::NodeList;
+use crate::node::{CLUSTER_DIR, preflight, units};
+use crate::pki;
+use crate::system::{block_on, host, output, report};
+
+/// journalctl flags for how many warnings to show, and since when.
+const WARNING_LINES_FLAG: &str = "--lines=8";
+const WARNING_SINCE_FLAG: &str = "--since=-1h";
+
+/// A ready node renews its Lease within a minute, so a larger difference in seconds is clock skew.
+const MAX_CLOCK_SKEW_SECONDS: i64 = 120;
+/// Percent of the store's quota; the same threshold as in the alert.
+const STORE_WARNING_PERCENT: f64 = 80.0;
+
+/// The prefix of the systemd status text of a daemon with a persistent failure.
+const FAILURE_STATUS_PREFIX: &str = "fails: ";
+
+/// `keelson status`. Fails if it finds a problem.
+pub fn status() -> Result<()> {
+    ensure!(nix::unistd::geteuid().is_root(), "this command must be run as root");
+    report_version();
+    let Some(machine) = HostState::read(Path::new("/")).machine else {
+        output::line("this host is not part of a cluster; run `keelson init` or `keelson join`");
+        return Ok(());
+    };
+    let mut troubles = report_units(&machine);
+    troubles += block_on(crate::node::api_servers::report_status())?;
+    if machine.raft_id.is_some() {
+        let mut register = NodeList::load(Path::new(CLUSTER_DIR))?;
+        troubles += block_on(report_cluster(&mut register))?;
+        troubles += super::manifests::report_status();
+    }
+    troubles += crate::node::agent::report_status();
+    troubles += report_certificates(OffsetDateTime::now_utc())?;
+    for advice in preflight::warnings(machine.raft_id.is_some())? {
+        output::line(format_args!("\nthis host: {advice}"));
+        report::push("warnings", advice);
+    }
+    report_warnings(&machine);
+    report::set("problems", troubles);
+    ensure!(troubles == 0, "found {troubles} problem(s), see above");
+    Ok(())
+}
+
+fn report_version() {
+    use api::features::{COMMIT, LEVEL, PLATFORM};
+    let (version, kubernetes) = (env!("CARGO_PKG_VERSION"), format!("1.{LEVEL}"));
+    let build = match COMMIT {
+        "" => "development build".to_owned(),
+        commit => format!("commit {commit:.12}"),
+    };
+    output::line(format_args!(
+        "Keelson {version} ({build}), Kubernetes {kubernetes}, {PLATFORM}"
+    ));
+    report::set(
+        "version",
+        json!({"keelson": version, "commit": COMMIT, "kubernetes": kubernetes, "platform": PLATFORM}),
+    );
+}
+
+fn report_units(machine: &NodeDescription) -> usize {
+    report::set(
+        "node",
+        json!({"name": machine.name, "address": machine.address, "controlPlane": machine.raft_id.is_some()}),
+    );
+    let role = if machine.raft_id.is_some() {
+        "control plane and node"
+    } else {
+        "node"
+    };
+    output::line(format_args!("{} at {}, {role}\n", machine.name, machine.address));
+    let all = units::required_units(machine);
+    let mut troubles = 0;
+    for unit in all.iter().copied().chain(["containerd"]) {
+        let (state, is_active) = unit_state(unit);
+        troubles += usize::from(!is_active);
+        match is_active {
+            true => print_unit(unit, &state),
+            false => print_unit(
+                unit,
+                &format!("{state}: see `journalctl -u {unit}`, and start it with `systemctl restart {unit}`"),
+            ),
+        }
+    }
+    troubles + report_gateway()
+}
+
+/// A unit's `ActiveState`, and whether it is active.
+fn unit_state(unit: &str) -> (String, bool) {
+    match host::run("systemctl", &["show", "--value", "--property=ActiveState", unit]) {
+        Ok(state) => (state.trim().to_owned(), state.trim() == "active"),
+        Err(error) => (format!("{error:#}"), false),
+    }
+}
+
+/// Prints a unit's line and any failure its daemon reports. A pod may be the cause, so that is not counted as a problem
+/// of the node.
+fn print_unit(unit: &str, state: &str) {
+    output::line(format_args!("  {unit:<26} {state}"));
+    let said = host::run("systemctl", &["show", "--value", "--property=StatusText", unit]);
+    let said = said.unwrap_or_default();
+    let failure = said.trim().strip_prefix(FAILURE_STATUS_PREFIX);
+    report::push(
+        "units",
+        json!({"name": unit, "state": state.split(':').next(), "failure": failure}),
+    );
+    // containerd sets its own status text.
+    if said.starts_with(FAILURE_STATUS_PREFIX) {
+        output::line(format_args!("  {:<26} {}", "", said.trim()));
+    }
+}
+
+/// Reports the optional gateway.
+fn report_gateway() -> usize {
+    let (state, is_trouble) = match (gateway::is_active(), gateway::is_enabled()) {
+        (true, _) => ("active", false),
+        (false, false) => ("disabled", false),
+        (false, true) if !gateway::has_credentials() => {
+            ("waiting for its certificate: request it with `keelson pki renew`", true)
+        }
+        (false, true) => ("not running", true),
+    };
+    print_unit(GATEWAY, state);
+    usize::from(is_trouble)
+}
+
+/// Reports the store's members and the nodes.
+async fn report_cluster(register: &mut NodeList) -> usize {
+    let neighbours = async { nodes::list(&register.api()?).await };
+    let neighbours = neighbours.await;
+    if let Ok(neighbours) = &neighbours {
+        register.merge_cluster_nodes(neighbours);
+    }
+    output::line("\nAPI servers");
+    let mut troubles = 0;
+    let states = async { MembershipClient::at(register.servers())?.states().await };
+    match states.await {
+        Ok(states) if states.is_empty() => {
+            troubles += 1;
+            output::line(
+                "  this API server has no data and finds no cluster; check that /var/lib/kube-apiserver is mounted, start the other members, or run `keelson restore --replace`",
+            );
+        }
+        Ok(states) => {
+            troubles += report_separate_clusters(register, &states).await;
+            for (member, state) in states {
+                member::record(&member, &state);
+                troubles += usize::from(state.is_err());
+                let state = state.map_or_else(|error| format!("not responding: {error:#}"), str::to_owned);
+                output::line(format_args!("  {:<26} {:<22} {state}", member.name, member.address));
+            }
+        }
+        Err(error) => {
+            troubles += 1;
+            output::line(format_args!("  {error:#}"));
+        }
+    }
+    output::line("\nnodes");
+    match neighbours {
+        Ok(neighbours) => {
+            let problems = troubles
+                + report_nodes(register, &neighbours).await
+                + report_clock_skew(register, &neighbours).await
+                + report_store_usage(register).await
+                + report_backups(register).await;
+            report_dra_authorization(register).await;
+            problems
+        }
+        Err(error) => {
+            output::line(format_args!("  unknown: {error:#}"));
+            troubles + 1
+        }
+    }
+}
+
+/// Reports control plane nodes that serve another cluster with this one's keys.
+async fn report_separate_clusters(nodes: &NodeList, members: &[member::MemberState]) -> usize {
+    let Ok(client) = MembershipClient::at(Vec::new()) else {
+        return 0;
+    };
+    let mut problems = 0;
+    for address in nodes.servers() {
+        if members.iter().any(|(member, _)| member.address == address) {
+            continue;
+        }
+        let Ok(reply) = client.query(&address).await else {
+            continue;
+        };
+        if reply.leader != 0 && !members.iter().any(|(member, _)| reply.voters.contains(&member.node_id)) {
+            let warning = format!(
+                "{address} serves a separate cluster; see \"Merge a split cluster\" in docs/operate/disaster-recovery.md"
+            );
+            output::line(format_args!("  {warning}"));
+            report::push("warnings", warning);
+            problems += 1;
+        }
+    }
+    problems
+}
+
+/// Reminds the administrator of an upgraded cluster of a check that new clusters enforce.
+async fn report_dra_authorization(nodes: &NodeList) {
+    const ANNOTATION: &str = "keelson.dev/enforce-dra-authorization";
+    let namespace = async { nodes.api()?.get("/api/v1/namespaces/kube-system").await };
+    let Ok(namespace) = namespace.await else {
+        return;
+    };
+    let flags = daemon::text::read(&Path::new(CONFIG_DIR).join("kube-apiserver.env")).unwrap_or_default();
+    let is_gate_named = flags.contains("DRAResourceClaimGranularStatusAuthorization=");
+    if !is_gate_named && namespace["metadata"]["annotations"].get(ANNOTATION).is_none() {
+        let warning = format!(
+            "unauthorized changes to the status of ResourceClaims only get a warning; update the roles of any DRA drivers, then run `kubectl annotate namespace kube-system {ANNOTATION}=true`"
+        );
+        output::line(format_args!("\nsecurity: {warning}"));
+        report::push("warnings", warning);
+    }
+}
+
+/// Reports nodes whose clocks differ from this host's.
+async fn report_clock_skew(register: &NodeList, neighbours: &[ClusterNode]) -> usize {
+    let leases = async {
+        register
+            .api()?
+            .get("/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases")
+            .await
+    };
+    let leases = leases.await.unwrap_or_default();
+    let is_ready = |lease: &&Value| {
+        neighbours
+            .iter()
+            .any(|node| node.is_ready && lease["metadata"]["name"] == node.name)
+    };
+    let leases = leases["items"].as_array().into_iter().flatten().filter(is_ready);
+    let wrong: Vec<_> = leases
+        .filter_map(|lease| clock_skew_warning(lease, Timestamp::now()))
+        .collect();
+    wrong.iter().for_each(|text| output::line(format_args!("  {text}")));
+    wrong.len()
+}
+
+fn clock_skew_warning(lease: &Value, now: Timestamp) -> Option<String> {
+    let renewed: Timestamp = lease["spec"]["renewTime"].as_str()?.parse().ok()?;
+    let (name, ahead) = (
+        lease["metadata"]["name"].as_str()?,
+        renewed.duration_since(now).as_secs(),
+    );
+    let (minutes, side) = ((ahead.abs() + 30) / 60, if ahead > 0 { "ahead of" } else { "behind" });
+    (ahead.abs() > MAX_CLOCK_SKEW_SECONDS).then(|| {
+        format!("the clock of {name} is {minutes} minutes {side} this host's: run `timedatectl set-ntp true` on both")
+    })
+}
+
+/// Reports the store's usage against its quota. Older API servers have no quota.
+async fn report_store_usage(register: &NodeList) -> usize {
+    let metrics = async { register.api()?.read("/metrics").await };
+    let Some((text, is_trouble)) = store_usage(&String::from_utf8_lossy(&metrics.await.unwrap_or_default())) else {
+        return 0;
+    };
+    output::line(format_args!("\ndatastore usage: {text}"));
+    report::set("datastore", json!({"problem": is_trouble, "summary": text}));
+    usize::from(is_trouble)
+}
+
+fn store_usage(metrics: &str) -> Option<(String, bool)> {
+    let gauge = |name| {
+        metrics
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.parse::<f64>().ok())
+    };
+    let limit = gauge("etcd_server_quota_backend_bytes ").filter(|limit| *limit > 0.0)?;
+    let percent = gauge("etcd_mvcc_db_total_size_in_bytes ")? * 100.0 / limit;
+    let is_trouble = percent >= STORE_WARNING_PERCENT;
+    let remedy = if is_trouble {
+        "; delete objects, or give kube-apiserver more memory or a higher --quota-backend-bytes"
+    } else {
+        ""
+    };
+    Some((
+        format!("{percent:.0} % of {:.0} MiB{remedy}", limit / f64::from(1 << 20)),
+        is_trouble,
+    ))
+}
+
+/// Reports the state of the daily backups.
+async fn report_backups(register: &NodeList) -> usize {
+    let record = async { record::read(&register.api()?).await };
+    let (text, is_trouble) = match record.await {
+        Ok(Some(record)) => record.with_unit_state().describe(Timestamp::now()),
+        Ok(None) => (
+            "not enabled; run `keelson backup enable` to take one every day".to_owned(),
+            false,
+        ),
+        Err(error) => (format!("unknown: {error:#}"), true),
+    };
+    output::line(format_args!("\nbackups: {text}"));
+    report::set("backups", json!({"problem": is_trouble, "summary": text}));
+    usize::from(is_trouble)
+}
+
+async fn report_nodes(register: &NodeList, neighbours: &[ClusterNode]) -> usize {
+    let objects = async { register.api()?.get("/api/v1/nodes").await };
+    let objects = objects.await.unwrap_or_default();
+    for node in neighbours {
+        let state = if node.is_ready { "ready" } else { "not ready" };
+        let mut objects = objects["items"].as_array().into_iter().flatten();
+        let object = objects.find(|object| object["metadata"]["name"] == node.name);
+        let [version, architecture] = ["kubeletVersion", "architecture"].map(|field| {
+            object
+                .and_then(|object| object["status"]["nodeInfo"][field].as_str())
+                .unwrap_or_default()
+        });
+        let (name, address) = (&node.name, node.address);
+        output::line(format_args!(
+            "  {name:<26} {address:<22} {state:<10} {} {}",
+            version.escape_debug(),
+            architecture.escape_debug()
+        ));
+        report::push(
+            "nodes",
+            json!({"name": name, "address": address, "ready": node.is_ready, "version": version, "architecture": architecture}),
+        );
+    }
+    neighbours.iter().filter(|node| !node.is_ready).count()
+}
+
+/// Reports this node's next certificate to expire.
+fn report_certificates(now: OffsetDateTime) -> Result<usize> {
+    let all = pki::list(&Path::new(CONFIG_DIR).join("pki"))?;
+    let Some((path, first)) = all.iter().min_by_key(|(_, certificate)| certificate.not_after) else {
+        return Ok(0);
+    };
+    let (days, name) = (
+        (first.not_after - now).whole_days(),
+        path.file_name().unwrap_or_default(),
+    );
+    let remedy = if first.not_after - now < pki::RENEW_BEFORE {
+        "; renew them with `keelson pki renew`"
+    } else if units::have_stale_credentials(
+        &crate::node::UNITS.map(|(unit, _)| unit),
+        &Path::new(CONFIG_DIR).join("pki"),
+    ) {
+        "; a daemon still uses earlier ones, so run `keelson pki renew --due`"
+    } else {
+        ""
+    };
+    output::line(format_args!(
+        "\ncertificates: the next to expire is {} on {}, in {days} days{remedy}",
+        name.to_string_lossy(),
+        first.not_after.date()
+    ));
+    report::set("certificates", json!({"problem": !remedy.is_empty(), "daysLeft": days}));
+    Ok(usize::from(!remedy.is_empty()))
+}
+
+fn report_warnings(machine: &NodeDescription) {
+    let units = units::required_units(machine).into_iter().chain([GATEWAY]);
+    let units: Vec<String> = units.map(|unit| format!("--unit={unit}")).collect();
+    let mut arguments = vec![
+        "--no-pager",
+        "--quiet",
+        "--no-hostname",
+        "--priority=warning",
+        // With --since, journalctl would otherwise pick the oldest lines.
+        "--reverse",
+        WARNING_LINES_FLAG,
+        WARNING_SINCE_FLAG,
+    ];
+    arguments.extend(units.iter().map(String::as_str));
+    match host::run("journalctl", &arguments) {
+        Ok(lines) if lines.trim().is_empty() => output::line("\nno warnings in the last hour"),
+        Ok(lines) => output::line(format_args!("\nrecent warnings\n{}", lines.trim_end())),
+        Err(error) => output::line(format_args!("\ncannot read the warnings: {error:#}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clock_skew_is_reported_beyond_the_lease_renewal_interval() {
+        for (time, expected) in [
+            ("11:59:10", None),
+            ("12:59:55", Some("b is 60 minutes ahead")),
+            ("11:50:00", Some("b is 10 minutes behind")),
+        ] {
+            let lease = serde_json::json!({"metadata": {"name": "b"}, "spec": {"renewTime": format!("2026-01-01T{time}.000000Z")}});
+            let said = clock_skew_warning(&lease, "2026-01-01T12:00:00Z".parse().unwrap());
+            assert_eq!(said.is_some(), expected.is_some(), "{said:?}");
+            assert!(
+                said.unwrap_or_default().contains(expected.unwrap_or_default()),
+                "{time}"
+            );
+        }
+    }
+
+    #[test]
+    fn nearly_full_store_is_a_problem() {
+        let of = |mib: u64| {
+            store_usage(&format!(
+                "etcd_mvcc_db_total_size_in_bytes {}\netcd_server_quota_backend_bytes 104857600\n",
+                mib << 20
+            ))
+        };
+        assert_eq!(of(79), Some(("79 % of 100 MiB".to_owned(), false)));
+        assert!(of(80).is_some_and(|(text, is_trouble)| is_trouble && text.contains("--quota-backend-bytes")));
+        assert_eq!(store_usage(""), None);
+    }
+}

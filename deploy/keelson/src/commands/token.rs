@@ -1,0 +1,118 @@
+//! The `keelson token` command, and the join commands it prints.
+
+use std::io::IsTerminal;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use time::OffsetDateTime;
+
+use crate::cluster::token::JoinToken;
+use crate::cluster::token_secrets;
+use crate::node::host_state::HostState;
+use crate::node::node_list::{NodeList, sync_node_list_or_warn};
+use crate::node::{CLUSTER_DIR, install};
+use crate::system::{block_on, output};
+
+/// Default token lifetimes. A control plane token is shorter-lived because it gives access to the cluster's keys.
+const WORKER_TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
+const CONTROL_PLANE_TOKEN_TTL: Duration = Duration::from_secs(2 * 3600);
+
+/// Manage join tokens. Run on a control plane node.
+#[derive(clap::Subcommand)]
+pub enum TokenCommand {
+    /// Create a token and print the join command to run on the new node.
+    Create {
+        /// Create a token for a control plane node. Anyone who has it can obtain all of the cluster's keys.
+        #[arg(long)]
+        control_plane: bool,
+        /// Lifetime of the token, such as 30m [default: 24h, or 2h with --control-plane].
+        #[arg(long, value_name = "DURATION", value_parser = parse_ttl)]
+        ttl: Option<Duration>,
+    },
+    /// List the valid tokens, without their secrets.
+    List,
+    /// Revoke a token.
+    Delete {
+        /// The token, or its ID (the part before the first dot).
+        token: String,
+    },
+}
+
+fn parse_ttl(text: &str) -> Result<Duration, String> {
+    match times::duration::parse(text) {
+        Some(life) if !life.is_zero() => Ok(life),
+        _ => Err("expected a duration such as 30m or 24h".to_owned()),
+    }
+}
+
+pub fn token(command: &TokenCommand) -> Result<()> {
+    let mut register = NodeList::load(Path::new(CLUSTER_DIR))?;
+    ensure!(
+        !register.is_empty(),
+        HostState::read(Path::new("/")).not_control_plane_message()
+    );
+    match command {
+        TokenCommand::Create { control_plane, ttl } => {
+            sync_node_list_or_warn(&mut register)?;
+            install::refresh(&register.refresh()?)?;
+            output::line(create(&register, *control_plane, *ttl)?);
+        }
+        TokenCommand::List => {
+            output::line(format_args!("{:<8} {:<14} EXPIRES", "TOKEN", "FOR"));
+            for invitation in block_on(async { token_secrets::list(&register.api()?).await })?? {
+                let whom = if invitation.control_plane {
+                    "control planes"
+                } else {
+                    "nodes"
+                };
+                crate::system::report::push(
+                    "tokens",
+                    serde_json::json!({"id": invitation.id, "controlPlane": invitation.control_plane, "expires": invitation.end}),
+                );
+                let end = invitation.end.as_deref().unwrap_or("-");
+                output::line(format_args!("{:<8} {whom:<14} {end}", invitation.id));
+            }
+        }
+        TokenCommand::Delete { token } => {
+            let id = token.split('.').next().unwrap_or_default();
+            let was_there = block_on(async { token_secrets::delete(&register.api()?, id).await })??;
+            ensure!(was_there, "token {id} not found; see `keelson token list`");
+        }
+    }
+    Ok(())
+}
+
+/// Prints join commands for a worker and a control plane node.
+pub fn print_join_commands(register: &NodeList) -> Result<()> {
+    output::line("to add a worker node, run this on it within 24 hours:");
+    output::line(format_args!("  {}", create(register, false, None)?));
+    output::line("to add a control plane node (a cluster should have 1, 3 or 5), run this on it within 2 hours:");
+    output::line(format_args!("  {}", create(register, true, None)?));
+    Ok(())
+}
+
+/// Creates a token and returns the join command.
+fn create(register: &NodeList, control_plane: bool, life: Option<Duration>) -> Result<String> {
+    let token = JoinToken::random(control_plane)?;
+    let usual = if control_plane {
+        CONTROL_PLANE_TOKEN_TTL
+    } else {
+        WORKER_TOKEN_TTL
+    };
+    let (life, now) = (life.unwrap_or(usual), OffsetDateTime::now_utc());
+    let keys = register.shared_keys()?;
+    block_on(async { token_secrets::create(&register.api()?, &token, &keys, life, now).await })??;
+    let server = register.server()?;
+    let role = if control_plane { " --control-plane" } else { "" };
+    let fingerprint = register.fingerprint()?;
+    // A here-string is on no command line, not even sudo's. Scripts and older releases parse the other form.
+    if std::io::stdout().is_terminal() {
+        return Ok(format!(
+            "keelson join {server} --ca {fingerprint}{role} --token-file - <<< {token}"
+        ));
+    }
+    Ok(format!(
+        "keelson join {server} --token {token} --ca {fingerprint}{role}"
+    ))
+}

@@ -1,0 +1,301 @@
+//! `keelson upgrade`.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, bail, ensure};
+use jiff::Timestamp;
+
+use super::api::UpgradeApiClient;
+use super::installed::{self, InstalledComponent, UnitStatus};
+use super::plan::{self, InstalledVersion, UpgradeInputs, UpgradePlan};
+use super::rollback::{self, RollbackStore};
+use super::{cluster, files, health, run};
+use crate::fleet::ssh;
+use crate::node;
+use crate::release::component::UpgradeComponent;
+use crate::release::contents::{self, ReleaseBinary, UpgradeRelease};
+use crate::release::platform::{PROBE_SCRIPT, Platform};
+use crate::release::source::{self, Verification};
+use crate::system::{host, output};
+
+/// The working directory of an upgrade. Unlike `/tmp` on some hosts, it is not mounted `noexec`.
+const WORK_DIR: &str = "/var/lib/keelson";
+
+/// Upgrade this node's binaries, restarting one daemon at a time. Pods keep running. If a daemon is unhealthy after its
+/// upgrade, all binaries are rolled back.
+#[derive(clap::Args)]
+pub struct UpgradeArguments {
+    /// The new release: its URL or directory, one of its archives, .deb or .rpm files, or a directory of binaries.
+    #[arg(value_name = "PATH|URL", required_unless_present_any = ["back", "print_unit"])]
+    paths: Vec<PathBuf>,
+    /// Upgrade only this component. Can be repeated.
+    #[arg(long = "component", value_enum, value_name = "NAME")]
+    components: Vec<UpgradeComponent>,
+    /// Upgrade all nodes, one at a time, over SSH as this user. Run on a control plane node.
+    #[arg(long, value_name = "USER", conflicts_with_all = ["back", "print_unit"])]
+    ssh: Option<String>,
+    /// OpenPGP public key that must have signed the release [default: /etc/keelson/release-key.asc, if it exists].
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["back", "no_verify"])]
+    key: Option<PathBuf>,
+    /// Do not verify the release's signature.
+    #[arg(long, conflicts_with = "back")]
+    no_verify: bool,
+    /// Roll back the last upgrade.
+    #[arg(long, conflicts_with = "paths")]
+    back: bool,
+    /// A second run completes this upgrade, and a rollback undoes both. Used by an upgrade over SSH.
+    #[arg(long, hide = true)]
+    first_pass: bool,
+    /// Print a daemon's systemd unit. Used by an older `keelson` during an upgrade.
+    #[arg(long, hide = true, value_name = "NAME", conflicts_with_all = ["paths", "back"])]
+    print_unit: Option<String>,
+}
+
+impl UpgradeArguments {
+    fn verification(&self) -> Verification {
+        match &self.key {
+            Some(key) => Verification::Key(key.clone()),
+            None if self.no_verify => Verification::Disabled,
+            None => Verification::configured(),
+        }
+    }
+}
+
+pub fn upgrade(arguments: &UpgradeArguments) -> Result<()> {
+    if let Some(name) = &arguments.print_unit {
+        let unit = node::UNITS.iter().find(|(unit, _)| unit == name);
+        output::line(unit.with_context(|| format!("unknown daemon {name}"))?.1.trim_end());
+        return Ok(());
+    }
+    ensure!(nix::unistd::geteuid().is_root(), "this command must be run as root");
+    let api = UpgradeApiClient::new()?;
+    if let Some(user) = &arguments.ssh {
+        let work = contents::unpack_directory(Path::new(WORK_DIR))?;
+        return cluster::upgrade(
+            &api,
+            user,
+            &arguments.paths,
+            &arguments.verification(),
+            &arguments.components,
+            work.path(),
+        );
+    }
+    let _alone = lock()?;
+    contents::remove_leftovers(Path::new(WORK_DIR));
+    let installed = installed::read()?;
+    match arguments.back {
+        true => roll_back(&api, installed, &arguments.components),
+        false => upgrade_this_node(&api, installed, arguments),
+    }
+}
+
+fn lock() -> Result<File> {
+    let path = rollback::directory().with_extension("lock");
+    fs::create_dir_all(path.parent().unwrap_or(&path))?;
+    let file = File::create(&path).with_context(|| format!("cannot write {}", path.display()))?;
+    ensure!(
+        file.try_lock().is_ok(),
+        "another upgrade is already running on this node"
+    );
+    Ok(file)
+}
+
+fn upgrade_this_node(
+    api: &UpgradeApiClient,
+    installed: BTreeMap<UpgradeComponent, InstalledComponent>,
+    arguments: &UpgradeArguments,
+) -> Result<()> {
+    let work = contents::unpack_directory(Path::new(WORK_DIR))?;
+    let platform = Platform::probe(ssh::local_command(PROBE_SCRIPT))?;
+    let paths = source::fetch(&arguments.paths, platform, &arguments.verification(), work.path())?;
+    let release = UpgradeRelease::read(&paths, platform, work.path())?;
+    for (component, program) in &release.programs {
+        check_package(*component, program, installed.get(component))?;
+    }
+    let situation = UpgradeInputs {
+        present: installed
+            .iter()
+            .map(|(c, here)| (*c, compare(*c, here, release.programs.get(c))))
+            .collect(),
+        offered: release
+            .programs
+            .iter()
+            .map(|(c, program)| (*c, program.version.clone()))
+            .collect(),
+        servers: api
+            .other_servers()
+            .context("the cluster must be reachable to start an upgrade")?,
+    };
+    let UpgradePlan { steps, waiting } = plan::plan(&situation, &arguments.components)?;
+    for (component, server) in &waiting {
+        output::line(format_args!(
+            "skipping {component} until the API server at {server} is upgraded; run this command again afterwards"
+        ));
+    }
+    let kept = RollbackStore::open();
+    let is_last_pass = waiting.is_empty() && !arguments.first_pass;
+    if steps.is_empty() {
+        if is_last_pass && !kept.components().is_empty() {
+            kept.finish()?;
+        }
+        output::line("nothing to upgrade");
+        return Ok(());
+    }
+    kept.begin()?;
+    let is_continued = !kept.components().is_empty();
+    for component in &steps {
+        kept.save(
+            *component,
+            installed
+                .get(component)
+                .context("the component is not installed on this node")?,
+        )?;
+    }
+    let mut this = LocalUpgradeTarget {
+        api,
+        installed,
+        release: Some(&release),
+        kept: &kept,
+        progress: output::Progress::start(),
+    };
+    if let Some(component) = run::apply(&mut this, &steps)? {
+        // What an earlier pass replaced is still new, so its saved binaries are still needed.
+        if !is_continued {
+            kept.clear()?;
+        }
+        bail!("{component} was unhealthy after the upgrade; rolled back to the previous binaries");
+    }
+    if !is_last_pass {
+        return Ok(());
+    }
+    release.update_metapackages()?;
+    kept.finish()?;
+    if let Some(Err(error)) = node::this_node().as_ref().map(node::api_servers::update) {
+        output::line(format_args!("{error:#}"));
+    }
+    output::line("upgrade complete; to roll it back, run `keelson upgrade --back`");
+    Ok(())
+}
+
+fn roll_back(
+    api: &UpgradeApiClient,
+    installed: BTreeMap<UpgradeComponent, InstalledComponent>,
+    wanted: &[UpgradeComponent],
+) -> Result<()> {
+    let kept = RollbackStore::open();
+    let mut components = kept.components();
+    components.retain(|component| wanted.is_empty() || wanted.contains(component));
+    ensure!(
+        !components.is_empty(),
+        "nothing to roll back: no saved binaries in {}",
+        rollback::directory().display()
+    );
+    let is_all = components == kept.components();
+    let mut this = LocalUpgradeTarget {
+        api,
+        installed,
+        release: None,
+        kept: &kept,
+        progress: output::Progress::start(),
+    };
+    run::roll_back_all(&mut this, &components)?;
+    if is_all {
+        kept.clear()?;
+    }
+    Ok(())
+}
+
+/// A packaged binary must be replaced by a package. Otherwise the package database would be wrong, and its next
+/// upgrade would undo this one.
+fn check_package(component: UpgradeComponent, new: &ReleaseBinary, here: Option<&InstalledComponent>) -> Result<()> {
+    match here.and_then(|here| here.package) {
+        Some(format) if new.package.as_ref().is_none_or(|(offered, _)| *offered != format) => {
+            let (package, extension) = (component.package(), format.extension());
+            bail!(
+                "{component} was installed from the package {package}; upgrade it with a .{extension} file or the package archive"
+            )
+        }
+        _ => Ok(()),
+    }
+}
+
+fn compare(component: UpgradeComponent, here: &InstalledComponent, new: Option<&ReleaseBinary>) -> InstalledVersion {
+    let runs = || {
+        !here.is_enabled
+            || UnitStatus::read(component).is_ok_and(|unit| unit.is_active && unit.runs_binary(&here.program))
+    };
+    InstalledVersion {
+        version: contents::version(component, &here.program).ok(),
+        is_offered: new.is_some_and(|new| files::are_equal(&new.file, &here.program)) && runs(),
+    }
+}
+
+struct LocalUpgradeTarget<'a> {
+    api: &'a UpgradeApiClient,
+    installed: BTreeMap<UpgradeComponent, InstalledComponent>,
+    /// `None` during a rollback.
+    release: Option<&'a UpgradeRelease>,
+    kept: &'a RollbackStore,
+    progress: output::Progress,
+}
+
+impl LocalUpgradeTarget<'_> {
+    fn installed(&self, component: UpgradeComponent) -> Result<&InstalledComponent> {
+        self.installed
+            .get(&component)
+            .with_context(|| format!("{component} is not installed on this node"))
+    }
+
+    /// Restarts a daemon if it does not run its current binary, and waits until it is healthy.
+    fn restart_and_wait(
+        &self,
+        component: UpgradeComponent,
+        installed: &InstalledComponent,
+        start: Timestamp,
+    ) -> Result<()> {
+        if installed.is_enabled {
+            host::run("systemctl", &["daemon-reload"])?;
+            let unit = UnitStatus::read(component)?;
+            if !unit.is_active || !unit.runs_binary(&installed.program) {
+                node::restart_one(component.name())?;
+            }
+            health::wait_until_healthy(component, installed, self.api, start)?;
+        }
+        Ok(())
+    }
+}
+
+impl run::UpgradeTarget for LocalUpgradeTarget<'_> {
+    fn replace(&mut self, component: UpgradeComponent) -> Result<()> {
+        let installed = self.installed(component)?;
+        let new = self.release.and_then(|release| release.programs.get(&component));
+        let new = new.with_context(|| format!("{component} is not in the new release"))?;
+        let start = Timestamp::now();
+        match &new.package {
+            Some((format, package)) if installed.package.is_some() => format.install(package)?,
+            _ => {
+                let unit = files::unit_path(component);
+                if let Some(text) = new.unit.as_ref().filter(|_| unit.exists()) {
+                    let text = files::adapt_unit(text, component, &installed.program);
+                    fs::write(&unit, text).with_context(|| format!("cannot write {}", unit.display()))?;
+                }
+                host::replace_file(&new.file, &installed.program)?;
+            }
+        }
+        self.restart_and_wait(component, installed, start)?;
+        self.progress.step(format_args!("{component} {}", new.version));
+        Ok(())
+    }
+
+    fn restore(&mut self, component: UpgradeComponent) -> Result<()> {
+        let installed = self.installed(component)?;
+        let start = Timestamp::now();
+        self.kept.restore(component, installed)?;
+        self.restart_and_wait(component, installed, start)?;
+        let version = contents::version(component, &installed.program)?;
+        self.progress.step(format_args!("{component} rolled back to {version}"));
+        Ok(())
+    }
+}

@@ -1,0 +1,122 @@
+//! The binaries that the last upgrade replaced, saved for a rollback.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+
+use super::files;
+use super::installed::InstalledComponent;
+use crate::release::component::{COMPONENTS, UpgradeComponent};
+use crate::release::package::PackageFormat;
+use crate::system::host;
+
+const ROLLBACK_DIR: &str = "/var/lib/keelson/upgrade";
+/// Marks an upgrade as complete. Without it, the next upgrade keeps the binaries that this one saved.
+const FINISHED_MARKER: &str = "finished";
+
+/// The directory of saved components: for each, a package, or the binary and its unit.
+pub struct RollbackStore {
+    directory: PathBuf,
+}
+
+impl RollbackStore {
+    pub fn open() -> Self {
+        Self {
+            directory: ROLLBACK_DIR.into(),
+        }
+    }
+
+    /// Clears the directory for a new upgrade. After an interrupted upgrade the contents are kept, because they are
+    /// still the rollback target.
+    pub fn begin(&self) -> Result<()> {
+        if self.directory.join(FINISHED_MARKER).exists() {
+            self.clear()?;
+        }
+        // Safe under the upgrade lock: nothing else is building a package here.
+        for entry in fs::read_dir(&self.directory).into_iter().flatten().flatten() {
+            if entry.file_name().to_string_lossy().starts_with(".tmp") {
+                let _ = fs::remove_dir_all(entry.path());
+            }
+        }
+        fs::create_dir_all(&self.directory).with_context(|| format!("cannot create {}", self.directory.display()))
+    }
+
+    /// Marks the upgrade as complete.
+    pub fn finish(&self) -> Result<()> {
+        fs::write(self.directory.join(FINISHED_MARKER), "").context("cannot mark the upgrade as complete")
+    }
+
+    pub fn clear(&self) -> Result<()> {
+        fs::remove_dir_all(&self.directory).with_context(|| format!("cannot remove {}", self.directory.display()))
+    }
+
+    /// The components that can be rolled back.
+    pub fn components(&self) -> Vec<UpgradeComponent> {
+        COMPONENTS
+            .into_iter()
+            .filter(|component| self.saved_format(*component).is_some() || self.program(*component).exists())
+            .collect()
+    }
+
+    /// Saves a component's current version, unless an earlier one is already saved.
+    pub fn save(&self, component: UpgradeComponent, installed: &InstalledComponent) -> Result<()> {
+        if self.components().contains(&component) {
+            return Ok(());
+        }
+        // Write under a temporary name, so that a partial copy is never used.
+        let unfinished = self.directory.join("unfinished");
+        if let Some(format) = installed.package {
+            let name = component.package();
+            format
+                .save_installed(&name, &unfinished)
+                .with_context(|| format!("cannot save the package {name} for rollback"))?;
+            return fs::rename(&unfinished, self.package(component, format))
+                .context("cannot save a package for rollback");
+        }
+        let unit = files::unit_path(component);
+        if unit.exists() {
+            fs::copy(&unit, self.unit(component))
+                .with_context(|| format!("cannot save {} for rollback", unit.display()))?;
+        }
+        fs::copy(&installed.program, &unfinished)
+            .and_then(|_| fs::rename(&unfinished, self.program(component)))
+            .with_context(|| format!("cannot save {} for rollback", installed.program.display()))
+    }
+
+    /// Reinstalls the saved version of a component.
+    pub fn restore(&self, component: UpgradeComponent, installed: &InstalledComponent) -> Result<()> {
+        if let Some(format) = self.saved_format(component) {
+            return format.install(&self.package(component, format));
+        }
+        let program = self.program(component);
+        ensure!(program.exists(), "no saved version of {component} to roll back to");
+        if self.unit(component).exists() {
+            host::replace_file(&self.unit(component), &files::unit_path(component))?;
+        }
+        host::replace_file(&program, &installed.program)
+    }
+
+    fn saved_format(&self, component: UpgradeComponent) -> Option<PackageFormat> {
+        PackageFormat::ALL
+            .into_iter()
+            .find(|format| self.package(component, *format).exists())
+    }
+
+    fn package(&self, component: UpgradeComponent, format: PackageFormat) -> PathBuf {
+        self.directory
+            .join(format!("{}.{}", component.package(), format.extension()))
+    }
+
+    fn program(&self, component: UpgradeComponent) -> PathBuf {
+        self.directory.join(component.name())
+    }
+
+    fn unit(&self, component: UpgradeComponent) -> PathBuf {
+        self.directory.join(format!("{component}.service"))
+    }
+}
+
+pub fn directory() -> &'static Path {
+    Path::new(ROLLBACK_DIR)
+}

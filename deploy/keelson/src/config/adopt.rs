@@ -1,0 +1,92 @@
+//! Describes a cluster that was created without a configuration, from the files of a control plane node.
+
+use std::str::FromStr;
+
+use anyhow::{Context, Result};
+use ipnet::IpNet;
+use serde_json::{Value, json};
+
+use super::edit::{ReadFile, environment};
+use super::render::{API_SERVER, CONTROLLER_MANAGER, Document};
+use super::{Audit, ClusterConfig, OIDC_FLAGS, arguments};
+use crate::system::configuration::ISSUER;
+
+/// Settings that may differ between nodes, such as the kubelet's and the registries, stay in each node's own files.
+pub fn adopt(read: ReadFile<'_>) -> Result<ClusterConfig> {
+    let flags = |daemon| -> Result<_> {
+        let (path, variable) = environment(daemon);
+        let text = read(&path)?.unwrap_or_default();
+        Ok(move |flag: &str| arguments::get(&text, &variable, flag))
+    };
+    let yaml = |path: &str| -> Result<Value> {
+        let text = read(path)?.unwrap_or_else(|| "{}".into());
+        serde_saphyr::from_str(&text).with_context(|| format!("cannot parse {path}"))
+    };
+    let (server, manager) = (flags(API_SERVER)?, flags(CONTROLLER_MANAGER)?);
+    let (kubelet, proxy) = (yaml(Document::Kubelet.path())?, yaml(Document::Proxy.path())?);
+    let proxy = &proxy["nodeNetwork"];
+    let text = |value: &Value| value.as_str().map(String::from);
+
+    let mut config = ClusterConfig::default();
+    let network = &mut config.network;
+    for (cidrs, flag) in [
+        (&mut network.pod_cidrs, manager("--cluster-cidr")),
+        (&mut network.service_cidrs, server("--service-cluster-ip-range")),
+    ] {
+        if let Some(list) = flag {
+            let parsed = list.split(',').map(|cidr| cidr.parse().map(|cidr: IpNet| cidr.trunc()));
+            *cidrs = parsed
+                .collect::<Result<_, _>>()
+                .with_context(|| format!("invalid network {list}"))?;
+        }
+    }
+    assign(&mut network.node_mask_size_ipv4, manager("--node-cidr-mask-size-ipv4"));
+    assign(&mut network.node_mask_size_ipv6, manager("--node-cidr-mask-size-ipv6"));
+    assign(&mut network.node_port_range, server("--service-node-port-range"));
+    assign(&mut network.domain, text(&kubelet["clusterDomain"]));
+    assign(&mut network.mode, text(&proxy["mode"]));
+    assign(&mut network.vxlan_port, Some(proxy["vxlanPort"].to_string()));
+
+    let dns = text(&kubelet["clusterDNS"][0]).and_then(|address| address.parse().ok());
+    config.dns.address = dns.filter(|address| *address != config.dns_address());
+    let issuer = server("--service-account-issuer").unwrap_or_else(|| ISSUER.into());
+    config.api.service_account_issuer = Some(issuer).filter(|issuer| *issuer != config.issuer());
+
+    let on = &mut config.components;
+    on.pod_network = proxy["cniConfDir"] != "" || proxy["mode"] != "none";
+    on.dns = proxy["dnsAddresses"] != json!([]);
+    on.load_balancer = !manager("--controllers").is_some_and(|list| list.contains("-service-lb-controller"));
+    assign(&mut on.console, server("--enable-console"));
+
+    if server("--oidc-issuer-url").is_some() {
+        let values = OIDC_FLAGS
+            .iter()
+            .filter_map(|(key, flag)| Some((key.to_string(), server(flag)?)));
+        config.api.oidc = values.filter(|(_, value)| !value.is_empty()).collect();
+        if let Some(path) = server("--oidc-ca-file") {
+            config.api.oidc.extend(read(&path)?.map(|ca| ("ca".to_owned(), ca)));
+        }
+    }
+    if let (Some(policy), Some(log_path)) = (server("--audit-policy-file"), server("--audit-log-path"))
+        && read(&policy)?.is_some()
+    {
+        let mut audit = Audit {
+            policy: Some(yaml(&policy)?),
+            log_path,
+            max_age: 0,
+            max_backups: 0,
+            ..Audit::default()
+        };
+        assign(&mut audit.max_age, server("--audit-log-maxage"));
+        assign(&mut audit.max_backups, server("--audit-log-maxbackup"));
+        assign(&mut audit.max_size, server("--audit-log-maxsize"));
+        config.api.audit = Some(audit);
+    }
+    Ok(config)
+}
+
+fn assign<T: FromStr>(target: &mut T, text: Option<String>) {
+    if let Some(value) = text.and_then(|text| text.parse().ok()) {
+        *target = value;
+    }
+}

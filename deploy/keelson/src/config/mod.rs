@@ -1,0 +1,21 @@
+//! The cluster configuration file: its format, its validation, and what it means for the files of one node.
+//!
+//! Nothing here changes a host or a cluster; `node::files` and `cluster::rollout` do.
+
+pub mod adopt;
+pub mod arguments;
+pub mod diff;
+pub mod edit;
+pub mod file;
+mod formats;
+mod hardened;
+mod model;
+pub mod nodes;
+mod registries;
+pub mod render;
+pub mod rules;
+pub mod schema;
+#[cfg(test)]
+mod tests;
+
+pub use model::*;

@@ -1,0 +1,3 @@
+//! Work on several hosts, over SSH.
+
+pub mod ssh;

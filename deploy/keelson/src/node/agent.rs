@@ -1,0 +1,168 @@
+//! `keelson config agent`: keeps this node at the revision that the cluster has for it, and its list of API
+//! servers current.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use serde_json::json;
+
+use super::bundle::NodeDescription;
+use super::install::CONFIG_DIR;
+use super::{CLUSTER_DIR, NodeList, api_servers, files, this_node};
+use crate::cluster::api::{ApiClient, is_not_found};
+use crate::cluster::config_objects;
+use crate::cluster::config_store::{self, Revision, StoredConfig};
+use crate::cluster::config_store::{NodeReport, REPORT_ANNOTATION};
+use crate::config::ClusterConfig;
+use crate::system::{block_on, host, output, timer};
+
+pub const UNIT: &str = "keelson-config.service";
+/// The agent's present problem, for `keelson status`.
+const PROBLEM_FILE: &str = "/run/keelson-config/problem";
+const IDLE_INTERVAL: Duration = Duration::from_secs(5);
+const ROLLOUT_INTERVAL: Duration = Duration::from_secs(1);
+/// The Node may have been recreated or restored without its annotation.
+const REPORT_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Installs and starts the agent.
+pub fn enable() -> Result<()> {
+    timer::install_units([(UNIT, include_str!("../../../systemd/keelson-config.service"))])?;
+    host::run("systemctl", &["enable", "--quiet", "--now", UNIT]).map(drop)
+}
+
+/// Keeps the agent from changing files during a setup. The unit may not exist yet.
+pub fn stop() {
+    let _ = host::run("systemctl", &["stop", UNIT]);
+}
+
+/// Prints the agent's problem, if any, and returns the number of problems.
+pub fn report_status() -> usize {
+    let is_stopped =
+        matches!(files::applied(), Ok(Some(_))) && host::run("systemctl", &["is-active", "--quiet", UNIT]).is_err();
+    let problem = match is_stopped {
+        true => Some("this node does not follow changes; run `keelson config enable`".to_owned()),
+        false => files::read_file(PROBLEM_FILE).ok().flatten(),
+    };
+    problem.map_or(0, |problem| {
+        output::line(format_args!("\ncluster configuration: {problem}"));
+        1
+    })
+}
+
+/// Returns when the binary has been replaced, so that systemd starts the new one.
+pub fn run() -> Result<()> {
+    let machine = this_node().context("this host is not part of a cluster")?;
+    super::install::recover_credentials()?;
+    files::recover(&machine)?;
+    files::restrict_modes()?;
+    let mut agent = Agent {
+        machine,
+        stored: None,
+        report: NodeReport::default(),
+        reported_at: None,
+    };
+    let mut logged = None;
+    while std::env::current_exe().is_ok_and(|path| path.exists()) {
+        let servers = api_servers::update(&agent.machine);
+        let error = agent.step().and(servers).err();
+        // `keelson status` reports an unreachable API server by itself.
+        let lasting = error
+            .as_ref()
+            .filter(|error| error.is::<config_store::NotApproved>() || error.is::<serde_json::Error>());
+        let problem = lasting.map(ToString::to_string).or_else(|| agent.report.error.clone());
+        if problem != files::read_file(PROBLEM_FILE)? {
+            files::write_file(PROBLEM_FILE, problem.as_deref(), true)?;
+        }
+        let error = error.map(|error| format!("{error:#}"));
+        if error != logged {
+            output::line(error.as_deref().unwrap_or("following the cluster configuration again"));
+            logged = error;
+        }
+        let is_busy = agent.stored.as_ref().is_some_and(|stored| stored.next.is_some());
+        std::thread::sleep(if is_busy && logged.is_none() {
+            ROLLOUT_INTERVAL
+        } else {
+            IDLE_INTERVAL
+        });
+    }
+    Ok(())
+}
+
+struct Agent {
+    machine: NodeDescription,
+    stored: Option<StoredConfig>,
+    report: NodeReport,
+    reported_at: Option<Instant>,
+}
+
+impl Agent {
+    fn step(&mut self) -> Result<()> {
+        // Read each time, because certificates are renewed.
+        let api = ApiClient::from_kubeconfig(&Path::new(CONFIG_DIR).join("pki/kubelet.kubeconfig"))?;
+        let digests = block_on(config_store::approved_digests(&api))??;
+        if self
+            .stored
+            .as_ref()
+            .map_or(!digests.is_empty(), |stored| stored.digests != digests)
+        {
+            self.stored = block_on(StoredConfig::read(&api))??;
+        }
+        if let Some(stored) = &self.stored {
+            if stored.current.adopted && files::applied()?.is_none() {
+                files::record(&stored.current)?;
+            }
+            // Each revision is tried once, because every attempt restarts daemons.
+            let wanted = stored.revision_for(&self.machine.name);
+            if wanted.id != self.report.revision {
+                self.report = NodeReport {
+                    revision: wanted.id.clone(),
+                    error: self.apply(wanted).err().map(|error| format!("{error:#}")),
+                };
+                self.reported_at = None;
+                output::line(format_args!(
+                    "revision {}: {}",
+                    wanted.id,
+                    self.report.error.as_deref().unwrap_or("applied")
+                ));
+            }
+        }
+        if self.reported_at.is_none_or(|time| time.elapsed() > REPORT_INTERVAL) {
+            let patch = json!({"metadata": {"annotations": {REPORT_ANNOTATION: serde_json::to_string(&self.report)?}}});
+            match block_on(api.patch(&format!("/api/v1/nodes/{}", self.machine.name), &patch))? {
+                Ok(_) => self.reported_at = Some(Instant::now()),
+                // The kubelet has not registered yet.
+                Err(error) if is_not_found(&error) => (),
+                Err(error) => return Err(error),
+            }
+        }
+        match &self.stored {
+            Some(stored) if stored.next.is_none() => label_new_nodes(&stored.current.config),
+            _ => Ok(()),
+        }
+    }
+
+    fn apply(&self, wanted: &Revision) -> Result<()> {
+        match files::applied()? {
+            Some(applied) if applied.id == wanted.id => Ok(()),
+            // Nodes that a change does not affect get it all at once, so they must restart nothing.
+            Some(applied)
+                if !crate::cluster::rollout::affects(&applied.config, &wanted.config, self.machine.identity()) =>
+            {
+                files::record(wanted)
+            }
+            _ => files::change(&self.machine, wanted),
+        }
+    }
+}
+
+/// Does nothing on a node without the administrator's credentials.
+fn label_new_nodes(config: &ClusterConfig) -> Result<()> {
+    let has_labels = config.node_groups.iter().any(|group| !group.labels.is_empty())
+        || config.hosts.iter().any(|host| !host.labels.is_empty());
+    let register = NodeList::load(Path::new(CLUSTER_DIR))?;
+    if !has_labels || register.is_empty() {
+        return Ok(());
+    }
+    block_on(config_objects::label_new_nodes(&register.api()?, config))?
+}

@@ -1,0 +1,195 @@
+//! Keeps the list of API servers in this node's files equal to the cluster's membership.
+//!
+//! Running daemons follow the membership by themselves. The files are for their next start, for `keelson`, and for an
+//! API server that has lost its data.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use client::servers::{API_SERVERS_PATH, ApiServerList};
+use serde_json::{Value, json};
+
+use super::bundle::NodeDescription;
+use super::{CLUSTER_DIR, credentials, files, install, settings};
+use crate::cluster::api::{self, ApiClient};
+use crate::pki::kubeconfig;
+use crate::system::{block_on, output, report};
+
+const PKI_DIR: &str = "/etc/kubernetes/pki";
+/// The kubelet is last: its file is compared with the membership, so an interrupted update is repeated.
+const DAEMONS: [&str; 5] = [
+    "kube-scheduler",
+    "kube-controller-manager",
+    "keelson-gateway",
+    "kube-proxy",
+    "kubelet",
+];
+
+fn node_client() -> Result<ApiClient> {
+    ApiClient::from_kubeconfig(&Path::new(PKI_DIR).join("kubelet.kubeconfig"))
+}
+
+/// `None` if the server is from a release that does not list them.
+async fn fetch_members(api: &ApiClient) -> Result<Option<Vec<String>>> {
+    let response = match api.get(API_SERVERS_PATH).await {
+        Err(error) if matches!(api::status_code(&error), Some(403 | 404)) => return Ok(None),
+        response => response?,
+    };
+    let ApiServerList { servers } = serde_json::from_value(response)?;
+    // The addresses go into an environment file.
+    let is_address = |text: &String| text.chars().all(|c| c.is_ascii_alphanumeric() || ".:-_[]".contains(c));
+    ensure!(
+        !servers.is_empty() && servers.iter().all(is_address),
+        "{API_SERVERS_PATH}: invalid list {servers:?}"
+    );
+    Ok(Some(servers))
+}
+
+/// The configured IP addresses that no longer lead to this cluster. A load balancer's still does.
+async fn find_obsolete(api: &ApiClient, members: &[String], own: Option<&String>) -> Vec<String> {
+    let leads_to_cluster = async |address: &String| match fetch_members(&api.at(address)).await {
+        Ok(Some(listed)) => listed.iter().any(|member| members.contains(member)),
+        Ok(None) => true,
+        Err(_) => false,
+    };
+    let mut obsolete = Vec::new();
+    for address in api.servers() {
+        let is_candidate = !members.contains(address) && Some(address) != own && address.parse::<SocketAddr>().is_ok();
+        if is_candidate && !leads_to_cluster(address).await {
+            obsolete.push(address.clone());
+        }
+    }
+    // Behind NAT, an address that failed just now may be the only route to the cluster.
+    for member in members {
+        if obsolete.is_empty() || leads_to_cluster(member).await {
+            return obsolete;
+        }
+    }
+    Vec::new()
+}
+
+/// Returns whether the kubeconfig changed. The order stays, because clients prefer the first server.
+fn update_kubeconfig(config: &mut Value, members: &[String], obsolete: &[String]) -> bool {
+    let url = |address: &String| format!("https://{address}");
+    kubeconfig::edit_servers(config, |urls| {
+        urls.retain(|present| !obsolete.iter().any(|address| url(address) == *present));
+        for member in members.iter().map(url) {
+            if !urls.contains(&member) {
+                urls.push(member);
+            }
+        }
+    })
+}
+
+/// The kubeconfigs that `keelson` may have written on this node.
+fn kubeconfig_paths(node: &str) -> Vec<PathBuf> {
+    let issued = Path::new(CLUSTER_DIR).join("pki");
+    let mut paths = vec![issued.join("admin.kubeconfig"), issued.join("emergency.kubeconfig")];
+    for directory in [issued.join(node), PKI_DIR.into()] {
+        paths.extend(DAEMONS.map(|daemon| directory.join(format!("{daemon}.kubeconfig"))));
+    }
+    paths
+}
+
+/// Updates the kubeconfigs, and on a control plane node the API server's peers. No daemon restarts.
+pub fn update(machine: &NodeDescription) -> Result<()> {
+    update_files(machine).context("cannot update this node's list of API servers")
+}
+
+fn update_files(machine: &NodeDescription) -> Result<()> {
+    ensure!(
+        super::this_node().is_some_and(|node| node.raft_id == machine.raft_id),
+        "the daemons' settings in /etc/kubernetes are missing or were replaced; restore them, or run `systemctl restart keelson-config`"
+    );
+    let own = machine
+        .raft_id
+        .map(|_| SocketAddr::new(machine.address, 6443).to_string());
+    if own.is_some() {
+        // Adds the bootstrap guard on an upgraded node, even if the cluster is down.
+        install::update_settings_file(&settings::for_api_server(Vec::new()))?;
+    }
+    let api = node_client()?;
+    let Some(members) = block_on(fetch_members(&api))?? else {
+        return Ok(());
+    };
+    let obsolete = block_on(find_obsolete(&api, &members, own.as_ref()))?;
+    if let Some(own) = &own {
+        let peers = Vec::from_iter(members.iter().filter(|member| *member != own).cloned());
+        install::update_settings_file(&settings::for_api_server(vec![settings::raft_peers_flag(&peers)]))?;
+    }
+    // Some files embed a certificate, so a concurrent renewal must not be overwritten.
+    let _lock = credentials::lock(Path::new(PKI_DIR));
+    let mut has_changed = false;
+    for path in kubeconfig_paths(&machine.name) {
+        let text = fs::read(&path).unwrap_or_default();
+        // A file that is not JSON is the operator's own.
+        if let Ok(mut config) = serde_json::from_slice(&text)
+            && update_kubeconfig(&mut config, &members, &obsolete)
+        {
+            files::write_file(&path.to_string_lossy(), Some(&format!("{config:#}\n")), true)?;
+            has_changed = true;
+        }
+    }
+    if has_changed {
+        output::line(format_args!("saved the list of API servers: {}", members.join(", ")));
+    }
+    Ok(())
+}
+
+/// Prints whether this node reaches the cluster and knows all API servers. Returns the number of problems.
+pub async fn report_status() -> usize {
+    let checked = check().await;
+    let is_problem = checked.is_err();
+    let summary = checked.unwrap_or_else(|error| format!("{error:#}"));
+    output::line(format_args!("\nAPI access: {summary}"));
+    report::set("apiAccess", json!({"problem": is_problem, "summary": summary}));
+    usize::from(is_problem)
+}
+
+async fn check() -> Result<String> {
+    let api = node_client()?;
+    let known = api.servers().join(", ");
+    let members = fetch_members(&api)
+        .await
+        .with_context(|| format!("none of {known} serves this node"))?;
+    let mut missing = members.unwrap_or_default();
+    missing.retain(|member| !api.servers().contains(member));
+    ensure!(
+        missing.is_empty(),
+        "{PKI_DIR}/kubelet.kubeconfig lacks {}; the agent adds new API servers within seconds, so start it with `keelson config enable` or see `journalctl -u keelson-config`",
+        missing.join(", ")
+    );
+    Ok(format!("through {known}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kubeconfig_gains_members_and_loses_obsolete_addresses() {
+        let list = |text: &str| Vec::from_iter(text.split_whitespace().map(String::from));
+        let config = |text: &str| {
+            let urls = Vec::from_iter(list(text).iter().map(|address| format!("https://{address}")));
+            kubeconfig::referencing("c", &urls, "kubelet")
+        };
+        for (before, members, obsolete, after) in [
+            ("a", "a", "", "a"),
+            ("b", "a b c", "", "b a c"),
+            ("a b c", "b c d", "a", "b c d"),
+            ("balancer a", "a b", "", "balancer a b"),
+        ] {
+            let mut edited = config(before);
+            assert_eq!(
+                update_kubeconfig(&mut edited, &list(members), &list(obsolete)),
+                before != after
+            );
+            assert_eq!(edited, config(after));
+        }
+        for mut unusual in [json!([]), json!({"clusters": [7]}), json!({"clusters": [{}, {}]})] {
+            assert!(!update_kubeconfig(&mut unusual, &list("a"), &[]));
+        }
+    }
+}

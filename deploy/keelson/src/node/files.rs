@@ -1,0 +1,248 @@
+//! Applies a revision to this host, and undoes it if a daemon fails with it.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use serde::de::DeserializeOwned;
+use time::OffsetDateTime;
+
+use super::bundle::NodeDescription;
+use super::gateway::{self, GATEWAY};
+use super::install::{self, CONFIG_DIR};
+use super::{node_list, renewal, units};
+use crate::cluster::config_store::Revision;
+use crate::config::ClusterConfig;
+use crate::config::edit::{self, FileEdit};
+use crate::config::render::{API_SERVER, DAEMONS, GENERATED_DIR, HOSTS_DIR, SYSCTL_FILE, TMPFILES_FILE};
+use crate::pki;
+use crate::system::{host, output};
+
+/// Holds secrets. It is a subdirectory of the daemons' configuration, so it is in backups but not in support bundles.
+pub const STATE_DIR: &str = "/etc/kubernetes/applied";
+/// The revision that this host's files reflect.
+const REVISION_FILE: &str = "/etc/kubernetes/applied/revision.json";
+/// A copy outside backups. After another cluster's backup is restored here, it tells which files to remove.
+pub const LAST_REVISION_FILE: &str = "/var/lib/keelson/last-revision.json";
+/// The edits of a change that has not passed its health check yet.
+const JOURNAL_FILE: &str = "/etc/kubernetes/applied/journal.json";
+/// Exists if the operator, not the configuration, turned off this node's gateway.
+const NO_GATEWAY_FILE: &str = "/etc/kubernetes/applied/no-gateway";
+/// How long restarted daemons must keep running.
+const STABILITY_PERIOD: Duration = Duration::from_secs(3);
+
+pub fn read_file(path: &str) -> Result<Option<String>> {
+    match daemon::text::read(path.as_ref()) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        text => text.map(Some).with_context(|| format!("cannot read {path}")),
+    }
+}
+
+fn read_json<T: DeserializeOwned>(path: &str) -> Result<Option<T>> {
+    let parsed = read_file(path)?.map(|text| serde_json::from_str(&text));
+    parsed.transpose().with_context(|| format!("cannot parse {path}"))
+}
+
+pub fn write_file(path: &str, text: Option<&str>, is_private: bool) -> Result<()> {
+    let path = Path::new(path);
+    let directory = path.parent().unwrap_or(path);
+    let set_mode = |path, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode));
+    let Some(text) = text else {
+        if path.exists() {
+            fs::remove_file(path).with_context(|| format!("cannot remove {}", path.display()))?;
+        }
+        if directory.starts_with(HOSTS_DIR) {
+            // An empty directory would hide the settings for all registries. This fails if it is not empty.
+            let _ = fs::remove_dir(directory);
+        }
+        return Ok(());
+    };
+    let mode = fs::metadata(path).map_or(0o644, |file| file.permissions().mode());
+    // The operator may have made the file a symbolic link.
+    pki::write_private(
+        &fs::canonicalize(path).unwrap_or_else(|_| path.to_owned()),
+        text.as_bytes(),
+    )?;
+    if !is_private {
+        set_mode(path, mode)?;
+    }
+    Ok(())
+}
+
+/// `None` on a node that was set up without a configuration.
+pub fn applied() -> Result<Option<Revision>> {
+    read_json(REVISION_FILE)
+}
+
+/// Records a revision without applying it.
+pub fn record(revision: &Revision) -> Result<()> {
+    let text = serde_json::to_string(revision)?;
+    // Volumes are in this directory too, so it must not be created private.
+    fs::create_dir_all("/var/lib/keelson").context("cannot create /var/lib/keelson")?;
+    write_file(LAST_REVISION_FILE, Some(&text), true)?;
+    write_file(REVISION_FILE, Some(&text), true)
+}
+
+fn plan(machine: &NodeDescription, new: &ClusterConfig) -> Result<Vec<FileEdit>> {
+    edit::plan(
+        &applied()?.unwrap_or_default().config,
+        new,
+        machine.identity(),
+        &read_file,
+    )
+}
+
+fn write(edits: &[FileEdit]) -> Result<()> {
+    edits
+        .iter()
+        .try_for_each(|edit| write_file(&edit.path, edit.after.as_deref(), edit.is_private))?;
+    if Path::new(GENERATED_DIR).exists() {
+        fs::set_permissions(GENERATED_DIR, fs::Permissions::from_mode(0o755)).context(GENERATED_DIR)?;
+    }
+    if Path::new(SYSCTL_FILE).exists() {
+        host::run("/lib/systemd/systemd-sysctl", &[SYSCTL_FILE])?;
+    }
+    restrict_modes()
+}
+
+/// Sets the file modes of the hardened profile, if it is in use.
+pub fn restrict_modes() -> Result<()> {
+    if Path::new(TMPFILES_FILE).exists() {
+        host::run("systemd-tmpfiles", &["--create", TMPFILES_FILE])?;
+    }
+    Ok(())
+}
+
+/// Writes the files of a node whose daemons are about to start.
+pub fn install(machine: &NodeDescription, revision: &Revision) -> Result<()> {
+    restore_files()?;
+    write_file(JOURNAL_FILE, None, true)?;
+    if let Some(last) = read_json::<Revision>(LAST_REVISION_FILE)?.filter(|last| last.id != revision.id) {
+        write(&edit::plan(
+            &last.config,
+            &revision.config,
+            machine.identity(),
+            &read_file,
+        )?)?;
+    }
+    write(&plan(machine, &revision.config)?)?;
+    record(revision)
+}
+
+/// Removes what the configuration added outside Keelson's own directories, such as registry credentials.
+pub fn uninstall(machine: &NodeDescription) -> Result<()> {
+    restore_files()?;
+    // A reset must also work if the daemons' own files are damaged.
+    let is_outside = |path: &str| path.starts_with("/etc/") && !path.starts_with(CONFIG_DIR);
+    let read = |path: &str| if is_outside(path) { read_file(path) } else { Ok(None) };
+    let mut edits = edit::plan(
+        &applied()?.unwrap_or_default().config,
+        &ClusterConfig::default(),
+        machine.identity(),
+        &read,
+    )?;
+    edits.retain(|edit| is_outside(&edit.path));
+    write(&edits)
+}
+
+/// Changes a running node.
+pub fn change(machine: &NodeDescription, revision: &Revision) -> Result<()> {
+    let old = applied()?.unwrap_or_default().config;
+    let edits = plan(machine, &revision.config)?;
+    write_file(
+        JOURNAL_FILE,
+        Some(&serde_json::to_string(&(&revision.id, &edits))?),
+        true,
+    )?;
+    let outcome = write(&edits)
+        .and_then(|()| restart(machine, &revision.config, &edits))
+        .and_then(|()| switch_gateway(old.components.gateway, revision.config.components.gateway))
+        .and_then(|()| record(revision));
+    match (outcome, recover(machine)) {
+        (Err(error), Err(again)) => Err(anyhow!(
+            "{error:#}; restoring the previous settings failed too: {again:#}"
+        )),
+        (outcome, recovered) => outcome.and(recovered),
+    }
+}
+
+/// Undoes a change that failed or was interrupted.
+pub fn recover(machine: &NodeDescription) -> Result<()> {
+    let restarted = match restore_files()? {
+        Some(edits) => restart(machine, &applied()?.unwrap_or_default().config, &edits),
+        None => Ok(()),
+    };
+    write_file(JOURNAL_FILE, None, true).and(restarted)
+}
+
+/// Reverts the journal's edits, unless its revision was completed.
+fn restore_files() -> Result<Option<Vec<FileEdit>>> {
+    let Some((id, edits)) = read_json::<(String, Vec<FileEdit>)>(JOURNAL_FILE)? else {
+        return Ok(None);
+    };
+    if applied()?.is_some_and(|applied| applied.id == id) {
+        return Ok(None);
+    }
+    edits
+        .iter()
+        .try_for_each(|edit| write_file(&edit.path, edit.before.as_deref(), edit.is_private))?;
+    Ok(Some(edits))
+}
+
+/// Restarts the daemons whose files or certificates changed, and checks that they keep running.
+fn restart(machine: &NodeDescription, config: &ClusterConfig, edits: &[FileEdit]) -> Result<()> {
+    let has_new_names = machine.raft_id.is_some() && update_certificate(machine, config)?;
+    let is_affected = |daemon: &&str| {
+        edits.iter().any(|edit| edit.daemon() == Some(daemon)) || (has_new_names && *daemon == API_SERVER)
+    };
+    let daemons = Vec::from_iter(DAEMONS.into_iter().filter(is_affected));
+    let state = |daemon| host::run("systemctl", &["show", "--property=InvocationID,ActiveState", daemon]);
+    let mut started = Vec::new();
+    for daemon in &daemons {
+        output::line(format_args!("restarting {daemon}"));
+        units::restart_one(daemon)?;
+        started.push(state(daemon)?);
+    }
+    if !daemons.is_empty() {
+        std::thread::sleep(STABILITY_PERIOD);
+    }
+    for (daemon, started) in daemons.iter().zip(started) {
+        ensure!(
+            state(daemon)? == started,
+            "{daemon} exited after it had started (see `journalctl -u {daemon}`)"
+        );
+    }
+    Ok(())
+}
+
+/// Returns whether the API server has a new certificate to load.
+fn update_certificate(machine: &NodeDescription, config: &ClusterConfig) -> Result<bool> {
+    let pki = Path::new(CONFIG_DIR).join("pki");
+    let mut register = renewal::load_or_create_node_list(machine.clone(), &pki, OffsetDateTime::now_utc(), None)?;
+    if !register.set_api_names(config.api_names())? {
+        return Ok(false);
+    }
+    // This node's API server may be the only one, and down.
+    let _ = node_list::sync_node_list(&mut register)?;
+    install::install_credentials(&register.refresh()?)
+}
+
+pub fn remember_no_gateway(is_off: bool) -> Result<()> {
+    write_file(NO_GATEWAY_FILE, is_off.then_some(""), true)
+}
+
+fn switch_gateway(was_on: bool, is_on: bool) -> Result<()> {
+    if was_on == is_on || !gateway::is_installed() {
+        return Ok(());
+    }
+    if !is_on {
+        remember_no_gateway(!gateway::is_enabled())?;
+        host::run("systemctl", &["disable", "--quiet", "--now", GATEWAY])?;
+    } else if !Path::new(NO_GATEWAY_FILE).exists() {
+        host::run("systemctl", &["enable", "--quiet", "--now", GATEWAY])?;
+    }
+    Ok(())
+}

@@ -1,0 +1,213 @@
+//! Detects an existing installation from this host's files, and what `keelson init` may therefore do.
+
+use std::fs;
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+
+use anyhow::{Result, bail, ensure};
+
+use super::bundle::NodeDescription;
+use crate::config::arguments;
+use crate::pki::kubeconfig;
+
+/// The directories in which kube-apiserver keeps the store.
+pub const STORE_PARTS: [&str; 3] = ["raft", "snap", "state"];
+
+#[derive(Debug, PartialEq, Eq)]
+pub enum InitMode {
+    /// Create a new cluster; there is nothing to lose.
+    New,
+    /// The node list is gone, but the existing cluster continues with the keys in `/etc/kubernetes/pki`.
+    TakeOver(NodeDescription),
+}
+
+/// What this host's files show of an existing cluster.
+#[derive(Debug, Default)]
+pub struct HostState {
+    /// The node described by the daemons' flags.
+    pub machine: Option<NodeDescription>,
+    /// Whether the CA key is present.
+    pub has_authority: bool,
+    /// Whether the store encryption key is present.
+    pub has_encryption_key: bool,
+    /// Whether the store holds any data.
+    pub has_data: bool,
+    /// The API servers in the kubelet's kubeconfig.
+    pub servers: Vec<SocketAddr>,
+}
+
+impl HostState {
+    /// Inspects the files under `root`.
+    pub fn read(root: &Path) -> Self {
+        let pki = root.join("etc/kubernetes/pki");
+        Self {
+            machine: read_node(root),
+            has_authority: pki.join("ca.key").exists(),
+            has_encryption_key: pki.join("encryption.key").exists(),
+            has_data: has_data(root),
+            servers: servers(root),
+        }
+    }
+
+    /// The error message for a command that needs a control plane node.
+    pub fn not_control_plane_message(&self) -> String {
+        match (&self.machine, self.servers.first()) {
+            (Some(machine), Some(server)) if !self.has_authority => {
+                format!(
+                    "this host is the worker node {}; run this command on a control plane node, such as {}",
+                    machine.name,
+                    server.ip()
+                )
+            }
+            _ => "this host is not part of a cluster; create one with `keelson init`".to_owned(),
+        }
+    }
+
+    /// Decides how to initialize the node `name` at `address` when there is no node list.
+    ///
+    /// # Errors
+    ///
+    /// If data would be lost, with advice on what to do instead.
+    pub fn init_mode(self, name: &str, address: IpAddr) -> Result<InitMode> {
+        ensure!(
+            self.has_encryption_key || !self.has_data,
+            "/var/lib/kube-apiserver holds the data of a cluster whose keys are missing; restore /etc/kubernetes/pki from a backup, or remove /var/lib/kube-apiserver to create a new cluster"
+        );
+        if !self.has_authority {
+            if let (Some(machine), Some(server)) = (&self.machine, self.servers.first()) {
+                bail!(
+                    "this host is already {}, a worker node of the cluster at {}; run `keelson reset` first",
+                    machine.name,
+                    server.ip()
+                );
+            }
+            return Ok(InitMode::New);
+        }
+        if let Some(machine) = &self.machine {
+            if let Some(first) = &machine.raft_join {
+                bail!(
+                    "this host is already {}, a control plane node of the cluster at {first}",
+                    machine.name
+                );
+            }
+            ensure!(
+                machine.name == name,
+                "this host is already set up as node {}; to reconfigure it, run `keelson init --name {}`",
+                machine.name,
+                machine.name
+            );
+        }
+        Ok(InitMode::TakeOver(NodeDescription {
+            name: name.to_owned(),
+            address,
+            // The Raft ID of a cluster's first member.
+            raft_id: self.machine.and_then(|machine| machine.raft_id).or(Some(1)),
+            raft_join: None,
+            raft_peers: Vec::new(),
+        }))
+    }
+}
+
+/// This node, as described by the daemons' flags.
+pub fn this_node() -> Option<NodeDescription> {
+    read_node(Path::new("/"))
+}
+
+/// Whether the store under `root` holds any data.
+pub fn has_data(root: &Path) -> bool {
+    fs::read_dir(root.join("var/lib/kube-apiserver/raft")).is_ok_and(|mut files| files.next().is_some())
+}
+
+fn servers(root: &Path) -> Vec<SocketAddr> {
+    let text = fs::read(root.join("etc/kubernetes/pki/kubelet.kubeconfig")).unwrap_or_default();
+    kubeconfig::servers(&text).unwrap_or_default()
+}
+
+fn read_node(root: &Path) -> Option<NodeDescription> {
+    let read = |file: &str| daemon::text::read(&root.join("etc/kubernetes").join(file)).unwrap_or_default();
+    let (kubelet, server) = (read("kubelet.env"), read("kube-apiserver.env"));
+    let of_kubelet = |flag| arguments::get(&kubelet, "KUBELET_ARGS", flag);
+    let of_server = |flag| arguments::get(&server, "KUBE_APISERVER_ARGS", flag);
+    Some(NodeDescription {
+        name: of_kubelet("--hostname-override")?,
+        address: of_kubelet("--node-ip")?.split(',').next()?.parse().ok()?,
+        raft_id: of_server("--raft-id").and_then(|id| id.parse().ok()),
+        raft_join: of_server("--raft-join"),
+        raft_peers: Vec::new(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FIRST: &str = "KUBE_APISERVER_ARGS=--raft-id=7 --raft-name=one --raft-members=7=one@10.0.0.1:6443\n";
+    const LATER: &str = "KUBE_APISERVER_ARGS=--raft-id=2 --raft-name=one --raft-join=10.0.0.9:6443\n";
+    const KUBELET: &str = "KUBELET_ARGS=--hostname-override=one --node-ip=10.0.0.1\n";
+    const KEYS: [(&str, &str); 2] = [
+        ("etc/kubernetes/pki/ca.key", ""),
+        ("etc/kubernetes/pki/encryption.key", ""),
+    ];
+    const DATA: (&str, &str) = ("var/lib/kube-apiserver/raft/0.log", "");
+
+    fn begin(files: &[(&str, &str)], name: &str) -> Result<InitMode, String> {
+        let root = tempfile::tempdir().expect("folder");
+        for (path, text) in files {
+            let path = root.path().join(path);
+            fs::create_dir_all(path.parent().expect("a folder")).expect("make it");
+            fs::write(path, text).expect("write");
+        }
+        let found = HostState::read(root.path());
+        found
+            .init_mode(name, [10, 0, 0, 1].into())
+            .map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn existing_keys_are_reused_and_never_replaced() {
+        let env = |server| {
+            [
+                ("etc/kubernetes/kubelet.env", KUBELET),
+                ("etc/kubernetes/kube-apiserver.env", server),
+            ]
+        };
+        let one = |raft_id| {
+            Ok(InitMode::TakeOver(NodeDescription {
+                name: "one".into(),
+                address: [10, 0, 0, 1].into(),
+                raft_id: Some(raft_id),
+                raft_join: None,
+                raft_peers: Vec::new(),
+            }))
+        };
+        let first = [&KEYS[..], &env(FIRST), &[DATA]].concat();
+        assert_eq!(begin(&first, "one"), one(7));
+        assert_eq!(begin(&KEYS, "one"), one(1), "made by `keelson pki init`");
+        assert_eq!(begin(&[], "one"), Ok(InitMode::New));
+        let worker = [
+            ("etc/kubernetes/kubelet.env", KUBELET),
+            ("etc/kubernetes/pki/ca.crt", ""),
+        ];
+        assert_eq!(begin(&worker, "one"), Ok(InitMode::New), "it was never let in");
+        let server = r#"{"clusters": [{"cluster": {"server": "https://10.0.0.9:6443"}}]}"#;
+        let worker = [&worker[..], &[("etc/kubernetes/pki/kubelet.kubeconfig", server)]].concat();
+        for (files, name, complaint) in [
+            (first.as_slice(), "two", "this host is already set up as node one"),
+            (
+                &[&KEYS[..], &env(LATER)].concat(),
+                "one",
+                "a control plane node of the cluster at 10.0.0.9:6443",
+            ),
+            (
+                &worker,
+                "one",
+                "a worker node of the cluster at 10.0.0.9; run `keelson reset`",
+            ),
+            (&[DATA], "one", "keys are missing"),
+            (&[KEYS[0], DATA], "one", "keys are missing"),
+        ] {
+            let refused = begin(files, name).expect_err(complaint);
+            assert!(refused.contains(complaint), "{refused}");
+        }
+    }
+}

@@ -1,0 +1,36 @@
+//! This host as a node: systemd units, credentials in `/etc/kubernetes`, and the host's containerd.
+//!
+//! A node joins either with a token, requesting its certificates from the cluster, or with a bundle: a file with its
+//! credentials and settings, created on a control plane node and copied by any means the operator trusts. Both produce
+//! a [`bundle::JoinBundle`], which this module installs.
+
+pub mod agent;
+pub mod api_servers;
+pub mod bootstrap;
+pub mod bundle;
+pub mod containerd;
+pub mod credentials;
+pub mod csr;
+pub mod files;
+pub mod gateway;
+pub mod host_state;
+pub mod install;
+pub mod node_list;
+pub mod node_volumes;
+pub mod overlap;
+pub mod preflight;
+pub mod renewal;
+pub mod settings;
+pub mod token_join;
+pub mod units;
+
+pub use host_state::{STORE_PARTS, this_node};
+pub use install::UNITS;
+pub use node_list::NodeList;
+pub use renewal::renew_due;
+pub use units::restart_one;
+
+/// Where a control plane node stores the CA and the node list.
+pub const CLUSTER_DIR: &str = "/var/lib/keelson/cluster";
+/// The administrator's kubeconfig, on the cluster's first node.
+pub const ADMIN_KUBECONFIG: &str = "/var/lib/keelson/cluster/pki/admin.kubeconfig";

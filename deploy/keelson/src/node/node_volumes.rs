@@ -1,0 +1,123 @@
+//! Names the volumes that a node takes with it when it leaves the cluster.
+
+use std::path::Path;
+
+use anyhow::{Result, ensure};
+use diagnosis::volume_fits_node;
+use serde_json::{Value, json};
+
+use super::install::CONFIG_DIR;
+use crate::cluster::api::ApiClient;
+use crate::system::{block_on, output};
+
+const VOLUMES_PATH: &str = "/api/v1/persistentvolumes";
+
+/// Prints the volumes that only this node can use. If there are any, fails unless they `may_be_abandoned`.
+pub async fn check_removal(api: &ApiClient, name: &str, may_be_abandoned: bool) -> Result<()> {
+    let volumes = api.list(VOLUMES_PATH, "").await?;
+    let nodes = api.list("/api/v1/nodes", "").await?;
+    let tied = tied_to(name, &volumes, &nodes);
+    if tied.is_empty() {
+        return Ok(());
+    }
+    output::line(format_args!(
+        "only {name} has these volumes; without it, their pods cannot start:"
+    ));
+    for volume in &tied {
+        output::line(format_args!("  {}", describe(volume)));
+    }
+    ensure!(
+        may_be_abandoned,
+        "{name} has {} volume(s); copy their data and delete them, or add --abandon-volumes",
+        tied.len()
+    );
+    Ok(())
+}
+
+/// Prints this host's volumes: those that the cluster knows, and whatever else is in `directory`.
+pub fn print_local(name: Option<&str>, directory: &Path) {
+    let volumes = match name.map(list_own).transpose() {
+        Ok(volumes) => volumes.unwrap_or_default(),
+        Err(error) => {
+            output::line(format_args!(
+                "cannot ask the cluster for volumes outside {}: {error:#}",
+                directory.display()
+            ));
+            Vec::new()
+        }
+    };
+    let mut lines = Vec::from_iter(volumes.iter().map(describe));
+    for entry in directory.read_dir().into_iter().flatten().flatten() {
+        let path = entry.path().display().to_string();
+        if entry.file_name() != "lost+found" && !volumes.iter().any(|volume| volume["spec"]["local"]["path"] == path) {
+            lines.push(path);
+        }
+    }
+    if !lines.is_empty() {
+        output::line("the data of these volumes stays on this host, where the cluster can no longer use it:");
+        output::line(format_args!("  {}", lines.join("\n  ")));
+    }
+}
+
+fn list_own(name: &str) -> Result<Vec<Value>> {
+    let api = ApiClient::from_kubeconfig(&Path::new(CONFIG_DIR).join("pki/kubelet.kubeconfig"))?;
+    // The only list that a kubelet may read.
+    block_on(api.list(VOLUMES_PATH, &format!("keelson.dev/node={name}")))?
+}
+
+/// The volumes that have been claimed, and whose node affinity allows this node and no other.
+fn tied_to<'a>(name: &str, volumes: &'a [Value], nodes: &[Value]) -> Vec<&'a Value> {
+    let (own, others): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| node["metadata"]["name"] == name);
+    // The Node may have been deleted with kubectl.
+    let assumed = json!({"metadata": {"name": name, "labels": {"kubernetes.io/hostname": name}}});
+    let node = own.first().copied().unwrap_or(&assumed);
+    volumes
+        .iter()
+        .filter(|volume| volume["spec"]["claimRef"].is_object() && volume_fits_node(volume, node))
+        .filter(|volume| !others.iter().any(|other| volume_fits_node(volume, other)))
+        .collect()
+}
+
+fn describe(volume: &Value) -> String {
+    let text = |value: &Value| value.as_str().unwrap_or("-").to_owned();
+    let spec = &volume["spec"];
+    let place = match spec["local"]["path"].as_str() {
+        Some(path) => path.to_owned(),
+        None => format!("PersistentVolume {}", text(&volume["metadata"]["name"])),
+    };
+    if spec["claimRef"]["namespace"].is_null() {
+        return format!("a volume snapshot in {place}");
+    }
+    format!(
+        "PersistentVolumeClaim {}/{} ({}) in {place}",
+        text(&spec["claimRef"]["namespace"]),
+        text(&spec["claimRef"]["name"]),
+        text(&spec["capacity"]["storage"])
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn volume_is_tied_to_the_last_node_that_can_use_it() {
+        let nodes =
+            ["one", "two"].map(|name| json!({"metadata": {"name": name, "labels": {"disk": name, "zone": "a"}}}));
+        for (name, key, value, expected) in [
+            ("one", "disk", "one", 1),
+            ("one", "disk", "two", 0),
+            ("one", "zone", "a", 0),
+            ("deleted", "kubernetes.io/hostname", "deleted", 1),
+        ] {
+            let term = json!({"matchExpressions": [{"key": key, "operator": "In", "values": [value]}]});
+            let affinity = json!({"required": {"nodeSelectorTerms": [term]}});
+            let volumes = [
+                json!({"spec": {"claimRef": {}, "nodeAffinity": affinity}}),
+                json!({"spec": {"nodeAffinity": affinity}}),
+                json!({"spec": {"claimRef": {}}}),
+            ];
+            assert_eq!(tied_to(name, &volumes, &nodes).len(), expected, "{key}={value}");
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! Operator output: plain lines on standard output.
+
+use std::fmt::Display;
+use std::io::{IsTerminal, Write};
+use std::time::Instant;
+
+use anyhow::{Result, ensure};
+
+use super::report;
+
+/// Prints one line. A closed stdout is ignored.
+pub fn line(text: impl Display) {
+    if report::is_json() {
+        for line in text.to_string().lines().filter(|line| !line.is_empty()) {
+            report::push("messages", line);
+        }
+        return;
+    }
+    let _ = writeln!(std::io::stdout().lock(), "{text}");
+}
+
+/// Fails unless the operator types yes. For commands that have `--yes`.
+pub fn confirm() -> Result<()> {
+    ensure!(
+        std::io::stdin().is_terminal(),
+        "cannot ask for confirmation because stdin is not a terminal; use --yes"
+    );
+    line("type yes to continue:");
+    let mut answer = String::new();
+    std::io::stdin().read_line(&mut answer)?;
+    ensure!(matches!(answer.trim(), "yes" | "y"), "aborted; nothing was deleted");
+    Ok(())
+}
+
+/// Prints progress lines with the elapsed time.
+pub struct Progress {
+    start: Instant,
+}
+
+impl Progress {
+    pub fn start() -> Self {
+        Self { start: Instant::now() }
+    }
+
+    pub fn step(&self, text: impl Display) {
+        line(format_args!("{:>7.2}s  {text}", self.start.elapsed().as_secs_f64()));
+    }
+}
