@@ -74,8 +74,7 @@ enum Command {
     /// Open the web console in a browser, signed in as the kubeconfig's user.
     Console(console::ConsoleArguments),
     /// Explain what is wrong with the cluster or an object, or how a request is routed.
-    #[command(subcommand)]
-    Why(why::WhyCommand),
+    Why(why::WhyArguments),
     /// Collect diagnostics into a single file, without secrets.
     SupportBundle(support::SupportBundleArguments),
     /// Apply the manifests in /etc/kubernetes/addons. Run on a control plane node.
@@ -114,7 +113,7 @@ fn main() -> ExitCode {
         Command::Status => status::status(),
         Command::Reset(arguments) => reset::reset(&arguments),
         Command::Console(arguments) => console::run(&arguments),
-        Command::Why(question) => why::why(question),
+        Command::Why(arguments) => why::why(&arguments),
         Command::SupportBundle(arguments) => support::run(arguments),
         Command::Manifests(command) => manifests::run(&command),
         Command::Ingress(command) => ingress::run(command),

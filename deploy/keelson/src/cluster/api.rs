@@ -1,25 +1,39 @@
-//! A minimal REST client for the cluster's API servers.
+//! The REST client of every command.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow};
-use daemon::http_client::tls_error;
-use daemon::tls::ApiServerVerifier;
-use daemon::tls::insecure::AcceptAnyServerVerifier;
-use hyper::body::Bytes;
-use hyper::{Method, Request};
+use anyhow::{Context, Result, anyhow, ensure};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use daemon::http_client::{ResponseLimits, tls_error};
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::{Bytes, Incoming};
+use hyper::{HeaderMap, Method, Request, Response, Uri};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, PercentEncode, utf8_percent_encode};
 use rustls::CertificateError::{
     Expired, ExpiredContext, NotValidForName, NotValidForNameContext, NotValidYet, NotValidYetContext, UnknownIssuer,
 };
-use rustls::client::WebPkiServerVerifier;
-use rustls::crypto::ring;
+use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::{ClientConfig, RootCertStore};
 use serde_json::Value;
 
-use super::https;
+pub use super::transport::Body;
+use super::transport::{HttpClient, Transport, http_client};
+
+pub const JSON: &str = "application/json";
+/// Short, so that the next server is tried soon.
+const FAILOVER_LIMITS: ResponseLimits = ResponseLimits {
+    time: Duration::from_secs(5),
+    size: 16 << 20,
+};
+/// An admission webhook may take 30 seconds.
+const PINNED_LIMITS: ResponseLimits = ResponseLimits {
+    time: Duration::from_secs(60),
+    size: 32 << 20,
+};
+const WATCH_DURATION: Duration = Duration::from_secs(600);
 
 pub enum ApiCredentials<'a> {
     /// A bearer token.
@@ -34,6 +48,7 @@ pub enum ApiCredentials<'a> {
 pub struct ApiStatusError {
     pub code: u16,
     pub message: String,
+    pub body: Vec<u8>,
 }
 
 /// Whether an error is a 404 response.
@@ -51,74 +66,65 @@ pub fn status_code(error: &anyhow::Error) -> Option<u16> {
     error.downcast_ref::<ApiStatusError>().map(|refusal| refusal.code)
 }
 
-/// A client that tries each server in turn until one responds.
+/// A client that tries each server in turn until one responds. Each request opens a new connection, because `keelson`
+/// restarts daemons between requests.
 #[derive(Clone)]
 pub struct ApiClient {
     servers: Vec<String>,
-    /// Accepts only API servers.
-    tls: Arc<ClientConfig>,
-    /// Accepts any daemon of the cluster.
-    daemon_tls: Arc<ClientConfig>,
-    token: Option<String>,
+    /// The path in the kubeconfig's server URL, as with an authenticating proxy.
+    prefix: String,
+    transport: Arc<Transport>,
+    http: HttpClient,
+    sends_token: bool,
+    pub limits: ResponseLimits,
+    /// The namespace of the kubeconfig's context.
+    pub namespace: String,
 }
 
 impl ApiClient {
     /// `servers` are `host:port` addresses whose certificates are signed by `authority` (PEM).
     pub fn new(servers: Vec<String>, authority: &str, caller: &ApiCredentials<'_>) -> Result<Self> {
-        let mut roots = RootCertStore::empty();
-        for certificate in CertificateDer::pem_slice_iter(authority.as_bytes()) {
-            roots.add(certificate.context("invalid CA certificate")?)?;
-        }
-        let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), ring::default_provider().into());
-        let verifier = verifier.build().context("invalid CA certificate")?;
-        let builder = builder()?.with_webpki_verifier(verifier.clone());
-        let (daemon_tls, token) = match caller {
+        let mut config = kube::Config::new(Uri::default());
+        let roots = CertificateDer::pem_slice_iter(authority.as_bytes()).map(|root| Ok(root?.to_vec()));
+        config.root_cert = Some(roots.collect::<Result<_>>().context("invalid CA certificate")?);
+        match *caller {
             ApiCredentials::Certificate(certificate, key) => {
-                let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(certificate.as_bytes()).collect();
-                let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).context("invalid client key")?;
-                let chain = chain.context("invalid client certificate")?;
-                (builder.with_client_auth_cert(chain, key)?, None)
+                config.auth_info.client_certificate_data = Some(STANDARD.encode(certificate));
+                config.auth_info.client_key_data = Some(STANDARD.encode(key).into());
             }
-            ApiCredentials::Token(token) => (builder.with_no_client_auth(), Some((*token).to_owned())),
-        };
-        let mut tls = daemon_tls.clone();
-        tls.dangerous()
-            .set_certificate_verifier(Arc::new(ApiServerVerifier(verifier)));
+            ApiCredentials::Token(token) => config.auth_info.token = Some(token.into()),
+        }
+        Self::from_config(servers, config)
+    }
+
+    /// A client without credentials that skips certificate verification. The caller must verify the responses.
+    pub fn unverified(server: &str) -> Result<Self> {
+        let mut config = kube::Config::new(Uri::default());
+        config.accept_invalid_certs = true;
+        Self::from_config(vec![server.to_owned()], config)
+    }
+
+    /// Uses the current context of a kubeconfig.
+    pub fn from_kubeconfig(path: &Path) -> Result<Self> {
+        super::kubeconfig::load(&[path.to_owned()], None)
+    }
+
+    pub(super) fn from_config(servers: Vec<String>, mut config: kube::Config) -> Result<Self> {
+        if config.accept_invalid_certs {
+            // kube would load the system's CAs, and fail on a host that has none.
+            config.root_cert = Some(Vec::new());
+        }
+        let transport = Transport::new(config.clone())?;
         Ok(Self {
             servers,
-            tls: Arc::new(tls),
-            daemon_tls: Arc::new(daemon_tls),
-            token,
-        })
-    }
-
-    /// A client that skips certificate verification. Responses are untrusted, and no credentials are sent.
-    pub fn unverified(server: &str) -> Result<Self> {
-        // The caller checks the response against a fingerprint obtained out of band.
-        let verifier = AcceptAnyServerVerifier::verifier();
-        let builder = builder()?.dangerous().with_custom_certificate_verifier(verifier);
-        let tls = Arc::new(builder.with_no_client_auth());
-        Ok(Self {
-            servers: vec![server.to_owned()],
-            daemon_tls: tls.clone(),
-            tls,
-            token: None,
-        })
-    }
-
-    /// Uses the cluster and user of a kubeconfig.
-    pub fn from_kubeconfig(path: &Path) -> Result<Self> {
-        Self::from_kubeconfigs(&[path.to_owned()])
-    }
-
-    /// Uses the merge of several kubeconfigs.
-    pub fn from_kubeconfigs(paths: &[PathBuf]) -> Result<Self> {
-        let target = client::kubeconfig::read_all(paths)?;
-        Ok(Self {
-            servers: target.servers,
-            tls: target.tls.api_server_config(&["http/1.1"])?,
-            daemon_tls: target.tls.config(&["http/1.1"])?,
-            token: None,
+            prefix: config.cluster_url.path().trim_end_matches('/').to_owned(),
+            http: http_client(&transport.api_servers, 0),
+            transport: Arc::new(transport),
+            sends_token: true,
+            limits: FAILOVER_LIMITS,
+            namespace: Some(config.default_namespace)
+                .filter(|name| !name.is_empty())
+                .unwrap_or("default".into()),
         })
     }
 
@@ -126,14 +132,8 @@ impl ApiClient {
         &self.servers
     }
 
-    /// The TLS configuration, for calling other daemons as the same user.
-    pub fn daemon_tls(&self) -> &Arc<ClientConfig> {
-        &self.daemon_tls
-    }
-
-    /// The TLS configuration for API servers.
-    pub fn tls(&self) -> &Arc<ClientConfig> {
-        &self.tls
+    pub fn has_certificate(&self) -> bool {
+        self.transport.has_certificate
     }
 
     /// Uses the administrator credentials in `directory`.
@@ -155,12 +155,33 @@ impl ApiClient {
         )
     }
 
-    /// The same credentials for a single server, which may be any daemon.
+    /// The same certificate for a single server, which may be any daemon. It gets no token, which a compromised node
+    /// could use itself.
     pub fn at_daemon(&self, server: impl ToString) -> Self {
         Self {
-            tls: self.daemon_tls.clone(),
+            http: http_client(&self.transport.daemons, 0),
+            sends_token: false,
+            prefix: String::new(),
             ..self.at(server)
         }
+    }
+
+    /// A client for many or slow requests. It stays connected to the first server that serves `probe_path`.
+    pub async fn pinned(&self, probe_path: &str) -> Result<Self> {
+        let mut last = anyhow!("no API server address is configured");
+        for server in self.servers.iter().map(|server| self.at(server)) {
+            match server.read(probe_path).await {
+                Ok(_) => {
+                    return Ok(Self {
+                        http: http_client(&self.transport.api_servers, 8),
+                        limits: PINNED_LIMITS,
+                        ..server
+                    });
+                }
+                Err(error) => last = error,
+            }
+        }
+        Err(last)
     }
 
     /// The same credentials for a single API server.
@@ -175,12 +196,17 @@ impl ApiClient {
         self.call(Method::GET, path, None).await
     }
 
+    /// An object, or null if it does not exist.
+    pub async fn get_optional(&self, path: &str) -> Result<Value> {
+        match self.get(path).await {
+            Err(error) if is_not_found(&error) => Ok(Value::Null),
+            response => response,
+        }
+    }
+
     /// The items of a collection, read in pages because the size of a response is limited.
     pub async fn list(&self, path: &str, label_selector: &str) -> Result<Vec<Value>> {
-        let first_page = format!(
-            "{path}?limit=500&labelSelector={}",
-            https::percent_encode(label_selector)
-        );
+        let first_page = format!("{path}?limit=500&labelSelector={}", percent_encode(label_selector));
         let mut page = self.get(&first_page).await?;
         let mut items = Vec::new();
         loop {
@@ -191,14 +217,14 @@ impl ApiClient {
                 return Ok(items);
             };
             page = self
-                .get(&format!("{first_page}&continue={}", https::percent_encode(token)))
+                .get(&format!("{first_page}&continue={}", percent_encode(token)))
                 .await?;
         }
     }
 
     /// Gets a raw response body.
     pub async fn read(&self, path: &str) -> Result<Bytes> {
-        self.send(Method::GET, path, None).await
+        self.send(Method::GET, path, &[("accept", JSON)], None).await
     }
 
     /// Creates an object in the collection `path`.
@@ -211,6 +237,18 @@ impl ApiClient {
         self.call(Method::PATCH, path, Some(patch)).await
     }
 
+    /// Applies a merge patch, creating the object if necessary.
+    pub async fn upsert(&self, collection: &str, name: &str, mut patch: Value) -> Result<()> {
+        let path = format!("{collection}/{name}");
+        let mut written = self.patch(&path, &patch).await;
+        if written.as_ref().is_err_and(is_not_found) {
+            patch["metadata"]["name"] = name.into();
+            daemon::config::remove_nulls(&mut patch);
+            written = self.create(collection, &patch).await;
+        }
+        written.map(drop).with_context(|| format!("cannot write {path}"))
+    }
+
     /// Deletes an object and returns whether it existed.
     pub async fn delete(&self, path: &str) -> Result<bool> {
         match self.call(Method::DELETE, path, None).await {
@@ -220,40 +258,144 @@ impl ApiClient {
     }
 
     async fn call(&self, method: Method, path: &str, object: Option<&Value>) -> Result<Value> {
-        let answer = self.send(method, path, object).await?;
-        serde_json::from_slice(&answer).with_context(|| format!("{path}: the response is not valid JSON"))
+        let content_type = if method == Method::PATCH {
+            "application/merge-patch+json"
+        } else {
+            JSON
+        };
+        let body = self
+            .send(
+                method,
+                path,
+                &[("accept", JSON), ("content-type", content_type)],
+                object,
+            )
+            .await?;
+        serde_json::from_slice(&body).with_context(|| format!("{path}: the response is not valid JSON"))
     }
 
-    async fn send(&self, method: Method, path: &str, object: Option<&Value>) -> Result<Bytes> {
+    /// Returns the body of a successful response.
+    pub async fn send(
+        &self,
+        method: Method,
+        path: &str,
+        headers: &[(&'static str, &str)],
+        object: Option<&Value>,
+    ) -> Result<Bytes> {
+        // Outside the time limit, because an exec plugin may wait for its user.
+        let mut all_headers = self.credential_headers().await?;
+        for (name, value) in headers {
+            all_headers.insert(*name, value.parse()?);
+        }
+        let content = Bytes::from(object.map(Value::to_string).unwrap_or_default());
+        self.on_any_server(|server| {
+            self.with_timeout(async {
+                let request = Request::builder()
+                    .method(&method)
+                    .uri(path)
+                    .body(full_body(content.clone()))?;
+                self.read_body(self.start(server, request, &all_headers).await?).await
+            })
+        })
+        .await
+    }
+
+    /// Reports the current objects as `ADDED` events, and then each change, until the server ends the watch.
+    pub async fn watch(&self, path_and_query: &str, mut on_event: impl FnMut(Value)) -> Result<()> {
+        let path = format!(
+            "{path_and_query}&watch=true&timeoutSeconds={}",
+            WATCH_DURATION.as_secs()
+        );
+        let headers = self.credential_headers().await?;
+        let open = async |server| {
+            let response = self
+                .start(server, Request::get(&path).body(Body::default())?, &headers)
+                .await?;
+            ensure!(
+                response.status().is_success(),
+                status_error(response.status().as_u16(), b"cannot watch")
+            );
+            Ok(response.into_body())
+        };
+        let mut body = self.on_any_server(|server| self.with_timeout(open(server))).await?;
+        let mut pending = Vec::new();
+        while let Some(frame) = tokio::time::timeout(WATCH_DURATION + self.limits.time, body.frame()).await? {
+            pending.extend(frame?.into_data().unwrap_or_default());
+            ensure!(pending.len() <= self.limits.size, "{path}: an event is too large");
+            while let Some(end) = pending.iter().position(|byte| *byte == b'\n') {
+                on_event(serde_json::from_slice(pending.drain(..=end).as_slice())?);
+            }
+        }
+        Ok(())
+    }
+
+    /// Proxies a request as this client's user. Its body can be sent only once, so the server is chosen beforehand.
+    pub async fn forward(&self, mut request: Request<Body>) -> Result<Response<Incoming>> {
+        let connect = |server| self.with_timeout(async move { Ok((server, self.transport.connect(server).await?)) });
+        let (server, mut sender) = self.on_any_server(connect).await?;
+        *request.uri_mut() = format!("{}{}", self.prefix, request.uri()).parse()?;
+        request.headers_mut().insert(hyper::header::HOST, server.parse()?);
+        request.headers_mut().extend(self.credential_headers().await?);
+        Ok(sender.send_request(request).await?)
+    }
+
+    async fn credential_headers(&self) -> Result<HeaderMap> {
+        if self.sends_token {
+            self.transport.credential_headers().await
+        } else {
+            Ok(HeaderMap::new())
+        }
+    }
+
+    async fn start(&self, server: &str, mut request: Request<Body>, headers: &HeaderMap) -> Result<Response<Incoming>> {
+        *request.uri_mut() = format!("https://{server}{}{}", self.prefix, request.uri()).parse()?;
+        request.headers_mut().extend(headers.clone());
+        Ok(self.http.request(request).await?)
+    }
+
+    async fn read_body(&self, response: Response<Incoming>) -> Result<Bytes> {
+        let status = response.status();
+        let body = Limited::new(response.into_body(), self.limits.size).collect().await;
+        let body = body
+            .map_err(|error| anyhow!("cannot read the response: {error}"))?
+            .to_bytes();
+        ensure!(status.is_success(), status_error(status.as_u16(), &body));
+        Ok(body)
+    }
+
+    async fn with_timeout<T>(&self, exchange: impl Future<Output = Result<T>>) -> Result<T> {
+        let outcome = tokio::time::timeout(self.limits.time, exchange).await;
+        outcome.unwrap_or_else(|_| Err(anyhow!("no response within {:?}", self.limits.time)))
+    }
+
+    /// Moves on from a server that does not respond, or responds with 503.
+    async fn on_any_server<'a, T, F: Future<Output = Result<T>>>(
+        &'a self,
+        attempt: impl Fn(&'a str) -> F,
+    ) -> Result<T> {
         let mut last = anyhow!("no API server address is configured");
         for server in &self.servers {
-            let content = match method {
-                Method::PATCH => "application/merge-patch+json",
-                _ => "application/json",
-            };
-            let mut request = Request::builder()
-                .method(&method)
-                .uri(path)
-                .header("accept", "application/json")
-                .header("content-type", content);
-            if let Some(token) = &self.token {
-                request = request.header("authorization", format!("Bearer {token}"));
-            }
-            let body = object.map(Value::to_string).unwrap_or_default();
-            last = match https::send(&self.tls, server, request.body(body.into())?).await {
-                Ok((status, body)) if status.is_success() => return Ok(body),
-                Ok((status, body)) => status_error(status.as_u16(), &body).into(),
-                Err(error) => {
-                    let remedy = certificate_advice(&error);
-                    error.context(format!("request to {server} failed{remedy}"))
+            last = match attempt(server).await {
+                Err(error) if status_code(&error) == Some(503) => error,
+                Err(error) if status_code(&error).is_none() => {
+                    let advice = certificate_advice(&error);
+                    error.context(format!("request to {server} failed{advice}"))
                 }
+                outcome => return outcome,
             };
-            if !matches!(status_code(&last), None | Some(503)) {
-                break;
-            }
         }
         Err(last)
     }
+}
+
+pub fn full_body(content: impl Into<Bytes>) -> Body {
+    Full::new(content.into()).map_err(|never| match never {}).boxed()
+}
+
+/// Encodes a path segment or query value, leaving only the unreserved characters of RFC 3986.
+pub fn percent_encode(text: &str) -> PercentEncode<'_> {
+    const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+    utf8_percent_encode(text, RESERVED)
 }
 
 /// Advice for a server certificate that fails verification.
@@ -275,18 +417,14 @@ fn certificate_advice(error: &anyhow::Error) -> &'static str {
 }
 
 /// Uses the message of a `Status` response, or else the body.
-pub fn status_error(code: u16, body: &[u8]) -> ApiStatusError {
+fn status_error(code: u16, body: &[u8]) -> ApiStatusError {
     let status: Value = serde_json::from_slice(body).unwrap_or_default();
     let message = status["message"].as_str().map(str::to_owned);
     ApiStatusError {
         code,
+        body: body.to_vec(),
         message: message.unwrap_or_else(|| format!("{code}: {}", String::from_utf8_lossy(body).trim())),
     }
-}
-
-fn builder() -> Result<rustls::ConfigBuilder<ClientConfig, rustls::WantsVerifier>> {
-    let provider = Arc::new(ring::default_provider());
-    Ok(ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?)
 }
 
 #[cfg(test)]

@@ -1,9 +1,9 @@
 //! The API objects that follow the configuration: ConfigMaps, default objects, and the labels and taints of Nodes.
 
-use anyhow::{Context, Result};
-use serde_json::{Map, Value, json};
+use anyhow::Result;
+use serde_json::{Map, json};
 
-use super::api::{ApiClient, is_not_found};
+use super::api::ApiClient;
 use super::load_balancing::{API_KEY, SERVICES_KEY};
 use crate::config::nodes::NodeSettings;
 use crate::config::{ACME_KEYS, ClusterConfig};
@@ -13,30 +13,10 @@ const CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
 /// Marks a Node that has received its labels, so that new ones can be listed cheaply.
 const LABELED: &str = "keelson.dev/labeled";
 
-/// An object, or null if it does not exist.
-pub async fn get_optional(api: &ApiClient, path: &str) -> Result<Value> {
-    match api.get(path).await {
-        Err(error) if is_not_found(&error) => Ok(Value::Null),
-        answer => answer,
-    }
-}
-
-/// Applies a merge patch, creating the object if necessary.
-pub async fn upsert(api: &ApiClient, collection: &str, name: &str, mut patch: Value) -> Result<()> {
-    let path = format!("{collection}/{name}");
-    let mut written = api.patch(&path, &patch).await;
-    if written.as_ref().is_err_and(is_not_found) {
-        patch["metadata"]["name"] = name.into();
-        daemon::config::remove_nulls(&mut patch);
-        written = api.create(collection, &patch).await;
-    }
-    written.map(drop).with_context(|| format!("cannot write {path}"))
-}
-
 /// `config` with the present contents of the ConfigMaps, which can also be edited directly.
 pub async fn with_config_maps(api: &ApiClient, config: &ClusterConfig) -> Result<ClusterConfig> {
     let mut live = config.clone();
-    let addresses = get_optional(api, &format!("{CONFIG_MAPS}/load-balancing")).await?;
+    let addresses = api.get_optional(&format!("{CONFIG_MAPS}/load-balancing")).await?;
     let text = |key: &str| addresses["data"][key].as_str().unwrap_or_default().trim();
     live.api.virtual_address = text(API_KEY).parse().ok();
     if config.components.load_balancer {
@@ -46,7 +26,7 @@ pub async fn with_config_maps(api: &ApiClient, config: &ClusterConfig) -> Result
             .map(String::from)
             .collect();
     }
-    let acme = get_optional(api, &format!("{CONFIG_MAPS}/acme")).await?;
+    let acme = api.get_optional(&format!("{CONFIG_MAPS}/acme")).await?;
     let values = ACME_KEYS
         .iter()
         .filter_map(|(key, name)| Some((key.to_string(), acme["data"][name].as_str()?.to_owned())));
@@ -77,13 +57,13 @@ pub async fn update(api: &ApiClient, old: &ClusterConfig, new: &ClusterConfig) -
         (SERVICES_KEY, pools(old), pools(new)),
     ] {
         if !old.is_null() || !new.is_null() {
-            upsert(api, CONFIG_MAPS, "load-balancing", json!({"data": {key: new}})).await?;
+            api.upsert(CONFIG_MAPS, "load-balancing", json!({"data": {key: new}}))
+                .await?;
         }
     }
     if old.api.extra_names != new.api.extra_names {
         // Keeps nodes from getting a serving certificate for one of these names.
-        upsert(
-            api,
+        api.upsert(
             CONFIG_MAPS,
             "api-names",
             json!({"data": {"names": new.api.extra_names.join(",")}}),
@@ -92,7 +72,7 @@ pub async fn update(api: &ApiClient, old: &ClusterConfig, new: &ClusterConfig) -
     }
     if let Some(acme) = &new.acme {
         let data = Map::from_iter(ACME_KEYS.map(|(key, name)| (name.to_owned(), json!(acme.get(key)))));
-        upsert(api, CONFIG_MAPS, "acme", json!({"data": data})).await?;
+        api.upsert(CONFIG_MAPS, "acme", json!({"data": data})).await?;
     } else if old.acme.is_some() {
         api.delete(&format!("{CONFIG_MAPS}/acme")).await?;
     }
@@ -118,7 +98,7 @@ pub async fn update(api: &ApiClient, old: &ClusterConfig, new: &ClusterConfig) -
 /// Also removes the API server's record of having created the class, so that it can be turned on again.
 async fn remove_class(api: &ApiClient, path: &str, mark: &str) -> Result<()> {
     let path = format!("/apis/{path}");
-    let class = get_optional(api, &path).await?;
+    let class = api.get_optional(&path).await?;
     if class["provisioner"]
         .as_str()
         .is_none_or(|provisioner| provisioner.starts_with("keelson.dev/"))
@@ -131,7 +111,7 @@ async fn remove_class(api: &ApiClient, path: &str, mark: &str) -> Result<()> {
 
 async fn update_dns_service(api: &ApiClient, config: &ClusterConfig) -> Result<()> {
     let path = format!("{KUBE_SYSTEM}/services/kube-dns");
-    let service = get_optional(api, &path).await?;
+    let service = api.get_optional(&path).await?;
     // With a selector, the Service belongs to another DNS server.
     if service.is_null() || service["spec"]["selector"].is_object() {
         return Ok(());
@@ -151,7 +131,7 @@ pub async fn update_node(api: &ApiClient, name: &str, old: &NodeSettings, new: &
         return Ok(());
     }
     let path = format!("/api/v1/nodes/{name}");
-    let node = get_optional(api, &path).await?;
+    let node = api.get_optional(&path).await?;
     if !node.is_null() {
         api.patch(&path, &new.patch(old, &node)).await?;
     }

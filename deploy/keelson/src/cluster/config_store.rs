@@ -14,7 +14,6 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use super::api::{ApiClient, status_code};
-use super::config_objects::{get_optional, upsert};
 use crate::config::ClusterConfig;
 use crate::config::schema::strings;
 
@@ -115,7 +114,7 @@ impl StoredConfig {
     pub async fn read(api: &ApiClient) -> Result<Option<Self>> {
         let mut digests = approved_digests(api).await?;
         while !digests.is_empty() {
-            let secret = get_optional(api, &format!("{SECRETS}/{SECRET}")).await?;
+            let secret = api.get_optional(&format!("{SECRETS}/{SECRET}")).await?;
             let bytes = STANDARD.decode(secret["data"]["state"].as_str().unwrap_or_default())?;
             if digests.contains(&digest(&bytes)) {
                 let stored = serde_json::from_slice(&bytes)
@@ -147,7 +146,8 @@ impl StoredConfig {
         let both = &self.digests | &new;
         let expected = [&self.digests, &both, &new];
         approve(api, &expected, &both).await?;
-        upsert(api, SECRETS, SECRET, json!({"data": {"state": STANDARD.encode(bytes)}})).await?;
+        api.upsert(SECRETS, SECRET, json!({"data": {"state": STANDARD.encode(bytes)}}))
+            .await?;
         approve(api, &expected, &new).await?;
         self.digests = new;
         Ok(())
@@ -156,11 +156,10 @@ impl StoredConfig {
 
 async fn approve(api: &ApiClient, expected: &[&BTreeSet<String>], digests: &BTreeSet<String>) -> Result<()> {
     let roles = format!("{RBAC}/clusterroles");
-    let role = get_optional(api, &format!("{roles}/{ROLE}")).await?;
+    let role = api.get_optional(&format!("{roles}/{ROLE}")).await?;
     ensure!(expected.contains(&&digests_in(&role)), ConcurrentChange);
     let metadata = json!({"resourceVersion": role["metadata"]["resourceVersion"]});
-    upsert(
-        api,
+    api.upsert(
         &roles,
         ROLE,
         json!({"metadata": metadata, "rules": [approval_rule(digests)]}),
@@ -177,12 +176,13 @@ pub async fn grant_nodes(api: &ApiClient) -> Result<()> {
     ] {
         let stem = format!("{RBAC}{scope}/{}", kind.to_lowercase());
         let rule = json!({"apiGroups": [group], "resources": [resource], "resourceNames": [name], "verbs": ["get"]});
-        upsert(api, &format!("{stem}s"), &reader, json!({"rules": [rule]})).await?;
+        api.upsert(&format!("{stem}s"), &reader, json!({"rules": [rule]}))
+            .await?;
         let binding = json!({
             "roleRef": {"apiGroup": RBAC_GROUP, "kind": kind, "name": reader},
             "subjects": [{"apiGroup": RBAC_GROUP, "kind": "Group", "name": "system:nodes"}],
         });
-        upsert(api, &format!("{stem}bindings"), &reader, binding).await?;
+        api.upsert(&format!("{stem}bindings"), &reader, binding).await?;
     }
     Ok(())
 }

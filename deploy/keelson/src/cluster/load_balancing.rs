@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use serde_json::json;
 
 use super::api::{self, ApiClient};
@@ -16,26 +16,8 @@ pub const SERVICES_KEY: &str = "services";
 
 /// Sets one key, leaving the others unchanged.
 pub async fn set(api: &ApiClient, key: &str, addresses: &str) -> Result<()> {
-    let data = json!({ key: addresses });
-    let patched = api
-        .patch(
-            &format!("{CONFIG_MAPS_PATH}/{CONFIG_MAP_NAME}"),
-            &json!({ "data": data }),
-        )
-        .await;
-    let written = match patched {
-        Err(error) if api::is_not_found(&error) => {
-            api.create(
-                CONFIG_MAPS_PATH,
-                &json!({ "metadata": { "name": CONFIG_MAP_NAME }, "data": data }),
-            )
-            .await
-        }
-        answer => answer,
-    };
-    written
-        .map(drop)
-        .context("cannot write the ConfigMap kube-system/load-balancing")
+    api.upsert(CONFIG_MAPS_PATH, CONFIG_MAP_NAME, json!({"data": {key: addresses}}))
+        .await
 }
 
 /// The API's virtual IP, if any.

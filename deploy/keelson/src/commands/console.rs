@@ -1,12 +1,11 @@
 //! `keelson console`: opens the web console in a browser as a kubeconfig's user.
 //!
 //! Browsers support neither kubeconfigs nor the cluster's CA, so this command listens on loopback and proxies requests
-//! with the kubeconfig's certificate. Only the browser that opened the printed one-time link may use it; other users of
+//! with the kubeconfig's credentials. Only the browser that opened the printed one-time link may use it; other users of
 //! the host and other sites may not.
 
 use std::io::IsTerminal;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,22 +13,18 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use bytes::Bytes;
-use http_body_util::combinators::BoxBody;
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderValue};
 use hyper::service::service_fn;
 use hyper::{HeaderMap, Method, Request, Response, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
 use nix::sys::signal::{SigSet, Signal};
-use rustls::ClientConfig;
-use rustls::pki_types::ServerName;
 use serde_json::json;
-use tokio::net::{TcpListener, TcpStream};
-use tokio_rustls::TlsConnector;
+use tokio::net::TcpListener;
 
-use super::why;
+use crate::cluster::api::{ApiClient, Body, full_body};
+use crate::cluster::kubeconfig::KubeconfigFlags;
 use crate::system::{host, output};
 
 /// The subprotocol prefix that carries a WebSocket's bearer token.
@@ -38,15 +33,13 @@ const BEARER_PROTOCOL_PREFIX: &str = "base64url.bearer.authorization.k8s.io.";
 const ACCEPT_PARAMETER: &str = "x-accept";
 /// Proxied pod pages have unguessable URLs and are cross-origin to the console itself.
 const POD_PAGES_PREFIX: &str = "/console/page/";
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const BROWSER_START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Open the web console in a browser, signed in as the kubeconfig's user.
 #[derive(clap::Args)]
 pub struct ConsoleArguments {
-    /// Kubeconfig to use [default: the same as kubectl].
-    #[arg(long, value_name = "FILE")]
-    kubeconfig: Option<PathBuf>,
+    #[command(flatten)]
+    kubeconfig: KubeconfigFlags,
     /// Loopback port to listen on [default: any free port].
     #[arg(long, default_value_t = 0, value_name = "PORT", hide_default_value = true)]
     port: u16,
@@ -54,8 +47,6 @@ pub struct ConsoleArguments {
     #[arg(long)]
     no_browser: bool,
 }
-
-type Body = BoxBody<Bytes, hyper::Error>;
 
 /// The proxy between a browser and the API servers.
 struct ConsoleProxy {
@@ -65,16 +56,11 @@ struct ConsoleProxy {
     token: String,
     /// The allowed `Host` values, `127.0.0.1:port` and `localhost:port`. Any other indicates DNS rebinding.
     names: [String; 2],
-    servers: Vec<String>,
-    tls: Arc<ClientConfig>,
+    api: ApiClient,
 }
 
 pub fn run(arguments: &ConsoleArguments) -> Result<()> {
-    let paths = match &arguments.kubeconfig {
-        Some(path) => vec![path.clone()],
-        None => why::default_kubeconfigs(),
-    };
-    let target = client::kubeconfig::read_all(&paths)?;
+    let api = arguments.kubeconfig.client()?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
@@ -85,19 +71,18 @@ pub fn run(arguments: &ConsoleArguments) -> Result<()> {
             .await
             .with_context(|| format!("cannot listen on {address}"))?;
         let port = listener.local_addr()?.port();
-        let door = Arc::new(ConsoleProxy {
+        let proxy = Arc::new(ConsoleProxy {
             code: std::sync::Mutex::default(),
             token: random_token()?,
             names: ["127.0.0.1", "localhost"].map(|name| format!("{name}:{port}")),
-            servers: target.servers,
-            tls: target.tls.api_server_config(&["http/1.1"])?,
+            api,
         });
-        let link = door.new_link()?;
+        let link = proxy.new_link()?;
         output::line(&link);
         output::line("the link can be used once; press Ctrl+C to stop the console");
         if std::io::stdin().is_terminal() {
             output::line("press Enter for a new link");
-            let proxy = door.clone();
+            let proxy = proxy.clone();
             std::thread::spawn(move || print_links(&proxy));
         }
         if !arguments.no_browser
@@ -107,7 +92,7 @@ pub fn run(arguments: &ConsoleArguments) -> Result<()> {
                 "cannot start a browser ({error:#}); open the link yourself"
             ));
         }
-        serve(listener, door).await
+        serve(listener, proxy).await
     })
 }
 
@@ -164,14 +149,14 @@ fn open_browser(link: &str) -> Result<()> {
     Ok(())
 }
 
-async fn serve(listener: TcpListener, door: Arc<ConsoleProxy>) -> Result<()> {
+async fn serve(listener: TcpListener, proxy: Arc<ConsoleProxy>) -> Result<()> {
     loop {
         let (stream, _) = listener.accept().await?;
-        let door = door.clone();
+        let proxy = proxy.clone();
         daemon::spawn(async move {
             let service = service_fn(move |request| {
-                let door = door.clone();
-                async move { Ok::<_, hyper::Error>(door.handle(request).await) }
+                let proxy = proxy.clone();
+                async move { Ok::<_, hyper::Error>(proxy.handle(request).await) }
             });
             let connection = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service);
             // A browser disconnect is not an error.
@@ -244,7 +229,7 @@ impl ConsoleProxy {
             return error_response(StatusCode::FORBIDDEN, "this link is invalid or has already been used");
         }
         *code = None;
-        let mut response = Response::new(text(&json!({ "token": self.token }).to_string()));
+        let mut response = Response::new(full_body(json!({ "token": self.token }).to_string()));
         let kind = HeaderValue::from_static("application/json");
         response.headers_mut().insert(header::CONTENT_TYPE, kind);
         response
@@ -252,14 +237,10 @@ impl ConsoleProxy {
 
     /// Forwards the request to an API server as the kubeconfig's user.
     async fn forward(&self, mut request: Request<Incoming>) -> Result<Response<Body>> {
-        let (server, stream) = self.connect().await?;
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-        daemon::spawn(connection.with_upgrades());
         let is_page = request.uri().path().starts_with(POD_PAGES_PREFIX);
         let (uri, accept) = extract_accept(request.uri())?;
         *request.uri_mut() = uri;
         let headers = request.headers_mut();
-        headers.insert(header::HOST, server.parse()?);
         if let Some(accept) = accept {
             headers.insert(header::ACCEPT, accept);
         }
@@ -279,7 +260,7 @@ impl ConsoleProxy {
         let browser = headers
             .contains_key(header::UPGRADE)
             .then(|| hyper::upgrade::on(&mut request));
-        let mut response = sender.send_request(request).await?;
+        let mut response = self.api.forward(request.map(BodyExt::boxed)).await?;
         if let (StatusCode::SWITCHING_PROTOCOLS, Some(browser)) = (response.status(), browser) {
             let server = hyper::upgrade::on(&mut response);
             daemon::spawn(async move {
@@ -291,26 +272,6 @@ impl ConsoleProxy {
             });
         }
         Ok(response.map(BodyExt::boxed))
-    }
-
-    /// Connects to the first reachable API server.
-    async fn connect(&self) -> Result<(String, tokio_rustls::client::TlsStream<TcpStream>)> {
-        let mut last = anyhow::anyhow!("the kubeconfig names no API server");
-        for server in &self.servers {
-            let host = server.rsplit_once(':').map_or(server.as_str(), |(host, _)| host);
-            let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())?;
-            let connected = async {
-                let stream = TcpStream::connect(server).await?;
-                stream.set_nodelay(true)?;
-                TlsConnector::from(self.tls.clone()).connect(name, stream).await
-            };
-            match tokio::time::timeout(CONNECT_TIMEOUT, connected).await {
-                Ok(Ok(stream)) => return Ok((server.clone(), stream)),
-                Ok(Err(error)) => last = anyhow::Error::new(error).context(format!("cannot connect to {server}")),
-                Err(_) => last = anyhow::anyhow!("timed out connecting to {server}"),
-            }
-        }
-        Err(last)
     }
 }
 
@@ -383,17 +344,11 @@ fn strip_token_protocol(headers: &mut HeaderMap) -> Result<()> {
     Ok(())
 }
 
-fn text(content: &str) -> Body {
-    Full::new(Bytes::from(content.to_owned()))
-        .map_err(|never| match never {})
-        .boxed()
-}
-
 /// An error response in the API's `Status` format, which the page displays.
 fn error_response(code: StatusCode, message: &str) -> Response<Body> {
     let status =
         json!({"kind": "Status", "apiVersion": "v1", "status": "Failure", "message": message, "code": code.as_u16()});
-    let mut response = Response::new(text(&status.to_string()));
+    let mut response = Response::new(full_body(status.to_string()));
     *response.status_mut() = code;
     response
 }
@@ -403,19 +358,11 @@ mod tests {
     use super::*;
 
     fn proxy() -> ConsoleProxy {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let tls = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .expect("versions");
         ConsoleProxy {
             code: std::sync::Mutex::new(Some("code".into())),
             token: "token".into(),
             names: ["127.0.0.1:8".into(), "localhost:8".into()],
-            servers: Vec::new(),
-            tls: Arc::new(
-                tls.with_root_certificates(rustls::RootCertStore::empty())
-                    .with_no_client_auth(),
-            ),
+            api: ApiClient::unverified("127.0.0.1:1").expect("a client"),
         }
     }
 

@@ -11,8 +11,9 @@ use hostnames::{HoldContext, HostClaim, HostLedger, HostOwners, HostPolicy, Owne
 use nginx::check::{self, Finding, Verdict};
 use serde_json::Value;
 
-use super::why;
 use crate::cluster::api::{ApiClient, is_not_found};
+use crate::cluster::kubeconfig::KubeconfigFlags;
+use crate::system::block_on;
 use crate::system::output;
 
 /// Migrate Ingresses written for ingress-nginx.
@@ -25,9 +26,8 @@ pub enum IngressCommand {
         /// Write equivalent Gateways and HTTPRoutes to this file.
         #[arg(long, value_name = "FILE")]
         routes: Option<PathBuf>,
-        /// Kubeconfig to use [default: the same as kubectl, or else this control plane node's admin kubeconfig].
-        #[arg(long, value_name = "FILE")]
-        kubeconfig: Option<PathBuf>,
+        #[command(flatten)]
+        kubeconfig: KubeconfigFlags,
     },
 }
 
@@ -41,12 +41,10 @@ pub fn run(command: IngressCommand) -> Result<()> {
     let mut related = Vec::new();
     let all = match files.as_slice() {
         [] => {
-            let paths = kubeconfig.map_or_else(why::default_kubeconfigs, |path| vec![path]);
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            let api = ApiClient::from_kubeconfigs(&paths)?;
-            let list = runtime.block_on(api.get("/apis/networking.k8s.io/v1/ingresses"))?;
+            let api = kubeconfig.client()?;
+            let list = block_on(api.get("/apis/networking.k8s.io/v1/ingresses"))??;
             let all = objects(list);
-            related = runtime.block_on(fetch_related(&api, &all));
+            related = block_on(fetch_related(&api, &all))?;
             all
         }
         files => {

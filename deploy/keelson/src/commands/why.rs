@@ -4,17 +4,16 @@
 
 mod problems;
 
-use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::net::{IpAddr, SocketAddr};
 
-use anyhow::{Context, Result, anyhow, bail};
-use hyper::{Request, StatusCode};
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use hyper::Method;
 use serde_json::Value;
 
-use crate::cluster::api::ApiClient;
-use crate::cluster::{https, nodes};
-use crate::node::ADMIN_KUBECONFIG;
-use crate::system::output;
+use crate::cluster::api::{ApiClient, percent_encode, status_code};
+use crate::cluster::kubeconfig::KubeconfigFlags;
+use crate::cluster::nodes;
+use crate::system::{block_on, output};
 
 const SCHEDULER_PORT: u16 = 10259;
 const GATEWAY_ADMIN_PORT: u16 = 10254;
@@ -24,12 +23,31 @@ const MAX_EVENTS: usize = 5;
 pub struct ObjectArguments {
     /// Name of the object.
     name: String,
-    /// Namespace of the object.
-    #[arg(long, short, default_value = "default")]
-    namespace: String,
-    /// Kubeconfig to use [default: the same as kubectl, or else this control plane node's admin kubeconfig].
-    #[arg(long, value_name = "FILE")]
-    kubeconfig: Option<PathBuf>,
+    /// Namespace of the object [default: that of the kubeconfig's context].
+    #[arg(long, short)]
+    namespace: Option<String>,
+}
+
+impl ObjectArguments {
+    /// The namespace and the name, which are safe to use in a path.
+    fn key<'a>(&'a self, api: &'a ApiClient) -> Result<[&'a str; 2]> {
+        let key = [self.namespace.as_deref().unwrap_or(&api.namespace), &self.name];
+        for name in key {
+            ensure!(
+                !name.is_empty() && diagnosis::is_plain_name(name),
+                "invalid name {name:?}"
+            );
+        }
+        Ok(key)
+    }
+}
+
+#[derive(clap::Args)]
+pub struct WhyArguments {
+    #[command(flatten)]
+    kubeconfig: KubeconfigFlags,
+    #[command(subcommand)]
+    question: WhyCommand,
 }
 
 /// Explain what is wrong with the cluster or an object, or how a request is routed.
@@ -40,9 +58,6 @@ pub enum WhyCommand {
         /// Check only this namespace.
         #[arg(long, short)]
         namespace: Option<String>,
-        /// Kubeconfig to use [default: the same as kubectl, or else this control plane node's admin kubeconfig].
-        #[arg(long, value_name = "FILE")]
-        kubeconfig: Option<PathBuf>,
     },
     /// List the problems that affect a Deployment.
     #[command(name = "deployment", alias = "deploy")]
@@ -63,96 +78,48 @@ pub enum WhyCommand {
     #[command(name = "pvc", alias = "persistentvolumeclaim")]
     PersistentVolumeClaim(ObjectArguments),
     /// Explain which nodes reject a pod, why, and what would help; or why its containers are not running.
-    Pod {
-        /// Name of the pod.
-        name: String,
-        /// Namespace of the pod.
-        #[arg(long, short, default_value = "default")]
-        namespace: String,
-        /// Kubeconfig to use [default: the same as kubectl, or else this control plane node's admin kubeconfig].
-        #[arg(long, value_name = "FILE")]
-        kubeconfig: Option<PathBuf>,
-    },
+    Pod(ObjectArguments),
     /// Explain which listener and route match an external request, and which pods receive it or why it is rejected.
     Request {
         /// URL of the request, such as https://shop.example.com/path.
         url: String,
-        /// Kubeconfig to use [default: the same as kubectl, or else this control plane node's admin kubeconfig].
-        #[arg(long, value_name = "FILE")]
-        kubeconfig: Option<PathBuf>,
     },
 }
 
-pub fn why(question: WhyCommand) -> Result<()> {
-    let kubeconfig = match &question {
-        WhyCommand::Cluster { kubeconfig, .. }
-        | WhyCommand::Pod { kubeconfig, .. }
-        | WhyCommand::Request { kubeconfig, .. } => kubeconfig,
-        WhyCommand::Deployment(object)
-        | WhyCommand::StatefulSet(object)
-        | WhyCommand::DaemonSet(object)
-        | WhyCommand::Service(object)
-        | WhyCommand::Ingress(object)
-        | WhyCommand::PersistentVolumeClaim(object) => &object.kubeconfig,
-    };
-    let paths = kubeconfig.clone().map_or_else(default_kubeconfigs, |path| vec![path]);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let api = ApiClient::from_kubeconfigs(&paths)?;
-    let told = runtime.block_on(async {
-        match &question {
-            WhyCommand::Cluster { namespace, .. } => {
-                problems::of_cluster(&api, namespace.as_deref().unwrap_or_default()).await
-            }
-            WhyCommand::Deployment(object) => {
-                problems::of_object(&api, "Deployment", ["apis/apps/v1", "deployments"], object).await
-            }
-            WhyCommand::StatefulSet(object) => {
-                problems::of_object(&api, "StatefulSet", ["apis/apps/v1", "statefulsets"], object).await
-            }
-            WhyCommand::DaemonSet(object) => {
-                problems::of_object(&api, "DaemonSet", ["apis/apps/v1", "daemonsets"], object).await
-            }
-            WhyCommand::Service(object) => problems::of_object(&api, "Service", ["api/v1", "services"], object).await,
-            WhyCommand::Ingress(object) => {
-                problems::of_object(&api, "Ingress", ["apis/networking.k8s.io/v1", "ingresses"], object).await
-            }
-            WhyCommand::PersistentVolumeClaim(object) => {
-                problems::of_object(
-                    &api,
-                    "PersistentVolumeClaim",
-                    ["api/v1", "persistentvolumeclaims"],
-                    object,
-                )
-                .await
-            }
-            WhyCommand::Pod { name, namespace, .. } => explain_pod(&api, namespace, name).await,
-            WhyCommand::Request { url, .. } => query_gateways(&api, url).await,
-        }
-    })?;
-    output::line(told.trim_end());
+pub fn why(arguments: &WhyArguments) -> Result<()> {
+    let api = arguments.kubeconfig.client()?;
+    output::line(block_on(answer(&api, &arguments.question))??.trim_end());
     Ok(())
 }
 
-/// The kubeconfigs that kubectl would use, or else the admin kubeconfig.
-pub fn default_kubeconfigs() -> Vec<PathBuf> {
-    let named = std::env::var_os("KUBECONFIG").unwrap_or_default();
-    let named: Vec<PathBuf> = std::env::split_paths(&named)
-        .filter(|path| !path.as_os_str().is_empty())
-        .collect();
-    if !named.is_empty() {
-        return named;
-    }
-    let home = std::env::var_os("HOME").map(|home| Path::new(&home).join(".kube/config"));
-    vec![
-        home.filter(|path| path.exists())
-            .unwrap_or_else(|| ADMIN_KUBECONFIG.into()),
-    ]
+async fn answer(api: &ApiClient, question: &WhyCommand) -> Result<String> {
+    let (object, kind, collection) = match question {
+        WhyCommand::Cluster { namespace } => {
+            return problems::of_cluster(api, namespace.as_deref().unwrap_or_default()).await;
+        }
+        WhyCommand::Pod(object) => return explain_pod(api, object.key(api)?).await,
+        WhyCommand::Request { url } => return query_gateways(api, url).await,
+        WhyCommand::Deployment(object) => (object, "Deployment", ["apis/apps/v1", "deployments"]),
+        WhyCommand::StatefulSet(object) => (object, "StatefulSet", ["apis/apps/v1", "statefulsets"]),
+        WhyCommand::DaemonSet(object) => (object, "DaemonSet", ["apis/apps/v1", "daemonsets"]),
+        WhyCommand::Service(object) => (object, "Service", ["api/v1", "services"]),
+        WhyCommand::Ingress(object) => (object, "Ingress", ["apis/networking.k8s.io/v1", "ingresses"]),
+        WhyCommand::PersistentVolumeClaim(object) => {
+            (object, "PersistentVolumeClaim", ["api/v1", "persistentvolumeclaims"])
+        }
+    };
+    problems::of_object(api, kind, collection, object.key(api)?).await
 }
 
-async fn explain_pod(api: &ApiClient, namespace: &str, name: &str) -> Result<String> {
+async fn explain_pod(api: &ApiClient, [namespace, name]: [&str; 2]) -> Result<String> {
     let pod = api.get(&format!("/api/v1/namespaces/{namespace}/pods/{name}")).await?;
     if pod["spec"]["nodeName"].as_str().is_none_or(str::is_empty) {
-        return query_schedulers(api, namespace, name, &pod).await;
+        return match query_schedulers(api, namespace, name, &pod).await {
+            Err(error) if !api.has_certificate() || status_code(&error) == Some(403) => {
+                Ok(describe_unscheduled_pod(&pod))
+            }
+            verdicts => verdicts,
+        };
     }
     let uid = pod["metadata"]["uid"].as_str().unwrap_or_default();
     let events = format!("/api/v1/namespaces/{namespace}/events?fieldSelector=involvedObject.uid={uid},type=Warning");
@@ -162,36 +129,52 @@ async fn explain_pod(api: &ApiClient, namespace: &str, name: &str) -> Result<Str
 /// Queries the scheduler on each control plane node; only the leader knows the pending pods.
 async fn query_schedulers(api: &ApiClient, namespace: &str, name: &str, pod: &Value) -> Result<String> {
     let endpoints = api.get("/api/v1/namespaces/default/endpoints/kubernetes").await?;
-    let mut trouble = anyhow!("the cluster lists no control plane nodes");
+    let mut last_error = anyhow!("the cluster lists no control plane nodes");
     for address in nodes::servers(&endpoints) {
-        match query_scheduler(api, address, namespace, name).await {
-            Ok((StatusCode::OK, verdicts)) => return Ok(verdicts),
-            Ok((StatusCode::NOT_FOUND, _)) => {
+        match query_daemon(
+            api,
+            (address, SCHEDULER_PORT).into(),
+            &format!("/debug/pods/{namespace}/{name}"),
+        )
+        .await
+        {
+            Ok(verdicts) => return Ok(verdicts),
+            Err(error) if status_code(&error) == Some(404) => {
                 let scheduler = pod["spec"]["schedulerName"].as_str().unwrap_or_default();
-                trouble = anyhow!(
+                last_error = anyhow!(
                     "no scheduler has seen the pod yet; check that its scheduler {scheduler:?} is running and that it has no spec.schedulingGates"
                 );
             }
-            Ok((_, answer)) => bail!("the scheduler at {address} returned an error: {}", answer.trim()),
-            Err(error) => trouble = error.context(format!("cannot query the scheduler at {address}")),
+            Err(error) if status_code(&error).is_some() => {
+                return Err(error.context(format!("the scheduler at {address} returned an error")));
+            }
+            Err(error) => last_error = error.context(format!("cannot query the scheduler at {address}")),
         }
     }
-    Err(trouble)
+    Err(last_error)
 }
 
-async fn query_scheduler(
-    api: &ApiClient,
-    address: IpAddr,
-    namespace: &str,
-    name: &str,
-) -> Result<(StatusCode, String)> {
-    let request = Request::get(format!("/debug/pods/{namespace}/{name}")).body(Default::default())?;
-    let server = std::net::SocketAddr::new(address, SCHEDULER_PORT).to_string();
-    let (status, body) = https::send(api.daemon_tls(), &server, request).await?;
-    Ok((
-        status,
-        String::from_utf8(body.to_vec()).context("the response is not valid UTF-8")?,
-    ))
+async fn query_daemon(api: &ApiClient, address: SocketAddr, path: &str) -> Result<String> {
+    ensure!(
+        api.has_certificate(),
+        "this needs a kubeconfig with a client certificate, because tokens are never sent to nodes"
+    );
+    let body = api.at_daemon(address).send(Method::GET, path, &[], None).await?;
+    String::from_utf8(body.into()).context("the response is not valid UTF-8")
+}
+
+/// The scheduler's summary, for a user who may not ask it about each node.
+fn describe_unscheduled_pod(pod: &Value) -> String {
+    let mut conditions = pod["status"]["conditions"].as_array().into_iter().flatten();
+    let message = conditions
+        .find(|condition| condition["type"] == "PodScheduled")
+        .and_then(|condition| condition["message"].as_str());
+    format!(
+        "The pod is not scheduled: {}",
+        message
+            .unwrap_or("no scheduler has seen it yet")
+            .replace(char::is_control, " ")
+    )
 }
 
 /// Queries the gateways in turn until one responds; all have the same routes.
@@ -203,8 +186,7 @@ async fn query_gateways(api: &ApiClient, url: &str) -> Result<String> {
     let addresses = holders
         .flat_map(|holder| holder.split(','))
         .filter_map(|address| address.parse().ok());
-    let coded: String = url.bytes().map(|byte| format!("%{byte:02X}")).collect();
-    let mut trouble = anyhow!("no gateway is running; check `systemctl status keelson-gateway` on a node");
+    let mut last_error = anyhow!("no gateway is running; check `systemctl status keelson-gateway` on a node");
     // Certificates name the nodes' own addresses, which may differ from the published ones. A user who cannot list
     // nodes can only try the published ones.
     let published: Vec<IpAddr> = addresses.collect();
@@ -218,20 +200,14 @@ async fn query_gateways(api: &ApiClient, url: &str) -> Result<String> {
         .map(|node| node.address)
         .filter(|address| !published.contains(address));
     for address in published.iter().copied().chain(own) {
-        let request = Request::get(format!("/debug/request?url={coded}")).body(Default::default())?;
-        let server = std::net::SocketAddr::new(address, GATEWAY_ADMIN_PORT).to_string();
-        match https::send(api.daemon_tls(), &server, request).await {
-            Ok((StatusCode::OK, body)) => {
-                return String::from_utf8(body.to_vec()).context("the response is not valid UTF-8");
-            }
-            Ok((_, body)) => bail!(
-                "the gateway at {address} returned an error: {}",
-                String::from_utf8_lossy(&body).trim()
-            ),
-            Err(error) => trouble = error.context(format!("cannot query the gateway at {address}")),
+        let path = format!("/debug/request?url={}", percent_encode(url));
+        match query_daemon(api, (address, GATEWAY_ADMIN_PORT).into(), &path).await {
+            Ok(explanation) => return Ok(explanation),
+            Err(error) if status_code(&error).is_some() => bail!("the gateway at {address} returned an error: {error}"),
+            Err(error) => last_error = error.context(format!("cannot query the gateway at {address}")),
         }
     }
-    Err(trouble)
+    Err(last_error)
 }
 
 fn describe_scheduled_pod(pod: &Value, events: &Value) -> String {

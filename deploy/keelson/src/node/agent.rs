@@ -8,9 +8,8 @@ use anyhow::{Context, Result};
 use serde_json::json;
 
 use super::bundle::NodeDescription;
-use super::install::CONFIG_DIR;
 use super::{CLUSTER_DIR, NodeList, api_servers, files, this_node};
-use crate::cluster::api::{ApiClient, is_not_found};
+use crate::cluster::api::is_not_found;
 use crate::cluster::config_objects;
 use crate::cluster::config_store::{self, Revision, StoredConfig};
 use crate::cluster::config_store::{NodeReport, REPORT_ANNOTATION};
@@ -99,7 +98,7 @@ struct Agent {
 impl Agent {
     fn step(&mut self) -> Result<()> {
         // Read each time, because certificates are renewed.
-        let api = ApiClient::from_kubeconfig(&Path::new(CONFIG_DIR).join("pki/kubelet.kubeconfig"))?;
+        let api = super::client_as("kubelet")?;
         let digests = block_on(config_store::approved_digests(&api))??;
         if self
             .stored

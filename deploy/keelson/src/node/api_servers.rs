@@ -27,10 +27,6 @@ const DAEMONS: [&str; 5] = [
     "kubelet",
 ];
 
-fn node_client() -> Result<ApiClient> {
-    ApiClient::from_kubeconfig(&Path::new(PKI_DIR).join("kubelet.kubeconfig"))
-}
-
 /// `None` if the server is from a release that does not list them.
 async fn fetch_members(api: &ApiClient) -> Result<Option<Vec<String>>> {
     let response = match api.get(API_SERVERS_PATH).await {
@@ -110,7 +106,7 @@ fn update_files(machine: &NodeDescription) -> Result<()> {
         // Adds the bootstrap guard on an upgraded node, even if the cluster is down.
         install::update_settings_file(&settings::for_api_server(Vec::new()))?;
     }
-    let api = node_client()?;
+    let api = super::client_as("kubelet")?;
     let Some(members) = block_on(fetch_members(&api))?? else {
         return Ok(());
     };
@@ -149,7 +145,7 @@ pub async fn report_status() -> usize {
 }
 
 async fn check() -> Result<String> {
-    let api = node_client()?;
+    let api = super::client_as("kubelet")?;
     let known = api.servers().join(", ");
     let members = fetch_members(&api)
         .await

@@ -24,13 +24,20 @@ pub mod settings;
 pub mod token_join;
 pub mod units;
 
+use anyhow::Result;
 pub use host_state::{STORE_PARTS, this_node};
 pub use install::UNITS;
 pub use node_list::NodeList;
 pub use renewal::renew_due;
 pub use units::restart_one;
 
+use crate::cluster::api::ApiClient;
+pub use crate::cluster::kubeconfig::ADMIN_KUBECONFIG;
+
 /// Where a control plane node stores the CA and the node list.
 pub const CLUSTER_DIR: &str = "/var/lib/keelson/cluster";
-/// The administrator's kubeconfig, on the cluster's first node.
-pub const ADMIN_KUBECONFIG: &str = "/var/lib/keelson/cluster/pki/admin.kubeconfig";
+
+/// A client with the credentials of one of this node's daemons. They are renewed, so it must not be kept for long.
+pub fn client_as(daemon: &str) -> Result<ApiClient> {
+    ApiClient::from_kubeconfig(format!("{}/pki/{daemon}.kubeconfig", install::CONFIG_DIR).as_ref())
+}

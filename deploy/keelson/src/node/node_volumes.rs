@@ -6,7 +6,6 @@ use anyhow::{Result, ensure};
 use diagnosis::volume_fits_node;
 use serde_json::{Value, json};
 
-use super::install::CONFIG_DIR;
 use crate::cluster::api::ApiClient;
 use crate::system::{block_on, output};
 
@@ -60,7 +59,7 @@ pub fn print_local(name: Option<&str>, directory: &Path) {
 }
 
 fn list_own(name: &str) -> Result<Vec<Value>> {
-    let api = ApiClient::from_kubeconfig(&Path::new(CONFIG_DIR).join("pki/kubelet.kubeconfig"))?;
+    let api = super::client_as("kubelet")?;
     // The only list that a kubelet may read.
     block_on(api.list(VOLUMES_PATH, &format!("keelson.dev/node={name}")))?
 }

@@ -9,7 +9,7 @@ use rustls::pki_types::pem::PemObject;
 use serde_json::{Value, json};
 
 /// The name of the cluster entry's extension that lists every API server.
-const SERVERS_EXTENSION: &str = "keelson.dev/servers";
+pub const SERVERS_EXTENSION: &str = "keelson.dev/servers";
 
 /// A self-contained kubeconfig, from the PEM-encoded CA, certificate and key.
 pub fn embedded(cluster: &str, servers: &[String], user: &str, authority: &str, certificate: &str, key: &str) -> Value {

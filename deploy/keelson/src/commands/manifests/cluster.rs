@@ -1,24 +1,15 @@
 //! REST calls for objects of any kind.
 
 use std::collections::HashMap;
-use std::time::Duration;
 
-use anyhow::{Result, anyhow};
-use daemon::http_client::{PooledHttpClient, ResponseLimits};
-use hyper::{Method, Request};
+use anyhow::{Context, Result};
+use hyper::Method;
 use serde_json::{Value, json};
 
 use super::plan::ObjectId;
-use crate::cluster::api::{ApiClient, is_not_found, status_error};
-use crate::cluster::https::percent_encode;
+use crate::cluster::api::{ApiClient, JSON, percent_encode};
 
 const FIELD_MANAGER: &str = "keelson-manifests";
-const JSON: &str = "application/json";
-/// An admission webhook may take 30 seconds.
-const LIMITS: ResponseLimits = ResponseLimits {
-    time: Duration::from_secs(60),
-    size: 32 << 20,
-};
 
 #[derive(Clone)]
 pub(super) struct ServedResource {
@@ -46,29 +37,17 @@ impl ServedResource {
 
 /// Uses one API server, which therefore knows each CustomResourceDefinition that it has listed in discovery.
 pub(super) struct ObjectClient {
-    http: PooledHttpClient,
-    server: String,
+    api: ApiClient,
     /// By group path and kind.
     resources: HashMap<(String, String), ServedResource>,
 }
 
 impl ObjectClient {
     pub(super) async fn connect(api: &ApiClient) -> Result<Self> {
-        let mut last = anyhow!("no address is configured");
-        for server in api.servers() {
-            if let Err(error) = api.at(server).read("/readyz").await {
-                last = error;
-                continue;
-            }
-            let mut tls = rustls::ClientConfig::clone(api.tls());
-            tls.alpn_protocols.clear();
-            return Ok(Self {
-                http: PooledHttpClient::new(tls, LIMITS),
-                server: server.clone(),
-                resources: HashMap::new(),
-            });
-        }
-        Err(last.context("no API server is ready"))
+        Ok(Self {
+            api: api.pinned("/readyz").await.context("no API server is ready")?,
+            resources: HashMap::new(),
+        })
     }
 
     /// `None` if the kind is not served in this version.
@@ -122,16 +101,13 @@ impl ObjectClient {
 
     /// Null if not found.
     pub(super) async fn get(&self, path: &str) -> Result<Value> {
-        match self.send(Method::GET, path, JSON, String::new()).await {
-            Err(error) if is_not_found(&error) => Ok(Value::Null),
-            found => found,
-        }
+        self.api.get_optional(path).await
     }
 
     pub(super) async fn apply(&self, path: &str, object: &Value, is_dry_run: bool) -> Result<Value> {
         let dry_run = if is_dry_run { "&dryRun=All" } else { "" };
         let path = format!("{path}?fieldManager={FIELD_MANAGER}&force=true&fieldValidation=Strict{dry_run}");
-        self.send(Method::PATCH, &path, "application/apply-patch+yaml", object.to_string())
+        self.send(Method::PATCH, &path, "application/apply-patch+yaml", object)
             .await
     }
 
@@ -139,7 +115,7 @@ impl ObjectClient {
     pub(super) async fn annotate(&self, path: &str, live: &Value, key: &str, value: Option<String>) -> Result<()> {
         let patch =
             json!({"metadata": {"resourceVersion": live["metadata"]["resourceVersion"], "annotations": {key: value}}});
-        self.send(Method::PATCH, path, "application/merge-patch+json", patch.to_string())
+        self.send(Method::PATCH, path, "application/merge-patch+json", &patch)
             .await
             .map(drop)
     }
@@ -148,22 +124,17 @@ impl ObjectClient {
     pub(super) async fn delete(&self, path: &str, live: &Value) -> Result<()> {
         let unchanged = json!({"uid": live["metadata"]["uid"], "resourceVersion": live["metadata"]["resourceVersion"]});
         let options = json!({"propagationPolicy": "Background", "preconditions": unchanged});
-        self.send(Method::DELETE, path, JSON, options.to_string())
-            .await
-            .map(drop)
+        self.send(Method::DELETE, path, JSON, &options).await.map(drop)
     }
 
-    async fn send(&self, method: Method, path: &str, content_type: &str, body: String) -> Result<Value> {
-        let request = Request::builder()
-            .method(method)
-            .uri(format!("https://{}{path}", self.server))
-            .header("accept", JSON)
-            .header("content-type", content_type)
-            .header("user-agent", FIELD_MANAGER);
-        let response = self.http.send(request.body(body.into())?).await?;
-        match response.status() {
-            status if status.is_success() => Ok(serde_json::from_slice(response.body())?),
-            status => Err(status_error(status.as_u16(), response.body()).into()),
-        }
+    async fn send(&self, method: Method, path: &str, content_type: &str, body: &Value) -> Result<Value> {
+        let headers = [
+            ("accept", JSON),
+            ("content-type", content_type),
+            ("user-agent", FIELD_MANAGER),
+        ];
+        Ok(serde_json::from_slice(
+            &self.api.send(method, path, &headers, Some(body)).await?,
+        )?)
     }
 }

@@ -9,7 +9,7 @@ use super::plan::{self, NODES_ANNOTATION, ObjectId, PRUNE_ANNOTATION};
 use super::safeguards::{self, DELAY_SECONDS};
 use super::state::AppliedObject;
 use super::sync::SyncPass;
-use crate::cluster::https::percent_encode;
+use crate::cluster::api::percent_encode;
 use crate::system::output;
 
 /// An object that has left the folder but not the cluster.

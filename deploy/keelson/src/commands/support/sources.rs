@@ -5,13 +5,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use daemon::tls::{ClientTls, TlsFiles};
-use hyper::Request;
-use rustls::ClientConfig;
 
 use super::objects::{LIST_LIMIT, LISTS, redact};
 use crate::cluster::api::ApiClient;
-use crate::cluster::https;
 use crate::node::{self, ADMIN_KUBECONFIG, UNITS};
 use crate::system::{host, output};
 
@@ -165,28 +161,11 @@ async fn objects(api: &ApiClient, path: &str) -> Result<String> {
 
 async fn metrics(port: u16) -> Result<String> {
     let address = node::this_node().map_or(IpAddr::from(Ipv4Addr::LOCALHOST), |machine| machine.address);
-    let request = Request::get("/metrics").body(Default::default())?;
-    let (status, body) = https::send(&credentials()?, &SocketAddr::new(address, port).to_string(), request).await?;
-    ensure!(status.is_success(), "{status}");
-    Ok(String::from_utf8_lossy(&body).into_owned())
-}
-
-/// The administrator's credentials if present, otherwise the kubelet's.
-fn credentials() -> Result<std::sync::Arc<ClientConfig>> {
-    let admin = Path::new(ADMIN_KUBECONFIG).with_file_name("admin.crt");
-    let (certificate, key) = match admin.exists() {
-        true => (admin.clone(), admin.with_extension("key")),
-        false => {
-            let client = Path::new(PKI_DIR).join("kubelet-client.crt");
-            let certificate = if client.exists() {
-                client
-            } else {
-                Path::new(PKI_DIR).join("kubelet.crt")
-            };
-            let key = certificate.with_extension("key");
-            (certificate, key)
-        }
+    let kubeconfig = if Path::new(ADMIN_KUBECONFIG).exists() {
+        ADMIN_KUBECONFIG.into()
+    } else {
+        Path::new(PKI_DIR).join("kubelet.kubeconfig")
     };
-    let ca = Path::new(PKI_DIR).join("ca.crt");
-    Ok(ClientTls::load(TlsFiles { certificate, key, ca })?.config(&["http/1.1"])?)
+    let daemon = ApiClient::from_kubeconfig(&kubeconfig)?.at_daemon(SocketAddr::new(address, port));
+    Ok(String::from_utf8_lossy(&daemon.read("/metrics").await?).into_owned())
 }

@@ -9,14 +9,16 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
-use super::api::UpgradeApiClient;
+use crate::cluster::nodes;
 use crate::cluster::nodes::ClusterNode;
 use crate::fleet::ssh;
+use crate::node::{self, bundle::NodeDescription};
 use crate::release::component::UpgradeComponent;
 use crate::release::contents::ReleaseFiles;
 use crate::release::platform::{self, PROBE_SCRIPT, Platform};
 use crate::release::signature::{CHECKSUMS, SIGNATURE};
 use crate::release::source::{self, Verification};
+use crate::system::block_on;
 use crate::system::output;
 
 /// Runs on each node, with an archive on stdin that holds the release and, if the node can run it, this `keelson`.
@@ -65,16 +67,17 @@ pub fn upgrade_order<'a>(hosts: &'a [ClusterNode], wanted: &[UpgradeComponent]) 
 ///
 /// At the first node that fails. It is rolled back, and later nodes are not touched.
 pub fn upgrade(
-    api: &UpgradeApiClient,
+    own: &NodeDescription,
     user: &str,
     sources: &[PathBuf],
     verification: &Verification,
     wanted: &[UpgradeComponent],
     work: &Path,
 ) -> Result<()> {
-    let hosts = api.hosts()?;
+    let api = node::client_as("kube-proxy")?;
+    let hosts = block_on(nodes::list(&api))??;
     let order = upgrade_order(&hosts, wanted);
-    let command = |host: &ClusterNode, line: &str| match api.is_this_node(host) {
+    let command = |host: &ClusterNode, line: &str| match own.name == host.name {
         true => ssh::local_command(line),
         false => ssh::remote_command(user, host.address, line),
     };
@@ -91,7 +94,7 @@ pub fn upgrade(
     for (position, NodeUpgrade { host, components }) in order.iter().enumerate() {
         // Restarting an API server while another is down could lose quorum.
         let start = Instant::now();
-        while let Err(error) = api.check_servers(&hosts) {
+        while let Err(error) = block_on(nodes::check_servers(&api, &hosts))? {
             ensure!(position > 0 && start.elapsed() < SETTLE_TIMEOUT, error);
             std::thread::sleep(Duration::from_secs(1));
         }

@@ -7,17 +7,18 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail, ensure};
 use jiff::Timestamp;
 
-use super::api::UpgradeApiClient;
 use super::installed::{self, InstalledComponent, UnitStatus};
 use super::plan::{self, InstalledVersion, UpgradeInputs, UpgradePlan};
 use super::rollback::{self, RollbackStore};
 use super::{cluster, files, health, run};
 use crate::fleet::ssh;
 use crate::node;
+use crate::node::bundle::NodeDescription;
 use crate::release::component::UpgradeComponent;
 use crate::release::contents::{self, ReleaseBinary, UpgradeRelease};
 use crate::release::platform::{PROBE_SCRIPT, Platform};
 use crate::release::source::{self, Verification};
+use crate::system::block_on;
 use crate::system::{host, output};
 
 /// The working directory of an upgrade. Unlike `/tmp` on some hosts, it is not mounted `noexec`.
@@ -70,11 +71,11 @@ pub fn upgrade(arguments: &UpgradeArguments) -> Result<()> {
         return Ok(());
     }
     ensure!(nix::unistd::geteuid().is_root(), "this command must be run as root");
-    let api = UpgradeApiClient::new()?;
+    let node = node::this_node().context("/etc/kubernetes/kubelet.env: --hostname-override or --node-ip is missing")?;
     if let Some(user) = &arguments.ssh {
         let work = contents::unpack_directory(Path::new(WORK_DIR))?;
         return cluster::upgrade(
-            &api,
+            &node,
             user,
             &arguments.paths,
             &arguments.verification(),
@@ -86,8 +87,8 @@ pub fn upgrade(arguments: &UpgradeArguments) -> Result<()> {
     contents::remove_leftovers(Path::new(WORK_DIR));
     let installed = installed::read()?;
     match arguments.back {
-        true => roll_back(&api, installed, &arguments.components),
-        false => upgrade_this_node(&api, installed, arguments),
+        true => roll_back(&node, installed, &arguments.components),
+        false => upgrade_this_node(&node, installed, arguments),
     }
 }
 
@@ -103,7 +104,7 @@ fn lock() -> Result<File> {
 }
 
 fn upgrade_this_node(
-    api: &UpgradeApiClient,
+    node: &NodeDescription,
     installed: BTreeMap<UpgradeComponent, InstalledComponent>,
     arguments: &UpgradeArguments,
 ) -> Result<()> {
@@ -124,9 +125,7 @@ fn upgrade_this_node(
             .iter()
             .map(|(c, program)| (*c, program.version.clone()))
             .collect(),
-        servers: api
-            .other_servers()
-            .context("the cluster must be reachable to start an upgrade")?,
+        servers: block_on(health::other_servers(node))?.context("the cluster must be reachable to start an upgrade")?,
     };
     let UpgradePlan { steps, waiting } = plan::plan(&situation, &arguments.components)?;
     for (component, server) in &waiting {
@@ -154,7 +153,7 @@ fn upgrade_this_node(
         )?;
     }
     let mut this = LocalUpgradeTarget {
-        api,
+        node,
         installed,
         release: Some(&release),
         kept: &kept,
@@ -180,7 +179,7 @@ fn upgrade_this_node(
 }
 
 fn roll_back(
-    api: &UpgradeApiClient,
+    node: &NodeDescription,
     installed: BTreeMap<UpgradeComponent, InstalledComponent>,
     wanted: &[UpgradeComponent],
 ) -> Result<()> {
@@ -194,7 +193,7 @@ fn roll_back(
     );
     let is_all = components == kept.components();
     let mut this = LocalUpgradeTarget {
-        api,
+        node,
         installed,
         release: None,
         kept: &kept,
@@ -233,7 +232,7 @@ fn compare(component: UpgradeComponent, here: &InstalledComponent, new: Option<&
 }
 
 struct LocalUpgradeTarget<'a> {
-    api: &'a UpgradeApiClient,
+    node: &'a NodeDescription,
     installed: BTreeMap<UpgradeComponent, InstalledComponent>,
     /// `None` during a rollback.
     release: Option<&'a UpgradeRelease>,
@@ -261,7 +260,7 @@ impl LocalUpgradeTarget<'_> {
             if !unit.is_active || !unit.runs_binary(&installed.program) {
                 node::restart_one(component.name())?;
             }
-            health::wait_until_healthy(component, installed, self.api, start)?;
+            health::wait_until_healthy(component, installed, self.node, start)?;
         }
         Ok(())
     }

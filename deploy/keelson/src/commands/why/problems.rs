@@ -1,78 +1,37 @@
 //! Prints the diagnosis that the console's overview shows.
 
 use std::pin::Pin;
-use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use daemon::http_client::{PooledHttpClient, ResponseLimits};
 use diagnosis::{Check, Get, LogRef, Problem, ReadError, Scope, Severity, Source};
-use hyper::Request;
+use hyper::Method;
 use jiff::Timestamp;
-use rustls::ClientConfig;
 
-use crate::cluster::api::ApiClient;
+use crate::cluster::api::{ApiClient, ApiStatusError};
 
 const LOG_LINES: usize = 5;
 
-/// One API server. [`ApiClient`] would repeat a proxied 503 on the others, and its limits suit only small responses.
-struct Server {
-    address: String,
-    tls: ClientConfig,
-}
-
-impl Source for Server {
+impl Source for ApiClient {
     fn get<'a>(&'a self, get: Get<'a>) -> Pin<Box<dyn Future<Output = Result<Vec<u8>, ReadError>> + Send + 'a>> {
+        let mut api = self.clone();
+        api.limits.size = get.max_bytes;
         Box::pin(async move {
-            let request = Request::get(format!("https://{}{}", self.address, get.path)).header("accept", get.accept);
-            let request = request.body(Default::default()).map_err(ReadError::other)?;
-            let limits = ResponseLimits {
-                time: Duration::from_secs(60),
-                size: get.max_bytes,
-            };
-            let response = PooledHttpClient::new(self.tls.clone(), limits)
-                .send(request)
-                .await
-                .map_err(ReadError::other)?;
-            match response.status().is_success() {
-                true => Ok(response.into_body().into()),
-                false => Err(ReadError::from_response(response.status().as_u16(), response.body())),
-            }
+            let body = api.send(Method::GET, get.path, &[("accept", get.accept)], None).await;
+            body.map(Vec::from)
+                .map_err(|error| match error.downcast_ref::<ApiStatusError>() {
+                    Some(status) => ReadError::from_response(status.code, &status.body),
+                    None => ReadError::other(format!("{error:#}")),
+                })
         })
     }
 }
 
-async fn reachable_server(api: &ApiClient) -> Result<Server> {
-    let mut tls = ClientConfig::clone(api.tls());
-    tls.alpn_protocols.clear();
-    let mut last = anyhow::anyhow!("the kubeconfig names no API server");
-    for address in api.servers() {
-        match api.at(address).read("/api").await {
-            Ok(_) => {
-                return Ok(Server {
-                    address: address.clone(),
-                    tls,
-                });
-            }
-            Err(error) => last = error,
-        }
-    }
-    Err(last)
-}
-
-/// `collection` is the object's API prefix and plural.
 pub async fn of_object(
     api: &ApiClient,
     kind: &str,
-    collection: [&str; 2],
-    object: &super::ObjectArguments,
+    [prefix, plural]: [&str; 2],
+    [namespace, name]: [&str; 2],
 ) -> Result<String> {
-    let ([prefix, plural], super::ObjectArguments { name, namespace, .. }) = (collection, object);
-    for name in [name, namespace] {
-        ensure!(
-            !name.is_empty() && diagnosis::is_plain_name(name),
-            "invalid name {name:?}"
-        );
-    }
     // A misspelled name must not look healthy.
     api.get(&format!("/{prefix}/namespaces/{namespace}/{plural}/{name}"))
         .await?;
@@ -111,7 +70,8 @@ pub async fn of_cluster(api: &ApiClient, namespace: &str) -> Result<String> {
 }
 
 async fn describe(api: &ApiClient, scope: &Scope<'_>) -> Result<String> {
-    let server = reachable_server(api).await?;
+    // With several servers, a proxied 503 would be repeated on each.
+    let server = api.pinned("/api").await?;
     let report = diagnosis::diagnose(&server, scope, Timestamp::now()).await;
     crate::system::report::set("diagnosis", &report);
     let mut lines = Vec::new();
@@ -129,7 +89,7 @@ async fn describe(api: &ApiClient, scope: &Scope<'_>) -> Result<String> {
             let path = format!(
                 "/api/v1/namespaces/{namespace}/pods/{pod}/log?container={container}&previous={previous}&tailLines={LOG_LINES}&limitBytes=4096"
             );
-            match api.at(&server.address).read(&path).await {
+            match server.read(&path).await {
                 Ok(log) => lines.extend(
                     String::from_utf8_lossy(&log)
                         .lines()

@@ -18,7 +18,7 @@ use rustls::{ClientConfig, RootCertStore};
 
 use super::settings::S3Settings;
 use super::signature::sign;
-use crate::cluster::https::percent_encode;
+use crate::cluster::api::percent_encode;
 
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(4)];
 /// A request gets this long, plus the time that its data takes at the slowest tolerated rate.
