@@ -16,6 +16,7 @@ const REPORTS: &[(&str, &[&str])] = &[
     ("pki show", &["certificates"]),
     ("preflight", &["errors", "warnings"]),
     ("status", &["units", "members", "nodes", "warnings"]),
+    ("token create", &[]),
     ("token list", &["tokens"]),
     ("why", &[]),
 ];

@@ -2,9 +2,10 @@
 //!
 //! Nodes can join without contacting the first node, so no local node list is complete; this view is always current.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail, ensure};
 use serde_json::Value;
 
 use super::api::ApiClient;
@@ -80,9 +81,37 @@ pub fn servers(endpoints: &Value) -> Vec<IpAddr> {
 
 /// Fails if any of these nodes' API servers is not ready, because stopping another could lose quorum.
 pub async fn check_servers(api: &ApiClient, machines: &[ClusterNode]) -> Result<()> {
-    for machine in machines.iter().filter(|machine| machine.control_plane) {
-        let answer = api.at(machine.server()).read("/readyz").await;
-        answer.with_context(|| format!("the API server of {} is not ready", machine.name))?;
+    check_quorum(&server_problems(api, machines).await, &[])
+}
+
+/// For each control plane node, why its API server is not ready.
+pub type ServerProblems = BTreeMap<String, Option<String>>;
+
+pub async fn server_problems(api: &ApiClient, nodes: &[ClusterNode]) -> ServerProblems {
+    let mut problems = ServerProblems::new();
+    for node in nodes.iter().filter(|node| node.control_plane) {
+        let response = api.at(node.server()).read("/readyz").await;
+        problems.insert(node.name.clone(), response.err().map(|error| format!("{error:#}")));
+    }
+    problems
+}
+
+/// Fails unless one API server may restart. Only `skipped` ones may be down, and only if a majority remains.
+pub fn check_quorum(servers: &ServerProblems, skipped: &[String]) -> Result<()> {
+    let down = Vec::from_iter(
+        servers
+            .iter()
+            .filter_map(|(name, problem)| Some((name, problem.as_ref()?))),
+    );
+    for (name, problem) in &down {
+        ensure!(
+            skipped.contains(name),
+            "the API server of {name} is not ready: {problem}"
+        );
+        ensure!(
+            servers.len() - down.len() > servers.len() / 2 + 1,
+            "restarting an API server while {name} is down would lose quorum; repair or remove it first"
+        );
     }
     Ok(())
 }
@@ -118,6 +147,29 @@ mod tests {
             control_plane,
             is_ready: ready == "True",
             is_silent: ready == "Unknown",
+        }
+    }
+
+    #[test]
+    fn skipped_server_may_be_down_only_while_a_majority_remains() {
+        for (total, down, skipped, is_allowed) in [
+            (1, 0, 0, true),
+            (3, 0, 1, true),
+            (3, 1, 1, false),
+            (4, 1, 1, false),
+            (5, 1, 0, false),
+            (5, 1, 1, true),
+            (5, 2, 2, false),
+        ] {
+            let servers = (0..total)
+                .map(|index: u8| (index.to_string(), (index < down).then(String::new)))
+                .collect();
+            let names = Vec::from_iter((0..skipped).map(|index: u8| index.to_string()));
+            assert_eq!(
+                check_quorum(&servers, &names).is_ok(),
+                is_allowed,
+                "{total} {down} {skipped}"
+            );
         }
     }
 

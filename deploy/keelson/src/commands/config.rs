@@ -57,6 +57,9 @@ pub struct ClusterSummary {
     pub changes: Vec<String>,
     /// Why an API server is not ready.
     pub server_problem: Option<String>,
+    /// Empty up to release 0.2.0.
+    #[serde(default)]
+    pub servers: nodes::ServerProblems,
 }
 
 pub fn run(command: &ConfigCommand) -> Result<()> {
@@ -215,11 +218,12 @@ impl Cluster {
 
     fn summary(&self, file: &Path) -> Result<ClusterSummary> {
         let nodes = block_on(nodes::list(&self.api))??;
-        let servers = block_on(nodes::check_servers(&self.api, &nodes))?;
+        let servers = block_on(nodes::server_problems(&self.api, &nodes))?;
         Ok(ClusterSummary {
             nodes: nodes.into_iter().map(|node| (node.name, node.is_ready)).collect(),
             changes: self.compare(file)?.1,
-            server_problem: servers.err().map(|error| format!("{error:#}")),
+            server_problem: nodes::check_quorum(&servers, &[]).err().map(|error| error.to_string()),
+            servers,
         })
     }
 }

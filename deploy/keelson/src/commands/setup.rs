@@ -200,7 +200,7 @@ pub fn init(arguments: &InitArguments) -> Result<()> {
             ));
         }
     }
-    output::line(format_args!(
+    output::note(format_args!(
         "export KUBECONFIG={}",
         cluster.join("pki/admin.kubeconfig").display()
     ));
@@ -247,7 +247,7 @@ pub fn join(arguments: JoinArguments) -> Result<()> {
     install_bundle(&bundle, arguments.without_gateway)?;
     agent::enable()?;
     if bundle.machine.raft_peers.len() == 1 {
-        output::line(TWO_CONTROL_PLANES_WARNING);
+        output::note(TWO_CONTROL_PLANES_WARNING);
     }
     Ok(())
 }
@@ -308,7 +308,7 @@ fn add(register: &mut NodeList, name: &str, address: IpAddr, control_plane: bool
         output.display()
     ));
     if control_plane && register.count_control_planes() == 2 {
-        output::line(TWO_CONTROL_PLANES_WARNING);
+        output::note(TWO_CONTROL_PLANES_WARNING);
     }
     Ok(())
 }
@@ -396,6 +396,6 @@ fn install_bundle(bundle: &JoinBundle, without_gateway: bool) -> Result<()> {
     if bundle.machine.raft_id.is_some() {
         super::manifests::enable()?;
     }
-    output::line(format_args!("{} is running", bundle.machine.name));
+    output::note(format_args!("{} is running", bundle.machine.name));
     Ok(())
 }

@@ -106,6 +106,10 @@ fn create(register: &NodeList, control_plane: bool, life: Option<Duration>) -> R
     let server = register.server()?;
     let role = if control_plane { " --control-plane" } else { "" };
     let fingerprint = register.fingerprint()?;
+    crate::system::report::set(
+        "join",
+        serde_json::json!({"server": server, "token": token.to_string(), "ca": fingerprint}),
+    );
     // A here-string is on no command line, not even sudo's. Scripts and older releases parse the other form.
     if std::io::stdout().is_terminal() {
         return Ok(format!(

@@ -5,32 +5,60 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
-/// A shell command on this host.
-pub fn local_command(line: &str) -> Command {
-    let mut shell = Command::new("sh");
-    shell.args(["-c", line]);
-    shell
+use crate::config::{Host, SshSettings};
+
+#[derive(Debug, Clone, PartialEq)]
+pub struct SshTarget {
+    user: String,
+    host: String,
+    port: Option<u16>,
+    key_path: Option<String>,
 }
 
-/// A shell command on another host, as root or with sudo. Never prompts for a password.
-pub fn remote_command(user: &str, address: IpAddr, line: &str) -> Command {
-    command_with_options(&[], user, &address.to_string(), line)
-}
+impl SshTarget {
+    /// The settings of the host's `entry` in the cluster configuration take precedence over `defaults`.
+    pub fn new(address: IpAddr, entry: Option<&Host>, defaults: &SshSettings) -> Result<Self> {
+        let own = entry.map(|entry| entry.ssh.clone()).unwrap_or_default();
+        let host = entry
+            .and_then(|entry| entry.ssh_host.clone())
+            .unwrap_or_else(|| address.to_string());
+        Ok(Self {
+            user: own
+                .user
+                .or(defaults.user.clone())
+                .map_or_else(|| configured_user(&host), Ok)?,
+            port: own.port.or(defaults.port),
+            key_path: own.key_path.or(defaults.key_path.clone()),
+            host,
+        })
+    }
 
-/// Like [`remote_command`], with further options for ssh.
-pub fn command_with_options(options: &[String], user: &str, host: &str, line: &str) -> Command {
-    let mut ssh = Command::new("ssh");
-    ssh.args(["-o", "BatchMode=yes", "-l", user])
-        .args(options)
-        .arg(host)
-        .arg("--");
-    let sudo = if user == "root" { "" } else { "sudo -n " };
-    ssh.arg(format!("{sudo}sh -c {}", quote(line)));
-    ssh
+    /// Runs a shell script as root or with sudo. Never prompts for a password.
+    pub fn command(&self, script: &str) -> Command {
+        let mut ssh = Command::new("ssh");
+        ssh.args([
+            "-oBatchMode=yes",
+            "-oConnectTimeout=15",
+            "-oServerAliveInterval=15",
+            "-l",
+            &self.user,
+        ]);
+        ssh.args(self.port.map(|port| format!("-p{port}")));
+        ssh.args(self.key_path.iter().flat_map(|path| ["-i", path]));
+        let sudo = if self.user == "root" { "" } else { "sudo -n " };
+        ssh.args([&self.host, "--", &format!("{sudo}sh -c {}", quote(script))]);
+        ssh
+    }
+
+    pub fn is_reachable(&self) -> bool {
+        self.command("true")
+            .output()
+            .is_ok_and(|output| output.status.success())
+    }
 }
 
 /// The `User` that ssh's configuration sets for `host`, or else root.
-pub fn configured_user(host: &str) -> Result<String> {
+fn configured_user(host: &str) -> Result<String> {
     // ssh does not say whether a user was configured or is its own default. It takes the first value that it finds.
     let config = tempfile::NamedTempFile::new().context("cannot create a temporary file")?;
     std::fs::write(&config, "Include config\nInclude /etc/ssh/ssh_config\nUser root\n")?;
@@ -51,7 +79,13 @@ mod tests {
     #[test]
     fn command_is_quoted_for_the_remote_shell() {
         let line = "printf %s 'it'\"'\"'s here'";
-        let command = remote_command("jane", [10, 0, 0, 2].into(), line);
+        let settings = SshSettings {
+            user: Some("jane".into()),
+            ..SshSettings::default()
+        };
+        let command = SshTarget::new([10, 0, 0, 2].into(), None, &settings)
+            .expect("a target")
+            .command(line);
         let last = command
             .get_args()
             .last()

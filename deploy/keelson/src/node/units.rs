@@ -32,7 +32,7 @@ pub fn start(machine: &NodeDescription, others: Option<&str>) -> Result<()> {
     host::run("systemctl", &["daemon-reload"])?;
     let units: Vec<&str> = required_units(machine).into_iter().chain(others).collect();
     host::run("systemctl", &[&["reenable", "--quiet"], units.as_slice()].concat())?;
-    output::line("starting the daemons");
+    output::note("starting the daemons");
     restart(&start_groups(machine))
 }
 

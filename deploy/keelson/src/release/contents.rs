@@ -81,7 +81,7 @@ pub struct ReleaseBinary {
 
 /// The binaries or packages of a release for one platform, which need not be this host's.
 pub struct ReleaseFiles {
-    components: BTreeMap<UpgradeComponent, PathBuf>,
+    pub components: BTreeMap<UpgradeComponent, PathBuf>,
     metapackages: Vec<PathBuf>,
 }
 

@@ -23,6 +23,10 @@ impl PackageFormat {
         }
     }
 
+    pub fn from_extension(extension: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|format| format.extension() == extension)
+    }
+
     /// Whether the installed package `name` contains a file.
     pub fn owns(self, name: &str, file: &Path) -> bool {
         let file = file.to_string_lossy();

@@ -3,15 +3,8 @@
 use std::fs::File;
 use std::io::Read;
 use std::path::Path;
-use std::process::{Command, Stdio};
-
-use anyhow::{Context, Result, ensure};
 
 use super::package::{PackageFileName, PackageFormat};
-
-/// A shell script, because a node may have an older `keelson` and be unable to run this one.
-pub const PROBE_SCRIPT: &str = "if dpkg-query --search /usr/bin/kubelet 2>/dev/null | grep -q ^keelson; then f=deb; \
-    elif rpm --query keelson-kubelet >/dev/null 2>&1; then f=rpm; else f=none; fi; echo $(uname -m) $f";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Platform {
@@ -40,30 +33,6 @@ fn elf_architecture(file: &Path) -> Option<&'static str> {
 }
 
 impl Platform {
-    /// `command` runs [`PROBE_SCRIPT`].
-    pub fn probe(mut command: Command) -> Result<Self> {
-        let output = command.stdin(Stdio::null()).output();
-        let output = output.with_context(|| format!("cannot run {}", command.get_program().display()))?;
-        ensure!(
-            output.status.success(),
-            "{}",
-            String::from_utf8_lossy(&output.stderr).trim()
-        );
-        let output = String::from_utf8_lossy(&output.stdout);
-        // A login script may print something first.
-        let (machine, extension) = output
-            .lines()
-            .last()
-            .and_then(|line| line.split_once(' '))
-            .unwrap_or_default();
-        Ok(Self {
-            architecture: architecture(machine).with_context(|| format!("unsupported architecture {machine:?}"))?,
-            format: PackageFormat::ALL
-                .into_iter()
-                .find(|format| format.extension() == extension),
-        })
-    }
-
     /// How the name of this platform's archive ends in a release.
     pub fn archive_suffix(self) -> String {
         let kind = match self.format {

@@ -9,16 +9,36 @@ use super::platform::Platform;
 use super::signature::{self, CHECKSUMS, Checksums, SIGNATURE};
 use crate::system::{host, output};
 
-const KEY_FILE: &str = "/etc/keelson/release-key.asc";
+pub const KEY_FILE: &str = "/etc/keelson/release-key.asc";
 const FILE_EXTENSIONS: [&str; 5] = [".tar", ".tar.gz", ".tgz", ".deb", ".rpm"];
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verification {
     /// Only what this key signed is accepted.
     Key(PathBuf),
     /// Local files and HTTPS are accepted.
     NoKey,
     Disabled,
+}
+
+#[derive(clap::Args)]
+pub struct VerificationFlags {
+    /// OpenPGP public key that must have signed the release [default: /etc/keelson/release-key.asc, if it exists].
+    #[arg(long, value_name = "FILE", conflicts_with = "no_verify")]
+    pub key: Option<PathBuf>,
+    /// Do not verify the release's signature.
+    #[arg(long)]
+    no_verify: bool,
+}
+
+impl VerificationFlags {
+    pub fn or(&self, default: Verification) -> Verification {
+        match &self.key {
+            Some(key) => Verification::Key(key.clone()),
+            None if self.no_verify => Verification::Disabled,
+            None => default,
+        }
+    }
 }
 
 impl Verification {
@@ -43,7 +63,7 @@ pub fn fetch(
     sources.iter().map(fetch).collect()
 }
 
-fn is_url(source: &str) -> bool {
+pub fn is_url(source: &str) -> bool {
     source.starts_with("https://") || source.starts_with("http://")
 }
 
@@ -81,6 +101,8 @@ fn fetch_one(path: &Path, platform: Platform, verification: &Verification, work:
         signature::verify(work, key)?;
     } else {
         get(CHECKSUMS)?;
+        // For other hosts, which may have a key.
+        let _ = get(SIGNATURE);
     }
     let checksums = Checksums::parse(&daemon::text::read(&work.join(CHECKSUMS))?);
     let name = name.map_or_else(|| archive_name(&checksums, platform), Ok)?;
@@ -94,7 +116,7 @@ fn fetch_one(path: &Path, platform: Platform, verification: &Verification, work:
 }
 
 /// A directory of binaries or packages may have checksums too.
-fn is_release_directory(path: &Path) -> bool {
+pub fn is_release_directory(path: &Path) -> bool {
     let checksums = Checksums::parse(&daemon::text::read(&path.join(CHECKSUMS)).unwrap_or_default());
     checksums.names().any(|name| name.ends_with("_binaries.tar.gz"))
 }

@@ -19,6 +19,16 @@ pub fn line(text: impl Display) {
     let _ = writeln!(std::io::stdout().lock(), "{text}");
 }
 
+/// Set by `keelson apply`, which reports the progress of many hosts itself.
+pub const QUIET_VARIABLE: &str = "KEELSON_QUIET";
+
+/// Prints a line that only matters to an operator who ran the command on this host.
+pub fn note(text: impl Display) {
+    if std::env::var_os(QUIET_VARIABLE).is_none() {
+        line(text);
+    }
+}
+
 /// Fails unless the operator types yes. For commands that have `--yes`.
 pub fn confirm() -> Result<()> {
     ensure!(

@@ -4,13 +4,14 @@
 //! `keelson` does the work.
 
 mod plan;
-mod release;
-mod remote;
 mod run;
 
 use std::path::PathBuf;
 
 pub use run::apply;
+
+use crate::fleet::SkipFlag;
+use crate::release::source::VerificationFlags;
 
 /// Install, join, reconfigure and upgrade the hosts of a cluster configuration over SSH.
 #[derive(clap::Args)]
@@ -21,10 +22,14 @@ pub struct ApplyArguments {
     /// Print the plan and change nothing.
     #[arg(long)]
     dry_run: bool,
-    /// Directory with the binaries or .deb files that all hosts should run [default: upgrade nothing, and give hosts
-    /// without Keelson the binaries next to this one].
-    #[arg(long, value_name = "DIR")]
+    /// The release that all hosts should run: its URL or directory, or a directory of binaries or packages [default:
+    /// upgrade nothing, and give hosts without Keelson the binaries next to this one].
+    #[arg(long, value_name = "PATH|URL")]
     release: Option<PathBuf>,
+    #[command(flatten)]
+    verification: VerificationFlags,
+    #[command(flatten)]
+    skip: SkipFlag,
     /// Drain and remove this node, which the file must no longer list. Can be repeated.
     #[arg(long, value_name = "NAME", value_parser = crate::pki::node_name)]
     remove: Vec<String>,

@@ -1,64 +1,17 @@
 //! Decides what to do with each host. No I/O.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, bail, ensure};
 
 use crate::config::Host;
+use crate::fleet::facts::HostFacts;
+use crate::release::package::PackageFormat;
 
-#[derive(Debug, Default)]
-pub struct HostFacts {
-    /// Its node name, if it has been set up.
-    name: Option<String>,
-    address: Option<IpAddr>,
-    /// The line with the serial number of each CA that it trusts.
-    cas: BTreeSet<String>,
-    is_control_plane: bool,
-    has_node_programs: bool,
-    has_server_programs: bool,
-    /// Whether its `keelson` has the `config` command.
-    pub is_configurable: bool,
-    has_agent: bool,
-    unfinished_step: Option<String>,
-    packages: BTreeMap<String, String>,
-    checksums: BTreeMap<String, String>,
-}
-
-impl HostFacts {
-    pub fn parse(text: &str) -> Self {
-        let mut facts = Self::default();
-        for line in text.lines() {
-            match Vec::from_iter(line.split_whitespace())[..] {
-                ["name", name] => facts.name = Some(name.into()),
-                ["address", address] => facts.address = address.parse().ok(),
-                ["ca", line] => drop(facts.cas.insert(line.into())),
-                ["control-plane"] => facts.is_control_plane = true,
-                ["node-programs"] => facts.has_node_programs = true,
-                ["server-programs"] => facts.has_server_programs = true,
-                ["configurable"] => facts.is_configurable = true,
-                ["agent"] => facts.has_agent = true,
-                ["step", step] => facts.unfinished_step = Some(step.into()),
-                ["installed", package, version] => drop(facts.packages.insert(package.into(), version.into())),
-                ["checksum", program, sum, ..] => drop(facts.checksums.insert(program.into(), sum.into())),
-                _ => (),
-            }
-        }
-        facts
-    }
-
-    fn was_interrupted_in(&self, step: &str) -> bool {
-        self.unfinished_step.as_deref() == Some(step)
-    }
-
-    pub fn is_member(&self) -> bool {
-        self.name.is_some() && !self.was_interrupted_in("init") && !self.was_interrupted_in("join")
-    }
-}
-
-/// The release that all hosts should run.
+/// The release that a host should run.
+#[derive(Clone)]
 pub struct WantedRelease {
-    pub has_packages: bool,
+    pub format: Option<PackageFormat>,
     pub versions: BTreeMap<String, String>,
 }
 
@@ -84,7 +37,8 @@ pub struct Plan {
     pub hosts: Vec<HostPlan>,
 }
 
-pub fn plan(hosts: &[Host], facts: &[HostFacts], release: Option<&WantedRelease>) -> Result<Plan> {
+/// `releases` has one entry per host, or none.
+pub fn plan(hosts: &[Host], facts: &[HostFacts], releases: &[WantedRelease]) -> Result<Plan> {
     let servers = (0..hosts.len()).filter(|index| hosts[*index].is_control_plane());
     let leader = servers.min_by_key(|index| (!facts[*index].is_member(), !facts[*index].was_interrupted_in("init")));
     let leader = leader.context("the file lists no host with `role: control-plane`")?;
@@ -104,6 +58,7 @@ pub fn plan(hosts: &[Host], facts: &[HostFacts], release: Option<&WantedRelease>
                 "{name} belongs to a cluster, but no listed control plane host does; list one that does, restore a backup, or run `keelson reset` on {name}"
             );
         }
+        let release = releases.get(index);
         let is_outdated = release.map_or(Ok(false), |release| is_outdated(host, found, release))?;
         let action = match found.is_member() {
             false if index == leader => Action::Init,
@@ -143,14 +98,12 @@ fn check_identity(host: &Host, found: &HostFacts) -> Result<()> {
 }
 
 fn is_outdated(host: &Host, found: &HostFacts, release: &WantedRelease) -> Result<bool> {
-    let has_packages = !found.packages.is_empty();
-    let (installed, kind) = if has_packages {
-        (&found.packages, ".deb files")
-    } else {
-        (&found.checksums, "binaries")
+    let (installed, kind) = match found.format {
+        Some(format) => (&found.packages, format!(".{} files", format.extension())),
+        None => (&found.checksums, "binaries".to_owned()),
     };
     ensure!(
-        !found.has_node_programs || has_packages == release.has_packages,
+        !found.has_node_programs || found.format == release.format,
         "{} was installed from {kind}, so --release must hold {kind} too",
         host.name
     );
@@ -182,7 +135,7 @@ mod tests {
         ]))
         .unwrap();
         let release = WantedRelease {
-            has_packages: false,
+            format: None,
             versions: [("kubelet".into(), "new".into())].into(),
         };
         for (facts, expected) in [
@@ -218,7 +171,7 @@ mod tests {
                 "a is already a node with the address 10.0.0.9",
             ),
             (
-                ["SERVER a,installed keelson 1", "", ""],
+                ["SERVER a,installed deb keelson 1", "", ""],
                 "a was installed from .deb files",
             ),
             (
@@ -237,7 +190,7 @@ mod tests {
                 )
             });
             let describe = |host: &HostPlan| format!("{:?}{}", host.action, if host.upload { "+" } else { "" });
-            match plan(&hosts, &facts, Some(&release)) {
+            match plan(&hosts, &facts, &vec![release.clone(); 3]) {
                 Ok(plan) => assert_eq!(Vec::from_iter(plan.hosts.iter().map(describe)).join(" "), expected),
                 Err(error) => assert!(error.to_string().starts_with(expected), "{error}"),
             }

@@ -1,23 +1,28 @@
 //! Prints the plan of `keelson apply` and carries it out.
 
+use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use serde_json::Value;
 
 use super::ApplyArguments;
 use super::plan::{self, Action, HostPlan, WantedRelease};
-use super::release::Release;
-use super::remote::{Remote, STAGE_DIR};
+use crate::cluster::nodes;
 use crate::commands::config::ClusterSummary;
-use crate::config::ClusterConfig;
 use crate::config::file::{self, ConfigFile};
-use crate::fleet::ssh;
+use crate::config::{ClusterConfig, Host};
+use crate::fleet::facts::HostFacts;
+use crate::fleet::payload::{self, Payload};
+use crate::fleet::remote::{Remote, STAGE_DIR, resumable_step};
+use crate::fleet::{in_parallel, rolling, ssh};
 use crate::node::ADMIN_KUBECONFIG;
 use crate::pki;
+use crate::release::platform::Platform;
+use crate::release::source::{self, Verification};
 use crate::system::output::{self, Progress};
 
-/// sshd, also on a jump host, drops more than ten unauthenticated connections by default.
-const PARALLEL_HOSTS: usize = 10;
 const READY_TIMEOUT: Duration = Duration::from_secs(180);
 
 pub fn apply(arguments: &ApplyArguments) -> Result<()> {
@@ -29,34 +34,65 @@ pub fn apply(arguments: &ApplyArguments) -> Result<()> {
             "--remove {name}: delete this host from the file first"
         );
     }
-    let mut release = arguments.release.as_deref().map(Release::open).transpose()?;
-    let wanted = match &release {
-        Some(release) => Some(WantedRelease {
-            has_packages: release.has_packages,
-            versions: release.versions()?,
-        }),
-        None => None,
-    };
-    let remotes = Vec::from_iter(config.hosts.iter().map(|host| Remote {
-        host,
-        defaults: &config.ssh,
-    }));
-    let with_checksums = wanted.as_ref().is_some_and(|wanted| !wanted.has_packages);
-    let facts = in_parallel(&remotes, |remote| remote.probe(with_checksums))?;
-    let plan = plan::plan(&config.hosts, &facts, wanted.as_ref())?;
-    if release.is_none() && plan.hosts.iter().any(|host| host.upload) {
-        let own = std::env::current_exe().context("cannot find the path of the keelson binary")?;
-        release = Some(Release::open(own.parent().unwrap_or(&own))?);
+    let selected = arguments.skip.filter(&config.hosts, |host| &host.name)?;
+    let remotes = in_parallel(&selected, |host| Remote::for_host(host, &config.ssh))?;
+    let facts = in_parallel(&remotes, |remote| remote.probe(arguments.release.is_some()))?;
+    let platforms = facts.iter().map(HostFacts::platform).collect::<Result<Vec<_>>>()?;
+    let work = tempfile::tempdir().context("cannot create a temporary directory")?;
+    let mut payloads = named_release(arguments, &platforms, work.path())?;
+    let mut wanted = BTreeMap::new();
+    for (platform, payload) in &payloads {
+        wanted.insert(
+            platform,
+            WantedRelease {
+                format: payload.format(),
+                versions: payload.versions()?,
+            },
+        );
     }
-    let mut hosts = Vec::from_iter(remotes.iter().zip(&plan.hosts));
-    hosts.sort_by_key(|(remote, _)| !remote.host.is_control_plane());
+    let wanted = Vec::from_iter(platforms.iter().filter_map(|platform| wanted.get(platform).cloned()));
+    let plan = plan::plan(&selected, &facts, &wanted)?;
+    if let Some(skipped) = config
+        .hosts
+        .iter()
+        .find(|host| host.is_control_plane() && !selected.contains(host))
+    {
+        ensure!(
+            facts[plan.leader].is_member(),
+            "the skipped host {} may have the cluster; to create a new one without it, delete it from the file",
+            skipped.name
+        );
+    }
+    if arguments.release.is_none() {
+        let own = std::env::current_exe().context("cannot find the path of the keelson binary")?;
+        let needed = Vec::from_iter(
+            platforms
+                .iter()
+                .zip(&plan.hosts)
+                .filter_map(|(platform, plan)| plan.upload.then_some(*platform)),
+        );
+        payloads = payload::prepare(&[own.with_file_name("")], &needed, &Verification::NoKey, work.path())
+            .context("give a release for these hosts with --release")?;
+    }
+    if let Some(component) = payloads
+        .values()
+        .find_map(|payload| payload.missing.filter(|_| payload.format().is_none()))
+    {
+        bail!("the release has no {component}; give a directory with all binaries or packages with --release");
+    }
+    let mut hosts = Vec::from_iter(selected.iter().enumerate().map(|(index, host)| Target {
+        host,
+        remote: &remotes[index],
+        plan: &plan.hosts[index],
+        payload: payloads.get(&platforms[index]),
+    }));
+    hosts.sort_by_key(|target| !target.host.is_control_plane());
     let run = Run {
         yaml: file::to_yaml(&config)?,
         config: &config,
         leader: &remotes[plan.leader],
         hosts,
-        release,
-        abandon_volumes: arguments.abandon_volumes,
+        arguments,
         progress,
     };
     let summary = match &facts[plan.leader] {
@@ -91,57 +127,67 @@ pub fn apply(arguments: &ApplyArguments) -> Result<()> {
     run.wait_until_ready()
 }
 
-/// Reports the failures of all hosts together.
-fn in_parallel<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> Result<R> + Sync) -> Result<Vec<R>> {
-    let (mut results, mut errors) = (Vec::new(), Vec::new());
-    for batch in items.chunks(PARALLEL_HOSTS) {
-        std::thread::scope(|scope| {
-            for thread in Vec::from_iter(batch.iter().map(|item| scope.spawn(|| work(item)))) {
-                match thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)) {
-                    Ok(result) => results.push(result),
-                    Err(error) => errors.push(format!("{error:#}")),
-                }
-            }
-        });
-    }
-    ensure!(errors.is_empty(), errors.join("\n"));
-    Ok(results)
+/// Empty without `--release`.
+fn named_release(
+    arguments: &ApplyArguments,
+    platforms: &[Platform],
+    work: &Path,
+) -> Result<BTreeMap<Platform, Payload>> {
+    let Some(source) = &arguments.release else {
+        ensure!(arguments.verification.key.is_none(), "--key needs --release");
+        return Ok(BTreeMap::new());
+    };
+    // Whether an unsigned local build is acceptable is for each host's key to decide, not the workstation's.
+    let is_published = source::is_url(&source.to_string_lossy()) || source::is_release_directory(source);
+    let default = if is_published {
+        Verification::configured()
+    } else {
+        Verification::NoKey
+    };
+    payload::prepare(
+        std::slice::from_ref(source),
+        platforms,
+        &arguments.verification.or(default),
+        work,
+    )
+}
+
+/// A host and the work planned for it.
+struct Target<'a> {
+    host: &'a Host,
+    remote: &'a Remote,
+    plan: &'a HostPlan,
+    payload: Option<&'a Payload>,
 }
 
 struct Run<'a> {
     config: &'a ClusterConfig,
     /// The configuration with the files that it names.
     yaml: String,
-    leader: &'a Remote<'a>,
+    leader: &'a Remote,
     /// Control plane hosts first.
-    hosts: Vec<(&'a Remote<'a>, &'a HostPlan)>,
-    release: Option<Release>,
-    abandon_volumes: bool,
+    hosts: Vec<Target<'a>>,
+    arguments: &'a ApplyArguments,
     progress: Progress,
 }
 
 impl Run<'_> {
-    fn with(&self, action: Action) -> impl Iterator<Item = &Remote<'_>> {
-        self.hosts
-            .iter()
-            .filter(move |(_, plan)| plan.action == action)
-            .map(|(remote, _)| *remote)
+    fn with(&self, action: Action) -> impl Iterator<Item = &Target<'_>> {
+        self.hosts.iter().filter(move |target| target.plan.action == action)
     }
 
-    fn say(&self, remote: &Remote<'_>, text: &str) {
-        self.progress.step(format_args!("{}: {text}", remote.host.name));
+    fn say(&self, target: &Target<'_>, text: &str) {
+        self.progress.step(format_args!("{}: {text}", target.host.name));
     }
 
-    fn summary(&self, server: &Remote<'_>, keelson: &str) -> Result<ClusterSummary> {
-        let text = server.run(&format!("{keelson} config summary -f -"), &self.yaml)?;
-        // A login script may print before it.
-        serde_json::from_str(text.lines().last().unwrap_or_default()).context("cannot parse the cluster's state")
+    fn summary(&self, server: &Remote, keelson: &str) -> Result<ClusterSummary> {
+        server.query(&format!("{keelson} config summary -f -"), &self.yaml)
     }
 
     /// Returns whether there is anything to do.
     fn print_plan(&self, summary: &ClusterSummary, remove: &[String]) -> bool {
         output::line("plan:");
-        for (Remote { host, .. }, plan) in &self.hosts {
+        for Target { host, plan, .. } in &self.hosts {
             let install = if plan.upload && plan.action != Action::Upgrade {
                 "install, "
             } else {
@@ -186,7 +232,11 @@ impl Run<'_> {
 
     /// The command that removes a node, if the leader's release checks its volumes.
     fn checked_removal(&self, name: &str) -> Result<Option<String>> {
-        let flag = if self.abandon_volumes { "--abandon-volumes" } else { "" };
+        let flag = if self.arguments.abandon_volumes {
+            "--abandon-volumes"
+        } else {
+            ""
+        };
         let is_checked = self.leader.has_flag("keelson node remove", "--abandon-volumes")?;
         Ok(is_checked.then(|| format!("keelson node remove {name} {flag}")))
     }
@@ -207,19 +257,21 @@ impl Run<'_> {
     }
 
     fn execute(&self, summary: &ClusterSummary, remove: &[String]) -> Result<()> {
-        in_parallel(&self.hosts, |(remote, plan)| self.prepare(remote, plan))?;
+        in_parallel(&self.hosts, |target| self.prepare(target))?;
         self.upgrade()?;
-        for remote in self.with(Action::Init) {
+        for target in self.with(Action::Init) {
             let script = format!(
                 "keelson init --config - --name {} --address {} --without-tokens",
-                remote.host.name, remote.host.address
+                target.host.name, target.host.address
             );
-            self.set_up(remote, "init", &script, &self.yaml)?;
-            self.say(remote, "created the cluster");
+            self.set_up(target, "init", &script, &self.yaml)?;
+            self.say(target, "created the cluster");
         }
-        // Before the joins, so that new nodes start with their settings.
-        if !summary.changes.is_empty() {
-            self.leader.show("keelson config apply -f -", &self.yaml)?;
+        // New nodes should start with their settings, but a rollout must wait until a dead server is replaced.
+        let is_degraded = summary.server_problem.is_some();
+        let reconfigure = || self.leader.show("keelson config apply -f -", &self.yaml);
+        if !summary.changes.is_empty() && !is_degraded {
+            reconfigure()?;
         }
         self.join(true)?;
         self.join(false)?;
@@ -233,67 +285,49 @@ impl Run<'_> {
                 self.leader.show(&command, "")?;
             }
         }
-        Ok(())
-    }
-
-    fn prepare(&self, remote: &Remote<'_>, plan: &HostPlan) -> Result<()> {
-        if plan.action == Action::EnableAgent {
-            remote.run("keelson config enable", "")?;
-        }
-        let Some(release) = self.release.as_ref().filter(|_| plan.upload) else {
-            return Ok(());
-        };
-        remote.upload(release)?;
-        self.say(remote, "uploaded the release");
-        if release.has_packages && plan.action != Action::Upgrade {
-            remote.install_packages()?;
-            self.say(remote, "installed the packages");
+        if !summary.changes.is_empty() && is_degraded {
+            reconfigure()?;
         }
         Ok(())
     }
 
-    /// All API servers go first, because no component may be newer than any of them.
+    fn prepare(&self, target: &Target<'_>) -> Result<()> {
+        if target.plan.action == Action::EnableAgent {
+            target.remote.run("keelson config enable", "")?;
+        }
+        if let Some(payload) = target
+            .payload
+            .filter(|_| target.plan.upload && target.plan.action != Action::Upgrade)
+        {
+            payload.install(target.remote)?;
+            self.say(target, "received the release");
+        }
+        Ok(())
+    }
+
     fn upgrade(&self) -> Result<()> {
-        let keelson = format!("{STAGE_DIR}/keelson");
-        let files = if self.release.as_ref().is_some_and(|release| release.has_packages) {
-            "/*.deb"
-        } else {
-            ""
-        };
-        let command = format!("{keelson} upgrade {STAGE_DIR}{files}");
-        let servers = Vec::from_iter(
+        let hosts = Vec::from_iter(
             self.with(Action::Upgrade)
-                .filter(|remote| remote.host.is_control_plane()),
+                .filter_map(|target| Some((target.remote, target.payload?))),
         );
-        for remote in &servers {
-            if let Some(problem) = self.summary(remote, &keelson)?.server_problem {
-                bail!("restarting an API server now could lose quorum: {problem}");
+        rolling::upgrade(&hosts, &[], &|server| {
+            let summary = self.summary(server, &format!("PATH={STAGE_DIR}:$PATH keelson"))?;
+            match summary.server_problem {
+                Some(problem) if summary.servers.is_empty() => bail!(problem),
+                _ => nodes::check_quorum(&summary.servers, &self.arguments.skip.names),
             }
-            if servers.len() > 1 {
-                remote.run(&format!("{command} --component kube-apiserver --first-pass"), "")?;
-                self.say(remote, "upgraded kube-apiserver");
-            }
-        }
-        for remote in self.with(Action::Upgrade) {
-            remote.step("upgrade", &format!("{command}\nkeelson config enable"), "")?;
-            self.say(remote, "upgraded");
-        }
-        Ok(())
+        })?;
+        in_parallel(&hosts, |(remote, _)| remote.run("keelson config enable", "")).map(drop)
     }
 
     /// Shows what the command has to say besides its progress, such as preflight and firewall warnings.
-    fn set_up(&self, remote: &Remote<'_>, step: &str, script: &str, input: &str) -> Result<()> {
-        let is_routine = |line: &str| {
-            line.ends_with(" is running")
-                || ["starting the", "export ", "with two control"]
-                    .iter()
-                    .any(|start| line.starts_with(start))
-        };
-        remote
-            .step(step, script, input)?
+    fn set_up(&self, target: &Target<'_>, step: &str, script: &str, input: &str) -> Result<()> {
+        let script = resumable_step(step, &format!("export {}=1; {script}", output::QUIET_VARIABLE));
+        target
+            .remote
+            .run(&script, input)?
             .lines()
-            .filter(|line| !is_routine(line))
-            .for_each(|line| self.say(remote, line));
+            .for_each(|line| self.say(target, line));
         Ok(())
     }
 
@@ -301,39 +335,40 @@ impl Run<'_> {
         let role = if control_plane { "--control-plane" } else { "" };
         let hosts = Vec::from_iter(
             self.with(Action::Join)
-                .filter(|remote| remote.host.is_control_plane() == control_plane),
+                .filter(|target| target.host.is_control_plane() == control_plane),
         );
         let staged_join = format!("PATH={STAGE_DIR}:$PATH keelson join");
-        let has_token_file = in_parallel(&hosts, |remote| remote.has_flag(&staged_join, "--token-file"))?;
+        let has_token_file = in_parallel(&hosts, |target| target.remote.has_flag(&staged_join, "--token-file"))?;
+        let has_json_tokens = self.leader.has_flag("keelson token create", "--output")?;
         let mut joining = Vec::new();
-        for (remote, has_token_file) in hosts.into_iter().zip(has_token_file) {
-            if has_token_file {
-                joining.push(remote);
+        for (target, has_token_file) in hosts.into_iter().zip(has_token_file) {
+            if has_token_file && has_json_tokens {
+                joining.push(target);
             } else {
-                self.join_with_bundle(remote, role)?;
+                self.join_with_bundle(target, role)?;
             }
         }
         if joining.is_empty() {
             return Ok(());
         }
-        let printed = self.leader.run(&format!("keelson token create --ttl 1h {role}"), "")?;
-        let flags = printed
-            .lines()
-            .find_map(|line| line.strip_prefix("keelson join "))
-            .context("no join token was created")?;
-        let [server, "--token", token, "--ca", ca, ..] = Vec::from_iter(flags.split_whitespace())[..] else {
-            bail!("cannot parse the output of `keelson token create`");
+        let reply: Value = self
+            .leader
+            .query(&format!("keelson token create --output json --ttl 1h {role}"), "")?;
+        let [Some(server), Some(token), Some(ca)] =
+            ["server", "token", "ca"].map(|field| reply["join"][field].as_str())
+        else {
+            bail!("no join token was created");
         };
-        let join = |remote: &&Remote<'_>| {
+        let join = |target: &&Target<'_>| {
             let script = format!(
                 "keelson join {} --ca {} --token-file - {role} --name {} --address {}",
                 ssh::quote(server),
                 ssh::quote(ca),
-                remote.host.name,
-                remote.host.address
+                target.host.name,
+                target.host.address
             );
-            self.set_up(remote, "join", &script, token)?;
-            self.say(remote, "joined");
+            self.set_up(target, "join", &script, token)?;
+            self.say(target, "joined");
             Ok(())
         };
         // The store adds one member at a time.
@@ -346,19 +381,19 @@ impl Run<'_> {
     }
 
     /// Releases up to 0.2.0 take a token only on the command line, where every user of the host could read it.
-    fn join_with_bundle(&self, remote: &Remote<'_>, role: &str) -> Result<()> {
+    fn join_with_bundle(&self, target: &Target<'_>, role: &str) -> Result<()> {
         const TEMPORARY_FILE: &str = "bundle=$(mktemp -p /run); trap 'rm -f $bundle' EXIT";
         let add = format!(
             "keelson node add {} --address {} {role}",
-            remote.host.name, remote.host.address
+            target.host.name, target.host.address
         );
         let printed = self.leader.run(
             &format!("{TEMPORARY_FILE}; {add} --output $bundle; base64 -w0 $bundle"),
             "",
         )?;
         let script = format!("{TEMPORARY_FILE}; base64 -d >$bundle; keelson join $bundle");
-        self.set_up(remote, "join", &script, printed.lines().last().unwrap_or_default())?;
-        self.say(remote, "joined");
+        self.set_up(target, "join", &script, printed.lines().last().unwrap_or_default())?;
+        self.say(target, "joined");
         Ok(())
     }
 
@@ -370,7 +405,7 @@ impl Run<'_> {
             let checked = self
                 .summary(self.leader, "keelson")
                 .and_then(|ClusterSummary { nodes, .. }| {
-                    let names = self.config.hosts.iter().map(|host| host.name.as_str());
+                    let names = self.hosts.iter().map(|target| target.host.name.as_str());
                     let waiting = Vec::from_iter(
                         names.filter(|name| nodes.get(*name).is_none_or(|is_ready| has_network && !is_ready)),
                     );

@@ -1,23 +1,21 @@
 //! `keelson image load`: imports images into the nodes' containerd without a registry.
 
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 
 use super::source::{self, ImageArchive};
 use super::{names, platforms};
 use crate::cluster::nodes;
-use crate::fleet::ssh;
+use crate::fleet::SkipFlag;
+use crate::fleet::remote::Remote;
 use crate::local;
-use crate::node::{self, NodeList};
+use crate::node::{self};
 use crate::system::{block_on, containerd_config, output, runtime};
 
 const CONTAINERD_SOCKET: &str = "/run/containerd/containerd.sock";
-const CLUSTER_DIR: &str = "/var/lib/keelson/cluster";
-/// The command run on remote nodes, with the archive on stdin. A non-interactive shell may not have the binaries in its
-/// PATH.
-const REMOTE_COMMAND: &str = "PATH=$PATH:/usr/local/bin:/usr/bin keelson image load -";
 
 /// Load images without a registry: onto every node of the local cluster, onto this node, or, with --ssh, onto every
 /// node of its cluster.
@@ -36,6 +34,8 @@ pub struct LoadArguments {
     /// Load onto every node of the cluster over SSH as this user. Run on a control plane node.
     #[arg(long, value_name = "USER")]
     ssh: Option<String>,
+    #[command(flatten)]
+    skip: SkipFlag,
 }
 
 pub fn load(arguments: &LoadArguments) -> Result<()> {
@@ -69,8 +69,9 @@ fn pod_spec_hint(name: &str) -> String {
 fn distribute(archive: &ImageArchive, arguments: &LoadArguments, progress: &output::Progress) -> Result<()> {
     let path = archive.file.path();
     if let Some(user) = &arguments.ssh {
-        return load_over_ssh(path, user, progress);
+        return load_over_ssh(path, user, &arguments.skip, progress);
     }
+    ensure!(arguments.skip.names.is_empty(), "--skip needs --ssh");
     if let Some(cluster) = local::find_cluster(arguments.dir.as_deref())? {
         return block_on(local::import_on_all_nodes(&cluster, path, |node| {
             progress.step(format_args!("loaded on {node}"));
@@ -94,37 +95,26 @@ fn load_on_this_node(archive: &Path) -> Result<()> {
     ))?
 }
 
-fn load_over_ssh(archive: &Path, user: &str, progress: &output::Progress) -> Result<()> {
-    let register = NodeList::load(Path::new(CLUSTER_DIR))?;
-    let own = register
-        .local_node()
-        .context("--ssh must be run on a control plane node")?;
-    let machines = block_on(async { nodes::list(&register.api()?).await })??;
-    let nodes = block_on(async { register.api()?.get("/api/v1/nodes").await })??;
-    let architectures = platforms::architectures(std::fs::File::open(archive)?)?;
+fn load_over_ssh(archive: &Path, user: &str, skip: &SkipFlag, progress: &output::Progress) -> Result<()> {
+    ensure!(node::this_node().is_some(), "--ssh must be run on a control plane node");
+    let nodes = block_on(nodes::list(&node::client_as("kube-proxy")?))??;
+    let architectures = platforms::architectures(File::open(archive)?)?;
     let mut is_loaded = false;
-    for machine in machines {
-        let mut nodes = nodes["items"].as_array().into_iter().flatten();
-        if let Some(node) = nodes.find(|node| node["metadata"]["name"] == machine.name)
-            && let Some(architecture) = node["status"]["nodeInfo"]["architecture"].as_str()
-            && platforms::is_for_other_nodes(&architectures, architecture)
-        {
+    for node in skip.filter(&nodes, |node| &node.name)? {
+        let remote = Remote::for_node(&node, user)?;
+        let architecture = remote.probe(false)?.platform()?.architecture;
+        if platforms::is_for_other_nodes(&architectures, architecture) {
             progress.step(format_args!(
                 "skipped {}: the image is not built for {architecture}",
-                machine.name
+                node.name
             ));
             continue;
         }
-        if machine.name == own.name {
-            load_on_this_node(archive)?;
-        } else {
-            let input = std::fs::File::open(archive)?;
-            let mut command = ssh::remote_command(user, machine.address, REMOTE_COMMAND);
-            let loaded = command.stdin(Stdio::from(input)).output().context("cannot run ssh")?;
-            let said = String::from_utf8_lossy(&loaded.stderr).into_owned();
-            ensure!(loaded.status.success(), "{}: {}", machine.name, said.trim());
-        }
-        progress.step(format_args!("loaded on {}", machine.name));
+        // In a directory with a local cluster, the image would go there.
+        remote.execute("cd /; keelson image load -", Stdio::null(), &|stdin| {
+            std::io::copy(&mut File::open(archive)?, stdin).map(drop)
+        })?;
+        progress.step(format_args!("loaded on {}", node.name));
         is_loaded = true;
     }
     ensure!(is_loaded, "no node has the image's architecture");

@@ -20,7 +20,7 @@ use time::OffsetDateTime;
 use crate::cluster::api::{self, ApiClient};
 use crate::cluster::nodes::{self, ClusterNode};
 use crate::cluster::{ca_rotation, token_secrets};
-use crate::fleet::ssh;
+use crate::fleet::remote::Remote;
 use crate::node::install::CONFIG_DIR;
 use crate::node::node_list::NodeList;
 use crate::node::{CLUSTER_DIR, renewal};
@@ -217,12 +217,9 @@ fn update_next_node(
     match &arguments.ssh {
         _ if at == 0 => renewal::renew_due(OffsetDateTime::now_utc())?,
         Some(user) => {
-            let status = ssh::remote_command(user, neighbours[at].address, RENEW_COMMAND).status();
-            ensure!(
-                status.context("cannot run ssh")?.success(),
-                "cannot update node {}; fix the problem, then run this command again",
-                machine.name
-            );
+            Remote::for_node(&neighbours[at], user)?
+                .show(RENEW_COMMAND, "")
+                .context("cannot update a node; fix the problem, then run this command again")?;
         }
         None => {
             let names: Vec<&str> = late.iter().map(|machine| machine.name.as_str()).collect();

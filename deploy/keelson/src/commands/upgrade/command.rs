@@ -10,14 +10,16 @@ use jiff::Timestamp;
 use super::installed::{self, InstalledComponent, UnitStatus};
 use super::plan::{self, InstalledVersion, UpgradeInputs, UpgradePlan};
 use super::rollback::{self, RollbackStore};
-use super::{cluster, files, health, run};
-use crate::fleet::ssh;
+use super::{files, health, run};
+use crate::cluster::nodes;
+use crate::fleet::facts::{HostFacts, PROBE_SCRIPT};
+use crate::fleet::remote::Remote;
+use crate::fleet::{SkipFlag, in_parallel, payload, rolling};
 use crate::node;
 use crate::node::bundle::NodeDescription;
 use crate::release::component::UpgradeComponent;
 use crate::release::contents::{self, ReleaseBinary, UpgradeRelease};
-use crate::release::platform::{PROBE_SCRIPT, Platform};
-use crate::release::source::{self, Verification};
+use crate::release::source::{self, Verification, VerificationFlags};
 use crate::system::block_on;
 use crate::system::{host, output};
 
@@ -37,14 +39,12 @@ pub struct UpgradeArguments {
     /// Upgrade all nodes, one at a time, over SSH as this user. Run on a control plane node.
     #[arg(long, value_name = "USER", conflicts_with_all = ["back", "print_unit"])]
     ssh: Option<String>,
-    /// OpenPGP public key that must have signed the release [default: /etc/keelson/release-key.asc, if it exists].
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["back", "no_verify"])]
-    key: Option<PathBuf>,
-    /// Do not verify the release's signature.
-    #[arg(long, conflicts_with = "back")]
-    no_verify: bool,
+    #[command(flatten)]
+    skip: SkipFlag,
+    #[command(flatten)]
+    verification: VerificationFlags,
     /// Roll back the last upgrade.
-    #[arg(long, conflicts_with = "paths")]
+    #[arg(long, conflicts_with_all = ["paths", "key", "no_verify"])]
     back: bool,
     /// A second run completes this upgrade, and a rollback undoes both. Used by an upgrade over SSH.
     #[arg(long, hide = true)]
@@ -56,11 +56,7 @@ pub struct UpgradeArguments {
 
 impl UpgradeArguments {
     fn verification(&self) -> Verification {
-        match &self.key {
-            Some(key) => Verification::Key(key.clone()),
-            None if self.no_verify => Verification::Disabled,
-            None => Verification::configured(),
-        }
+        self.verification.or(Verification::configured())
     }
 }
 
@@ -73,16 +69,9 @@ pub fn upgrade(arguments: &UpgradeArguments) -> Result<()> {
     ensure!(nix::unistd::geteuid().is_root(), "this command must be run as root");
     let node = node::this_node().context("/etc/kubernetes/kubelet.env: --hostname-override or --node-ip is missing")?;
     if let Some(user) = &arguments.ssh {
-        let work = contents::unpack_directory(Path::new(WORK_DIR))?;
-        return cluster::upgrade(
-            &node,
-            user,
-            &arguments.paths,
-            &arguments.verification(),
-            &arguments.components,
-            work.path(),
-        );
+        return upgrade_cluster(user, arguments);
     }
+    ensure!(arguments.skip.names.is_empty(), "--skip needs --ssh");
     let _alone = lock()?;
     contents::remove_leftovers(Path::new(WORK_DIR));
     let installed = installed::read()?;
@@ -90,6 +79,32 @@ pub fn upgrade(arguments: &UpgradeArguments) -> Result<()> {
         true => roll_back(&node, installed, &arguments.components),
         false => upgrade_this_node(&node, installed, arguments),
     }
+}
+
+fn upgrade_cluster(user: &str, arguments: &UpgradeArguments) -> Result<()> {
+    const UNCHANGED: &str = "no node was changed";
+    // Unlike the kubelet, kube-proxy may read all nodes.
+    let api = node::client_as("kube-proxy")?;
+    let nodes = block_on(nodes::list(&api))??;
+    let selected = arguments.skip.filter(&nodes, |node| &node.name)?;
+    let remotes = in_parallel(&selected, |node| Remote::for_node(node, user))?;
+    let remotes = Vec::from_iter(
+        remotes
+            .iter()
+            .filter(|remote| rolling::has_any(remote, &arguments.components)),
+    );
+    let platforms = in_parallel(&remotes, |remote| remote.probe(false)?.platform()).context(UNCHANGED)?;
+    let work = contents::unpack_directory(Path::new(WORK_DIR))?;
+    let payloads =
+        payload::prepare(&arguments.paths, &platforms, &arguments.verification(), work.path()).context(UNCHANGED)?;
+    let hosts = Vec::from_iter(
+        remotes
+            .into_iter()
+            .zip(platforms.iter().map(|platform| &payloads[platform])),
+    );
+    rolling::upgrade(&hosts, &arguments.components, &|_| {
+        nodes::check_quorum(&block_on(nodes::server_problems(&api, &nodes))?, &arguments.skip.names)
+    })
 }
 
 fn lock() -> Result<File> {
@@ -109,7 +124,7 @@ fn upgrade_this_node(
     arguments: &UpgradeArguments,
 ) -> Result<()> {
     let work = contents::unpack_directory(Path::new(WORK_DIR))?;
-    let platform = Platform::probe(ssh::local_command(PROBE_SCRIPT))?;
+    let platform = HostFacts::parse(&host::run("sh", &["-c", PROBE_SCRIPT])?).platform()?;
     let paths = source::fetch(&arguments.paths, platform, &arguments.verification(), work.path())?;
     let release = UpgradeRelease::read(&paths, platform, work.path())?;
     for (component, program) in &release.programs {

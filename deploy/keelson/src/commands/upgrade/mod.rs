@@ -4,7 +4,6 @@
 //! binary from a package is replaced through dpkg or rpm, so that their database stays correct; any other is replaced as
 //! a plain file.
 
-mod cluster;
 mod command;
 mod files;
 mod health;

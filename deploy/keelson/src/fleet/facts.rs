@@ -1,0 +1,79 @@
+//! What a host has: its platform, its release and its place in a cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use anyhow::{Context, Result};
+
+use crate::release::package::PackageFormat;
+use crate::release::platform::{self, Platform};
+
+pub const PROBE_SCRIPT: &str = include_str!("probe.sh");
+
+#[derive(Debug, Default)]
+pub struct HostFacts {
+    /// Its node name, if it has been set up.
+    pub name: Option<String>,
+    pub address: Option<IpAddr>,
+    /// The line with the serial number of each CA that it trusts.
+    pub cas: BTreeSet<String>,
+    pub is_control_plane: bool,
+    pub has_node_programs: bool,
+    pub has_server_programs: bool,
+    /// Whether its `keelson` has the `config` command.
+    pub is_configurable: bool,
+    pub has_agent: bool,
+    pub unfinished_step: Option<String>,
+    machine: String,
+    package_manager: Option<PackageFormat>,
+    /// The format of the installed packages.
+    pub format: Option<PackageFormat>,
+    pub packages: BTreeMap<String, String>,
+    pub checksums: BTreeMap<String, String>,
+}
+
+impl HostFacts {
+    pub fn parse(text: &str) -> Self {
+        let mut facts = Self::default();
+        for line in text.lines() {
+            match Vec::from_iter(line.split_whitespace())[..] {
+                ["name", name] => facts.name = Some(name.into()),
+                ["address", address] => facts.address = address.parse().ok(),
+                ["ca", line] => drop(facts.cas.insert(line.into())),
+                ["control-plane"] => facts.is_control_plane = true,
+                ["node-programs"] => facts.has_node_programs = true,
+                ["server-programs"] => facts.has_server_programs = true,
+                ["configurable"] => facts.is_configurable = true,
+                ["agent"] => facts.has_agent = true,
+                ["step", step] => facts.unfinished_step = Some(step.into()),
+                ["architecture", machine] => facts.machine = machine.into(),
+                ["package-manager", format] => facts.package_manager = PackageFormat::from_extension(format),
+                ["installed", format, package, version] => {
+                    facts.format = PackageFormat::from_extension(format);
+                    facts.packages.insert(package.into(), version.into());
+                }
+                ["checksum", program, sum, ..] => drop(facts.checksums.insert(program.into(), sum.into())),
+                _ => (),
+            }
+        }
+        facts
+    }
+
+    /// A host keeps the format that it was installed from. A new one prefers that of its package manager.
+    pub fn platform(&self) -> Result<Platform> {
+        let is_new = !self.has_node_programs && self.name.is_none();
+        Ok(Platform {
+            architecture: platform::architecture(&self.machine)
+                .with_context(|| format!("unsupported architecture {:?}", self.machine))?,
+            format: self.format.or(self.package_manager.filter(|_| is_new)),
+        })
+    }
+
+    pub fn was_interrupted_in(&self, step: &str) -> bool {
+        self.unfinished_step.as_deref() == Some(step)
+    }
+
+    pub fn is_member(&self) -> bool {
+        self.name.is_some() && !self.was_interrupted_in("init") && !self.was_interrupted_in("join")
+    }
+}

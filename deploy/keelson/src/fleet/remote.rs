@@ -1,0 +1,140 @@
+//! Runs scripts on one host, which may be this one.
+
+use std::io::Write;
+use std::process::{Command, Stdio};
+
+use anyhow::{Context, Result, bail};
+use serde::de::DeserializeOwned;
+
+use super::facts::{HostFacts, PROBE_SCRIPT};
+use super::ssh::SshTarget;
+use crate::cluster::nodes::ClusterNode;
+use crate::config::{Host, SshSettings};
+use crate::node;
+use crate::release::component::COMPONENTS;
+
+/// Where a release is uploaded. Unlike `/tmp` on some hosts, it is not mounted `noexec`.
+pub const STAGE_DIR: &str = "/var/lib/keelson/apply/release";
+/// Names the step that has begun but not finished.
+const STEP_FILE: &str = "/var/lib/keelson/apply/step";
+/// A command outlives an interrupted connection, so the next one waits for it. sudo may drop `/usr/local/bin`.
+const PREAMBLE: &str = "set -e; umask 022; export PATH=$PATH:/usr/local/bin:/usr/sbin:/sbin
+exec 9>/run/keelson-apply.lock; chmod 600 /run/keelson-apply.lock
+flock -w 900 9 || { echo 'another keelson command is still running over SSH' >&2; exit 1; }
+";
+const SSH_FAILED: i32 = 255;
+
+pub struct Remote {
+    pub name: String,
+    pub control_plane: bool,
+    /// `None` for this host.
+    pub(super) target: Option<SshTarget>,
+}
+
+impl Remote {
+    pub fn for_host(host: &Host, defaults: &SshSettings) -> Result<Self> {
+        Ok(Self {
+            name: host.name.clone(),
+            control_plane: host.is_control_plane(),
+            target: Some(SshTarget::new(host.address, Some(host), defaults)?),
+        })
+    }
+
+    /// A node of this host's cluster. The configuration's SSH settings may be valid only on a workstation, so the
+    /// node's own address is the fallback.
+    pub fn for_node(node: &ClusterNode, user: &str) -> Result<Self> {
+        let config = node::files::applied()?.unwrap_or_default().config;
+        let with_user = |settings: &SshSettings| SshSettings {
+            user: Some(user.to_owned()),
+            ..settings.clone()
+        };
+        let configured = SshTarget::new(node.address, config.host(&node.name), &with_user(&config.ssh))?;
+        let direct = SshTarget::new(node.address, None, &with_user(&SshSettings::default()))?;
+        let target = if node::this_node().is_some_and(|own| own.name == node.name) {
+            None
+        } else if configured != direct && !configured.is_reachable() && direct.is_reachable() {
+            Some(direct)
+        } else {
+            Some(configured)
+        };
+        Ok(Self {
+            name: node.name.clone(),
+            control_plane: node.control_plane,
+            target,
+        })
+    }
+
+    pub fn execute(
+        &self,
+        script: &str,
+        stdout: Stdio,
+        feed: &dyn Fn(&mut dyn Write) -> std::io::Result<()>,
+    ) -> Result<String> {
+        let script = format!("{PREAMBLE}{script}");
+        let mut shell = Command::new("sh");
+        shell.args(["-c", &script]);
+        let mut command = self.target.as_ref().map_or(shell, |target| target.command(&script));
+        let child = command
+            .stdin(Stdio::piped())
+            .stdout(stdout)
+            .stderr(Stdio::piped())
+            .spawn();
+        let mut child = child.context("cannot run ssh")?;
+        let fed = child.stdin.take().map_or(Ok(()), |mut stdin| feed(&mut stdin));
+        let output = child.wait_with_output().context("cannot run ssh")?;
+        let name = &self.name;
+        let error = String::from_utf8_lossy(&output.stderr);
+        let error = error.trim().trim_start_matches("keelson: ");
+        match output.status.code() {
+            Some(0) => fed.with_context(|| format!("{name}: cannot send data"))?,
+            Some(SSH_FAILED) if error.contains("Permission denied") || error.contains("Host key") => {
+                bail!("{name}: {error} (SSH must work without a prompt for a password or host key)")
+            }
+            _ => bail!("{name}: {error}"),
+        }
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    }
+
+    /// Returns the script's output. Secrets belong in `input`, which is neither logged nor in the process list.
+    pub fn run(&self, script: &str, input: &str) -> Result<String> {
+        self.execute(script, Stdio::piped(), &|stdin| stdin.write_all(input.as_bytes()))
+    }
+
+    /// Like [`Self::run`], but shows the output as it comes.
+    pub fn show(&self, script: &str, input: &str) -> Result<()> {
+        self.execute(script, Stdio::inherit(), &|stdin| stdin.write_all(input.as_bytes()))
+            .map(drop)
+    }
+
+    /// Like [`Self::run`], for a command that prints JSON.
+    pub fn query<T: DeserializeOwned>(&self, command: &str, input: &str) -> Result<T> {
+        // A login script may print before it.
+        let output = self.run(&format!("printf '\\0'; {command}"), input)?;
+        serde_json::from_str(output.rsplit('\0').next().unwrap_or_default())
+            .with_context(|| format!("{}: cannot parse the reply to `{command}`", self.name))
+    }
+
+    /// Whether a command of the host's `keelson`, which may be an older release, has a flag.
+    pub fn has_flag(&self, command: &str, flag: &str) -> Result<bool> {
+        Ok(self.run(&format!("{command} --help"), "")?.contains(flag))
+    }
+
+    pub fn probe(&self, with_checksums: bool) -> Result<HostFacts> {
+        let mut script = PROBE_SCRIPT.to_owned();
+        for program in COMPONENTS.iter().filter(|_| with_checksums) {
+            script +=
+                &format!("if path=$(command -v {program}); then echo checksum {program} $(sha256sum <$path); fi\n");
+        }
+        match self.run(&script, "") {
+            Ok(output) => Ok(HostFacts::parse(&output)),
+            Err(error) => bail!("{error:#}; to continue without this host, add --skip {}", self.name),
+        }
+    }
+}
+
+/// Wraps a script so that it runs the uploaded programs, and a later probe sees whether it has finished.
+pub fn resumable_step(name: &str, script: &str) -> String {
+    format!(
+        "mkdir -p {STAGE_DIR}; echo {name} >{STEP_FILE}; PATH={STAGE_DIR}:$PATH\n{script}\nrm -r $(dirname {STEP_FILE})"
+    )
+}

@@ -1,0 +1,118 @@
+//! Upgrades hosts one at a time, in the order of the version skew policy.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+
+use super::payload::Payload;
+use super::remote::{Remote, STAGE_DIR, resumable_step};
+use crate::release::component::UpgradeComponent;
+use crate::system::output;
+
+/// How long the API servers may be unready after a host's upgrade, as during a leader election.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Each pass as the index of its host and its components, where none means all. With several API servers, all of them
+/// go first, because no component may be newer than any API server.
+fn upgrade_order(hosts: &[&Remote], wanted: &[UpgradeComponent]) -> Vec<(usize, Vec<UpgradeComponent>)> {
+    let (servers, workers): (Vec<_>, Vec<_>) = (0..hosts.len()).partition(|index| hosts[*index].control_plane);
+    let mut order = Vec::new();
+    if servers.len() > 1 && (wanted.is_empty() || wanted.contains(&UpgradeComponent::KubeApiserver)) {
+        order.extend(
+            servers
+                .iter()
+                .map(|index| (*index, vec![UpgradeComponent::KubeApiserver])),
+        );
+    }
+    order.extend(servers.iter().map(|index| (*index, wanted.to_vec())));
+    let on_workers = Vec::from_iter(
+        wanted
+            .iter()
+            .copied()
+            .filter(|component| *component >= UpgradeComponent::Kubelet),
+    );
+    if wanted.is_empty() || !on_workers.is_empty() {
+        order.extend(workers.iter().map(|index| (*index, on_workers.clone())));
+    }
+    order
+}
+
+/// Whether a host runs any of these components.
+pub fn has_any(host: &Remote, wanted: &[UpgradeComponent]) -> bool {
+    !upgrade_order(&[host], wanted).is_empty()
+}
+
+/// `check_quorum` is called before each pass on a control plane host, once this `keelson` is in its [`STAGE_DIR`].
+///
+/// # Errors
+///
+/// At the first host that fails. It rolls itself back, and later hosts are not touched.
+pub fn upgrade(
+    hosts: &[(&Remote, &Payload)],
+    wanted: &[UpgradeComponent],
+    check_quorum: &dyn Fn(&Remote) -> Result<()>,
+) -> Result<()> {
+    let order = upgrade_order(&Vec::from_iter(hosts.iter().map(|(remote, _)| *remote)), wanted);
+    for (position, (index, components)) in order.iter().enumerate() {
+        let (remote, payload) = hosts[*index];
+        output::line(format_args!("--- {}", remote.name));
+        let run_pass = || {
+            let mut command = format!("keelson upgrade {}", payload.stage_upgrade(remote)?);
+            command.extend(components.iter().map(|component| format!(" --component {component}")));
+            if order[position + 1..].iter().any(|(later, _)| later == index) {
+                command += " --first-pass";
+            }
+            let start = Instant::now();
+            while remote.control_plane
+                && let Err(error) = check_quorum(remote)
+            {
+                ensure!(position > 0 && start.elapsed() < SETTLE_TIMEOUT, error);
+                std::thread::sleep(Duration::from_secs(1));
+            }
+            remote.show(&resumable_step("upgrade", &command), "")
+        };
+        let outcome = run_pass().inspect_err(|_| drop(remote.run(&format!("rm -rf {STAGE_DIR} {STAGE_DIR}.new"), "")));
+        outcome.with_context(|| {
+            format!(
+                "the upgrade stopped at {}, and the hosts after it are unchanged",
+                remote.name
+            )
+        })?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::UpgradeComponent::{KubeApiserver, KubeScheduler, Kubelet};
+    use super::*;
+
+    fn hosts(servers: usize, nodes: usize) -> Vec<Remote> {
+        let host = |number: usize| Remote {
+            name: format!("{number}"),
+            control_plane: number > nodes,
+            target: None,
+        };
+        (1..=servers + nodes).map(host).collect()
+    }
+
+    #[test]
+    fn api_servers_are_upgraded_first_and_nodes_last() {
+        for (servers, nodes, wanted, expected) in [
+            (1, 2, &[][..], "3 | 1 | 2 |"),
+            (2, 1, &[], "2 KubeApiserver | 3 KubeApiserver | 2 | 3 | 1 |"),
+            (2, 1, &[Kubelet], "2 Kubelet | 3 Kubelet | 1 Kubelet |"),
+            (1, 1, &[KubeScheduler], "2 KubeScheduler |"),
+            (1, 1, &[KubeApiserver, Kubelet], "2 KubeApiserver Kubelet | 1 Kubelet |"),
+        ] {
+            let hosts = hosts(servers, nodes);
+            let mut found = Vec::new();
+            for (index, components) in upgrade_order(&Vec::from_iter(&hosts), wanted) {
+                found.push(hosts[index].name.clone());
+                found.extend(components.iter().map(|component| format!("{component:?}")));
+                found.push("|".into());
+            }
+            assert_eq!(found.join(" "), expected);
+        }
+    }
+}
