@@ -30,7 +30,7 @@ pub async fn with_config_maps(api: &ApiClient, config: &ClusterConfig) -> Result
     let values = ACME_KEYS
         .iter()
         .filter_map(|(key, name)| Some((key.to_string(), acme["data"][name].as_str()?.to_owned())));
-    live.acme = (config.components.gateway && !acme.is_null()).then(|| values.collect());
+    live.acme = (config.components.gateway && !acme.is_null()).then_some(serde_json::from_value(values.collect())?);
     Ok(live)
 }
 
@@ -71,7 +71,7 @@ pub async fn update(api: &ApiClient, old: &ClusterConfig, new: &ClusterConfig) -
         .await?;
     }
     if let Some(acme) = &new.acme {
-        let data = Map::from_iter(ACME_KEYS.map(|(key, name)| (name.to_owned(), json!(acme.get(key)))));
+        let data = Map::from_iter(ACME_KEYS.map(|(key, name)| (name.to_owned(), json!(acme)[key].clone())));
         api.upsert(CONFIG_MAPS, "acme", json!({"data": data})).await?;
     } else if old.acme.is_some() {
         api.delete(&format!("{CONFIG_MAPS}/acme")).await?;

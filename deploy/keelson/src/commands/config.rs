@@ -64,7 +64,7 @@ pub struct ClusterSummary {
 
 pub fn run(command: &ConfigCommand) -> Result<()> {
     match command {
-        ConfigCommand::Schema => output::line(schema::TEXT.trim_end()),
+        ConfigCommand::Schema => output::line(format_args!("{:#}", *schema::SCHEMA)),
         ConfigCommand::Validate(FileArgument { file }) => {
             ConfigFile::read(file)?.check(None)?;
             output::line(format_args!("{} is valid", file.display()));

@@ -62,9 +62,9 @@ pub fn adopt(read: ReadFile<'_>) -> Result<ClusterConfig> {
         let values = OIDC_FLAGS
             .iter()
             .filter_map(|(key, flag)| Some((key.to_string(), server(flag)?)));
-        config.api.oidc = values.filter(|(_, value)| !value.is_empty()).collect();
+        config.api.oidc = serde_json::from_value(values.filter(|(_, value)| !value.is_empty()).collect())?;
         if let Some(path) = server("--oidc-ca-file") {
-            config.api.oidc.extend(read(&path)?.map(|ca| ("ca".to_owned(), ca)));
+            config.api.oidc.ca = read(&path)?;
         }
     }
     if let (Some(policy), Some(log_path)) = (server("--audit-policy-file"), server("--audit-log-path"))

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use super::schema::child_key;
+use super::check::child_key;
 use super::{ClusterConfig, file};
 
 /// One line for each key that is added, removed or changed. Secrets are masked.

@@ -10,8 +10,8 @@ use serde::de::{self, Deserialize};
 use serde_json::{Value, json};
 use serde_saphyr::Spanned;
 
-use super::schema::{self, Includes, Problem, child_key};
-use super::{API_VERSION, ClusterConfig, KIND, rules};
+use super::check::{self, Includes, Problem, child_key};
+use super::{API_VERSION, ClusterConfig, KIND, rules, schema};
 
 /// During a rollout, two configurations must fit into one Secret.
 const MAX_SIZE: usize = 400 << 10;
@@ -64,7 +64,7 @@ impl ConfigFile {
 
     /// Checks the configuration, and the change from `running` if there is a cluster already.
     pub fn check(mut self, running: Option<&ClusterConfig>) -> Result<ClusterConfig> {
-        let problems = schema::check(&mut self.document, &mut self.origins);
+        let problems = check::check(&mut self.document, &mut self.origins);
         self.origins.report(problems)?;
         if let Some(fields) = self.document.as_object_mut() {
             fields.retain(|name, _| name != "apiVersion" && name != "kind");
@@ -241,7 +241,9 @@ fn remove_unset(value: &mut Value, schema: &Value) {
         Value::Array(items) => items.iter_mut().for_each(|item| remove_unset(item, &schema["items"])),
         Value::Object(fields) if !schema.is_null() => fields.retain(|name, value| {
             let known = schema["properties"].get(name);
-            remove_unset(value, known.unwrap_or(&schema["additionalProperties"]));
+            if known.is_none() || name != "kubelet" {
+                remove_unset(value, known.unwrap_or(&schema["additionalProperties"]));
+            }
             let is_empty = *value == json!([]) || *value == json!({});
             // An empty `acme` enables it with the defaults.
             !(value.is_null() || (is_empty && known.is_some() && name != "acme"))

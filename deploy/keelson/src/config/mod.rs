@@ -4,11 +4,13 @@
 
 pub mod adopt;
 pub mod arguments;
+mod check;
 pub mod diff;
 pub mod edit;
 pub mod file;
 mod formats;
 mod hardened;
+mod kubelet_keys;
 mod model;
 pub mod nodes;
 mod registries;

@@ -122,11 +122,11 @@ impl NodeFiles {
         ];
         self.entries(API_SERVER, "--skip-default-objects", turned_off(&objects));
         for (key, flag) in OIDC_FLAGS {
-            if let Some(value) = config.api.oidc.get(key) {
+            if let Some(value) = json!(config.api.oidc)[key].as_str() {
                 self.flag(API_SERVER, flag, value);
             }
         }
-        if let Some(ca) = config.api.oidc.get("ca") {
+        if let Some(ca) = &config.api.oidc.ca {
             let path = self.api_server_file("oidc-ca.crt", ca.clone());
             self.flag(API_SERVER, "--oidc-ca-file", path);
         }
@@ -224,11 +224,11 @@ impl NodeFiles {
             }
         }
         for (key, entries) in [
-            ("forwarders", &dns.forwarders),
-            ("hosts", &dns.hosts),
-            ("rewrites", &dns.rewrites),
+            ("forwarders", json!(dns.forwarders)),
+            ("hosts", json!(dns.hosts)),
+            ("rewrites", json!(dns.rewrites)),
         ] {
-            if !entries.is_empty() {
+            if entries != json!([]) {
                 self.key(Document::Proxy, &["nodeNetwork", "dns", key], entries);
             }
         }

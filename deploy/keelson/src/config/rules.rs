@@ -6,8 +6,8 @@ use std::time::Duration;
 use ipnet::IpNet;
 use serde_json::{Value, json};
 
-use super::schema::{Problem, strings};
-use super::{ClusterConfig, formats, registries};
+use super::check::Problem;
+use super::{ClusterConfig, WireGuard, formats, registries};
 
 #[derive(Default)]
 pub(super) struct Problems(Vec<Problem>);
@@ -75,14 +75,14 @@ fn networks(config: &ClusterConfig, problems: &mut Problems) {
         }
     }
     problems.require(
-        network.wireguard.is_empty() || network.mode == "wireguard",
+        network.wireguard == WireGuard::default() || network.mode == "wireguard",
         "network.wireguard",
         "has no effect; set network.mode to wireguard",
     );
     let period = network
         .wireguard
-        .get("keyRotationPeriod")
-        .and_then(Value::as_str)
+        .key_rotation_period
+        .as_deref()
         .and_then(times::duration::parse);
     problems.require(
         period.is_none_or(|period| period.is_zero() || period >= Duration::from_secs(10)),
@@ -162,10 +162,9 @@ fn api_server(config: &ClusterConfig, problems: &mut Problems) {
 
 fn dns(config: &ClusterConfig, problems: &mut Problems) {
     let normal = |name: &str| name.trim_end_matches('.').to_lowercase();
-    let name = |value: &Value| normal(value.as_str().unwrap_or_default());
     let mut zones = BTreeSet::new();
     for (index, forwarder) in config.dns.forwarders.iter().enumerate() {
-        let (key, zone) = (format!("dns.forwarders[{index}]"), name(&forwarder["zone"]));
+        let (key, zone) = (format!("dns.forwarders[{index}]"), normal(&forwarder.zone));
         let is_internal = format!(".{zone}").ends_with(&format!(".{}", config.network.domain));
         problems.require(
             !is_internal,
@@ -173,8 +172,11 @@ fn dns(config: &ClusterConfig, problems: &mut Problems) {
             "a zone inside the cluster domain cannot be forwarded",
         );
         problems.require(zones.insert(zone), &key, "this zone is listed twice; merge the entries");
-        let loops =
-            strings(&forwarder["servers"]).any(|server| formats::server_address(server) == Some(config.dns_address()));
+        let loops = forwarder
+            .servers
+            .iter()
+            .map(String::as_str)
+            .any(|server| formats::server_address(server) == Some(config.dns_address()));
         problems.require(!loops, &key, "the cluster DNS cannot forward to itself");
     }
     let mut names = BTreeSet::from_iter(
@@ -182,13 +184,13 @@ fn dns(config: &ClusterConfig, problems: &mut Problems) {
             .dns
             .hosts
             .iter()
-            .flat_map(|host| strings(&host["hostnames"]))
+            .flat_map(|host| host.hostnames.iter().map(String::as_str))
             .map(normal),
     );
     for (index, rewrite) in config.dns.rewrites.iter().enumerate() {
-        let (key, from) = (format!("dns.rewrites[{index}]"), name(&rewrite["from"]));
+        let (key, from) = (format!("dns.rewrites[{index}]"), normal(&rewrite.from));
         problems.require(
-            from.starts_with('*') || !name(&rewrite["to"]).starts_with('*'),
+            from.starts_with('*') || !normal(&rewrite.to).starts_with('*'),
             &key,
             "`to` can be a wildcard only if `from` is one",
         );

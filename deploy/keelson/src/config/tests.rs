@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::file::{self, ConfigFile};
 use super::nodes::NodeSettings;
@@ -125,40 +125,6 @@ fn running_cluster_refuses_immutable_changes() {
             "{body}"
         );
     }
-}
-
-#[test]
-fn schema_has_the_keys_and_defaults_of_the_types() {
-    fn compare(key: &str, value: &Value, schema: &Value) {
-        if let Some(default) = schema.get("default").filter(|_| !value.is_null()) {
-            assert_eq!(value, default, "{key}");
-        }
-        if let Some(item) = value.get(0) {
-            compare(key, item, &schema["items"]);
-        }
-        for (name, inner) in value.as_object().into_iter().flatten() {
-            if let Some(known) = schema["properties"].as_object() {
-                assert!(
-                    known.contains_key(name) && known.keys().all(|name| value.get(name).is_some()),
-                    "{key}.{name}"
-                );
-            }
-            compare(
-                name,
-                inner,
-                schema["properties"]
-                    .get(name)
-                    .unwrap_or(&schema["additionalProperties"]),
-            );
-        }
-    }
-    let mut value = json!(config(
-        "api: {audit: {}}\nhosts: [{name: a, address: 10.0.0.1}]\nnodeGroups: [{nodes: [a]}]\nregistries: {mirrors: {a: }, configs: {a: }}"
-    ));
-    (value["apiVersion"], value["kind"]) = (API_VERSION.into(), KIND.into());
-    value["acme"] = ACME_KEYS.into_iter().collect();
-    value["api"]["oidc"] = OIDC_FLAGS.into_iter().chain([("ca", "")]).collect();
-    compare("", &value, &schema::SCHEMA);
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::{check_generated, escape, read};
+use crate::{check_generated, escape};
 
 fn add_rows(key: &str, schema: &Value, page: &mut String) {
     if let Some(description) = schema["description"].as_str() {
@@ -31,7 +31,8 @@ fn code(value: &Value) -> String {
 
 #[test]
 fn cluster_configuration_reference_is_current() {
-    let schema = serde_json::from_str(&read("deploy/keelson/src/config/schema.json")).expect("JSON");
+    let printed = std::process::Command::new(env!("CARGO_BIN_EXE_keelson")).args(["config", "schema"]).output().expect("run keelson");
+    let schema = serde_json::from_slice(&printed.stdout).expect("JSON");
     let mut page = "# Cluster configuration keys\n\n\
         This page lists the keys of the [cluster configuration](../install/cluster-configuration.md). \
         The keys under `kubelet` are in the [kubelet's reference](configuration.md#kubelet).\n\n\
