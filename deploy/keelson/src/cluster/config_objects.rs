@@ -138,9 +138,13 @@ pub async fn update_node(api: &ApiClient, name: &str, old: &NodeSettings, new: &
     Ok(())
 }
 
+pub fn unlabeled_nodes_path() -> String {
+    format!("/api/v1/nodes?labelSelector=%21{LABELED}")
+}
+
 /// Labels the nodes that have joined since the last call. A kubelet may not give itself labels such as its role.
 pub async fn label_new_nodes(api: &ApiClient, config: &ClusterConfig) -> Result<()> {
-    let nodes = api.get(&format!("/api/v1/nodes?labelSelector=%21{LABELED}")).await?;
+    let nodes = api.get(&unlabeled_nodes_path()).await?;
     for name in nodes["items"]
         .as_array()
         .into_iter()

@@ -94,6 +94,11 @@ fn digest(bytes: &[u8]) -> String {
     format!("{:x}", Sha256::digest(bytes))
 }
 
+/// Selects the object that changes with every write of the configuration.
+pub fn watch_path() -> String {
+    format!("{RBAC}/clusterroles?fieldSelector=metadata.name={ROLE}")
+}
+
 /// Empty if the cluster has no configuration, in which case nodes also lack the permission to look for one.
 pub async fn approved_digests(api: &ApiClient) -> Result<BTreeSet<String>> {
     match api.get(&format!("{RBAC}/clusterroles/{ROLE}")).await {
@@ -175,7 +180,8 @@ pub async fn grant_nodes(api: &ApiClient) -> Result<()> {
         ("", "ClusterRole", RBAC_GROUP, "clusterroles", ROLE),
     ] {
         let stem = format!("{RBAC}{scope}/{}", kind.to_lowercase());
-        let rule = json!({"apiGroups": [group], "resources": [resource], "resourceNames": [name], "verbs": ["get"]});
+        let rule =
+            json!({"apiGroups": [group], "resources": [resource], "resourceNames": [name], "verbs": ["get", "watch"]});
         api.upsert(&format!("{stem}s"), &reader, json!({"rules": [rule]}))
             .await?;
         let binding = json!({
@@ -196,9 +202,23 @@ pub struct NodeReport {
     pub revision: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
+    #[serde(default, rename = "schemaLevel")]
+    pub schema_level: u32,
+    /// Its files that were edited by hand.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub overrides: Vec<String>,
 }
 
 impl NodeReport {
+    /// With the names of their nodes.
+    pub async fn list(api: &ApiClient) -> Result<Vec<(String, Self)>> {
+        let nodes = api.list("/api/v1/nodes", "").await?;
+        Ok(nodes
+            .iter()
+            .filter_map(|node| Some((node["metadata"]["name"].as_str()?.to_owned(), Self::of(node)?)))
+            .collect())
+    }
+
     pub fn of(node: &Value) -> Option<Self> {
         serde_json::from_str(node["metadata"]["annotations"][REPORT_ANNOTATION].as_str()?).ok()
     }

@@ -12,7 +12,7 @@ use super::config_store::{self, ConcurrentChange, NodeReport, Revision, StoredCo
 use super::nodes::{self, ClusterNode};
 use crate::config::ClusterConfig;
 use crate::config::nodes::NodeSettings;
-use crate::config::render::{NodeFiles, NodeIdentity};
+use crate::config::render::{HostEnvironment, NodeDescription, NodeFiles};
 use crate::system::output::Progress;
 
 /// How long a node may take. systemd gives an API server five minutes to start, after which it is restored.
@@ -23,10 +23,11 @@ const API_TIMEOUT: Duration = Duration::from_secs(60);
 const AGENT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Whether a change concerns a node's files, certificates or daemons.
-pub fn affects(old: &ClusterConfig, new: &ClusterConfig, node: NodeIdentity<'_>) -> bool {
-    NodeFiles::new(old, node) != NodeFiles::new(new, node)
+pub fn affects(old: &ClusterConfig, new: &ClusterConfig, node: &NodeDescription) -> bool {
+    let host = HostEnvironment::default();
+    NodeFiles::new(old, node, &host) != NodeFiles::new(new, node, &host)
         || old.components.gateway != new.components.gateway
-        || (node.control_plane && old.api_names() != new.api_names())
+        || (node.raft_id.is_some() && old.api_names() != new.api_names())
 }
 
 pub async fn retry<T>(timeout: Duration, mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
@@ -68,14 +69,16 @@ impl<'a> Rollout<'a> {
             affects(
                 &old,
                 &new,
-                NodeIdentity {
-                    name: &node.name,
-                    address: node.address,
-                    control_plane: node.control_plane,
-                },
+                &NodeDescription::new(&node.name, node.address, node.control_plane.then_some(0)),
             )
         });
         self.check_nodes(&affected).await?;
+        for (name, report) in NodeReport::list(self.api).await? {
+            ensure!(
+                report.schema_level >= new.schema_level(),
+                "{name} has a release that lacks some of these keys; upgrade it first"
+            );
+        }
         if self.stored.next.as_ref().is_some_and(|next| next.config != new) {
             self.progress.step("rolling back an interrupted change first");
             self.roll_back().await?;

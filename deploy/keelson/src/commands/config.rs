@@ -22,7 +22,7 @@ use crate::system::{block_on, output};
 /// View and change the cluster configuration.
 #[derive(clap::Subcommand)]
 pub enum ConfigCommand {
-    /// Print the cluster's configuration, including registry passwords. Run on a control plane node.
+    /// Print the cluster's configuration, including registry passwords, and what overrides it. Run on a control plane node.
     Get,
     /// Show what applying a file would change. Run on a control plane node.
     Diff(FileArgument),
@@ -71,7 +71,7 @@ pub fn run(command: &ConfigCommand) -> Result<()> {
         }
         ConfigCommand::Enable => agent::enable()?,
         ConfigCommand::Agent => agent::run()?,
-        ConfigCommand::Get => output::line(file::to_yaml(&Cluster::open()?.live)?.trim_end()),
+        ConfigCommand::Get => Cluster::open()?.print()?,
         ConfigCommand::Diff(FileArgument { file }) => {
             let cluster = Cluster::open()?;
             print_changes(&cluster.compare(file)?.1);
@@ -181,18 +181,40 @@ impl Cluster {
 
     /// Fails if a node that missed a rollout could not apply it later.
     async fn check_reports(&self) -> Result<()> {
-        let nodes = self.api.get("/api/v1/nodes").await?;
-        for node in nodes["items"].as_array().into_iter().flatten() {
-            if let Some(NodeReport {
-                revision,
-                error: Some(error),
-            }) = NodeReport::of(node)
-                && revision == self.stored.current.id
-            {
+        for (name, report) in NodeReport::list(&self.api).await? {
+            if let Some(error) = report.error.filter(|_| report.revision == self.stored.current.id) {
                 bail!(
-                    "node {} could not apply the present configuration: {error:?}; to retry, run `systemctl restart keelson-config` on it",
-                    node["metadata"]["name"]
+                    "node {name:?} could not apply the present configuration: {error:?}; to retry, run `systemctl restart keelson-config` on it"
                 );
+            }
+        }
+        Ok(())
+    }
+
+    /// The overrides are comments, so that the output remains a valid file.
+    fn print(&self) -> Result<()> {
+        let stored = &self.stored.current.config;
+        let reports = block_on(NodeReport::list(&self.api))??.into_iter();
+        let mut overrides = BTreeMap::from_iter(reports.map(|(name, report)| (format!("on {name}"), report.overrides)));
+        if let Some(node) = crate::node::this_node() {
+            overrides.insert(
+                format!("on {}", node.name),
+                files::overrides(&node, &local_revision()?.config)?,
+            );
+        }
+        overrides.insert(
+            "in ConfigMaps, and included above".into(),
+            diff::lines(stored, &self.live),
+        );
+        output::line(file::to_yaml(&self.live)?.trim_end());
+        for (place, lines) in overrides.iter().filter(|(_, lines)| !lines.is_empty()) {
+            output::line(format_args!("# Overridden {place}:"));
+            for line in lines {
+                // A node writes these, and must not add keys to a file that the administrator may apply.
+                output::line(format_args!(
+                    "#   {}",
+                    line.replace(|c: char| !c.is_ascii_graphic(), " ")
+                ));
             }
         }
         Ok(())

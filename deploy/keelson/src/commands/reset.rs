@@ -16,7 +16,7 @@ use crate::node::host_state::HostState;
 use crate::node::install::{CONFIG_DIR, UNITS};
 use crate::node::{CLUSTER_DIR, agent, containerd, files};
 use crate::pki;
-use crate::system::configuration::PAUSE_IMAGE;
+use crate::system::containerd_config::PAUSE_IMAGE;
 use crate::system::{block_on, host, output, runtime};
 use wipe::wipe;
 

@@ -6,10 +6,10 @@ use anyhow::{Context, Result};
 use ipnet::IpNet;
 use serde_json::{Value, json};
 
-use super::edit::{ReadFile, environment};
-use super::render::{API_SERVER, CONTROLLER_MANAGER, Document};
+use super::daemons::{API_SERVER, CONTROLLER_MANAGER, environment};
+use super::edit::ReadFile;
+use super::render::Document;
 use super::{Audit, ClusterConfig, OIDC_FLAGS, arguments};
-use crate::system::configuration::ISSUER;
 
 /// Settings that may differ between nodes, such as the kubelet's and the registries, stay in each node's own files.
 pub fn adopt(read: ReadFile<'_>) -> Result<ClusterConfig> {
@@ -49,7 +49,7 @@ pub fn adopt(read: ReadFile<'_>) -> Result<ClusterConfig> {
 
     let dns = text(&kubelet["clusterDNS"][0]).and_then(|address| address.parse().ok());
     config.dns.address = dns.filter(|address| *address != config.dns_address());
-    let issuer = server("--service-account-issuer").unwrap_or_else(|| ISSUER.into());
+    let issuer = server("--service-account-issuer").unwrap_or_else(|| ClusterConfig::default().issuer());
     config.api.service_account_issuer = Some(issuer).filter(|issuer| *issuer != config.issuer());
 
     let on = &mut config.components;

@@ -4,20 +4,8 @@
 
 use std::ops::Range;
 
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum FlagSetting {
-    /// Always set to this value, because it identifies the node.
-    Is(String),
-    /// Like `Is`, but further comma-separated values may follow.
-    StartsWith(String),
-    /// A default, which the operator may override.
-    Usually(String),
-    /// The flag must be absent.
-    Not,
-}
-
-/// Returns `text` with the `wanted` flag settings applied to `variable`.
-pub fn merge(text: &str, variable: &str, wanted: &[(&str, FlagSetting)]) -> String {
+/// Returns `text` with the flags in `variable` set to the `wanted` values, or removed for `None`.
+pub fn merge(text: &str, variable: &str, wanted: &[(&str, Option<String>)]) -> String {
     let mut text = text.replace("\r\n", "\n");
     if find_value(&text, variable).is_none() {
         if !text.is_empty() && !text.ends_with('\n') {
@@ -31,17 +19,13 @@ pub fn merge(text: &str, variable: &str, wanted: &[(&str, FlagSetting)]) -> Stri
         };
         let present = find_flag(&text, value.clone(), flag);
         match (present, wanted) {
-            (Some(_), FlagSetting::Usually(_)) | (None, FlagSetting::Not) => (),
-            (Some(_), FlagSetting::StartsWith(wanted))
-                if get(&text, variable, flag).is_some_and(|list| list.starts_with(&format!("{wanted},"))) => {}
-            (Some(present), FlagSetting::Is(wanted) | FlagSetting::StartsWith(wanted)) => {
-                text.replace_range(present, &format!("{flag}={wanted}"))
-            }
-            (Some(present), FlagSetting::Not) => {
+            (None, None) => (),
+            (Some(present), Some(wanted)) => text.replace_range(present, &format!("{flag}={wanted}")),
+            (Some(present), None) => {
                 let gap = text[present.end..].len() - text[present.end..].trim_start_matches(' ').len();
                 text.replace_range(present.start..present.end + gap, "");
             }
-            (None, FlagSetting::Is(wanted) | FlagSetting::StartsWith(wanted) | FlagSetting::Usually(wanted)) => {
+            (None, Some(wanted)) => {
                 let end = append_position(&text, &value);
                 let is_first = text[value.start..end].trim_matches(is_separator).is_empty();
                 let gap = if is_first { "" } else { " " };
@@ -57,6 +41,15 @@ pub fn get(text: &str, variable: &str, flag: &str) -> Option<String> {
     let found = &text[find_flag(text, find_value(text, variable)?, flag)?];
     let value = found[flag.len()..].trim_start_matches(|c: char| c == '=' || is_separator(c));
     Some(value.to_owned())
+}
+
+/// The flags in `variable`, without their values.
+pub fn names<'a>(text: &'a str, variable: &str) -> Vec<&'a str> {
+    let words = words(text, find_value(text, variable).unwrap_or_default()).into_iter();
+    words
+        .filter_map(|word| text[word].split('=').next())
+        .filter(|word| word.starts_with('-'))
+        .collect()
 }
 
 /// The range of a variable's value, including continuation lines.
@@ -133,23 +126,15 @@ fn append_position(text: &str, value: &Range<usize>) -> usize {
 mod tests {
     use super::*;
 
-    fn is(value: &str) -> FlagSetting {
-        FlagSetting::Is(value.into())
-    }
-
-    fn usually(value: &str) -> FlagSetting {
-        FlagSetting::Usually(value.into())
-    }
-
     #[test]
     fn operator_edits_are_preserved() {
-        let wanted = [("--node-ip", is("10.0.0.2")), ("--x", usually("1"))];
+        let wanted = [("--node-ip", Some("10.0.0.2".into())), ("--x", Some("1".into()))];
         for (present, merged) in [
             ("", "A=--node-ip=10.0.0.2 --x=1\n"),
             ("A=\n", "A=--node-ip=10.0.0.2 --x=1\n"),
             (
                 "# mine\nRUST_LOG=debug\nA=--v=4 --node-ip=10.0.0.1 --x=2\n",
-                "# mine\nRUST_LOG=debug\nA=--v=4 --node-ip=10.0.0.2 --x=2\n",
+                "# mine\nRUST_LOG=debug\nA=--v=4 --node-ip=10.0.0.2 --x=1\n",
             ),
             (
                 "A=\"--node-ip 10.0.0.1 --v=4\"\n",
@@ -157,7 +142,7 @@ mod tests {
             ),
             (
                 "A=--v=4 \\\n  --x=3\nB=1",
-                "A=--v=4 \\\n  --x=3 --node-ip=10.0.0.2\nB=1",
+                "A=--v=4 \\\n  --x=1 --node-ip=10.0.0.2\nB=1",
             ),
             ("A=--node-ips=1\r\n", "A=--node-ips=1 --node-ip=10.0.0.2 --x=1\n"),
             ("AA=1", "AA=1\nA=--node-ip=10.0.0.2 --x=1\n"),
@@ -171,10 +156,7 @@ mod tests {
     #[test]
     fn flag_can_be_removed_and_read() {
         let text = "A=--a=1 --b=2 --c\n";
-        assert_eq!(
-            merge(text, "A", &[("--a", FlagSetting::Not), ("--d", FlagSetting::Not)]),
-            "A=--b=2 --c\n"
-        );
+        assert_eq!(merge(text, "A", &[("--a", None), ("--d", None)]), "A=--b=2 --c\n");
         assert_eq!(get(text, "A", "--b").as_deref(), Some("2"));
         assert_eq!(get("A='--b 2'", "A", "--b").as_deref(), Some("2"));
         assert_eq!(get(text, "A", "--c").as_deref(), Some(""));

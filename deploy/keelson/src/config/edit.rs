@@ -1,6 +1,6 @@
-//! Plans the edits that take a node's files from one configuration to another.
+//! Plans the edits that bring a node's files to what [`NodeFiles`] says.
 //!
-//! Only the flags and keys that either configuration sets are touched, so that the operator's own survive.
+//! Only the flags and keys that it has, or had, are touched, so that the operator's own survive.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,11 +9,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::ClusterConfig;
-use super::arguments::{self, FlagSetting};
-use super::render::{API_SERVER, DAEMONS, Document, FlagValue, GENERATED_DIR, KUBELET, NodeFiles, NodeIdentity, PROXY};
+use super::arguments;
+use super::daemons::{API_SERVER, KUBELET, PROXY, SCHEDULER, UNITS, environment};
+use super::render::{Document, FlagValue, GENERATED_DIR, HostEnvironment, NodeDescription, NodeFiles, SCHEDULER_FILE};
 
 /// Appended to the name of an operator's file that had to be replaced.
 const SAVED_SUFFIX: &str = ".before-keelson";
+/// With this in its environment, kube-apiserver creates a cluster only when `keelson init` asks for it.
+const BOOTSTRAP_GUARD: &str = "KEELSON_BOOTSTRAP_ON_REQUEST";
 
 /// A file's text before and after; `None` if it does not exist.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -28,45 +31,76 @@ impl FileEdit {
     /// The daemon that must restart to read the file.
     pub fn daemon(&self) -> Option<&'static str> {
         match self.path.as_str() {
+            SCHEDULER_FILE => Some(SCHEDULER),
             path if path.starts_with(GENERATED_DIR) => Some(API_SERVER),
             path if path == Document::Kubelet.path() => Some(KUBELET),
             path if path == Document::Proxy.path() => Some(PROXY),
-            path => DAEMONS.into_iter().find(|daemon| environment(daemon).0 == path),
+            path => UNITS
+                .map(|(daemon, _)| daemon)
+                .into_iter()
+                .find(|daemon| environment(daemon).0 == path),
         }
     }
 }
 
-/// The file and the variable with a daemon's flags.
-pub fn environment(daemon: &str) -> (String, String) {
-    (
-        format!("/etc/kubernetes/{daemon}.env"),
-        format!("{}_ARGS", daemon.to_uppercase().replace('-', "_")),
-    )
-}
-
 pub type ReadFile<'a> = &'a dyn Fn(&str) -> Result<Option<String>>;
 
-pub fn plan(
-    old: &ClusterConfig,
-    new: &ClusterConfig,
-    node: NodeIdentity<'_>,
+/// Writes the node's identity, and whatever every node has that its files lack.
+pub fn set_up(
+    config: &ClusterConfig,
+    node: &NodeDescription,
+    host: &HostEnvironment,
     read: ReadFile<'_>,
 ) -> Result<Vec<FileEdit>> {
-    let [default, old, new] = [&ClusterConfig::default(), old, new].map(|config| NodeFiles::new(config, node));
-    let mut editor = Editor {
-        read,
-        edits: Vec::new(),
-    };
-    for (&(daemon, flag), old, new) in managed(&default.flags, &old.flags, &new.flags) {
-        let (path, variable) = environment(daemon);
-        let edit = editor.open(&path, false)?;
-        let text = edit.after.as_deref().unwrap_or_default();
-        let present = arguments::get(text, &variable, flag);
-        let wanted = flag_value(flag, present.as_deref(), old, new);
-        if wanted != present {
-            let setting = wanted.map_or(FlagSetting::Not, FlagSetting::Is);
-            edit.after = Some(arguments::merge(text, &variable, &[(flag, setting)]));
-        }
+    let [default, files] = [&ClusterConfig::default(), config].map(|config| NodeFiles::new(config, node, host));
+    let mut editor = Editor::new(read);
+    for (flag, value) in &default.flags {
+        let value = match (value, files.flags.get(flag)) {
+            (FlagValue::Fallback(_), Some(FlagValue::Exactly(configured))) => &FlagValue::Fallback(configured.clone()),
+            _ => value,
+        };
+        editor.set_flag(flag, None, Some(value))?;
+    }
+    for (document, path) in default.keys.keys() {
+        editor.add_missing_key(*document, &path[0], files.document(*document)[&path[0]].take())?;
+    }
+    if node.raft_id.is_some() {
+        editor.add_bootstrap_guard()?;
+    }
+    Ok(editor.finish())
+}
+
+/// Keeps an API server that has lost its data from creating a second cluster. `None` leaves its peers as they are.
+pub fn follow_membership(
+    node: &NodeDescription,
+    peers: Option<Vec<String>>,
+    read: ReadFile<'_>,
+) -> Result<Vec<FileEdit>> {
+    let mut editor = Editor::new(read);
+    editor.add_bootstrap_guard()?;
+    if let Some(raft_peers) = peers {
+        let node = NodeDescription {
+            raft_peers,
+            ..node.clone()
+        };
+        let files = NodeFiles::new(&ClusterConfig::default(), &node, &HostEnvironment::default());
+        let flag = (API_SERVER, "--raft-peers".to_owned());
+        editor.set_flag(&flag, None, files.flags.get(&flag))?;
+    }
+    Ok(editor.finish())
+}
+
+/// Takes the files from one configuration to another.
+pub fn change(
+    [old, new]: [&ClusterConfig; 2],
+    node: &NodeDescription,
+    host: &HostEnvironment,
+    read: ReadFile<'_>,
+) -> Result<Vec<FileEdit>> {
+    let [default, old, new] = [&ClusterConfig::default(), old, new].map(|config| NodeFiles::new(config, node, host));
+    let mut editor = Editor::new(read);
+    for (flag, old, new) in managed(&default.flags, &old.flags, &new.flags) {
+        editor.set_flag(flag, old, new)?;
     }
     for ((document, key), _, new) in managed(&default.keys, &old.keys, &new.keys) {
         editor.set_key(*document, key, new)?;
@@ -81,8 +115,7 @@ pub fn plan(
         let after = text.or_else(|| saved.take());
         editor.open(path, is_private)?.after = after;
     }
-    editor.edits.retain(|edit| edit.before != edit.after);
-    Ok(editor.edits)
+    Ok(editor.finish())
 }
 
 /// The entries in which either configuration differs from the default, with their old and new values.
@@ -96,45 +129,75 @@ fn managed<'a, K: Ord, V: PartialEq>(
         .filter(|(key, old, new)| old != new || *new != default.get(key))
 }
 
-fn flag_value(flag: &str, present: Option<&str>, old: Option<&FlagValue>, new: Option<&FlagValue>) -> Option<String> {
-    // Without the star, a list of exclusions would run no controller at all.
-    let implied = if flag == "--controllers" { "*" } else { "" };
-    let without = |list: &str, entries: &[String]| {
-        let is_listed = |entry: &&str| {
-            entries
-                .iter()
-                .any(|own| own.split('=').next() == entry.split('=').next())
-        };
-        Vec::from_iter(
-            list.split(',')
-                .filter(|entry| !entry.is_empty() && !is_listed(entry))
-                .map(String::from),
-        )
-    };
-    let operators = present.and_then(|present| match old {
-        Some(FlagValue::Exactly(_)) => None,
-        Some(FlagValue::Fallback(own)) if own == present => None,
-        Some(FlagValue::Entries(own)) => Some(without(present, own).join(",")).filter(|rest| rest != implied),
-        _ => Some(present.to_owned()),
-    });
-    match new {
-        None => operators,
-        Some(FlagValue::Exactly(value)) => Some(value.clone()),
-        Some(FlagValue::Fallback(value)) => operators.or_else(|| Some(value.clone())),
-        Some(FlagValue::Entries(own)) => Some(
-            [without(operators.as_deref().unwrap_or(implied), own), own.clone()]
-                .concat()
-                .join(","),
-        ),
-    }
-}
-
 struct Editor<'a> {
     read: ReadFile<'a>,
     edits: Vec<FileEdit>,
 }
 
-impl Editor<'_> {
+impl<'a> Editor<'a> {
+    fn new(read: ReadFile<'a>) -> Self {
+        Self {
+            read,
+            edits: Vec::new(),
+        }
+    }
+
+    fn finish(mut self) -> Vec<FileEdit> {
+        self.edits.retain(|edit| edit.before != edit.after);
+        self.edits
+    }
+
+    fn set_flag(
+        &mut self,
+        (daemon, flag): &(&str, String),
+        old: Option<&FlagValue>,
+        new: Option<&FlagValue>,
+    ) -> Result<()> {
+        let (path, variable) = environment(daemon);
+        let edit = self.open(&path, false)?;
+        let text = edit.after.as_deref().unwrap_or_default();
+        let present = arguments::get(text, &variable, flag);
+        let mut wanted = present.clone();
+        if let Some(old) = old {
+            wanted = wanted.and_then(|present| old.manual_part(flag, present));
+        }
+        if let Some(new) = new {
+            wanted = new.resolve(flag, wanted);
+        }
+        if wanted != present {
+            edit.after = Some(arguments::merge(text, &variable, &[(flag, wanted)]));
+        }
+        Ok(())
+    }
+
+    fn add_bootstrap_guard(&mut self) -> Result<()> {
+        let text = self
+            .open(&environment(API_SERVER).0, false)?
+            .after
+            .get_or_insert_default();
+        if !text.lines().any(|line| line.starts_with(BOOTSTRAP_GUARD)) {
+            text.insert_str(0, &format!("{BOOTSTRAP_GUARD}=1\n"));
+        }
+        Ok(())
+    }
+
+    /// A file that is not JSON was written by the operator, and is left as it is with its comments.
+    fn add_missing_key(&mut self, document: Document, name: &str, value: Value) -> Result<()> {
+        let edit = self.open(document.path(), false)?;
+        let text = edit
+            .after
+            .as_deref()
+            .filter(|text| !text.trim().is_empty())
+            .unwrap_or("{}");
+        if let Ok(mut content @ Value::Object(_)) = serde_json::from_str(text)
+            && content.get(name).is_none()
+        {
+            content[name] = value;
+            edit.after = Some(format!("{content:#}\n"));
+        }
+        Ok(())
+    }
+
     fn open(&mut self, path: &str, is_private: bool) -> Result<&mut FileEdit> {
         let index = self
             .edits

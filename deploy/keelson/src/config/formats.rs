@@ -56,6 +56,10 @@ pub fn check(format: &str, text: &str) -> Result<(), String> {
             nodes::parse_taint(text).is_some(),
             "key=value:Effect, with NoSchedule, PreferNoSchedule or NoExecute",
         ),
+        "flag-name" => (
+            !text.starts_with('-') && consists_of(text, "-"),
+            "the name of a flag without the leading dashes",
+        ),
         "flag-value" => (is_flag_value(text), "ASCII text without spaces, quotes or backslashes"),
         "https-url" => (is_https, "a URL that starts with https://"),
         "acme-server" => (

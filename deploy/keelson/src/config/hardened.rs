@@ -2,7 +2,8 @@
 
 use serde_json::json;
 
-use super::render::{API_SERVER, CONTROLLER_MANAGER, DAEMONS, Document, FlagValue, NodeFiles, PROXY, SCHEDULER};
+use super::daemons::{API_SERVER, CONTROLLER_MANAGER, DAEMONS, PROXY, SCHEDULER};
+use super::render::{Document, FlagValue, NodeFiles};
 
 pub const SYSCTL_FILE: &str = "/etc/sysctl.d/90-keelson-hardened.conf";
 pub const TMPFILES_FILE: &str = "/etc/tmpfiles.d/keelson-hardened.conf";
@@ -45,7 +46,7 @@ pub fn render(files: &mut NodeFiles) {
         ),
         ("--tls-cipher-suites", CIPHER_SUITES.join(",")),
     ] {
-        files.flags.insert((API_SERVER, flag), FlagValue::Fallback(value));
+        files.set(API_SERVER, flag, FlagValue::Fallback(value));
     }
     files.entries(
         API_SERVER,

@@ -5,14 +5,18 @@
 pub mod adopt;
 pub mod arguments;
 mod check;
+pub mod daemons;
 pub mod diff;
 pub mod edit;
+mod extra_args;
 pub mod file;
+mod flag_value;
 mod formats;
 mod hardened;
 mod kubelet_keys;
 mod model;
 pub mod nodes;
+pub mod overrides;
 mod registries;
 pub mod render;
 pub mod rules;

@@ -13,10 +13,10 @@ use serde_json::{Map, Value};
 
 use super::kubelet_keys::KubeletKeys;
 use super::schema::{Labels, items, keys, yaml_file};
-use crate::pki;
-use crate::system::configuration::{DOMAIN, POD_CIDR, SERVICE_CIDR};
+use crate::pki::{self, DOMAIN, SERVICE_CIDR};
 
 pub const API_VERSION: &str = "config.keelson.dev/v1";
+pub const POD_CIDR: &str = "10.244.0.0/16";
 pub const KIND: &str = "ClusterConfiguration";
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -36,6 +36,14 @@ pub struct ClusterConfig {
     /// DNS.
     #[schemars(with = "KubeletKeys")]
     pub kubelet: Map<String, Value>,
+    /// A KubeSchedulerConfiguration, such as for profiles, or the path of its file.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(transform = yaml_file)]
+    pub scheduler: Option<Value>,
+    /// Flags that have no key of their own, by daemon and without the dashes, as in `kube-apiserver: {event-ttl: 2h}`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(transform = super::extra_args::schema)]
+    pub extra_args: BTreeMap<String, BTreeMap<String, String>>,
     /// Settings for some of the nodes. Later groups override earlier ones.
     pub node_groups: Vec<NodeGroup>,
     /// Image registries in the format of k3s, or the path of a `registries.yaml`.
@@ -55,7 +63,15 @@ pub struct ClusterConfig {
     pub hosts: Vec<Host>,
 }
 
+/// Goes up with each release that adds keys. Release 0.2.0 has 0.
+pub const SCHEMA_LEVEL: u32 = 1;
+
 impl ClusterConfig {
+    /// The lowest [`SCHEMA_LEVEL`] at which a node can read this configuration.
+    pub fn schema_level(&self) -> u32 {
+        u32::from(self.scheduler.is_some() || !self.extra_args.is_empty())
+    }
+
     pub fn is_hardened(&self) -> bool {
         self.profile == Profile::Hardened
     }
@@ -524,6 +540,20 @@ pub struct Host {
 }
 
 impl Host {
+    pub fn new(name: String, address: IpAddr, role: HostRole) -> Self {
+        Self {
+            name,
+            address,
+            role,
+            secondary_address: None,
+            ssh_host: None,
+            ssh: SshSettings::default(),
+            labels: BTreeMap::new(),
+            taints: Vec::new(),
+            kubelet: Map::new(),
+        }
+    }
+
     pub fn is_control_plane(&self) -> bool {
         self.role == HostRole::ControlPlane
     }

@@ -1,42 +1,68 @@
-//! What a configuration means for one node: flags, keys in the daemons' files, and whole files.
+//! A node's files as a pure function of the configuration, the membership and the node: flags, keys in the daemons'
+//! files, and whole files.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
 
 use ipnet::IpNet;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::daemons::{API_SERVER, CONTROLLER_MANAGER, DAEMONS, GATEWAY, KUBELET, PROXY, SCHEDULER};
+pub use super::flag_value::FlagValue;
 pub use super::hardened::{SYSCTL_FILE, TMPFILES_FILE};
 use super::nodes::NodeSettings;
 pub use super::registries::HOSTS_DIR;
-use super::{Audit, ClusterConfig, Network, OIDC_FLAGS, hardened, registries};
+use super::{Audit, ClusterConfig, Network, OIDC_FLAGS, extra_args, hardened, registries};
+use crate::system::containerd_config::CgroupDriver;
 
-/// Holds the files that the API server's flags name.
+/// Holds the files that the control plane's flags name.
 pub const GENERATED_DIR: &str = "/etc/kubernetes/config";
 
-pub const API_SERVER: &str = "kube-apiserver";
-pub const CONTROLLER_MANAGER: &str = "kube-controller-manager";
-pub const SCHEDULER: &str = "kube-scheduler";
-pub const KUBELET: &str = "kubelet";
-pub const PROXY: &str = "kube-proxy";
-/// In the order in which they restart.
-pub const DAEMONS: [&str; 5] = [API_SERVER, CONTROLLER_MANAGER, SCHEDULER, KUBELET, PROXY];
+pub const SCHEDULER_FILE: &str = "/etc/kubernetes/config/scheduler.yaml";
+pub const PKI_DIR: &str = "/etc/kubernetes/pki";
 
-#[derive(Debug, Clone, Copy)]
-pub struct NodeIdentity<'a> {
-    pub name: &'a str,
+/// The description of a cluster node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct NodeDescription {
+    /// Its name as a Node object.
+    pub name: String,
+    /// The address at which other nodes reach it.
     pub address: IpAddr,
-    pub control_plane: bool,
+    /// Its Raft member ID, if it runs the control plane.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub raft_id: Option<u64>,
+    /// The API server through which it joins the Raft group. `None` for the first node, which bootstraps it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub raft_join: Option<String>,
+    /// The other API servers, which one with an empty data directory queries before bootstrapping a new cluster. Filled
+    /// in from the node list.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub raft_peers: Vec<String>,
 }
 
-#[derive(Debug, Clone, PartialEq)]
-pub enum FlagValue {
-    Exactly(String),
-    /// Yields to a value that the operator has set.
-    Fallback(String),
-    /// Entries of a comma-separated list, to which the operator may add others.
-    Entries(Vec<String>),
+impl NodeDescription {
+    /// A node that knows no other API servers.
+    pub fn new(name: &str, address: IpAddr, raft_id: Option<u64>) -> Self {
+        Self {
+            name: name.to_owned(),
+            address,
+            raft_id,
+            raft_join: None,
+            raft_peers: Vec::new(),
+        }
+    }
+}
+
+/// What the files depend on in the host itself.
+#[derive(Debug, Default)]
+pub struct HostEnvironment {
+    pub cgroup_driver: CgroupDriver,
+    /// A resolv.conf for pods, if the host's own is unusable for them.
+    pub resolv_conf: Option<&'static Path>,
+    pub has_default_route: bool,
 }
 
 /// A JSON or YAML file that the configuration shares with the operator.
@@ -66,24 +92,24 @@ pub struct WholeFile {
 #[derive(Debug, Default, PartialEq)]
 pub struct NodeFiles {
     /// By daemon and flag.
-    pub flags: BTreeMap<(&'static str, &'static str), FlagValue>,
+    pub flags: BTreeMap<(&'static str, String), FlagValue>,
     pub keys: BTreeMap<(Document, Vec<String>), Value>,
     /// By path.
     pub files: BTreeMap<String, WholeFile>,
 }
 
 impl NodeFiles {
-    /// For the default configuration, this has only values that a node has without any configuration.
-    pub fn new(config: &ClusterConfig, node: NodeIdentity<'_>) -> Self {
+    pub fn new(config: &ClusterConfig, node: &NodeDescription, host: &HostEnvironment) -> Self {
         let mut files = Self::default();
+        files.identity(node, host);
+        files.base_documents(host);
+        files.networks(config);
         files.api_server(config);
         files.controller_manager(config);
         files.proxy(config);
         if config.primary_service_cidr().addr().is_ipv6() {
             for daemon in [API_SERVER, CONTROLLER_MANAGER, SCHEDULER, PROXY] {
-                files
-                    .flags
-                    .insert((daemon, "--bind-address"), FlagValue::Fallback("::".into()));
+                files.set(daemon, "--bind-address", FlagValue::Fallback("::".into()));
             }
         }
         for daemon in DAEMONS {
@@ -98,17 +124,118 @@ impl NodeFiles {
         }
         files.kubelet(config, node);
         registries::render(&config.registries, &mut files);
-        if !node.control_plane {
-            files.flags.retain(|(daemon, _), _| [KUBELET, PROXY].contains(daemon));
+        if let Some(scheduler) = &config.scheduler {
+            files.files.insert(
+                SCHEDULER_FILE.into(),
+                WholeFile {
+                    text: format!("{scheduler:#}\n"),
+                    is_private: false,
+                },
+            );
+            files.flag(SCHEDULER, "--config", SCHEDULER_FILE);
+        }
+        extra_args::render(config, &mut files);
+        if node.raft_id.is_none() {
+            files
+                .flags
+                .retain(|(daemon, _), _| [KUBELET, PROXY, GATEWAY].contains(daemon));
             files.files.retain(|path, _| !path.starts_with(GENERATED_DIR));
         }
         files
     }
 
+    fn identity(&mut self, node: &NodeDescription, host: &HostEnvironment) {
+        self.flag(KUBELET, "--hostname-override", &node.name);
+        self.flag(PROXY, "--hostname-override", &node.name);
+        self.set(KUBELET, "--node-ip", FlagValue::StartsWith(node.address.to_string()));
+        if !host.has_default_route {
+            // The gateway takes its address from that route.
+            self.set(
+                GATEWAY,
+                "--publish-address",
+                FlagValue::Fallback(node.address.to_string()),
+            );
+        }
+        let Some(id) = node.raft_id else { return };
+        self.flag(API_SERVER, "--advertise-address", node.address);
+        self.flag(API_SERVER, "--raft-id", id);
+        self.flag(API_SERVER, "--raft-name", &node.name);
+        let member = format!("{id}={}@{}", node.name, SocketAddr::new(node.address, 6443));
+        for (flag, value) in [
+            ("--raft-members", node.raft_join.is_none().then_some(member)),
+            ("--raft-join", node.raft_join.clone()),
+            (
+                "--raft-peers",
+                Some(node.raft_peers.join(",")).filter(|list| !list.is_empty()),
+            ),
+        ] {
+            self.set(API_SERVER, flag, value.map_or(FlagValue::Absent, FlagValue::Exactly));
+        }
+    }
+
+    fn base_documents(&mut self, host: &HostEnvironment) {
+        use Document::{Kubelet, Proxy};
+        self.key(Kubelet, &["apiVersion"], "kubelet.config.k8s.io/v1beta1");
+        self.key(Kubelet, &["kind"], "KubeletConfiguration");
+        self.key(
+            Kubelet,
+            &["authentication", "x509", "clientCAFile"],
+            format!("{PKI_DIR}/ca.crt"),
+        );
+        self.key(Kubelet, &["tlsCertFile"], format!("{PKI_DIR}/kubelet.crt"));
+        self.key(Kubelet, &["tlsPrivateKeyFile"], format!("{PKI_DIR}/kubelet.key"));
+        self.key(
+            Kubelet,
+            &["containerRuntimeEndpoint"],
+            "unix:///run/containerd/containerd.sock",
+        );
+        self.key(Kubelet, &["cgroupRoot"], "/");
+        self.key(Kubelet, &["cgroupDriver"], host.cgroup_driver);
+        if let Some(path) = host.resolv_conf {
+            self.key(Kubelet, &["resolvConf"], path);
+        }
+        self.key(Proxy, &["apiVersion"], "kubeproxy.config.k8s.io/v1alpha1");
+        self.key(Proxy, &["kind"], "KubeProxyConfiguration");
+        self.key(Proxy, &["mode"], "nftables");
+        // Upstream's kube-proxy ignores the flag when it has a configuration file.
+        self.key(
+            Proxy,
+            &["clientConnection", "kubeconfig"],
+            format!("{PKI_DIR}/kube-proxy.kubeconfig"),
+        );
+    }
+
+    /// The defaults yield, because clusters from before the configuration set their networks in these flags.
+    fn networks(&mut self, config: &ClusterConfig) {
+        let flags = |config: &ClusterConfig| {
+            [
+                (
+                    API_SERVER,
+                    "--service-cluster-ip-range",
+                    join(&config.network.service_cidrs),
+                ),
+                (API_SERVER, "--service-account-issuer", config.issuer()),
+                (
+                    CONTROLLER_MANAGER,
+                    "--service-cluster-ip-range",
+                    join(&config.network.service_cidrs),
+                ),
+                (CONTROLLER_MANAGER, "--cluster-cidr", join(&config.network.pod_cidrs)),
+                (CONTROLLER_MANAGER, "--allocate-node-cidrs", "true".to_owned()),
+            ]
+        };
+        for ((daemon, flag, value), (.., default)) in flags(config).into_iter().zip(flags(&ClusterConfig::default())) {
+            let kind = if value == default {
+                FlagValue::Fallback
+            } else {
+                FlagValue::Exactly
+            };
+            self.set(daemon, flag, kind(value));
+        }
+    }
+
     fn api_server(&mut self, config: &ClusterConfig) {
         let (network, on) = (&config.network, &config.components);
-        self.flag(API_SERVER, "--service-cluster-ip-range", join(&network.service_cidrs));
-        self.flag(API_SERVER, "--service-account-issuer", config.issuer());
         if network.node_port_range != Network::default().node_port_range {
             self.flag(API_SERVER, "--service-node-port-range", &network.node_port_range);
         }
@@ -152,18 +279,12 @@ impl NodeFiles {
             ("--audit-log-maxbackup", audit.max_backups.to_string()),
             ("--audit-log-maxsize", audit.max_size.to_string()),
         ] {
-            self.flags.insert((API_SERVER, flag), kind(value));
+            self.set(API_SERVER, flag, kind(value));
         }
     }
 
     fn controller_manager(&mut self, config: &ClusterConfig) {
         let (network, default, on) = (&config.network, Network::default(), &config.components);
-        self.flag(CONTROLLER_MANAGER, "--cluster-cidr", join(&network.pod_cidrs));
-        self.flag(
-            CONTROLLER_MANAGER,
-            "--service-cluster-ip-range",
-            join(&network.service_cidrs),
-        );
         if network.node_mask_size_ipv4 != default.node_mask_size_ipv4 {
             self.flag(
                 CONTROLLER_MANAGER,
@@ -234,13 +355,13 @@ impl NodeFiles {
         }
     }
 
-    fn kubelet(&mut self, config: &ClusterConfig, node: NodeIdentity<'_>) {
-        let secondary = config.host(node.name).and_then(|host| host.secondary_address);
-        let secondary = secondary.map(|address| format!(",{address}")).unwrap_or_default();
-        self.flag(KUBELET, "--node-ip", format!("{}{secondary}", node.address));
+    fn kubelet(&mut self, config: &ClusterConfig, node: &NodeDescription) {
+        if let Some(secondary) = config.host(&node.name).and_then(|host| host.secondary_address) {
+            self.flag(KUBELET, "--node-ip", format!("{},{secondary}", node.address));
+        }
         self.key(Document::Kubelet, &["clusterDNS"], [config.dns_address()]);
         self.key(Document::Kubelet, &["clusterDomain"], &config.network.domain);
-        let settings = NodeSettings::new(config, node.name, node.control_plane);
+        let settings = NodeSettings::new(config, &node.name, node.raft_id.is_some());
         // Pods could be scheduled in the moment before a control plane node adds the taints.
         if !settings.taints.is_empty() {
             self.key(Document::Kubelet, &["registerWithTaints"], &settings.taints);
@@ -250,8 +371,29 @@ impl NodeFiles {
         }
     }
 
+    /// The contents of a daemon's file on a node where the operator has added nothing.
+    pub fn document(&self, document: Document) -> Value {
+        let mut content = json!({});
+        for ((_, path), value) in self.keys.iter().filter(|((of, _), _)| *of == document) {
+            *path.iter().fold(&mut content, |section, name| &mut section[name]) = value.clone();
+        }
+        content
+    }
+
+    /// A daemon's flags on such a node.
+    pub fn arguments(&self, daemon: &str) -> BTreeMap<String, String> {
+        let flags = self.flags.iter().filter(|((of, _), _)| *of == daemon);
+        flags
+            .filter_map(|((_, flag), value)| Some((flag.clone(), value.resolve(flag, None)?)))
+            .collect()
+    }
+
+    pub(super) fn set(&mut self, daemon: &'static str, flag: &str, value: FlagValue) {
+        self.flags.insert((daemon, flag.to_owned()), value);
+    }
+
     pub(super) fn flag(&mut self, daemon: &'static str, flag: &'static str, value: impl ToString) {
-        self.flags.insert((daemon, flag), FlagValue::Exactly(value.to_string()));
+        self.set(daemon, flag, FlagValue::Exactly(value.to_string()));
     }
 
     pub(super) fn entries(
@@ -262,7 +404,7 @@ impl NodeFiles {
     ) {
         let entries = Vec::from_iter(entries);
         if !entries.is_empty() {
-            self.flags.insert((daemon, flag), FlagValue::Entries(entries));
+            self.set(daemon, flag, FlagValue::Entries(entries));
         }
     }
 

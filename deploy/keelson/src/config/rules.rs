@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use serde_json::{Value, json};
 
 use super::check::Problem;
-use super::{ClusterConfig, WireGuard, formats, registries};
+use super::{ClusterConfig, WireGuard, extra_args, formats, registries};
 
 #[derive(Default)]
 pub(super) struct Problems(Vec<Problem>);
@@ -22,7 +22,16 @@ impl Problems {
 
 pub fn check(config: &ClusterConfig) -> Vec<Problem> {
     let mut problems = Problems::default();
-    for rule in [networks, components, api_server, dns, hosts, registries::check] {
+    for rule in [
+        networks,
+        components,
+        api_server,
+        dns,
+        hosts,
+        scheduler,
+        registries::check,
+        extra_args::check,
+    ] {
         rule(config, &mut problems);
     }
     problems.0
@@ -158,6 +167,15 @@ fn api_server(config: &ClusterConfig, problems: &mut Problems) {
             "expected None, Metadata, Request or RequestResponse",
         );
     }
+}
+
+fn scheduler(config: &ClusterConfig, problems: &mut Problems) {
+    let Some(file) = &config.scheduler else { return };
+    problems.require(
+        file["apiVersion"] == "kubescheduler.config.k8s.io/v1" && file["kind"] == "KubeSchedulerConfiguration",
+        "scheduler",
+        "expected `apiVersion: kubescheduler.config.k8s.io/v1` and `kind: KubeSchedulerConfiguration`",
+    );
 }
 
 fn dns(config: &ClusterConfig, problems: &mut Problems) {

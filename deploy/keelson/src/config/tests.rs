@@ -5,16 +5,15 @@ use serde_json::json;
 
 use super::file::{self, ConfigFile};
 use super::nodes::NodeSettings;
-use super::render::{NodeFiles, NodeIdentity};
+use super::render::{HostEnvironment, NodeDescription, NodeFiles};
 use super::*;
 
 const HEADER: &str = "apiVersion: config.keelson.dev/v1\nkind: ClusterConfiguration\n";
 const PEM: &str = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
-const NODE: NodeIdentity<'_> = NodeIdentity {
-    name: "gpu-1",
-    address: std::net::IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1)),
-    control_plane: true,
-};
+
+fn node() -> NodeDescription {
+    NodeDescription::new("gpu-1", [10, 0, 0, 1].into(), Some(1))
+}
 
 fn load(text: &str, running: Option<&ClusterConfig>) -> Result<ClusterConfig, String> {
     ConfigFile::parse("c.yaml".as_ref(), text)
@@ -101,6 +100,27 @@ fn mistakes_are_reported_with_line_and_remedy() {
             "registries: {configs: {'*': {auth: {auth: YTpi}}}}",
             "3: registries.configs.*.auth: these credentials would",
         ),
+        (
+            "extraArgs: {kube-api-server: {v: '2'}}",
+            "3: extraArgs.kube-api-server: unknown key; did you mean kube-apiserver?",
+        ),
+        (
+            "extraArgs: {kubelet: {--v: '2'}}",
+            "3: extraArgs.kubelet.--v: expected the name of a flag",
+        ),
+        (
+            "extraArgs: {kubelet: {v: '2 --x'}}",
+            "3: extraArgs.kubelet.v: expected ASCII text",
+        ),
+        (
+            "extraArgs: {kubelet: {kubeconfig: /a}}",
+            "3: extraArgs.kubelet.kubeconfig: keelson sets",
+        ),
+        (
+            "extraArgs: {kubelet: {feature-gates: A=true}}",
+            "3: extraArgs.kubelet.feature-gates: this flag has a key",
+        ),
+        ("scheduler: {profiles: []}", "3: scheduler: expected `apiVersion"),
         ("registries: absent.yaml", "3: registries: cannot read absent.yaml"),
     ] {
         let error = load(&format!("{HEADER}{body}\n"), None).expect_err(body);
@@ -156,7 +176,7 @@ fn k3s_registries_file_becomes_hosts_files() {
         ConfigFile::read(&directory.path().join("c.yaml")).unwrap().check(None)
     };
     let loaded = load(registries).unwrap();
-    let files = NodeFiles::new(&loaded, NODE);
+    let files = NodeFiles::new(&loaded, &node(), &HostEnvironment::default());
     let expected = r#"[host."https://m:5000/v2"]
 capabilities = ["pull", "resolve"]
 override_path = true
@@ -187,7 +207,13 @@ override_path = true
 
 /// Edits `files`, and returns the daemons to restart.
 fn change(files: &mut BTreeMap<String, String>, old: &str, new: &str) -> Vec<&'static str> {
-    let edits = edit::plan(&config(old), &config(new), NODE, &|path| Ok(files.get(path).cloned())).unwrap();
+    let edits = edit::change(
+        [&config(old), &config(new)],
+        &node(),
+        &HostEnvironment::default(),
+        &|path| Ok(files.get(path).cloned()),
+    )
+    .unwrap();
     for edit in &edits {
         files.remove(&edit.path);
         files.extend(edit.after.clone().map(|text| (edit.path.clone(), text)));
@@ -225,6 +251,119 @@ fn manual_edits_survive_a_change_and_its_reversal() {
     for (path, text) in manual {
         assert_eq!(files[path].trim_end(), text);
     }
+}
+
+const SERVER_FILE: &str = "/etc/kubernetes/kube-apiserver.env";
+const KUBELET_FILE: &str = "/etc/kubernetes/kubelet.yaml";
+
+fn set_up(files: &mut BTreeMap<String, String>, node: &NodeDescription) {
+    let edits = edit::set_up(&config(""), node, &HostEnvironment::default(), &|path| {
+        Ok(files.get(path).cloned())
+    });
+    files.extend(edits.unwrap().into_iter().map(|edit| (edit.path, edit.after.unwrap())));
+}
+
+#[test]
+fn first_node_bootstraps_the_store_and_the_next_joins_it() {
+    let mut files = BTreeMap::new();
+    set_up(
+        &mut files,
+        &NodeDescription {
+            raft_id: None,
+            ..node()
+        },
+    );
+    assert!(!files.contains_key(SERVER_FILE));
+    set_up(&mut files, &node());
+    assert_eq!(
+        files[SERVER_FILE],
+        "KEELSON_BOOTSTRAP_ON_REQUEST=1\nKUBE_APISERVER_ARGS=--advertise-address=10.0.0.1 --raft-id=1 \
+         --raft-members=1=gpu-1@10.0.0.1:6443 --raft-name=gpu-1 \
+         --service-account-issuer=https://kubernetes.default.svc.cluster.local --service-cluster-ip-range=10.96.0.0/16\n"
+    );
+    set_up(
+        &mut files,
+        &NodeDescription {
+            raft_join: Some("a:1".into()),
+            raft_peers: vec!["a:1".into(), "b:1".into()],
+            ..node()
+        },
+    );
+    let text = &files[SERVER_FILE];
+    assert!(
+        text.ends_with(" --raft-join=a:1 --raft-peers=a:1,b:1\n") && !text.contains("--raft-members"),
+        "{text}"
+    );
+}
+
+#[test]
+fn repeated_setup_changes_only_the_identity() {
+    let flags = "/etc/kubernetes/kubelet.env";
+    for (path, before, kept) in [
+        (KUBELET_FILE, "# mine\nkind: KubeletConfiguration\n", "# mine\n"),
+        (
+            KUBELET_FILE,
+            r#"{"cgroupDriver": "systemd"}"#,
+            "\"systemd\",\n  \"cgroupRoot\": \"/\"",
+        ),
+        (flags, "KUBELET_ARGS=--node-ip=10.0.0.1,fd00::1", "=10.0.0.1,fd00::1 "),
+        (flags, "KUBELET_ARGS=--node-ip=10.0.0.12 --v=4", "=10.0.0.1 --v=4 "),
+        (
+            SERVER_FILE,
+            "KUBE_APISERVER_ARGS=--service-cluster-ip-range=10.9.0.0/16",
+            "=10.9.0.0/16 ",
+        ),
+    ] {
+        let mut files = BTreeMap::from([(path.to_owned(), before.to_owned())]);
+        set_up(&mut files, &node());
+        assert!(files[path].contains(kept), "{}", files[path]);
+    }
+}
+
+#[test]
+fn extra_arguments_are_rendered_and_only_manual_edits_are_overrides() {
+    let body = "profile: hardened\nextraArgs: {kube-apiserver: {enable-admission-plugins: AlwaysPullImages}, keelson-gateway: {v: '3'}}";
+    let mut files = BTreeMap::new();
+    set_up(&mut files, &node());
+    change(&mut files, "", "profile: hardened");
+    assert_eq!(
+        change(&mut files, "profile: hardened", body),
+        ["keelson-gateway", "kube-apiserver"]
+    );
+    assert!(files[SERVER_FILE].contains("plugins=AlwaysPullImages,NodeRestriction,DenyServiceExternalIPs "));
+    let expected = NodeFiles::new(&config(body), &node(), &HostEnvironment::default());
+    let find =
+        |files: &BTreeMap<String, String>| overrides::find(&expected, &|path| Ok(files.get(path).cloned())).unwrap();
+    assert_eq!(find(&files), [""; 0]);
+    files.insert(
+        SERVER_FILE.into(),
+        files[SERVER_FILE].replace("ARGS=", "ARGS=--event-ttl 2h "),
+    );
+    files.insert(
+        KUBELET_FILE.into(),
+        files[KUBELET_FILE].replace("Webhook", "AlwaysAllow"),
+    );
+    assert_eq!(
+        find(&files),
+        [
+            format!("{SERVER_FILE}: --event-ttl"),
+            format!("{KUBELET_FILE}: authorization.mode")
+        ]
+    );
+}
+
+#[test]
+fn stored_form_stays_readable_for_release_0_2_0() {
+    let stored = json!(config("acme: {email: a}"));
+    let keys = Vec::from_iter(stored.as_object().unwrap().keys().cloned());
+    assert_eq!(
+        keys.join(" "),
+        "acme api components controlPlane dns featureGates hosts kubelet loadBalancer network nodeGroups profile registries ssh"
+    );
+    assert_eq!(
+        json!([stored["acme"], stored["api"]["oidc"], stored["network"]["wireguard"]]),
+        json!([{"email": "a"}, {}, {}])
+    );
 }
 
 #[test]

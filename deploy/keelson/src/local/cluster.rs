@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::ErrorKind;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -13,6 +13,7 @@ use sha2::{Digest, Sha256};
 
 use super::daemons;
 use crate::cluster::api::ApiClient;
+use crate::config::ClusterConfig;
 use crate::pki;
 
 /// The last octet of the first node's address; the host has .1.
@@ -23,7 +24,7 @@ pub const MAX_NODES: u8 = 200;
 pub const MAX_CONTROL_PLANES: u8 = 5;
 
 /// The persisted description of a cluster. Everything else derives from it and the directory's path.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct LocalClusterSpec {
     pub nodes: u8,
@@ -37,12 +38,9 @@ pub struct LocalClusterSpec {
     pub isolated: bool,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub disabled: BTreeSet<Component>,
-}
-
-impl LocalClusterSpec {
-    pub fn has(&self, component: Component) -> bool {
-        !self.disabled.contains(&component)
-    }
+    /// The file given with `--config`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub config: Option<ClusterConfig>,
 }
 
 /// A built-in component that an add-on can replace, named as in the cluster configuration.
@@ -62,6 +60,8 @@ pub struct LocalCluster {
     /// Six hex digits that distinguish it from other clusters on this host.
     pub id: String,
     pub shape: LocalClusterSpec,
+    /// Derived from `shape`.
+    pub config: ClusterConfig,
 }
 
 #[derive(Debug, Clone)]
@@ -71,6 +71,7 @@ pub struct LocalNode {
     pub name: String,
     pub address: Ipv4Addr,
     pub control_plane: bool,
+    pub has_gateway: bool,
     /// The directory that holds the node's private parts of the root file system.
     pub root: PathBuf,
     /// Its network namespace, as in `ip netns`.
@@ -84,6 +85,17 @@ pub fn id(dir: &Path) -> String {
 }
 
 impl LocalCluster {
+    pub fn new(dir: PathBuf, shape: LocalClusterSpec) -> Self {
+        let mut cluster = Self {
+            id: id(&dir),
+            dir,
+            shape,
+            config: ClusterConfig::default(),
+        };
+        cluster.config = super::config::effective(&cluster);
+        cluster
+    }
+
     /// Loads the cluster in `dir`, if there is one.
     pub fn load(dir: &Path) -> Result<Option<Self>> {
         let Ok(dir) = dir.canonicalize() else { return Ok(None) };
@@ -95,11 +107,7 @@ impl LocalCluster {
         };
         let shape = serde_json::from_slice(&text)
             .with_context(|| format!("{}: invalid cluster description", path.display()))?;
-        Ok(Some(Self {
-            id: id(&dir),
-            dir,
-            shape,
-        }))
+        Ok(Some(Self::new(dir, shape)))
     }
 
     /// Loads the cluster in `dir`, or fails.
@@ -125,12 +133,9 @@ impl LocalCluster {
             network: Ipv4Net::default(),
             isolated: false,
             disabled: BTreeSet::new(),
+            config: None,
         };
-        Ok(Self {
-            id: id(&dir),
-            dir,
-            shape,
-        })
+        Ok(Self::new(dir, shape))
     }
 
     /// Writes `cluster.json`.
@@ -158,19 +163,32 @@ impl LocalCluster {
             .find(|node| node.name == name || node.number.to_string() == name)
         else {
             bail!(
-                "node {name} not found; this cluster has node-1 to node-{}",
-                self.shape.nodes
+                "node {name} not found; this cluster has {} to {}",
+                self.node(1).name,
+                self.node(self.shape.nodes).name
             )
         };
         Ok(node)
     }
 
-    fn node(&self, number: u8) -> LocalNode {
+    pub fn node_address(&self, number: u8) -> Ipv4Addr {
         let [a, b, c, _] = self.shape.network.network().octets();
-        let name = format!("node-{number}");
+        Ipv4Addr::new(a, b, c, FIRST_NODE_OCTET + number - 1)
+    }
+
+    /// The IPv6 address, in a /64 of the cluster's own, that goes with an IPv4 address in a dual-stack cluster.
+    pub fn ipv6_twin(&self, address: Ipv4Addr) -> Option<IpAddr> {
+        let [.., subnet, host] = address.octets().map(u16::from);
+        let is_dual_stack = self.shape.config.as_ref()?.network.service_cidrs.len() > 1;
+        is_dual_stack.then(|| [0xfd6b, 0x6565, 0x6c00, subnet, 0, 0, 0, host].into())
+    }
+
+    fn node(&self, number: u8) -> LocalNode {
+        let name = self.config.hosts[usize::from(number) - 1].name.clone();
         LocalNode {
             number,
-            address: Ipv4Addr::new(a, b, c, FIRST_NODE_OCTET + number - 1),
+            address: self.node_address(number),
+            has_gateway: self.config.components.gateway,
             control_plane: number <= self.shape.control_planes,
             root: self.dir.join("nodes").join(&name),
             namespace: format!("keelson-{}-{number}", self.id),
@@ -217,14 +235,17 @@ impl LocalCluster {
     pub fn credentials(&self) -> pki::PkiCluster {
         let node = |node: LocalNode| pki::PkiNode {
             name: node.name,
-            addresses: vec![node.address.into()],
+            addresses: [node.address.into()]
+                .into_iter()
+                .chain(self.ipv6_twin(node.address))
+                .collect(),
             control_plane: node.control_plane,
         };
         pki::PkiCluster {
             nodes: self.nodes().into_iter().map(node).collect(),
             other_servers: Vec::new(),
             virtual_address: None,
-            api_names: pki::ApiNames::default(),
+            api_names: self.config.api_names(),
         }
     }
 }
@@ -252,18 +273,16 @@ mod tests {
             network: "172.30.9.0/24".parse().expect("network"),
             isolated: false,
             disabled: BTreeSet::new(),
+            config: None,
         };
-        LocalCluster {
-            dir: "/d".into(),
-            id: id(Path::new("/d")),
-            shape,
-        }
+        LocalCluster::new("/d".into(), shape)
     }
 
     #[test]
     fn names_fit_the_interface_name_limit() {
         let mut cluster = cluster();
         cluster.shape.nodes = MAX_NODES;
+        let cluster = LocalCluster::new(cluster.dir, cluster.shape);
         for node in cluster.nodes() {
             assert!(cluster.host_veth(&node).len() <= 15, "{}", cluster.host_veth(&node));
         }

@@ -8,6 +8,7 @@ use anyhow::{Context, Result};
 
 use super::cluster::{Component, LocalCluster};
 use super::{down, enter, status, up};
+use crate::config::file::ConfigFile;
 use crate::system::host::RuntimeSupport;
 use crate::system::{output, runtime};
 
@@ -20,7 +21,10 @@ pub enum LocalCommand {
     Up {
         #[command(flatten)]
         dir: ClusterDirArgument,
-        /// Number of nodes [default: 1].
+        /// Cluster configuration file, as for `keelson init` and `keelson apply`.
+        #[arg(long, value_name = "FILE")]
+        config: Option<PathBuf>,
+        /// Number of nodes [default: that of the hosts in the file, or 1].
         #[arg(long)]
         nodes: Option<u8>,
         /// Number of those nodes that run the control plane and replicate the store [default: 1].
@@ -89,6 +93,7 @@ pub fn run(command: LocalCommand) -> Result<()> {
         match command {
             LocalCommand::Up {
                 dir,
+                config,
                 nodes,
                 control_planes,
                 isolated,
@@ -97,6 +102,7 @@ pub fn run(command: LocalCommand) -> Result<()> {
             } => {
                 up::up(up::UpOptions {
                     dir: dir.dir,
+                    config: config.map(|path| ConfigFile::read(&path)?.check(None)).transpose()?,
                     nodes,
                     control_planes,
                     isolated,

@@ -1,17 +1,21 @@
 //! The Keelson daemons of a local node: their configuration files, kubeconfigs and command lines.
 
-use std::ffi::OsString;
+use std::collections::BTreeMap;
 use std::fs;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::LazyLock;
 
 use anyhow::{Context, Result};
+use regex::{Captures, Regex};
 use serde_json::{Value, json};
 
-use super::cluster::{Component, LocalCluster, LocalNode};
+use super::cluster::{LocalCluster, LocalNode};
 use super::process::DaemonSpec;
+use crate::config::daemons::{API_SERVER, GATEWAY, KUBELET, unit_flags};
+use crate::config::render::{Document, HOSTS_DIR, HostEnvironment, NodeDescription, NodeFiles, PKI_DIR};
 use crate::pki;
-use crate::system::configuration::{self, ISSUER, POD_CIDR, SERVICE_CIDR};
+use crate::system::containerd_config::{CgroupDriver, template};
 use crate::system::host::{self, RuntimeSupport};
 
 /// The control plane daemons, and the port on which each serves `/readyz`.
@@ -27,17 +31,26 @@ pub fn for_node(node: &LocalNode) -> Vec<(&'static str, SocketAddr)> {
     let control_plane = CONTROL_PLANE_DAEMONS.iter().filter(|_| node.control_plane);
     control_plane
         .chain(&NODE_DAEMONS)
+        .filter(|(name, _)| *name != GATEWAY || node.has_gateway)
         .map(|(name, port)| (*name, SocketAddr::new(node.address.into(), *port)))
         .collect()
 }
 
 /// Writes the configuration of the node's containerd and returns its command line.
-pub fn prepare_runtime(node: &LocalNode, support: &RuntimeSupport) -> Result<DaemonSpec> {
+pub fn prepare_runtime(cluster: &LocalCluster, node: &LocalNode, support: &RuntimeSupport) -> Result<DaemonSpec> {
     let path = node.path("etc/containerd.toml");
-    let text = configuration::containerd(&configuration::ContainerdSettings {
+    // Without registries of their own, the nodes share the host's.
+    let has_registries = cluster.config.registries != Default::default();
+    let registries = if has_registries {
+        node.path(&HOSTS_DIR[1..])
+    } else {
+        HOSTS_DIR.into()
+    };
+    let text = template::containerd(&template::ContainerdSettings {
         root: &node.path("var/lib/containerd"),
         networks: &node.path("etc/cni/net.d"),
-        cgroups: configuration::CgroupDriver::Cgroupfs,
+        cgroups: CgroupDriver::Cgroupfs,
+        registries: &registries,
         host: support,
     });
     fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))?;
@@ -49,171 +62,121 @@ pub fn prepare_runtime(node: &LocalNode, support: &RuntimeSupport) -> Result<Dae
     })
 }
 
-/// Writes the configuration of the daemon `name` and returns its command line.
-pub fn prepare(cluster: &LocalCluster, node: &LocalNode, name: &'static str) -> Result<DaemonSpec> {
-    let files = DaemonConfigurator { cluster, node, name };
-    let mut arguments = match name {
-        "kube-apiserver" => files.apiserver(),
-        "kube-controller-manager" => files.controller_manager()?,
-        "kube-scheduler" => files.scheduler()?,
-        "kubelet" => files.kubelet()?,
-        "kube-proxy" => files.proxy()?,
-        _ => files.gateway()?,
-    };
-    arguments.push("--v=2".into());
-    Ok(DaemonSpec {
-        name,
-        program: host::sibling_binary(name)?,
-        arguments,
-    })
-}
-
-struct DaemonConfigurator<'a> {
+/// The files and flags of an installed node, moved into the cluster's directory.
+pub struct LocalNodeFiles<'a> {
     cluster: &'a LocalCluster,
     node: &'a LocalNode,
-    name: &'static str,
+    files: NodeFiles,
 }
 
-impl DaemonConfigurator<'_> {
-    /// A file in the node's certificate directory.
-    fn pki(&self, file: &str) -> PathBuf {
-        self.cluster.pki().join(&self.node.name).join(file)
+impl<'a> LocalNodeFiles<'a> {
+    pub fn new(cluster: &'a LocalCluster, node: &'a LocalNode) -> Self {
+        let description = NodeDescription::new(
+            &node.name,
+            node.address.into(),
+            node.control_plane.then_some(node.number.into()),
+        );
+        let host = HostEnvironment {
+            resolv_conf: host::upstream_resolv_conf(),
+            ..HostEnvironment::default()
+        };
+        Self {
+            cluster,
+            node,
+            files: NodeFiles::new(&cluster.config, &description, &host),
+        }
     }
 
-    /// The daemon's own file in that directory.
-    fn credential_file(&self, extension: &str) -> PathBuf {
-        self.pki(&format!("{}.{extension}", self.name))
+    pub fn write(&self) -> Result<()> {
+        let mut texts = Vec::from_iter(
+            self.files
+                .files
+                .iter()
+                .map(|(path, file)| (path.as_str(), file.text.clone())),
+        );
+        texts.push((Document::Kubelet.path(), format!("{:#}", self.kubelet_configuration())));
+        for document in [Document::Proxy, Document::Credentials] {
+            let content = self.files.document(document);
+            texts.extend((content != json!({})).then(|| (document.path(), format!("{content:#}"))));
+        }
+        // In these files, paths are inside JSON or TOML strings.
+        let escape = |path: &str| path.replace('\\', r"\\").replace('"', "\\\"");
+        for (path, text) in texts {
+            pki::write_private(&self.local_path(path), self.relocate(&text, escape).as_bytes())?;
+        }
+        Ok(())
     }
 
-    fn serving_flags(&self) -> Vec<OsString> {
-        vec![
-            flag("tls-cert-file", self.credential_file("crt")),
-            flag("tls-private-key-file", self.credential_file("key")),
-            flag("client-ca-file", self.pki("ca.crt")),
-        ]
-    }
-
-    fn kubeconfig(&self) -> OsString {
-        flag("kubeconfig", self.credential_file("kubeconfig"))
-    }
-
-    fn write(&self, extension: &str, content: &Value) -> Result<PathBuf> {
-        let path = self.node.path("etc").join(format!("{}.{extension}", self.name));
-        pki::write_private(&path, &serde_json::to_vec_pretty(content)?)?;
-        Ok(path)
-    }
-
-    fn data_dir(&self) -> Result<PathBuf> {
-        let path = self.node.path("var/lib").join(self.name);
-        fs::create_dir_all(&path).with_context(|| format!("cannot create {}", path.display()))?;
-        Ok(path)
-    }
-
-    fn apiserver(&self) -> Vec<OsString> {
-        let members: Vec<String> = self
-            .cluster
-            .nodes()
-            .iter()
-            .filter(|node| node.control_plane)
-            .map(|node| format!("{}={}@{}:6443", node.number, node.name, node.address))
-            .collect();
-        let mut arguments = self.serving_flags();
-        arguments.extend([
-            flag("bind-address", "0.0.0.0"),
-            flag("secure-port", "6443"),
-            flag("advertise-address", self.node.address.to_string()),
-            flag("kubelet-client-certificate", self.credential_file("crt")),
-            flag("kubelet-client-key", self.credential_file("key")),
-            flag("proxy-client-cert-file", self.pki("front-proxy-client.crt")),
-            flag("proxy-client-key-file", self.pki("front-proxy-client.key")),
-            flag("requestheader-client-ca-file", self.pki("front-proxy-ca.crt")),
-            flag("requestheader-allowed-names", "front-proxy-client"),
-            flag("service-cluster-ip-range", SERVICE_CIDR),
-            flag("service-account-issuer", ISSUER),
-            flag("service-account-key-file", self.pki("sa.pub")),
-            flag("service-account-signing-key-file", self.pki("sa.key")),
-            flag("enable-bootstrap-token-auth", "true"),
-            flag("data-dir", self.node.path("var/lib/kube-apiserver")),
-            flag("raft-id", self.node.number.to_string()),
-            flag("raft-name", &self.node.name),
-            flag("raft-members", members.join(",")),
-        ]);
-        arguments
-    }
-
-    fn controller_manager(&self) -> Result<Vec<OsString>> {
-        let mut arguments = self.serving_flags();
-        arguments.extend([
-            self.kubeconfig(),
-            flag("cluster-cidr", POD_CIDR),
-            flag("allocate-node-cidrs", "true"),
-            flag("service-cluster-ip-range", SERVICE_CIDR),
-            flag("root-ca-file", self.pki("ca.crt")),
-            flag("cluster-signing-cert-file", self.pki("ca.crt")),
-            flag("cluster-signing-key-file", self.pki("ca.key")),
-        ]);
-        Ok(arguments)
-    }
-
-    fn scheduler(&self) -> Result<Vec<OsString>> {
-        let mut arguments = self.serving_flags();
-        arguments.push(self.kubeconfig());
-        Ok(arguments)
-    }
-
-    fn kubelet(&self) -> Result<Vec<OsString>> {
-        let mut configuration = configuration::kubelet(&self.pki(""), host::upstream_resolv_conf());
-        // Settings that must differ between nodes on one host.
-        configuration["cgroupRoot"] = json!(format!("/{}/{}", self.cluster.cgroup(), self.node.name));
+    fn kubelet_configuration(&self) -> Value {
+        let mut kubelet = self.files.document(Document::Kubelet);
+        kubelet["cgroupRoot"] = json!(format!("/{}/{}", self.cluster.cgroup(), self.node.name));
         // Development disks are often nearly full, so evict by absolute free space instead of a percentage.
-        configuration["evictionHard"] =
-            json!({ "memory.available": "100Mi", "nodefs.available": "1Gi", "imagefs.available": "1Gi" });
-        configuration["imageGCHighThresholdPercent"] = json!(100);
-        Ok(vec![
-            self.kubeconfig(),
-            flag("config", self.write("yaml", &configuration)?),
-            flag("hostname-override", &self.node.name),
-            flag("node-ip", self.node.address.to_string()),
-            flag("root-dir", self.data_dir()?),
-        ])
-    }
-
-    fn proxy(&self) -> Result<Vec<OsString>> {
-        let mut configuration =
-            configuration::proxy(&self.node.path("etc/cni/net.d"), &self.credential_file("kubeconfig"));
-        for (component, key, off) in [
-            (Component::PodNetwork, "cniConfDir", json!("")),
-            (Component::PodNetwork, "mode", json!("none")),
-            (Component::PodNetwork, "masqueradePods", json!(false)),
-            (Component::NetworkPolicy, "networkPolicy", json!(false)),
-            (Component::LoadBalancer, "loadBalancer", json!(false)),
+        let thresholds = json!({"memory.available": "100Mi", "nodefs.available": "1Gi", "imagefs.available": "1Gi"});
+        for (key, default) in [
+            ("evictionHard", thresholds),
+            ("imageGCHighThresholdPercent", json!(100)),
         ] {
-            if !self.cluster.shape.has(component) {
-                configuration["nodeNetwork"][key] = off;
+            if kubelet[key].is_null() {
+                kubelet[key] = default;
             }
         }
-        let mut arguments = self.serving_flags();
-        arguments.extend([
-            self.kubeconfig(),
-            flag("config", self.write("yaml", &configuration)?),
-            flag("hostname-override", &self.node.name),
-        ]);
-        Ok(arguments)
+        if self.cluster.config.is_hardened() {
+            kubelet["protectKernelDefaults"] = false.into();
+        }
+        kubelet
     }
 
-    fn gateway(&self) -> Result<Vec<OsString>> {
-        let mut arguments = self.serving_flags();
-        arguments.extend([
-            self.kubeconfig(),
-            flag("publish-address", self.node.address.to_string()),
-            flag("state-dir", self.data_dir()?),
-        ]);
-        Ok(arguments)
+    pub fn daemon(&self, name: &'static str) -> Result<DaemonSpec> {
+        let mut flags = BTreeMap::from_iter(
+            unit_flags(name)
+                .chain([("--v", "2")])
+                .map(|(flag, value)| (flag.to_owned(), value.to_owned())),
+        );
+        flags.extend(self.files.arguments(name));
+        // Readiness is checked from outside the node.
+        flags.remove("--bind-address");
+        let own = match name {
+            API_SERVER => Some(("--raft-members", self.members())),
+            KUBELET => Some(("--root-dir", "%S/kubelet".into())),
+            GATEWAY => Some(("--state-dir", "%S/keelson-gateway".into())),
+            _ => None,
+        };
+        flags.extend(own.map(|(flag, value)| (flag.to_owned(), value)));
+        let argument =
+            |(flag, value): (String, String)| format!("{flag}={}", self.relocate(&value, str::to_owned)).into();
+        Ok(DaemonSpec {
+            name,
+            program: host::sibling_binary(name)?,
+            arguments: flags.into_iter().map(argument).collect(),
+        })
     }
-}
 
-fn flag(name: &str, value: impl Into<OsString>) -> OsString {
-    let mut argument = OsString::from(format!("--{name}="));
-    argument.push(value.into());
-    argument
+    /// All members start together, instead of joining the first.
+    fn members(&self) -> String {
+        let nodes = self.cluster.nodes().into_iter().filter(|node| node.control_plane);
+        Vec::from_iter(nodes.map(|node| format!("{}={}@{}:6443", node.number, node.name, node.address))).join(",")
+    }
+
+    fn local_path(&self, installed: &str) -> PathBuf {
+        self.node.path(&installed[1..].replacen("etc/kubernetes", "etc", 1))
+    }
+
+    /// Replaces the directories of an installed node, also as a unit names them.
+    fn relocate(&self, text: &str, escape: impl Fn(&str) -> String) -> String {
+        static DIRECTORIES: LazyLock<Regex> = LazyLock::new(|| {
+            let pki = format!(r"{PKI_DIR}|\$\{{CREDENTIALS_DIRECTORY\}}|/run/credentials/[^/]+");
+            Regex::new(&format!(
+                r#"(^|")(?:({pki})|(%S|/etc/kubernetes|/etc/cni/net.d|/var/log/kube-apiserver|{HOSTS_DIR}))"#
+            ))
+            .expect("a valid pattern")
+        });
+        let replacement = |found: &Captures<'_>| {
+            let directory = match found.get(3) {
+                Some(installed) => self.local_path(&installed.as_str().replace("%S", "/var/lib")),
+                None => self.cluster.pki().join(&self.node.name),
+            };
+            format!("{}{}", &found[1], escape(&directory.to_string_lossy()))
+        };
+        DIRECTORIES.replace_all(text, replacement).into_owned()
+    }
 }

@@ -20,7 +20,7 @@ use nix::sched::{CloneFlags, setns, unshare};
 use nix::unistd::sethostname;
 
 use super::cgroup::{CgroupHierarchies, processes_in};
-use super::cluster::{Component, LocalCluster, LocalNode};
+use super::cluster::{LocalCluster, LocalNode};
 use super::network;
 use crate::system::containerd_config::cni_links;
 use crate::system::host;
@@ -79,7 +79,7 @@ fn identity(path: impl AsRef<Path>) -> Option<(u64, u64)> {
 /// Done on every entry, because an earlier release may have created the namespace without these mounts. The mount
 /// points are never removed, because the host's own containerd exits when its CNI directory disappears.
 fn mount_add_on_dirs(cluster: &LocalCluster, node: &LocalNode) -> Result<()> {
-    let cni = (!cluster.shape.has(Component::PodNetwork)).then_some(CNI_DIRS);
+    let cni = (!cluster.config.components.pod_network).then_some(CNI_DIRS);
     for host in LOG_DIRS.into_iter().chain(cni.into_iter().flatten()) {
         let own = node.path(host.trim_start_matches('/'));
         for directory in [Path::new(host), &own] {

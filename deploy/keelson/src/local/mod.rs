@@ -8,6 +8,7 @@
 mod cgroup;
 mod cluster;
 mod command;
+mod config;
 mod daemons;
 mod down;
 mod egress;

@@ -67,6 +67,25 @@ pub fn ensure(cluster: &LocalCluster) -> Result<()> {
             connect(cluster, &node).with_context(|| format!("cannot set up the network of {}", node.name))?;
         }
     }
+    add_ipv6(cluster).context("cannot give the nodes IPv6 addresses; is IPv6 disabled on this host?")
+}
+
+fn add_ipv6(cluster: &LocalCluster) -> Result<()> {
+    let Some(gateway) = cluster.ipv6_twin(cluster.host_address()) else {
+        return Ok(());
+    };
+    batch(
+        &[],
+        &format!("address replace {gateway}/64 dev {} nodad\n", cluster.bridge()),
+    )?;
+    for node in cluster.nodes() {
+        if let Some(address) = cluster.ipv6_twin(node.address) {
+            batch(
+                &["-6", "-netns", &node.namespace],
+                &format!("address replace {address}/64 dev eth0 nodad\nroute replace default via {gateway}\n"),
+            )?;
+        }
+    }
     Ok(())
 }
 

@@ -15,10 +15,13 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::cluster::{Component, LocalCluster, LocalNode, MAX_CONTROL_PLANES, MAX_NODES};
+use super::daemons::LocalNodeFiles;
 use super::process::{self, RunningDaemon};
-use super::{daemons, egress, enter, network};
+use super::{config, daemons, egress, enter, network};
 use crate::cluster::api::ApiClient;
-use crate::cluster::load_balancing;
+use crate::cluster::config_objects;
+use crate::config::ClusterConfig;
+use crate::config::nodes::NodeSettings;
 use crate::pki;
 use crate::system::containerd_config::cni_links;
 use crate::system::host::{self, RuntimeSupport};
@@ -33,6 +36,8 @@ const REQUIRED_BINARIES: [(&str, &str); 5] = [
     ("ctr", "containerd"),
     ("runc", "runc"),
 ];
+/// Exists until a new cluster has the objects of its configuration.
+const UNCONFIGURED_FILE: &str = "unconfigured";
 /// The interval between readiness checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -45,6 +50,7 @@ pub struct UpOptions {
     pub isolated: bool,
     /// An existing cluster keeps its setting.
     pub disabled: BTreeSet<Component>,
+    pub config: Option<ClusterConfig>,
     pub timeout: Duration,
 }
 
@@ -52,7 +58,6 @@ pub struct UpOptions {
 pub async fn up(options: UpOptions) -> Result<()> {
     let progress = Progress::start();
     check_host()?;
-    let is_new = LocalCluster::load(&options.dir)?.is_none();
     let cluster = Arc::new(load_or_create(&options)?);
     let shape = &cluster.shape;
     progress.step(format_args!(
@@ -62,12 +67,20 @@ pub async fn up(options: UpOptions) -> Result<()> {
         shape.nodes,
         shape.control_planes
     ));
+    options
+        .config
+        .iter()
+        .flat_map(config::differences)
+        .for_each(|text| progress.step(text));
     create_directories(&cluster)?;
+    for node in cluster.nodes() {
+        LocalNodeFiles::new(&cluster, &node).write()?;
+    }
     pki::ensure_cluster(&cluster.pki(), &cluster.credentials(), OffsetDateTime::now_utc())?;
     progress.step(format_args!("certificates and network {} are ready", shape.network));
     let images = Arc::new(write_pause_image(&cluster)?);
     let mut support = RuntimeSupport::detect(&cluster.dir)?;
-    if !shape.has(Component::PodNetwork) {
+    if !cluster.config.components.pod_network {
         for node in cluster.nodes() {
             copy_cni_plugins(&support.plugins, &node).context("cannot copy the CNI plugins")?;
         }
@@ -82,17 +95,14 @@ pub async fn up(options: UpOptions) -> Result<()> {
         progress,
     });
     up.clone().start_everything().await?;
-    if up.cluster.shape.has(Component::PodNetwork) {
+    if up.cluster.config.components.pod_network {
         up.wait_for_nodes().await?;
         up.progress.step("every node is ready");
     } else {
-        up.reserve_dns_service().await?;
         up.progress
             .step("the nodes become ready once a pod network is installed");
     }
-    if is_new && up.cluster.shape.has(Component::LoadBalancer) {
-        up.configure_load_balancer_pool().await?;
-    }
+    up.create_objects().await?;
     output::line(format_args!("export KUBECONFIG={}", up.cluster.kubeconfig().display()));
     Ok(())
 }
@@ -136,12 +146,22 @@ fn load_or_create(options: &UpOptions) -> Result<LocalCluster> {
             "{} already has a cluster with other components; run `keelson local down` first to change --disable",
             options.dir.display()
         );
+        ensure!(
+            options.config.is_none() || options.config == shape.config,
+            "{} already has a cluster with another configuration; run `keelson local down` first to change it",
+            options.dir.display()
+        );
         // The network does not survive a reboot.
         let _lock = network::lock()?;
         set_up_network(&cluster)?;
         return Ok(cluster);
     }
-    let (nodes, control_planes) = (options.nodes.unwrap_or(1), options.control_planes.unwrap_or(1));
+    let listed = options.config.as_ref().map(config::size).transpose()?.flatten();
+    ensure!(
+        listed.is_none() || options.nodes.or(options.control_planes).is_none(),
+        "the file lists the hosts; remove them, or --nodes and --control-planes"
+    );
+    let (nodes, control_planes) = listed.unwrap_or((options.nodes.unwrap_or(1), options.control_planes.unwrap_or(1)));
     ensure!(
         (1..=MAX_NODES).contains(&nodes),
         "--nodes must be between 1 and {MAX_NODES}"
@@ -156,7 +176,10 @@ fn load_or_create(options: &UpOptions) -> Result<LocalCluster> {
     cluster.shape.network = network::choose_subnet(seed)?;
     cluster.shape.isolated = options.isolated;
     cluster.shape.disabled.clone_from(&options.disabled);
+    cluster.shape.config.clone_from(&options.config);
+    let cluster = LocalCluster::new(cluster.dir, cluster.shape);
     cluster.save()?;
+    pki::write_private(&cluster.dir.join(UNCONFIGURED_FILE), b"")?;
     set_up_network(&cluster)?;
     Ok(cluster)
 }
@@ -173,7 +196,14 @@ fn set_up_network(cluster: &LocalCluster) -> Result<()> {
 fn create_directories(cluster: &LocalCluster) -> Result<()> {
     let make = |path: &Path| fs::create_dir_all(path).with_context(|| format!("cannot create {}", path.display()));
     for node in cluster.nodes() {
-        for inside in ["etc/cni/net.d", "log", "run", "var/lib", "var/log/pods"] {
+        for inside in [
+            "etc/cni/net.d",
+            "log",
+            "run",
+            "var/lib/keelson-gateway",
+            "var/log/kube-apiserver",
+            "var/log/pods",
+        ] {
             make(&node.path(inside))?;
         }
         for (host, own) in enter::PRIVATE_DIRS {
@@ -240,7 +270,7 @@ impl ClusterStartup {
     }
 
     async fn start_runtime_and_kubelet(self: Arc<Self>, node: LocalNode) -> Result<()> {
-        let daemon = daemons::prepare_runtime(&node, &self.support)?;
+        let daemon = daemons::prepare_runtime(&self.cluster, &node, &self.support)?;
         let mut running = process::ensure(&self.cluster, &node, &daemon).await?;
         let fresh = running.fresh;
         self.while_running(&node, &mut running, runtime::wait_for_socket(&node.runtime_socket()))
@@ -261,7 +291,7 @@ impl ClusterStartup {
     }
 
     async fn start_daemon(self: Arc<Self>, node: LocalNode, name: &'static str, address: SocketAddr) -> Result<()> {
-        let daemon = daemons::prepare(&self.cluster, &node, name)?;
+        let daemon = LocalNodeFiles::new(&self.cluster, &node).daemon(name)?;
         let mut running = process::ensure(&self.cluster, &node, &daemon).await?;
         let ready = self.retry_until_deadline(|| async { self.api.at_daemon(address).read("/readyz").await.map(drop) });
         self.while_running(&node, &mut running, ready)
@@ -313,22 +343,26 @@ impl ClusterStartup {
         }
     }
 
-    /// Configures the LoadBalancer address pool. Only done for a new cluster, so that removing the pool sticks.
-    async fn configure_load_balancer_pool(&self) -> Result<()> {
-        load_balancing::set(
-            &self.api,
-            load_balancing::SERVICES_KEY,
-            &self.cluster.service_addresses(),
-        )
-        .await
-    }
-
-    /// A pod network that handles cluster IPs would reject DNS queries, because the Service has no endpoints.
-    async fn reserve_dns_service(&self) -> Result<()> {
-        let path = "/api/v1/namespaces/kube-system/services/kube-dns";
-        let patch = json!({"metadata": {"labels": {"service.kubernetes.io/service-proxy-name": "keelson"}}});
-        self.retry_until_deadline(|| async { self.api.patch(path, &patch).await.map(drop) })
-            .await
+    /// Done once, so that later changes with kubectl stay.
+    async fn create_objects(&self) -> Result<()> {
+        let marker = self.cluster.dir.join(UNCONFIGURED_FILE);
+        if !marker.exists() {
+            return Ok(());
+        }
+        let config = &self.cluster.config;
+        self.retry_until_deadline(|| async {
+            if config.components.dns {
+                self.api.get("/api/v1/namespaces/kube-system/services/kube-dns").await?;
+            }
+            for host in &config.hosts {
+                self.api.get(&format!("/api/v1/nodes/{}", host.name)).await?;
+                let settings = NodeSettings::new(config, &host.name, host.is_control_plane());
+                config_objects::update_node(&self.api, &host.name, &NodeSettings::default(), &settings).await?;
+            }
+            config_objects::update(&self.api, &ClusterConfig::default(), config).await
+        })
+        .await?;
+        Ok(fs::remove_file(marker)?)
     }
 
     async fn wait_for_nodes(&self) -> Result<()> {

@@ -8,19 +8,26 @@ use anyhow::{Context, Result};
 use serde_json::json;
 
 use super::bundle::NodeDescription;
+use super::watches::Watches;
 use super::{CLUSTER_DIR, NodeList, api_servers, files, this_node};
 use crate::cluster::api::is_not_found;
 use crate::cluster::config_objects;
 use crate::cluster::config_store::{self, Revision, StoredConfig};
 use crate::cluster::config_store::{NodeReport, REPORT_ANNOTATION};
-use crate::config::ClusterConfig;
+use crate::config::SCHEMA_LEVEL;
 use crate::system::{block_on, host, output, timer};
 
 pub const UNIT: &str = "keelson-config.service";
 /// The agent's present problem, for `keelson status`.
 const PROBLEM_FILE: &str = "/run/keelson-config/problem";
-const IDLE_INTERVAL: Duration = Duration::from_secs(5);
-const ROLLOUT_INTERVAL: Duration = Duration::from_secs(1);
+/// Changes when an API server starts or stops. The membership itself cannot be watched.
+const API_ENDPOINTS_PATH: &str =
+    "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices?fieldSelector=metadata.name=kubernetes";
+/// After a change or an error, the time between passes doubles from the first to the second. These passes find what no
+/// watch reports: a member that was promoted or removed, and a file that was edited.
+const MIN_RESYNC_INTERVAL: Duration = Duration::from_secs(5);
+const MAX_RESYNC_INTERVAL: Duration = Duration::from_secs(60);
+const BINARY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The Node may have been recreated or restored without its annotation.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -58,11 +65,29 @@ pub fn run() -> Result<()> {
     let mut agent = Agent {
         machine,
         stored: None,
-        report: NodeReport::default(),
+        report: NodeReport {
+            schema_level: SCHEMA_LEVEL,
+            ..NodeReport::default()
+        },
+        watches: Watches::new(),
+        has_granted_watches: false,
+        is_watching_nodes: false,
         reported_at: None,
     };
+    agent.watches.add("kubelet", config_store::watch_path());
+    agent.watches.add("kube-proxy", API_ENDPOINTS_PATH.into());
+    let mut interval = MIN_RESYNC_INTERVAL;
+    let mut next_pass = Instant::now();
     let mut logged = None;
     while std::env::current_exe().is_ok_and(|path| path.exists()) {
+        if agent
+            .watches
+            .wait(BINARY_CHECK_INTERVAL.min(next_pass - Instant::now()))
+        {
+            interval = MIN_RESYNC_INTERVAL;
+        } else if Instant::now() < next_pass {
+            continue;
+        }
         let servers = api_servers::update(&agent.machine);
         let error = agent.step().and(servers).err();
         // `keelson status` reports an unreachable API server by itself.
@@ -77,13 +102,10 @@ pub fn run() -> Result<()> {
         if error != logged {
             output::line(error.as_deref().unwrap_or("following the cluster configuration again"));
             logged = error;
+            interval = MIN_RESYNC_INTERVAL;
         }
-        let is_busy = agent.stored.as_ref().is_some_and(|stored| stored.next.is_some());
-        std::thread::sleep(if is_busy && logged.is_none() {
-            ROLLOUT_INTERVAL
-        } else {
-            IDLE_INTERVAL
-        });
+        next_pass = Instant::now() + interval;
+        interval = MAX_RESYNC_INTERVAL.min(interval * 2);
     }
     Ok(())
 }
@@ -93,6 +115,9 @@ struct Agent {
     stored: Option<StoredConfig>,
     report: NodeReport,
     reported_at: Option<Instant>,
+    watches: Watches,
+    has_granted_watches: bool,
+    is_watching_nodes: bool,
 }
 
 impl Agent {
@@ -114,10 +139,8 @@ impl Agent {
             // Each revision is tried once, because every attempt restarts daemons.
             let wanted = stored.revision_for(&self.machine.name);
             if wanted.id != self.report.revision {
-                self.report = NodeReport {
-                    revision: wanted.id.clone(),
-                    error: self.apply(wanted).err().map(|error| format!("{error:#}")),
-                };
+                self.report.error = self.apply(wanted).err().map(|error| format!("{error:#}"));
+                self.report.revision.clone_from(&wanted.id);
                 self.reported_at = None;
                 output::line(format_args!(
                     "revision {}: {}",
@@ -127,6 +150,8 @@ impl Agent {
             }
         }
         if self.reported_at.is_none_or(|time| time.elapsed() > REPORT_INTERVAL) {
+            let overrides = files::overrides(&self.machine, &files::applied()?.unwrap_or_default().config);
+            self.report.overrides = overrides.unwrap_or_else(|error| vec![error.to_string()]);
             let patch = json!({"metadata": {"annotations": {REPORT_ANNOTATION: serde_json::to_string(&self.report)?}}});
             match block_on(api.patch(&format!("/api/v1/nodes/{}", self.machine.name), &patch))? {
                 Ok(_) => self.reported_at = Some(Instant::now()),
@@ -135,33 +160,44 @@ impl Agent {
                 Err(error) => return Err(error),
             }
         }
-        match &self.stored {
-            Some(stored) if stored.next.is_none() => label_new_nodes(&stored.current.config),
-            _ => Ok(()),
+        self.administer()
+    }
+
+    /// The work that needs the administrator's credentials, on the nodes that have them.
+    fn administer(&mut self) -> Result<()> {
+        let list = NodeList::load(Path::new(CLUSTER_DIR))?;
+        let Some(stored) = self
+            .stored
+            .as_ref()
+            .filter(|stored| stored.next.is_none() && !list.is_empty())
+        else {
+            return Ok(());
+        };
+        if !self.has_granted_watches {
+            block_on(config_store::grant_nodes(&list.api()?))??;
+            self.has_granted_watches = true;
         }
+        let config = &stored.current.config;
+        if config.node_groups.iter().all(|group| group.labels.is_empty())
+            && config.hosts.iter().all(|host| host.labels.is_empty())
+        {
+            return Ok(());
+        }
+        if !self.is_watching_nodes {
+            self.watches.add("kube-proxy", config_objects::unlabeled_nodes_path());
+            self.is_watching_nodes = true;
+        }
+        block_on(config_objects::label_new_nodes(&list.api()?, config))?
     }
 
     fn apply(&self, wanted: &Revision) -> Result<()> {
         match files::applied()? {
             Some(applied) if applied.id == wanted.id => Ok(()),
             // Nodes that a change does not affect get it all at once, so they must restart nothing.
-            Some(applied)
-                if !crate::cluster::rollout::affects(&applied.config, &wanted.config, self.machine.identity()) =>
-            {
+            Some(applied) if !crate::cluster::rollout::affects(&applied.config, &wanted.config, &self.machine) => {
                 files::record(wanted)
             }
             _ => files::change(&self.machine, wanted),
         }
     }
-}
-
-/// Does nothing on a node without the administrator's credentials.
-fn label_new_nodes(config: &ClusterConfig) -> Result<()> {
-    let has_labels = config.node_groups.iter().any(|group| !group.labels.is_empty())
-        || config.hosts.iter().any(|host| !host.labels.is_empty());
-    let register = NodeList::load(Path::new(CLUSTER_DIR))?;
-    if !has_labels || register.is_empty() {
-        return Ok(());
-    }
-    block_on(config_objects::label_new_nodes(&register.api()?, config))?
 }

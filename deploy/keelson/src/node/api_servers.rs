@@ -12,8 +12,9 @@ use client::servers::{API_SERVERS_PATH, ApiServerList};
 use serde_json::{Value, json};
 
 use super::bundle::NodeDescription;
-use super::{CLUSTER_DIR, credentials, files, install, settings};
+use super::{CLUSTER_DIR, credentials, files};
 use crate::cluster::api::{self, ApiClient};
+use crate::config::edit;
 use crate::pki::kubeconfig;
 use crate::system::{block_on, output, report};
 
@@ -104,7 +105,7 @@ fn update_files(machine: &NodeDescription) -> Result<()> {
         .map(|_| SocketAddr::new(machine.address, 6443).to_string());
     if own.is_some() {
         // Adds the bootstrap guard on an upgraded node, even if the cluster is down.
-        install::update_settings_file(&settings::for_api_server(Vec::new()))?;
+        files::write_edits(&edit::follow_membership(machine, None, &files::read_file)?)?;
     }
     let api = super::client_as("kubelet")?;
     let Some(members) = block_on(fetch_members(&api))?? else {
@@ -113,7 +114,7 @@ fn update_files(machine: &NodeDescription) -> Result<()> {
     let obsolete = block_on(find_obsolete(&api, &members, own.as_ref()))?;
     if let Some(own) = &own {
         let peers = Vec::from_iter(members.iter().filter(|member| *member != own).cloned());
-        install::update_settings_file(&settings::for_api_server(vec![settings::raft_peers_flag(&peers)]))?;
+        files::write_edits(&edit::follow_membership(machine, Some(peers), &files::read_file)?)?;
     }
     // Some files embed a certificate, so a concurrent renewal must not be overwritten.
     let _lock = credentials::lock(Path::new(PKI_DIR));
@@ -154,7 +155,7 @@ async fn check() -> Result<String> {
     missing.retain(|member| !api.servers().contains(member));
     ensure!(
         missing.is_empty(),
-        "{PKI_DIR}/kubelet.kubeconfig lacks {}; the agent adds new API servers within seconds, so start it with `keelson config enable` or see `journalctl -u keelson-config`",
+        "{PKI_DIR}/kubelet.kubeconfig lacks {}; the agent adds new API servers within a minute, so start it with `keelson config enable` or see `journalctl -u keelson-config`",
         missing.join(", ")
     );
     Ok(format!("through {known}"))

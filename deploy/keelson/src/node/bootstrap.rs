@@ -9,8 +9,6 @@ use anyhow::Result;
 
 use crate::pki;
 
-/// With this in its environment, kube-apiserver bootstraps only if [`REQUEST_FILE`] exists.
-const GUARD_VARIABLE: &str = "KEELSON_BOOTSTRAP_ON_REQUEST";
 /// kube-apiserver deletes it at its next start, whether or not it has data.
 const REQUEST_FILE: &str = "/var/lib/kube-apiserver/bootstrap";
 
@@ -19,12 +17,4 @@ pub fn permit_during(start: impl FnOnce() -> Result<()>) -> Result<()> {
     pki::write_private(Path::new(REQUEST_FILE), b"")?;
     let started = start();
     started.and(super::files::write_file(REQUEST_FILE, None, true))
-}
-
-/// Adds the guard to the text of `kube-apiserver.env`.
-pub fn with_guard(environment: &str) -> String {
-    if environment.lines().any(|line| line.starts_with(GUARD_VARIABLE)) {
-        return environment.to_owned();
-    }
-    format!("{GUARD_VARIABLE}=1\n{environment}")
 }

@@ -3,14 +3,12 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::Read;
-use std::net::IpAddr;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use serde::{Deserialize, Serialize};
 
 use crate::cluster::config_store::Revision;
-use crate::config::render::NodeIdentity;
+pub use crate::config::render::NodeDescription;
 use crate::pki;
 
 /// The name of the node description in a bundle.
@@ -19,36 +17,6 @@ const REVISION_FILE: &str = "revision.json";
 /// Limits for parsing; real credentials are much smaller.
 const MAX_FILE_SIZE: u64 = 1 << 20;
 const MAX_FILES: usize = 64;
-
-/// The description of a cluster node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct NodeDescription {
-    /// Its name as a Node object.
-    pub name: String,
-    /// The address at which other nodes reach it.
-    pub address: IpAddr,
-    /// Its Raft member ID, if it runs the control plane.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub raft_id: Option<u64>,
-    /// The API server through which it joins the Raft group. `None` for the first node, which bootstraps it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub raft_join: Option<String>,
-    /// The other API servers, which one with an empty data directory queries before bootstrapping a new cluster. Filled
-    /// in from the node list.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub raft_peers: Vec<String>,
-}
-
-impl NodeDescription {
-    pub fn identity(&self) -> NodeIdentity<'_> {
-        NodeIdentity {
-            name: &self.name,
-            address: self.address,
-            control_plane: self.raft_id.is_some(),
-        }
-    }
-}
 
 /// A node's description and the files of its `/etc/kubernetes/pki`.
 pub struct JoinBundle {

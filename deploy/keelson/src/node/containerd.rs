@@ -8,9 +8,8 @@ use anyhow::{Context, Result, ensure};
 use toml_edit::DocumentMut;
 
 use super::install::write;
-use crate::system::configuration::{CgroupDriver, PAUSE_IMAGE};
 use crate::system::containerd_config::edit::{self, NodeSettings};
-use crate::system::containerd_config::{self, CONFIG_FILE, cni_links};
+use crate::system::containerd_config::{self, CONFIG_FILE, CgroupDriver, PAUSE_IMAGE, cni_links};
 use crate::system::host::{self, RuntimeSupport};
 use crate::system::{output, runtime, selinux};
 
@@ -256,11 +255,12 @@ fn backup_paths(path: &Path) -> impl Iterator<Item = PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::system::configuration::{self, ContainerdSettings};
+    use crate::system::containerd_config::template::{self, ContainerdSettings};
 
     #[test]
     fn edited_config_is_recognized_and_backups_are_never_overwritten() {
-        let ours = configuration::containerd(&ContainerdSettings {
+        let ours = template::containerd(&ContainerdSettings {
+            registries: "/etc/containerd/certs.d".as_ref(),
             root: "/r".as_ref(),
             networks: "/n".as_ref(),
             cgroups: CgroupDriver::Systemd,

@@ -15,9 +15,12 @@ use super::gateway::{self, GATEWAY};
 use super::install::{self, CONFIG_DIR};
 use super::{node_list, renewal, units};
 use crate::cluster::config_store::Revision;
-use crate::config::ClusterConfig;
+use crate::config::daemons::{API_SERVER, UNITS};
 use crate::config::edit::{self, FileEdit};
-use crate::config::render::{API_SERVER, DAEMONS, GENERATED_DIR, HOSTS_DIR, SYSCTL_FILE, TMPFILES_FILE};
+use crate::config::render::{
+    Document, GENERATED_DIR, HOSTS_DIR, HostEnvironment, NodeFiles, SYSCTL_FILE, TMPFILES_FILE,
+};
+use crate::config::{ClusterConfig, overrides};
 use crate::pki;
 use crate::system::{host, output};
 
@@ -87,18 +90,46 @@ pub fn record(revision: &Revision) -> Result<()> {
 }
 
 fn plan(machine: &NodeDescription, new: &ClusterConfig) -> Result<Vec<FileEdit>> {
-    edit::plan(
-        &applied()?.unwrap_or_default().config,
-        new,
-        machine.identity(),
+    edit::change(
+        [&applied()?.unwrap_or_default().config, new],
+        machine,
+        &host_environment(),
         &read_file,
     )
 }
 
-fn write(edits: &[FileEdit]) -> Result<()> {
+pub fn host_environment() -> HostEnvironment {
+    let kubelet = daemon::text::read(Document::Kubelet.path().as_ref()).unwrap_or_default();
+    HostEnvironment {
+        cgroup_driver: super::containerd::cgroup_driver(&kubelet),
+        resolv_conf: host::upstream_resolv_conf(),
+        has_default_route: host::has_default_route(),
+    }
+}
+
+/// Writes the node's identity and missing defaults. The daemons read them at their next start.
+pub fn set_up(node: &NodeDescription, revision: Option<Revision>) -> Result<()> {
+    write_edits(&edit::set_up(
+        &revision.unwrap_or_default().config,
+        node,
+        &host_environment(),
+        &read_file,
+    )?)
+}
+
+/// How this node's files differ from its revision.
+pub fn overrides(node: &NodeDescription, config: &ClusterConfig) -> Result<Vec<String>> {
+    overrides::find(&NodeFiles::new(config, node, &host_environment()), &read_file)
+}
+
+pub fn write_edits(edits: &[FileEdit]) -> Result<()> {
     edits
         .iter()
-        .try_for_each(|edit| write_file(&edit.path, edit.after.as_deref(), edit.is_private))?;
+        .try_for_each(|edit| write_file(&edit.path, edit.after.as_deref(), edit.is_private))
+}
+
+fn write(edits: &[FileEdit]) -> Result<()> {
+    write_edits(edits)?;
     if Path::new(GENERATED_DIR).exists() {
         fs::set_permissions(GENERATED_DIR, fs::Permissions::from_mode(0o755)).context(GENERATED_DIR)?;
     }
@@ -121,10 +152,10 @@ pub fn install(machine: &NodeDescription, revision: &Revision) -> Result<()> {
     restore_files()?;
     write_file(JOURNAL_FILE, None, true)?;
     if let Some(last) = read_json::<Revision>(LAST_REVISION_FILE)?.filter(|last| last.id != revision.id) {
-        write(&edit::plan(
-            &last.config,
-            &revision.config,
-            machine.identity(),
+        write(&edit::change(
+            [&last.config, &revision.config],
+            machine,
+            &host_environment(),
             &read_file,
         )?)?;
     }
@@ -138,10 +169,10 @@ pub fn uninstall(machine: &NodeDescription) -> Result<()> {
     // A reset must also work if the daemons' own files are damaged.
     let is_outside = |path: &str| path.starts_with("/etc/") && !path.starts_with(CONFIG_DIR);
     let read = |path: &str| if is_outside(path) { read_file(path) } else { Ok(None) };
-    let mut edits = edit::plan(
-        &applied()?.unwrap_or_default().config,
-        &ClusterConfig::default(),
-        machine.identity(),
+    let mut edits = edit::change(
+        [&applied()?.unwrap_or_default().config, &ClusterConfig::default()],
+        machine,
+        &host_environment(),
         &read,
     )?;
     edits.retain(|edit| is_outside(&edit.path));
@@ -198,7 +229,8 @@ fn restart(machine: &NodeDescription, config: &ClusterConfig, edits: &[FileEdit]
     let is_affected = |daemon: &&str| {
         edits.iter().any(|edit| edit.daemon() == Some(daemon)) || (has_new_names && *daemon == API_SERVER)
     };
-    let daemons = Vec::from_iter(DAEMONS.into_iter().filter(is_affected));
+    let mut daemons = Vec::from_iter(UNITS.map(|(daemon, _)| daemon).into_iter().filter(is_affected));
+    daemons.retain(|daemon| *daemon != GATEWAY || gateway::is_enabled());
     let state = |daemon| host::run("systemctl", &["show", "--property=InvocationID,ActiveState", daemon]);
     let mut started = Vec::new();
     for daemon in &daemons {

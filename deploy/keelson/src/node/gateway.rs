@@ -4,10 +4,8 @@ use std::path::Path;
 
 use super::install::CONFIG_DIR;
 use super::units;
+pub use crate::config::daemons::GATEWAY;
 use crate::system::{host, output};
-
-/// The name of the binary and of its unit.
-pub const GATEWAY: &str = "keelson-gateway";
 
 /// Seconds to wait for it to sync its routes before warning the operator. It keeps starting afterwards.
 const START_TIMEOUT_SECONDS: &str = "30";

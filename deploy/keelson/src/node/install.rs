@@ -8,28 +8,10 @@ use anyhow::{Context, Result, ensure};
 
 use super::bundle::{JoinBundle, NodeDescription};
 use super::gateway::{self, GATEWAY, GatewayAction};
-use super::{agent, containerd, credentials, files, host_state, preflight, renewal, settings, units};
-use crate::system::configuration::CgroupDriver;
+use super::{agent, containerd, credentials, files, host_state, preflight, renewal, units};
+pub use crate::config::daemons::UNITS;
 use crate::system::{host, output};
 
-/// Each daemon and the text of its systemd unit.
-pub const UNITS: [(&str, &str); 6] = [
-    (
-        "kube-apiserver",
-        include_str!("../../../systemd/kube-apiserver.service"),
-    ),
-    (
-        "kube-controller-manager",
-        include_str!("../../../systemd/kube-controller-manager.service"),
-    ),
-    (
-        "kube-scheduler",
-        include_str!("../../../systemd/kube-scheduler.service"),
-    ),
-    ("kubelet", include_str!("../../../systemd/kubelet.service")),
-    ("kube-proxy", include_str!("../../../systemd/kube-proxy.service")),
-    (GATEWAY, include_str!("../../../systemd/keelson-gateway.service")),
-];
 const SYSUSERS_CONF: &str = include_str!("../../../systemd/keelson.sysusers.conf");
 const TMPFILES_CONF: &str = include_str!("../../../systemd/keelson.tmpfiles.conf");
 
@@ -58,7 +40,8 @@ pub async fn install(bundle: &JoinBundle, gateway: GatewayAction) -> Result<()> 
     host::run("systemd-sysusers", &[])?;
     host::run("systemd-tmpfiles", &["--create", "keelson.conf"])?;
     install_credentials(bundle)?;
-    let cgroups = install_settings(machine)?;
+    let cgroups = files::host_environment().cgroup_driver;
+    files::set_up(machine, bundle.revision.clone())?;
     let daemons = daemons(machine);
     for (name, text) in UNITS.iter().filter(|(name, _)| daemons.contains(name)) {
         let path = Path::new("/etc/systemd/system").join(format!("{name}.service"));
@@ -104,7 +87,7 @@ fn report_firewalls(programs: &Path) {
 /// Updates the files of a running node. Its daemons read them at their next start.
 pub fn refresh(bundle: &JoinBundle) -> Result<()> {
     install_credentials(bundle)?;
-    install_settings(&bundle.machine).map(drop)
+    files::set_up(&bundle.machine, files::applied()?)
 }
 
 /// Writes the bundle's credentials where the daemons and systemd read them. Returns whether any certificate or key
@@ -117,30 +100,6 @@ pub fn install_credentials(bundle: &JoinBundle) -> Result<bool> {
 /// Completes an [`install_credentials`] that a crash interrupted.
 pub fn recover_credentials() -> Result<()> {
     credentials::recover(&Path::new(CONFIG_DIR).join("pki"))
-}
-
-/// Writes the node-specific settings into the files in [`CONFIG_DIR`] and returns the cgroup driver.
-pub fn install_settings(machine: &NodeDescription) -> Result<CgroupDriver> {
-    let directory = Path::new(CONFIG_DIR);
-    let kubelet = daemon::text::read(&directory.join("kubelet.yaml")).unwrap_or_default();
-    let cgroups = containerd::cgroup_driver(&kubelet);
-    let gateway = (!host::has_default_route()).then(|| settings::for_gateway(machine));
-    let settings = settings::for_node(machine, &directory.join("pki"), host::upstream_resolv_conf(), cgroups);
-    for setting in settings.into_iter().chain(gateway) {
-        update_settings_file(&setting)?;
-    }
-    Ok(cgroups)
-}
-
-/// Replaces the file atomically, if the settings change it.
-pub fn update_settings_file(settings: &settings::SettingsFile) -> Result<()> {
-    let path = format!("{CONFIG_DIR}/{}", settings.file);
-    let present = files::read_file(&path)?;
-    let text = settings.merge(present.as_deref());
-    if present.as_ref() != Some(&text) {
-        files::write_file(&path, Some(&text), false)?;
-    }
-    Ok(())
 }
 
 /// Fails if the bundle would replace the key that this host's data is encrypted with.

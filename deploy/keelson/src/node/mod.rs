@@ -20,9 +20,9 @@ pub mod node_volumes;
 pub mod overlap;
 pub mod preflight;
 pub mod renewal;
-pub mod settings;
 pub mod token_join;
 pub mod units;
+mod watches;
 
 use anyhow::Result;
 pub use host_state::{STORE_PARTS, this_node};

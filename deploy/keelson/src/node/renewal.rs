@@ -123,7 +123,7 @@ fn renew_control_plane(
     let bundle = register.refresh()?;
     let is_new = install::install_credentials(&bundle)?;
     // The settings list the other API servers, which one that lost its data queries before bootstrapping.
-    install::install_settings(&bundle.machine)?;
+    super::files::set_up(&bundle.machine, super::files::applied()?)?;
     if is_new {
         restart_control_plane()?;
     }

@@ -23,7 +23,7 @@ pub use authority::{CaKind, CertificateAuthority};
 pub use certificate::CertificateInfo;
 pub use directories::{copy_keys, ensure_cluster, replace_shared_keys, shared_keys};
 pub use files::write_private;
-pub use plan::{ApiNames, CertificateSpec, FRONT_PROXY_CLIENT, PkiCluster, PkiNode};
+pub use plan::{ApiNames, CertificateSpec, DOMAIN, FRONT_PROXY_CLIENT, PkiCluster, PkiNode, SERVICE_CIDR};
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};

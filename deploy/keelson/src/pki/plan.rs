@@ -2,7 +2,9 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use crate::system::configuration::{DOMAIN, SERVICE_CIDR};
+/// The defaults of the cluster configuration.
+pub const DOMAIN: &str = "cluster.local";
+pub const SERVICE_CIDR: &str = "10.96.0.0/16";
 
 /// A certificate to issue.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,6 +1,5 @@
 //! This host's programs and containerd, and the terminal. Nothing here knows about clusters.
 
-pub mod configuration;
 pub mod containerd_config;
 pub mod host;
 pub mod output;

@@ -10,7 +10,7 @@ use super::passphrase::Passphrase;
 use super::record::{self, BackupRecord};
 use super::s3::S3Arguments;
 use super::take::{self, DEFAULT_BACKUP_DIR};
-use crate::config::arguments::{self, FlagSetting};
+use crate::config::arguments;
 use crate::system::timer::SystemdTimer;
 use crate::system::{block_on, host, output};
 use crate::{node, pki};
@@ -48,7 +48,7 @@ pub struct EnableArguments {
 }
 
 impl EnableArguments {
-    fn service_flags(&self) -> Result<Vec<(&'static str, FlagSetting)>> {
+    fn service_flags(&self) -> Result<Vec<(&'static str, Option<String>)>> {
         let path = |flag: &'static str, path: &PathBuf| {
             let path = std::path::absolute(path)?.display().to_string();
             // systemd splits the flags at whitespace.
@@ -56,7 +56,7 @@ impl EnableArguments {
                 !path.contains(char::is_whitespace),
                 "{flag}: the path must not contain spaces, found {path:?}"
             );
-            Ok((flag, FlagSetting::Is(path)))
+            Ok((flag, Some(path)))
         };
         let mut wanted = Vec::new();
         if let Some(folder) = &self.folder {
@@ -68,16 +68,16 @@ impl EnableArguments {
             wanted.push(path("--folder", folder)?);
         }
         if let Some(keep) = self.keep {
-            wanted.push(("--keep", FlagSetting::Is(keep.to_string())));
+            wanted.push(("--keep", Some(keep.to_string())));
         }
         if let Some(file) = &self.passphrase_file {
             wanted.push(path("--passphrase-file", file)?);
         }
         if let (Some(url), Some(config)) = (&self.remote.s3, &self.remote.s3_config) {
-            wanted.extend([("--s3", FlagSetting::Is(url.to_string())), path("--s3-config", config)?]);
+            wanted.extend([("--s3", Some(url.to_string())), path("--s3-config", config)?]);
         }
         if self.no_s3 {
-            wanted.extend([("--s3", FlagSetting::Not), ("--s3-config", FlagSetting::Not)]);
+            wanted.extend([("--s3", None), ("--s3-config", None)]);
         }
         Ok(wanted)
     }

@@ -7,8 +7,8 @@ use anyhow::Result;
 use serde_json::Value;
 
 use super::listeners::{self, ListeningSocket};
+use crate::config::POD_CIDR;
 use crate::node::install::UNITS;
-use crate::system::configuration::POD_CIDR;
 use crate::system::host;
 
 /// Required binaries and their packages.

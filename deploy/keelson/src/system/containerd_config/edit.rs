@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use toml_edit::{Array, DocumentMut, InlineTable, Item, Table, TableLike, Value};
 
-use crate::system::configuration::PAUSE_IMAGE;
+use super::PAUSE_IMAGE;
 
 const CRI: &str = "io.containerd.grpc.v1.cri";
 /// Version 3 splits the CRI plugin's settings between these two.

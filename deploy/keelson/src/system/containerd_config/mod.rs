@@ -2,6 +2,7 @@
 
 pub mod cni_links;
 pub mod edit;
+pub mod template;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -61,4 +62,18 @@ pub fn drop_ins(config: &DocumentMut, path: &Path) -> Vec<PathBuf> {
     let patterns = config.get("imports").and_then(Item::as_array).into_iter().flatten();
     let matches = patterns.filter_map(|pattern| glob::glob(path.parent()?.join(pattern.as_str()?).to_str()?).ok());
     matches.flatten().flatten().filter(|file| file != path).collect()
+}
+
+/// The pod sandbox image. It is embedded in the kubelet and never pulled.
+pub const PAUSE_IMAGE: &str = "keelson.dev/pause:1";
+
+/// What creates the cgroups of pods and containers. The kubelet and containerd must agree.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum CgroupDriver {
+    /// They write to the cgroup file system directly.
+    #[default]
+    Cgroupfs,
+    /// They delegate to systemd.
+    Systemd,
 }

@@ -1,71 +1,17 @@
-//! Settings common to all clusters: the networks, and the configuration files of the node daemons.
+//! A complete configuration file, for the nodes of local clusters.
 
 use std::path::Path;
 
-use serde_json::{Value, json};
-
-use super::host::RuntimeSupport;
-
-pub const SERVICE_CIDR: &str = "10.96.0.0/16";
-pub const POD_CIDR: &str = "10.244.0.0/16";
-/// The address on which kube-proxy serves DNS.
-pub const DNS_ADDRESS: &str = "10.96.0.10";
-/// The cluster's DNS domain.
-pub const DOMAIN: &str = "cluster.local";
-/// The issuer of service-account tokens.
-pub const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
-/// The pod sandbox image. It is embedded in the kubelet and never pulled.
-pub const PAUSE_IMAGE: &str = "keelson.dev/pause:1";
-/// containerd's socket, as the kubelet sees it.
-pub const RUNTIME_ENDPOINT: &str = "unix:///run/containerd/containerd.sock";
-
-/// What creates the cgroups of pods and containers. The kubelet and containerd must agree.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum CgroupDriver {
-    /// They write to the cgroup file system directly.
-    Cgroupfs,
-    /// They delegate to systemd.
-    Systemd,
-}
-
-/// A KubeletConfiguration with credentials in `pki`. `resolvers` overrides the resolv.conf used for pods.
-pub fn kubelet(pki: &Path, resolvers: Option<&Path>) -> Value {
-    let mut configuration = json!({
-        "apiVersion": "kubelet.config.k8s.io/v1beta1",
-        "kind": "KubeletConfiguration",
-        "authentication": { "x509": { "clientCAFile": pki.join("ca.crt") } },
-        "tlsCertFile": pki.join("kubelet.crt"),
-        "tlsPrivateKeyFile": pki.join("kubelet.key"),
-        "containerRuntimeEndpoint": RUNTIME_ENDPOINT,
-        "cgroupDriver": "cgroupfs",
-        "clusterDNS": [DNS_ADDRESS],
-        "clusterDomain": DOMAIN,
-    });
-    if let Some(resolvers) = resolvers {
-        configuration["resolvConf"] = json!(resolvers);
-    }
-    configuration
-}
-
-/// A KubeProxyConfiguration for a node whose containerd reads CNI configuration from `networks`.
-pub fn proxy(networks: &Path, kubeconfig: &Path) -> Value {
-    json!({
-        "apiVersion": "kubeproxy.config.k8s.io/v1alpha1",
-        "kind": "KubeProxyConfiguration",
-        // Upstream's kube-proxy ignores the flag when given a configuration file, and uses this.
-        "clientConnection": { "kubeconfig": kubeconfig },
-        "clusterCIDR": POD_CIDR,
-        "mode": "nftables",
-        "nodeNetwork": { "cniConfDir": networks, "dnsAddresses": [DNS_ADDRESS], "clusterDomain": DOMAIN },
-    })
-}
+use super::{CgroupDriver, PAUSE_IMAGE};
+use crate::system::host::RuntimeSupport;
 
 pub struct ContainerdSettings<'a> {
     /// The directory for images and containers.
     pub root: &'a Path,
     /// The CNI configuration directory.
     pub networks: &'a Path,
+    /// The directory with the registries' `hosts.toml` files.
+    pub registries: &'a Path,
     pub cgroups: CgroupDriver,
     /// The host's capabilities.
     pub host: &'a RuntimeSupport,
@@ -100,7 +46,7 @@ disabled_plugins = [{disabled}]
 
   # Mirrors and authorities of registries: a folder a registry, with a file hosts.toml.
   [plugins."io.containerd.grpc.v1.cri".registry]
-    config_path = "/etc/containerd/certs.d"
+    config_path = {registries}
 
   [plugins."io.containerd.grpc.v1.cri".cni]
     bin_dir = {plugins}
@@ -116,6 +62,7 @@ disabled_plugins = [{disabled}]
         SystemdCgroup = {by_systemd}
 "#,
         by_systemd = runtime.cgroups == CgroupDriver::Systemd,
+        registries = path(runtime.registries),
         root = path(runtime.root),
         disabled = disabled.join(", "),
         pause = quote(PAUSE_IMAGE),
@@ -137,6 +84,7 @@ mod tests {
     #[test]
     fn containerd_config_uses_the_given_directories() {
         let text = containerd(&ContainerdSettings {
+            registries: "/etc/containerd/certs.d".as_ref(),
             root: Path::new("/with \"quote/containerd"),
             networks: Path::new("/n/cni"),
             cgroups: CgroupDriver::Systemd,
