@@ -206,7 +206,11 @@ impl ApiClient {
 
     /// The items of a collection, read in pages because the size of a response is limited.
     pub async fn list(&self, path: &str, label_selector: &str) -> Result<Vec<Value>> {
-        let first_page = format!("{path}?limit=500&labelSelector={}", percent_encode(label_selector));
+        let separator = if path.contains('?') { '&' } else { '?' };
+        let first_page = format!(
+            "{path}{separator}limit=500&labelSelector={}",
+            percent_encode(label_selector)
+        );
         let mut page = self.get(&first_page).await?;
         let mut items = Vec::new();
         loop {

@@ -14,11 +14,12 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use super::api::{ApiClient, status_code};
+use super::config_history::HistoryEntry;
 use crate::config::ClusterConfig;
 use crate::config::schema::strings;
 
-const SECRETS: &str = "/api/v1/namespaces/kube-system/secrets";
-const SECRET: &str = "keelson-config";
+pub(super) const SECRETS: &str = "/api/v1/namespaces/kube-system/secrets";
+pub(super) const SECRET: &str = "keelson-config";
 const RBAC_GROUP: &str = "rbac.authorization.k8s.io";
 const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
 const ROLE: &str = "keelson:config";
@@ -42,7 +43,7 @@ impl Revision {
     }
 }
 
-fn random_hex<const BYTES: usize>() -> Result<String> {
+pub(super) fn random_hex<const BYTES: usize>() -> Result<String> {
     let mut bytes = [0; BYTES];
     let random = rustls::crypto::ring::default_provider().secure_random;
     random
@@ -58,6 +59,9 @@ pub struct StoredConfig {
     pub next: Option<Revision>,
     /// The nodes that may have `next`, in order.
     pub released: Vec<String>,
+    /// The latest configurations, oldest first.
+    #[serde(default)]
+    pub history: Vec<HistoryEntry>,
     /// Keeps readers of the digest from guessing passwords.
     salt: String,
     /// The approved digests when this was read, to detect a concurrent change.
@@ -90,7 +94,7 @@ fn digests_in(role: &Value) -> BTreeSet<String> {
     }
 }
 
-fn digest(bytes: &[u8]) -> String {
+pub(super) fn digest(bytes: &[u8]) -> String {
     format!("{:x}", Sha256::digest(bytes))
 }
 

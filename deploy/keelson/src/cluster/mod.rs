@@ -2,9 +2,11 @@
 
 pub mod api;
 pub mod ca_rotation;
+pub mod config_history;
 pub mod config_objects;
 pub mod config_store;
 pub mod kubeconfig;
+pub mod lease;
 pub mod load_balancing;
 pub mod nodes;
 pub mod removal;
@@ -13,3 +15,4 @@ pub mod sealed;
 pub mod token;
 pub mod token_secrets;
 mod transport;
+pub mod workloads;

@@ -1,4 +1,4 @@
-//! Releases a configuration to one node at a time, and takes it back if a node fails with it.
+//! Releases a configuration to one node at a time, and takes it back if a node or its workloads fail with it.
 //!
 //! The progress is stored in the cluster, so any control plane node can resume an interrupted rollout.
 
@@ -7,18 +7,24 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 
 use super::api::ApiClient;
-use super::config_objects;
 use super::config_store::{self, ConcurrentChange, NodeReport, Revision, StoredConfig};
+use super::lease::{self, RolloutLease};
 use super::nodes::{self, ClusterNode};
+use super::workloads::{Baseline, OBSERVATION_PERIOD, OVERRIDE_ADVICE, ReadyReplicas, WorkloadsFlag, has_condition};
+use super::{config_history, config_objects};
 use crate::config::ClusterConfig;
 use crate::config::nodes::NodeSettings;
-use crate::config::render::{HostEnvironment, NodeDescription, NodeFiles};
+use crate::config::render::{Document, HostEnvironment, NodeDescription, NodeFiles};
 use crate::system::output::Progress;
 
 /// How long a node may take. systemd gives an API server five minutes to start, after which it is restored.
 const NODE_TIMEOUT: Duration = Duration::from_secs(420);
 /// How long the API may be unavailable, such as during a leader election.
 const API_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the pods that a new taint evicts may take to become Ready elsewhere.
+const RESCHEDULE_TIMEOUT: Duration = Duration::from_secs(120);
+/// How many of the latest nodes are checked after each.
+const WATCHED_NODES: usize = 5;
 /// How long a new agent may take to report.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -28,6 +34,19 @@ pub fn affects(old: &ClusterConfig, new: &ClusterConfig, node: &NodeDescription)
     NodeFiles::new(old, node, &host) != NodeFiles::new(new, node, &host)
         || old.components.gateway != new.components.gateway
         || (node.raft_id.is_some() && old.api_names() != new.api_names())
+}
+
+fn restarts_daemons(configs: [&ClusterConfig; 2], node: &NodeDescription) -> bool {
+    let [old, new] = configs.map(|config| NodeFiles::new(config, node, &HostEnvironment::default()));
+    old.flags != new.flags
+        || [Document::Kubelet, Document::Proxy]
+            .into_iter()
+            .any(|file| old.document(file) != new.document(file))
+}
+
+/// Enough of a node to compare its files under two configurations.
+fn describe(node: &ClusterNode) -> NodeDescription {
+    NodeDescription::new(&node.name, node.address, node.control_plane.then_some(0))
 }
 
 pub async fn retry<T>(timeout: Duration, mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
@@ -47,31 +66,30 @@ pub struct Rollout<'a> {
     stored: StoredConfig,
     /// Control plane nodes first.
     nodes: Vec<ClusterNode>,
+    workloads: WorkloadsFlag,
+    /// Of the nodes whose daemons have restarted.
+    baselines: Vec<Baseline>,
     progress: Progress,
 }
 
 impl<'a> Rollout<'a> {
-    pub async fn new(api: &'a ApiClient, stored: StoredConfig) -> Result<Self> {
+    pub async fn new(api: &'a ApiClient, stored: StoredConfig, workloads: WorkloadsFlag) -> Result<Self> {
         let mut nodes = nodes::list(api).await?;
         nodes.sort_by_key(|node| !node.control_plane);
         Ok(Self {
             api,
             stored,
             nodes,
+            workloads,
+            baselines: Vec::new(),
             progress: Progress::start(),
         })
     }
 
-    pub async fn run(mut self, new: ClusterConfig) -> Result<()> {
+    pub async fn run(mut self, new: ClusterConfig, lease: &RolloutLease) -> Result<()> {
         let old = self.stored.current.config.clone();
         let mut affected = self.nodes.clone();
-        affected.retain(|node| {
-            affects(
-                &old,
-                &new,
-                &NodeDescription::new(&node.name, node.address, node.control_plane.then_some(0)),
-            )
-        });
+        affected.retain(|node| affects(&old, &new, &describe(node)));
         self.check_nodes(&affected).await?;
         for (name, report) in NodeReport::list(self.api).await? {
             ensure!(
@@ -82,35 +100,63 @@ impl<'a> Rollout<'a> {
         if self.stored.next.as_ref().is_some_and(|next| next.config != new) {
             self.progress.step("rolling back an interrupted change first");
             self.roll_back().await?;
+            if new == old {
+                return retry(API_TIMEOUT, async || config_objects::update(self.api, &old, &new).await).await;
+            }
         }
         if self.stored.next.is_none() {
             self.stored.next = Some(Revision::new(new.clone())?);
         }
         self.save().await?;
         config_store::grant_nodes(self.api).await?;
-        for node in &affected {
+        if let Err(error) = self.release_all(&affected, [&old, &new], lease).await {
+            ensure!(!error.is::<ConcurrentChange>(), error);
+            lease.check()?;
+            self.progress.step("failed; rolling back");
+            match self.roll_back().await {
+                Ok(()) => bail!("{error:#}; the change was rolled back"),
+                Err(again) => {
+                    bail!("{error:#}; the rollback is incomplete ({again:#}); finish it with `keelson config rollback`")
+                }
+            }
+        }
+        retry(API_TIMEOUT, async || self.update_objects(&old, &new).await).await?;
+        let next = self.stored.next.take().context("no change is in progress")?;
+        let previous = std::mem::replace(&mut self.stored.current, next.clone());
+        let origin = format!("applied at {:.0} by {}", jiff::Timestamp::now(), lease::operator());
+        for (revision, origin) in [(&previous, "the first on record"), (&next, &origin)] {
+            retry(API_TIMEOUT, async || {
+                config_history::record(self.api, &mut self.stored.history, revision, origin).await
+            })
+            .await?;
+        }
+        self.stored.released.clear();
+        self.save().await?;
+        self.progress.step("the configuration is applied");
+        Ok(())
+    }
+
+    async fn release_all(
+        &mut self,
+        nodes: &[ClusterNode],
+        configs: [&ClusterConfig; 2],
+        lease: &RolloutLease,
+    ) -> Result<()> {
+        for node in nodes {
+            lease.check()?;
             if node.is_silent {
                 self.progress.step(format_args!(
                     "{}: unreachable; it will apply the change when it returns",
                     node.name
                 ));
-            } else if let Err(error) = self.release(node).await {
-                ensure!(!error.is::<ConcurrentChange>(), error);
-                self.progress.step(format_args!("{}: failed; rolling back", node.name));
-                let outcome = match self.roll_back().await {
-                    Ok(()) => "the change was rolled back".to_owned(),
-                    Err(error) => {
-                        format!("the rollback is incomplete ({error:#}); apply the previous file to finish it")
-                    }
-                };
-                bail!("{}: {error:#}; {outcome}", node.name);
+            } else {
+                self.release(node, configs).await.with_context(|| node.name.clone())?;
             }
         }
-        retry(API_TIMEOUT, async || self.update_objects(&old, &new).await).await?;
-        self.stored.current = self.stored.next.take().context("no change is in progress")?;
-        self.stored.released.clear();
-        self.save().await?;
-        self.progress.step("the configuration is applied");
+        // A probe may take longer to fail than its node was observed.
+        for baseline in &self.baselines {
+            baseline.check(self.api).await?;
+        }
         Ok(())
     }
 
@@ -136,8 +182,7 @@ impl<'a> Rollout<'a> {
     async fn update_objects(&self, old: &ClusterConfig, new: &ClusterConfig) -> Result<()> {
         // Listed again for the nodes that have joined meanwhile.
         for node in nodes::list(self.api).await? {
-            let [old, new] = [old, new].map(|config| NodeSettings::new(config, &node.name, node.control_plane));
-            config_objects::update_node(self.api, &node.name, &old, &new).await?;
+            self.relabel(&node, [old, new]).await?;
         }
         config_objects::update(self.api, old, new).await
     }
@@ -157,14 +202,49 @@ impl<'a> Rollout<'a> {
         retry(API_TIMEOUT, async || nodes::check_servers(self.api, &others).await).await
     }
 
-    async fn release(&mut self, node: &ClusterNode) -> Result<()> {
+    async fn relabel(&self, node: &ClusterNode, configs: [&ClusterConfig; 2]) -> Result<()> {
+        let [old, new] = configs.map(|config| NodeSettings::new(config, &node.name, node.control_plane));
+        retry(API_TIMEOUT, async || {
+            config_objects::update_node(self.api, &node.name, &old, &new).await
+        })
+        .await
+    }
+
+    async fn release(&mut self, node: &ClusterNode, configs: [&ClusterConfig; 2]) -> Result<()> {
         self.progress.step(format_args!("{}: updating", node.name));
-        if !self.stored.released.contains(&node.name) {
+        let mut baseline = retry(API_TIMEOUT, async || Baseline::take(self.api, &node.name).await).await?;
+        if self.stored.released.contains(&node.name) {
+            // An interrupted run has changed this node already.
+            baseline.pressure.clear();
+        } else {
             self.check_other_servers(node).await?;
             self.stored.released.push(node.name.clone());
             self.save().await?;
         }
-        self.wait_for(node).await
+        self.wait_for(node).await?;
+        if self.workloads.ignore_workloads || !restarts_daemons(configs, &describe(node)) {
+            return self.relabel(node, configs).await;
+        }
+        let [old, new] = configs.map(|config| NodeSettings::new(config, &node.name, node.control_plane).taints);
+        let mut evicted = ReadyReplicas::default();
+        if new
+            .iter()
+            .any(|taint| taint["effect"] == "NoExecute" && !old.contains(taint))
+        {
+            evicted = retry(API_TIMEOUT, async || ReadyReplicas::count(self.api, &node.name).await).await?;
+        }
+        self.relabel(node, configs).await?;
+        self.progress
+            .step(format_args!("{}: watching its workloads", node.name));
+        tokio::time::sleep(OBSERVATION_PERIOD).await;
+        self.baselines.push(baseline);
+        for baseline in self.baselines.iter().rev().take(WATCHED_NODES) {
+            baseline.check(self.api).await?;
+        }
+        evicted
+            .wait_until_restored(self.api, RESCHEDULE_TIMEOUT)
+            .await
+            .map_err(|error| anyhow!("{error:#} ({OVERRIDE_ADVICE})"))
     }
 
     async fn roll_back(&mut self) -> Result<()> {
@@ -173,6 +253,9 @@ impl<'a> Rollout<'a> {
             let node = self.nodes.iter().find(|node| node.name == name).cloned();
             if let Some(node) = &node {
                 self.check_other_servers(node).await?;
+                if let Some(next) = &self.stored.next {
+                    self.relabel(node, [&next.config, &self.stored.current.config]).await?;
+                }
             }
             self.save().await?;
             if let Some(node) = node.filter(|_| nodes.iter().any(|now| now.name == name && !now.is_silent)) {
@@ -198,9 +281,7 @@ impl<'a> Rollout<'a> {
             return Err(anyhow!(error.replace(char::is_control, " ")));
         }
         retry(API_TIMEOUT, async || {
-            let object = self.api.get(&path).await?;
-            let mut conditions = object["status"]["conditions"].as_array().into_iter().flatten();
-            let is_ready = conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
+            let is_ready = has_condition(&self.api.get(&path).await?, "Ready");
             ensure!(is_ready || !node.is_ready, "the node is no longer Ready");
             nodes::check_servers(self.api, std::slice::from_ref(node)).await
         })

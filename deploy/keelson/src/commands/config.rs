@@ -3,13 +3,15 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
 
 use crate::cluster::api::ApiClient;
 use crate::cluster::config_store::{self, NodeReport, NotApproved, Revision, StoredConfig};
+use crate::cluster::lease::RolloutLease;
 use crate::cluster::rollout::Rollout;
+use crate::cluster::workloads::WorkloadsFlag;
 use crate::cluster::{config_objects, nodes};
 use crate::config::file::{self, ConfigFile};
 use crate::config::{ClusterConfig, adopt, diff, schema};
@@ -27,7 +29,27 @@ pub enum ConfigCommand {
     /// Show what applying a file would change. Run on a control plane node.
     Diff(FileArgument),
     /// Change the configuration, one node at a time, and roll back if a node fails. Run on a control plane node.
-    Apply(FileArgument),
+    Apply {
+        #[command(flatten)]
+        file: FileArgument,
+        #[command(flatten)]
+        workloads: WorkloadsFlag,
+    },
+    /// List the last ten configurations and what each changed, or print one. Run on a control plane node.
+    History {
+        /// The revision to print, including its registry passwords.
+        revision: Option<usize>,
+    },
+    /// Return to an earlier configuration, one node at a time. Run on a control plane node.
+    Rollback {
+        /// Its number in `keelson config history` [default: the one before the last change, finished or not].
+        revision: Option<usize>,
+        #[command(flatten)]
+        workloads: WorkloadsFlag,
+    },
+    /// Hold the rollout Lease until standard input ends. Used by `keelson apply`.
+    #[command(hide = true)]
+    Hold { holder: String },
     /// Check a file for errors, without a cluster.
     Validate(FileArgument),
     /// Print the JSON schema of the file, for editors.
@@ -74,10 +96,26 @@ pub fn run(command: &ConfigCommand) -> Result<()> {
         ConfigCommand::Get => Cluster::open()?.print()?,
         ConfigCommand::Diff(FileArgument { file }) => {
             let cluster = Cluster::open()?;
-            print_changes(&cluster.compare(file)?.1);
+            print_changes(&cluster.compare(ConfigFile::read(file)?)?.1);
             block_on(cluster.check_reports())??;
         }
-        ConfigCommand::Apply(FileArgument { file }) => Cluster::open()?.apply(file)?,
+        ConfigCommand::Apply { file, workloads } => {
+            let file = ConfigFile::read(&file.file)?;
+            let lease = RolloutLease::acquire(&node_list()?.api()?, "config apply")?;
+            Cluster::open()?.apply(file, *workloads, &lease)?;
+        }
+        ConfigCommand::History { revision: None } => block_on(Cluster::open()?.print_history())?,
+        ConfigCommand::History { revision } => output::line(Cluster::open()?.earlier_file(*revision)?.trim_end()),
+        ConfigCommand::Rollback { revision, workloads } => {
+            let lease = RolloutLease::acquire(&node_list()?.api()?, "config rollback")?;
+            let cluster = Cluster::open()?;
+            let file = ConfigFile::parse("-".as_ref(), &cluster.earlier_file(*revision)?)?;
+            cluster.apply(file, *workloads, &lease)?;
+        }
+        ConfigCommand::Hold { holder } => {
+            let _lease = RolloutLease::acquire_for(&node_list()?.api()?, holder)?;
+            crate::fleet::remote::stay_until_released();
+        }
         ConfigCommand::Summary(FileArgument { file }) => {
             output::line(serde_json::to_string(&Cluster::open()?.summary(file)?)?)
         }
@@ -153,9 +191,9 @@ impl Cluster {
     }
 
     /// The configuration in a file, and what applying it would change.
-    fn compare(&self, file: &Path) -> Result<(ClusterConfig, Vec<String>)> {
+    fn compare(&self, file: ConfigFile) -> Result<(ClusterConfig, Vec<String>)> {
         let old = &self.stored.current.config;
-        let new = ConfigFile::read(file)?.check(Some(old))?;
+        let new = file.check(Some(old))?;
         let managed = config_objects::managed_part(self.live.clone(), [old, &new]);
         ensure!(
             new.components.service_proxy || managed.api.virtual_address == self.live.api.virtual_address,
@@ -220,7 +258,44 @@ impl Cluster {
         Ok(())
     }
 
-    fn apply(self, file: &Path) -> Result<()> {
+    async fn print_history(&self) {
+        if self.stored.history.is_empty() {
+            output::line("no change is on record");
+        }
+        let mut previous = None;
+        for entry in &self.stored.history {
+            let mark = if entry.revision == self.stored.current.id {
+                " (current)"
+            } else {
+                ""
+            };
+            output::line(format_args!("revision {}{mark}: {}", entry.number, entry.origin));
+            let config = entry.load(&self.api).await;
+            let lines = match (&previous, &config) {
+                (_, Err(error)) => vec![format!("{error:#}")],
+                (Some(old), Ok(new)) => diff::lines(old, new),
+                (None, Ok(_)) => Vec::new(),
+            };
+            lines.iter().for_each(|line| output::line(format_args!("  {line}")));
+            previous = config.ok();
+        }
+        if self.stored.next.is_some() {
+            output::line("a further change is unfinished");
+        }
+    }
+
+    fn earlier_file(&self, number: Option<usize>) -> Result<String> {
+        let mut history = self.stored.history.iter();
+        let entry = match number {
+            Some(number) => history.find(|entry| entry.number == number),
+            None if self.stored.next.is_some() => return file::to_yaml(&self.stored.current.config),
+            None => history.nth_back(1),
+        };
+        let entry = entry.context("no such revision; see `keelson config history`")?;
+        file::to_yaml(&block_on(entry.load(&self.api))??)
+    }
+
+    fn apply(self, file: ConfigFile, workloads: WorkloadsFlag, lease: &RolloutLease) -> Result<()> {
         let (new, changes) = self.compare(file)?;
         print_changes(&changes);
         if changes.is_empty() {
@@ -228,7 +303,12 @@ impl Cluster {
         }
         agent::enable()?;
         let has_new_address = new.api.virtual_address != self.stored.current.config.api.virtual_address;
-        block_on(async { Rollout::new(&self.api, self.stored).await?.run(new).await })??;
+        block_on(async {
+            Rollout::new(&self.api, self.stored, workloads)
+                .await?
+                .run(new, lease)
+                .await
+        })??;
         if has_new_address {
             // Updates the address in the admin kubeconfig.
             let mut register = node_list()?;
@@ -243,7 +323,7 @@ impl Cluster {
         let servers = block_on(nodes::server_problems(&self.api, &nodes))?;
         Ok(ClusterSummary {
             nodes: nodes.into_iter().map(|node| (node.name, node.is_ready)).collect(),
-            changes: self.compare(file)?.1,
+            changes: self.compare(ConfigFile::read(file)?)?.1,
             server_problem: nodes::check_quorum(&servers, &[]).err().map(|error| error.to_string()),
             servers,
         })

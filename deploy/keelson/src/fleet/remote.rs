@@ -1,7 +1,9 @@
 //! Runs scripts on one host, which may be this one.
 
-use std::io::Write;
-use std::process::{Command, Stdio};
+use std::io::{BufRead, BufReader, Write};
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use serde::de::DeserializeOwned;
@@ -22,6 +24,9 @@ const PREAMBLE: &str = "set -e; umask 022; export PATH=$PATH:/usr/local/bin:/usr
 exec 9>/run/keelson-apply.lock; chmod 600 /run/keelson-apply.lock
 flock -w 900 9 || { echo 'another keelson command is still running over SSH' >&2; exit 1; }
 ";
+const HELD_MARKER: &str = r#"{"held": true}"#;
+/// sshd takes hours to notice that a workstation is gone.
+const HOLD_TIMEOUT: Duration = Duration::from_secs(60);
 const SSH_FAILED: i32 = 255;
 
 pub struct Remote {
@@ -64,22 +69,53 @@ impl Remote {
         })
     }
 
+    fn spawn(&self, script: &str, stdout: Stdio) -> Result<Child> {
+        let script = format!("{PREAMBLE}{script}");
+        let mut shell = Command::new("sh");
+        shell.args(["-c", &script]);
+        let mut command = self.target.as_ref().map_or(shell, |target| target.command(&script));
+        command
+            .stdin(Stdio::piped())
+            .stdout(stdout)
+            .stderr(Stdio::piped())
+            .spawn()
+            .context("cannot run ssh")
+    }
+
+    /// Runs `work` while a command on the host waits in [`stay_until_released`].
+    pub fn while_holding(&self, command: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
+        let mut child = self.spawn(&format!("exec {command} 9>&-"), Stdio::piped())?;
+        let (mut stdin, stdout) = child.stdin.take().zip(child.stdout.take()).context("cannot run ssh")?;
+        if !BufReader::new(stdout)
+            .lines()
+            .map_while(Result::ok)
+            .any(|line| line == HELD_MARKER)
+        {
+            let error = child.wait_with_output()?.stderr;
+            bail!(
+                "{}",
+                String::from_utf8_lossy(&error).trim().trim_start_matches("keelson: ")
+            );
+        }
+        let (stop, stopped) = mpsc::channel::<()>();
+        std::thread::spawn(move || {
+            while stopped.recv_timeout(HOLD_TIMEOUT / 10) == Err(RecvTimeoutError::Timeout)
+                && stdin.write_all(b"\n").is_ok()
+            {}
+        });
+        let outcome = work();
+        drop(stop);
+        child.wait()?;
+        outcome
+    }
+
     pub fn execute(
         &self,
         script: &str,
         stdout: Stdio,
         feed: &dyn Fn(&mut dyn Write) -> std::io::Result<()>,
     ) -> Result<String> {
-        let script = format!("{PREAMBLE}{script}");
-        let mut shell = Command::new("sh");
-        shell.args(["-c", &script]);
-        let mut command = self.target.as_ref().map_or(shell, |target| target.command(&script));
-        let child = command
-            .stdin(Stdio::piped())
-            .stdout(stdout)
-            .stderr(Stdio::piped())
-            .spawn();
-        let mut child = child.context("cannot run ssh")?;
+        let mut child = self.spawn(script, stdout)?;
         let fed = child.stdin.take().map_or(Ok(()), |mut stdin| feed(&mut stdin));
         let output = child.wait_with_output().context("cannot run ssh")?;
         let name = &self.name;
@@ -137,4 +173,17 @@ pub fn resumable_step(name: &str, script: &str) -> String {
     format!(
         "mkdir -p {STAGE_DIR}; echo {name} >{STEP_FILE}; PATH={STAGE_DIR}:$PATH\n{script}\nrm -r $(dirname {STEP_FILE})"
     )
+}
+
+/// The host's side of [`Remote::while_holding`]. Returns when standard input ends or its heartbeats stop.
+pub fn stay_until_released() {
+    crate::system::output::line(HELD_MARKER);
+    let (sender, heartbeats) = mpsc::channel();
+    std::thread::spawn(move || {
+        std::io::stdin()
+            .lines()
+            .map_while(Result::ok)
+            .try_for_each(|line| sender.send(line))
+    });
+    while heartbeats.recv_timeout(HOLD_TIMEOUT).is_ok() {}
 }

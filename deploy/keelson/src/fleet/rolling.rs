@@ -6,6 +6,7 @@ use anyhow::{Context, Result, ensure};
 
 use super::payload::Payload;
 use super::remote::{Remote, STAGE_DIR, resumable_step};
+use crate::cluster::workloads::WorkloadsFlag;
 use crate::release::component::UpgradeComponent;
 use crate::system::output;
 
@@ -50,6 +51,7 @@ pub fn has_any(host: &Remote, wanted: &[UpgradeComponent]) -> bool {
 pub fn upgrade(
     hosts: &[(&Remote, &Payload)],
     wanted: &[UpgradeComponent],
+    workloads: WorkloadsFlag,
     check_quorum: &dyn Fn(&Remote) -> Result<()>,
 ) -> Result<()> {
     let order = upgrade_order(&Vec::from_iter(hosts.iter().map(|(remote, _)| *remote)), wanted);
@@ -57,7 +59,11 @@ pub fn upgrade(
         let (remote, payload) = hosts[*index];
         output::line(format_args!("--- {}", remote.name));
         let run_pass = || {
-            let mut command = format!("keelson upgrade {}", payload.stage_upgrade(remote)?);
+            let mut command = format!(
+                "keelson upgrade {} {}",
+                workloads.argument(),
+                payload.stage_upgrade(remote)?
+            );
             command.extend(components.iter().map(|component| format!(" --component {component}")));
             if order[position + 1..].iter().any(|(later, _)| later == index) {
                 command += " --first-pass";

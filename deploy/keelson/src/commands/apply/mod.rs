@@ -10,6 +10,7 @@ use std::path::PathBuf;
 
 pub use run::apply;
 
+use crate::cluster::workloads::WorkloadsFlag;
 use crate::fleet::SkipFlag;
 use crate::release::source::VerificationFlags;
 
@@ -30,6 +31,8 @@ pub struct ApplyArguments {
     verification: VerificationFlags,
     #[command(flatten)]
     skip: SkipFlag,
+    #[command(flatten)]
+    workloads: WorkloadsFlag,
     /// Drain and remove this node, which the file must no longer list. Can be repeated.
     #[arg(long, value_name = "NAME", value_parser = crate::pki::node_name)]
     remove: Vec<String>,

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::ApplyArguments;
 use super::plan::{self, Action, HostPlan, WantedRelease};
-use crate::cluster::nodes;
+use crate::cluster::{lease, nodes};
 use crate::commands::config::ClusterSummary;
 use crate::config::file::{self, ConfigFile};
 use crate::config::{ClusterConfig, Host};
@@ -258,7 +258,14 @@ impl Run<'_> {
 
     fn execute(&self, summary: &ClusterSummary, remove: &[String]) -> Result<()> {
         in_parallel(&self.hosts, |target| self.prepare(target))?;
-        self.upgrade()?;
+        // Releases up to 0.2.0 neither take nor respect the Lease.
+        if self.with(Action::Upgrade).next().is_some() && self.leader.run("keelson config hold --help", "").is_ok() {
+            let holder = ssh::quote(&format!("`keelson apply` of {}", lease::operator()));
+            self.leader
+                .while_holding(&format!("keelson config hold {holder}"), || self.upgrade())?;
+        } else {
+            self.upgrade()?;
+        }
         for target in self.with(Action::Init) {
             let script = format!(
                 "keelson init --config - --name {} --address {} --without-tokens",
@@ -269,7 +276,12 @@ impl Run<'_> {
         }
         // New nodes should start with their settings, but a rollout must wait until a dead server is replaced.
         let is_degraded = summary.server_problem.is_some();
-        let reconfigure = || self.leader.show("keelson config apply -f -", &self.yaml);
+        let reconfigure = || {
+            self.leader.show(
+                &format!("keelson config apply -f - {}", self.arguments.workloads.argument()),
+                &self.yaml,
+            )
+        };
         if !summary.changes.is_empty() && !is_degraded {
             reconfigure()?;
         }
@@ -310,7 +322,7 @@ impl Run<'_> {
             self.with(Action::Upgrade)
                 .filter_map(|target| Some((target.remote, target.payload?))),
         );
-        rolling::upgrade(&hosts, &[], &|server| {
+        rolling::upgrade(&hosts, &[], self.arguments.workloads, &|server| {
             let summary = self.summary(server, &format!("PATH={STAGE_DIR}:$PATH keelson"))?;
             match summary.server_problem {
                 Some(problem) if summary.servers.is_empty() => bail!(problem),

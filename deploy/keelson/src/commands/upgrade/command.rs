@@ -11,12 +11,14 @@ use super::installed::{self, InstalledComponent, UnitStatus};
 use super::plan::{self, InstalledVersion, UpgradeInputs, UpgradePlan};
 use super::rollback::{self, RollbackStore};
 use super::{files, health, run};
+use crate::cluster::lease::RolloutLease;
 use crate::cluster::nodes;
+use crate::cluster::workloads::{Baseline, OBSERVATION_PERIOD, WorkloadsFlag};
 use crate::fleet::facts::{HostFacts, PROBE_SCRIPT};
 use crate::fleet::remote::Remote;
 use crate::fleet::{SkipFlag, in_parallel, payload, rolling};
-use crate::node;
 use crate::node::bundle::NodeDescription;
+use crate::node::{self, CLUSTER_DIR, NodeList};
 use crate::release::component::UpgradeComponent;
 use crate::release::contents::{self, ReleaseBinary, UpgradeRelease};
 use crate::release::source::{self, Verification, VerificationFlags};
@@ -41,6 +43,8 @@ pub struct UpgradeArguments {
     ssh: Option<String>,
     #[command(flatten)]
     skip: SkipFlag,
+    #[command(flatten)]
+    workloads: WorkloadsFlag,
     #[command(flatten)]
     verification: VerificationFlags,
     /// Roll back the last upgrade.
@@ -102,7 +106,15 @@ fn upgrade_cluster(user: &str, arguments: &UpgradeArguments) -> Result<()> {
             .into_iter()
             .zip(platforms.iter().map(|platform| &payloads[platform])),
     );
-    rolling::upgrade(&hosts, &arguments.components, &|_| {
+    let list = NodeList::load(CLUSTER_DIR.as_ref())?;
+    let lease = if list.is_empty() {
+        output::line("warning: this node has no administrator credentials, so it cannot lock out other rollouts");
+        None
+    } else {
+        Some(RolloutLease::acquire(&list.api()?, "upgrade")?)
+    };
+    rolling::upgrade(&hosts, &arguments.components, arguments.workloads, &|_| {
+        lease.as_ref().map_or(Ok(()), RolloutLease::check)?;
         nodes::check_quorum(&block_on(nodes::server_problems(&api, &nodes))?, &arguments.skip.names)
     })
 }
@@ -157,6 +169,8 @@ fn upgrade_this_node(
         output::line("nothing to upgrade");
         return Ok(());
     }
+    let api = node::client_as("kubelet")?;
+    let baseline = block_on(Baseline::take(&api, &node.name))??;
     kept.begin()?;
     let is_continued = !kept.components().is_empty();
     for component in &steps {
@@ -174,12 +188,24 @@ fn upgrade_this_node(
         kept: &kept,
         progress: output::Progress::start(),
     };
-    if let Some(component) = run::apply(&mut this, &steps)? {
+    let mut failure =
+        run::apply(&mut this, &steps)?.map(|component| format!("{component} was unhealthy after the upgrade"));
+    if failure.is_none() && !arguments.workloads.ignore_workloads {
+        if steps.contains(&UpgradeComponent::Kubelet) || steps.contains(&UpgradeComponent::KubeProxy) {
+            this.progress.step("watching this node's workloads");
+            std::thread::sleep(OBSERVATION_PERIOD);
+        }
+        if let Err(error) = block_on(baseline.check(&api))? {
+            failure = Some(format!("{error:#}"));
+            run::roll_back_all(&mut this, &steps).context(error)?;
+        }
+    }
+    if let Some(failure) = failure {
         // What an earlier pass replaced is still new, so its saved binaries are still needed.
         if !is_continued {
             kept.clear()?;
         }
-        bail!("{component} was unhealthy after the upgrade; rolled back to the previous binaries");
+        bail!("{failure}; rolled back to the previous binaries");
     }
     if !is_last_pass {
         return Ok(());
