@@ -18,6 +18,7 @@ const REPORTS: &[(&str, &[&str])] = &[
     ("status", &["units", "members", "nodes", "warnings"]),
     ("token create", &[]),
     ("token list", &["tokens"]),
+    ("user list", &["users"]),
     ("why", &[]),
 ];
 const FORMAT: &str = "output-format";

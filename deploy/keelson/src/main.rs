@@ -20,7 +20,7 @@ use std::process::ExitCode;
 
 use commands::{
     apply, backup, console, image, ingress, init_config, kubectl, manifests, member, reset, setup, status, support,
-    token, upgrade, virtual_address, why,
+    token, upgrade, user, virtual_address, why,
 };
 use system::report;
 
@@ -49,7 +49,7 @@ enum Command {
     Config(commands::config::ConfigCommand),
     /// Install, join, reconfigure and upgrade the hosts of a cluster configuration over SSH.
     Apply(apply::ApplyArguments),
-    /// Add and remove nodes. Run on a control plane node.
+    /// Add, reboot and remove nodes. Run on a control plane node.
     #[command(subcommand)]
     Node(setup::NodeCommand),
     /// Join this host to a cluster, with a join token or a bundle from `keelson node add`.
@@ -67,6 +67,8 @@ enum Command {
     /// Manage join tokens. Run on a control plane node.
     #[command(subcommand)]
     Token(token::TokenCommand),
+    /// Give colleagues expiring kubeconfigs, and revoke them.
+    User(user::UserArguments),
     /// Show the status of this node and its cluster: daemons, API servers, nodes, certificates and warnings.
     Status,
     /// Take this host out of its cluster: stop its daemons and pods, and delete their files.
@@ -110,6 +112,7 @@ fn main() -> ExitCode {
         Command::Join(arguments) => setup::join(arguments),
         Command::VirtualAddress(arguments) => virtual_address::virtual_address(&arguments),
         Command::Token(command) => token::token(&command),
+        Command::User(arguments) => user::run(&arguments),
         Command::Status => status::status(),
         Command::Reset(arguments) => reset::reset(&arguments),
         Command::Console(arguments) => console::run(&arguments),

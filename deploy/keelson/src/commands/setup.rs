@@ -79,7 +79,7 @@ pub struct JoinArguments {
     without_gateway: bool,
 }
 
-/// Add and remove nodes. Run on a control plane node.
+/// Add, reboot and remove nodes. Run on a control plane node.
 #[derive(clap::Subcommand)]
 pub enum NodeCommand {
     /// Issue credentials for a new node and write the bundle it joins with.
@@ -97,6 +97,8 @@ pub enum NodeCommand {
         #[arg(long, value_name = "FILE")]
         output: PathBuf,
     },
+    /// Drain, reboot and uncordon nodes, one at a time, over SSH. Also runs on a workstation.
+    Reboot(super::reboot::RebootArguments),
     /// Drain a node and remove it from the cluster. It cannot rejoin by itself.
     Remove {
         /// Name of the node.
@@ -252,19 +254,26 @@ pub fn join(arguments: JoinArguments) -> Result<()> {
     Ok(())
 }
 
-pub fn node(command: &NodeCommand) -> Result<()> {
-    let mut register = NodeList::load(Path::new(CLUSTER_DIR))?;
+/// Fails on a host that is not a control plane node.
+fn load_node_list() -> Result<NodeList> {
+    let list = NodeList::load(Path::new(CLUSTER_DIR))?;
     ensure!(
-        !register.is_empty(),
+        !list.is_empty(),
         HostState::read(Path::new("/")).not_control_plane_message()
     );
+    Ok(list)
+}
+
+pub fn node(command: &NodeCommand) -> Result<()> {
     match command {
+        NodeCommand::Reboot(arguments) => super::reboot::run(arguments),
         NodeCommand::Add {
             name,
             address,
             control_plane,
             output,
         } => {
+            let mut register = load_node_list()?;
             sync_node_list_or_warn(&mut register)?;
             add(&mut register, name, *address, *control_plane, output)
         }
@@ -275,6 +284,7 @@ pub fn node(command: &NodeCommand) -> Result<()> {
             dry_run,
             timeout,
         } => {
+            let mut register = load_node_list()?;
             let is_own = register.local_node().is_some_and(|own| own.name == *name);
             ensure!(
                 !is_own,

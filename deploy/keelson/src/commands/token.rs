@@ -39,7 +39,7 @@ pub enum TokenCommand {
     },
 }
 
-fn parse_ttl(text: &str) -> Result<Duration, String> {
+pub(super) fn parse_ttl(text: &str) -> Result<Duration, String> {
     match times::duration::parse(text) {
         Some(life) if !life.is_zero() => Ok(life),
         _ => Err("expected a duration such as 30m or 24h".to_owned()),

@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use super::facts::{HostFacts, PROBE_SCRIPT};
 use super::ssh::SshTarget;
 use crate::cluster::nodes::ClusterNode;
-use crate::config::{Host, SshSettings};
+use crate::config::{ClusterConfig, Host, SshSettings};
 use crate::node;
 use crate::release::component::COMPONENTS;
 
@@ -48,14 +48,22 @@ impl Remote {
     /// A node of this host's cluster. The configuration's SSH settings may be valid only on a workstation, so the
     /// node's own address is the fallback.
     pub fn for_node(node: &ClusterNode, user: &str) -> Result<Self> {
-        let config = node::files::applied()?.unwrap_or_default().config;
+        Self::with_config(node, Some(user), &node::files::applied()?.unwrap_or_default().config)
+    }
+
+    pub fn is_this_host(&self) -> bool {
+        self.target.is_none()
+    }
+
+    /// Like [`Self::for_node`], also on a workstation.
+    pub fn with_config(node: &ClusterNode, user: Option<&str>, config: &ClusterConfig) -> Result<Self> {
         let with_user = |settings: &SshSettings| SshSettings {
-            user: Some(user.to_owned()),
+            user: user.map(String::from).or(config.ssh.user.clone()),
             ..settings.clone()
         };
         let configured = SshTarget::new(node.address, config.host(&node.name), &with_user(&config.ssh))?;
         let direct = SshTarget::new(node.address, None, &with_user(&SshSettings::default()))?;
-        let target = if node::this_node().is_some_and(|own| own.name == node.name) {
+        let target = if node::this_node().is_some_and(|own| own.name == node.name && own.address == node.address) {
             None
         } else if configured != direct && !configured.is_reachable() && direct.is_reachable() {
             Some(direct)

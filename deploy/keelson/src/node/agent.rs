@@ -14,6 +14,7 @@ use crate::cluster::api::is_not_found;
 use crate::cluster::config_objects;
 use crate::cluster::config_store::{self, Revision, StoredConfig};
 use crate::cluster::config_store::{NodeReport, REPORT_ANNOTATION};
+use crate::cluster::reboot_mark::RebootMark;
 use crate::config::SCHEMA_LEVEL;
 use crate::system::{block_on, host, output, timer};
 
@@ -154,7 +155,11 @@ impl Agent {
             self.report.overrides = overrides.unwrap_or_else(|error| vec![error.to_string()]);
             let patch = json!({"metadata": {"annotations": {REPORT_ANNOTATION: serde_json::to_string(&self.report)?}}});
             match block_on(api.patch(&format!("/api/v1/nodes/{}", self.machine.name), &patch))? {
-                Ok(_) => self.reported_at = Some(Instant::now()),
+                Ok(node) => match RebootMark::of(&node).filter(|mark| mark.unattended) {
+                    Some(mark) if mark.is_back(&node) => block_on(mark.clear(&api, &self.machine.name))??,
+                    Some(_) => (),
+                    None => self.reported_at = Some(Instant::now()),
+                },
                 // The kubelet has not registered yet.
                 Err(error) if is_not_found(&error) => (),
                 Err(error) => return Err(error),

@@ -23,6 +23,12 @@ pub fn embedded(cluster: &str, servers: &[String], user: &str, authority: &str, 
     )
 }
 
+/// A self-contained kubeconfig with a bearer token.
+pub fn with_token(cluster: &str, servers: &[String], user: &str, authority: &str, token: &str) -> Value {
+    let authority = json!({ "certificate-authority-data": STANDARD.encode(authority) });
+    document(cluster, servers, user, authority, json!({ "token": token }))
+}
+
 /// A user entry of [`embedded`].
 pub fn embedded_credentials(certificate: &str, key: &str) -> Value {
     json!({

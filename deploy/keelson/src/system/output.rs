@@ -38,7 +38,7 @@ pub fn confirm() -> Result<()> {
     line("type yes to continue:");
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer)?;
-    ensure!(matches!(answer.trim(), "yes" | "y"), "aborted; nothing was deleted");
+    ensure!(matches!(answer.trim(), "yes" | "y"), "aborted; nothing was changed");
     Ok(())
 }
 

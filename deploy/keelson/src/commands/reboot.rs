@@ -1,0 +1,289 @@
+//! `keelson node reboot`: drains, reboots and uncordons one node at a time.
+
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use serde_json::Value;
+
+use crate::cluster::api::ApiClient;
+use crate::cluster::config_store::StoredConfig;
+use crate::cluster::drain;
+use crate::cluster::kubeconfig::KubeconfigFlags;
+use crate::cluster::lease::RolloutLease;
+use crate::cluster::nodes::{self, ClusterNode};
+use crate::cluster::reboot_mark::RebootMark;
+use crate::cluster::rollout::retry;
+use crate::cluster::workloads::{self, ReadyReplicas};
+use crate::fleet::remote::Remote;
+use crate::fleet::{SkipFlag, in_parallel};
+use crate::system::block_on;
+use crate::system::output::{self, Progress};
+
+/// Debian and Ubuntu create the first file, and SUSE the second.
+const IS_REQUIRED_SCRIPT: &str = "if test -e /run/reboot-required || test -e /run/reboot-needed; then echo true
+elif command -v dnf >/dev/null && ! dnf needs-restarting --reboothint >/dev/null; then echo true
+else echo false; fi";
+/// Delayed, so that the connection ends with a status.
+const REBOOT_SCRIPT: &str = "systemd-run --quiet --on-active=2 --timer-property=AccuracySec=100ms systemctl reboot";
+/// How long the API may be unavailable, such as during a leader election.
+const API_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(clap::Args)]
+#[command(group = clap::ArgGroup::new("selection").required(true))]
+pub struct RebootArguments {
+    /// Names of the nodes.
+    #[arg(value_name = "NAME", group = "selection", value_parser = crate::pki::node_name)]
+    nodes: Vec<String>,
+    /// Reboot every node, or the rest of an interrupted run.
+    #[arg(long, group = "selection")]
+    all: bool,
+    /// Forget an interrupted run, and uncordon its node.
+    #[arg(long, group = "selection", conflicts_with = "dry_run")]
+    cancel: bool,
+    /// Reboot only the nodes whose package manager asks for it.
+    #[arg(long)]
+    if_required: bool,
+    #[command(flatten)]
+    skip: SkipFlag,
+    /// Accept that the API is down during the reboot of one of fewer than three control plane nodes.
+    #[arg(long)]
+    allow_downtime: bool,
+    /// User for SSH [default: as for `keelson apply`].
+    #[arg(long, value_name = "USER")]
+    ssh: Option<String>,
+    /// How long each drain, each reboot and the recovery of the workloads may take.
+    #[arg(long, default_value = "15m", value_name = "DURATION", value_parser = super::token::parse_ttl)]
+    timeout: Duration,
+    /// Print the plan and change nothing.
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask for confirmation.
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    kubeconfig: KubeconfigFlags,
+}
+
+pub fn run(arguments: &RebootArguments) -> Result<()> {
+    let api = arguments.kubeconfig.client()?;
+    let lease = (!arguments.dry_run)
+        .then(|| RolloutLease::acquire(&api, "node reboot"))
+        .transpose()?;
+    block_on(async {
+        let reboot = Reboot {
+            nodes: nodes::list(&api).await?,
+            objects: api.list("/api/v1/nodes", "").await?,
+            api,
+            arguments,
+            progress: Progress::start(),
+        };
+        if arguments.cancel {
+            return reboot.cancel().await;
+        }
+        let hosts = reboot.select().await?;
+        if hosts.is_empty() {
+            output::line("no node needs a reboot");
+            return Ok(());
+        }
+        reboot.print_plan(&hosts).await?;
+        let Some(lease) = &lease else { return Ok(()) };
+        if !arguments.yes {
+            output::confirm()?;
+        }
+        reboot
+            .execute(&hosts, lease)
+            .await
+            .map_err(|error| anyhow!("{error:#}\nrun the command again to resume, or `keelson node reboot --cancel`"))
+    })?
+}
+
+struct Reboot<'a> {
+    api: ApiClient,
+    arguments: &'a RebootArguments,
+    nodes: Vec<ClusterNode>,
+    /// The Nodes when the command started.
+    objects: Vec<Value>,
+    progress: Progress,
+}
+
+impl Reboot<'_> {
+    fn object(&self, name: &str) -> &Value {
+        self.objects
+            .iter()
+            .find(|node| node["metadata"]["name"] == name)
+            .unwrap_or(&Value::Null)
+    }
+
+    fn mark(&self, name: &str) -> Option<RebootMark> {
+        RebootMark::of(self.object(name))
+    }
+
+    async fn cancel(&self) -> Result<()> {
+        for ClusterNode { name, .. } in &self.nodes {
+            if let Some(mark) = self.mark(name) {
+                mark.clear(&self.api, name).await?;
+                output::line(format_args!("{name}: canceled"));
+            }
+        }
+        Ok(())
+    }
+
+    /// In order: an interrupted node, the workers, the control plane, and this host.
+    async fn select(&self) -> Result<Vec<Remote>> {
+        let arguments = self.arguments;
+        for name in &arguments.nodes {
+            ensure!(
+                self.nodes.iter().any(|node| node.name == *name),
+                "node {name} not found; see `kubectl get nodes`"
+            );
+        }
+        let mut nodes = arguments.skip.filter(&self.nodes, |node| &node.name)?;
+        nodes.retain(|node| arguments.all || arguments.nodes.contains(&node.name));
+        if nodes.iter().any(|node| self.mark(&node.name).is_some()) {
+            output::line("resuming an interrupted run, with the nodes that it had left");
+            nodes.retain(|node| self.mark(&node.name).is_some());
+        }
+        let config = StoredConfig::read(&self.api).await?.unwrap_or_default().current.config;
+        let hosts = in_parallel(&nodes, |node| {
+            let remote = Remote::with_config(node, arguments.ssh.as_deref(), &config)?;
+            // A node reports its own address, and could name another's.
+            ensure!(
+                remote.probe(false)?.name.as_ref() == Some(&node.name),
+                "{}: the host at its address is not this node",
+                node.name
+            );
+            let is_due =
+                !arguments.if_required || self.mark(&node.name).is_some() || remote.query(IS_REQUIRED_SCRIPT, "")?;
+            Ok(is_due.then_some(remote))
+        })?;
+        let mut hosts = Vec::from_iter(hosts.into_iter().flatten());
+        hosts.sort_by_key(|host| {
+            (
+                !self.mark(&host.name).is_some_and(|mark| mark.uncordon),
+                host.is_this_host(),
+                host.control_plane,
+            )
+        });
+        if let Some(host) = hosts.iter().find(|host| host.control_plane) {
+            if self.nodes.iter().filter(|node| node.control_plane).count() < 3 && !arguments.allow_downtime {
+                bail!(
+                    "with fewer than three control plane nodes, the API is down while {} reboots; add --allow-downtime or --skip",
+                    host.name
+                );
+            }
+            self.check_quorum(host).await?;
+        }
+        Ok(hosts)
+    }
+
+    async fn check_quorum(&self, host: &Remote) -> Result<()> {
+        let mut servers = nodes::server_problems(&self.api, &self.nodes).await;
+        // A server that is down already may be rebooted.
+        servers.insert(host.name.clone(), None);
+        nodes::check_quorum(&servers, &self.arguments.skip.names)
+    }
+
+    async fn print_plan(&self, hosts: &[Remote]) -> Result<()> {
+        let volumes = self.api.list("/api/v1/persistentvolumes", "").await?;
+        output::line("plan:");
+        for Remote { name, .. } in hosts {
+            output::line(format_args!("  {name}: drain and reboot"));
+            for pod in workloads::pods_on(&self.api, name)
+                .await?
+                .iter()
+                .filter(|pod| drain::is_evictable(pod))
+            {
+                let key = workloads::key(pod);
+                if let Some(reason) = drain::why_pinned(pod, &self.objects, &volumes) {
+                    output::line(format_args!("    {key} cannot move, and is down meanwhile: {reason}"));
+                }
+                if is_evicted(pod)
+                    && pod["spec"]["volumes"]
+                        .as_array()
+                        .into_iter()
+                        .flatten()
+                        .any(|volume| volume["emptyDir"].is_object())
+                {
+                    output::line(format_args!("    {key} loses the contents of its emptyDir volumes"));
+                }
+            }
+        }
+        for budget in self.api.list("/apis/policy/v1/poddisruptionbudgets", "").await? {
+            if budget["status"]["disruptionsAllowed"] == 0 && budget["status"]["expectedPods"] != 0 {
+                output::line(format_args!(
+                    "warning: the PodDisruptionBudget {} allows no eviction now",
+                    workloads::key(&budget)
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    async fn execute(&self, hosts: &[Remote], lease: &RolloutLease) -> Result<()> {
+        for Remote { name, .. } in hosts {
+            RebootMark::existing_or_new(self.object(name))
+                .save(&self.api, name)
+                .await?;
+        }
+        for host in hosts {
+            if self
+                .reboot(host, lease)
+                .await
+                .with_context(|| host.name.clone())?
+                .is_break()
+            {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Breaks if this host is about to go down.
+    async fn reboot(&self, host: &Remote, lease: &RolloutLease) -> Result<ControlFlow<()>> {
+        let Self { api, arguments, .. } = self;
+        let name = &host.name;
+        let path = format!("/api/v1/nodes/{name}");
+        lease.check()?;
+        let node = api.get(&path).await?;
+        let mut mark = RebootMark::existing_or_new(&node);
+        let replicas = ReadyReplicas::count(api, name).await?;
+        if !mark.has_rebooted(&node) {
+            self.progress.step(format_args!("{name}: draining"));
+            mark.uncordon |= node["spec"]["unschedulable"] != true;
+            mark.unattended = host.is_this_host();
+            mark.save(api, name).await?;
+            drain::drain(api, name, is_evicted, arguments.timeout).await?;
+            if host.control_plane {
+                retry(API_TIMEOUT, async || self.check_quorum(host).await).await?;
+            }
+            lease.check()?;
+            if mark.unattended {
+                host.run(&format!("keelson config enable; {REBOOT_SCRIPT}"), "")?;
+                self.progress.step(format_args!(
+                    "{name}: rebooting this host, which uncordons itself once it is Ready"
+                ));
+                return Ok(ControlFlow::Break(()));
+            }
+            host.run(REBOOT_SCRIPT, "")?;
+            self.progress.step(format_args!("{name}: rebooting"));
+        }
+        let own = Vec::from_iter(self.nodes.iter().filter(|node| node.name == *name).cloned());
+        retry(arguments.timeout, async || {
+            ensure!(mark.is_back(&api.get(&path).await?), "the node has not come back Ready");
+            nodes::check_servers(api, &own).await?;
+            mark.clear(api, name).await
+        })
+        .await?;
+        self.progress
+            .step(format_args!("{name}: Ready; waiting for its workloads"));
+        replicas.wait_until_restored(api, arguments.timeout).await?;
+        self.progress.step(format_args!("{name}: done"));
+        Ok(ControlFlow::Continue(()))
+    }
+}
+
+/// A pod without a controller stays, and restarts with its node.
+fn is_evicted(pod: &Value) -> bool {
+    drain::is_evictable(pod) && workloads::controller(pod).is_some()
+}

@@ -1,0 +1,249 @@
+//! `keelson user`: named, expiring kubeconfigs.
+//!
+//! A user is a ServiceAccount. Unlike a client certificate, its token can be revoked, and it is bound to the account's
+//! UID, so it stays invalid when the name is used again.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use crate::cluster::api::{ApiClient, is_already_exists, percent_encode};
+use crate::cluster::ca_rotation;
+use crate::cluster::kubeconfig::KubeconfigFlags;
+use crate::pki;
+use crate::system::{block_on, output, report};
+
+const NAMESPACE: &str = "keelson-users";
+const ACCOUNTS: &str = "/api/v1/namespaces/keelson-users/serviceaccounts";
+const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
+/// On a user's ServiceAccount and bindings, with its name.
+const USER_LABEL: &str = "keelson.dev/user";
+const EXPIRY_ANNOTATION: &str = "keelson.dev/expires";
+
+#[derive(clap::Args)]
+pub struct UserArguments {
+    #[command(flatten)]
+    kubeconfig: KubeconfigFlags,
+    #[command(subcommand)]
+    command: UserCommand,
+}
+
+#[derive(clap::Subcommand)]
+enum UserCommand {
+    /// Create a user with a role, and write their kubeconfig.
+    Add(AddArguments),
+    /// List the users, their roles and when their kubeconfigs expire.
+    List,
+    /// Delete a user, which invalidates their kubeconfig.
+    Revoke {
+        /// Name of the user.
+        #[arg(value_parser = user_name)]
+        name: String,
+    },
+}
+
+#[derive(clap::Args)]
+#[command(group = clap::ArgGroup::new("scope").required(true))]
+struct AddArguments {
+    /// Name of the user.
+    #[arg(value_parser = user_name)]
+    name: String,
+    /// ClusterRole to grant, such as view, edit, admin or cluster-admin.
+    #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    role: String,
+    /// Grant the role in this namespace. Can be repeated.
+    #[arg(long, short, value_name = "NAME", group = "scope", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    namespace: Vec<String>,
+    /// Grant the role in the whole cluster.
+    #[arg(long, group = "scope")]
+    cluster_wide: bool,
+    /// Lifetime of the kubeconfig, at least 10m.
+    #[arg(long, default_value = "2160h", value_name = "DURATION", value_parser = super::token::parse_ttl)]
+    ttl: Duration,
+    /// File to write the kubeconfig to [default: NAME.kubeconfig].
+    #[arg(long, value_name = "FILE")]
+    output: Option<PathBuf>,
+}
+
+fn user_name(text: &str) -> Result<String> {
+    ensure!(
+        text.len() <= 63 && api::names::dns1123_subdomain(text).is_empty(),
+        "expected up to 63 lowercase letters, digits, dots and dashes"
+    );
+    ensure!(text != "default", "this name is reserved");
+    Ok(text.to_owned())
+}
+
+pub fn run(arguments: &UserArguments) -> Result<()> {
+    let api = arguments.kubeconfig.client()?;
+    match &arguments.command {
+        UserCommand::Add(arguments) => block_on(add(&api, arguments))?,
+        UserCommand::List => block_on(list(&api))?,
+        UserCommand::Revoke { name } => {
+            ensure!(
+                block_on(delete(&api, name))??,
+                "user {name} not found; see `keelson user list`"
+            );
+            output::line(format_args!("revoked {name}"));
+            block_on(warn_of_other_bindings(&api, name))?
+        }
+    }
+}
+
+async fn add(api: &ApiClient, arguments: &AddArguments) -> Result<()> {
+    let AddArguments { name, role, .. } = arguments;
+    let path = arguments
+        .output
+        .clone()
+        .unwrap_or_else(|| format!("{name}.kubeconfig").into());
+    ensure!(
+        !path.exists(),
+        "{} exists; delete it, or choose another file with --output",
+        path.display()
+    );
+    // A binding to a missing role is valid, and grants nothing.
+    api.get(&format!("{RBAC}/clusterroles/{}", percent_encode(role)))
+        .await?;
+    api.upsert("/api/v1/namespaces", NAMESPACE, json!({})).await?;
+    let account =
+        json!({"metadata": {"name": name, "labels": {USER_LABEL: name}}, "automountServiceAccountToken": false});
+    match api.create(ACCOUNTS, &account).await {
+        Err(error) if is_already_exists(&error) => {
+            bail!("user {name} exists; to replace their kubeconfig, run `keelson user revoke {name}` first")
+        }
+        created => created?,
+    };
+    let issue = async {
+        grant_role(api, arguments).await?;
+        let (kubeconfig, expiry) = issue_kubeconfig(api, arguments).await?;
+        pki::write_private(&path, format!("{kubeconfig:#}\n").as_bytes())?;
+        anyhow::Ok(expiry)
+    };
+    match issue.await {
+        Ok(expiry) => output::line(format_args!("wrote {}, valid until {expiry}", path.display())),
+        Err(error) => {
+            delete(api, name)
+                .await
+                .with_context(|| format!("{error:#}; clean up with `keelson user revoke {name}`"))?;
+            return Err(error);
+        }
+    }
+    Ok(())
+}
+
+async fn grant_role(api: &ApiClient, arguments: &AddArguments) -> Result<()> {
+    let name = &arguments.name;
+    // An earlier user of this name may have been deleted with kubectl.
+    delete_bindings(api, name).await?;
+    warn_of_other_bindings(api, name).await?;
+    let binding = json!({
+        "metadata": {"name": format!("keelson:user:{name}"), "labels": {USER_LABEL: name}},
+        "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": arguments.role},
+        "subjects": [{"kind": "ServiceAccount", "namespace": NAMESPACE, "name": name}],
+    });
+    let scopes = arguments.namespace.iter().map(|namespace| Some(namespace.as_str()));
+    for scope in scopes.chain(arguments.cluster_wide.then_some(None)) {
+        api.create(&bindings_path(scope), &binding).await?;
+    }
+    Ok(())
+}
+
+/// Also returns the token's expiry, which the API server may have shortened.
+async fn issue_kubeconfig(api: &ApiClient, arguments: &AddArguments) -> Result<(Value, String)> {
+    let account = format!("{ACCOUNTS}/{}", arguments.name);
+    let request = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {"expirationSeconds": arguments.ttl.as_secs()}});
+    let status = api.create(&format!("{account}/token"), &request).await?["status"].take();
+    let (token, expiry) = status["token"]
+        .as_str()
+        .zip(status["expirationTimestamp"].as_str())
+        .context("the API server issued no token")?;
+    api.patch(
+        &account,
+        &json!({"metadata": {"annotations": {EXPIRY_ANNOTATION: expiry}}}),
+    )
+    .await?;
+    let servers = Vec::from_iter(api.servers().iter().map(|server| format!("https://{server}")));
+    let authority = ca_rotation::published_ca_bundle(api).await?;
+    let mut kubeconfig = pki::kubeconfig::with_token("keelson", &servers, &arguments.name, &authority, token);
+    if let Some(namespace) = arguments.namespace.first() {
+        kubeconfig["contexts"][0]["context"]["namespace"] = json!(namespace);
+    }
+    Ok((kubeconfig, expiry.to_owned()))
+}
+
+/// Returns whether the user existed. The account goes first, because that alone ends all access.
+async fn delete(api: &ApiClient, name: &str) -> Result<bool> {
+    let account = format!("{ACCOUNTS}/{name}");
+    let existed = api.delete(&account).await?;
+    delete_bindings(api, name).await?;
+    Ok(existed)
+}
+
+async fn delete_bindings(api: &ApiClient, name: &str) -> Result<()> {
+    for binding in bindings(api, &format!("{USER_LABEL}={name}")).await? {
+        let collection = bindings_path(binding["metadata"]["namespace"].as_str());
+        api.delete(&format!("{collection}/keelson:user:{name}")).await?;
+    }
+    Ok(())
+}
+
+async fn warn_of_other_bindings(api: &ApiClient, name: &str) -> Result<()> {
+    for role in roles_of(name, &bindings(api, "").await?) {
+        output::line(format_args!(
+            "warning: another binding gives any user named {name} the role {role}"
+        ));
+    }
+    Ok(())
+}
+
+async fn list(api: &ApiClient) -> Result<()> {
+    let bindings = bindings(api, "").await?;
+    output::line(format_args!("{:<20} {:<22} ROLES", "NAME", "EXPIRES"));
+    for account in api.list(ACCOUNTS, USER_LABEL).await? {
+        let name = account["metadata"]["name"].as_str().unwrap_or_default();
+        let expiry = account["metadata"]["annotations"][EXPIRY_ANNOTATION].as_str();
+        let roles = roles_of(name, &bindings);
+        report::push("users", json!({"name": name, "expires": expiry, "roles": roles}));
+        let expiry = match expiry.and_then(|text| text.parse::<Timestamp>().ok()) {
+            Some(time) if time < Timestamp::now() => "expired".into(),
+            Some(time) => time.to_string(),
+            None => "-".into(),
+        };
+        output::line(format_args!("{name:<20} {expiry:<22} {}", roles.join(", ")));
+    }
+    Ok(())
+}
+
+fn bindings_path(namespace: Option<&str>) -> String {
+    match namespace {
+        Some(namespace) => format!("{RBAC}/namespaces/{}/rolebindings", percent_encode(namespace)),
+        None => format!("{RBAC}/clusterrolebindings"),
+    }
+}
+
+async fn bindings(api: &ApiClient, selector: &str) -> Result<Vec<Value>> {
+    let mut all = api.list(&bindings_path(None), selector).await?;
+    all.extend(api.list(&format!("{RBAC}/rolebindings"), selector).await?);
+    Ok(all)
+}
+
+fn roles_of(name: &str, bindings: &[Value]) -> Vec<String> {
+    let username = format!("system:serviceaccount:{NAMESPACE}:{name}");
+    let is_user =
+        |subject: &Value| subject["name"] == username || (subject["namespace"] == NAMESPACE && subject["name"] == name);
+    let describe = |binding: &Value| {
+        let role = binding["roleRef"]["name"].as_str().unwrap_or_default().escape_debug();
+        format!(
+            "{role} in {}",
+            binding["metadata"]["namespace"].as_str().unwrap_or("the cluster")
+        )
+    };
+    bindings
+        .iter()
+        .filter(|binding| binding["subjects"].as_array().into_iter().flatten().any(is_user))
+        .map(describe)
+        .collect()
+}
