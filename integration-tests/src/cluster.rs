@@ -67,7 +67,28 @@ impl Cluster {
         Self::make(directory, copies.join("keelson"), nodes, control_planes)
     }
 
+    /// Like [`Cluster::start`], from the text of a cluster configuration.
+    pub fn with_config(text: &str) -> Self {
+        let directory = temp_dir();
+        let file = directory.path().join("cluster.yaml");
+        std::fs::write(&file, text).expect("write the configuration");
+        Self::with_flags(directory, program("keelson"), &["--config", &file.to_string_lossy()])
+    }
+
     fn make(directory: tempfile::TempDir, keelson: PathBuf, nodes: u8, control_planes: u8) -> Self {
+        Self::with_flags(
+            directory,
+            keelson,
+            &[
+                "--nodes",
+                &nodes.to_string(),
+                "--control-planes",
+                &control_planes.to_string(),
+            ],
+        )
+    }
+
+    fn with_flags(directory: tempfile::TempDir, keelson: PathBuf, flags: &[&str]) -> Self {
         testing::require_root();
         testing::require_programs(&["kubectl", "containerd", "runc", "nft", "ip", "curl", "openssl"]);
         let cluster = Self {
@@ -75,15 +96,8 @@ impl Cluster {
             kubectl: "kubectl".into(),
             keelson,
         };
-        cluster.keelson(&[
-            "up",
-            // Tests must not pull images from outside.
-            "--isolated",
-            "--nodes",
-            &nodes.to_string(),
-            "--control-planes",
-            &control_planes.to_string(),
-        ]);
+        // Tests must not pull images from outside.
+        cluster.keelson(&[&["up", "--isolated"], flags].concat());
         let archive = cluster.dir().join("web.tar");
         let built = Command::new(&cluster.keelson)
             .args(["image", "build-web", "--output"])

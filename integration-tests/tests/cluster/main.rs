@@ -4,6 +4,7 @@
 
 mod access;
 mod acme;
+mod configured;
 mod gateway;
 mod inspect;
 mod load_balancing;

@@ -1,5 +1,7 @@
 //! `keelson apply` from a workstation, through a real sshd on each host.
 
+use std::path::Path;
+
 use crate::DAEMONS;
 use crate::cluster_config::{assert_fails, examples, invocations, run, wait_for};
 use crate::cluster_upgrade::{START_SSHD, fetch_ssh};
@@ -10,10 +12,19 @@ pub const PAGE: &str = "docs/install/ssh.md";
 const APPLY: &str = "keelson apply -f cluster.yaml";
 
 /// A workstation, and hosts from 10.0.0.1 on that it can log in to.
-fn boot(label: &str, builds: &MarkedBuilds, count: usize) -> (Machine, Vec<Machine>) {
+pub fn boot(label: &str, builds: &MarkedBuilds, count: usize) -> (Machine, Vec<Machine>) {
+    boot_with(Machine::boot, label, builds, count)
+}
+
+pub fn boot_with(
+    start: fn(&str, &[(&Path, &str)]) -> Machine,
+    label: &str,
+    builds: &MarkedBuilds,
+    count: usize,
+) -> (Machine, Vec<Machine>) {
     fetch_ssh(&builds.directory.path().join("ssh"));
     let boot = |number| {
-        let machine = Machine::boot(&format!("{label}{number}"), &[(builds.directory.path(), "/keelson")]);
+        let machine = start(&format!("{label}{number}"), &[(builds.directory.path(), "/keelson")]);
         machine.run(["sh", "-c", START_SSHD]);
         machine
     };
@@ -162,7 +173,7 @@ const HOLD_DPKG_LOCK: &str = r#"rm -f /run/locked
     systemd-run perl -MFcntl -e 'open(F, ">/var/lib/dpkg/lock-frontend"); fcntl(F, F_SETLKW, my $lock = pack("s x30", F_WRLCK)) or die; system("sh /root/hold")'
     timeout 60 sh -c 'until test -e /run/locked; do sleep 0.1; done'"#;
 
-fn two_hosts_file(second_role: &str) -> String {
+pub fn two_hosts_file(second_role: &str) -> String {
     format!(
         "apiVersion: config.keelson.dev/v1\nkind: ClusterConfiguration\nhosts:\n\
          - {{name: one, address: 10.0.0.1, role: control-plane}}\n- {{name: two, address: 10.0.0.2, role: {second_role}}}\n"
@@ -270,4 +281,51 @@ fn release_d361a4c_joins_without_a_visible_token() {
         &format!("sed -i /two/d cluster.yaml; /keelson/new/{APPLY} --remove two"),
     );
     assert!(removed.contains("cannot list the volumes of two"), "{removed}");
+}
+
+/// Packs each build as a release, and signs it.
+const SIGN_RELEASES: &str = r#"export GNUPGHOME=$PWD/gnupg; mkdir -m 700 gnupg; trap 'gpgconf --kill gpg-agent' EXIT
+    gpg --batch --passphrase '' --quick-generate-key maintainer ed25519 sign never; gpg --armor --export >key.asc
+    for mark in old new; do (
+        mkdir $mark; cd $mark; tar -C .. -cf keelson_1_$(dpkg --print-architecture)_binaries.tar.gz $mark-programs
+        sha256sum * >SHA256SUMS; gpg --armor --detach-sign SHA256SUMS
+    ) done"#;
+
+#[test]
+fn signed_release_reaches_hosts_on_another_port_and_one_in_repair_later() {
+    let builds = MarkedBuilds::with_binaries(&["old", "new"]);
+    crate::packages::host(
+        std::process::Command::new("bash")
+            .args(["-ec", SIGN_RELEASES])
+            .current_dir(&builds.directory),
+    );
+    crate::traffic::copy_sample(builds.directory.path());
+    let (workstation, hosts) = boot("signed", &builds, 2);
+    run(
+        &hosts[1],
+        "echo Port 2222 >/etc/ssh/sshd_config.d/port.conf; systemctl restart ssh",
+    );
+    workstation.write("cluster.yaml", two_hosts_file("worker, ssh: {port: 2222}").as_bytes());
+    run(
+        &workstation,
+        &format!("{APPLY} --release /keelson/old/*.gz --key /keelson/key.asc"),
+    );
+    run(&workstation, "scp .ssh/id_ed25519 .ssh/config 10.0.0.1:.ssh");
+    assert!(run(&hosts[0], "keelson image load --ssh root /keelson/web.tar").contains("loaded on two"));
+    assert_fails(
+        &workstation,
+        &format!("{APPLY} --release /keelson/new-programs"),
+        "requires a release with SHA256SUMS",
+    );
+
+    let upgrade = format!("{APPLY} --release /keelson/new");
+    run(&hosts[1], "systemctl stop ssh");
+    assert_fails(&workstation, &upgrade, "add --skip two");
+    assert_fails(&workstation, &format!("{upgrade} --skip tow"), "no such host");
+    assert!(run(&workstation, &format!("{upgrade} --skip two")).contains("verified the signature"));
+    check_daemons(&hosts[1], &DAEMONS[3..], "old", "/usr/local/bin");
+    run(&hosts[1], "systemctl start ssh");
+    run(&hosts[0], "keelson upgrade --ssh root /keelson/new");
+    check_daemons(&hosts[1], &DAEMONS[3..], "new", "/usr/local/bin");
+    assert!(run(&workstation, &upgrade).contains("nothing to do"));
 }

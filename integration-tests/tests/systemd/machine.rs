@@ -102,10 +102,24 @@ impl Machine {
 
     /// Kills all processes and boots again. Links and addresses are lost.
     pub fn cut_power(&mut self) {
+        self.power_on();
+        self.wait_for_boot();
+    }
+
+    /// Like [`Self::cut_power`], but returns as soon as the host can be connected.
+    pub fn power_on(&mut self) {
         self.switch_off();
         (self.nspawn, self.cgroups) = self.hardware.switch_on();
         self.init = 0;
-        self.wait_for_boot();
+        self.wait_for_init();
+        poll(Instant::now() + BOOT_TIMEOUT, "systemd to run", || {
+            self.try_run(["test", "-S", "/run/systemd/private"]).status.success()
+        });
+    }
+
+    /// nspawn also exits when its host reboots.
+    pub fn has_shut_down(&mut self) -> bool {
+        matches!(self.nspawn.try_wait(), Ok(Some(_)))
     }
 
     fn switch_off(&mut self) {
@@ -115,14 +129,16 @@ impl Machine {
         } else {
             self.init.to_string()
         };
-        let _ = Command::new("kill").args(["-KILL", &victim]).status();
+        if !self.has_shut_down() {
+            let _ = Command::new("kill").args(["-KILL", &victim]).status();
+        }
         let _ = self.nspawn.wait();
         let _ = fs::remove_dir_all(format!("/run/systemd/nspawn/propagate/{}", self.hardware.name));
         let deadline = Instant::now() + Duration::from_secs(10);
         while self.cgroups.iter().any(|cgroup| !remove_tree(cgroup)) && Instant::now() < deadline {}
     }
 
-    fn wait_for_boot(&mut self) {
+    fn wait_for_init(&mut self) {
         let deadline = Instant::now() + BOOT_TIMEOUT;
         poll(deadline, "the machine's process 1", || {
             assert!(
@@ -144,7 +160,11 @@ impl Machine {
                 .unwrap_or(0);
             self.init != 0
         });
-        poll(deadline, "the machine to have started", || {
+    }
+
+    pub fn wait_for_boot(&mut self) {
+        self.wait_for_init();
+        poll(Instant::now() + BOOT_TIMEOUT, "the machine to have started", || {
             let state = self.try_run(["systemctl", "is-system-running"]);
             ["running", "degraded"].contains(&String::from_utf8_lossy(&state.stdout).trim())
         });
@@ -189,14 +209,18 @@ impl Machine {
         self.run("ip link add host0 address 02:00:00:00:00:01 type bridge".split(' '));
         self.set_address(address);
         for (i, (other, address)) in others.iter().enumerate() {
-            let add = format!(
-                "ip link add port{i} netns {} type veth peer name host0 netns {}",
-                self.init, other.init
-            );
-            host(&Vec::from_iter(add.split(' ')));
-            self.run(format!("ip link set port{i} master host0 up").split(' '));
-            other.set_address(address);
+            self.connect_port(i, other, address);
         }
+    }
+
+    /// Connects one host to that bridge, with the same MAC address after each of its boots.
+    pub fn connect_port(&self, port: usize, other: &Self, address: &str) {
+        self.try_run(["ip", "link", "delete", &format!("port{port}")]);
+        let peer = format!("name host0 address 02:00:00:00:01:{port:02x} netns {}", other.init);
+        let add = format!("ip link add port{port} netns {} type veth peer {peer}", self.init);
+        host(&Vec::from_iter(add.split(' ')));
+        self.run(format!("ip link set port{port} master host0 up").split(' '));
+        other.set_address(address);
     }
 
     fn set_address(&self, address: &str) {

@@ -29,7 +29,7 @@ const ON_SECOND: [&str; 4] = [
     "systemctl start kube-apiserver",
 ];
 /// Every page that has commands to run, in order.
-const ORDER: [&str; 19] = [
+const ORDER: [&str; 20] = [
     "docs/install/requirements.md",
     // These create the cluster, and add beta first as a worker and then as a control-plane node.
     "README.md",
@@ -37,6 +37,7 @@ const ORDER: [&str; 19] = [
     "docs/install/quick-start.md",
     "docs/install/high-availability.md",
     "docs/operate/nodes.md",
+    "docs/operate/users.md",
     "docs/operate/troubleshooting.md",
     "docs/operate/backup-restore.md",
     "docs/operate/manifests.md",
@@ -99,9 +100,13 @@ fn commands() -> Vec<manual::Line> {
     lines.retain(|line| line.is_whole && begins(line, &PROGRAMS) && !begins(line, &SKIPPED));
     // These pages create clusters of their own, and have their own tests.
     lines.retain(|line| {
-        ![crate::cluster_config::PAGE, crate::cluster_apply::PAGE]
-            .iter()
-            .any(|page| line.place.starts_with(page))
+        ![
+            crate::cluster_config::PAGE,
+            crate::cluster_apply::PAGE,
+            crate::reboot::PAGE,
+        ]
+        .iter()
+        .any(|page| line.place.starts_with(page))
     });
     lines.sort_by_key(|line| {
         let rank = ORDER.iter().position(|page| line.place.starts_with(page));

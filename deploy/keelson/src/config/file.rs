@@ -181,6 +181,10 @@ impl Includes for Origins {
 
     fn yaml(&mut self, key: &str, path: &str) -> Result<Value, String> {
         let text = self.text(key, path)?;
+        // Such as the output of a failed template, which would remove every mirror and credential.
+        if text.trim().is_empty() {
+            return Err(format!("{path} is empty; if that is intended, write {{}} in it"));
+        }
         self.parse(key, &self.resolve(key, path), &text)
             .map_err(|error| error.to_string())
     }

@@ -175,6 +175,7 @@ fn k3s_registries_file_becomes_hosts_files() {
         }
         ConfigFile::read(&directory.path().join("c.yaml")).unwrap().check(None)
     };
+    assert!(load("\n").unwrap_err().to_string().contains("r.yaml is empty"));
     let loaded = load(registries).unwrap();
     let files = NodeFiles::new(&loaded, &node(), &HostEnvironment::default());
     let expected = r#"[host."https://m:5000/v2"]

@@ -125,6 +125,7 @@ fn flag_references_are_current() {
         assert!(help.options.len() > 10, "{daemon}: {help:?}");
         let mut page = format!(
             "# {daemon} flags\n\nThis page lists the flags of {daemon}. Set them in \
+             [`extraArgs`](../install/cluster-configuration.md#other-flags-of-the-daemons), or for one node in \
              [`/etc/kubernetes/{daemon}.env`](configuration.md#files).\n\n"
         );
         if daemon == "kubelet" {

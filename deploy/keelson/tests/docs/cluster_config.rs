@@ -31,7 +31,10 @@ fn code(value: &Value) -> String {
 
 #[test]
 fn cluster_configuration_reference_is_current() {
-    let printed = std::process::Command::new(env!("CARGO_BIN_EXE_keelson")).args(["config", "schema"]).output().expect("run keelson");
+    let printed = std::process::Command::new(env!("CARGO_BIN_EXE_keelson"))
+        .args(["config", "schema"])
+        .output()
+        .expect("run keelson");
     let schema = serde_json::from_slice(&printed.stdout).expect("JSON");
     let mut page = "# Cluster configuration keys\n\n\
         This page lists the keys of the [cluster configuration](../install/cluster-configuration.md). \

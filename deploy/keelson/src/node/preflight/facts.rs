@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use super::listeners::{self, ListeningSocket};
 use crate::config::POD_CIDR;
+use crate::config::render::Document;
 use crate::node::install::UNITS;
 use crate::system::host;
 
@@ -177,7 +178,12 @@ pub fn firewalls() -> Vec<String> {
     let Ok(proxy) = host::sibling_binary("kube-proxy") else {
         return Vec::new();
     };
-    let networks = format!("--cluster-cidr={POD_CIDR}");
+    let file = Document::Proxy.path();
+    let networks = if Path::new(file).exists() {
+        format!("--config={file}")
+    } else {
+        format!("--cluster-cidr={POD_CIDR}")
+    };
     match host::run(&proxy.to_string_lossy(), &["--check-firewalls", &networks]) {
         Ok(found) => found.lines().map(str::to_owned).collect(),
         Err(error) => vec![format!("cannot check this host's other firewalls: {error:#}")],
