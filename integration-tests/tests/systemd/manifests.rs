@@ -166,6 +166,11 @@ fn set_waited_seconds(machine: &Machine, seconds: u32) {
     run(machine, &script);
 }
 
+/// The objects after the cut are kept for another node, which must not make the file look whole.
+const SHARE_AND_TRUNCATE: &str = r#"echo '{"apiVersion": "v1", "kind": "Node", "metadata": {"name": "two"}}' | kubectl create --validate=false -f -
+    kubectl annotate --overwrite configmap b c keelson.dev/manifest-nodes=one,two
+    cp files/abc.yaml .; sed -i 5q files/abc.yaml"#;
+
 #[test]
 fn accidents_in_the_folder_change_no_object() {
     let (_programs, one) = cluster_with_config_maps("accidents");
@@ -183,6 +188,11 @@ fn accidents_in_the_folder_change_no_object() {
             "sed 's/key: d/key: old/' files/d.yaml >files/d.old.yaml",
             "rm files/d.old.yaml",
             "d.old.yaml: ConfigMap default/d: already defined in d.yaml",
+        ),
+        (
+            SHARE_AND_TRUNCATE,
+            "mv abc.yaml files",
+            "still in the folder of two; confirm",
         ),
     ] {
         // The unmount would fail while the service reads the folder.

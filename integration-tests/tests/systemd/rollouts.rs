@@ -21,10 +21,10 @@ fn harmful_changes_stop_at_the_first_node_and_others_can_be_undone() {
 
     eprintln!("--- a threshold that would evict every pod");
     let before = invocations(two);
-    write("kubelet: {evictionHard: {memory.available: 9Ti}}");
+    write("kubelet: {evictionHard: {memory.available: '99.9%'}}");
     assert_fails(one, APPLY, "one now has MemoryPressure");
     assert_eq!(invocations(two), before);
-    run(one, "! grep 9Ti /etc/kubernetes/kubelet.yaml");
+    run(one, "! grep 99.9% /etc/kubernetes/kubelet.yaml");
 
     eprintln!("--- a running rollout keeps others out");
     write(EXTRAS);
@@ -46,7 +46,7 @@ fn harmful_changes_stop_at_the_first_node_and_others_can_be_undone() {
     eprintln!("--- history, rollback and overrides");
     let history = run(one, "keelson config history");
     assert!(
-        history.contains("by jane@") && history.contains("+ extraArgs.keelson-gateway.v") && !history.contains("9Ti")
+        history.contains("by jane@") && history.contains("+ extraArgs.keelson-gateway.v") && !history.contains("99.9%")
     );
     run(one, "keelson config rollback --ignore-workloads");
     assert!(!run(two, gateway_flags).contains("--v=1"));

@@ -342,7 +342,7 @@ fn remove(register: &mut NodeList, name: &str, forced: bool, timeout: Duration) 
     let record = block_on(async { record::read(&register.api()?).await })?;
     if matches!(record, Ok(Some(record)) if record.machine == name) {
         output::line(format_args!(
-            "{name} was taking the cluster's daily backups; run `keelson backup enable` here to continue them"
+            "{name} was taking the cluster's daily backups; run `keelson backup enable` here, with the same options for S3 and encryption, to continue them"
         ));
     }
     Ok(())

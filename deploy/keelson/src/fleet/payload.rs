@@ -13,9 +13,8 @@ use crate::release::component::{COMPONENTS, UpgradeComponent};
 use crate::release::contents::ReleaseFiles;
 use crate::release::package::{PackageFileName, PackageFormat};
 use crate::release::platform::{self, Platform};
-use crate::release::signature::{CHECKSUMS, SIGNATURE};
+use crate::release::signature::{CHECKSUMS, SIGNATURE, sha256};
 use crate::release::source::{self, KEY_FILE, Verification};
-use crate::system::host;
 
 pub struct Payload {
     platform: Platform,
@@ -76,8 +75,7 @@ impl Payload {
                     .trim_matches(['_', '-', '.']);
                 versions.insert(package.name.to_owned(), version.to_owned());
             } else {
-                let printed = host::run("sha256sum", &["--", &file.to_string_lossy()])?;
-                versions.insert(name, printed.chars().take(64).collect());
+                versions.insert(name, sha256(file)?);
             }
         }
         Ok(versions)

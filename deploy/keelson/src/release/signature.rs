@@ -1,13 +1,12 @@
 //! A release's checksums and their OpenPGP signature.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use sha2::{Digest, Sha256};
 
 use crate::system::host;
 
@@ -68,6 +67,11 @@ fn is_plain_name(name: &str) -> bool {
         && name.chars().all(|c| c.is_ascii_alphanumeric() || "._+~-".contains(c))
 }
 
+pub fn sha256(file: &Path) -> Result<String> {
+    let printed = host::run("sha256sum", &["--zero", "--", &file.to_string_lossy()])?;
+    Ok(printed.chars().take(64).collect())
+}
+
 /// The output of `sha256sum`, by file name.
 pub struct Checksums(BTreeMap<String, String>);
 
@@ -90,10 +94,8 @@ impl Checksums {
             .0
             .get(name)
             .with_context(|| format!("{name} is not listed in {CHECKSUMS}"))?;
-        let mut digest = Sha256::new();
-        std::io::copy(&mut File::open(file)?, &mut digest)?;
         ensure!(
-            format!("{:x}", digest.finalize()) == *expected,
+            sha256(file)? == *expected,
             "{name} does not match its checksum in {CHECKSUMS}: it is damaged or was modified"
         );
         Ok(())

@@ -64,7 +64,7 @@ impl BackupRecord {
                 (format!("last taken {last} on {machine}, in {directory}"), false)
             }
             _ => {
-                let remedy = "check `systemctl status keelson-backup` on that node, or run `keelson backup enable` on another control plane node";
+                let remedy = "check `systemctl status keelson-backup` on that node, or run `keelson backup enable` with the same options on another control plane node";
                 (
                     format!("daily backups on {machine} have stopped (last backup: {last}); {remedy}"),
                     true,
@@ -94,17 +94,8 @@ pub async fn write(api: &ApiClient, record: &BackupRecord) -> Result<()> {
         "problem": record.problem.as_deref().unwrap_or_default(),
         "problemAfter": taken,
     });
-    let patched = api
-        .patch(&format!("{CONFIG_MAPS_PATH}/{CONFIG_MAP_NAME}"), &json!({"data": data}))
-        .await;
-    match patched {
-        Err(error) if api::is_not_found(&error) => {
-            let map =
-                json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": CONFIG_MAP_NAME}, "data": data});
-            api.create(CONFIG_MAPS_PATH, &map).await.map(drop)
-        }
-        patched => patched.map(drop),
-    }
+    api.upsert(CONFIG_MAPS_PATH, CONFIG_MAP_NAME, json!({"data": data}))
+        .await
 }
 
 /// Deletes the record, unless it belongs to another node.

@@ -198,11 +198,14 @@ pub(super) fn resume(taken: Timestamp) -> Result<String> {
     ))
 }
 
+/// Whether this process is the daily service. A flag would be missing from the units that older releases installed.
+pub(super) fn is_service() -> bool {
+    fs::read_to_string("/proc/self/cgroup").is_ok_and(|cgroups| cgroups.contains(SERVICE))
+}
+
 /// Records a run of the service in the cluster. A manual backup does not count, or it would hide that they fail.
 pub(super) fn record_run(outcome: &Result<String>) {
-    // A flag would be missing from the units that older releases installed.
-    let is_service = fs::read_to_string("/proc/self/cgroup").is_ok_and(|cgroups| cgroups.contains(SERVICE));
-    if !is_service || !is_enabled() {
+    if !is_service() || !is_enabled() {
         return;
     }
     let recorded = match outcome {

@@ -1,5 +1,7 @@
 //! The S3 calls that backups need, with retries.
 
+use std::fs::File;
+use std::io::Read;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -9,26 +11,29 @@ use bytes::Bytes;
 use daemon::http_client::{PooledHttpClient, ResponseLimits, system_roots, tls_config_with_roots, tls_error};
 use http_body_util::Full;
 use hyper::{Request, Response};
-use jiff::Timestamp;
 use md5::{Digest, Md5};
 use roxmltree::{Document, Node};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, RootCertStore};
+use rusty_s3::{Bucket, Credentials, S3Action};
 
 use super::settings::S3Settings;
-use super::signature::sign;
-use crate::cluster::api::percent_encode;
+use crate::commands::backup::schedule;
 
-const RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(4)];
+/// Only the daily service takes the last three, because an operator would rather see the error.
+const RETRY_DELAY_SECONDS: [u64; 5] = [1, 4, 15, 60, 180];
+/// S3 allows 10,000 parts.
+const PART_BYTES: u64 = 8 << 20;
+const SIGNATURE_LIFETIME: Duration = Duration::from_secs(900);
 /// A request gets this long, plus the time that its data takes at the slowest tolerated rate.
 const BASE_TIMEOUT: Duration = Duration::from_secs(30);
 const MIN_BYTES_PER_SECOND: u64 = 100_000;
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
 pub(super) struct S3Client {
-    settings: S3Settings,
-    bucket_url: String,
+    bucket: Bucket,
+    credentials: Credentials,
     tls: ClientConfig,
 }
 
@@ -45,22 +50,22 @@ impl S3Client {
             }
         };
         Ok(Self {
-            bucket_url: settings.bucket_url(bucket)?,
+            bucket: settings.bucket(bucket)?,
             tls: tls_config_with_roots(roots)?,
-            settings,
+            credentials: Credentials::new(settings.access_key_id, settings.secret_access_key),
         })
     }
 
     /// The objects directly under `prefix`, without it, and their sizes.
     pub(super) async fn list(&self, prefix: &str) -> Result<Vec<(String, u64)>> {
-        let (mut objects, mut continuation) = (Vec::new(), String::new());
+        let mut objects = Vec::new();
+        let mut action = self.bucket.list_objects_v2(Some(&self.credentials));
+        action.with_prefix(prefix);
+        action.with_delimiter("/");
+        // Our keys need no encoding.
+        action.query_mut().remove("encoding-type");
         loop {
-            let url = format!(
-                "{}?{continuation}delimiter=%2F&list-type=2&prefix={}",
-                self.bucket_url,
-                percent_encode(prefix)
-            );
-            let body = self.send(Request::get(url).body(Bytes::new())?, 0).await?;
+            let body = self.send(action.clone(), Bytes::new()).await?.into_body();
             let page = parse_xml(&body).filter(|page| page.root_element().has_tag_name("ListBucketResult"));
             let page = page.context("the response is not an S3 listing; check the endpoint and its port")?;
             objects.extend(page.root_element().children().filter_map(|entry| {
@@ -70,24 +75,71 @@ impl S3Client {
             let Some(token) = child_text(page.root_element(), "NextContinuationToken") else {
                 return Ok(objects);
             };
-            let next = format!("continuation-token={}&", percent_encode(token));
-            ensure!(next != continuation, "the server returned the same page twice");
-            continuation = next;
+            ensure!(
+                action.query_mut().get("continuation-token") != Some(token),
+                "the server returned the same page twice"
+            );
+            action.with_continuation_token(token.to_owned());
         }
     }
 
-    pub(super) async fn put(&self, key: &str, content: Bytes) -> Result<()> {
-        let size = content.len() as u64;
-        // Buckets with Object Lock require it.
-        let checksum = BASE64_STANDARD.encode(Md5::digest(&content));
-        let request = Request::put(format!("{}{key}", self.bucket_url)).header("content-md5", checksum);
-        self.send(request.body(content)?, size).await.map(drop)
+    /// The object appears whole or not at all.
+    pub(super) async fn put(&self, key: &str, mut file: File) -> Result<()> {
+        let credentials = Some(&self.credentials);
+        if file.metadata()?.len() <= PART_BYTES {
+            return self
+                .send(self.bucket.put_object(credentials, key), read_part(&mut file)?)
+                .await
+                .map(drop);
+        }
+        let response = self
+            .send(self.bucket.create_multipart_upload(credentials, key), Bytes::new())
+            .await?;
+        let upload = xml_field(&response, "UploadId").context("the server started no multipart upload")?;
+        let outcome = self.put_parts(key, &upload, file).await;
+        if outcome.is_err() {
+            // If this fails too, only a lifecycle rule frees the parts.
+            let _ = self
+                .send(
+                    self.bucket.abort_multipart_upload(credentials, key, &upload),
+                    Bytes::new(),
+                )
+                .await;
+        }
+        outcome
+    }
+
+    async fn put_parts(&self, key: &str, upload: &str, mut file: File) -> Result<()> {
+        let credentials = Some(&self.credentials);
+        let mut etags = Vec::new();
+        for number in 1..=u16::try_from(file.metadata()?.len().div_ceil(PART_BYTES))? {
+            let response = self
+                .send(
+                    self.bucket.upload_part(credentials, key, number, upload),
+                    read_part(&mut file)?,
+                )
+                .await?;
+            etags.push(
+                response
+                    .headers()
+                    .get("etag")
+                    .context("a part has no ETag")?
+                    .to_str()?
+                    .to_owned(),
+            );
+        }
+        let complete =
+            self.bucket
+                .complete_multipart_upload(credentials, key, upload, etags.iter().map(String::as_str));
+        self.send(complete.clone(), complete.body().into()).await.map(drop)
     }
 
     pub(super) async fn get(&self, key: &str, Range { start, end }: Range<u64>) -> Result<Bytes> {
-        let request =
-            Request::get(format!("{}{key}", self.bucket_url)).header("range", format!("bytes={start}-{}", end - 1));
-        let content = self.send(request.body(Bytes::new())?, end - start).await?;
+        let mut action = self.bucket.get_object(Some(&self.credentials), key);
+        action
+            .headers_mut()
+            .insert("range", format!("bytes={start}-{}", end - 1));
+        let content = self.send(action, Bytes::new()).await?.into_body();
         ensure!(
             content.len() as u64 == end - start,
             "the server did not return the requested range"
@@ -95,40 +147,82 @@ impl S3Client {
         Ok(content)
     }
 
-    pub(super) async fn delete(&self, key: &str) -> Result<()> {
-        let request = Request::delete(format!("{}{key}", self.bucket_url));
-        self.send(request.body(Bytes::new())?, 0).await.map(drop)
+    /// Returns whether a versioned bucket has only hidden the object.
+    pub(super) async fn delete(&self, key: &str) -> Result<bool> {
+        let response = self
+            .send(self.bucket.delete_object(Some(&self.credentials), key), Bytes::new())
+            .await?;
+        Ok(response
+            .headers()
+            .get("x-amz-delete-marker")
+            .is_some_and(|value| value == "true"))
     }
 
     /// Follows no redirects, so that a backup goes only to the configured endpoint.
-    async fn send(&self, request: Request<Bytes>, transfer_bytes: u64) -> Result<Bytes> {
+    async fn send<'a, A: S3Action<'a>>(&self, mut action: A, body: Bytes) -> Result<Response<Bytes>> {
+        if !body.is_empty() {
+            // Buckets with Object Lock require it, and it ties the body to the signature.
+            action
+                .headers_mut()
+                .insert("content-md5", BASE64_STANDARD.encode(Md5::digest(&body)));
+        }
+        let has_data = !body.is_empty() || action.headers_mut().get("range").is_some();
         let limits = ResponseLimits {
-            time: BASE_TIMEOUT + Duration::from_secs(transfer_bytes / MIN_BYTES_PER_SECOND),
+            time: BASE_TIMEOUT + Duration::from_secs(u64::from(has_data) * PART_BYTES / MIN_BYTES_PER_SECOND),
             size: MAX_RESPONSE_BYTES,
         };
         let http = PooledHttpClient::new(self.tls.clone(), limits);
-        let mut delays = RETRY_DELAYS.into_iter();
+        let retries = if schedule::is_service() {
+            RETRY_DELAY_SECONDS.len()
+        } else {
+            2
+        };
+        let mut delays = RETRY_DELAY_SECONDS.into_iter().take(retries).map(Duration::from_secs);
         loop {
-            let mut attempt = request.clone();
-            sign(&mut attempt, &self.settings, Timestamp::now())?;
-            let error = match http.send(attempt.map(Full::new)).await {
-                Ok(response) => match response.status().as_u16() {
-                    200..300 => return Ok(response.into_body()),
-                    408 | 429 | 500.. => response_error(&response),
-                    _ => return Err(response_error(&response)),
-                },
+            let mut request = Request::builder()
+                .method(A::METHOD.to_str())
+                .uri(action.sign(SIGNATURE_LIFETIME).as_str());
+            for (name, value) in action.headers_mut().iter() {
+                request = request.header(name, value);
+            }
+            if A::METHOD.to_str() == "POST" {
+                request = request.header("content-length", body.len());
+            }
+            let error = match http.send(request.body(Full::new(body.clone()))?).await {
+                Ok(response) if is_transient_failure(&response) => response_error(&response),
+                Ok(response) if response.status().is_success() => return Ok(response),
+                Ok(response) => return Err(response_error(&response)),
                 Err(error) if tls_error(&error).is_some() => {
                     return Err(error.context("TLS failed; check the endpoint, and set caFile for a private CA"));
                 }
-                Err(error) => error.context(format!("request to {} failed", self.bucket_url)),
+                Err(error) => error.context(format!("request to {} failed", self.bucket.base_url())),
             };
             tokio::time::sleep(delays.next().ok_or(error)?).await;
         }
     }
 }
 
+fn read_part(file: &mut File) -> Result<Bytes> {
+    let mut part = Vec::new();
+    file.take(PART_BYTES).read_to_end(&mut part)?;
+    Ok(part.into())
+}
+
+fn is_transient_failure(response: &Response<Bytes>) -> bool {
+    match response.status().as_u16() {
+        // The completion of a multipart upload sends its status before it knows the result.
+        200 => xml_field(response, "Code").is_some(),
+        400 => xml_field(response, "Code").is_some_and(|code| code == "RequestTimeout"),
+        status => matches!(status, 408 | 429 | 500..),
+    }
+}
+
+fn xml_field(response: &Response<Bytes>, name: &str) -> Option<String> {
+    child_text(parse_xml(response.body())?.root_element(), name).map(String::from)
+}
+
 fn parse_xml(body: &[u8]) -> Option<Document<'_>> {
-    Document::parse(std::str::from_utf8(body).ok()?).ok()
+    Document::parse(std::str::from_utf8(body).ok()?.trim_start()).ok()
 }
 
 fn child_text<'a>(parent: Node<'a, '_>, name: &str) -> Option<&'a str> {
@@ -136,17 +230,18 @@ fn child_text<'a>(parent: Node<'a, '_>, name: &str) -> Option<&'a str> {
 }
 
 fn response_error(response: &Response<Bytes>) -> anyhow::Error {
-    let document = parse_xml(response.body());
-    let field = |name| child_text(document.as_ref()?.root_element(), name);
+    let field = |name| xml_field(response, name);
     let Some(code) = field("Code") else {
         return anyhow!("HTTP {}; check the endpoint", response.status());
     };
-    let remedy = match code {
+    let remedy = match code.as_str() {
         "InvalidAccessKeyId" => "; check accessKeyId",
         "SignatureDoesNotMatch" => "; check secretAccessKey",
-        "AccessDenied" => "; the key needs s3:ListBucket, s3:GetObject, s3:PutObject and s3:DeleteObject",
+        "AccessDenied" => {
+            "; the key needs s3:ListBucket, s3:GetObject, s3:PutObject and s3:DeleteObject, and this host's clock must be right"
+        }
         "NoSuchBucket" => "; create the bucket first",
-        "AuthorizationHeaderMalformed" | "PermanentRedirect" => "; check region and endpoint",
+        "AuthorizationQueryParametersError" | "PermanentRedirect" => "; check region and endpoint",
         "RequestTimeTooSkewed" => "; check this host's clock",
         _ => "",
     };
@@ -154,4 +249,28 @@ fn response_error(response: &Response<Bytes>) -> anyhow::Error {
         "{code}: {}{remedy}",
         field("Message").unwrap_or_default().trim_end_matches('.')
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failures_are_retried_by_status_and_code() {
+        for (status, body, expected) in [
+            (200, "<Result><ETag>a</ETag></Result>", false),
+            (
+                200,
+                " <?xml version='1.0'?><Error><Code>InternalError</Code></Error>",
+                true,
+            ),
+            (400, "<Error><Code>RequestTimeout</Code></Error>", true),
+            (400, "<Error><Code>BadDigest</Code></Error>", false),
+            (403, "", false),
+            (503, "", true),
+        ] {
+            let response = Response::builder().status(status).body(body.into()).unwrap();
+            assert_eq!(is_transient_failure(&response), expected, "{status} {body}");
+        }
+    }
 }

@@ -1,16 +1,12 @@
 //! Backups in S3-compatible storage.
-//!
-//! A backup is uploaded with a single PUT, which is atomic. Unlike a multipart upload, an interrupted one leaves nothing
-//! to clean up.
 
 mod client;
 mod settings;
-mod signature;
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use tempfile::NamedTempFile;
 
 use super::retention;
@@ -19,8 +15,6 @@ use client::S3Client;
 use settings::S3Settings;
 pub(super) use settings::S3Url;
 
-/// S3's limit for a single PUT.
-const MAX_UPLOAD_BYTES: u64 = 5_000_000_000;
 const DOWNLOAD_CHUNK_BYTES: u64 = 8 << 20;
 /// `/tmp` is often in memory.
 const DOWNLOAD_DIR: &str = "/var/tmp";
@@ -66,17 +60,26 @@ impl S3Folder {
     /// Uploads `file`, and only then deletes older backups so that `keep` remain.
     pub(super) fn upload(&self, file: &Path, name: &str, keep: Option<u16>) -> Result<()> {
         let Self { url, client } = self;
-        ensure!(
-            file.metadata()?.len() <= MAX_UPLOAD_BYTES,
-            "backups above 5 GB cannot be uploaded"
-        );
         // First, because a server that rejects a large upload may close the connection without saying why.
         let others = self.list()?.into_iter().map(|(other, _)| other);
-        block_on(client.put(&url.key(name), std::fs::read(file)?.into()))?
+        block_on(client.put(&url.key(name), std::fs::File::open(file)?))?
             .with_context(|| format!("cannot upload {url}{name}"))?;
         output::line(format_args!("{url}{name}: uploaded"));
+        let mut is_versioned = false;
         for old in retention::expired_backups(others, name, keep.map_or(usize::MAX, usize::from)) {
-            block_on(client.delete(&url.key(&old)))?.with_context(|| format!("cannot delete {url}{old}"))?;
+            match block_on(client.delete(&url.key(&old)))? {
+                Ok(has_marker) => is_versioned |= has_marker,
+                // A key that cannot delete protects the backups from a compromised node.
+                Err(error) => {
+                    output::line(format_args!("warning: cannot delete {url}{old}: {error:#}"));
+                    break;
+                }
+            }
+        }
+        if is_versioned {
+            output::line(
+                "warning: the bucket keeps deleted backups as old versions; expire them with a lifecycle rule",
+            );
         }
         Ok(())
     }

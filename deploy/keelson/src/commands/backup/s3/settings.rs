@@ -6,6 +6,7 @@ use std::str::FromStr;
 
 use anyhow::{Context, Result, anyhow};
 use hyper::Uri;
+use rusty_s3::{Bucket, UrlStyle};
 use serde::Deserialize;
 
 /// `s3://BUCKET/PREFIX`.
@@ -82,20 +83,21 @@ impl S3Settings {
         Ok(settings)
     }
 
-    /// The bucket's URL, with a final slash.
-    pub(super) fn bucket_url(&self, bucket: &str) -> Result<String> {
+    pub(super) fn bucket(&self, name: &str) -> Result<Bucket> {
         let is_valid = |(scheme, host): &(&str, &str)| {
             matches!(*scheme, "http" | "https")
                 && !host.contains(['/', '@', '?', '#'])
                 && self.endpoint.parse::<Uri>().is_ok()
         };
         let parts = self.endpoint.trim_end_matches('/').split_once("://").filter(is_valid);
-        let (scheme, host) =
-            parts.context("the S3 endpoint must be a URL without a path, such as https://s3.example.com:9000")?;
-        Ok(match self.virtual_hosted_style {
-            true => format!("{scheme}://{bucket}.{host}/"),
-            false => format!("{scheme}://{host}/{bucket}/"),
-        })
+        parts.context("the S3 endpoint must be a URL without a path, such as https://s3.example.com:9000")?;
+        let style = if self.virtual_hosted_style {
+            UrlStyle::VirtualHost
+        } else {
+            UrlStyle::Path
+        };
+        Bucket::new(self.endpoint.parse()?, style, name.to_owned(), self.region.clone())
+            .context("invalid S3 endpoint or bucket")
     }
 }
 
@@ -141,7 +143,8 @@ mod tests {
                 &file,
                 format!("\u{feff}accessKeyId: a\r\nsecretAccessKey: hush\r\n{lines}"),
             )?;
-            let found = S3Settings::read(file.path()).and_then(|settings| settings.bucket_url("b"));
+            let found =
+                S3Settings::read(file.path()).and_then(|settings| Ok(settings.bucket("b")?.base_url().to_string()));
             let found = found.unwrap_or_else(|error| format!("{error:#}"));
             assert!(found.contains(expected) && !found.contains("hush"), "{found}");
         }
