@@ -32,6 +32,8 @@ fn kubelet_applies_tls_settings_on_both_families_and_reports_tunables() {
     };
 
     restart("--tls-cipher-suites=TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384,misspelled");
+    assert_eq!(accepts("-tls1_2"), [false; 2]);
+    restart("--tls-cipher-suites=TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384");
     assert_eq!(accepts("-tls1_2 -cipher AES256"), [true; 2]);
     assert_eq!(accepts("-tls1_2 -cipher AES128"), [false; 2]);
 

@@ -10,9 +10,12 @@ use crate::traffic;
 
 pub const PAGE: &str = "docs/operate/maintenance.md";
 
+/// The hosts' disks are directories on the real one, which may be nearly full.
+const SETTINGS: &str = "loadBalancer: {pools: [10.0.0.200]}
+kubelet: {evictionHard: {nodefs.available: 1Gi}, imageGCHighThresholdPercent: 100}";
 const DEPLOY: &str = r#"sed 's/NodePort/LoadBalancer/; s/^\( *\)imagePullPolicy.*/&\n\1lifecycle: {preStop: {exec: {command: [sleep, "8"]}}}/; s/periodSeconds: 1/timeoutSeconds: 9/' /keelson/web.yaml | kubectl create --validate=false -f -
 echo '{"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": {"name": "web"}, "spec": {"minAvailable": 1, "selector": {"matchLabels": {"app": "web"}}}}' | kubectl create --validate=false -f -
-kubectl rollout status deployment/web --timeout=180s
+kubectl rollout status deployment/web --timeout=180s || ! kubectl describe pods || exit
 kubectl run alone --image=keelson.dev/web:1 --overrides='{"spec": {"nodeName": "worker-1"}}'
 kubectl cordon cp-3"#;
 /// One attempt per request.
@@ -41,7 +44,7 @@ fn five_hosts_reboot_without_a_failed_request() {
     let builds = MarkedBuilds::with_binaries(&["old"]);
     traffic::copy_sample(builds.directory.path());
     let (workstation, mut hosts) = boot_with(Machine::with_disk, "reboot", &builds, 5);
-    let file = examples(cluster_apply::PAGE).0.remove(0) + "loadBalancer: {pools: [10.0.0.200]}";
+    let file = examples(cluster_apply::PAGE).0.remove(0) + SETTINGS;
     workstation.write("cluster.yaml", file.as_bytes());
     run(
         &workstation,

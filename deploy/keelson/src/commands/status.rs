@@ -9,7 +9,9 @@ use time::OffsetDateTime;
 
 use super::backup::record;
 use super::member::{self, MembershipClient};
+use crate::cluster::config_store::StoredConfig;
 use crate::cluster::nodes::{self, ClusterNode};
+use crate::cluster::reboot_mark::RebootMark;
 use crate::node::bundle::NodeDescription;
 use crate::node::gateway::{self, GATEWAY};
 use crate::node::host_state::HostState;
@@ -180,6 +182,8 @@ async fn report_cluster(register: &mut NodeList) -> usize {
                 + report_store_usage(register).await
                 + report_backups(register).await;
             report_dra_authorization(register).await;
+            // An unreachable API is reported above.
+            let _ = report_unfinished_work(register).await;
             problems
         }
         Err(error) => {
@@ -212,6 +216,31 @@ async fn report_separate_clusters(nodes: &NodeList, members: &[member::MemberSta
         }
     }
     problems
+}
+
+/// These are warnings, because the command may still be running.
+async fn report_unfinished_work(nodes: &NodeList) -> Result<()> {
+    let api = nodes.api()?;
+    let warn = |text: String| {
+        output::line(format_args!("\nunfinished: {text}"));
+        report::push("warnings", text);
+    };
+    let objects = api.list("/api/v1/nodes", "").await?;
+    let marked = objects.iter().filter(|node| RebootMark::of(node).is_some());
+    let names = Vec::from_iter(marked.filter_map(|node| node["metadata"]["name"].as_str()));
+    if !names.is_empty() {
+        warn(format!(
+            "the reboot of {}; unless it is running, resume it with `keelson node reboot --all`",
+            names.join(", ")
+        ));
+    }
+    if StoredConfig::read(&api)
+        .await?
+        .is_some_and(|stored| stored.next.is_some())
+    {
+        warn("a configuration change; unless it is running, apply it again or run `keelson config rollback`".into());
+    }
+    Ok(())
 }
 
 /// Reminds the administrator of an upgraded cluster of a check that new clusters enforce.

@@ -59,6 +59,9 @@ fn refusal(daemon: &str, flag: &str) -> Option<String> {
     if IDENTITY_FLAGS.contains(&flag) || unit_flags(daemon).any(|(name, _)| name == flag) {
         return Some("keelson sets this flag itself; remove it".into());
     }
+    if flag == "--raft-recover" {
+        return Some("on all nodes, this flag would split the cluster; remove it".into());
+    }
     let oidc = OIDC_FLAGS
         .iter()
         .filter(|(_, name)| name.starts_with("--oidc"))
