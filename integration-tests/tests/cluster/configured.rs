@@ -109,7 +109,7 @@ fn add_user(cluster: &Cluster) {
     shell(cluster, "keelson user add jane --role edit -n shop").expect("the failed attempts left nothing");
     assert_fails(
         cluster,
-        "keelson user add jane --role view --cluster-wide --output other",
+        "keelson user add jane --role view --cluster-wide --write-kubeconfig other",
         "user jane exists",
     );
     wait_for(cluster, "keelson user list", "edit in shop");
@@ -134,6 +134,11 @@ fn use_kubeconfigs(cluster: &Cluster) {
         cluster,
         "keelson why pod stuck --kubeconfig jane.kubeconfig",
         "not scheduled: 0/2 nodes",
+    );
+    wait_for(
+        cluster,
+        "keelson why cluster --kubeconfig jane.kubeconfig",
+        "only the namespace shop",
     );
     let merged = "KUBECONFIG=absent:$KUBECONFIG:jane.kubeconfig keelson why pod web";
     wait_for(
@@ -179,7 +184,11 @@ fn revoke_user(cluster: &Cluster) {
     let as_group_member = "! kubectl --kubeconfig jane.kubeconfig get --raw /apis";
     shell(cluster, "keelson user revoke jane").unwrap();
     wait_for(cluster, as_group_member, "Unauthorized");
-    shell(cluster, "keelson user add jane --role view -n default --output second").unwrap();
+    shell(
+        cluster,
+        "keelson user add jane --role view -n default --write-kubeconfig second",
+    )
+    .unwrap();
     wait_for(cluster, "kubectl --kubeconfig second get services", "kubernetes");
     assert_fails(cluster, "kubectl --kubeconfig second get pods -n shop", "Forbidden");
     assert!(shell(cluster, as_group_member).unwrap().contains("Unauthorized"));

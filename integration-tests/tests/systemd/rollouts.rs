@@ -2,12 +2,17 @@
 
 use crate::cluster_apply::{boot, two_hosts_file};
 use crate::cluster_config::{assert_fails, invocations, run, wait_for};
+use crate::machine::Machine;
 use crate::packages::{MarkedBuilds, check_daemons};
 use crate::traffic;
 
 const APPLY: &str = "keelson config apply -f cluster.yaml";
 const EXTRAS: &str = "extraArgs: {keelson-gateway: {v: '1'}}
 scheduler: {apiVersion: kubescheduler.config.k8s.io/v1, kind: KubeSchedulerConfiguration}";
+
+fn interrupt_while_watching(host: &Machine, command: &str) {
+    run(host, &format!("grep -q watching <(exec {command}); kill $!"));
+}
 
 #[test]
 fn harmful_changes_stop_at_the_first_node_and_others_can_be_undone() {
@@ -22,9 +27,16 @@ fn harmful_changes_stop_at_the_first_node_and_others_can_be_undone() {
     eprintln!("--- a threshold that would evict every pod");
     let before = invocations(two);
     write("kubelet: {evictionHard: {memory.available: '99.9%'}}");
+    interrupt_while_watching(one, APPLY);
+    wait_for(one, "kubectl describe node one", "KubeletHasInsufficientMemory");
+    assert!(run(one, "keelson status || true").contains("unfinished: a configuration change"));
     assert_fails(one, APPLY, "one now has MemoryPressure");
     assert_eq!(invocations(two), before);
     run(one, "! grep 99.9% /etc/kubernetes/kubelet.yaml");
+
+    eprintln!("--- a flag that cuts the node off from the only API server");
+    write("extraArgs: {kube-apiserver: {bind-address: 127.0.0.1}}");
+    assert_fails(one, APPLY, "no longer serves this node");
 
     eprintln!("--- a running rollout keeps others out");
     write(EXTRAS);
@@ -77,11 +89,10 @@ fn harmful_changes_stop_at_the_first_node_and_others_can_be_undone() {
         two,
         r"d=/etc/systemd/system/kube-proxy.service.d; mkdir $d; printf '[Service]\nExecStartPre=+/bin/rm -f /srv/ready\n' >$d/harm.conf",
     );
-    assert_fails(
-        two,
-        "keelson upgrade /keelson/new-programs --component kube-proxy",
-        "default/probed on two is no longer Ready",
-    );
+    let upgrade = "keelson upgrade /keelson/new-programs --component kube-proxy";
+    interrupt_while_watching(two, upgrade);
+    wait_for(one, "kubectl get pod probed", "0/1");
+    assert_fails(two, upgrade, "default/probed on two is no longer Ready");
     check_daemons(two, &["kube-proxy"], "old", "/usr/local/bin");
 }
 

@@ -411,7 +411,7 @@ fn certificate_advice(error: &anyhow::Error) -> &'static str {
         Expired | ExpiredContext { .. } => "; its certificate has expired, run `keelson pki renew` on that node",
         NotValidYet | NotValidYetContext { .. } => "; its certificate is not valid yet, check the clocks of both hosts",
         UnknownIssuer => {
-            "; its certificate belongs to another cluster, or the CA was rotated while this node was offline; run `keelson join` again"
+            "; its certificate belongs to another cluster, or the CA was rotated meanwhile; get a current kubeconfig, or on a node run `keelson join` again"
         }
         NotValidForName | NotValidForNameContext { .. } => {
             "; its certificate was issued for another address, run `keelson init` or `keelson join` again on that node with this address"

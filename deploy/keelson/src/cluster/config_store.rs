@@ -15,6 +15,7 @@ use sha2::{Digest, Sha256};
 
 use super::api::{ApiClient, status_code};
 use super::config_history::HistoryEntry;
+use super::workloads::Baseline;
 use crate::config::ClusterConfig;
 use crate::config::schema::strings;
 
@@ -59,6 +60,8 @@ pub struct StoredConfig {
     pub next: Option<Revision>,
     /// The nodes that may have `next`, in order.
     pub released: Vec<String>,
+    /// The last of them before its change, for a resumed rollout.
+    pub baseline: Option<Baseline>,
     /// The latest configurations, oldest first.
     #[serde(default)]
     pub history: Vec<HistoryEntry>,

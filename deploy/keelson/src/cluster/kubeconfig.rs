@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail, ensure};
 use daemon::config::{ConfigError, load_value};
 use hyper::Uri;
-use kube::config::{Config, Kubeconfig};
+use kube::config::{Config, Kubeconfig, NamedContext};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::api::ApiClient;
@@ -48,41 +49,29 @@ fn default_paths() -> Vec<PathBuf> {
 
 /// The first entry of a name wins, and missing files are skipped unless all are missing.
 pub(super) fn load(paths: &[PathBuf], context: Option<&str>) -> Result<ApiClient> {
-    let mut merged = Kubeconfig {
-        current_context: context.map(String::from),
-        ..Kubeconfig::default()
-    };
     let has_file = paths.iter().any(|path| path.exists());
+    let mut files = Vec::new();
     for path in paths {
-        let document = match load_value(path) {
-            Err(ConfigError::Read { source, .. }) if has_file && source.kind() == ErrorKind::NotFound => continue,
-            document => document?,
-        };
-        merged = merged.merge(parse(document, path).with_context(|| path.display().to_string())?)?;
+        match load_value(path) {
+            Err(ConfigError::Read { source, .. }) if has_file && source.kind() == ErrorKind::NotFound => (),
+            document => files.push((path.as_path(), document?)),
+        }
     }
-    let files = Vec::from_iter(paths.iter().map(|path| path.to_string_lossy()));
-    select_context(merged).with_context(|| files.join(", "))
+    let names = Vec::from_iter(paths.iter().map(|path| path.to_string_lossy()));
+    select_context(&files, context).with_context(|| names.join(", "))
 }
 
-/// kube's own reader quotes the file, with its keys, in errors, and rejects wrapped Base64 and an empty context name.
-fn parse(mut document: Value, path: &Path) -> Result<Kubeconfig> {
-    let directory = path.parent().unwrap_or(path);
-    for (list, section) in [("clusters", "cluster"), ("users", "user")] {
-        let entries = document
-            .get_mut(list)
-            .and_then(Value::as_array_mut)
-            .into_iter()
-            .flatten();
-        entries
-            .filter_map(|entry| entry.get_mut(section))
-            .for_each(|section| normalize(section, directory));
+/// Parses only this entry. kube's own reader fails on unused entries and wrapped Base64, which kubectl accepts, and
+/// quotes the file with its keys in errors.
+fn find_entry<T: DeserializeOwned>(files: &[(&Path, Value)], kind: &str, name: &str) -> Result<T> {
+    for (path, document) in files {
+        let mut entries = document[format!("{kind}s")].as_array().into_iter().flatten();
+        if let Some(mut entry) = entries.find(|entry| entry["name"] == name).cloned() {
+            normalize(&mut entry[kind], path.parent().unwrap_or(path));
+            return serde_json::from_value(entry).with_context(|| format!("{kind} {name:?}"));
+        }
     }
-    let mut kubeconfig = serde_json::from_value::<Option<Kubeconfig>>(document)?.unwrap_or_default();
-    if let Some(kind) = kubeconfig.kind.as_ref().filter(|kind| *kind != "Config") {
-        bail!("kind: expected Config, found {kind:?}");
-    }
-    kubeconfig.current_context.take_if(|name| name.is_empty());
-    Ok(kubeconfig)
+    bail!("{kind} {name:?} not found; see `kubectl config get-{kind}s`")
 }
 
 fn normalize(section: &mut Value, directory: &Path) {
@@ -100,29 +89,25 @@ fn normalize(section: &mut Value, directory: &Path) {
     }
 }
 
-fn select_context(mut kubeconfig: Kubeconfig) -> Result<ApiClient> {
-    let name = kubeconfig
-        .current_context
-        .as_ref()
-        .context("current-context is not set; use --context")?;
-    let context = kubeconfig
-        .contexts
+fn select_context(files: &[(&Path, Value)], name: Option<&str>) -> Result<ApiClient> {
+    let current = files
         .iter()
-        .find(|entry| entry.name == *name)
-        .and_then(|entry| entry.context.as_ref());
-    let context = context.with_context(|| format!("context {name:?} not found; see `kubectl config get-contexts`"))?;
-    if let Some(user) = context.user.as_ref().filter(|user| !user.is_empty()) {
-        ensure!(
-            kubeconfig.auth_infos.iter().any(|entry| entry.name == *user),
-            "contexts: user {user:?} is not in users"
-        );
-    }
-    let cluster = kubeconfig
-        .clusters
-        .iter_mut()
-        .find(|entry| entry.name == context.cluster)
-        .and_then(|entry| entry.cluster.as_mut());
-    let cluster = cluster.with_context(|| format!("contexts: cluster {:?} is not in clusters", context.cluster))?;
+        .filter_map(|(_, document)| document["current-context"].as_str());
+    let name = name
+        .into_iter()
+        .chain(current)
+        .find(|name| !name.is_empty())
+        .context("current-context is not set; use --context")?;
+    let entry: NamedContext = find_entry(files, "context", name)?;
+    let context = entry.context.clone().unwrap_or_default();
+    let mut kubeconfig = Kubeconfig {
+        current_context: Some(name.to_owned()),
+        contexts: vec![entry],
+        clusters: vec![find_entry(files, "cluster", &context.cluster)?],
+        auth_infos: Vec::from_iter(context.user.map(|user| find_entry(files, "user", &user)).transpose()?),
+        ..Kubeconfig::default()
+    };
+    let cluster = kubeconfig.clusters[0].cluster.get_or_insert_default();
     ensure!(
         cluster.proxy_url.is_none(),
         "proxy-url: not supported; use a directly reachable server"
@@ -160,4 +145,26 @@ fn address(url: &str) -> Option<String> {
         .ok()
         .filter(|uri| uri.scheme_str() == Some("https"))?;
     Some(format!("{}:{}", uri.host()?, uri.port_u16().unwrap_or(443)))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_the_selected_entries_must_be_valid() {
+        let first = json!({"current-context": "", "contexts": [
+            {"name": "good", "context": {"cluster": "c", "namespace": "shop"}},
+            {"name": "bad", "context": {"namespace": "shop"}},
+        ]});
+        let cluster = json!({"server": "https://a.example/", "insecure-skip-tls-verify": true});
+        let second = json!({"current-context": "good", "clusters": [{"name": "c", "cluster": cluster}]});
+        let files = [(Path::new("a"), first), (Path::new("b"), second)];
+        let api = select_context(&files, None).unwrap();
+        assert_eq!([&api.servers()[0], &api.namespace], ["a.example:443", "shop"]);
+        let error = select_context(&files, Some("bad")).err().unwrap();
+        assert_eq!(format!("{error:#}"), "context \"bad\": missing field `cluster`");
+    }
 }

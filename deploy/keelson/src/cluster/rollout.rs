@@ -14,7 +14,7 @@ use super::workloads::{Baseline, OBSERVATION_PERIOD, OVERRIDE_ADVICE, ReadyRepli
 use super::{config_history, config_objects};
 use crate::config::ClusterConfig;
 use crate::config::nodes::NodeSettings;
-use crate::config::render::{Document, HostEnvironment, NodeDescription, NodeFiles};
+use crate::config::render::{Document, GENERATED_DIR, HostEnvironment, NodeDescription, NodeFiles};
 use crate::system::output::Progress;
 
 /// How long a node may take. systemd gives an API server five minutes to start, after which it is restored.
@@ -38,7 +38,17 @@ pub fn affects(old: &ClusterConfig, new: &ClusterConfig, node: &NodeDescription)
 
 fn restarts_daemons(configs: [&ClusterConfig; 2], node: &NodeDescription) -> bool {
     let [old, new] = configs.map(|config| NodeFiles::new(config, node, &HostEnvironment::default()));
-    old.flags != new.flags
+    let generated = |files: &NodeFiles| {
+        Vec::from_iter(
+            files
+                .files
+                .clone()
+                .into_iter()
+                .filter(|(path, _)| path.starts_with(GENERATED_DIR)),
+        )
+    };
+    generated(&old) != generated(&new)
+        || old.flags != new.flags
         || [Document::Kubelet, Document::Proxy]
             .into_iter()
             .any(|file| old.document(file) != new.document(file))
@@ -66,14 +76,14 @@ pub struct Rollout<'a> {
     stored: StoredConfig,
     /// Control plane nodes first.
     nodes: Vec<ClusterNode>,
-    workloads: WorkloadsFlag,
+    workloads: &'a WorkloadsFlag,
     /// Of the nodes whose daemons have restarted.
     baselines: Vec<Baseline>,
     progress: Progress,
 }
 
 impl<'a> Rollout<'a> {
-    pub async fn new(api: &'a ApiClient, stored: StoredConfig, workloads: WorkloadsFlag) -> Result<Self> {
+    pub async fn new(api: &'a ApiClient, stored: StoredConfig, workloads: &'a WorkloadsFlag) -> Result<Self> {
         let mut nodes = nodes::list(api).await?;
         nodes.sort_by_key(|node| !node.control_plane);
         Ok(Self {
@@ -155,7 +165,7 @@ impl<'a> Rollout<'a> {
         }
         // A probe may take longer to fail than its node was observed.
         for baseline in &self.baselines {
-            baseline.check(self.api).await?;
+            baseline.check(self.api, self.workloads).await?;
         }
         Ok(())
     }
@@ -212,11 +222,17 @@ impl<'a> Rollout<'a> {
 
     async fn release(&mut self, node: &ClusterNode, configs: [&ClusterConfig; 2]) -> Result<()> {
         self.progress.step(format_args!("{}: updating", node.name));
-        let mut baseline = retry(API_TIMEOUT, async || Baseline::take(self.api, &node.name).await).await?;
-        if self.stored.released.contains(&node.name) {
-            // An interrupted run has changed this node already.
-            baseline.pressure.clear();
-        } else {
+        let saved = self
+            .stored
+            .baseline
+            .clone()
+            .filter(|baseline| baseline.node == node.name && self.stored.released.contains(&node.name));
+        let baseline = match saved {
+            Some(baseline) => baseline,
+            None => retry(API_TIMEOUT, async || Baseline::take(self.api, &node.name).await).await?,
+        };
+        if !self.stored.released.contains(&node.name) {
+            self.stored.baseline = Some(baseline.clone());
             self.check_other_servers(node).await?;
             self.stored.released.push(node.name.clone());
             self.save().await?;
@@ -239,7 +255,7 @@ impl<'a> Rollout<'a> {
         tokio::time::sleep(OBSERVATION_PERIOD).await;
         self.baselines.push(baseline);
         for baseline in self.baselines.iter().rev().take(WATCHED_NODES) {
-            baseline.check(self.api).await?;
+            baseline.check(self.api, self.workloads).await?;
         }
         evicted
             .wait_until_restored(self.api, RESCHEDULE_TIMEOUT)

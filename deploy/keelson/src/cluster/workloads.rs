@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::api::ApiClient;
@@ -16,21 +17,32 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 const PRESSURE_CONDITIONS: [&str; 3] = ["DiskPressure", "MemoryPressure", "PIDPressure"];
 pub const OVERRIDE_ADVICE: &str = "if that is intended or unrelated, add --ignore-workloads";
 
-#[derive(clap::Args, Clone, Copy)]
+#[derive(clap::Args)]
 pub struct WorkloadsFlag {
     /// Do not roll back if a node comes under pressure or its pods stop being Ready.
     #[arg(long)]
     pub ignore_workloads: bool,
+    /// Do not roll back for pods of this namespace that stop being Ready. Can be repeated.
+    #[arg(long, value_name = "NAME", value_parser = crate::pki::node_name)]
+    ignore_namespace: Vec<String>,
 }
 
 impl WorkloadsFlag {
     /// For a command on another host.
-    pub fn argument(self) -> &'static str {
-        if self.ignore_workloads {
-            "--ignore-workloads"
-        } else {
-            ""
-        }
+    pub fn arguments(&self) -> String {
+        let namespaces = self
+            .ignore_namespace
+            .iter()
+            .map(|name| format!(" --ignore-namespace {name}"));
+        namespaces
+            .chain(self.ignore_workloads.then(|| " --ignore-workloads".into()))
+            .collect()
+    }
+
+    fn ignores(&self, pod: &Value) -> bool {
+        self.ignore_namespace
+            .iter()
+            .any(|name| pod["metadata"]["namespace"] == *name)
     }
 }
 
@@ -59,9 +71,10 @@ pub async fn pods_on(api: &ApiClient, node: &str) -> Result<Vec<Value>> {
 }
 
 /// A node before a change.
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Baseline {
-    node: String,
-    pub pressure: Vec<&'static str>,
+    pub node: String,
+    pressure: Vec<String>,
     ready_pod_uids: Vec<Value>,
 }
 
@@ -77,6 +90,7 @@ impl Baseline {
             pressure: PRESSURE_CONDITIONS
                 .into_iter()
                 .filter(|kind| has_condition(node, kind))
+                .map(String::from)
                 .collect(),
             ready_pod_uids: pods
                 .iter()
@@ -89,14 +103,14 @@ impl Baseline {
     fn new_pressure(&self, node: &Value) -> Option<&'static str> {
         PRESSURE_CONDITIONS
             .into_iter()
-            .find(|kind| has_condition(node, kind) && !self.pressure.contains(kind))
+            .find(|kind| has_condition(node, kind) && !self.pressure.iter().any(|known| known == kind))
     }
 
-    /// A pod that was deleted or ran to its end does not count. One that the kubelet ended has a reason.
+    /// A pod that was deleted or ran to its end does not count. Without pressure, an eviction is for its own limits.
     fn is_harmed(&self, pod: &Value) -> bool {
         let status = &pod["status"];
-        let has_finished =
-            (status["phase"] == "Succeeded" || status["phase"] == "Failed") && status["reason"].is_null();
+        let has_finished = (status["phase"] == "Succeeded" || status["phase"] == "Failed")
+            && matches!(status["reason"].as_str(), None | Some("DeadlineExceeded" | "Evicted"));
         self.ready_pod_uids.contains(&pod["metadata"]["uid"])
             && !has_condition(pod, "Ready")
             && !has_finished
@@ -104,14 +118,20 @@ impl Baseline {
     }
 
     /// Fails at once on new pressure, and otherwise if the pods that were Ready do not recover.
-    pub async fn check(&self, api: &ApiClient) -> Result<()> {
+    pub async fn check(&self, api: &ApiClient, flags: &WorkloadsFlag) -> Result<()> {
         let name = &self.node;
         let pressure = retry(RECOVERY_TIMEOUT, async || {
             let pressure = self.new_pressure(&api.get_optional(&format!("/api/v1/nodes/{name}")).await?);
             if pressure.is_none()
-                && let Some(pod) = pods_on(api, name).await?.iter().find(|pod| self.is_harmed(pod))
+                && let Some(pod) = pods_on(api, name)
+                    .await?
+                    .iter()
+                    .find(|pod| self.is_harmed(pod) && !flags.ignores(pod))
             {
-                bail!("the pod {} on {name} is no longer Ready ({OVERRIDE_ADVICE})", key(pod));
+                bail!(
+                    "the pod {} on {name} is no longer Ready ({OVERRIDE_ADVICE} or --ignore-namespace)",
+                    key(pod)
+                );
             }
             Ok(pressure)
         });
@@ -123,7 +143,7 @@ impl Baseline {
 }
 
 /// The number of ready replicas of each workload with a pod on a node, by the workload's path.
-#[derive(Default)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub struct ReadyReplicas(BTreeMap<String, u64>);
 
 impl ReadyReplicas {
@@ -203,7 +223,8 @@ mod tests {
         assert!(!baseline.is_harmed(&with_condition("Ready")));
         for (uid, deleted, phase, reason, expected) in [
             ("a", None, "Running", None, true),
-            ("a", None, "Failed", Some("Evicted"), true),
+            ("a", None, "Failed", Some("OutOfpods"), true),
+            ("a", None, "Failed", Some("Evicted"), false),
             ("a", None, "Failed", None, false),
             ("a", None, "Succeeded", None, false),
             ("a", Some("now"), "Running", None, false),

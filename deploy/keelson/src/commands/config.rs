@@ -102,7 +102,7 @@ pub fn run(command: &ConfigCommand) -> Result<()> {
         ConfigCommand::Apply { file, workloads } => {
             let file = ConfigFile::read(&file.file)?;
             let lease = RolloutLease::acquire(&node_list()?.api()?, "config apply")?;
-            Cluster::open()?.apply(file, *workloads, &lease)?;
+            Cluster::open()?.apply(file, workloads, &lease)?;
         }
         ConfigCommand::History { revision: None } => block_on(Cluster::open()?.print_history())?,
         ConfigCommand::History { revision } => output::line(Cluster::open()?.earlier_file(*revision)?.trim_end()),
@@ -110,11 +110,11 @@ pub fn run(command: &ConfigCommand) -> Result<()> {
             let lease = RolloutLease::acquire(&node_list()?.api()?, "config rollback")?;
             let cluster = Cluster::open()?;
             let file = ConfigFile::parse("-".as_ref(), &cluster.earlier_file(*revision)?)?;
-            cluster.apply(file, *workloads, &lease)?;
+            cluster.apply(file, workloads, &lease)?;
         }
         ConfigCommand::Hold { holder } => {
-            let _lease = RolloutLease::acquire_for(&node_list()?.api()?, holder)?;
-            crate::fleet::remote::stay_until_released();
+            let lease = RolloutLease::acquire_for(&node_list()?.api()?, holder)?;
+            crate::fleet::remote::stay_until_released(|| lease.check())?;
         }
         ConfigCommand::Summary(FileArgument { file }) => {
             output::line(serde_json::to_string(&Cluster::open()?.summary(file)?)?)
@@ -288,14 +288,25 @@ impl Cluster {
         let mut history = self.stored.history.iter();
         let entry = match number {
             Some(number) => history.find(|entry| entry.number == number),
-            None if self.stored.next.is_some() => return file::to_yaml(&self.stored.current.config),
+            None if self.stored.next.is_some() => {
+                if let [.., previous, current] = &self.stored.history[..]
+                    && block_on(previous.load(&self.api))?.ok() == self.stored.next.clone().map(|next| next.config)
+                {
+                    bail!(
+                        "a return to revision {} is unfinished; give that number to resume it, or {} to undo it",
+                        previous.number,
+                        current.number
+                    );
+                }
+                return file::to_yaml(&self.stored.current.config);
+            }
             None => history.nth_back(1),
         };
         let entry = entry.context("no such revision; see `keelson config history`")?;
         file::to_yaml(&block_on(entry.load(&self.api))??)
     }
 
-    fn apply(self, file: ConfigFile, workloads: WorkloadsFlag, lease: &RolloutLease) -> Result<()> {
+    fn apply(self, file: ConfigFile, workloads: &WorkloadsFlag, lease: &RolloutLease) -> Result<()> {
         let (new, changes) = self.compare(file)?;
         print_changes(&changes);
         if changes.is_empty() {

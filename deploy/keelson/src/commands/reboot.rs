@@ -12,7 +12,7 @@ use crate::cluster::drain;
 use crate::cluster::kubeconfig::KubeconfigFlags;
 use crate::cluster::lease::RolloutLease;
 use crate::cluster::nodes::{self, ClusterNode};
-use crate::cluster::reboot_mark::RebootMark;
+use crate::cluster::reboot_mark::{CurrentReboot, RebootMark, RebootRun};
 use crate::cluster::rollout::retry;
 use crate::cluster::workloads::{self, ReadyReplicas};
 use crate::fleet::remote::Remote;
@@ -24,8 +24,8 @@ use crate::system::output::{self, Progress};
 const IS_REQUIRED_SCRIPT: &str = "if test -e /run/reboot-required || test -e /run/reboot-needed; then echo true
 elif command -v dnf >/dev/null && ! dnf needs-restarting --reboothint >/dev/null; then echo true
 else echo false; fi";
-/// Delayed, so that the connection ends with a status.
-const REBOOT_SCRIPT: &str = "systemd-run --quiet --on-active=2 --timer-property=AccuracySec=100ms systemctl reboot";
+/// Delayed, so that the connection ends with a status, and a command on this host can finish.
+const REBOOT_SCRIPT: &str = "systemd-run --quiet --on-active=5 --timer-property=AccuracySec=100ms systemctl reboot";
 /// How long the API may be unavailable, such as during a leader election.
 const API_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -81,9 +81,13 @@ pub fn run(arguments: &RebootArguments) -> Result<()> {
         if arguments.cancel {
             return reboot.cancel().await;
         }
-        let hosts = reboot.select().await?;
+        let run = RebootRun::read(&reboot.api).await?.unwrap_or_default();
+        let hosts = reboot.select(&run).await?;
         if hosts.is_empty() {
             output::line("no node needs a reboot");
+            if lease.is_some() {
+                RebootRun::delete(&reboot.api).await?;
+            }
             return Ok(());
         }
         reboot.print_plan(&hosts).await?;
@@ -92,7 +96,7 @@ pub fn run(arguments: &RebootArguments) -> Result<()> {
             output::confirm()?;
         }
         reboot
-            .execute(&hosts, lease)
+            .execute(&hosts, run, lease)
             .await
             .map_err(|error| anyhow!("{error:#}\nrun the command again to resume, or `keelson node reboot --cancel`"))
     })?
@@ -108,29 +112,18 @@ struct Reboot<'a> {
 }
 
 impl Reboot<'_> {
-    fn object(&self, name: &str) -> &Value {
-        self.objects
-            .iter()
-            .find(|node| node["metadata"]["name"] == name)
-            .unwrap_or(&Value::Null)
-    }
-
-    fn mark(&self, name: &str) -> Option<RebootMark> {
-        RebootMark::of(self.object(name))
-    }
-
     async fn cancel(&self) -> Result<()> {
-        for ClusterNode { name, .. } in &self.nodes {
-            if let Some(mark) = self.mark(name) {
+        for node in &self.objects {
+            if let Some((mark, name)) = RebootMark::of(node).zip(node["metadata"]["name"].as_str()) {
                 mark.clear(&self.api, name).await?;
                 output::line(format_args!("{name}: canceled"));
             }
         }
-        Ok(())
+        RebootRun::delete(&self.api).await
     }
 
     /// In order: an interrupted node, the workers, the control plane, and this host.
-    async fn select(&self) -> Result<Vec<Remote>> {
+    async fn select(&self, run: &RebootRun) -> Result<Vec<Remote>> {
         let arguments = self.arguments;
         for name in &arguments.nodes {
             ensure!(
@@ -140,9 +133,18 @@ impl Reboot<'_> {
         }
         let mut nodes = arguments.skip.filter(&self.nodes, |node| &node.name)?;
         nodes.retain(|node| arguments.all || arguments.nodes.contains(&node.name));
-        if nodes.iter().any(|node| self.mark(&node.name).is_some()) {
-            output::line("resuming an interrupted run, with the nodes that it had left");
-            nodes.retain(|node| self.mark(&node.name).is_some());
+        if let Some(current) = self.nodes.iter().find(|node| run.is_current(&node.name)) {
+            ensure!(
+                nodes.contains(current) || arguments.skip.names.contains(&current.name),
+                "the reboot of {} is unfinished; include it, or run `keelson node reboot --cancel`",
+                current.name
+            );
+        }
+        for node in nodes.extract_if(.., |node| run.done.contains(&node.name) && !arguments.if_required) {
+            output::line(format_args!(
+                "{}: rebooted by an interrupted run; to start over, use --cancel first",
+                node.name
+            ));
         }
         let config = StoredConfig::read(&self.api).await?.unwrap_or_default().current.config;
         let hosts = in_parallel(&nodes, |node| {
@@ -154,17 +156,11 @@ impl Reboot<'_> {
                 node.name
             );
             let is_due =
-                !arguments.if_required || self.mark(&node.name).is_some() || remote.query(IS_REQUIRED_SCRIPT, "")?;
+                !arguments.if_required || run.is_current(&node.name) || remote.query(IS_REQUIRED_SCRIPT, "")?;
             Ok(is_due.then_some(remote))
         })?;
         let mut hosts = Vec::from_iter(hosts.into_iter().flatten());
-        hosts.sort_by_key(|host| {
-            (
-                !self.mark(&host.name).is_some_and(|mark| mark.uncordon),
-                host.is_this_host(),
-                host.control_plane,
-            )
-        });
+        hosts.sort_by_key(|host| (!run.is_current(&host.name), host.is_this_host(), host.control_plane));
         if let Some(host) = hosts.iter().find(|host| host.control_plane) {
             if self.nodes.iter().filter(|node| node.control_plane).count() < 3 && !arguments.allow_downtime {
                 bail!(
@@ -220,37 +216,46 @@ impl Reboot<'_> {
         Ok(())
     }
 
-    async fn execute(&self, hosts: &[Remote], lease: &RolloutLease) -> Result<()> {
-        for Remote { name, .. } in hosts {
-            RebootMark::existing_or_new(self.object(name))
-                .save(&self.api, name)
-                .await?;
-        }
+    async fn execute(&self, hosts: &[Remote], mut run: RebootRun, lease: &RolloutLease) -> Result<()> {
+        let api = &self.api;
         for host in hosts {
+            lease.check()?;
+            let name = &host.name;
+            let current = match run.current.take().filter(|current| current.node == *name) {
+                Some(resumed) => resumed,
+                None => CurrentReboot {
+                    node: name.clone(),
+                    mark: RebootMark::new(&api.get(&format!("/api/v1/nodes/{name}")).await?),
+                    replicas: ReadyReplicas::count(api, name).await?,
+                },
+            };
+            run.current = Some(current.clone());
+            run.save(api).await?;
             if self
-                .reboot(host, lease)
+                .reboot(host, current, lease)
                 .await
-                .with_context(|| host.name.clone())?
+                .with_context(|| name.clone())?
                 .is_break()
             {
+                ensure!(
+                    hosts.last().is_some_and(Remote::is_this_host),
+                    "the other nodes must wait until this host is back"
+                );
                 break;
             }
+            run.done.insert(name.clone());
         }
-        Ok(())
+        RebootRun::delete(api).await
     }
 
     /// Breaks if this host is about to go down.
-    async fn reboot(&self, host: &Remote, lease: &RolloutLease) -> Result<ControlFlow<()>> {
+    async fn reboot(&self, host: &Remote, current: CurrentReboot, lease: &RolloutLease) -> Result<ControlFlow<()>> {
+        let CurrentReboot { mut mark, replicas, .. } = current;
         let Self { api, arguments, .. } = self;
         let name = &host.name;
         let path = format!("/api/v1/nodes/{name}");
-        lease.check()?;
-        let node = api.get(&path).await?;
-        let mut mark = RebootMark::existing_or_new(&node);
-        let replicas = ReadyReplicas::count(api, name).await?;
-        if !mark.has_rebooted(&node) {
+        if !mark.has_rebooted(&api.get(&path).await?) {
             self.progress.step(format_args!("{name}: draining"));
-            mark.uncordon |= node["spec"]["unschedulable"] != true;
             mark.unattended = host.is_this_host();
             mark.save(api, name).await?;
             drain::drain(api, name, is_evicted, arguments.timeout).await?;

@@ -11,7 +11,7 @@ use super::backup::record;
 use super::member::{self, MembershipClient};
 use crate::cluster::config_store::StoredConfig;
 use crate::cluster::nodes::{self, ClusterNode};
-use crate::cluster::reboot_mark::RebootMark;
+use crate::cluster::reboot_mark::RebootRun;
 use crate::node::bundle::NodeDescription;
 use crate::node::gateway::{self, GATEWAY};
 use crate::node::host_state::HostState;
@@ -225,13 +225,13 @@ async fn report_unfinished_work(nodes: &NodeList) -> Result<()> {
         output::line(format_args!("\nunfinished: {text}"));
         report::push("warnings", text);
     };
-    let objects = api.list("/api/v1/nodes", "").await?;
-    let marked = objects.iter().filter(|node| RebootMark::of(node).is_some());
-    let names = Vec::from_iter(marked.filter_map(|node| node["metadata"]["name"].as_str()));
-    if !names.is_empty() {
+    if let Some(RebootRun {
+        current: Some(current), ..
+    }) = RebootRun::read(&api).await?
+    {
         warn(format!(
-            "the reboot of {}; unless it is running, resume it with `keelson node reboot --all`",
-            names.join(", ")
+            "the reboot of {}; unless it is running, repeat `keelson node reboot` or give it --cancel",
+            current.node
         ));
     }
     if StoredConfig::read(&api)

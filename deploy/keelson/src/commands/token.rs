@@ -40,7 +40,11 @@ pub enum TokenCommand {
 }
 
 pub(super) fn parse_ttl(text: &str) -> Result<Duration, String> {
-    match times::duration::parse(text) {
+    let days = text.strip_suffix('d').and_then(|days| days.parse::<u16>().ok());
+    match days
+        .map(|days| Duration::from_secs(u64::from(days) * 24 * 3600))
+        .or_else(|| times::duration::parse(text))
+    {
         Some(life) if !life.is_zero() => Ok(life),
         _ => Err("expected a duration such as 30m or 24h".to_owned()),
     }

@@ -3,6 +3,7 @@
 //! A user is a ServiceAccount. Unlike a client certificate, its token can be revoked, and it is bound to the account's
 //! UID, so it stays invalid when the name is used again.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -60,12 +61,15 @@ struct AddArguments {
     /// Grant the role in the whole cluster.
     #[arg(long, group = "scope")]
     cluster_wide: bool,
-    /// Lifetime of the kubeconfig, at least 10m.
-    #[arg(long, default_value = "2160h", value_name = "DURATION", value_parser = super::token::parse_ttl)]
+    /// Lifetime of the kubeconfig, such as 12h or 30d, and at least 10m.
+    #[arg(long, default_value = "90d", value_name = "DURATION", value_parser = super::token::parse_ttl)]
     ttl: Duration,
+    /// Address at which the user reaches the API [default: that in your kubeconfig].
+    #[arg(long, value_name = "HOST:PORT")]
+    server: Option<hyper::http::uri::Authority>,
     /// File to write the kubeconfig to [default: NAME.kubeconfig].
     #[arg(long, value_name = "FILE")]
-    output: Option<PathBuf>,
+    write_kubeconfig: Option<PathBuf>,
 }
 
 fn user_name(text: &str) -> Result<String> {
@@ -96,12 +100,12 @@ pub fn run(arguments: &UserArguments) -> Result<()> {
 async fn add(api: &ApiClient, arguments: &AddArguments) -> Result<()> {
     let AddArguments { name, role, .. } = arguments;
     let path = arguments
-        .output
+        .write_kubeconfig
         .clone()
         .unwrap_or_else(|| format!("{name}.kubeconfig").into());
     ensure!(
         !path.exists(),
-        "{} exists; delete it, or choose another file with --output",
+        "{} exists; delete it, or choose another file with --write-kubeconfig",
         path.display()
     );
     // A binding to a missing role is valid, and grants nothing.
@@ -145,7 +149,7 @@ async fn grant_role(api: &ApiClient, arguments: &AddArguments) -> Result<()> {
         "subjects": [{"kind": "ServiceAccount", "namespace": NAMESPACE, "name": name}],
     });
     let scopes = arguments.namespace.iter().map(|namespace| Some(namespace.as_str()));
-    for scope in scopes.chain(arguments.cluster_wide.then_some(None)) {
+    for scope in BTreeSet::from_iter(scopes.chain(arguments.cluster_wide.then_some(None))) {
         api.create(&bindings_path(scope), &binding).await?;
     }
     Ok(())
@@ -165,7 +169,11 @@ async fn issue_kubeconfig(api: &ApiClient, arguments: &AddArguments) -> Result<(
         &json!({"metadata": {"annotations": {EXPIRY_ANNOTATION: expiry}}}),
     )
     .await?;
-    let servers = Vec::from_iter(api.servers().iter().map(|server| format!("https://{server}")));
+    let servers = arguments
+        .server
+        .as_ref()
+        .map_or(api.servers().to_vec(), |server| vec![server.to_string()]);
+    let servers = Vec::from_iter(servers.iter().map(|server| format!("https://{server}")));
     let authority = ca_rotation::published_ca_bundle(api).await?;
     let mut kubeconfig = pki::kubeconfig::with_token("keelson", &servers, &arguments.name, &authority, token);
     if let Some(namespace) = arguments.namespace.first() {

@@ -94,6 +94,13 @@ pub fn why(arguments: &WhyArguments) -> Result<()> {
 
 async fn answer(api: &ApiClient, question: &WhyCommand) -> Result<String> {
     let (object, kind, collection) = match question {
+        WhyCommand::Cluster { namespace: None } if is_confined(api).await => {
+            output::line(format_args!(
+                "Checking only the namespace {}, because you may not list all pods.",
+                api.namespace
+            ));
+            return problems::of_cluster(api, &api.namespace).await;
+        }
         WhyCommand::Cluster { namespace } => {
             return problems::of_cluster(api, namespace.as_deref().unwrap_or_default()).await;
         }
@@ -109,6 +116,17 @@ async fn answer(api: &ApiClient, question: &WhyCommand) -> Result<String> {
         }
     };
     problems::of_object(api, kind, collection, object.key(api)?).await
+}
+
+/// Whether the user may list the pods of their context's namespace, but not of the cluster.
+async fn is_confined(api: &ApiClient) -> bool {
+    api.get("/api/v1/pods?limit=1")
+        .await
+        .is_err_and(|error| status_code(&error) == Some(403))
+        && api
+            .get(&format!("/api/v1/namespaces/{}/pods?limit=1", api.namespace))
+            .await
+            .is_ok()
 }
 
 async fn explain_pod(api: &ApiClient, [namespace, name]: [&str; 2]) -> Result<String> {

@@ -29,7 +29,7 @@ const FLAGS_WITH_KEYS: &[(&str, &str)] = &[
     ("--service-node-port-range", "network.nodePortRange"),
     ("--skip-default-objects", "components"),
 ];
-/// Flags by which other nodes and `keelson` find a daemon.
+/// Flags by which other nodes and `keelson` find a daemon and its data.
 const IDENTITY_FLAGS: &[&str] = &[
     "--advertise-address",
     "--hostname-override",
@@ -39,6 +39,7 @@ const IDENTITY_FLAGS: &[&str] = &[
     "--raft-members",
     "--raft-name",
     "--raft-peers",
+    "--root-dir",
     "--secure-port",
 ];
 

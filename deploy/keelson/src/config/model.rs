@@ -69,7 +69,22 @@ pub const SCHEMA_LEVEL: u32 = 1;
 impl ClusterConfig {
     /// The lowest [`SCHEMA_LEVEL`] at which a node can read this configuration.
     pub fn schema_level(&self) -> u32 {
-        u32::from(self.scheduler.is_some() || !self.extra_args.is_empty())
+        const NEW_KUBELET_KEYS: [&str; 6] = [
+            "enableDebuggingHandlers",
+            "enableServer",
+            "failCgroupV1",
+            "failSwapOn",
+            "podsPerCore",
+            "tlsCurvePreferences",
+        ];
+        let groups = self.node_groups.iter().map(|group| &group.kubelet);
+        let sections = groups
+            .chain(self.hosts.iter().map(|host| &host.kubelet))
+            .chain([&self.kubelet]);
+        let has_new_key = sections
+            .flat_map(Map::keys)
+            .any(|key| NEW_KUBELET_KEYS.contains(&key.as_str()));
+        u32::from(has_new_key || self.scheduler.is_some() || !self.extra_args.is_empty())
     }
 
     pub fn is_hardened(&self) -> bool {

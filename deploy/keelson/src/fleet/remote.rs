@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 use super::facts::{HostFacts, PROBE_SCRIPT};
 use super::ssh::SshTarget;
 use crate::cluster::nodes::ClusterNode;
+use crate::cluster::workloads::WorkloadsFlag;
 use crate::config::{ClusterConfig, Host, SshSettings};
 use crate::node;
 use crate::release::component::COMPONENTS;
@@ -90,8 +91,8 @@ impl Remote {
             .context("cannot run ssh")
     }
 
-    /// Runs `work` while a command on the host waits in [`stay_until_released`].
-    pub fn while_holding(&self, command: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
+    /// Runs `work` while a command on the host waits in [`stay_until_released`]. `work` can ask whether it still does.
+    pub fn while_holding(&self, command: &str, work: impl FnOnce(&dyn Fn() -> bool) -> Result<()>) -> Result<()> {
         let mut child = self.spawn(&format!("exec {command} 9>&-"), Stdio::piped())?;
         let (mut stdin, stdout) = child.stdin.take().zip(child.stdout.take()).context("cannot run ssh")?;
         if !BufReader::new(stdout)
@@ -106,12 +107,12 @@ impl Remote {
             );
         }
         let (stop, stopped) = mpsc::channel::<()>();
-        std::thread::spawn(move || {
+        let heartbeat = std::thread::spawn(move || {
             while stopped.recv_timeout(HOLD_TIMEOUT / 10) == Err(RecvTimeoutError::Timeout)
                 && stdin.write_all(b"\n").is_ok()
             {}
         });
-        let outcome = work();
+        let outcome = work(&|| !heartbeat.is_finished());
         drop(stop);
         child.wait()?;
         outcome
@@ -163,6 +164,13 @@ impl Remote {
         Ok(self.run(&format!("{command} --help"), "")?.contains(flag))
     }
 
+    /// The flags for a command of the host's `keelson`. Releases up to 0.2.0 watch no workloads, and get none.
+    pub fn workload_arguments(&self, command: &str, flags: &WorkloadsFlag) -> Result<String> {
+        let arguments = flags.arguments();
+        let is_supported = arguments.is_empty() || self.has_flag(command, "--ignore-workloads")?;
+        Ok(if is_supported { arguments } else { String::new() })
+    }
+
     pub fn probe(&self, with_checksums: bool) -> Result<HostFacts> {
         let mut script = PROBE_SCRIPT.to_owned();
         for program in COMPONENTS.iter().filter(|_| with_checksums) {
@@ -184,7 +192,7 @@ pub fn resumable_step(name: &str, script: &str) -> String {
 }
 
 /// The host's side of [`Remote::while_holding`]. Returns when standard input ends or its heartbeats stop.
-pub fn stay_until_released() {
+pub fn stay_until_released(check: impl Fn() -> Result<()>) -> Result<()> {
     crate::system::output::line(HELD_MARKER);
     let (sender, heartbeats) = mpsc::channel();
     std::thread::spawn(move || {
@@ -193,5 +201,8 @@ pub fn stay_until_released() {
             .map_while(Result::ok)
             .try_for_each(|line| sender.send(line))
     });
-    while heartbeats.recv_timeout(HOLD_TIMEOUT).is_ok() {}
+    while heartbeats.recv_timeout(HOLD_TIMEOUT).is_ok() {
+        check()?;
+    }
+    Ok(())
 }

@@ -43,7 +43,7 @@ pub fn has_any(host: &Remote, wanted: &[UpgradeComponent]) -> bool {
     !upgrade_order(&[host], wanted).is_empty()
 }
 
-/// `check_quorum` is called before each pass on a control plane host, once this `keelson` is in its [`STAGE_DIR`].
+/// `precondition` is called before each pass, once this `keelson` is in the host's [`STAGE_DIR`].
 ///
 /// # Errors
 ///
@@ -51,27 +51,22 @@ pub fn has_any(host: &Remote, wanted: &[UpgradeComponent]) -> bool {
 pub fn upgrade(
     hosts: &[(&Remote, &Payload)],
     wanted: &[UpgradeComponent],
-    workloads: WorkloadsFlag,
-    check_quorum: &dyn Fn(&Remote) -> Result<()>,
+    workloads: &WorkloadsFlag,
+    precondition: &dyn Fn(&Remote) -> Result<()>,
 ) -> Result<()> {
     let order = upgrade_order(&Vec::from_iter(hosts.iter().map(|(remote, _)| *remote)), wanted);
     for (position, (index, components)) in order.iter().enumerate() {
         let (remote, payload) = hosts[*index];
         output::line(format_args!("--- {}", remote.name));
         let run_pass = || {
-            let mut command = format!(
-                "keelson upgrade {} {}",
-                workloads.argument(),
-                payload.stage_upgrade(remote)?
-            );
+            let mut command = format!("keelson upgrade {}", payload.stage_upgrade(remote)?);
+            command += &remote.workload_arguments(&format!("PATH={STAGE_DIR}:$PATH keelson upgrade"), workloads)?;
             command.extend(components.iter().map(|component| format!(" --component {component}")));
             if order[position + 1..].iter().any(|(later, _)| later == index) {
                 command += " --first-pass";
             }
             let start = Instant::now();
-            while remote.control_plane
-                && let Err(error) = check_quorum(remote)
-            {
+            while let Err(error) = precondition(remote) {
                 ensure!(position > 0 && start.elapsed() < SETTLE_TIMEOUT, error);
                 std::thread::sleep(Duration::from_secs(1));
             }

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::ErrorKind;
+use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
@@ -15,6 +16,7 @@ use super::gateway::{self, GATEWAY};
 use super::install::{self, CONFIG_DIR};
 use super::{node_list, renewal, units};
 use crate::cluster::config_store::Revision;
+use crate::cluster::rollout::retry;
 use crate::config::daemons::{API_SERVER, UNITS};
 use crate::config::edit::{self, FileEdit};
 use crate::config::render::{
@@ -22,7 +24,7 @@ use crate::config::render::{
 };
 use crate::config::{ClusterConfig, overrides};
 use crate::pki;
-use crate::system::{host, output};
+use crate::system::{block_on, host, output};
 
 /// Holds secrets. It is a subdirectory of the daemons' configuration, so it is in backups but not in support bundles.
 pub const STATE_DIR: &str = "/etc/kubernetes/applied";
@@ -36,6 +38,7 @@ const JOURNAL_FILE: &str = "/etc/kubernetes/applied/journal.json";
 const NO_GATEWAY_FILE: &str = "/etc/kubernetes/applied/no-gateway";
 /// How long restarted daemons must keep running.
 const STABILITY_PERIOD: Duration = Duration::from_secs(3);
+const API_ACCESS_TIMEOUT: Duration = Duration::from_secs(45);
 
 pub fn read_file(path: &str) -> Result<Option<String>> {
     match daemon::text::read(path.as_ref()) {
@@ -190,6 +193,7 @@ pub fn change(machine: &NodeDescription, revision: &Revision) -> Result<()> {
     )?;
     let outcome = write(&edits)
         .and_then(|()| restart(machine, &revision.config, &edits))
+        .and_then(|()| check_api_access(machine, &edits))
         .and_then(|()| switch_gateway(old.components.gateway, revision.config.components.gateway))
         .and_then(|()| record(revision));
     match (outcome, recover(machine)) {
@@ -198,6 +202,19 @@ pub fn change(machine: &NodeDescription, revision: &Revision) -> Result<()> {
         )),
         (outcome, recovered) => outcome.and(recovered),
     }
+}
+
+/// An API server that runs but no longer serves its node could not deliver the rollback.
+fn check_api_access(node: &NodeDescription, edits: &[FileEdit]) -> Result<()> {
+    if !edits.iter().any(|edit| edit.daemon() == Some(API_SERVER)) {
+        return Ok(());
+    }
+    let api = super::client_as("kubelet")?.at(SocketAddr::new(node.address, 6443));
+    let path = format!("/api/v1/nodes/{}", node.name);
+    block_on(retry(API_ACCESS_TIMEOUT, async || {
+        api.get_optional(&path).await.map(drop)
+    }))?
+    .context("the API server no longer serves this node")
 }
 
 /// Undoes a change that failed or was interrupted.

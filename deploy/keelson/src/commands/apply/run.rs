@@ -262,9 +262,11 @@ impl Run<'_> {
         if self.with(Action::Upgrade).next().is_some() && self.leader.run("keelson config hold --help", "").is_ok() {
             let holder = ssh::quote(&format!("`keelson apply` of {}", lease::operator()));
             self.leader
-                .while_holding(&format!("keelson config hold {holder}"), || self.upgrade())?;
+                .while_holding(&format!("keelson config hold {holder}"), |has_lease| {
+                    self.upgrade(has_lease)
+                })?;
         } else {
-            self.upgrade()?;
+            self.upgrade(&|| true)?;
         }
         for target in self.with(Action::Init) {
             let script = format!(
@@ -278,7 +280,11 @@ impl Run<'_> {
         let is_degraded = summary.server_problem.is_some();
         let reconfigure = || {
             self.leader.show(
-                &format!("keelson config apply -f - {}", self.arguments.workloads.argument()),
+                &format!(
+                    "keelson config apply -f - {}",
+                    self.leader
+                        .workload_arguments("keelson config apply", &self.arguments.workloads)?
+                ),
                 &self.yaml,
             )
         };
@@ -317,12 +323,20 @@ impl Run<'_> {
         Ok(())
     }
 
-    fn upgrade(&self) -> Result<()> {
+    fn upgrade(&self, has_lease: &dyn Fn() -> bool) -> Result<()> {
         let hosts = Vec::from_iter(
             self.with(Action::Upgrade)
                 .filter_map(|target| Some((target.remote, target.payload?))),
         );
-        rolling::upgrade(&hosts, &[], self.arguments.workloads, &|server| {
+        rolling::upgrade(&hosts, &[], &self.arguments.workloads, &|server| {
+            ensure!(
+                has_lease(),
+                "lost the rollout Lease, or the connection to {}",
+                self.leader.name
+            );
+            if !server.control_plane {
+                return Ok(());
+            }
             let summary = self.summary(server, &format!("PATH={STAGE_DIR}:$PATH keelson"))?;
             match summary.server_problem {
                 Some(problem) if summary.servers.is_empty() => bail!(problem),

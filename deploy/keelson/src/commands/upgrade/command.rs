@@ -18,6 +18,7 @@ use crate::fleet::facts::{HostFacts, PROBE_SCRIPT};
 use crate::fleet::remote::Remote;
 use crate::fleet::{SkipFlag, in_parallel, payload, rolling};
 use crate::node::bundle::NodeDescription;
+use crate::node::files::{read_file, write_file};
 use crate::node::{self, CLUSTER_DIR, NodeList};
 use crate::release::component::UpgradeComponent;
 use crate::release::contents::{self, ReleaseBinary, UpgradeRelease};
@@ -27,6 +28,8 @@ use crate::system::{host, output};
 
 /// The working directory of an upgrade. Unlike `/tmp` on some hosts, it is not mounted `noexec`.
 const WORK_DIR: &str = "/var/lib/keelson";
+/// The node's workloads before an upgrade whose effect on them is not checked yet. A reboot makes it meaningless.
+const BASELINE_FILE: &str = "/run/keelson-upgrade-baseline.json";
 
 /// Upgrade this node's binaries, restarting one daemon at a time. Pods keep running. If a daemon is unhealthy after its
 /// upgrade, all binaries are rolled back.
@@ -113,8 +116,11 @@ fn upgrade_cluster(user: &str, arguments: &UpgradeArguments) -> Result<()> {
     } else {
         Some(RolloutLease::acquire(&list.api()?, "upgrade")?)
     };
-    rolling::upgrade(&hosts, &arguments.components, arguments.workloads, &|_| {
+    rolling::upgrade(&hosts, &arguments.components, &arguments.workloads, &|host| {
         lease.as_ref().map_or(Ok(()), RolloutLease::check)?;
+        if !host.control_plane {
+            return block_on(nodes::check_servers(&api, &selected))?;
+        }
         nodes::check_quorum(&block_on(nodes::server_problems(&api, &nodes))?, &arguments.skip.names)
     })
 }
@@ -162,7 +168,8 @@ fn upgrade_this_node(
     }
     let kept = RollbackStore::open();
     let is_last_pass = waiting.is_empty() && !arguments.first_pass;
-    if steps.is_empty() {
+    let saved = read_file(BASELINE_FILE)?.and_then(|text| serde_json::from_str::<Baseline>(&text).ok());
+    if steps.is_empty() && saved.is_none() {
         if is_last_pass && !kept.components().is_empty() {
             kept.finish()?;
         }
@@ -170,8 +177,10 @@ fn upgrade_this_node(
         return Ok(());
     }
     let api = node::client_as("kubelet")?;
-    let baseline = block_on(Baseline::take(&api, &node.name))??;
     kept.begin()?;
+    let is_resumed = saved.is_some();
+    let baseline = saved.map_or_else(|| block_on(Baseline::take(&api, &node.name))?, Ok)?;
+    write_file(BASELINE_FILE, Some(&serde_json::to_string(&baseline)?), true)?;
     let is_continued = !kept.components().is_empty();
     for component in &steps {
         kept.save(
@@ -191,15 +200,22 @@ fn upgrade_this_node(
     let mut failure =
         run::apply(&mut this, &steps)?.map(|component| format!("{component} was unhealthy after the upgrade"));
     if failure.is_none() && !arguments.workloads.ignore_workloads {
-        if steps.contains(&UpgradeComponent::Kubelet) || steps.contains(&UpgradeComponent::KubeProxy) {
+        if is_resumed || steps.contains(&UpgradeComponent::Kubelet) || steps.contains(&UpgradeComponent::KubeProxy) {
             this.progress.step("watching this node's workloads");
             std::thread::sleep(OBSERVATION_PERIOD);
         }
-        if let Err(error) = block_on(baseline.check(&api))? {
+        if let Err(error) = block_on(baseline.check(&api, &arguments.workloads))? {
             failure = Some(format!("{error:#}"));
-            run::roll_back_all(&mut this, &steps).context(error)?;
+            // The API server of an earlier pass stays, because other nodes may depend on its version by now.
+            let mut replaced = kept.components();
+            replaced.retain(|component| {
+                steps.contains(component)
+                    || (is_resumed && (*component != UpgradeComponent::KubeApiserver || situation.servers.is_empty()))
+            });
+            run::roll_back_all(&mut this, &replaced).context(error)?;
         }
     }
+    write_file(BASELINE_FILE, None, true)?;
     if let Some(failure) = failure {
         // What an earlier pass replaced is still new, so its saved binaries are still needed.
         if !is_continued {
@@ -241,6 +257,7 @@ fn roll_back(
         progress: output::Progress::start(),
     };
     run::roll_back_all(&mut this, &components)?;
+    write_file(BASELINE_FILE, None, true)?;
     if is_all {
         kept.clear()?;
     }
