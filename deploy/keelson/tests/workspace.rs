@@ -110,7 +110,8 @@ fn the_parts_of_the_api_server_know_only_those_below_them() {
                 let more: Vec<&&str> = used.iter().filter(|used| !allowed.contains(used)).collect();
                 assert!(more.is_empty(), "{part} depends on {more:?}");
             }
-            None if name(package) == "kube-apiserver" => {}
+            // `growth` is for tests only, and validates the objects that it generates.
+            None if ["kube-apiserver", "growth"].contains(&name(package)) => {}
             None => assert!(
                 used.is_empty(),
                 "{} depends on {used:?} of kube-apiserver",
