@@ -280,7 +280,7 @@ impl ServiceLookup for ProxyCaches {
     }
 
     fn has_namespace(&self, namespace: &str) -> bool {
-        !self.services.by_index("namespace", namespace).is_empty()
+        self.services.count_by_index("namespace", namespace) > 0
     }
 
     fn service_with_ip(&self, ip: IpAddr) -> Option<Arc<Service>> {

@@ -5,7 +5,7 @@
 //! keeps the host's other firewalls open for that traffic ([`tables`], [`firewall`]), and announces virtual IPs
 //! together with the other nodes ([`addresses`]).
 //!
-//! It writes no API objects except the Leases of those IPs and its Node's WireGuard key, never reads back its nftables
+//! It writes no API objects except events, the Leases of those IPs and its Node's WireGuard key, never reads back its nftables
 //! tables, and leaves everything in place when it stops.
 
 pub mod addresses;
@@ -15,6 +15,8 @@ pub mod config;
 pub mod conntrack;
 pub mod dns;
 mod firewall;
+#[cfg(test)]
+mod growth_tests;
 mod health_check;
 mod metrics;
 mod netfilter;
@@ -24,6 +26,7 @@ pub mod network;
 mod node_health;
 mod pod_network;
 pub mod policy;
+mod rejections;
 pub mod rules;
 mod snapshot;
 mod state_file;
@@ -112,7 +115,8 @@ async fn serve_until(config: Config, admin: TcpListener, shutdown: Shutdown) -> 
         metrics,
         status,
     );
-    let rules = syncer.run(shutdown.clone());
+    let events = client::EventRecorder::new(&client, "kube-proxy", &config.node_name);
+    let rules = syncer.run(events.clone(), shutdown.clone());
     let pods = pod_network::run(
         Arc::clone(&config),
         caches.clone(),
@@ -132,6 +136,7 @@ async fn serve_until(config: Config, admin: TcpListener, shutdown: Shutdown) -> 
     let policies = policy::run(
         Arc::clone(&config),
         client,
+        events,
         caches.nodes.clone(),
         Arc::clone(&wakes),
         tables.clone(),
@@ -232,6 +237,15 @@ async fn serve_dns(
             trouble.failed(&format!("{error:#}"));
             shutdown.run_until(tokio::time::sleep(DNS_RETRY)).await;
         }
+    }
+}
+
+/// Computes a plan on another thread. The sync loops share one task, and a large plan must not delay the others.
+async fn plan_in_background<T: Send + 'static>(plan: impl FnOnce() -> T + Send + 'static) -> T {
+    match tokio::task::spawn_blocking(plan).await {
+        Ok(planned) => planned,
+        // Planners contain the panics that an object causes.
+        Err(error) => std::panic::resume_unwind(error.into_panic()),
     }
 }
 

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use api::Object;
+use client::EventRecorder;
 use daemon::Shutdown;
 use daemon::backoff::Backoff;
 use daemon::failure_log::FailureLog;
@@ -18,6 +19,7 @@ use crate::dns::ServiceLookup;
 use crate::health_check::{self, HealthCheckServers};
 use crate::metrics::ProxyMetrics;
 use crate::network::NetlinkClient;
+use crate::rejections::RejectionReporter;
 use crate::rules::{
     LocalNodeInfo, NftError, NftFamily, NoEndpointsAction, RuleApplier, ServiceRuleSet, TABLE, plan_rules,
 };
@@ -119,7 +121,8 @@ impl ServiceRuleSyncer {
     }
 
     /// Syncs until shutdown. The rules stay in place, so that connections survive a restart.
-    pub(crate) async fn run(mut self, shutdown: Shutdown) {
+    pub(crate) async fn run(mut self, events: EventRecorder, shutdown: Shutdown) {
+        let mut rejections = RejectionReporter::new(events);
         let mut backoff = Backoff::new(INITIAL_BACKOFF, self.config.sync_period);
         let trouble = FailureLog::new("apply the service rules", SYNC_REMEDY);
         if shutdown.run_until(self.caches.usable()).await.is_none() {
@@ -130,7 +133,7 @@ impl ServiceRuleSyncer {
         }
         loop {
             let began = Instant::now();
-            let done = self.sync().await;
+            let done = self.sync(&mut rejections).await;
             self.status.set(done.is_ok());
             match &done {
                 Ok(()) => trouble.succeeded(),
@@ -142,6 +145,7 @@ impl ServiceRuleSyncer {
                         backoff.reset();
                         tokio::select! {
                             () = self.wakes.rules.notified() => (),
+                            () = rejections.due() => (),
                             () = self.loaded.wait_until_lost() => {
                                 tracing::warn!("the service rules were removed externally, for example by an nftables reload; reloading them");
                                 self.applier.invalidate();
@@ -160,7 +164,7 @@ impl ServiceRuleSyncer {
         }
     }
 
-    async fn sync(&mut self) -> Result<(), RuleSyncError> {
+    async fn sync(&mut self, rejections: &mut RejectionReporter) -> Result<(), RuleSyncError> {
         let began = Instant::now();
         if began.duration_since(self.reloaded) >= RELOAD_PERIOD {
             self.applier.invalidate();
@@ -170,6 +174,12 @@ impl ServiceRuleSyncer {
         // Taken before the caches are read: later changes belong to the next sync.
         let triggers = std::mem::take(&mut *self.wakes.triggers.lock());
         let rules = self.plan().await?;
+        rejections.report(
+            &rules.rejected,
+            &self.caches.services,
+            "the Service gets no traffic",
+            "combinations of ports, addresses, endpoints and source ranges",
+        );
         let expected = conntrack::allowed_endpoints(&rules);
         let dropped = rules
             .refused
@@ -220,12 +230,13 @@ impl ServiceRuleSyncer {
         let node = self.local_node().await?;
         let (mut services, slices) = (self.services(), self.caches.all_slices());
         services.sort_by(|a, b| (a.namespace(), a.name()).cmp(&(b.namespace(), b.name())));
-        let mut rules = plan_rules(&services, &slices, &node);
+        let pod_cidrs = node.pod_cidrs.clone();
+        let mut rules = crate::plan_in_background(move || plan_rules(&services, &slices, &node)).await;
         if !self.config.network.masquerade_pods {
             rules.local_pods.clear();
         }
         if self.config.network.mode == NetworkMode::Wireguard {
-            let (others, _) = self.caches.other_nodes(&self.config, &node.pod_cidrs);
+            let (others, _) = self.caches.other_nodes(&self.config, &pod_cidrs);
             // Also those of nodes without a key.
             rules.encrypted = others
                 .into_iter()

@@ -20,7 +20,7 @@ use crate::config::dns::DnsConfig;
 /// The same limit as glibc.
 const MAX_RESOLVERS: usize = 3;
 /// Further queries are rejected, so that a dead resolver cannot exhaust memory.
-const MAX_IN_FLIGHT: usize = 1000;
+pub(super) const MAX_IN_FLIGHT: usize = 1000;
 /// So that a zone whose resolvers are down leaves room for other names.
 const MAX_IN_FLIGHT_PER_ZONE: usize = 250;
 

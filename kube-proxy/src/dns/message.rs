@@ -11,6 +11,8 @@ const SAFE_PAYLOAD: u16 = 1232;
 const MAX_PAYLOAD: u16 = 4096;
 /// Maximum length of a CNAME chain.
 const MAX_ALIASES: usize = 8;
+/// An A record with a compressed name. `limit / MIN_RECORD_SIZE` records never fit, so a sample is marked as truncated.
+const MIN_RECORD_SIZE: usize = 16;
 
 /// The request's transport, which limits the response size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -105,7 +107,7 @@ fn answer(mut response: Message, limit: usize, zone: &ClusterZone, directory: &d
         let overridden = zone.overrides.answer(name, kind, &zone.apex, may_rewrite);
         // Only once, because the target of `*.example -> *.internal.example` would match again.
         may_rewrite &= overridden.is_none();
-        match overridden.unwrap_or_else(|| zone.answer(directory, name, kind)) {
+        match overridden.unwrap_or_else(|| zone.answer(directory, name, kind, limit / MIN_RECORD_SIZE)) {
             ZoneAnswer::Foreign if aliases == 0 => return DnsAction::Forward,
             ZoneAnswer::Foreign => {
                 return DnsAction::Resolve(Box::new(ExternalAlias {

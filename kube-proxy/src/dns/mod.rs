@@ -23,4 +23,4 @@ pub use zone::{ClusterZone, ServiceLookup, ZoneAnswer};
 pub(crate) const TTL: u32 = 5;
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

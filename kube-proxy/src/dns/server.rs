@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use daemon::Shutdown;
+use isolation::{KeyedSemaphore, contain_panic};
 use prometheus::{IntCounterVec, Opts};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
@@ -15,6 +16,9 @@ use super::message::{DnsAction, DnsTransport, respond, respond_from_snapshot, se
 use super::{ClusterZone, DnsForwarder, ServiceLookup};
 
 const MAX_CONNECTIONS: usize = 256;
+// Half of the node's limits, so that one pod cannot use them up.
+const MAX_CONNECTIONS_PER_CLIENT: usize = MAX_CONNECTIONS / 2;
+const MAX_IN_FLIGHT_PER_CLIENT: usize = super::forward::MAX_IN_FLIGHT / 2;
 /// For a client to send its next query or read its response.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -146,6 +150,7 @@ impl DnsServer {
     }
 
     async fn serve_udp(self: Arc<Self>, socket: Arc<UdpSocket>) {
+        let clients = KeyedSemaphore::new(MAX_IN_FLIGHT_PER_CLIENT);
         let mut buffer = vec![0; 4096];
         loop {
             let (size, peer) = match socket.recv_from(&mut buffer).await {
@@ -162,11 +167,18 @@ impl DnsServer {
                 DnsAction::Reply(answer) if self.known.is_synced() => self.send_udp(&socket, &answer, peer).await,
                 DnsAction::Ignore => (),
                 outcome => {
+                    let Ok(permit) = clients.get(peer.ip()).try_acquire_owned() else {
+                        if let DnsAction::Reply(answer) = servfail(packet) {
+                            self.send_udp(&socket, &answer, peer).await;
+                        }
+                        continue;
+                    };
                     let (server, socket, packet) = (Arc::clone(&self), Arc::clone(&socket), packet.to_vec());
                     daemon::spawn(async move {
                         if let Some(answer) = server.resolve(outcome, &packet, DnsTransport::Udp).await {
                             server.send_udp(&socket, &answer, peer).await;
                         }
+                        drop(permit);
                     });
                 }
             }
@@ -181,7 +193,8 @@ impl DnsServer {
     }
 
     fn respond(&self, packet: &[u8], transport: DnsTransport) -> DnsAction {
-        respond(packet, transport, &self.zone, self.directory.as_ref())
+        contain_panic(|| respond(packet, transport, &self.zone, self.directory.as_ref()))
+            .unwrap_or_else(|_| servfail(packet))
     }
 
     /// Completes an action that needs a resolver or has to wait for the caches.
@@ -225,6 +238,7 @@ impl DnsServer {
     }
 
     async fn serve_tcp(self: Arc<Self>, listener: TcpListener) {
+        let clients = KeyedSemaphore::new(MAX_CONNECTIONS_PER_CLIENT);
         let places = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         loop {
             // Further clients wait in the listen backlog.
@@ -232,13 +246,16 @@ impl DnsServer {
                 return;
             };
             match listener.accept().await {
-                Ok((stream, _)) => {
+                Ok((stream, peer)) => {
+                    let Ok(permit) = clients.get(peer.ip()).try_acquire_owned() else {
+                        continue;
+                    };
                     let server = Arc::clone(&self);
                     daemon::spawn(async move {
                         if let Err(error) = server.serve_connection(stream).await {
                             tracing::debug!(%error, "DNS connection failed");
                         }
-                        drop(place);
+                        drop((place, permit));
                     });
                 }
                 Err(error) => {

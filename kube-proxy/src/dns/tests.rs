@@ -13,9 +13,9 @@ use serde_json::{Value, json};
 use super::*;
 
 #[derive(Default)]
-struct FakeDnsLookup {
-    services: Vec<Arc<Service>>,
-    slices: Vec<Arc<EndpointSlice>>,
+pub(crate) struct FakeDnsLookup {
+    pub(crate) services: Vec<Arc<Service>>,
+    pub(crate) slices: Vec<Arc<EndpointSlice>>,
 }
 
 impl ServiceLookup for FakeDnsLookup {
@@ -99,11 +99,11 @@ fn objects() -> FakeDnsLookup {
     }
 }
 
-fn zone() -> ClusterZone {
+pub(crate) fn zone() -> ClusterZone {
     ClusterZone::new("cluster.local", vec!["10.96.0.10".parse().unwrap()], 1).unwrap()
 }
 
-pub(super) fn packet(name: &str, kind: RecordType) -> Vec<u8> {
+pub(crate) fn packet(name: &str, kind: RecordType) -> Vec<u8> {
     let mut message = Message::new(7, MessageType::Query, OpCode::Query);
     message.metadata.recursion_desired = true;
     message.add_query(Query::query(Name::from_ascii(name).unwrap(), kind));
@@ -395,7 +395,7 @@ proptest! {
         let suffix = ["svc.cluster.local.", "pod.cluster.local.", "cluster.local.", "in-addr.arpa."][suffix];
         if let Ok(name) = Name::from_ascii(format!("{}.{suffix}", labels.join("."))) {
             for kind in [RecordType::A, RecordType::SRV, RecordType::PTR, RecordType::ANY] {
-                let _ = zone().answer(&objects(), &name, kind);
+                let _ = zone().answer(&objects(), &name, kind, 32);
             }
         }
     }
@@ -461,5 +461,24 @@ fn static_hosts_and_rewrites_take_precedence() {
             DnsAction::Ignore => "ignore".to_owned(),
         };
         assert_eq!(found, expected, "{name} {kind}");
+    }
+}
+
+#[test]
+fn srv_answer_is_sampled_from_all_ports_and_endpoints() {
+    let ports = Vec::from_iter((1..=15_000).map(|port| json!({"name": format!("p{port}"), "port": port})));
+    let endpoints = Vec::from_iter((0..250).map(|number| json!({"addresses": [format!("10.244.2.{number}")]})));
+    let slice = json!({"metadata": {"namespace": "default", "labels": {"kubernetes.io/service-name": "db"}},
+        "addressType": "IPv4", "endpoints": endpoints, "ports": ports});
+    let mut objects = objects();
+    objects.slices.push(Arc::new(serde_json::from_value(slice).unwrap()));
+    let request = packet("db.default.svc.cluster.local.", RecordType::SRV);
+    for (transport, fitting) in [(DnsTransport::Udp, 7), (DnsTransport::Tcp, 700)] {
+        let DnsAction::Reply(reply) = respond(&request, transport, &zone(), &objects) else {
+            panic!("no reply")
+        };
+        let reply = Message::from_vec(&reply).unwrap();
+        assert!(reply.metadata.truncation);
+        assert!(reply.answers.len() >= fitting, "{}", reply.answers.len());
     }
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use api::core::v1::{Service, ServicePort};
-use api::discovery::v1::{Endpoint, EndpointPort, EndpointSlice};
+use api::core::v1::Service;
+use api::discovery::v1::{Endpoint, EndpointSlice};
 use hickory_proto::rr::rdata::{A, AAAA, CNAME, NS, PTR, SOA, SRV, TXT};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 
@@ -74,6 +74,8 @@ struct ZoneQuery<'a> {
     /// As the client spelled it; answers must preserve the case.
     name: &'a Name,
     kind: RecordType,
+    /// Of more records than this, only a random sample is built.
+    max_records: usize,
 }
 
 impl ClusterZone {
@@ -96,12 +98,19 @@ impl ClusterZone {
     }
 
     /// Answers one query of class IN.
-    pub(crate) fn answer(&self, directory: &dyn ServiceLookup, name: &Name, kind: RecordType) -> ZoneAnswer {
+    pub(crate) fn answer(
+        &self,
+        directory: &dyn ServiceLookup,
+        name: &Name,
+        kind: RecordType,
+        max_records: usize,
+    ) -> ZoneAnswer {
         let question = ZoneQuery {
             zone: self,
             directory,
             name,
             kind,
+            max_records,
         };
         if !self.apex.zone_of(name) {
             return if kind == RecordType::PTR {
@@ -188,12 +197,16 @@ impl ZoneQuery<'_> {
     }
 
     fn addresses(&self, owner: &Name, ips: impl Iterator<Item = IpAddr>) -> Vec<Record> {
-        let of_kind = |ip| match (ip, self.kind) {
-            (IpAddr::V4(ip), RecordType::A) => Some(RData::A(A(ip))),
-            (IpAddr::V6(ip), RecordType::AAAA) => Some(RData::AAAA(AAAA(ip))),
-            _ => None,
-        };
-        ips.filter_map(of_kind).map(|data| self.record(owner, data)).collect()
+        let is_wanted = |ip: &IpAddr| self.kind == if ip.is_ipv4() { RecordType::A } else { RecordType::AAAA };
+        let ips: Vec<IpAddr> = ips.filter(is_wanted).collect();
+        self.sample(ips.len())
+            .map(|index| self.record(owner, address_data(ips[index])))
+            .collect()
+    }
+
+    /// The indexes of the records to build, out of `total`.
+    fn sample(&self, total: usize) -> impl Iterator<Item = usize> {
+        rand::seq::index::sample(&mut rand::rng(), total, total.min(self.max_records)).into_iter()
     }
 
     /// `1-2-3-4.ns.pod` resolves to the address in the name, whether or not a pod has it.
@@ -250,30 +263,22 @@ impl ZoneQuery<'_> {
     /// The addresses of the ready endpoints that match `admit`. NXDOMAIN if there are none in either family.
     fn endpoint_addresses(&self, service: &Service, admit: impl Fn(&Endpoint) -> bool) -> ZoneAnswer {
         let mut ips = BTreeSet::new();
-        self.each_endpoint(service, |endpoint, _| {
-            if admit(endpoint) {
-                ips.extend(addresses_of(endpoint));
-            }
-        });
+        for slice in self.slices(service) {
+            ips.extend(
+                ready_endpoints(&slice)
+                    .filter(|endpoint| admit(endpoint))
+                    .flat_map(addresses_of),
+            );
+        }
         if ips.is_empty() {
             return ZoneAnswer::NameError;
         }
         ZoneAnswer::records(self.addresses(self.name, ips.into_iter()))
     }
 
-    /// Calls `f` with every ready endpoint and the ports of its slice.
-    fn each_endpoint(&self, service: &Service, mut f: impl FnMut(&Endpoint, &[EndpointPort])) {
+    fn slices(&self, service: &Service) -> Vec<Arc<EndpointSlice>> {
         let (namespace, name) = key(service);
-        for slice in self.directory.slices(namespace, name) {
-            let ports = slice.ports.as_deref().unwrap_or_default();
-            let ready = |e: &&Endpoint| e.conditions.as_ref().and_then(|c| c.ready).unwrap_or(true);
-            slice
-                .endpoints
-                .iter()
-                .flatten()
-                .filter(ready)
-                .for_each(|endpoint| f(endpoint, ports));
-        }
+        self.directory.slices(namespace, name)
     }
 
     /// SRV records of the ports that match `(name, protocol)`, or of all ports.
@@ -282,60 +287,68 @@ impl ZoneQuery<'_> {
             let protocol = protocol.unwrap_or("TCP");
             wanted.is_none_or(|(n, p)| name == Some(n) && protocol.eq_ignore_ascii_case(p))
         };
-        let mut found: Vec<(u16, Name, Vec<IpAddr>)> = Vec::new();
-        if is_headless(service) {
-            self.each_endpoint(service, |endpoint, ports| {
-                let Some(host) = hostname(endpoint) else { return };
-                let (namespace, name) = key(service);
-                let target = self.zone.name(&[&host, name, namespace, "svc"]);
-                for port in ports
-                    .iter()
-                    .filter(|p| matches(p.name.as_deref(), p.protocol.as_deref()))
-                {
-                    let Some(number) = port.port.and_then(|p| u16::try_from(p).ok()) else {
-                        continue;
-                    };
-                    found.push((number, target.clone(), addresses_of(endpoint)));
-                }
-            });
-        } else {
-            let of_service = |p: &&ServicePort| matches(p.name.as_deref(), p.protocol.as_deref());
-            for port in service
-                .spec
+        if !is_headless(service) {
+            let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
+            let ports = ports.filter(|port| matches(port.name.as_deref(), port.protocol.as_deref()));
+            let group = SrvGroup {
+                ports: ports.filter_map(|port| port.port.try_into().ok()).collect(),
+                targets: vec![None],
+            };
+            return self.srv(service, &[group]);
+        }
+        let slices = self.slices(service);
+        let mut groups = Vec::new();
+        for slice in &slices {
+            let ports = slice
+                .ports
                 .iter()
-                .flat_map(|s| s.ports.iter().flatten())
-                .filter(of_service)
-            {
-                let Ok(number) = u16::try_from(port.port) else { continue };
-                found.push((number, self.zone.service_name(service), cluster_ips(service)));
-            }
+                .flatten()
+                .filter(|port| matches(port.name.as_deref(), port.protocol.as_deref()));
+            groups.push(SrvGroup {
+                ports: ports.filter_map(|port| port.port?.try_into().ok()).collect(),
+                targets: ready_endpoints(slice).map(Some).collect(),
+            });
         }
-        if found.is_empty() {
-            return ZoneAnswer::NameError;
-        }
-        if self.kind == RecordType::SRV {
-            self.srv(found)
-        } else {
-            ZoneAnswer::records(Vec::new())
-        }
+        self.srv(service, &groups)
     }
 
-    fn srv(&self, found: Vec<(u16, Name, Vec<IpAddr>)>) -> ZoneAnswer {
-        let (mut answers, mut additionals) = (Vec::new(), Vec::new());
+    fn srv(&self, service: &Service, groups: &[SrvGroup<'_>]) -> ZoneAnswer {
+        let mut starts = Vec::new();
+        let mut total = 0;
+        for group in groups {
+            starts.push(total);
+            total += group.ports.len() * group.targets.len();
+        }
+        if total == 0 || self.kind != RecordType::SRV {
+            return ZoneAnswer::nodata_or_nxdomain(total > 0);
+        }
         // Equal weights that add up to about 100.
-        let weight = u16::try_from(100 / found.len().max(1)).unwrap_or(0).max(1);
-        for (port, target, ips) in found {
-            answers.push(self.record(self.name, RData::SRV(SRV::new(0, weight, port, target.clone()))));
-            for ip in ips {
-                let data = match ip {
-                    IpAddr::V4(ip) => RData::A(A(ip)),
-                    IpAddr::V6(ip) => RData::AAAA(AAAA(ip)),
-                };
-                let record = self.record(&target, data);
-                if !additionals.contains(&record) {
-                    additionals.push(record);
+        let weight = u16::try_from(100 / total).unwrap_or(0).max(1);
+        let (namespace, name) = key(service);
+        let mut answers = Vec::new();
+        let mut additionals = Vec::new();
+        let mut seen = BTreeSet::new();
+        for index in self.sample(total) {
+            let position = starts.partition_point(|start| *start <= index) - 1;
+            let SrvGroup { ports, targets } = &groups[position];
+            let offset = index - starts[position];
+            let endpoint = targets[offset / ports.len()];
+            let host = endpoint.and_then(hostname);
+            let target = match &host {
+                Some(host) => self.zone.name(&[host, name, namespace, "svc"]),
+                None => self.zone.service_name(service),
+            };
+            if additionals.len() < self.max_records {
+                for ip in endpoint.map_or_else(|| cluster_ips(service), addresses_of) {
+                    if seen.insert((ip, host.clone())) {
+                        additionals.push(self.record(&target, address_data(ip)));
+                    }
                 }
             }
+            answers.push(self.record(
+                self.name,
+                RData::SRV(SRV::new(0, weight, ports[offset % ports.len()], target)),
+            ));
         }
         ZoneAnswer::Records { answers, additionals }
     }
@@ -373,6 +386,25 @@ impl ZoneQuery<'_> {
             .find(|e| addresses_of(e).contains(&ip))?;
         let host = hostname(endpoint).filter(|_| is_headless(&service))?;
         Some(self.zone.name(&[&host, name, namespace, "svc"]))
+    }
+}
+
+/// Stands for one SRV record for each port of each target.
+struct SrvGroup<'a> {
+    ports: Vec<u16>,
+    /// `None` is the Service itself.
+    targets: Vec<Option<&'a Endpoint>>,
+}
+
+fn ready_endpoints(slice: &EndpointSlice) -> impl Iterator<Item = &Endpoint> {
+    let is_ready = |endpoint: &&Endpoint| endpoint.conditions.as_ref().and_then(|all| all.ready).unwrap_or(true);
+    slice.endpoints.iter().flatten().filter(is_ready)
+}
+
+fn address_data(ip: IpAddr) -> RData {
+    match ip {
+        IpAddr::V4(ip) => RData::A(A(ip)),
+        IpAddr::V6(ip) => RData::AAAA(AAAA(ip)),
     }
 }
 

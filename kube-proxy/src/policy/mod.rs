@@ -11,6 +11,7 @@
 mod boot_rules;
 mod plan;
 mod pod_info;
+mod ranges;
 mod render;
 mod run;
 
@@ -21,9 +22,11 @@ pub use run::run;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 
 use ipnet::IpNet;
 
+use crate::rejections::RejectedObjects;
 use crate::rules::PortProtocol;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -36,13 +39,10 @@ pub enum PolicyDirection {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum PolicyPeers {
     Any,
-    /// The members of a set in [`PolicySet::resolve_peers`].
+    /// The members of a set in [`PolicySet::peers`].
     Set(String),
-    /// A CIDR with exceptions.
-    Block {
-        network: IpNet,
-        except: Vec<IpNet>,
-    },
+    /// Disjoint address ranges of one family.
+    Ranges(Vec<RangeInclusive<IpAddr>>),
 }
 
 /// Destination ports.
@@ -50,11 +50,10 @@ pub enum PolicyPeers {
 pub enum PolicyPorts {
     /// Every protocol, every port.
     Any,
-    Range {
-        protocol: PortProtocol,
-        first: u16,
-        last: u16,
-    },
+    /// Disjoint ranges.
+    Ranges(PortProtocol, Vec<RangeInclusive<u16>>),
+    /// The members of a set in [`PolicySet::named_ports`].
+    Named(String),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -66,18 +65,24 @@ pub struct AllowRule {
 /// The contents of the policy table. Chains are named after their content, so a chain never changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PolicySet {
-    /// Local pods selected by a policy, each with the chain of its allow rules.
+    /// Local pods selected by a policy, each with its entry in `pod_chains`.
     pub isolated: BTreeMap<(PolicyDirection, IpAddr), String>,
-    /// The allow rules of each chain; all other traffic is dropped.
+    /// The entries in `chains` that apply to a pod. Traffic that none of them allows is dropped.
+    pub pod_chains: BTreeMap<String, BTreeSet<String>>,
+    /// The allow rules of each policy and direction.
     pub chains: BTreeMap<String, (PolicyDirection, Vec<AllowRule>)>,
     /// Addresses of selected pods.
     pub peers: BTreeMap<String, BTreeSet<IpAddr>>,
+    /// The destinations that port names stand for.
+    pub named_ports: BTreeMap<String, BTreeSet<(IpAddr, PortProtocol, u16)>>,
     /// This node's pod CIDRs.
     pub networks: BTreeSet<IpNet>,
     /// Local pods that the plan has seen.
     pub known: BTreeSet<IpAddr>,
     /// The namespaces that were searched for peers.
     pub reach: PeerScope,
+    /// Policies that isolate their pods but allow nothing.
+    pub rejected: RejectedObjects,
 }
 
 /// The pods of other nodes that a plan depends on.

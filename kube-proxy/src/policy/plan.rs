@@ -1,20 +1,32 @@
 //! Resolves policies, pods and namespaces into the allow rules of each local pod.
 
-use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use api::Object;
 use api::core::v1::Namespace;
 use api::labels::Selector;
 use api::meta::{IntOrString, LabelSelector};
-use api::networking::v1::{IPBlock, NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort};
+use api::networking::v1::{NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort};
 use ipnet::IpNet;
+use isolation::{Budget, Limits, NamespaceBudgets, Rejection};
 
-use super::{AllowRule, PeerScope, PolicyDirection, PolicyPeers, PolicyPod, PolicyPorts, PolicySet};
+use super::{AllowRule, PeerScope, PolicyDirection, PolicyPeers, PolicyPod, PolicyPorts, PolicySet, ranges};
+use crate::rejections::oldest_first;
 use crate::rules::PortProtocol;
+
+/// In steps. One step compares one pod or namespace with one requirement of a selector.
+const LIMITS: Limits = Limits {
+    object: 10_000_000,
+    namespace: 25_000_000,
+};
+// Roughly proportional to the time that the kernel needs to load each.
+const ELEMENT_COST: usize = 50;
+const RULE_COST: usize = 500;
+const SET_COST: usize = 5_000;
 
 /// The node information that a policy plan needs.
 #[derive(Clone, Debug, Default)]
@@ -37,305 +49,394 @@ pub fn plan_policies(
     if policies.is_empty() {
         return PolicySet::default();
     }
-    let mut view = SelectorIndex {
-        pods: HashMap::new(),
-        namespaces: namespaces.iter().map(AsRef::as_ref).collect(),
-        tunnels: &around.tunnels,
-        reach: RefCell::default(),
-    };
-    for pod in pods.iter().filter(|pod| !pod.addresses.is_empty()) {
-        view.pods.entry(pod.namespace()).or_default().push(pod);
-    }
+    let index = ClusterIndex::new(pods, namespaces, around);
     let mut set = PolicySet {
         networks: around.networks.clone(),
+        known: index
+            .local_pods
+            .values()
+            .flatten()
+            .flat_map(|pod| pod.addresses.iter().copied())
+            .collect(),
         ..PolicySet::default()
     };
-    let local = view.pods.values().flatten().filter(|pod| pod.node == around.node);
-    for pod in local {
-        set.known.extend(&pod.addresses);
-        for direction in [PolicyDirection::Ingress, PolicyDirection::Egress] {
-            let mut speaking: Vec<_> = policies
-                .iter()
-                .filter(|policy| policy_selects(policy, pod, direction))
-                .collect();
-            // Chains are named after their content, so the order must be deterministic.
-            speaking.sort_by(|a, b| a.name().cmp(b.name()));
-            if speaking.is_empty() {
-                continue;
-            }
-            let mut allowed = Vec::new();
-            for policy in speaking {
-                view.add_allow_rules(policy, pod, direction, &mut allowed, &mut set.peers);
-            }
-            let mut hasher = DefaultHasher::new();
-            allowed.hash(&mut hasher);
-            let prefix = if direction == PolicyDirection::Ingress {
-                "to"
-            } else {
-                "from"
-            };
-            let chain = format!("{prefix}-{:016x}", hasher.finish());
-            set.isolated
-                .extend(pod.addresses.iter().map(|ip| ((direction, *ip), chain.clone())));
-            set.chains.entry(chain).or_insert((direction, allowed));
+    let budgets = NamespaceBudgets::new(LIMITS);
+    let mut chains_by_pod: BTreeMap<(PolicyDirection, IpAddr), BTreeSet<String>> = BTreeMap::new();
+    for policy in oldest_first(policies) {
+        let Some(local_pods) = index.local_pods.get(policy.namespace()) else {
+            continue;
+        };
+        let budget = budgets.for_object(policy.namespace());
+        let mut planner = PolicyPlanner {
+            index: &index,
+            policy,
+            budget: &budget,
+            selected: local_pods.clone(),
+            existing_peers: &set.peers,
+            reach: &mut set.reach,
+            output: PolicySet::default(),
+        };
+        let result = budget.run(|| planner.plan());
+        let PolicyPlanner {
+            selected, mut output, ..
+        } = planner;
+        if let Err(rejection) = result {
+            output = PolicySet::default();
+            set.rejected.insert(policy.key(), rejection);
         }
+        for direction in directions(policy) {
+            let chain = output.chains.iter().find(|(_, (own, _))| *own == direction);
+            for address in selected.iter().flat_map(|pod| &pod.addresses) {
+                chains_by_pod
+                    .entry((direction, *address))
+                    .or_default()
+                    .extend(chain.map(|(name, _)| name.clone()));
+            }
+        }
+        set.chains.extend(output.chains);
+        set.peers.extend(output.peers);
+        set.named_ports.extend(output.named_ports);
     }
-    set.reach = view.reach.into_inner();
+    for (key, chains) in chains_by_pod {
+        let name = hashed_name("pod", &chains);
+        set.isolated.insert(key, name.clone());
+        set.pod_chains.insert(name, chains);
+    }
     set
 }
 
-struct SelectorIndex<'a> {
-    /// Indexed by namespace, since a selector usually covers only a few.
-    pods: HashMap<&'a str, Vec<&'a PolicyPod>>,
-    namespaces: Vec<&'a Namespace>,
-    tunnels: &'a [(IpAddr, Vec<IpAddr>)],
-    reach: RefCell<PeerScope>,
+fn hashed_name(prefix: &str, content: impl Hash) -> String {
+    let mut hasher = DefaultHasher::new();
+    content.hash(&mut hasher);
+    format!("{prefix}-{:016x}", hasher.finish())
 }
 
-impl<'a> SelectorIndex<'a> {
-    fn all_pods(&self) -> impl Iterator<Item = &'a PolicyPod> {
-        self.reach.replace(PeerScope::All);
-        self.pods.values().flatten().copied()
+fn directions(policy: &NetworkPolicy) -> Vec<PolicyDirection> {
+    let Some(spec) = &policy.spec else { return Vec::new() };
+    let types = spec.policy_types.as_deref().unwrap_or_default();
+    let mut directions = Vec::new();
+    if types.is_empty() || types.iter().any(|name| name == "Ingress") {
+        directions.push(PolicyDirection::Ingress);
     }
-
-    fn pods_in_namespace(&self, name: &str) -> impl Iterator<Item = &'a PolicyPod> {
-        if let PeerScope::Namespaces(names) = &mut *self.reach.borrow_mut() {
-            names.insert(name.to_owned());
-        }
-        self.pods.get(name).into_iter().flatten().copied()
+    if types.iter().any(|name| name == "Egress") || (types.is_empty() && spec.egress.is_some()) {
+        directions.push(PolicyDirection::Egress);
     }
+    directions
+}
 
-    fn add_allow_rules(
-        &self,
-        policy: &NetworkPolicy,
-        pod: &PolicyPod,
-        direction: PolicyDirection,
-        allowed: &mut Vec<AllowRule>,
-        sets: &mut BTreeMap<String, BTreeSet<IpAddr>>,
-    ) {
-        let Some(spec) = &policy.spec else { return };
-        let rules: Vec<(&[NetworkPolicyPeer], &[NetworkPolicyPort])> = match direction {
-            PolicyDirection::Ingress => spec
-                .ingress
-                .iter()
-                .flatten()
-                .map(|rule| {
-                    (
-                        rule.from.as_deref().unwrap_or_default(),
-                        rule.ports.as_deref().unwrap_or_default(),
-                    )
-                })
-                .collect(),
-            PolicyDirection::Egress => spec
-                .egress
-                .iter()
-                .flatten()
-                .map(|rule| {
-                    (
-                        rule.to.as_deref().unwrap_or_default(),
-                        rule.ports.as_deref().unwrap_or_default(),
-                    )
-                })
-                .collect(),
+#[derive(Default)]
+struct ClusterIndex<'a> {
+    /// By namespace, since a selector usually covers only a few.
+    pods: HashMap<&'a str, Vec<&'a PolicyPod>>,
+    local_pods: HashMap<&'a str, Vec<&'a PolicyPod>>,
+    namespaces: &'a [Arc<Namespace>],
+    /// Tunnel addresses, by their node's first address of each family.
+    tunnels: BTreeMap<IpAddr, Vec<IpAddr>>,
+}
+
+impl<'a> ClusterIndex<'a> {
+    fn new(pods: &'a [Arc<PolicyPod>], namespaces: &'a [Arc<Namespace>], topology: &NodeTopology) -> Self {
+        let mut index = Self {
+            namespaces,
+            ..Self::default()
         };
-        for (peers, ports) in rules {
-            let mut add = |peers, ports| {
-                let one = AllowRule { peers, ports };
-                if !allowed.contains(&one) {
-                    allowed.push(one);
+        for pod in pods.iter().filter(|pod| !pod.addresses.is_empty()) {
+            index.pods.entry(pod.namespace()).or_default().push(pod);
+            if pod.node == topology.node {
+                index.local_pods.entry(pod.namespace()).or_default().push(pod);
+            }
+        }
+        for (tunnel, addresses) in &topology.tunnels {
+            for is_ipv6 in [false, true] {
+                if let Some(address) = addresses.iter().find(|address| address.is_ipv6() == is_ipv6) {
+                    index.tunnels.entry(*address).or_default().push(*tunnel);
                 }
+            }
+        }
+        index
+    }
+}
+
+/// Plans one policy for all the pods that it selects.
+struct PolicyPlanner<'a> {
+    index: &'a ClusterIndex<'a>,
+    policy: &'a NetworkPolicy,
+    budget: &'a Budget,
+    /// Starts with all local pods of the namespace, so that an early failure leaves none open.
+    selected: Vec<&'a PolicyPod>,
+    existing_peers: &'a BTreeMap<String, BTreeSet<IpAddr>>,
+    reach: &'a mut PeerScope,
+    /// The policy's chains and sets.
+    output: PolicySet,
+}
+
+impl<'a> PolicyPlanner<'a> {
+    fn plan(&mut self) -> Result<(), Rejection> {
+        let Some(spec) = &self.policy.spec else { return Ok(()) };
+        let selector = parse_selector(spec.pod_selector.as_ref());
+        self.selected.retain(|pod| selector.matches(&pod.labels));
+        if self.selected.is_empty() {
+            return Ok(());
+        }
+        // Pods with the same labels share a chain, and with it the jump to this policy.
+        let label_sets: HashSet<_> = self.selected.iter().map(|pod| Arc::as_ptr(&pod.labels)).collect();
+        for direction in directions(self.policy) {
+            self.budget.charge(label_sets.len() * RULE_COST)?;
+            let rules: Vec<_> = match direction {
+                PolicyDirection::Ingress => spec
+                    .ingress
+                    .iter()
+                    .flatten()
+                    .map(|rule| (&rule.from, &rule.ports))
+                    .collect(),
+                PolicyDirection::Egress => spec
+                    .egress
+                    .iter()
+                    .flatten()
+                    .map(|rule| (&rule.to, &rule.ports))
+                    .collect(),
             };
-            for port in PolicyPortSpec::parse_list(ports) {
-                // A named port resolves per pod: on the local pod for ingress, on each peer for egress.
-                match (&port, direction) {
-                    (PolicyPortSpec::Ports(ports), _) => {
-                        for peer in self.resolve_peers(policy.namespace(), peers, None, sets) {
-                            add(peer, ports.clone());
-                        }
-                    }
-                    (PolicyPortSpec::Named(protocol, name), PolicyDirection::Ingress) => {
-                        let Some(number) = pod.named_port(*protocol, name) else {
-                            continue;
-                        };
-                        for peer in self.resolve_peers(policy.namespace(), peers, None, sets) {
-                            add(peer, PolicyPorts::single(*protocol, number));
-                        }
-                    }
-                    (PolicyPortSpec::Named(protocol, name), PolicyDirection::Egress) => {
-                        let numbers: BTreeSet<u16> = self
-                            .all_pods()
-                            .filter_map(|pod| pod.named_port(*protocol, name))
-                            .collect();
-                        for number in numbers {
-                            let only = Some((*protocol, name.as_str(), number));
-                            for peer in self.resolve_peers(policy.namespace(), peers, only, sets) {
-                                add(peer, PolicyPorts::single(*protocol, number));
-                            }
-                        }
-                    }
-                }
+            let mut allowed = Vec::new();
+            for (peers, ports) in rules {
+                allowed.extend(self.plan_rule(
+                    direction,
+                    peers.as_deref().unwrap_or_default(),
+                    ports.as_deref().unwrap_or_default(),
+                )?);
             }
+            let chain = (direction, allowed);
+            self.output.chains.insert(hashed_name("allow", &chain), chain);
         }
+        Ok(())
     }
 
-    /// Resolves peers; `only` restricts them to pods on which the port has that name and number.
-    fn resolve_peers(
-        &self,
-        namespace: &str,
+    /// Combines at most three sets of peers with at most four sets of ports.
+    fn plan_rule(
+        &mut self,
+        direction: PolicyDirection,
         peers: &[NetworkPolicyPeer],
-        only: Option<(PortProtocol, &str, u16)>,
-        sets: &mut BTreeMap<String, BTreeSet<IpAddr>>,
-    ) -> Vec<PolicyPeers> {
-        let everybody = NetworkPolicyPeer {
-            namespace_selector: Some(LabelSelector::default()),
-            ..Default::default()
-        };
-        match (peers, only) {
-            ([], None) => vec![PolicyPeers::Any],
-            // Only pods have named ports, so "any peer" means all pods.
-            ([], Some(_)) => vec![self.resolve_selector(namespace, &everybody, only, sets)],
-            (peers, _) => {
-                let resolve = |peer: &NetworkPolicyPeer| match &peer.ip_block {
-                    Some(_) if only.is_some() => Vec::new(),
-                    Some(block) => self.resolve_ip_block(block, sets),
-                    None => vec![self.resolve_selector(namespace, peer, only, sets)],
-                };
-                peers.iter().flat_map(resolve).collect()
+        ports: &[NetworkPolicyPort],
+    ) -> Result<Vec<AllowRule>, Rejection> {
+        let mut allowed = Vec::new();
+        let mut port_sets = numbered_ports(ports);
+        if let Some(ports) = self.resolve_named_ports(direction, peers, ports)? {
+            match direction {
+                PolicyDirection::Ingress => port_sets.push(ports),
+                // The set has only the addresses of peers.
+                PolicyDirection::Egress => allowed.push(AllowRule {
+                    peers: PolicyPeers::Any,
+                    ports,
+                }),
             }
         }
+        if !port_sets.is_empty() {
+            for peers in self.resolve_peers(peers)? {
+                allowed.extend(port_sets.iter().map(|ports| AllowRule {
+                    peers: peers.clone(),
+                    ports: ports.clone(),
+                }));
+            }
+        }
+        self.budget.charge(allowed.iter().map(rule_cost).sum())?;
+        Ok(allowed)
     }
 
-    /// Resolves an IP block, including the tunnel addresses of the nodes in it, so that a policy does not depend on a
-    /// packet's path.
-    fn resolve_ip_block(&self, block: &IPBlock, sets: &mut BTreeMap<String, BTreeSet<IpAddr>>) -> Vec<PolicyPeers> {
-        let Ok(network) = block.cidr.parse::<IpNet>().map(|network| network.trunc()) else {
-            return Vec::new();
+    /// A name resolves per pod: on the selected pods for ingress, and on the peers for egress.
+    fn resolve_named_ports(
+        &mut self,
+        direction: PolicyDirection,
+        peers: &[NetworkPolicyPeer],
+        ports: &[NetworkPolicyPort],
+    ) -> Result<Option<PolicyPorts>, Rejection> {
+        let mut names = BTreeSet::new();
+        for port in ports {
+            if let Some(IntOrString::String(name)) = &port.port {
+                names.extend(PortProtocol::parse(port.protocol.as_deref()).map(|protocol| (protocol, name)));
+            }
+        }
+        if names.is_empty() {
+            return Ok(None);
+        }
+        let pods = match direction {
+            PolicyDirection::Ingress => self.selected.clone(),
+            PolicyDirection::Egress if peers.is_empty() => {
+                *self.reach = PeerScope::All;
+                self.index.pods.values().flatten().copied().collect()
+            }
+            PolicyDirection::Egress => self.select_pods(peers)?,
         };
-        let mut except: Vec<IpNet> = block.except.iter().flatten().filter_map(|e| e.parse().ok()).collect();
-        let (mut inside, mut outside) = (BTreeSet::new(), Vec::new());
-        for (inner, own) in self.tunnels {
-            let of_family = |ip: &&IpAddr| ip.is_ipv6() == network.addr().is_ipv6();
-            let Some(own) = own.iter().find(of_family).filter(|own| network.contains(*own)) else {
+        self.budget.charge(SET_COST + pods.len() * names.len())?;
+        let mut members = BTreeSet::new();
+        for pod in pods {
+            for (protocol, name) in &names {
+                let Some(number) = pod.named_port(*protocol, name) else {
+                    continue;
+                };
+                self.budget.charge(pod.addresses.len() * ELEMENT_COST)?;
+                members.extend(pod.addresses.iter().map(|address| (*address, *protocol, number)));
+            }
+        }
+        let name = hashed_name("ports", (self.policy.key(), self.output.named_ports.len()));
+        self.output.named_ports.insert(name.clone(), members);
+        Ok(Some(PolicyPorts::Named(name)))
+    }
+
+    fn resolve_peers(&mut self, peers: &[NetworkPolicyPeer]) -> Result<Vec<PolicyPeers>, Rejection> {
+        if peers.is_empty() {
+            return Ok(vec![PolicyPeers::Any]);
+        }
+        let mut resolved = Vec::new();
+        for family in self
+            .resolve_ip_blocks(peers)?
+            .chunk_by(|a, b| a.start().is_ipv6() == b.start().is_ipv6())
+        {
+            resolved.push(PolicyPeers::Ranges(family.to_vec()));
+        }
+        let selectors: Vec<_> = peers.iter().filter(|peer| peer.ip_block.is_none()).collect();
+        if selectors.is_empty() {
+            return Ok(resolved);
+        }
+        // Named after its selectors, so that policies share the set and its name is stable as pods change.
+        let is_relative = selectors.iter().any(|peer| peer.namespace_selector.is_none());
+        let name = hashed_name(
+            "pods",
+            (is_relative.then(|| self.policy.namespace()), format!("{selectors:?}")),
+        );
+        if !self.existing_peers.contains_key(&name) && !self.output.peers.contains_key(&name) {
+            self.budget.charge(SET_COST)?;
+            let pods = self.select_pods(peers)?;
+            let members = pods.iter().flat_map(|pod| pod.addresses.iter().copied());
+            self.output.peers.insert(name.clone(), members.collect());
+        }
+        resolved.push(PolicyPeers::Set(name));
+        Ok(resolved)
+    }
+
+    /// A node's tunnel address is treated like its own, so that a policy does not depend on a packet's path.
+    fn resolve_ip_blocks(&self, peers: &[NetworkPolicyPeer]) -> Result<Vec<RangeInclusive<IpAddr>>, Rejection> {
+        let mut allowed = Vec::new();
+        for block in peers.iter().filter_map(|peer| peer.ip_block.as_ref()) {
+            let Some(network) = ranges::parse_cidr(&block.cidr) else {
                 continue;
             };
-            match except.iter().any(|except| except.contains(own)) {
-                true => outside.push(IpNet::from(*inner)),
-                false => _ = inside.insert(*inner),
-            }
-        }
-        outside.retain(|inner| network.contains(inner));
-        except.extend(outside);
-        let mut found = vec![PolicyPeers::Block { network, except }];
-        if !inside.is_empty() {
-            let mut hasher = DefaultHasher::new();
-            (network, &block.except).hash(&mut hasher);
-            let name = format!("nodes-{:016x}", hasher.finish());
-            sets.insert(name.clone(), inside);
-            found.push(PolicyPeers::Set(name));
-        }
-        found
-    }
-
-    /// The set of pods that a peer selects. It is named after the selector, so the name is stable as pods change.
-    fn resolve_selector(
-        &self,
-        namespace: &str,
-        peer: &NetworkPolicyPeer,
-        only: Option<(PortProtocol, &str, u16)>,
-        sets: &mut BTreeMap<String, BTreeSet<IpAddr>>,
-    ) -> PolicyPeers {
-        let mut hasher = DefaultHasher::new();
-        let own = if peer.namespace_selector.is_none() {
-            namespace
-        } else {
-            ""
-        };
-        (
-            own,
-            format!("{:?} {:?}", peer.namespace_selector, peer.pod_selector),
-            only,
-        )
-            .hash(&mut hasher);
-        let name = format!("pods-{:016x}", hasher.finish());
-        sets.entry(name.clone()).or_insert_with(|| {
-            let pod_selector = peer.pod_selector.as_ref().map(selector);
-            let namespace_selector = peer.namespace_selector.as_ref().map(selector);
-            let pods: Vec<&PolicyPod> = match &namespace_selector {
-                None => self.pods_in_namespace(namespace).collect(),
-                Some(selector) => {
-                    let selected = self.namespaces.iter();
-                    let selected = selected.filter(|ns| selector.as_ref().is_some_and(|s| s.matches(ns.labels())));
-                    selected.flat_map(|ns| self.pods_in_namespace(ns.name())).collect()
+            let except = ranges::merge(
+                block
+                    .except
+                    .iter()
+                    .flatten()
+                    .filter_map(|cidr| ranges::parse_cidr(cidr))
+                    .collect(),
+            );
+            let mut holes = except.clone();
+            for (address, tunnels) in self.index.tunnels.range(network.clone()) {
+                self.budget.charge(ELEMENT_COST)?;
+                let tunnels = tunnels.iter().map(|tunnel| *tunnel..=*tunnel);
+                if ranges::contains(&except, *address) {
+                    holes.extend(tunnels);
+                } else {
+                    allowed.extend(tunnels);
                 }
-            };
-            let has_labels = |pod: &PolicyPod| match &pod_selector {
-                None => true,
-                Some(selector) => selector.as_ref().is_some_and(|s| s.matches(&pod.labels)),
-            };
-            let has_port =
-                |pod: &PolicyPod| only.is_none_or(|(p, name, number)| pod.named_port(p, name) == Some(number));
-            let members = pods.into_iter().filter(|pod| has_labels(pod) && has_port(pod));
-            members.flat_map(|pod| pod.addresses.iter().copied()).collect()
-        });
-        PolicyPeers::Set(name)
-    }
-}
-
-enum PolicyPortSpec {
-    Ports(PolicyPorts),
-    Named(PortProtocol, String),
-}
-
-impl PolicyPortSpec {
-    /// An empty list means all ports. Invalid ports are skipped.
-    fn parse_list(ports: &[NetworkPolicyPort]) -> Vec<Self> {
-        if ports.is_empty() {
-            return vec![Self::Ports(PolicyPorts::Any)];
-        }
-        ports.iter().filter_map(Self::parse).collect()
-    }
-
-    fn parse(port: &NetworkPolicyPort) -> Option<Self> {
-        let protocol = PortProtocol::parse(port.protocol.as_deref())?;
-        Some(match &port.port {
-            None => Self::Ports(PolicyPorts::Range {
-                protocol,
-                first: 0,
-                last: u16::MAX,
-            }),
-            Some(IntOrString::String(name)) => Self::Named(protocol, name.clone()),
-            Some(IntOrString::Int(number)) => {
-                let first = u16::try_from(*number).ok()?;
-                let last = port.end_port.map_or(Some(first), |end| u16::try_from(end).ok())?;
-                Self::Ports(PolicyPorts::Range { protocol, first, last })
             }
-        })
+            allowed.extend(ranges::subtract(&network, holes));
+        }
+        Ok(ranges::merge(allowed))
+    }
+
+    /// The pods that the peers select, possibly with duplicates. Each is paid for as a set element.
+    fn select_pods(&mut self, peers: &[NetworkPolicyPeer]) -> Result<Vec<&'a PolicyPod>, Rejection> {
+        let mut selected = Vec::new();
+        for peer in peers.iter().filter(|peer| peer.ip_block.is_none()) {
+            let selector = parse_selector(peer.pod_selector.as_ref());
+            for namespace in self.select_namespaces(peer.namespace_selector.as_ref())? {
+                if let PeerScope::Namespaces(names) = self.reach
+                    && !names.contains(namespace)
+                {
+                    names.insert(namespace.to_owned());
+                }
+                let Some(pods) = self.index.pods.get(namespace) else {
+                    continue;
+                };
+                self.budget
+                    .charge(pods.len() * selector_cost(peer.pod_selector.as_ref()))?;
+                for pod in pods.iter().filter(|pod| selector.matches(&pod.labels)) {
+                    self.budget.charge(ELEMENT_COST)?;
+                    selected.push(*pod);
+                }
+            }
+        }
+        Ok(selected)
+    }
+
+    fn select_namespaces(&self, selector: Option<&LabelSelector>) -> Result<Vec<&'a str>, Rejection> {
+        if selector.is_none() {
+            return Ok(vec![self.policy.namespace()]);
+        }
+        self.budget
+            .charge(self.index.namespaces.len() * selector_cost(selector))?;
+        let selector = parse_selector(selector);
+        let selected = self
+            .index
+            .namespaces
+            .iter()
+            .filter(|namespace| selector.matches(namespace.labels()));
+        Ok(selected.map(|namespace| namespace.name()).collect())
     }
 }
 
-impl PolicyPorts {
-    fn single(protocol: PortProtocol, number: u16) -> Self {
-        Self::Range {
-            protocol,
-            first: number,
-            last: number,
+/// One set for each protocol. An empty list means all ports. Invalid ports are skipped.
+fn numbered_ports(ports: &[NetworkPolicyPort]) -> Vec<PolicyPorts> {
+    if ports.is_empty() {
+        return vec![PolicyPorts::Any];
+    }
+    let mut sets = Vec::new();
+    for protocol in PortProtocol::ALL {
+        let own = ports
+            .iter()
+            .filter(|port| PortProtocol::parse(port.protocol.as_deref()) == Some(protocol));
+        let merged = ranges::merge(own.filter_map(port_range).collect());
+        if !merged.is_empty() {
+            sets.push(PolicyPorts::Ranges(protocol, merged));
         }
     }
+    sets
 }
 
-fn selector(selector: &LabelSelector) -> Option<Selector> {
-    Selector::from_label_selector(selector).ok()
+fn port_range(port: &NetworkPolicyPort) -> Option<RangeInclusive<u16>> {
+    match port.port {
+        None => Some(0..=u16::MAX),
+        Some(IntOrString::Int(first)) => Some(first.try_into().ok()?..=port.end_port.unwrap_or(first).try_into().ok()?),
+        Some(IntOrString::String(_)) => None,
+    }
 }
 
-fn policy_selects(policy: &NetworkPolicy, pod: &PolicyPod, direction: PolicyDirection) -> bool {
-    let Some(spec) = &policy.spec else { return false };
-    let types = spec.policy_types.as_deref().unwrap_or_default();
-    let of_direction = match direction {
-        PolicyDirection::Ingress => types.is_empty() || types.iter().any(|t| t == "Ingress"),
-        PolicyDirection::Egress => types.iter().any(|t| t == "Egress") || (types.is_empty() && spec.egress.is_some()),
+fn rule_cost(rule: &AllowRule) -> usize {
+    let inline_set_cost = |length| {
+        if length > 1 {
+            SET_COST + length * ELEMENT_COST
+        } else {
+            0
+        }
     };
-    let empty = LabelSelector::default();
-    policy.namespace() == pod.namespace()
-        && of_direction
-        && selector(spec.pod_selector.as_ref().unwrap_or(&empty)).is_some_and(|s| s.matches(&pod.labels))
+    let mut cost = RULE_COST;
+    if let PolicyPeers::Ranges(ranges) = &rule.peers {
+        cost += inline_set_cost(ranges.len());
+    }
+    if let PolicyPorts::Ranges(_, ranges) = &rule.ports {
+        cost += inline_set_cost(ranges.len());
+    }
+    cost
+}
+
+fn selector_cost(selector: Option<&LabelSelector>) -> usize {
+    let Some(selector) = selector else { return 1 };
+    let labels = selector.match_labels.as_ref().map_or(0, BTreeMap::len);
+    let expressions = selector.match_expressions.as_ref().map_or(0, Vec::len);
+    (labels + expressions).max(1)
+}
+
+fn parse_selector(selector: Option<&LabelSelector>) -> Selector {
+    match selector {
+        None => Selector::everything(),
+        Some(selector) => Selector::from_label_selector(selector).unwrap_or_else(|_| Selector::nothing()),
+    }
 }

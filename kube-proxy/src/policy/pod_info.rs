@@ -24,7 +24,7 @@ pub struct PolicyPod {
     pub(super) node: String,
     /// Empty for host network pods, and for terminated pods, whose addresses will be reused.
     pub(super) addresses: Box<[IpAddr]>,
-    /// Named ports of containers, then of sidecars.
+    /// Named ports, sorted. A container's port hides a sidecar's of the same name.
     ports: Box<[(PortProtocol, String, u16)]>,
 }
 
@@ -34,8 +34,10 @@ impl PolicyPod {
     }
 
     pub(super) fn named_port(&self, protocol: PortProtocol, name: &str) -> Option<u16> {
-        let found = self.ports.iter().find(|port| port.0 == protocol && port.1 == name);
-        found.map(|port| port.2)
+        let found = self
+            .ports
+            .binary_search_by(|port| (port.0, port.1.as_str()).cmp(&(protocol, name)));
+        Some(self.ports[found.ok()?].2)
     }
 
     /// Whether both yield the same plans. Most pod updates only change container statuses.
@@ -109,5 +111,8 @@ fn named_ports(spec: &PodSpec) -> Box<[(PortProtocol, String, u16)]> {
         );
         Some((protocol, port.name.clone()?, number))
     });
-    named.collect()
+    let mut named: Vec<(PortProtocol, String, u16)> = named.collect();
+    named.sort_by(|a, b| (a.0, &a.1).cmp(&(b.0, &b.1)));
+    named.dedup_by(|a, b| a.0 == b.0 && a.1 == b.1);
+    named.into()
 }

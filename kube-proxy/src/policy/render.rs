@@ -1,11 +1,11 @@
 //! Renders policies as nft scripts.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write;
+use std::fmt::{Display, Write};
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 
-use ipnet::IpNet;
-
+use super::ranges::Discrete as _;
 use super::{AllowRule, PolicyDirection, PolicyPeers, PolicyPorts, PolicySet};
 use crate::rules::NftFamily;
 
@@ -63,8 +63,13 @@ fn render_tables(policies: &PolicySet, families: &[NftFamily], exempt: &[IpAddr]
         let itself = format!("{ip} saddr . {ip} daddr @{SELF_PAIRS_SET} accept");
         let unseen = |side| format!("{ip} {side} @{NETWORKS_SET} {ip} {side} != @{KNOWN_PODS_SET} drop");
         let (new_from, new_to) = (unseen("saddr"), unseen("daddr"));
-        let forward = [known.clone(), new_from.clone(), new_to, itself, from.clone(), to];
-        chain("forward", "forward", &forward);
+        // Two base chains, because `accept` ends only one of them and both sides must allow a connection.
+        chain(
+            "forward",
+            "forward",
+            &[known.clone(), new_from.clone(), new_to, itself.clone(), from.clone()],
+        );
+        chain("forward-ingress", "forward", &[known.clone(), itself, to]);
         let mut input = vec![known];
         // IPv6 cannot work without neighbour discovery.
         input.extend((*family == NftFamily::V6).then(|| "meta l4proto ipv6-icmp accept".to_string()));
@@ -90,39 +95,34 @@ pub fn update(old: &PolicySet, new: &PolicySet, families: &[NftFamily]) -> Strin
     let mut text = String::new();
     for family in families.iter().copied() {
         let ip = family.name();
-        let none = BTreeSet::new();
-        for (name, members) in &new.peers {
-            if !old.peers.contains_key(name) {
-                let address = if family == NftFamily::V4 {
-                    "ipv4_addr"
-                } else {
-                    "ipv6_addr"
-                };
-                _ = writeln!(text, "add set {ip} {TABLE} {name} {{ type {address}; }}");
-            }
-            let before = old.peers.get(name).unwrap_or(&none);
-            write_elements(
-                &mut text,
-                "delete",
-                family,
-                name,
-                before.difference(members).map(|ip| (*ip, ip.to_string())),
-            );
-            write_elements(
-                &mut text,
-                "add",
-                family,
-                name,
-                members.difference(before).map(|ip| (*ip, ip.to_string())),
-            );
-        }
+        write_sets(&mut text, family, "", &old.peers, &new.peers, |ip| {
+            (*ip, ip.to_string())
+        });
+        write_sets(
+            &mut text,
+            family,
+            " . inet_proto . inet_service",
+            &old.named_ports,
+            &new.named_ports,
+            |(ip, protocol, port)| (*ip, format!("{ip} . {} . {port}", protocol.name())),
+        );
         for (name, (direction, allowed)) in new.chains.iter().filter(|(name, _)| !old.chains.contains_key(*name)) {
             _ = writeln!(text, "add chain {ip} {TABLE} {name}");
             for rule in allowed
                 .iter()
                 .filter_map(|one| match_expression(family, *direction, one))
             {
-                _ = writeln!(text, "add rule {ip} {TABLE} {name} {rule} return");
+                _ = writeln!(text, "add rule {ip} {TABLE} {name} {rule} accept");
+            }
+        }
+        for (name, targets) in new
+            .pod_chains
+            .iter()
+            .filter(|(name, _)| !old.pod_chains.contains_key(*name))
+        {
+            _ = writeln!(text, "add chain {ip} {TABLE} {name}");
+            for target in targets {
+                _ = writeln!(text, "add rule {ip} {TABLE} {name} jump {target}");
             }
             _ = writeln!(text, "add rule {ip} {TABLE} {name} drop");
         }
@@ -146,17 +146,46 @@ pub fn update(old: &PolicySet, new: &PolicySet, families: &[NftFamily]) -> Strin
                 differing.map(|ip| (*ip, format!("{ip} . {ip}"))),
             );
         }
-        for name in old.chains.keys().filter(|name| !new.chains.contains_key(*name)) {
+        for name in removed(&old.pod_chains, &new.pod_chains).chain(removed(&old.chains, &new.chains)) {
             _ = writeln!(
                 text,
                 "flush chain {ip} {TABLE} {name}\ndelete chain {ip} {TABLE} {name}"
             );
         }
-        for name in old.peers.keys().filter(|name| !new.peers.contains_key(*name)) {
+        for name in removed(&old.peers, &new.peers).chain(removed(&old.named_ports, &new.named_ports)) {
             _ = writeln!(text, "delete set {ip} {TABLE} {name}");
         }
     }
     text
+}
+
+fn removed<'a, T>(old: &'a BTreeMap<String, T>, new: &BTreeMap<String, T>) -> impl Iterator<Item = &'a String> {
+    old.keys().filter(|name| !new.contains_key(*name))
+}
+
+/// Declares the new sets and updates the members of all. Their type is an address followed by `type_suffix`.
+fn write_sets<T: Ord>(
+    text: &mut String,
+    family: NftFamily,
+    type_suffix: &str,
+    old: &BTreeMap<String, BTreeSet<T>>,
+    new: &BTreeMap<String, BTreeSet<T>>,
+    element: fn(&T) -> (IpAddr, String),
+) {
+    let ip = family.name();
+    let address = match family {
+        NftFamily::V4 => "ipv4_addr",
+        NftFamily::V6 => "ipv6_addr",
+    };
+    let empty = BTreeSet::new();
+    for (name, members) in new {
+        if !old.contains_key(name) {
+            _ = writeln!(text, "add set {ip} {TABLE} {name} {{ type {address}{type_suffix}; }}");
+        }
+        let before = old.get(name).unwrap_or(&empty);
+        write_elements(text, "delete", family, name, before.difference(members).map(element));
+        write_elements(text, "add", family, name, members.difference(before).map(element));
+    }
 }
 
 type IsolatedPods = BTreeMap<(PolicyDirection, IpAddr), String>;
@@ -207,37 +236,43 @@ fn match_expression(family: NftFamily, direction: PolicyDirection, allowed: &All
     } else {
         "daddr"
     };
-    let of_family = |net: &IpNet| net.addr().is_ipv6() == (family == NftFamily::V6);
     let peers = match &allowed.peers {
         PolicyPeers::Any => String::new(),
         PolicyPeers::Set(name) => format!("{ip} {field} @{name} "),
-        PolicyPeers::Block { network, .. } if !of_family(network) => return None,
-        PolicyPeers::Block { network, except } => {
-            let except: Vec<_> = IpNet::aggregate(except)
-                .iter()
-                .filter(|e| of_family(e))
-                .map(ToString::to_string)
-                .collect();
-            let inside = match network.prefix_len() {
-                // nft cannot express a /0 network.
-                0 => String::new(),
-                _ => format!("{ip} {field} {network} "),
-            };
-            match except.as_slice() {
-                [] => inside,
-                _ => format!("{inside}{ip} {field} != {{ {} }} ", except.join(", ")),
+        PolicyPeers::Ranges(ranges) => {
+            let first = ranges.first()?;
+            if first.start().is_ipv6() != (family == NftFamily::V6) {
+                return None;
+            }
+            let is_everything = first.start().is_unspecified() && first.end().offset(1).is_none();
+            if is_everything {
+                String::new()
+            } else {
+                format!("{ip} {field} {} ", inline_set(ranges))
             }
         }
     };
     let ports = match &allowed.ports {
         PolicyPorts::Any => String::new(),
-        PolicyPorts::Range {
-            protocol,
-            first: 0,
-            last: u16::MAX,
-        } => format!("meta l4proto {}", protocol.name()),
-        PolicyPorts::Range { protocol, first, last } if first == last => format!("{} dport {first}", protocol.name()),
-        PolicyPorts::Range { protocol, first, last } => format!("{} dport {first}-{last}", protocol.name()),
+        PolicyPorts::Ranges(protocol, ranges) if ranges.contains(&(0..=u16::MAX)) => {
+            format!("meta l4proto {}", protocol.name())
+        }
+        PolicyPorts::Ranges(protocol, ranges) => format!("{} dport {}", protocol.name(), inline_set(ranges)),
+        PolicyPorts::Named(name) => format!("{ip} daddr . meta l4proto . th dport @{name}"),
     };
     Some(format!("{peers}{ports}").trim().to_string())
+}
+
+fn inline_set<T: Display + PartialEq>(ranges: &[RangeInclusive<T>]) -> String {
+    let element = |range: &RangeInclusive<T>| {
+        if range.start() == range.end() {
+            range.start().to_string()
+        } else {
+            format!("{} - {}", range.start(), range.end())
+        }
+    };
+    match ranges {
+        [range] => element(range),
+        _ => format!("{{ {} }}", Vec::from_iter(ranges.iter().map(element)).join(", ")),
+    }
 }

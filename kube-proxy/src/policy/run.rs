@@ -6,7 +6,7 @@ use std::time::Duration;
 use api::Object;
 use api::core::v1::{Namespace, Node, Pod};
 use api::networking::v1::NetworkPolicy;
-use client::{Cache, Client, Event, Informer, ListParams};
+use client::{Cache, Client, Event, EventRecorder, Informer, ListParams};
 use daemon::Shutdown;
 use daemon::backoff::Backoff;
 use daemon::failure_log::FailureLog;
@@ -19,6 +19,7 @@ use super::boot_rules::BootRules;
 use super::{NodeTopology, PeerScope, PolicyPod, PolicySet, TABLE, create_if_absent, plan_policies, reload, update};
 use crate::cache::{NodeNetworkInfo, SyncSignals, node_network_info};
 use crate::config::{Config, NetworkMode};
+use crate::rejections::RejectionReporter;
 use crate::rules::run_nft;
 use crate::sync::supported_families;
 use crate::tables::{LoadedTable, NftTableWatcher};
@@ -29,6 +30,7 @@ const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 pub async fn run(
     config: Arc<Config>,
     client: Client,
+    events: EventRecorder,
     nodes: Cache<Node>,
     wakes: Arc<SyncSignals>,
     tables: NftTableWatcher,
@@ -49,6 +51,7 @@ pub async fn run(
     // Caching every pod on every node is expensive, so it starts only once a policy exists.
     let mut selected: Option<(Cache<PolicyPod>, Cache<Namespace>)> = None;
     let reach = Arc::new(Mutex::new(PeerScope::All));
+    let mut rejections = RejectionReporter::new(events);
     let mut current: Option<PolicySet> = None;
     let mut loaded = LoadedTable::new(tables, TABLE, supported_families());
     let mut backoff = Backoff::new(INITIAL_BACKOFF, config.sync_period);
@@ -80,10 +83,21 @@ pub async fn run(
         // Until the plan is computed, it may depend on any pod.
         *reach.lock() = PeerScope::All;
         let wanted = match &selected {
-            Some((pods, namespaces)) => plan_policies(&policies.list(), &pods.list(), &namespaces.list(), &around),
+            Some((pods, namespaces)) => {
+                let policies = policies.list();
+                let pods = pods.list();
+                let namespaces = namespaces.list();
+                crate::plan_in_background(move || plan_policies(&policies, &pods, &namespaces, &around)).await
+            }
             None => PolicySet::default(),
         };
         reach.lock().clone_from(&wanted.reach);
+        rejections.report(
+            &wanted.rejected,
+            &policies,
+            "the NetworkPolicy isolates its pods but allows no traffic",
+            "rules, peers and ports",
+        );
         let text = match &current {
             Some(current) => update(current, &wanted, &supported_families()),
             None => reload(&wanted, &supported_families(), &config.network.dns_addresses),
@@ -111,6 +125,7 @@ pub async fn run(
                     backoff.reset();
                     tokio::select! {
                         () = changed.notified() => (),
+                        () = rejections.due() => (),
                         () = wakes.policies.notified() => (),
                         () = loaded.wait_until_lost() => {
                             tracing::warn!("the network policy rules were removed externally, for example by an nftables reload; reloading them");

@@ -74,16 +74,17 @@ fn allowed(spec: Value, direction: PolicyDirection) -> Option<Vec<String>> {
             .map(ToString::to_string)
             .collect::<Vec<_>>()
             .join(","),
-        PolicyPeers::Block { network, except } => format!("{network} but {except:?}"),
+        PolicyPeers::Ranges(ranges) => format!("{ranges:?}"),
     };
     let ports = |ports: &PolicyPorts| match ports {
         PolicyPorts::Any => "any".to_string(),
-        PolicyPorts::Range { protocol, first, last } => format!("{} {first}-{last}", protocol.name()),
+        PolicyPorts::Ranges(protocol, ranges) => format!("{} {ranges:?}", protocol.name()),
+        PolicyPorts::Named(name) => format!("{:?}", set.named_ports[name]),
     };
     Some(
-        set.chains[chain]
-            .1
+        set.pod_chains[chain]
             .iter()
+            .flat_map(|name| &set.chains[name].1)
             .map(|one| format!("{}: {}", peers(&one.peers), ports(&one.ports)))
             .collect(),
     )
@@ -144,23 +145,26 @@ fn peers_and_ports_are_resolved() {
         ),
         (
             json!({"from": [{"ipBlock": {"cidr": "192.0.2.7/24", "except": ["192.0.2.0/28"]}}]}),
-            &["192.0.2.0/24 but [192.0.2.0/28]: any"],
+            &["[192.0.2.16..=192.0.2.255]: any"],
         ),
         (
             json!({"from": [{"ipBlock": {"cidr": "198.51.100.0/24", "except": ["198.51.100.2/32"]}}]}),
-            &["198.51.100.0/24 but [198.51.100.2/32]: any", "10.244.1.0: any"],
+            &["[10.244.1.0..=10.244.1.0, 198.51.100.0..=198.51.100.1, 198.51.100.3..=198.51.100.255]: any"],
         ),
         (
             json!({"from": [{"ipBlock": {"cidr": "0.0.0.0/0", "except": ["198.51.100.2/32"]}}]}),
-            &["0.0.0.0/0 but [198.51.100.2/32, 10.244.2.0/32]: any", "10.244.1.0: any"],
+            &["[0.0.0.0..=10.244.1.255, 10.244.2.1..=198.51.100.1, 198.51.100.3..=255.255.255.255]: any"],
         ),
         (
             json!({"ports": [{"port": 80}, {"protocol": "UDP"}]}),
-            &["any: tcp 80-80", "any: udp 0-65535"],
+            &["any: tcp [80..=80]", "any: udp [0..=65535]"],
         ),
-        (json!({"ports": [{"port": 80, "endPort": 90}]}), &["any: tcp 80-90"]),
-        (json!({"ports": [{"port": "http"}]}), &["any: tcp 8080-8080"]),
-        (json!({"ports": [{"port": "nope"}]}), &[]),
+        (json!({"ports": [{"port": 80, "endPort": 90}]}), &["any: tcp [80..=90]"]),
+        (
+            json!({"ports": [{"port": "http"}]}),
+            &["any: {(10.244.1.2, Tcp, 8080)}"],
+        ),
+        (json!({"ports": [{"port": "nope"}]}), &["any: {}"]),
     ] {
         assert_eq!(one(rule.clone()), expected, "{rule}");
     }
@@ -173,7 +177,7 @@ fn peers_and_ports_are_resolved() {
     };
     assert_eq!(
         egress(json!({"to": [{"podSelector": client}], "ports": [{"port": "http"}]})),
-        ["10.244.2.2: tcp 8080-8080"]
+        ["any: {(10.244.2.2, Tcp, 8080)}"]
     );
 }
 
@@ -192,7 +196,7 @@ fn named_sidecar_ports_are_resolved() {
         all[0] = Arc::new(web.clone());
         let policy = policy(json!({"ingress": [{"ports": [{"port": "figures"}]}]}));
         let set = plan_policies(&[policy], &members(&all), &namespaces(), &topology());
-        assert_eq!(set.chains.values().next().unwrap().1.len(), expected);
+        assert_eq!(set.named_ports.values().next().unwrap().len(), expected);
     }
 }
 
@@ -233,8 +237,9 @@ fn plan_depends_on_local_pods_and_searched_namespaces() {
         ),
         (
             json!({"egress": [{"to": [{"podSelector": {}}], "ports": [{"port": "none"}]}]}),
-            [true, true, true],
+            [true, true, false],
         ),
+        (json!({"egress": [{"ports": [{"port": "none"}]}]}), [true, true, true]),
     ] {
         let reach = planned(&[policy(spec.clone())]).reach;
         let found = Vec::from_iter(members(&pods()).iter().map(|pod| reach.includes(pod, "n1")));
@@ -283,7 +288,7 @@ fn policies_are_additive() {
         planned(&[from("client"), from("web")]),
     );
     assert_eq!(a, b, "in whatever order");
-    assert_eq!(a.chains.values().next().unwrap().1.len(), 2);
+    assert_eq!(a.pod_chains.values().next().unwrap().len(), 2);
 }
 
 #[test]
@@ -306,4 +311,20 @@ fn new_pod_changes_one_set_element() {
         "one that is elsewhere"
     );
     assert_eq!(update(&after, &after, &NftFamily::ALL), "");
+}
+
+#[test]
+fn namespace_limit_rejects_only_the_last_policies() {
+    let rule = json!({"ports": [{"port": 1}, {"port": 3}]});
+    let template = policy(json!({"ingress": vec![rule; 1500]}));
+    let policies = ["a", "b", "c"].map(|name| {
+        let mut policy = NetworkPolicy::clone(&template);
+        policy.metadata.name = Some(name.to_owned());
+        Arc::new(policy)
+    });
+    let expected = (
+        api::ObjectKey::new("default", "c"),
+        isolation::Rejection::NamespaceLimit,
+    );
+    assert_eq!(planned(&policies).rejected, [expected].into());
 }

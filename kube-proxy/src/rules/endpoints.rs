@@ -1,6 +1,6 @@
 //! Which endpoints a service port may use on this node: readiness, termination, traffic policies, topology hints.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 
 use api::core::v1::{Service, ServicePort};
@@ -60,16 +60,52 @@ fn externally_accessible(service: &Service) -> bool {
         || spec.external_ips.as_ref().is_some_and(|ips| !ips.is_empty())
 }
 
-/// Chooses the endpoints of `port` among `slices`, which must all belong to the service.
+/// The endpoints of one slice, and the port on which they listen.
+type PortEndpoints<'a> = (&'a [Endpoint], u16);
+
+/// The slices of a Service, by address type, protocol and port name.
+pub(super) struct SliceIndex<'a>(HashMap<(&'a str, PortProtocol, &'a str), Vec<PortEndpoints<'a>>>);
+
+impl<'a> SliceIndex<'a> {
+    pub(super) fn new(slices: &[&'a EndpointSlice]) -> Self {
+        let mut index = Self(HashMap::new());
+        for slice in slices {
+            let endpoints = slice.endpoints.as_deref().unwrap_or_default();
+            for port in slice.ports.iter().flatten() {
+                if let Some(protocol) = PortProtocol::parse(port.protocol.as_deref())
+                    && let Some(number) = port.port.and_then(port_number)
+                {
+                    let key = (
+                        slice.address_type.as_str(),
+                        protocol,
+                        port.name.as_deref().unwrap_or_default(),
+                    );
+                    index.0.entry(key).or_default().push((endpoints, number));
+                }
+            }
+        }
+        index
+    }
+
+    pub(super) fn get(&self, port: &'a ServicePort, protocol: PortProtocol, ipv6: bool) -> &[PortEndpoints<'a>] {
+        let family = if ipv6 { "IPv6" } else { "IPv4" };
+        let key = (family, protocol, port.name.as_deref().unwrap_or_default());
+        self.0.get(&key).map_or(&[], Vec::as_slice)
+    }
+}
+
+pub(super) fn port_number(port: i32) -> Option<u16> {
+    u16::try_from(port).ok().filter(|port| *port != 0)
+}
+
+/// Chooses among the endpoints of one Service port.
 pub(super) fn select(
-    slices: &[&EndpointSlice],
-    port: &ServicePort,
-    protocol: PortProtocol,
+    slices: &[PortEndpoints<'_>],
     ipv6: bool,
     policies: TrafficPolicies,
     node: &LocalNodeInfo,
 ) -> EndpointSelection {
-    let candidates = candidates(slices, port, protocol, ipv6, node);
+    let candidates = candidates(slices, ipv6, node);
     let hints = TopologyHints::usable(&candidates, node);
     let cluster = pick(&candidates, |c| hints.admits(c.endpoint, node));
     let local = pick(&candidates, |c| c.local);
@@ -107,30 +143,14 @@ fn pick(candidates: &[EndpointCandidate<'_>], admit: impl Fn(&EndpointCandidate<
         .collect()
 }
 
-fn candidates<'a>(
-    slices: &[&'a EndpointSlice],
-    port: &ServicePort,
-    protocol: PortProtocol,
-    ipv6: bool,
-    node: &LocalNodeInfo,
-) -> Vec<EndpointCandidate<'a>> {
-    let family = if ipv6 { "IPv6" } else { "IPv4" };
-    let name = port.name.as_deref().unwrap_or_default();
+fn candidates<'a>(slices: &[PortEndpoints<'a>], ipv6: bool, node: &LocalNodeInfo) -> Vec<EndpointCandidate<'a>> {
     let mut found = Vec::new();
-    for slice in slices.iter().filter(|s| s.address_type == family) {
-        for slice_port in slice.ports.iter().flatten() {
-            if slice_port.name.as_deref().unwrap_or_default() != name
-                || PortProtocol::parse(slice_port.protocol.as_deref()) != Some(protocol)
-            {
-                continue;
-            }
-            let Some(number) = slice_port.port.and_then(|p| u16::try_from(p).ok()).filter(|p| *p != 0) else {
-                continue;
-            };
-            for endpoint in slice.endpoints.iter().flatten() {
-                found.extend(candidate(endpoint, number, ipv6, node));
-            }
-        }
+    for (endpoints, port) in slices {
+        found.extend(
+            endpoints
+                .iter()
+                .filter_map(|endpoint| candidate(endpoint, *port, ipv6, node)),
+        );
     }
     // An endpoint may briefly be in two slices while the controller moves it; the better state wins.
     found.sort_by_key(|c| (c.address, !c.ready, !c.draining));

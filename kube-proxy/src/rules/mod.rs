@@ -22,6 +22,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
 
+use crate::rejections::RejectedObjects;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum PortProtocol {
     Tcp,
@@ -136,6 +138,8 @@ pub struct ServiceRuleSet {
     pub local_pods: BTreeMap<IpNet, ()>,
     /// Pod CIDRs whose traffic may pass only through WireGuard.
     pub encrypted: BTreeMap<IpNet, ()>,
+    /// Services that have no frontends, because they exceed a limit. Not written to the tables.
+    pub rejected: RejectedObjects,
 }
 
 impl ServiceRuleSet {

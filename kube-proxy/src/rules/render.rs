@@ -72,7 +72,7 @@ pub fn reload(rules: &ServiceRuleSet, families: &[NftFamily], mark: Option<u32>,
 pub fn update(old: &ServiceRuleSet, new: &ServiceRuleSet, families: &[NftFamily]) -> String {
     let mut text = String::new();
     for family in families.iter().copied() {
-        balance_chains(&mut text, family, old, new);
+        let unused_chains = balance_chains(&mut text, family, old, new);
         let mut elements = ElementDiff {
             family,
             added: String::new(),
@@ -102,6 +102,13 @@ pub fn update(old: &ServiceRuleSet, new: &ServiceRuleSet, families: &[NftFamily]
         elements.difference("encrypted", &old.encrypted, &new.encrypted);
         text.push_str(&elements.deleted);
         text.push_str(&elements.added);
+        let ip = family.name();
+        for chain in unused_chains {
+            _ = writeln!(
+                text,
+                "flush chain {ip} {TABLE} {chain}\ndelete chain {ip} {TABLE} {chain}"
+            );
+        }
     }
     text
 }
@@ -333,9 +340,13 @@ impl Display for BalanceChain {
     }
 }
 
-/// Adds the balancing chains that `new` needs and `old` lacked. Unused chains stay until the next reload; there is only
-/// one per distinct endpoint count.
-fn balance_chains(text: &mut String, family: NftFamily, old: &ServiceRuleSet, new: &ServiceRuleSet) {
+/// Adds the balancing chains that `new` needs and `old` lacked, and returns those that only `old` needed.
+fn balance_chains(
+    text: &mut String,
+    family: NftFamily,
+    old: &ServiceRuleSet,
+    new: &ServiceRuleSet,
+) -> Vec<BalanceChain> {
     let used = |rules: &ServiceRuleSet| -> BTreeSet<BalanceChain> {
         let of_family = |(frontend, balance): (&ServiceFrontend, &BalanceChain)| {
             (NftFamily::from_ip(&frontend.ip) == family).then_some(*balance)
@@ -359,6 +370,7 @@ fn balance_chains(text: &mut String, family: NftFamily, old: &ServiceRuleSet, ne
             _ = writeln!(text, "add rule {ip} {TABLE} {balance} {rule}");
         }
     }
+    old.difference(&new).copied().collect()
 }
 
 /// With affinity, the endpoint ID passes from one lookup to the next in the priority of the connection's first packet.

@@ -321,6 +321,8 @@ fn update_writes_only_changed_elements() {
          delete element ip keelson-proxy endpoints-tcp { 10.96.0.7 . 80 . 0, 10.96.0.7 . 80 . 1 }\n\
          delete element ip keelson-proxy hairpin { 10.244.1.2 . 10.244.1.2 }\n\
          add element ip keelson-proxy services { 10.96.0.7 . tcp . 80 : goto lb-1 }\n\
-         add element ip keelson-proxy endpoints-tcp { 10.96.0.7 . 80 . 0 : 10.244.2.2 . 8080 }\n"
+         add element ip keelson-proxy endpoints-tcp { 10.96.0.7 . 80 . 0 : 10.244.2.2 . 8080 }\n\
+         flush chain ip keelson-proxy lb-2\n\
+         delete chain ip keelson-proxy lb-2\n"
     );
 }

@@ -107,7 +107,7 @@ fn write_packet(stream: &mut TcpStream, packet: &[u8]) {
 
 /// A node serving DNS at 10.96.0.10, connected to a pod and a resolver.
 struct DnsTestNetwork {
-    _node: NetnsHost,
+    node: NetnsHost,
     pod: NetnsHost,
     resolver: NetnsHost,
     /// Whether the caches have synced.
@@ -138,7 +138,7 @@ impl DnsTestNetwork {
         let known = watch::Sender::new(false);
         serve(&node, path, known.subscribe(), shutdown.clone());
         Self {
-            _node: node,
+            node,
             pod,
             resolver,
             known,
@@ -274,4 +274,18 @@ fn names_are_answered_locally_or_forwarded() {
     let alias = &net.ask_tcp(&["alias.default.svc.cluster.local."])[0];
     assert_eq!(alias.answers[0].data.to_string(), "big.example.");
     assert_eq!(addresses(alias).len(), 60, "libc does not follow an alias itself");
+}
+
+#[test]
+fn one_client_cannot_take_all_connections() {
+    let net = DnsTestNetwork::new();
+    let ask = || {
+        let mut stream = TcpStream::connect(DNS).ok()?;
+        stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+        write_packet(&mut stream, &question("web.default.svc.cluster.local."));
+        stream.read_exact(&mut [0; 2]).ok().map(|()| stream)
+    };
+    let held = net.pod.run(move || Vec::from_iter(std::iter::from_fn(ask).take(200)));
+    assert_eq!(held.len(), 128);
+    assert!(net.node.run(ask).is_some());
 }

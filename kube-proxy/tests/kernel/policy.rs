@@ -79,7 +79,7 @@ impl PolicyTestNetwork {
 
 fn pod(name: &str, ip: &str) -> Arc<Pod> {
     let pod = json!({"metadata": {"namespace": "default", "name": name, "labels": {"app": name}},
-        "spec": {"nodeName": "n1", "containers": []}, "status": {"podIP": ip}});
+        "spec": {"nodeName": "n1", "containers": [{"name": "c", "ports": [{"name": "http", "containerPort": 8080}]}]}, "status": {"podIP": ip}});
     Arc::new(serde_json::from_value(pod).unwrap())
 }
 
@@ -185,4 +185,55 @@ fn egress_is_denied_except_dns_and_allowed_traffic() {
     )]);
     assert!(net.pods[0].ask("192.0.2.9:8080").is_ok());
     assert!(net.pods[0].ask("192.0.2.1:6443").is_err());
+}
+
+#[test]
+fn large_policy_is_enforced() {
+    let mut net = PolicyTestNetwork::new();
+    let block = |number| json!({"ipBlock": {"cidr": format!("192.0.{}.{}/32", number / 100, number % 100 * 2 + 1)}});
+    let mut peers = Vec::from_iter((0..2000).map(block));
+    peers.push(json!({"ipBlock": {"cidr": "::/0", "except": ["::1:0:0:0/80", "fd00::/8"]}}));
+    peers.push(json!({"ipBlock": {"cidr": "0.0.0.0/0", "except": ["10.0.0.0/8", "192.0.0.0/8"]}}));
+    let mut ports = Vec::from_iter((0..200).map(|number| json!({"port": 8000 + 2 * number})));
+    ports.push(json!({"port": 60000, "endPort": 65535}));
+    net.apply(&[policy("p", json!({"ingress": [{"from": peers, "ports": ports}]}))]);
+    assert!(net.client.ask("10.244.1.3:8080").is_ok());
+    assert!(net.client.ask("10.244.1.3:9090").is_err());
+    assert!(net.pods[0].ask("10.244.1.3:8080").is_err());
+}
+
+#[test]
+fn policy_above_the_limit_isolates_only_its_pods() {
+    let mut net = PolicyTestNetwork::new();
+    let rule = |number: u32| json!({"from": [{"podSelector": {"matchLabels": {"app": number.to_string()}}}]});
+    let rules = Vec::from_iter((0..2500).map(rule).chain([json!({})]));
+    let selector = json!({"matchLabels": {"app": "b"}});
+    net.apply(&[
+        policy("large", json!({"podSelector": selector, "ingress": rules})),
+        policy(
+            "small",
+            json!({"podSelector": selector, "ingress": [{"ports": [{"port": "http"}]}]}),
+        ),
+    ]);
+    assert!(net.client.ask("10.244.1.3:9090").is_err());
+    assert!(net.client.ask("10.244.1.3:8080").is_ok());
+    assert!(net.client.ask("10.244.1.2:9090").is_ok());
+}
+
+#[test]
+fn allowed_egress_must_also_be_allowed_as_ingress() {
+    let mut net = PolicyTestNetwork::new();
+    let with = |ingress: Value| {
+        policy(
+            "p",
+            json!({"ingress": ingress, "egress": [{"ports": [{"port": "http"}]}]}),
+        )
+    };
+    net.apply(&[with(json!([]))]);
+    assert!(net.pods[0].ask("10.244.1.3:8080").is_err());
+    net.apply(&[with(json!([{}]))]);
+    assert!(net.pods[0].ask("10.244.1.3:8080").is_ok());
+    assert!(net.pods[0].ask("10.244.1.3:9090").is_err());
+    assert!(net.pods[0].ask("192.0.2.9:8080").is_err());
+    net.apply(&[]);
 }

@@ -461,3 +461,16 @@ fn encrypted_networks_are_blocked_outside_wireguard() {
         .sh("ip link set veth-b down; ip link set veth-b name keelson-wg up; ip route add 10.244.1.3 dev keelson-wg");
     assert_eq!(net.pods[0].ask("10.244.1.3:8080").unwrap().0, "b");
 }
+
+#[test]
+fn service_above_the_limit_gets_no_frontends() {
+    let ports = (1..=400).map(|port| json!({"name": format!("p{port}"), "port": port}));
+    let addresses = (0..400).map(|number| format!("198.18.{}.{}", number / 200, number % 200));
+    let large = web(json!({"ports": Vec::from_iter(ports), "externalIPs": Vec::from_iter(addresses)}));
+    let rules = plan_rules(&[large, web(json!({}))], &[endpoints(&BOTH[..1])], &this_node());
+    assert_eq!(rules.refused.len(), 0);
+    assert_eq!(
+        rules.services,
+        plan_rules(&[web(json!({}))], &[endpoints(&BOTH[..1])], &this_node()).services
+    );
+}

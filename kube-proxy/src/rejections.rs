@@ -1,0 +1,71 @@
+//! Objects that are left out of a plan, and their events.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use api::{Object, ObjectKey};
+use client::{Cache, EventRecorder, EventType};
+use isolation::Rejection;
+
+/// Events expire after an hour by default.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(30 * 60);
+
+pub type RejectedObjects = BTreeMap<ObjectKey, Rejection>;
+
+/// The order in which objects use their namespace's budget.
+pub(crate) fn oldest_first<K: Object>(objects: &[impl AsRef<K>]) -> Vec<&K> {
+    let mut sorted: Vec<&K> = objects.iter().map(AsRef::as_ref).collect();
+    sorted.sort_by_key(|&object| {
+        (
+            object.metadata().creation_timestamp.as_ref().map(|time| time.0),
+            object.namespace(),
+            object.name(),
+        )
+    });
+    sorted
+}
+
+pub(crate) struct RejectionReporter {
+    events: EventRecorder,
+    reported: BTreeMap<ObjectKey, Instant>,
+}
+
+impl RejectionReporter {
+    pub(crate) fn new(events: EventRecorder) -> Self {
+        Self {
+            events,
+            reported: BTreeMap::new(),
+        }
+    }
+
+    /// Completes when an event must be repeated.
+    pub(crate) async fn due(&self) {
+        match self.reported.values().min() {
+            Some(oldest) => tokio::time::sleep_until((*oldest + REPEAT_INTERVAL).into()).await,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Records an event for each object that has had none recently. See [`Rejection::describe`] for `counted`.
+    pub(crate) fn report<K: Object>(
+        &mut self,
+        rejected: &RejectedObjects,
+        cache: &Cache<K>,
+        effect: &str,
+        counted: &str,
+    ) {
+        self.reported
+            .retain(|key, time| rejected.contains_key(key) && time.elapsed() < REPEAT_INTERVAL);
+        for (key, rejection) in rejected {
+            if !self.reported.contains_key(key)
+                && let Some(object) = cache.get(key)
+            {
+                let message = format!("{effect}: {}", rejection.describe(counted));
+                tracing::warn!(object = %key, "{message}");
+                self.events
+                    .event(&*object, EventType::Warning, rejection.reason(), message);
+                self.reported.insert(key.clone(), Instant::now());
+            }
+        }
+    }
+}
