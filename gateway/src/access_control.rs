@@ -14,6 +14,7 @@ use nginx::variables::{Template, Variable};
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 
+use crate::blocking;
 use crate::body::BackendBody;
 use crate::client_auth::ClientAuth;
 use crate::endpoints::OutlierEjection;
@@ -33,12 +34,12 @@ const DNS_CACHE_TTL: Duration = Duration::from_secs(10);
 const EXTERNAL_AUTH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The access checks of a rule.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct AccessControl {
     /// The allowed client networks; all if empty.
-    pub allowed: Vec<IpNet>,
+    pub allowed: Arc<[IpNet]>,
     /// The denied client networks.
-    pub denied: Vec<IpNet>,
+    pub denied: Arc<[IpNet]>,
     pub client_auth: Option<Arc<ClientAuth>>,
     /// Basic authentication.
     pub passwords: Option<Arc<BasicAuth>>,
@@ -116,7 +117,9 @@ impl AccessControl {
             pass.turn = rates.acquire(client, Instant::now())?;
         }
         if let Some(passwords) = &self.passwords {
-            passwords.check(headers).await?;
+            passwords
+                .check(&subject.variables.action.owner.key.namespace, headers)
+                .await?;
             pass.reserved.push(header::AUTHORIZATION);
         }
         if let Some(external_auth) = &self.external_auth {
@@ -151,7 +154,24 @@ impl BasicAuth {
         }
     }
 
-    async fn check(self: &Arc<Self>, headers: &HeaderMap) -> Result<(), AccessDenial> {
+    fn verify(&self, credentials: &str, digest: [u8; 32]) -> bool {
+        // A browser sends many requests at once, and an earlier one may have finished while this one waited.
+        if self.known.lock().contains(&digest) {
+            return true;
+        }
+        let (name, password) = credentials.split_once(':').unwrap_or((credentials, ""));
+        if !self.users.verify(name, password) {
+            return false;
+        }
+        let mut known = self.known.lock();
+        if known.len() >= MAX_CACHED_CREDENTIALS {
+            known.clear();
+        }
+        known.insert(digest);
+        true
+    }
+
+    async fn check(self: &Arc<Self>, namespace: &str, headers: &HeaderMap) -> Result<(), AccessDenial> {
         let given = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
         let coded = given
             .and_then(|text| text.split_once(' '))
@@ -164,16 +184,9 @@ impl BasicAuth {
             }
             let own = self.clone();
             // Password hashes are deliberately slow.
-            let is_right = tokio::task::spawn_blocking(move || {
-                let (name, password) = text.split_once(':').unwrap_or((&text, ""));
-                own.users.verify(name, password)
-            });
-            if is_right.await.unwrap_or(false) {
-                let mut known = self.known.lock();
-                if known.len() >= MAX_CACHED_CREDENTIALS {
-                    known.clear();
-                }
-                known.insert(print);
+            let is_right = blocking::run(&blocking::PASSWORD_CHECKS, namespace, move || own.verify(&text, print));
+            let busy = |_| AccessDenial::new(StatusCode::SERVICE_UNAVAILABLE, "too many logins are being checked");
+            if is_right.await.map_err(busy)? {
                 return Ok(());
             }
         }
@@ -282,6 +295,8 @@ pub enum AuthBackend {
     RequestHost,
     /// An external host.
     Host {
+        /// The namespace of the Ingress.
+        namespace: String,
         name: String,
         port: u16,
         /// Connections to it.
@@ -373,6 +388,7 @@ impl ExternalAuth {
                 Ok((endpoint.ok_or_else(auth_unavailable)?, slot.pool.clone()))
             }
             AuthBackend::Host {
+                namespace,
                 name,
                 port,
                 pool,
@@ -382,7 +398,7 @@ impl ExternalAuth {
                 if let Some((address, _)) = known.filter(|(_, since)| since.elapsed() < DNS_CACHE_TTL) {
                     return Ok((address, pool.clone()));
                 }
-                let addresses = tokio::net::lookup_host((name.as_str(), *port)).await;
+                let addresses = blocking::lookup_host(namespace, name, *port).await;
                 // Connect to the very address that was checked, so that DNS rebinding cannot bypass the check.
                 let mut addresses = addresses.map_err(|_| auth_unavailable())?;
                 let address = addresses.find(|address| nginx::destination::is_allowed(address.ip()));
@@ -562,6 +578,7 @@ mod tests {
         let own = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         for name in ["localhost", "127.1", "::ffff:127.0.0.1"] {
             let backend = AuthBackend::Host {
+                namespace: "shop".to_owned(),
                 name: name.to_owned(),
                 port: own.local_addr().unwrap().port(),
                 pool: Arc::new(ConnectionPool::new(None)),
@@ -583,7 +600,7 @@ mod tests {
             let coded = base64::engine::general_purpose::STANDARD.encode(text);
             let value = HeaderValue::from_str(&format!("Basic {coded}")).unwrap();
             passwords
-                .check(&[(header::AUTHORIZATION, value)].into_iter().collect())
+                .check("shop", &[(header::AUTHORIZATION, value)].into_iter().collect())
                 .await
         };
         for (text, expected) in [("anna:password", true), ("anna:password", true), ("anna:other", false)] {

@@ -35,7 +35,7 @@ impl std::fmt::Display for RouteOwner {
 }
 
 /// What a rule does with matching requests.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct RouteAction {
     pub owner: Arc<RouteOwner>,
     /// Whether plain HTTP requests are redirected to HTTPS.
@@ -66,8 +66,8 @@ pub struct RetryPolicy {
     pub pause: Duration,
 }
 
-/// Rarely used settings, boxed to keep rules small.
-#[derive(Debug, Default)]
+/// Rarely used settings, boxed to keep rules small. Every path of an Ingress has a clone, so large parts are shared.
+#[derive(Clone, Debug, Default)]
 pub struct ActionExtras {
     /// Access control and rate limits.
     pub guard: Option<AccessControl>,
@@ -76,21 +76,21 @@ pub struct ActionExtras {
     /// The maximum request body size in bytes.
     pub body: Option<u64>,
     /// The session affinity cookie.
-    pub cookie: Option<AffinityCookie>,
+    pub cookie: Option<Arc<AffinityCookie>>,
     /// Sends some requests to a canary backend.
     pub canary: Option<CanaryRoute>,
     /// The cluster's ingress-nginx settings, if it has any.
     pub settings: Option<Arc<ControllerSettings>>,
     /// Request headers to set. An empty value removes the header.
-    pub request_headers: Vec<(HeaderName, Template)>,
+    pub request_headers: Arc<[(HeaderName, Template)]>,
     /// Response headers to set, likewise.
-    pub response_headers: Vec<(HeaderName, Template)>,
+    pub response_headers: Arc<[(HeaderName, Template)]>,
     /// The key that selects the endpoint.
     pub hash_by: Option<Template>,
     /// Receives the requests while the backend has no endpoints.
     pub fallback: Option<Arc<BackendHandle>>,
     /// The statuses to replace, and the Service with their pages.
-    pub error_pages: Option<(Vec<u16>, Arc<BackendHandle>)>,
+    pub error_pages: Option<(Arc<[u16]>, Arc<BackendHandle>)>,
 }
 
 impl RouteAction {
@@ -177,7 +177,7 @@ pub struct WeightedBackend {
 #[derive(Clone, Debug, Default)]
 pub struct RouteFilters {
     pub request: HeaderEdits,
-    pub response: HeaderEdits,
+    pub response: Option<Arc<HeaderEdits>>,
     /// Redirects the client.
     pub redirect: Option<RedirectFilter>,
     /// Rewrites the host or path for the backend.
@@ -231,7 +231,7 @@ pub enum PathRewrite {
     /// Replaces the matched prefix.
     Beginning(String),
     /// A template in which `$1` is the first capture group of the rule's regex.
-    Filled(String),
+    Filled(Arc<str>),
 }
 
 impl PathRewrite {
@@ -244,11 +244,8 @@ impl PathRewrite {
                 let found = pattern.captures(&reading.text);
                 let fill = |reference: &Captures<'_>| {
                     let name = reference[1].trim_matches(['{', '}']);
-                    let part = found.as_ref().and_then(|found| match name.parse() {
-                        Ok(number) => found.get(number),
-                        Err(_) => found.name(name),
-                    });
-                    part.map_or(if name == "$" { "$" } else { "" }, |part| reading.raw(part.range()))
+                    let part = found(name);
+                    part.map_or(if name == "$" { "$" } else { "" }, |part| reading.raw(part))
                 };
                 CAPTURE_REFERENCE.replace_all(new, fill).into_owned()
             }
@@ -257,7 +254,8 @@ impl PathRewrite {
                 let rest = reading.raw(old.len()..reading.text.len());
                 format!("{}{rest}", new.trim_end_matches('/'))
             }
-            (Self::Whole(new) | Self::Filled(new) | Self::Beginning(new), _) => return new.clone(),
+            (Self::Filled(new), _) => return new.to_string(),
+            (Self::Whole(new) | Self::Beginning(new), _) => return new.clone(),
         };
         if made.starts_with('/') || self.is_url() {
             made
@@ -530,9 +528,13 @@ mod tests {
             ("/a/(?<rest>.*)", "/${rest}/$rest$$", "/a/b", "/b/b$"),
             ("/app(/|$)(.*)", "/$2", "/%61pp/a%2Fb%3F%20", "/a%2Fb%3F%20"),
         ] {
-            let paths = PathMatcher::Like(crate::rules::path_prefix_regex(rule).unwrap());
+            let paths = PathMatcher::Like(
+                nginx::pattern::Pattern::new(&crate::patterns::Anchoring::PathPrefix.apply(rule))
+                    .unwrap()
+                    .into(),
+            );
             assert_eq!(
-                PathRewrite::Filled(new.to_owned()).apply(request, &paths),
+                PathRewrite::Filled(new.into()).apply(request, &paths),
                 expected,
                 "{request}"
             );
@@ -543,7 +545,7 @@ mod tests {
     fn redirect_keeps_unset_parts() {
         let plain = || RedirectFilter::with_status(StatusCode::FOUND);
         let whole = RedirectFilter {
-            path: Some(PathRewrite::Filled("https://new.test/old/x".to_owned())),
+            path: Some(PathRewrite::Filled("https://new.test/old/x".into())),
             ..plain()
         };
         let secure = RedirectFilter {

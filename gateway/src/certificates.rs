@@ -112,7 +112,8 @@ impl CertificateCache {
             known.is_used = true;
             return known.pair.clone();
         }
-        let pair = parse_secret(&secret);
+        let pair = isolation::contain_panic(|| parse_secret(&secret))
+            .unwrap_or_else(|panic| Err(panic.describe("certificates")));
         let known = ParsedSecret {
             version,
             pair: pair.clone(),

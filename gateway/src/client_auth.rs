@@ -8,8 +8,8 @@ use std::sync::{Arc, OnceLock};
 use base64::Engine as _;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use nginx::annotations::{ClientCertificateSettings, ClientVerification};
+use nginx::pattern::Pattern;
 use parking_lot::Mutex;
-use regex::Regex;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
@@ -41,14 +41,19 @@ impl PeerCertificates {
 #[derive(Debug)]
 pub struct ClientAuth {
     settings: ClientCertificateSettings,
-    subject: Option<Regex>,
+    subject: Option<Arc<Pattern>>,
     verifier: Arc<dyn ClientCertVerifier>,
     tls: OnceLock<Option<Arc<ServerConfig>>>,
 }
 
 impl ClientAuth {
     /// Takes the PEM contents of `ca.crt` and `ca.crl`.
-    pub(crate) fn new(settings: &ClientCertificateSettings, ca: &[u8], crl: &[u8]) -> Result<Self, String> {
+    pub(crate) fn new(
+        settings: &ClientCertificateSettings,
+        subject: Option<Arc<Pattern>>,
+        ca: &[u8],
+        crl: &[u8],
+    ) -> Result<Self, String> {
         let roots = CaBundle::parse(ca)
             .map_err(|error| format!("ca.crt: {error}"))?
             .root_store();
@@ -62,12 +67,7 @@ impl ClientAuth {
             .enforce_revocation_expiration();
         Ok(Self {
             settings: settings.clone(),
-            subject: settings
-                .subject
-                .as_deref()
-                .map(Regex::new)
-                .transpose()
-                .map_err(|error| error.to_string())?,
+            subject,
             verifier: verifier.build().map_err(|error| error.to_string())?,
             tls: OnceLock::new(),
         })

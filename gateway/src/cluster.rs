@@ -1,8 +1,8 @@
 //! Informer caches of the objects that the gateway uses.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use api::core::v1::{Namespace, Node, Secret, Service};
 use api::discovery::v1::EndpointSlice;
@@ -24,8 +24,6 @@ use crate::gateways::objects::{
     ReferenceGrantSpec, StreamRouteSpec,
 };
 
-/// How long to wait for the initial sync of a single-object informer.
-const INITIAL_SYNC_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
 const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 /// On the Service that provides a Gateway's addresses: the Gateway's name.
 pub(crate) const GATEWAY_ANNOTATION: &str = "gateway.keelson.dev/gateway";
@@ -36,34 +34,33 @@ pub(crate) struct ChangeNotifier(Arc<PendingChanges>);
 
 #[derive(Debug, Default)]
 struct PendingChanges {
-    /// Whether an object that affects the rules changed.
-    rules: AtomicBool,
+    rules: Notify,
     /// Services whose endpoints changed.
     moved: Mutex<HashSet<ObjectKey>>,
-    bell: Notify,
+    endpoints: Notify,
 }
 
 impl ChangeNotifier {
     /// Reports a change other than to endpoints.
     pub(crate) fn rules_changed(&self) {
-        self.0.rules.store(true, Ordering::Release);
-        self.0.bell.notify_one();
+        self.0.rules.notify_one();
     }
 
     fn endpoints_changed(&self, service: ObjectKey) {
         self.0.moved.lock().insert(service);
-        self.0.bell.notify_one();
+        self.0.endpoints.notify_one();
     }
 
-    /// Completes when there are changes.
-    pub(crate) async fn wait(&self) {
-        self.0.bell.notified().await;
+    /// Completes when the rules must be rebuilt.
+    pub(crate) async fn wait_for_rules(&self) {
+        self.0.rules.notified().await;
     }
 
-    /// Takes the pending changes: whether to rebuild the rules, and the Services whose endpoints changed.
-    pub(crate) fn take(&self) -> (bool, HashSet<ObjectKey>) {
-        let rules = self.0.rules.swap(false, Ordering::AcqRel);
-        (rules, std::mem::take(&mut *self.0.moved.lock()))
+    /// Waits for endpoints to change, and returns their Services after a delay for further changes.
+    pub(crate) async fn changed_endpoints(&self, delay: Duration) -> HashSet<ObjectKey> {
+        self.0.endpoints.notified().await;
+        tokio::time::sleep(delay).await;
+        std::mem::take(&mut *self.0.moved.lock())
     }
 }
 
@@ -234,96 +231,4 @@ fn start_custom_informer<S: DeserializeOwned + Default + Send + Sync + 'static>(
     Informer::custom(client, &resource, &ListParams::default())
         .on_event(move |_| news.rules_changed())
         .start(shutdown)
-}
-
-/// Watches individual objects of a kind, each for as long as it is in use, so that a node need not see all of them.
-pub(crate) struct ObjectWatches<K> {
-    client: Client,
-    news: ChangeNotifier,
-    shutdown: Shutdown,
-    all: Mutex<HashMap<ObjectKey, ObjectWatch<K>>>,
-}
-
-struct ObjectWatch<K> {
-    cache: Cache<K>,
-    ending: Shutdown,
-    is_used: bool,
-    /// Whether its initial sync was already awaited. That of a forbidden object never completes.
-    was_awaited: bool,
-}
-
-impl<K: Object> ObjectWatches<K> {
-    pub(crate) fn new(client: &Client, news: &ChangeNotifier, shutdown: &Shutdown) -> Self {
-        Self {
-            client: client.clone(),
-            news: news.clone(),
-            shutdown: shutdown.clone(),
-            all: Mutex::default(),
-        }
-    }
-
-    /// The cached object. Starts watching it if necessary.
-    pub(crate) fn get(&self, key: &ObjectKey) -> Option<Arc<K>> {
-        let mut all = self.all.lock();
-        let followed = all.entry(key.clone()).or_insert_with(|| {
-            let (news, ending) = (self.news.clone(), self.shutdown.child());
-            let params = ListParams::namespace(&key.namespace).fields(&format!("metadata.name={}", key.name));
-            let informer = Informer::<K>::new(&self.client, &params).on_event(move |_| news.rules_changed());
-            ObjectWatch {
-                cache: informer.start(&ending),
-                ending,
-                is_used: true,
-                was_awaited: false,
-            }
-        });
-        followed.is_used = true;
-        followed.cache.get(key)
-    }
-
-    /// Starts watching an object, and completes once it is known whether it exists.
-    pub(crate) async fn synced(&self, key: &ObjectKey) {
-        self.get(key);
-        let cache = self.all.lock().get(key).map(|one| one.cache.clone());
-        if let Some(cache) = cache {
-            cache.synced().await;
-        }
-    }
-
-    /// Briefly waits for newly started watches to sync, and returns whether there were any.
-    pub(crate) async fn await_new_watches(&self) -> bool {
-        let new: Vec<Cache<K>> = {
-            let mut all = self.all.lock();
-            let new = all.values_mut().filter(|one| !one.was_awaited);
-            new.map(|one| {
-                one.was_awaited = true;
-                one.cache.clone()
-            })
-            .collect()
-        };
-        let wait = async {
-            for cache in &new {
-                cache.synced().await;
-            }
-        };
-        // A later sync triggers another reconcile.
-        let _ = tokio::time::timeout(INITIAL_SYNC_TIMEOUT, wait).await;
-        !new.is_empty()
-    }
-
-    /// The watched objects that exist.
-    pub(crate) fn cached_objects(&self) -> Vec<Arc<K>> {
-        let all = self.all.lock();
-        all.iter().filter_map(|(key, one)| one.cache.get(key)).collect()
-    }
-
-    /// Stops the watches that were not used since the last call.
-    pub(crate) fn prune(&self) {
-        self.all.lock().retain(|_, one| {
-            let is_used = std::mem::take(&mut one.is_used);
-            if !is_used {
-                one.ending.request();
-            }
-            is_used
-        });
-    }
 }

@@ -130,7 +130,9 @@ fn describe_paths(paths: &PathMatcher) -> String {
     match paths {
         PathMatcher::One(path) => path.clone(),
         PathMatcher::Below(path) => format!("{path}/ and below"),
-        PathMatcher::StartsWith(start) => format!("paths starting with {start}"),
+        PathMatcher::StartsWith(start) | PathMatcher::Uncompiled { prefix: start, .. } => {
+            format!("paths starting with {start}")
+        }
         PathMatcher::Like(pattern) => format!("paths matching {}", pattern.as_str()),
         PathMatcher::Rest => "all other paths".to_owned(),
     }
@@ -142,7 +144,8 @@ fn describe_action(rule: &RoutingRule, url: &Uri, is_secure: bool) -> String {
         return "  redirects to HTTPS\n".to_owned();
     }
     if action.is_closed() {
-        return "  returns 503: its access control cannot be enforced, see its events or status\n".to_owned();
+        return "  returns 503: it is invalid or its access control cannot be enforced, see its events or status\n"
+            .to_owned();
     }
     let mut text = String::new();
     if action.guard().is_some_and(|guard| guard.client_auth.is_some()) {

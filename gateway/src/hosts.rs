@@ -1,5 +1,7 @@
 //! Hostname patterns and their precedence.
 
+use std::collections::BTreeMap;
+
 /// A hostname pattern, in lower case.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum HostPattern {
@@ -32,6 +34,14 @@ impl HostPattern {
         }
     }
 
+    /// The host, the suffix with its leading dot, or an empty string.
+    pub(crate) fn key(&self) -> &str {
+        match self {
+            Self::All => "",
+            Self::Below(name) | Self::One(name) => name,
+        }
+    }
+
     /// Greater for more specific patterns: exact before wildcard, then the longer name.
     pub(crate) fn specificity(&self) -> (bool, usize) {
         match self {
@@ -42,18 +52,39 @@ impl HostPattern {
     }
 
     /// The hosts that both patterns match.
-    pub(crate) fn intersection(&self, other: &Self) -> Option<Self> {
+    pub(crate) fn intersection<'a>(&'a self, other: &'a Self) -> Option<&'a Self> {
         match (self, other) {
-            (Self::All, _) => Some(other.clone()),
-            (_, Self::All) => Some(self.clone()),
-            (Self::One(one), many) => many.matches(one).then(|| self.clone()),
-            (many, Self::One(one)) => many.matches(one).then(|| other.clone()),
+            (Self::All, _) => Some(other),
+            (_, Self::All) => Some(self),
+            (Self::One(one), many) => many.matches(one).then_some(self),
+            (many, Self::One(one)) => many.matches(one).then_some(other),
             (Self::Below(a), Self::Below(b)) => match (a.ends_with(b.as_str()), b.ends_with(a.as_str())) {
-                (true, _) => Some(self.clone()),
-                (_, true) => Some(other.clone()),
+                (true, _) => Some(self),
+                (_, true) => Some(other),
                 _ => None,
             },
         }
+    }
+}
+
+/// Patterns by their reversed key, so that those under one wildcard are adjacent.
+#[derive(Debug, Default)]
+pub(crate) struct HostSet(BTreeMap<Vec<u8>, HostPattern>);
+
+impl HostSet {
+    pub(crate) fn insert(&mut self, pattern: &HostPattern) {
+        self.0.insert(pattern.key().bytes().rev().collect(), pattern.clone());
+    }
+
+    /// A member that has a host in common with `pattern`.
+    pub(crate) fn overlapping(&self, pattern: &HostPattern) -> Option<&HostPattern> {
+        let key: Vec<u8> = pattern.key().bytes().rev().collect();
+        let narrower = self.0.range(key.clone()..).next().map(|(_, member)| member);
+        let label_ends = (0..key.len()).filter(|end| *end == 0 || key[end - 1] == b'.');
+        let wider = label_ends.filter_map(|end| self.0.get(&key[..end]));
+        wider
+            .chain(narrower)
+            .find(|member| member.intersection(pattern).is_some())
     }
 }
 
@@ -99,6 +130,24 @@ mod tests {
             let (a, b) = (HostPattern::parse(a), HostPattern::parse(b));
             for both in [a.intersection(&b), b.intersection(&a)] {
                 assert_eq!(both.map(|hosts| hosts.to_string()).as_deref(), expected, "{a} {b}");
+            }
+        }
+    }
+
+    #[test]
+    fn set_finds_the_same_overlaps_as_a_scan() {
+        let patterns = ["", "*.test", "a.test", "aa.test", "*.a.test", "b.a.test", "b.org"].map(HostPattern::parse);
+        for mask in 0..1 << patterns.len() {
+            let members = || {
+                (0..patterns.len())
+                    .filter(|bit| (mask >> bit) & 1 == 1)
+                    .map(|bit| &patterns[bit])
+            };
+            let mut set = HostSet::default();
+            members().for_each(|member| set.insert(member));
+            for pattern in &patterns {
+                let expected = members().any(|member| member.intersection(pattern).is_some());
+                assert_eq!(set.overlapping(pattern).is_some(), expected, "{pattern} in {set:?}");
             }
         }
     }

@@ -7,6 +7,8 @@ use base64::engine::general_purpose::STANDARD;
 use md5::{Digest as _, Md5};
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
+/// About a second for each check. Every further step doubles it.
+pub(crate) const MAX_BCRYPT_COST: u32 = 14;
 const APR1_PREFIX: &str = "$apr1$";
 const CRYPT_ALPHABET: &[u8; 64] = b"./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
 
@@ -15,18 +17,14 @@ const CRYPT_ALPHABET: &[u8; 64] = b"./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdef
 pub(crate) struct HtpasswdUsers(HashMap<String, String>);
 
 impl HtpasswdUsers {
-    /// Parses `name:hash` lines. Also returns the users with unsupported hashes, who cannot log in.
-    pub(crate) fn parse(text: &str) -> (Self, Vec<String>) {
+    /// Parses `name:hash` lines. Also returns the number of users with unsupported hashes, who cannot log in.
+    pub(crate) fn parse(text: &str) -> (Self, usize) {
         let lines = text.lines().map(str::trim).filter(|line| !line.starts_with('#'));
         let all = lines.filter_map(|line| line.split_once(':'));
-        let (good, bad): (Vec<_>, Vec<_>) = all.partition(|(_, hash)| {
-            ["$2a$", "$2b$", "$2y$", APR1_PREFIX, "{SHA}"]
-                .iter()
-                .any(|kind| hash.starts_with(kind))
-        });
+        let (good, bad): (Vec<_>, Vec<_>) = all.partition(|(_, hash)| is_supported(hash));
         let good = good.into_iter().map(|(name, hash)| (name.to_owned(), hash.to_owned()));
-        let bad = bad.into_iter().map(|(name, _)| name.to_owned());
-        (Self(good.collect()), bad.collect())
+
+        (Self(good.collect()), bad.len())
     }
 
     /// Verifies a user's password. Deliberately slow for strong hashes.
@@ -45,6 +43,17 @@ impl HtpasswdUsers {
         // Compare in constant time.
         made.len() == hash.len() && made.bytes().zip(hash.bytes()).fold(0, |all, (a, b)| all | (a ^ b)) == 0
     }
+}
+
+fn is_supported(hash: &str) -> bool {
+    let Some(rest) = ["$2a$", "$2b$", "$2y$"]
+        .iter()
+        .find_map(|prefix| hash.strip_prefix(prefix))
+    else {
+        return hash.starts_with(APR1_PREFIX) || hash.starts_with("{SHA}");
+    };
+    let cost = rest.split_once('$').and_then(|(cost, _)| cost.parse::<u32>().ok());
+    cost.is_some_and(|cost| cost <= MAX_BCRYPT_COST)
 }
 
 fn md5(parts: &[&[u8]]) -> [u8; 16] {
@@ -104,7 +113,7 @@ mod tests {
         // Generated with openssl and htpasswd.
         let text = "anna:$apr1$lZL6V/ci$eIMz/iKDkbtys/uU7LEK00\nbert:{SHA}W6ph5Mm5Pz8GgiULbPgzG37mj9g=\r\n# a note: x\ndora:plain\n";
         let (users, other) = HtpasswdUsers::parse(text);
-        assert_eq!(other, ["dora"]);
+        assert_eq!(other, 1);
         for (name, password, expected) in [
             ("anna", "password", true),
             ("anna", "passwort", false),

@@ -1,13 +1,14 @@
 //! keelson-gateway: routes external traffic to the cluster's Services.
 //!
 //! The entry point is [`run`]. It watches Ingresses, Gateways and their routes ([`cluster`]), compiles them into one
-//! routing plan ([`reconciler`], [`ingress`], [`gateways`]), opens the plan's sockets ([`frontend`]), and proxies
+//! routing plan ([`planner`], [`ingress`], [`gateways`]), opens the plan's sockets ([`frontend`]), and proxies
 //! requests according to its rules ([`proxy`]). It writes only its own Leases and the status of the objects it serves
 //! ([`status`]).
 
 mod access_control;
 mod access_log;
 mod actions;
+mod blocking;
 mod body;
 mod buffering;
 pub mod certificates;
@@ -18,6 +19,7 @@ mod cluster;
 pub mod cluster_view;
 mod compression;
 pub mod config;
+mod costs;
 pub mod endpoints;
 mod explain;
 pub mod frontend;
@@ -27,12 +29,16 @@ mod hosts;
 mod htpasswd;
 pub mod ingress;
 pub mod metrics;
+mod object_watches;
 pub mod ownership;
 mod paths;
+pub mod patterns;
 pub mod plan;
+pub mod planner;
 mod pool;
 pub mod proxy;
 mod reconciler;
+mod rule_groups;
 mod rules;
 pub mod services;
 mod status;
@@ -54,18 +60,19 @@ use daemon::health::{HealthChecks, HealthScope};
 use daemon::http::{AdminResponse, AdminServer};
 use daemon::tls::{ClientAuth, ServerTls};
 use http::request::Parts;
-use rustls::ServerConfig;
+
 use tokio::sync::watch;
 
 use access_log::AccessLog;
-use certificates::SniCertificates;
-use cluster::{ChangeNotifier, GatewayCaches, ObjectWatches};
+
+use cluster::{ChangeNotifier, GatewayCaches};
 use config::Config;
 use frontend::{BindFailures, InheritedSockets, SocketManager};
+use object_watches::ObjectWatches;
 use plan::RoutingPlan;
+use planner::Planner;
 use proxy::{HttpProxy, ProxySettings};
 use reconciler::{GatewayReconciler, PlanSubscribers};
-use services::BackendRegistry;
 use status::GatewayStatusWriter;
 
 /// Runs the daemon until shutdown; `admin` is the listener for the admin endpoints.
@@ -136,7 +143,7 @@ async fn serve_until(config: Config, admin: Option<TcpListener>, shutdown: Shutd
             None => Ok(()),
         }
     };
-    let certificates = Arc::new(SniCertificates::new()?);
+
     let follower = GatewayReconciler {
         caches: caches.clone(),
         maps: ObjectWatches::new(&client, &news, &served),
@@ -144,14 +151,13 @@ async fn serve_until(config: Config, admin: Option<TcpListener>, shutdown: Shutd
         news: news.clone(),
         host: config.host.clone(),
         plan: plan.clone(),
-        services: BackendRegistry::default(),
-        handshakes: ingress_tls_config(&certificates)?,
-        certificates,
-        ports: config.ports,
-        has_http3: config.has_http3,
+        planner: Planner::new(
+            config.ports,
+            config.has_http3,
+            config.default_certificate.clone(),
+            Arc::clone(&addresses),
+        )?,
         memory: config.memory,
-        default_certificate: config.default_certificate.clone(),
-        addresses: Arc::clone(&addresses),
         leads: is_leading,
         events: EventRecorder::new(&client, "keelson-gateway", &config.host),
         metrics,
@@ -214,16 +220,4 @@ async fn serve_explain(
         None => "expected ?url=https://shop.example.com/path\n".to_owned(),
     };
     Some(http::Response::new(text.into()))
-}
-
-/// The TLS configuration for Ingresses, which selects the certificate by SNI.
-fn ingress_tls_config(certificates: &Arc<SniCertificates>) -> anyhow::Result<Arc<ServerConfig>> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let mut config = ServerConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()?
-        .with_no_client_auth()
-        .with_cert_resolver(certificates.clone());
-    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    config.ticketer = rustls::crypto::ring::Ticketer::new()?;
-    Ok(Arc::new(config))
 }

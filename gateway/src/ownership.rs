@@ -25,8 +25,7 @@ pub fn compute_ownership(
 ) -> SharedAddressPolicy {
     let [policy, ledger] = config_maps().map(|key| known.config_map(&key));
     let ingresses = known.ingresses();
-    let claims = ingresses.iter().flat_map(|one| hostnames::claims::of_ingress(one));
-    let mut claims: Vec<_> = claims.collect();
+    let mut claims = hostnames::claims::of_ingresses(&ingresses);
     if !has_pool {
         claims.extend(known.objects().hostname_claims());
     }

@@ -69,7 +69,7 @@ pub(crate) struct SocketSpec {
 impl RoutingPlan {
     /// The actions of all HTTP rules, possibly with duplicates.
     pub(crate) fn actions(&self) -> impl Iterator<Item = &RouteAction> {
-        let rules = self.port_configs.values().flat_map(|port_config| {
+        let groups = self.port_configs.values().flat_map(|port_config| {
             let sites = port_config
                 .listeners
                 .iter()
@@ -77,10 +77,10 @@ impl RoutingPlan {
                     ListenerHandler::Http(site) | ListenerHandler::Https(site, _) => Some(site),
                     _ => None,
                 });
-            let ingresses = port_config.ingress.iter().flat_map(|(table, _)| table.rules());
-            sites.flat_map(|site| site.iter()).chain(ingresses)
+            let ingresses = port_config.ingress.iter().flat_map(|(table, _)| table.groups());
+            sites.flat_map(|site| site.groups()).chain(ingresses)
         });
-        rules.map(|(_, rule)| &*rule.action)
+        crate::rule_groups::distinct_rules(groups).map(|rule| &*rule.action)
     }
 
     /// All sockets to open.

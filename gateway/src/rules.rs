@@ -6,14 +6,12 @@ use std::sync::Arc;
 
 use hostnames::RoutableHost;
 use http::{HeaderMap, HeaderName, Method};
-use regex::Regex;
+use nginx::pattern::Pattern;
 
 use crate::actions::RouteAction;
 use crate::hosts::HostPattern;
-use crate::paths::{normalize, normalize_pattern};
-
-/// The memory limit for a compiled regex; the longest real ones need a tenth of it.
-const REGEX_SIZE_LIMIT: usize = 1 << 20;
+use crate::paths::normalize;
+use crate::rule_groups::{HostRules, Rank, RuleGroup, best_match};
 
 /// The parts of a request that rules match on.
 #[derive(Clone, Copy, Debug)]
@@ -36,7 +34,14 @@ pub enum PathMatcher {
     /// A string prefix, as in an nginx `location`.
     StartsWith(String),
     /// A regular expression.
-    Like(Regex),
+    Like(Arc<Pattern>),
+    /// Stands in for a regex that was not compiled, and matches whatever that may have matched.
+    Uncompiled {
+        /// Compared without regard to case.
+        prefix: String,
+        /// The length of the regex, for precedence.
+        length: usize,
+    },
     /// Everything that no other rule matches.
     Rest,
 }
@@ -47,49 +52,9 @@ pub enum ValueMatcher {
     /// An exact value.
     One(String),
     /// A regular expression that must match the whole value.
-    Like(Regex),
-}
-
-/// Compiles a regex that must match the whole text.
-///
-/// # Errors
-///
-/// If it is invalid or too large.
-pub(crate) fn full_match_regex(text: &str) -> Result<Regex, String> {
-    compile_regex(text, &format!("^(?:{text})$"))
-}
-
-/// Compiles a case-insensitive regex that must match the start of a path, as nginx does.
-///
-/// # Errors
-///
-/// If it is invalid or too large.
-pub(crate) fn path_prefix_regex(text: &str) -> Result<Regex, String> {
-    compile_regex(text, &format!("(?i)^(?:{})", normalize_pattern(text)))
-}
-
-/// Compiles a regex that must match a whole path.
-///
-/// # Errors
-///
-/// If it is invalid or too large.
-pub(crate) fn full_path_regex(text: &str) -> Result<Regex, String> {
-    compile_regex(text, &format!("^(?:{})$", normalize_pattern(text)))
-}
-
-fn compile_regex(text: &str, whole: &str) -> Result<Regex, String> {
-    let made = regex::RegexBuilder::new(whole).size_limit(REGEX_SIZE_LIMIT).build();
-    made.map_err(|error| match error {
-        regex::Error::CompiledTooBig(_) => format!("the pattern {text:?} is too large"),
-        // The last line is the message; the lines before it point to the position.
-        error => {
-            let shown = error.to_string();
-            format!(
-                "invalid pattern {text:?}: {}",
-                shown.lines().last().unwrap_or("").trim()
-            )
-        }
-    })
+    Like(Arc<Pattern>),
+    /// Stands in for a regex that was not compiled.
+    Any,
 }
 
 impl PathMatcher {
@@ -102,6 +67,13 @@ impl PathMatcher {
         Self::One(normalize(path))
     }
 
+    pub(crate) fn uncompiled(pattern: &str) -> Self {
+        Self::Uncompiled {
+            prefix: crate::patterns::literal_prefix(pattern),
+            length: crate::patterns::Anchoring::WholePath.apply(pattern).len(),
+        }
+    }
+
     /// Whether a decoded path matches.
     pub(crate) fn matches(&self, path: &str) -> bool {
         match self {
@@ -111,6 +83,9 @@ impl PathMatcher {
                 .is_some_and(|rest| rest.is_empty() || rest.starts_with('/')),
             Self::StartsWith(start) => path.starts_with(start),
             Self::Like(pattern) => pattern.is_match(path),
+            Self::Uncompiled { prefix, .. } => path
+                .get(..prefix.len())
+                .is_some_and(|start| start.eq_ignore_ascii_case(prefix)),
             Self::Rest => true,
         }
     }
@@ -121,6 +96,7 @@ impl PathMatcher {
             Self::One(path) => (0, Reverse(path.len())),
             Self::Like(pattern) => (1, Reverse(pattern.as_str().len())),
             Self::Below(path) | Self::StartsWith(path) => (2, Reverse(path.len())),
+            Self::Uncompiled { length, .. } => (1, Reverse(*length)),
             Self::Rest => (3, Reverse(0)),
         }
     }
@@ -131,6 +107,7 @@ impl ValueMatcher {
         match self {
             Self::One(one) => one == value,
             Self::Like(pattern) => pattern.is_match(value),
+            Self::Any => true,
         }
     }
 }
@@ -180,13 +157,14 @@ impl RequestMatcher {
     }
 
     /// Lower for more specific matches, in the specification's order.
-    fn precedence(&self) -> impl Ord + use<> {
-        (
-            self.paths.precedence(),
-            self.method.is_none(),
-            Reverse(self.headers.len()),
-            Reverse(self.query.len()),
-        )
+    pub(crate) fn rank(&self) -> Rank {
+        let (class, length) = self.paths.precedence();
+        Rank {
+            class,
+            length,
+            yields: self.method.is_none(),
+            conditions: Reverse((self.headers.len(), self.query.len())),
+        }
     }
 }
 
@@ -229,28 +207,38 @@ pub struct RoutingRule {
     pub action: Arc<RouteAction>,
 }
 
-/// Sorts the most specific rules first. The sort is stable, so older rules win ties.
-fn sort(rules: &mut [RoutingRule]) {
-    rules.sort_by_cached_key(|rule| rule.terms.precedence());
+/// A rejected route. All its listeners share it, because an entry for each listener and host may be what it could not afford.
+#[derive(Debug)]
+pub(crate) struct BlockedRoute {
+    pub hosts: Vec<HostPattern>,
+    pub rules: RuleGroup,
 }
 
-/// The rules of a listener, by host.
+/// The rules of a listener.
 #[derive(Debug, Default)]
-pub struct ListenerRules(HashMap<String, Vec<RoutingRule>>);
+pub struct ListenerRules {
+    /// The listener's own hosts.
+    scope: HostPattern,
+    by_host: HashMap<String, HostRules>,
+    blocked: Vec<Arc<BlockedRoute>>,
+}
 
 impl ListenerRules {
-    /// Appends a rule. Call [`ListenerRules::finish`] after the last one.
-    pub(crate) fn add(&mut self, host: &RoutableHost, rule: RoutingRule) {
-        let key = match HostPattern::parse(host.as_str()) {
-            HostPattern::All => String::new(),
-            HostPattern::Below(name) | HostPattern::One(name) => name,
-        };
-        self.0.entry(key).or_default().push(rule);
+    pub(crate) fn new(scope: HostPattern) -> Self {
+        Self {
+            scope,
+            ..Self::default()
+        }
     }
 
-    /// Sorts the rules by precedence.
-    pub(crate) fn finish(&mut self) {
-        self.0.values_mut().for_each(|rules| sort(rules));
+    /// Adds a route's rules. Earlier ones win ties.
+    pub(crate) fn add(&mut self, host: &RoutableHost, rules: RuleGroup) {
+        let key = HostPattern::parse(host.as_str()).key().to_owned();
+        self.by_host.entry(key).or_default().push(rules);
+    }
+
+    pub(crate) fn block(&mut self, route: Arc<BlockedRoute>) {
+        self.blocked.push(route);
     }
 
     /// The matching rule with the most specific host, then the most specific conditions.
@@ -263,21 +251,32 @@ impl ListenerRules {
         let below = host.match_indices('.').map(|(at, _)| &host[at..]);
         let mut names = std::iter::once(host).chain(below).chain([""]);
         names.find_map(|name| {
-            self.0
-                .get(name)?
-                .iter()
-                .find(|rule| rule.terms.matches(ask) && is_allowed(rule))
+            let has_name = |hosts: &HostPattern| {
+                hosts
+                    .intersection(&self.scope)
+                    .is_some_and(|common| common.key() == name)
+            };
+            let blocked = self.blocked.iter().filter(|route| route.hosts.iter().any(has_name));
+            let groups = self
+                .by_host
+                .get(name)
+                .into_iter()
+                .flatten()
+                .chain(blocked.map(|route| &route.rules));
+            best_match(groups, |rule| rule.terms.matches(ask) && is_allowed(rule))
         })
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.0.values().map(Vec::len).sum()
+        self.groups().map(RuleGroup::len).sum()
     }
 
-    /// All rules, with their hosts.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, &RoutingRule)> {
-        let all = self.0.iter();
-        all.flat_map(|(host, rules)| rules.iter().map(move |rule| (host.as_str(), rule)))
+    /// All rules, possibly with duplicates.
+    pub(crate) fn groups(&self) -> impl Iterator<Item = &RuleGroup> {
+        self.by_host
+            .values()
+            .flatten()
+            .chain(self.blocked.iter().map(|route| &route.rules))
     }
 }
 
@@ -301,10 +300,9 @@ mod tests {
             };
             site.add(
                 &hostnames::HostOwners::default().grant_route("test", host).unwrap(),
-                rule,
+                RuleGroup::new(vec![(terms.rank(), rule)]),
             );
         }
-        site.finish();
         site
     }
 
@@ -350,7 +348,7 @@ mod tests {
             ),
             (
                 "a.test",
-                RequestMatcher::path(PathMatcher::Like(full_match_regex("/n[0-9]+").unwrap())),
+                RequestMatcher::path(PathMatcher::Like(Pattern::new("^/n[0-9]+$").unwrap().into())),
             ),
         ]);
         let get = |target: &str| found(&site, Method::GET, target, &[]);
@@ -392,11 +390,5 @@ mod tests {
         ] {
             assert_eq!(found(&site, Method::GET, target, &[]), expected, "{target}");
         }
-    }
-
-    #[test]
-    fn invalid_pattern_is_reported_with_the_cause() {
-        assert!(full_match_regex("/a(").unwrap_err().contains("unclosed group"));
-        assert!(full_match_regex("(a{1000}){1000}").unwrap_err().contains("too large"));
     }
 }

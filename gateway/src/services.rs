@@ -93,6 +93,8 @@ pub struct BackendHandle {
     pub pool: Arc<ConnectionPool>,
     /// When its external name was last looked up.
     resolved: tokio::sync::Mutex<Option<Instant>>,
+    /// Keeps a slow refresh from overwriting the result of a later one.
+    refreshing: Mutex<()>,
 }
 
 impl BackendHandle {
@@ -114,7 +116,7 @@ impl BackendHandle {
         if resolved.is_some_and(|time| time.elapsed() < DNS_CACHE_TTL) {
             return;
         }
-        match tokio::net::lookup_host((name, port)).await {
+        match crate::blocking::lookup_host(&self.target.port.service.namespace, name, port).await {
             Ok(addresses) => {
                 let mut found = ServiceEndpoints::default();
                 found
@@ -145,6 +147,7 @@ impl BackendRegistry {
             target: target.clone(),
             endpoints: ArcSwap::default(),
             resolved: tokio::sync::Mutex::default(),
+            refreshing: Mutex::default(),
             pool: Arc::new(ConnectionPool::new(target.trust.clone())),
         });
         all.insert(target.clone(), slot.clone());
@@ -172,7 +175,10 @@ impl BackendRegistry {
         for slot in all {
             let port = &slot.target.port;
             if slot.target.external_name.is_none() && only.is_none_or(|only| only.contains(&port.service)) {
-                let found = find(port).unwrap_or_else(ServiceEndpoints::unusable);
+                let _refreshing = slot.refreshing.lock();
+                let found =
+                    isolation::contain_panic(|| find(port)).unwrap_or_else(|panic| Err(panic.describe("endpoints")));
+                let found = found.unwrap_or_else(ServiceEndpoints::unusable);
                 slot.pool.retain_endpoints(&found.all);
                 slot.endpoints.store(Arc::new(found));
             }

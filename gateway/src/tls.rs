@@ -53,6 +53,11 @@ impl CaBundle {
         self.0.extend(other.0);
     }
 
+    /// The total size of the certificates in bytes.
+    pub(crate) fn size(&self) -> usize {
+        self.0.iter().map(|certificate| certificate.len()).sum()
+    }
+
     pub(crate) fn root_store(&self) -> RootCertStore {
         let mut store = RootCertStore::empty();
         store.add_parsable_certificates(self.0.iter().cloned());

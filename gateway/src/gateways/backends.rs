@@ -1,16 +1,20 @@
 //! Resolves the backend references of routes.
 
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use api::ObjectKey;
+use isolation::Budget;
+use rustls::sign::CertifiedKey;
 
 use super::grants::{self, ReferenceSource, ReferenceTarget};
 use super::objects::BackendRef;
-use super::policies::{BackendTlsPolicies, GatewaysByService};
+use super::policies::BackendTlsPolicies;
 use super::{ClusterLookups, GatewayApiObjects, TranslationCaches};
+use crate::costs;
 use crate::endpoints::find_service_port;
-use crate::gateways::listeners::ManagedGateway;
 use crate::services::{BackendHandle, BackendTarget, BackendTlsConfig, ServicePortRef};
+use crate::tls::BackendVerification;
 
 /// Why a backend cannot be resolved, for the `ResolvedRefs` condition.
 pub(crate) struct BackendRefError {
@@ -18,14 +22,22 @@ pub(crate) struct BackendRefError {
     pub message: String,
 }
 
-/// Resolves backends for the routes of one Gateway.
+/// The TLS configurations of one translation, by the identity of their policy and client certificate.
+pub(crate) type BackendTlsConfigs =
+    HashMap<(*const BackendVerification, Option<*const CertifiedKey>), Option<BackendTlsConfig>>;
+
+/// Resolves the backends of one route.
 pub(crate) struct BackendResolver<'a> {
     pub objects: &'a GatewayApiObjects,
     pub around: &'a ClusterLookups<'a>,
     pub kept: TranslationCaches<'a>,
     pub policies: &'a BackendTlsPolicies,
-    pub used: &'a mut GatewaysByService,
-    pub front: &'a ManagedGateway,
+    pub budget: &'a Budget,
+    pub tls_configs: &'a mut BackendTlsConfigs,
+    /// The Gateway's client certificate.
+    pub certificate: Option<&'a Arc<CertifiedKey>>,
+    /// The Services resolved so far.
+    pub used: HashSet<ObjectKey>,
 }
 
 /// The protocol that a route needs from its backend.
@@ -46,6 +58,9 @@ impl BackendResolver<'_> {
         to: &BackendRef,
         speaks: BackendProtocol,
     ) -> Result<Option<Arc<BackendHandle>>, BackendRefError> {
+        if self.budget.charge(costs::BACKEND).is_err() {
+            return Ok(None);
+        }
         let problem = |reason, message| Err(BackendRefError { reason, message });
         let (group, kind) = (
             to.group.as_deref().unwrap_or(""),
@@ -94,18 +109,14 @@ impl BackendResolver<'_> {
             let message = format!("Service {key}: the protocol of port {number} does not match the route");
             return problem("UnsupportedProtocol", message);
         }
-        self.used.entry(key.clone()).or_default().insert(self.front.key.clone());
+        self.used.insert(key.clone());
         let trust = match self.policies.find(&key, port.name.as_deref()) {
             None => None,
             Some(None) => return Ok(None),
-            Some(Some(expected)) => {
-                let made = self.kept.configs.client(expected, self.front.certificate.as_ref());
-                let host = expected.host.clone().try_into();
-                let (Ok((name, config)), Ok(host)) = (made, host) else {
-                    return Ok(None);
-                };
-                Some(BackendTlsConfig { name, host, config })
-            }
+            Some(Some(expected)) => match self.tls_config(expected) {
+                None => return Ok(None),
+                config => config,
+            },
         };
         Ok(Some(self.kept.services.get(&BackendTarget {
             port: reference,
@@ -113,5 +124,26 @@ impl BackendResolver<'_> {
             is_http2: speaks == BackendProtocol::Http2,
             trust,
         })))
+    }
+
+    fn tls_config(&mut self, expected: &BackendVerification) -> Option<BackendTlsConfig> {
+        let key = (std::ptr::from_ref(expected), self.certificate.map(Arc::as_ptr));
+        let of_cas = expected
+            .authorities
+            .as_ref()
+            .map_or(costs::SYSTEM_CAS, |bundle| bundle.size());
+        let of_chain: usize = self
+            .certificate
+            .iter()
+            .flat_map(|pair| &pair.cert)
+            .map(|der| der.len())
+            .sum();
+        self.budget.charge_shared(key, of_cas + of_chain).ok()?;
+        let build = || {
+            let (name, config) = self.kept.configs.client(expected, self.certificate).ok()?;
+            let host = expected.host.clone().try_into().ok()?;
+            Some(BackendTlsConfig { name, host, config })
+        };
+        self.tls_configs.entry(key).or_insert_with(build).clone()
     }
 }

@@ -29,6 +29,11 @@ impl DesiredCondition {
         }
     }
 
+    /// `Accepted` for an object that is left out of the plan.
+    pub(crate) fn rejected(rejection: isolation::Rejection, counted: &str) -> Self {
+        Self::unsatisfied("Accepted", rejection.reason(), rejection.describe(counted))
+    }
+
     /// A condition with status `False`.
     pub(crate) fn unsatisfied(name: &'static str, reason: &'static str, message: impl Into<String>) -> Self {
         Self {

@@ -20,7 +20,7 @@ pub(crate) struct ReferenceTarget<'a> {
     pub name: &'a str,
 }
 
-/// Whether the reference is within one namespace or allowed by a ReferenceGrant.
+/// Whether the reference is within one namespace or allowed by a ReferenceGrant. `grants` is sorted by namespace.
 pub(crate) fn is_granted(
     grants: &[GatewayApiObject<ReferenceGrantSpec>],
     from: ReferenceSource<'_>,
@@ -29,9 +29,10 @@ pub(crate) fn is_granted(
     if from.namespace == to.namespace {
         return true;
     }
-    let of_namespace = grants
+    let first = grants.partition_point(|grant| grant.metadata.namespace.as_deref() < Some(to.namespace));
+    let of_namespace = grants[first..]
         .iter()
-        .filter(|grant| grant.metadata.namespace.as_deref() == Some(to.namespace));
+        .take_while(|grant| grant.metadata.namespace.as_deref() == Some(to.namespace));
     of_namespace.into_iter().any(|grant| {
         let is_from = grant
             .spec

@@ -3,20 +3,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::{HeaderName, HeaderValue, Method, StatusCode};
+use http::{HeaderName, HeaderValue, StatusCode};
 
 use super::backends::{BackendProtocol, BackendResolver};
 use super::conditions::DesiredCondition;
 use super::grants::ReferenceSource;
+use super::matches::MatchParser;
 use super::objects::{
-    BackendRef, Cors as CorsSpec, Filter, GrpcMatch, GrpcRouteSpec, Header, HeaderModifier, HttpMatch, HttpRouteSpec,
-    NamedMatch, PathModifier, RequestRedirect, Retry as RetrySpec, Timeouts,
+    BackendRef, Cors as CorsSpec, Filter, GrpcRouteSpec, Header, HeaderModifier, HttpRouteSpec, PathModifier,
+    RequestRedirect, Retry as RetrySpec, Timeouts,
 };
 use crate::actions::{
     CorsPolicy, HeaderEdits, MirrorFilter, PathRewrite, RedirectFilter, RetryPolicy, RewriteFilter, RouteAction,
     RouteFilters, RouteOwner, WeightedBackend,
 };
-use crate::rules::{PathMatcher, RequestMatcher, RoutingRule, ValueMatcher, full_match_regex};
+use crate::rules::{RequestMatcher, RoutingRule};
 
 /// More retries would only add load to a failing backend.
 const MAX_RETRIES: u32 = 10;
@@ -34,11 +35,11 @@ const SUPPORTED_FILTERS: [&str; 6] = [
 
 /// The rules of a route, and its errors.
 pub(crate) struct ParsedRoute {
-    /// The valid rules.
+    /// Invalid rules return 503.
     pub rules: Vec<RoutingRule>,
     /// The `ResolvedRefs` condition.
     pub resolved: DesiredCondition,
-    /// The errors of dropped rules, each with its index.
+    /// The errors of invalid rules, each with its index.
     pub dropped: Vec<String>,
     /// The number of rules in the spec.
     pub count: usize,
@@ -76,11 +77,9 @@ pub(crate) fn parse_http_route(
             attempt_timeout,
             retry: rule.retry.as_ref().map(retry_policy),
         };
-        let terms = match rule.matches.as_slice() {
-            [] => Ok(vec![RequestMatcher::path(PathMatcher::prefix("/"))]),
-            all => all.iter().map(http_match).collect(),
-        };
-        if let Err(error) = terms.and_then(|terms| parser.add(terms, &common, &mut rules)) {
+        let mut matches = MatchParser::new(parser.finder.kept.patterns, parser.finder.budget);
+        let terms = matches.http(&rule.matches);
+        if let Err(error) = parser.add(terms, matches.error, &common, &mut rules) {
             dropped.push(format!("rules[{number}]: {error}"));
         }
     }
@@ -129,11 +128,9 @@ pub(crate) fn parse_grpc_route(
             attempt_timeout: None,
             retry: None,
         };
-        let terms = match rule.matches.as_slice() {
-            [] => Ok(vec![RequestMatcher::path(PathMatcher::prefix("/"))]),
-            all => all.iter().map(grpc_match).collect(),
-        };
-        if let Err(error) = terms.and_then(|terms| parser.add(terms, &common, &mut rules)) {
+        let mut matches = MatchParser::new(parser.finder.kept.patterns, parser.finder.budget);
+        let terms = matches.grpc(&rule.matches);
+        if let Err(error) = parser.add(terms, matches.error, &common, &mut rules) {
             dropped.push(format!("rules[{number}]: {error}"));
         }
     }
@@ -143,74 +140,6 @@ pub(crate) fn parse_grpc_route(
         dropped,
         count: spec.rules.len(),
     }
-}
-
-fn value_match(kind: Option<&str>, value: &str) -> Result<ValueMatcher, String> {
-    Ok(match kind.unwrap_or("Exact") {
-        "RegularExpression" => ValueMatcher::Like(full_match_regex(value)?),
-        _ => ValueMatcher::One(value.to_owned()),
-    })
-}
-
-fn header_matches(all: &[NamedMatch]) -> Result<Vec<(HeaderName, ValueMatcher)>, String> {
-    let mut made: Vec<(HeaderName, ValueMatcher)> = Vec::new();
-    for one in all {
-        let name: HeaderName = one
-            .name
-            .parse()
-            .map_err(|_| format!("{:?} is not a valid header name", one.name))?;
-        // If a header is listed twice, case-insensitively, the first entry wins.
-        if !made.iter().any(|(other, _)| *other == name) {
-            made.push((name, value_match(one.r#type.as_deref(), &one.value)?));
-        }
-    }
-    Ok(made)
-}
-
-fn http_match(wanted: &HttpMatch) -> Result<RequestMatcher, String> {
-    let path = wanted.path.clone().unwrap_or_default();
-    let value = path.value.as_deref().unwrap_or("/");
-    let method = wanted.method.as_ref().map(|method| method.parse::<Method>());
-    let mut query: Vec<(String, ValueMatcher)> = Vec::new();
-    for one in &wanted.query_params {
-        if !query.iter().any(|(other, _)| *other == one.name) {
-            query.push((one.name.clone(), value_match(one.r#type.as_deref(), &one.value)?));
-        }
-    }
-    Ok(RequestMatcher {
-        paths: match path.r#type.as_deref().unwrap_or("PathPrefix") {
-            "Exact" => PathMatcher::exact(value),
-            "RegularExpression" => PathMatcher::Like(crate::rules::full_path_regex(value)?),
-            _ => PathMatcher::prefix(value),
-        },
-        method: method.transpose().map_err(|_| "invalid HTTP method".to_owned())?,
-        headers: header_matches(&wanted.headers)?,
-        query,
-    })
-}
-
-/// A gRPC call's path consists of its service and method.
-fn grpc_match(wanted: &GrpcMatch) -> Result<RequestMatcher, String> {
-    let method = wanted.method.clone().unwrap_or_default();
-    let full = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
-    let is_pattern = method.r#type.as_deref() == Some("RegularExpression");
-    let paths = match (full(&method.service), full(&method.method)) {
-        (None, None) => PathMatcher::prefix("/"),
-        (Some(service), Some(method)) if !is_pattern => PathMatcher::One(format!("/{service}/{method}")),
-        (Some(service), None) if !is_pattern => PathMatcher::prefix(&format!("/{service}")),
-        (service, method) => {
-            let part = |text: Option<String>| match text {
-                None => "[^/]+".to_owned(),
-                Some(text) if is_pattern => format!("(?:{text})"),
-                Some(text) => regex::escape(&text),
-            };
-            PathMatcher::Like(full_match_regex(&format!("/{}/{}", part(service), part(method)))?)
-        }
-    };
-    Ok(RequestMatcher {
-        headers: header_matches(&wanted.headers)?,
-        ..RequestMatcher::path(paths)
-    })
 }
 
 impl<'a, 'b> RouteParser<'a, 'b> {
@@ -238,11 +167,12 @@ impl<'a, 'b> RouteParser<'a, 'b> {
         }
     }
 
-    /// Adds a rule for each match. An unsupported filter may be access control, so its requests get a 503 instead of
+    /// Adds a rule for each match. An invalid rule may be access control, so its requests get a 503 instead of
     /// falling through to a broader rule.
     fn add(
         &mut self,
         terms: Vec<RequestMatcher>,
+        match_error: Option<String>,
         common: &CommonRuleSpec<'_>,
         rules: &mut Vec<RoutingRule>,
     ) -> Result<(), String> {
@@ -253,19 +183,23 @@ impl<'a, 'b> RouteParser<'a, 'b> {
             .chain(of_backends)
             .map(|filter| filter.r#type.as_str());
         let unsupported = kinds.find(|kind| !SUPPORTED_FILTERS.contains(kind));
-        let action = match unsupported {
-            None => self.action(common)?,
-            Some(_) => Arc::new(RouteAction::fail_closed(self.owner.clone())),
+        let parsed = match (unsupported, match_error) {
+            (Some(kind), _) => Err(format!(
+                "filter {kind} is not supported, so the rule returns 503; remove it, or use an Ingress with auth-url"
+            )),
+            (None, Some(error)) => Err(format!("{error}; requests that it may match get 503")),
+            (None, None) => self
+                .action(common)
+                .map_err(|error| format!("{error}, so the rule returns 503")),
         };
+        let action = parsed
+            .clone()
+            .unwrap_or_else(|_| Arc::new(RouteAction::fail_closed(self.owner.clone())));
         rules.extend(terms.into_iter().map(|terms| RoutingRule {
             terms,
             action: action.clone(),
         }));
-        unsupported.map_or(Ok(()), |kind| {
-            Err(format!(
-                "filter {kind} is not supported, so the rule returns 503; remove it, or use an Ingress with auth-url"
-            ))
-        })
+        parsed.map(drop)
     }
 
     fn action(&mut self, common: &CommonRuleSpec<'_>) -> Result<Arc<RouteAction>, String> {
@@ -293,7 +227,9 @@ impl<'a, 'b> RouteParser<'a, 'b> {
         for filter in all {
             match filter.r#type.as_str() {
                 "RequestHeaderModifier" => made.request = header_edits(filter.request_header_modifier.as_ref())?,
-                "ResponseHeaderModifier" => made.response = header_edits(filter.response_header_modifier.as_ref())?,
+                "ResponseHeaderModifier" => {
+                    made.response = Some(Arc::new(header_edits(filter.response_header_modifier.as_ref())?))
+                }
                 "RequestRedirect" => {
                     made.redirect = Some(redirect(filter.request_redirect.clone().unwrap_or_default()));
                 }

@@ -1,22 +1,30 @@
 //! Validates the listeners of a Gateway, its own and those of its ListenerSets, and computes their conditions.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use api::ObjectKey;
+use isolation::{Limits, NamespaceBudgets, Rejection};
 use rustls::ServerConfig;
 use rustls::sign::CertifiedKey;
 
 use super::conditions::{DesiredCondition, DesiredListenerStatus, DesiredStatus, StatusReport};
 use super::exposure::{AccessPath, GatewayExposure, conflicting_listener};
 use super::grants::{self, ReferenceSource, ReferenceTarget};
+use super::namespaces::NamespaceFilter;
 use super::objects::{GROUP, GatewaySpec, Listener as Spec, ListenerSetSpec, Reference};
 use super::{ClusterLookups, GatewayApiObject, GatewayApiObjects, Translation, TranslationCaches};
 use crate::certificates::CertificateCache;
-use crate::hosts::HostPattern;
+use crate::hosts::{HostPattern, HostSet};
 use crate::plan::{ListenerHandler, PlanListener, SocketKey, StreamBackends};
 use crate::rules::ListenerRules;
 use crate::tls::{CaBundle, ClientCertValidation};
+
+/// Listeners are compared in pairs to find conflicts. The API allows 64 in one object.
+pub(super) const LISTENER_LIMITS: Limits = Limits {
+    object: usize::MAX,
+    namespace: 5_000,
+};
 
 /// A Gateway that this controller manages.
 pub(crate) struct ManagedGateway {
@@ -29,12 +37,14 @@ pub(crate) struct ManagedGateway {
     /// The client certificate that it presents to backends.
     pub certificate: Option<Arc<CertifiedKey>>,
     resolved: Option<DesiredCondition>,
+    admitted: Result<(), Rejection>,
 }
 
 pub(crate) struct AttachedListenerSet {
     pub key: ObjectKey,
     object: ListenerSetObject,
     is_allowed: bool,
+    admitted: Result<(), Rejection>,
 }
 
 pub(crate) struct ListenerState {
@@ -48,7 +58,9 @@ pub(crate) struct ListenerState {
     /// The attached routes, by kind and name.
     pub routes: HashSet<(&'static str, ObjectKey)>,
     /// The hosts already used by HTTP and gRPC routes, by route kind.
-    pub taken: BTreeMap<&'static str, Vec<HostPattern>>,
+    pub taken: BTreeMap<&'static str, HostSet>,
+    /// The namespaces whose routes it accepts.
+    pub namespaces: NamespaceFilter,
     /// Its HTTP rules.
     pub site: ListenerRules,
     /// Its stream routes.
@@ -82,35 +94,37 @@ struct UnresolvedRef {
 impl ManagedGateway {
     pub(crate) fn new(
         gateway: &GatewayApiObject<GatewaySpec>,
-        objects: &GatewayApiObjects,
+        sets: &[ListenerSetObject],
         around: &ClusterLookups<'_>,
-        kept: TranslationCaches<'_>,
-        read: &mut CertificateCache,
+        listener_counts: &NamespaceBudgets,
     ) -> Self {
         let key = gateway.key();
-        let mut entries: Vec<ListenerState> = gateway
+        let mut entries = Vec::new();
+        let mut admit = |namespace: &str, listeners: &[Spec], set| {
+            let budget = listener_counts.for_object(namespace);
+            budget.charge(listeners.len())?;
+            entries.extend(budget.run(|| {
+                Ok(Vec::from_iter(
+                    listeners.iter().map(|spec| ListenerState::new(spec, set)),
+                ))
+            })?);
+            Ok(())
+        };
+        let admitted = admit(&key.namespace, &gateway.spec.listeners, None);
+        let allowed = gateway
             .spec
-            .listeners
-            .iter()
-            .map(|spec| ListenerState::new(spec, None))
-            .collect();
-        let mut sets = Vec::new();
-        for set in objects.sets.iter().filter(|set| references_gateway(set, &key)) {
-            let namespace = &set.key().namespace;
-            let allowed = gateway.spec.allowed_listeners.as_ref();
-            let is_allowed =
-                allowed.is_some_and(|allowed| allowed.namespaces.allows(&key.namespace, namespace, "None", around));
-            if is_allowed {
-                let number = sets.len();
-                entries.extend(
-                    set.spec
-                        .listeners
-                        .iter()
-                        .map(|spec| ListenerState::new(spec, Some(number))),
-                );
-            }
-            sets.push(AttachedListenerSet {
-                key: set.key(),
+            .allowed_listeners
+            .as_ref()
+            .map(|allowed| &allowed.namespaces);
+        let allowed = NamespaceFilter::new(allowed, NamespaceFilter::None);
+        let mut attached = Vec::new();
+        for (index, set) in sets.iter().enumerate() {
+            let set_key = set.key();
+            let is_allowed = allowed.allows(&key.namespace, &set_key.namespace, around);
+            let listeners = if is_allowed { set.spec.listeners.as_slice() } else { &[] };
+            attached.push(AttachedListenerSet {
+                admitted: admit(&set_key.namespace, listeners, Some(index)),
+                key: set_key,
                 object: set.clone(),
                 is_allowed,
             });
@@ -119,16 +133,57 @@ impl ManagedGateway {
             key,
             gateway: gateway.clone(),
             entries,
-            sets,
+            sets: attached,
             certificate: None,
             resolved: None,
+            admitted,
         };
         front.detect_conflicts();
-        for number in 0..front.entries.len() {
-            front.resolve_tls(number, objects, around, kept, read);
-        }
-        front.resolve_client_certificate(objects, around, read);
         front
+    }
+
+    /// The indexes of a ListenerSet's listeners, or of the Gateway's own.
+    pub(crate) fn listeners_of(&self, set: Option<usize>) -> std::ops::Range<usize> {
+        self.entries.partition_point(|entry| entry.set < set)..self.entries.partition_point(|entry| entry.set <= set)
+    }
+
+    /// The namespace of a ListenerSet, or of the Gateway.
+    pub(crate) fn namespace_of(&self, set: Option<usize>) -> &str {
+        &set.map_or(&self.key, |set| &self.sets[set].key).namespace
+    }
+
+    /// A listener above its object's budget stays in the plan and serves nothing.
+    pub(crate) fn resolve_certificates(
+        &mut self,
+        objects: &GatewayApiObjects,
+        around: &ClusterLookups<'_>,
+        kept: TranslationCaches<'_>,
+        read: &mut CertificateCache,
+        budgets: &NamespaceBudgets,
+    ) {
+        for set in [None].into_iter().chain((0..self.sets.len()).map(Some)) {
+            let budget = budgets.for_object(self.namespace_of(set));
+            for index in self.listeners_of(set) {
+                if self.entries[index].spec.tls.is_none() {
+                    continue;
+                }
+                let resolved = around.within_budget(&budget, |lookups| {
+                    self.resolve_tls(index, objects, lookups, kept, read);
+                    Ok(())
+                });
+                if let Err(rejection) = resolved {
+                    let rejected = DesiredCondition::rejected(rejection, "certificates");
+                    self.entries[index].resolved = DesiredCondition {
+                        name: "ResolvedRefs",
+                        ..rejected.clone()
+                    };
+                    self.entries[index].accepted = rejected;
+                }
+            }
+        }
+        self.admitted = self.admitted.and(isolation::contain_panic(|| {
+            self.resolve_client_certificate(objects, around, read)
+        }));
     }
 
     /// Marks the listeners that conflict with each other.
@@ -318,7 +373,7 @@ impl ManagedGateway {
         let entries = std::mem::take(&mut self.entries).into_iter();
         let entries: Vec<(PlanListener, ListenerState)> = entries
             .map(|mut entry| {
-                let namespace = &entry.set.map_or(&self.key, |set| &self.sets[set].key).namespace;
+                let namespace = self.namespace_of(entry.set);
                 if matches!(place, GatewayExposure::Nodes(..)) {
                     entry.excluded = around
                         .sharing
@@ -349,7 +404,8 @@ impl ManagedGateway {
             ));
         }
         let of = |number: Option<usize>| {
-            let own = states.iter().filter(move |(set, _)| *set == number);
+            let first = states.partition_point(|(set, _)| *set < number);
+            let own = states[first..].iter().take_while(move |(set, _)| *set == number);
             own.map(|(_, listener)| listener)
         };
         let good = of(None).filter(|listener| listener.has_condition("Accepted")).count();
@@ -438,6 +494,9 @@ impl ManagedGateway {
 
     /// The condition that rejects the whole Gateway, if any.
     fn rejection(&self) -> Option<DesiredCondition> {
+        if let Err(rejection) = self.admitted {
+            return Some(DesiredCondition::rejected(rejection, "listeners"));
+        }
         let spec = &self.gateway.spec;
         let infrastructure = spec.infrastructure.as_ref();
         if infrastructure.is_some_and(|infrastructure| infrastructure.parameters_ref.is_some()) {
@@ -458,6 +517,9 @@ impl AttachedListenerSet {
             let both = ["Accepted", "Programmed"].map(|name| DesiredCondition::unsatisfied(name, reason, message));
             both.to_vec()
         };
+        if let Err(rejection) = self.admitted {
+            return both(rejection.reason(), &rejection.describe("listeners"));
+        }
         let good = listeners.iter().filter(|listener| listener.is_valid()).count();
         let accepted = match good {
             _ if !self.is_allowed => {
@@ -495,12 +557,17 @@ impl DesiredListenerStatus {
     }
 }
 
-fn references_gateway(set: &ListenerSetObject, gateway: &ObjectKey) -> bool {
-    let parent = &set.spec.parent_ref;
-    let own = set.metadata.namespace.as_deref().unwrap_or_default();
-    parent.is_kind(GROUP, "Gateway", (GROUP, "Gateway"))
-        && parent.name == gateway.name
-        && parent.namespace.as_deref().unwrap_or(own) == gateway.namespace
+pub(super) fn sets_by_gateway(sets: &[ListenerSetObject]) -> HashMap<ObjectKey, Vec<ListenerSetObject>> {
+    let mut by_gateway: HashMap<_, Vec<_>> = HashMap::new();
+    for set in sets {
+        let parent = &set.spec.parent_ref;
+        if parent.is_kind(GROUP, "Gateway", (GROUP, "Gateway")) {
+            let namespace = parent.namespace.as_ref().or(set.metadata.namespace.as_ref());
+            let key = ObjectKey::new(namespace.cloned().unwrap_or_default(), parent.name.clone());
+            by_gateway.entry(key).or_default().push(set.clone());
+        }
+    }
+    by_gateway
 }
 
 type ListenerSetObject = GatewayApiObject<ListenerSetSpec>;
@@ -536,14 +603,20 @@ impl ListenerState {
             }
             _ => DesiredCondition::satisfied("Accepted", "Accepted"),
         };
+        let hosts = HostPattern::parse(spec.hostname.as_deref().unwrap_or(""));
+        let namespaces = spec
+            .allowed_routes
+            .as_ref()
+            .and_then(|allowed| allowed.namespaces.as_ref());
         Self {
             set,
             spec: spec.clone(),
-            hosts: HostPattern::parse(spec.hostname.as_deref().unwrap_or("")),
+            hosts: hosts.clone(),
+            namespaces: NamespaceFilter::new(namespaces, NamespaceFilter::Same),
             kinds,
             routes: HashSet::new(),
             taken: BTreeMap::new(),
-            site: ListenerRules::default(),
+            site: ListenerRules::new(hosts),
             streams: Vec::new(),
             accepted,
             resolved,
@@ -557,7 +630,6 @@ impl ListenerState {
 
     /// What the listener serves, if anything.
     fn take_handler(&mut self) -> ListenerHandler {
-        self.site.finish();
         let site = Arc::new(std::mem::take(&mut self.site));
         let mut streams = std::mem::take(&mut self.streams);
         let is_open = self

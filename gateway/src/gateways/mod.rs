@@ -10,6 +10,8 @@ pub(crate) mod features;
 pub(crate) mod grants;
 mod http;
 mod listeners;
+mod matches;
+mod namespaces;
 pub(crate) mod objects;
 mod policies;
 mod routes;
@@ -18,13 +20,15 @@ mod sharing;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
+use api::ObjectKey;
 use api::core::v1::{ConfigMap, Namespace, Secret, Service};
 use api::ingress::CONTROLLER;
-use api::meta::{LabelSelector, LabelSelectorRequirement};
-use api::{ObjectKey, labels};
 use client::CustomObject;
+use isolation::{Budget, NamespaceBudgets, Rejection};
 
 use crate::certificates::CertificateCache;
+use crate::costs::{self, charged};
+use crate::patterns::PatternCache;
 use crate::plan::{ListenerHandler, PlanListener, PortConfig, SocketKey};
 use crate::services::BackendRegistry;
 use crate::tls::TlsConfigCache;
@@ -32,8 +36,8 @@ use conditions::{DesiredCondition, DesiredStatus, StatusReport};
 pub use exposure::{GatewayExposure, ServiceAllocation};
 use listeners::ManagedGateway;
 use objects::{
-    BackendTlsPolicySpec, GatewayClassSpec, GatewaySpec, GrpcRouteSpec, HttpRouteSpec, ListenerSetSpec, Namespaces,
-    ReferenceGrantSpec, Requirement, Selector, StreamRouteSpec,
+    BackendTlsPolicySpec, GatewayClassSpec, GatewaySpec, GrpcRouteSpec, HttpRouteSpec, ListenerSetSpec,
+    ReferenceGrantSpec, StreamRouteSpec,
 };
 pub use sharing::SharedAddressPolicy;
 
@@ -73,6 +77,7 @@ pub struct TranslationCaches<'a> {
     pub services: &'a BackendRegistry,
     /// Cached TLS configurations.
     pub configs: &'a TlsConfigCache,
+    pub patterns: &'a PatternCache,
 }
 
 #[derive(Debug, Default)]
@@ -89,35 +94,20 @@ fn precedence<S>(object: &CustomObject<S>) -> (Option<jiff::Timestamp>, ObjectKe
     (created, object.key())
 }
 
-impl Namespaces {
-    /// Whether the namespace `other` is allowed, seen from `own`. `unsaid` is the default for `from`.
-    fn allows(&self, own: &str, other: &str, unsaid: &str, around: &ClusterLookups<'_>) -> bool {
-        match self.from.as_deref().unwrap_or(unsaid) {
-            "All" => true,
-            "Same" => own == other,
-            "Selector" => {
-                let selector = self.selector.as_ref().map(to_label_selector).unwrap_or_default();
-                let Ok(selector) = labels::Selector::from_label_selector(&selector) else {
-                    return false;
-                };
-                let namespace = (around.namespace)(other);
-                let labels = namespace.and_then(|namespace| namespace.metadata.labels.clone());
-                selector.matches(&labels.unwrap_or_default())
-            }
-            _ => false,
-        }
-    }
-}
-
-fn to_label_selector(selector: &Selector) -> LabelSelector {
-    let requirement = |one: &Requirement| LabelSelectorRequirement {
-        key: one.key.clone(),
-        operator: one.operator.clone(),
-        values: Some(one.values.clone()),
-    };
-    LabelSelector {
-        match_labels: Some(selector.match_labels.clone()),
-        match_expressions: Some(selector.match_expressions.iter().map(requirement).collect()),
+impl ClusterLookups<'_> {
+    /// Runs `work` with lookups that pay for what they return.
+    fn within_budget<T>(
+        &self,
+        budget: &Budget,
+        work: impl FnOnce(&ClusterLookups<'_>) -> Result<T, Rejection>,
+    ) -> Result<T, Rejection> {
+        let lookups = ClusterLookups {
+            service: &|key| charged(budget, || (self.service)(key)),
+            secret: &|key| charged(budget, || (self.secret)(key)),
+            config_map: &|key| charged(budget, || (self.config_map)(key)),
+            ..*self
+        };
+        budget.run(|| work(&lookups))
     }
 }
 
@@ -129,6 +119,9 @@ pub fn translate(
 ) -> Translation {
     objects.gateways.sort_by_cached_key(|gateway| precedence(gateway));
     objects.sets.sort_by_cached_key(|set| precedence(set));
+    objects
+        .grants
+        .sort_by(|a, b| a.metadata.namespace.cmp(&b.metadata.namespace));
     let mut made = Translation::default();
     let classes: HashMap<&str, bool> = objects
         .classes
@@ -158,12 +151,19 @@ pub fn translate(
         gateway.metadata.deletion_timestamp.is_none()
             && classes.get(gateway.spec.gateway_class_name.as_str()) == Some(&true)
     });
-    let mut fronts: Vec<ManagedGateway> = ours
-        .map(|gateway| ManagedGateway::new(gateway, &objects, around, kept, read))
-        .collect();
-    let policies = policies::BackendTlsPolicies::evaluate(&objects, around);
+    let sets = listeners::sets_by_gateway(&objects.sets);
+    let listener_counts = NamespaceBudgets::new(listeners::LISTENER_LIMITS);
+    let budgets = NamespaceBudgets::new(costs::LIMITS);
+    let mut fronts = Vec::new();
+    for gateway in ours {
+        let sets = sets.get(&gateway.key()).map_or(&[][..], Vec::as_slice);
+        let mut front = ManagedGateway::new(gateway, sets, around, &listener_counts);
+        front.resolve_certificates(&objects, around, kept, read, &budgets);
+        fronts.push(front);
+    }
+    let policies = policies::BackendTlsPolicies::evaluate(&objects, around, &budgets);
     let mut used = policies::GatewaysByService::default();
-    let statuses = routes::attach(&objects, around, kept, &policies, &mut used, &mut fronts);
+    let statuses = routes::attach(&objects, around, kept, &policies, &mut used, &mut fronts, &budgets);
     made.statuses.extend(statuses);
     made.statuses.extend(policies.statuses(&used));
     for front in fronts {

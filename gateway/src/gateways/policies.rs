@@ -3,11 +3,15 @@
 use std::collections::{BTreeSet, HashMap};
 
 use api::ObjectKey;
+use isolation::NamespaceBudgets;
 
 use super::conditions::{DesiredCondition, DesiredStatus, StatusReport};
 use super::objects::{BackendTlsPolicySpec, BackendValidation};
 use super::{ClusterLookups, GatewayApiObject, GatewayApiObjects, precedence};
 use crate::tls::{BackendVerification, CaBundle, CertificateName};
+
+/// The API rejects a status with more.
+const MAX_ANCESTORS: usize = 16;
 
 /// A Service, or one of its ports by name.
 type PolicyTarget = (ObjectKey, Option<String>);
@@ -104,7 +108,11 @@ fn evaluate_validation(
 
 impl BackendTlsPolicies {
     /// Evaluates the policies. If two target the same Service, the older one wins.
-    pub(crate) fn evaluate(objects: &GatewayApiObjects, around: &ClusterLookups<'_>) -> Self {
+    pub(crate) fn evaluate(
+        objects: &GatewayApiObjects,
+        around: &ClusterLookups<'_>,
+        budgets: &NamespaceBudgets,
+    ) -> Self {
         let mut sorted: Vec<GatewayApiObject<BackendTlsPolicySpec>> = objects.policies.clone();
         sorted.sort_by_cached_key(|policy| precedence(policy));
         let mut policies = Self {
@@ -121,7 +129,12 @@ impl BackendTlsPolicies {
                     (service, target.section_name.clone().filter(|name| !name.is_empty()))
                 })
                 .collect();
-            let (mut expected, mut conditions) = evaluate_validation(&policy.spec.validation, &key.namespace, around);
+            let budget = budgets.for_object(&key.namespace);
+            let evaluated = around.within_budget(&budget, |lookups| {
+                Ok(evaluate_validation(&policy.spec.validation, &key.namespace, lookups))
+            });
+            let (mut expected, mut conditions) = evaluated
+                .unwrap_or_else(|rejection| (None, vec![DesiredCondition::rejected(rejection, "CA certificates")]));
             let taken = targets.iter().find(|target| policies.by_target.contains_key(target));
             if let Some((service, _)) = taken {
                 let message = format!("an older policy already targets {service}");
@@ -152,10 +165,13 @@ impl BackendTlsPolicies {
     /// The status of each policy, for the Gateways that use it.
     pub(crate) fn statuses(self, used: &GatewaysByService) -> impl Iterator<Item = StatusReport> {
         self.all.into_iter().map(|policy| {
-            let gateways = policy.targets.iter().filter_map(|(service, _)| used.get(service));
+            let gateways = policy
+                .targets
+                .iter()
+                .filter_map(|(service, _)| Some(used.get(service)?.iter().take(MAX_ANCESTORS)));
             let gateways: BTreeSet<&ObjectKey> = gateways.flatten().collect();
             let conditions = |gateway: &ObjectKey| (gateway.clone(), policy.conditions.clone());
-            let status = DesiredStatus::Policy(gateways.into_iter().map(conditions).collect());
+            let status = DesiredStatus::Policy(gateways.into_iter().take(MAX_ANCESTORS).map(conditions).collect());
             StatusReport::new("backendtlspolicies", &policy.object.metadata, status)
         })
     }

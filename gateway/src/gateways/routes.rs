@@ -1,23 +1,28 @@
 //! Attaches routes to listeners.
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
 use api::ObjectKey;
 use api::meta::ObjectMeta;
+use isolation::{NamespaceBudgets, Rejection};
 
-use super::backends::{BackendProtocol, BackendResolver};
+use super::backends::{BackendProtocol, BackendResolver, BackendTlsConfigs};
 use super::conditions::{DesiredCondition, DesiredStatus, StatusReport};
 use super::grants::ReferenceSource;
 use super::http::{self, ParsedRoute};
-use super::listeners::{ListenerState, ManagedGateway};
+use super::listeners::ManagedGateway;
+use super::matches::MatchParser;
 use super::objects::{GROUP, GrpcRouteSpec, HttpRouteSpec, Reference, StreamRouteSpec};
 use super::policies::{BackendTlsPolicies, GatewaysByService};
 use super::{ClusterLookups, GatewayApiObject, GatewayApiObjects, TranslationCaches, precedence};
-use crate::actions::{RouteFilters, RouteOwner, WeightedBackend};
+use crate::actions::{RouteAction, RouteFilters, RouteOwner, WeightedBackend};
+use crate::costs;
 use crate::hosts::HostPattern;
 use crate::plan::StreamBackends;
-use crate::rules::RoutingRule;
+use crate::rule_groups::RuleGroup;
+use crate::rules::{BlockedRoute, RoutingRule};
 
 enum AnyRoute {
     Http(GatewayApiObject<HttpRouteSpec>),
@@ -25,10 +30,9 @@ enum AnyRoute {
     Stream(&'static str, GatewayApiObject<StreamRouteSpec>),
 }
 
-/// A route as translated for one Gateway.
-#[derive(Clone)]
+/// A route as translated for the Gateways with one client certificate.
 enum TranslatedRoute {
-    Rules(Vec<RoutingRule>),
+    Rules(RuleGroup),
     Streams(Arc<StreamBackends>),
 }
 
@@ -123,8 +127,55 @@ impl AnyRoute {
                 }),
             }
         }
-        (TranslatedRoute::Rules(rules), conditions)
+        (TranslatedRoute::Rules(ranked(rules)), conditions)
     }
+
+    /// The cost of one translation, without its backends and regular expressions.
+    fn base_cost(&self) -> usize {
+        let text = match self {
+            Self::Http(route) => serde_json::to_vec(&route.spec.rules),
+            Self::Grpc(route) => serde_json::to_vec(&route.spec.rules),
+            Self::Stream(_, route) => serde_json::to_vec(&route.spec.rules),
+        };
+        4 * text.map_or(0, |text| text.len())
+    }
+
+    /// Rules that return 503 for all its matches.
+    fn blocked(&self, key: &ObjectKey) -> BlockedRoute {
+        let mut parser = MatchParser::default();
+        let matchers = match self {
+            Self::Http(route) => route
+                .spec
+                .rules
+                .iter()
+                .flat_map(|rule| parser.http(&rule.matches))
+                .collect(),
+            Self::Grpc(route) => route
+                .spec
+                .rules
+                .iter()
+                .flat_map(|rule| parser.grpc(&rule.matches))
+                .collect(),
+            Self::Stream(..) => Vec::new(),
+        };
+        let owner = RouteOwner {
+            kind: self.kind(),
+            key: key.clone(),
+        };
+        let action = Arc::new(RouteAction::fail_closed(Arc::new(owner)));
+        let rules = matchers.into_iter().map(|terms| RoutingRule {
+            terms,
+            action: action.clone(),
+        });
+        BlockedRoute {
+            hosts: self.hosts(),
+            rules: ranked(rules),
+        }
+    }
+}
+
+fn ranked(rules: impl IntoIterator<Item = RoutingRule>) -> RuleGroup {
+    RuleGroup::new(rules.into_iter().map(|rule| (rule.terms.rank(), rule)).collect())
 }
 
 fn translate_stream_route(
@@ -171,6 +222,7 @@ pub(crate) fn attach(
     policies: &BackendTlsPolicies,
     used: &mut GatewaysByService,
     fronts: &mut [ManagedGateway],
+    budgets: &NamespaceBudgets,
 ) -> Vec<StatusReport> {
     let streams = [
         ("TLSRoute", &objects.tls),
@@ -197,11 +249,18 @@ pub(crate) fn attach(
             sets.map(move |(set, one)| (one.key.clone(), (front, set)))
         })
         .collect();
+    let mut attacher = RouteAttacher {
+        objects,
+        kept,
+        policies,
+        used,
+        fronts,
+        tls_configs: HashMap::new(),
+    };
     let mut statuses = Vec::with_capacity(routes.len());
     for route in &routes {
         let key = route.precedence().1;
         let mut parents = Vec::new();
-        let mut was_read: HashMap<usize, (TranslatedRoute, Vec<DesiredCondition>)> = HashMap::new();
         for parent in route.parents() {
             let namespace = parent.namespace.as_deref().unwrap_or(&key.namespace);
             let named = ObjectKey::new(namespace, parent.name.clone());
@@ -212,32 +271,26 @@ pub(crate) fn attach(
                 _ => None,
             };
             let Some((number, set)) = place else { continue };
-            let (does, more) = was_read
-                .entry(number)
-                .or_insert_with(|| {
-                    let mut finder = BackendResolver {
-                        objects,
-                        around,
-                        kept,
-                        policies,
-                        used,
-                        front: &fronts[number],
-                    };
-                    route.translate(&key, &mut finder)
-                })
-                .clone();
-            let is_bad = more.iter().any(|condition| condition.name == "Accepted");
-            let accepted = match route.decode_error() {
-                Some(fault) => DesiredCondition::unsatisfied("Accepted", "UnsupportedValue", fault),
-                None => attach_to_parent(&mut fronts[number], set, parent, route, &key, &does, is_bad, around),
-            };
-            let mut conditions = more;
-            if !is_bad || accepted.status != "True" {
-                conditions.retain(|condition| condition.name != "Accepted");
-                conditions.insert(0, accepted);
-            }
-            parents.push((parent.clone(), conditions));
+            parents.push(Parent {
+                reference: parent,
+                gateway: number,
+                listeners: select_listeners(&attacher.fronts[number], set, parent, route, &key, around),
+            });
         }
+        let budget = budgets.for_object(&key.namespace);
+        let attached = around.within_budget(&budget, |lookups| {
+            attacher.attach(route, &key, &parents, lookups, &budget)
+        });
+        let conditions = attached.unwrap_or_else(|rejection| {
+            attacher.block(route, &key, &parents);
+            let rejected = DesiredCondition::rejected(rejection, "rules, hostnames and regular expressions");
+            vec![vec![rejected]; parents.len()]
+        });
+        let parents = parents
+            .iter()
+            .map(|parent| parent.reference.clone())
+            .zip(conditions)
+            .collect();
         statuses.push(StatusReport::new(
             route.resource(),
             route.metadata(),
@@ -247,59 +300,158 @@ pub(crate) fn attach(
     statuses
 }
 
-/// Attaches a route to the listeners that it references and that allow it.
-#[expect(clippy::too_many_arguments, reason = "all are inputs to the same decision")]
-fn attach_to_parent(
-    front: &mut ManagedGateway,
+/// A parent of a route that this controller manages.
+struct Parent<'a> {
+    reference: &'a Reference,
+    gateway: usize,
+    /// The indexes of the listeners that allow the route, or why there are none.
+    listeners: Result<Vec<usize>, DesiredCondition>,
+}
+
+struct RouteAttacher<'a> {
+    objects: &'a GatewayApiObjects,
+    kept: TranslationCaches<'a>,
+    policies: &'a BackendTlsPolicies,
+    used: &'a mut GatewaysByService,
+    fronts: &'a mut [ManagedGateway],
+    tls_configs: BackendTlsConfigs,
+}
+
+impl RouteAttacher<'_> {
+    /// Returns the conditions for each parent. Everything is paid for before the first listener changes.
+    fn attach(
+        &mut self,
+        route: &AnyRoute,
+        key: &ObjectKey,
+        parents: &[Parent<'_>],
+        lookups: &ClusterLookups<'_>,
+        budget: &isolation::Budget,
+    ) -> Result<Vec<Vec<DesiredCondition>>, Rejection> {
+        let hosts = route.hosts();
+        let identity = |front: &ManagedGateway| front.certificate.as_ref().map(Arc::as_ptr);
+        let mut translations = HashMap::new();
+        for parent in parents {
+            let front = &self.fronts[parent.gateway];
+            for index in parent.listeners.iter().flatten() {
+                let common = hosts
+                    .iter()
+                    .filter_map(|host| host.intersection(&front.entries[*index].hosts));
+                budget.charge(common.map(|host| 4 * (costs::ENTRY + host.key().len())).sum())?;
+            }
+            if let Entry::Vacant(entry) = translations.entry(identity(front)) {
+                budget.charge(route.base_cost())?;
+                let mut resolver = BackendResolver {
+                    objects: self.objects,
+                    around: lookups,
+                    kept: self.kept,
+                    policies: self.policies,
+                    budget,
+                    tls_configs: &mut self.tls_configs,
+                    certificate: front.certificate.as_ref(),
+                    used: Default::default(),
+                };
+                let (translated, conditions) = route.translate(key, &mut resolver);
+                budget.charge(resolver.used.len() * parents.len() * costs::ENTRY)?;
+                entry.insert((translated, conditions, resolver.used));
+            }
+        }
+        let mut statuses = Vec::new();
+        for parent in parents {
+            let front = &mut self.fronts[parent.gateway];
+            let (translated, conditions, services) = &translations[&identity(front)];
+            for service in services {
+                self.used.entry(service.clone()).or_default().insert(front.key.clone());
+            }
+            let is_bad = conditions.iter().any(|condition| condition.name == "Accepted");
+            let accepted = match (route.decode_error(), &parent.listeners) {
+                (Some(fault), _) => DesiredCondition::unsatisfied("Accepted", "UnsupportedValue", fault),
+                (None, Err(refusal)) => refusal.clone(),
+                (None, Ok(listeners)) => attach_to_listeners(front, listeners, route, key, translated, is_bad, lookups),
+            };
+            let mut conditions = conditions.clone();
+            if !is_bad || accepted.status != "True" {
+                conditions.retain(|condition| condition.name != "Accepted");
+                conditions.insert(0, accepted);
+            }
+            statuses.push(conditions);
+        }
+        Ok(statuses)
+    }
+
+    /// Keeps the requests of a rejected route from falling through to a wider one.
+    fn block(&mut self, route: &AnyRoute, key: &ObjectKey, parents: &[Parent<'_>]) {
+        let Ok(blocked) = isolation::contain_panic(|| Arc::new(route.blocked(key))) else {
+            return;
+        };
+        for parent in parents {
+            for index in parent.listeners.iter().flatten() {
+                self.fronts[parent.gateway].entries[*index].site.block(blocked.clone());
+            }
+        }
+    }
+}
+
+/// The listeners that a route references and that allow it.
+fn select_listeners(
+    front: &ManagedGateway,
     set: Option<usize>,
     parent: &Reference,
+    route: &AnyRoute,
+    key: &ObjectKey,
+    around: &ClusterLookups<'_>,
+) -> Result<Vec<usize>, DesiredCondition> {
+    let section = parent.section_name.as_deref().filter(|name| !name.is_empty());
+    let mut selected: Vec<usize> = front.listeners_of(set).collect();
+    selected.retain(|index| {
+        let spec = &front.entries[*index].spec;
+        section.is_none_or(|name| name == spec.name) && parent.port.is_none_or(|port| port == spec.port)
+    });
+    if selected.is_empty() {
+        return Err(DesiredCondition::unsatisfied(
+            "Accepted",
+            "NoMatchingParent",
+            "no listener matches this parentRef",
+        ));
+    }
+    selected.retain(|index| {
+        let entry = &front.entries[*index];
+        entry.kinds.contains(&route.kind()) && entry.namespaces.allows(front.namespace_of(set), &key.namespace, around)
+    });
+    if selected.is_empty() {
+        let message = format!("no listener allows a {} from namespace {}", route.kind(), key.namespace);
+        return Err(DesiredCondition::unsatisfied(
+            "Accepted",
+            "NotAllowedByListeners",
+            message,
+        ));
+    }
+    Ok(selected)
+}
+
+/// Returns the `Accepted` condition.
+fn attach_to_listeners(
+    front: &mut ManagedGateway,
+    listeners: &[usize],
     route: &AnyRoute,
     key: &ObjectKey,
     does: &TranslatedRoute,
     is_bad: bool,
     around: &ClusterLookups<'_>,
 ) -> DesiredCondition {
-    let own = match set {
-        None => front.key.namespace.clone(),
-        Some(set) => front.sets[set].key.namespace.clone(),
-    };
-    let is_named = |entry: &&mut ListenerState| {
-        let section = parent.section_name.as_deref().filter(|name| !name.is_empty());
-        entry.set == set
-            && section.is_none_or(|name| name == entry.spec.name)
-            && parent.port.is_none_or(|port| port == entry.spec.port)
-    };
-    let mut named = front.entries.iter_mut().filter(is_named).peekable();
-    if named.peek().is_none() {
-        return DesiredCondition::unsatisfied("Accepted", "NoMatchingParent", "no listener matches this parentRef");
-    }
-    let takes = |entry: &&mut ListenerState| {
-        let namespaces = entry
-            .spec
-            .allowed_routes
-            .as_ref()
-            .and_then(|allowed| allowed.namespaces.as_ref());
-        let namespaces = namespaces.cloned().unwrap_or_default();
-        entry.kinds.contains(&route.kind()) && namespaces.allows(&own, &key.namespace, "Same", around)
-    };
-    let mut allowed = named.filter(takes).peekable();
-    if allowed.peek().is_none() {
-        let message = format!("no listener allows a {} from namespace {}", route.kind(), key.namespace);
-        return DesiredCondition::unsatisfied("Accepted", "NotAllowedByListeners", message);
-    }
     let hosts = route.hosts();
     let (mut is_there, mut older, mut forbidden) = (false, None, None);
     let owners = &around.sharing.owners;
-    for entry in allowed {
+    for index in listeners {
+        let entry = &mut front.entries[*index];
         let mut common = Vec::new();
         for pattern in hosts.iter().filter_map(|hosts| hosts.intersection(&entry.hosts)) {
-            let host = if pattern == HostPattern::All {
+            let host = if *pattern == HostPattern::All {
                 String::new()
             } else {
                 pattern.to_string()
             };
             match owners.grant_route(&key.namespace, &host) {
-                Ok(granted) => common.push((pattern, granted)),
+                Ok(granted) => common.push((pattern.clone(), granted)),
                 Err(reason) => forbidden = Some(reason),
             }
         }
@@ -307,11 +459,10 @@ fn attach_to_parent(
             continue;
         }
         // Older routes come first, and a hostname may only be used by one route kind.
-        let others = entry.taken.iter().filter(|(kind, _)| **kind != route.kind());
-        let mut others = others.flat_map(|(kind, all)| all.iter().map(move |taken| (kind, taken)));
-        if let Some((kind, taken)) =
-            others.find(|(_, taken)| common.iter().any(|(own, _)| own.intersection(taken).is_some()))
-        {
+        let mut others = entry.taken.iter().filter(|(kind, _)| **kind != route.kind());
+        let conflict =
+            others.find_map(|(kind, taken)| Some((kind, common.iter().find_map(|(own, _)| taken.overlapping(own))?)));
+        if let Some((kind, taken)) = conflict {
             older = Some(format!(
                 "an older {kind} already uses {taken} on listener {}",
                 entry.spec.name
@@ -323,7 +474,7 @@ fn attach_to_parent(
             // Only rules that return 503 are left.
             if let TranslatedRoute::Rules(rules) = does {
                 for (_, granted) in &common {
-                    rules.iter().for_each(|rule| entry.site.add(granted, rule.clone()));
+                    entry.site.add(granted, rules.clone());
                 }
             }
             continue;
@@ -335,8 +486,8 @@ fn attach_to_parent(
         for (hosts, granted) in &common {
             match does {
                 TranslatedRoute::Rules(rules) => {
-                    rules.iter().for_each(|rule| entry.site.add(granted, rule.clone()));
-                    entry.taken.entry(route.kind()).or_default().push(hosts.clone());
+                    entry.site.add(granted, rules.clone());
+                    entry.taken.entry(route.kind()).or_default().insert(hosts);
                 }
                 TranslatedRoute::Streams(streams) => entry.streams.push((hosts.clone(), streams.clone())),
             }

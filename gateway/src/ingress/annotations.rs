@@ -1,4 +1,4 @@
-//! Applies ingress-nginx annotations to a rule.
+//! Applies ingress-nginx annotations to the action that all paths of an Ingress start from.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -6,32 +6,38 @@ use std::sync::Arc;
 use api::ObjectKey;
 use api::core::v1::{ConfigMap, Secret, Service};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
+use isolation::{Budget, Rejection};
 use nginx::annotations::{
-    CanarySettings as Wanted, ClientCertificateSettings, ExternalAuthSettings, NginxAnnotations, NginxBackendProtocol,
+    BasicAuthSettings, CanarySettings, ClientCertificateSettings, ExternalAuthSettings, NginxAnnotations,
+    NginxBackendProtocol,
 };
+use nginx::pattern::Pattern;
 use nginx::settings::ControllerSettings;
 use nginx::variables::Template;
 use parking_lot::Mutex;
-use regex::Regex;
 
 use crate::access_control::{AccessControl, AuthBackend, BasicAuth, ClientRateLimiter, ExternalAuth};
-use crate::actions::{
-    ActionExtras, CorsPolicy, PathRewrite, RedirectFilter, RewriteFilter, RouteAction, WeightedBackend,
-};
+use crate::actions::{ActionExtras, CorsPolicy, HeaderEdits, RedirectFilter, RouteAction, WeightedBackend};
 use crate::buffering::RequestBuffering;
 use crate::client_auth::ClientAuth;
-use crate::htpasswd::HtpasswdUsers;
+use crate::costs;
+use crate::htpasswd::{HtpasswdUsers, MAX_BCRYPT_COST};
+use crate::patterns::{Anchoring, PatternCache};
 use crate::pool::ConnectionPool;
-use crate::rules::PathMatcher;
 use crate::services::{BackendRegistry, ServicePortRef};
 use crate::tls::TlsConfigCache;
 
+/// As many as a request may have.
+const MAX_CUSTOM_HEADERS: usize = 500;
+
 /// The lookups and caches needed to build Ingress rules.
+#[derive(Clone, Copy)]
 pub struct IngressBuildContext<'a> {
     /// The backend Services in use.
     pub services: &'a BackendRegistry,
     /// Cached TLS configurations.
     pub configs: &'a TlsConfigCache,
+    pub patterns: &'a PatternCache,
     /// State kept between table rebuilds.
     pub counts: &'a AccessControlState,
     /// The namespace that owns each hostname.
@@ -50,7 +56,8 @@ pub struct IngressBuildContext<'a> {
 #[derive(Debug, Default)]
 pub struct AccessControlState {
     rates: Mutex<HashMap<String, Arc<ClientRateLimiter>>>,
-    passwords: Mutex<HashMap<String, Arc<BasicAuth>>>,
+    /// With the number of unsupported hashes.
+    passwords: Mutex<HashMap<String, (Arc<BasicAuth>, usize)>>,
     pools: Mutex<HashMap<String, Arc<ConnectionPool>>>,
 }
 
@@ -58,27 +65,21 @@ impl AccessControlState {
     /// Drops the entries that no rule uses any more.
     pub(crate) fn prune(&self) {
         self.rates.lock().retain(|_, one| Arc::strong_count(one) > 1);
-        self.passwords.lock().retain(|_, one| Arc::strong_count(one) > 1);
+        self.passwords.lock().retain(|_, (one, _)| Arc::strong_count(one) > 1);
         self.pools.lock().retain(|_, one| Arc::strong_count(one) > 1);
     }
 }
 
 /// Selects the requests that go to a canary backend.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct CanaryRoute {
-    terms: Wanted,
-    pattern: Option<Regex>,
+    pub(super) terms: Arc<CanarySettings>,
+    pub(super) pattern: Option<Arc<Pattern>>,
     /// The canary backend.
     pub choice: WeightedBackend,
 }
 
 impl CanaryRoute {
-    /// Built from the annotations of a canary Ingress for the same paths.
-    pub(crate) fn new(terms: Wanted, choice: WeightedBackend) -> Self {
-        let pattern = terms.pattern.as_ref().and_then(|pattern| Regex::new(pattern).ok());
-        Self { terms, pattern, choice }
-    }
-
     /// Whether a request goes to the canary; `number` is random and below [`CanaryRoute::total_weight`].
     pub(crate) fn matches(&self, headers: &HeaderMap, number: u32) -> bool {
         let word = |word: &str| match word {
@@ -148,7 +149,15 @@ pub(super) fn client_auth(
     settings: &ClientCertificateSettings,
     key: &ObjectKey,
     means: &IngressBuildContext<'_>,
+    budget: &Budget,
 ) -> Result<Arc<ClientAuth>, String> {
+    let subject = settings
+        .subject
+        .as_ref()
+        .map(|text| means.patterns.compile(text, Anchoring::Anywhere, budget));
+    let subject = subject
+        .transpose()
+        .map_err(|error| format!("auth-tls-match-cn: the Ingress returns 503: {error}"))?;
     let secret = (means.secret)(key).ok_or_else(|| unreadable_secret("auth-tls-secret", key))?;
     let part = |name| {
         secret
@@ -157,7 +166,7 @@ pub(super) fn client_auth(
             .and_then(|data| data.get(name))
             .map_or(&[][..], |bytes| &bytes.0)
     };
-    let built = ClientAuth::new(settings, part("ca.crt"), part("ca.crl")).map(Arc::new);
+    let built = ClientAuth::new(settings, subject, part("ca.crt"), part("ca.crl")).map(Arc::new);
     built.map_err(|error| {
         format!("auth-tls-secret: the Ingress returns 503, because the Secret {key} is invalid: {error}")
     })
@@ -204,19 +213,17 @@ fn apply_forwarding(
     let settings = means.settings;
     extras.settings = settings.is_present.then(|| settings.clone());
     let scheme = settings.is_present.then_some("$scheme");
+    let mut request_headers = Vec::new();
     for (name, value) in [
         ("x-scheme", scheme),
         ("x-forwarded-scheme", scheme),
         ("host", annotations.host.as_deref()),
         ("x-forwarded-prefix", annotations.prefix.as_deref()),
     ] {
-        extras
-            .request_headers
-            .extend(value.map(|value| (HeaderName::from_static(name), Template::parse(value))));
+        request_headers.extend(value.map(|value| (HeaderName::from_static(name), Template::parse(value))));
     }
-    extras
-        .request_headers
-        .extend(global_headers(settings.request_headers.as_ref(), means, faults));
+    request_headers.extend(global_headers(settings.request_headers.as_ref(), means, faults));
+    extras.request_headers = request_headers.into();
     let hidden = settings
         .hidden_headers
         .iter()
@@ -244,40 +251,27 @@ fn apply_forwarding(
                 .and_then(|(namespace, name)| first_port(namespace, name))
         };
         match extras.fallback.clone().or_else(global) {
-            Some(service) => extras.error_pages = Some((annotations.error_statuses.clone(), service)),
+            Some(service) => extras.error_pages = Some((annotations.error_statuses.as_slice().into(), service)),
             None => faults.push("custom-http-errors: name the Service with the pages in default-backend".to_owned()),
         }
     }
 }
 
-/// Applies an Ingress's annotations to a rule's action, and returns the errors.
+/// Applies an Ingress's annotations to an action, except the rewrite, which depends on the path, and returns the errors.
 pub(crate) fn apply(
     action: &mut RouteAction,
-    (paths, written): (&PathMatcher, &str),
+
     nginx_annotations: &NginxAnnotations,
     ingress: &ObjectKey,
     means: &IngressBuildContext<'_>,
-) -> Vec<String> {
+    budget: &Budget,
+) -> Result<Vec<String>, Rejection> {
     let mut faults = Vec::new();
     if let Some((url, status)) = &nginx_annotations.redirect {
         action.filters.redirect = Some(RedirectFilter {
             whole: Some(Template::parse(url)),
             ..RedirectFilter::with_status(StatusCode::from_u16(*status).unwrap_or(StatusCode::FOUND))
         });
-    }
-    match nginx_annotations.rewrite_for(written).cloned().map(PathRewrite::Filled) {
-        Some(url) if url.is_url() => {
-            action.filters.redirect.get_or_insert(RedirectFilter {
-                path: Some(url),
-                ..RedirectFilter::with_status(StatusCode::FOUND)
-            });
-        }
-        path => {
-            action.filters.rewrite = path.map(|path| RewriteFilter {
-                host: None,
-                path: Some(path),
-            })
-        }
     }
     action.buffering = match nginx_annotations.buffers_requests {
         None => RequestBuffering::Brief,
@@ -296,53 +290,30 @@ pub(crate) fn apply(
         })
     });
     action.attempt_timeout = nginx_annotations.timeout.map(std::time::Duration::from_secs);
+    let mut is_closed = !nginx_annotations.unenforceable.is_empty();
     if let Some(name) = &nginx_annotations.headers {
         let key = ObjectKey::new(ingress.namespace.clone(), name.clone());
-        match (means.config_map)(&key) {
-            None => faults.push(format!("custom-headers: ConfigMap {key} not found")),
-            Some(map) => {
-                for (name, value) in map.data.iter().flatten() {
-                    match (name.parse(), HeaderValue::from_str(value)) {
-                        (Ok(name), Ok(value)) => action.filters.response.set.push((name, value)),
-                        _ => faults.push(format!("custom-headers: ConfigMap {key}: {name} is not a valid header")),
-                    }
-                }
-            }
-        }
+        action.filters.response = custom_headers(&key, means, &mut faults).map(Arc::new);
+        is_closed |= action.filters.response.is_none();
     }
-    let mut is_closed = !nginx_annotations.unenforceable.is_empty();
-    let passwords = nginx_annotations.basic.as_ref().map(|basic| {
+    let mut passwords = None;
+    if let Some(basic) = &nginx_annotations.basic {
         let key = ObjectKey::new(ingress.namespace.clone(), basic.secret.clone());
         let secret = (means.secret)(&key);
         if secret.is_none() {
             is_closed = true;
             faults.push(unreadable_secret("auth-secret", &key));
         }
-        let data = secret.iter().flat_map(|secret| secret.data.iter().flatten());
-        let lines = data
-            .filter(|(name, _)| basic.is_map || *name == "auth")
-            .map(|(name, value)| {
-                let text = String::from_utf8_lossy(&value.0);
-                if basic.is_map {
-                    format!("{name}:{}", text.trim())
-                } else {
-                    text.into_owned()
-                }
-            });
-        let text = lines.collect::<Vec<_>>().join("\n");
-        let (users, other) = HtpasswdUsers::parse(&text);
+        let (auth, unsupported) = basic_auth(basic, &key, secret.as_deref(), means.counts, budget)?;
         // Do not name the users: readers of events may not be allowed to read Secrets.
-        if !other.is_empty() {
-            faults.push(format!(
-                "auth-secret: {} of the passwords in the Secret {key} are in an unsupported format; use `htpasswd -B`",
-                other.len()
-            ));
+        if unsupported > 0 {
+            faults.push(format!("auth-secret: {unsupported} of the passwords in the Secret {key} are in an unsupported format; use `htpasswd -B` with a cost of at most {MAX_BCRYPT_COST}"));
         }
-        let own = format!("{key} {} {text}", basic.realm);
-        let mut all = means.counts.passwords.lock();
-        let made = || Arc::new(BasicAuth::new(basic.realm.clone(), users));
-        all.entry(own).or_insert_with(made).clone()
-    });
+        passwords = Some(auth);
+    }
+    if let Some(external) = &nginx_annotations.external {
+        budget.charge_shared(external.url_parts().1, costs::SYSTEM_CAS)?;
+    }
     let external_auth = nginx_annotations.external.as_ref().map(|external| {
         let external_auth = build_external_auth(external, ingress, means);
         if external_auth.seat.is_none() {
@@ -364,8 +335,8 @@ pub(crate) fn apply(
     let is_guarded = passwords.is_some() || external_auth.is_some() || rates.is_some();
     let has_networks = !nginx_annotations.allowed.is_empty() || !nginx_annotations.denied.is_empty();
     let guard = (is_guarded || has_networks).then(|| AccessControl {
-        allowed: nginx_annotations.allowed.clone(),
-        denied: nginx_annotations.denied.clone(),
+        allowed: nginx_annotations.allowed.as_slice().into(),
+        denied: nginx_annotations.denied.as_slice().into(),
         client_auth: None,
         passwords,
         external_auth,
@@ -375,21 +346,70 @@ pub(crate) fn apply(
     extras.guard = guard;
     extras.is_closed = is_closed;
     extras.body = nginx_annotations.body;
-    extras.cookie.clone_from(&nginx_annotations.cookie);
-    // Otherwise the Services of one host would overwrite each other's cookie.
-    if let Some(cookie) = &mut extras.cookie
-        && let PathMatcher::One(path) | PathMatcher::Below(path) | PathMatcher::StartsWith(path) = paths
-        && !path.is_empty()
-        && path.bytes().all(|byte| byte.is_ascii_graphic() && byte != b';')
-    {
-        cookie.path.get_or_insert_with(|| path.clone());
-    }
+    extras.cookie = nginx_annotations.cookie.clone().map(Arc::new);
     apply_forwarding(extras, nginx_annotations, ingress, means, &mut faults);
     // An Ingress's `custom-headers` override the cluster's.
-    extras
-        .response_headers
-        .retain(|(name, _)| action.filters.response.set.iter().all(|(own, _)| own != name));
-    faults
+    if let Some(custom) = &action.filters.response {
+        let remaining = extras
+            .response_headers
+            .iter()
+            .filter(|(name, _)| custom.set.iter().all(|(own, _)| own != name));
+        extras.response_headers = remaining.cloned().collect();
+    }
+    Ok(faults)
+}
+
+/// `None` if there are too many.
+fn custom_headers(key: &ObjectKey, context: &IngressBuildContext<'_>, faults: &mut Vec<String>) -> Option<HeaderEdits> {
+    let mut edits = HeaderEdits::default();
+    let Some(map) = (context.config_map)(key) else {
+        faults.push(format!("custom-headers: ConfigMap {key} not found"));
+        return Some(edits);
+    };
+    if map.data.as_ref().is_some_and(|data| data.len() > MAX_CUSTOM_HEADERS) {
+        faults.push(format!(
+            "custom-headers: the Ingress returns 503; keep at most {MAX_CUSTOM_HEADERS} headers in ConfigMap {key}"
+        ));
+        return None;
+    }
+    for (name, value) in map.data.iter().flatten() {
+        match (name.parse(), HeaderValue::from_str(value)) {
+            (Ok(name), Ok(value)) => edits.set.push((name, value)),
+            _ => faults.push(format!("custom-headers: ConfigMap {key}: {name} is not a valid header")),
+        }
+    }
+    Some(edits)
+}
+
+/// Also returns the number of unsupported hashes.
+fn basic_auth(
+    settings: &BasicAuthSettings,
+    key: &ObjectKey,
+    secret: Option<&Secret>,
+    state: &AccessControlState,
+    budget: &Budget,
+) -> Result<(Arc<BasicAuth>, usize), Rejection> {
+    let mut text = String::new();
+    for (name, value) in secret.iter().flat_map(|secret| secret.data.iter().flatten()) {
+        let value = String::from_utf8_lossy(&value.0);
+        if settings.is_map {
+            text += &format!("{name}:{}\n", value.trim());
+        } else if name == "auth" {
+            text += &value;
+        }
+    }
+    budget.charge_shared(
+        (key, &settings.realm, settings.is_map),
+        text.lines().count() * costs::ENTRY,
+    )?;
+    let mut cache = state.passwords.lock();
+    let entry = cache
+        .entry(format!("{key} {} {text}", settings.realm))
+        .or_insert_with(|| {
+            let (users, unsupported) = HtpasswdUsers::parse(&text);
+            (Arc::new(BasicAuth::new(settings.realm.clone(), users)), unsupported)
+        });
+    Ok(entry.clone())
 }
 
 fn build_external_auth(
@@ -431,6 +451,7 @@ fn build_external_auth(
             .entry(format!("{host}:{port} {is_safe}"))
             .or_insert_with(|| Arc::new(ConnectionPool::new(trust)));
         Some(AuthBackend::Host {
+            namespace: ingress.namespace.clone(),
             name: host.to_owned(),
             port,
             pool: pool.clone(),

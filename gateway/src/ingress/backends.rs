@@ -56,7 +56,11 @@ impl IngressBuildContext<'_> {
         target.is_http2 = matches!(protocol, Grpc | Grpcs);
         if matches!(protocol, Https | Grpcs) {
             // A vhost with a port or a variable is no valid SNI name.
-            let mut names = vhost.map(str::to_owned).into_iter().chain([server_name]);
+            let mut names = vhost
+                .filter(|name| name.len() <= 253)
+                .map(str::to_owned)
+                .into_iter()
+                .chain([server_name]);
             let host = names.find_map(|name| name.try_into().ok())?;
             let (name, config) = self.configs.unverified_client().ok()?;
             target.trust = Some(BackendTlsConfig {

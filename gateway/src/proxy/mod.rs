@@ -92,7 +92,7 @@ const MISDIRECTED: ProxyError = ProxyError(
 const UNSAFE_PATH: ProxyError = ProxyError(StatusCode::BAD_REQUEST, "the path contains ., .. or %00");
 const ACCESS_CONTROL_UNENFORCEABLE: ProxyError = ProxyError(
     StatusCode::SERVICE_UNAVAILABLE,
-    "the access control of this route cannot be enforced; see its events or status",
+    "this route is invalid, or its access control cannot be enforced; see its events or status",
 );
 const BACKEND_TIMEOUT: ProxyError = ProxyError(StatusCode::GATEWAY_TIMEOUT, "the backend did not respond in time");
 
@@ -424,10 +424,12 @@ impl HttpProxy {
         if let Some((cors, asked)) = &asked {
             cors.set_response_headers(asked, answer.headers_mut());
         }
-        filters.iter().for_each(|all| all.response.apply(answer.headers_mut()));
+        for edits in filters.iter().filter_map(|all| all.response.as_ref()) {
+            edits.apply(answer.headers_mut());
+        }
         if let (Some(cookie), Some(endpoint)) = (cookie, known.endpoint)
             && sticky != Some(endpoint)
-            && let Some(value) = nginx_features::affinity_cookie(cookie, endpoint, came.is_secure)
+            && let Some(value) = nginx_features::affinity_cookie(cookie, &rule.terms.paths, endpoint, came.is_secure)
         {
             answer.headers_mut().append(header::SET_COOKIE, value);
         }
@@ -755,7 +757,9 @@ fn direct_response(
     if let Some(cors) = cors {
         cors.set_response_headers(request.headers(), answer.headers_mut());
     }
-    filters.iter().for_each(|all| all.response.apply(answer.headers_mut()));
+    for edits in filters.iter().filter_map(|all| all.response.as_ref()) {
+        edits.apply(answer.headers_mut());
+    }
     Some(answer)
 }
 

@@ -20,6 +20,7 @@ use crate::body::{IncomingBody, RetryableBody};
 use crate::buffering::{self, BufferError};
 use crate::compression;
 use crate::endpoints::affinity_key;
+use crate::rules::PathMatcher;
 use crate::services::BackendHandle;
 use crate::variables::RequestVariables;
 
@@ -40,8 +41,23 @@ pub(super) fn expand_headers(headers: &[(HeaderName, Template)], variables: Requ
     edits
 }
 
-pub(super) fn affinity_cookie(cookie: &AffinityCookie, endpoint: SocketAddr, is_secure: bool) -> Option<HeaderValue> {
-    let (value, path) = (affinity_key(endpoint), cookie.path.as_deref().unwrap_or("/"));
+pub(super) fn affinity_cookie(
+    cookie: &AffinityCookie,
+    paths: &PathMatcher,
+    endpoint: SocketAddr,
+    is_secure: bool,
+) -> Option<HeaderValue> {
+    // With `/` as the default, the Services of one host would overwrite each other's cookie.
+    let default_path = match paths {
+        PathMatcher::One(path) | PathMatcher::Below(path) | PathMatcher::StartsWith(path)
+            if !path.is_empty() && path.bytes().all(|byte| byte.is_ascii_graphic() && byte != b';') =>
+        {
+            path
+        }
+        _ => "/",
+    };
+    let path = cookie.path.as_deref().unwrap_or(default_path);
+    let value = affinity_key(endpoint);
     let secure = if is_secure || cookie.is_secure { "; Secure" } else { "" };
     format!("{}={value}; Path={path}{secure}{}", cookie.name, cookie.attributes)
         .try_into()
@@ -83,7 +99,7 @@ pub(super) struct ResponseEdits<'p> {
     /// With whether the client accepts gzip.
     gzip: Option<(&'p GzipSettings, bool)>,
     /// With the headers of the request for a page.
-    error_pages: Option<(&'p (Vec<u16>, Arc<BackendHandle>), HeaderMap)>,
+    error_pages: Option<(&'p (Arc<[u16]>, Arc<BackendHandle>), HeaderMap)>,
 }
 
 impl<'p> ResponseEdits<'p> {

@@ -47,6 +47,7 @@ pub struct FakeCluster {
     pub has_pool: bool,
     pub kept: (BackendRegistry, TlsConfigCache),
     counts: AccessControlState,
+    patterns: gateway::patterns::PatternCache,
     /// The expected reasons of the Ingresses' events, sorted.
     pub events: Vec<&'static str>,
     /// The port on which to serve Ingresses.
@@ -76,8 +77,13 @@ impl FakeCluster {
 
     pub fn add(&mut self, yaml: &str) {
         let documents = yaml.split("\n---\n").filter(|text| !text.trim().is_empty());
-        for (second, text) in documents.enumerate() {
-            let mut value: Value = serde_saphyr::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"));
+        self.add_values(
+            documents.map(|text| serde_saphyr::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))),
+        );
+    }
+
+    pub fn add_values(&mut self, values: impl IntoIterator<Item = Value>) {
+        for (second, mut value) in values.into_iter().enumerate() {
             let meta = &mut value["metadata"];
             if meta["namespace"].is_null() {
                 meta["namespace"] = json!("shop");
@@ -100,6 +106,7 @@ impl FakeCluster {
                 "BackendTLSPolicy" => objects.policies.push(custom(&value)),
                 "Ingress" => self.ingresses.push(typed(&value)),
                 "Service" => drop(self.services.insert(key, typed(&value))),
+                "EndpointSlice" => self.slices.push(typed(&value)),
                 "Secret" => drop(self.secrets.insert(key, typed(&value))),
                 "ConfigMap" => drop(self.maps.insert(key, typed(&value))),
                 "Namespace" => drop(self.namespaces.insert(key.name, typed(&value))),
@@ -183,6 +190,7 @@ impl FakeCluster {
         let kept = TranslationCaches {
             services: &self.kept.0,
             configs: &self.kept.1,
+            patterns: &self.patterns,
         };
         translate(self.objects.clone(), &around, kept, &mut Certificates::default())
     }
@@ -235,6 +243,7 @@ impl FakeCluster {
         let means = IngressBuildContext {
             services: &self.kept.0,
             configs: &self.kept.1,
+            patterns: &self.patterns,
             counts: &self.counts,
             service: &|key| self.services.get(key).cloned(),
             settings: &Arc::default(),
@@ -242,7 +251,9 @@ impl FakeCluster {
             secret: &|key| self.secrets.get(key).cloned(),
             config_map: &|key| self.maps.get(key).cloned(),
         };
-        ingress::build_table(self.ingresses.clone(), &means)
+        let mut problems = ingress::IngressProblems::default();
+        let table = ingress::build_table(&self.ingresses, &means, &mut problems);
+        (table, problems.into_vec())
     }
 
     pub fn serve(mut self) -> TestGateway {

@@ -6,11 +6,19 @@ use std::sync::Arc;
 use api::meta::ObjectMeta;
 use api::networking::v1::Ingress;
 use api::{Object as _, ObjectKey};
+use isolation::{Limits, NamespaceBudgets, Rejection, contain_panic};
 use jiff::Timestamp;
 
 use crate::{SHARED_WITH_ANNOTATION, is_namespace, normalize, split_list};
 
 const GATEWAY_API_GROUP: &str = "gateway.networking.k8s.io";
+/// A host takes a few bytes to write, and about a kilobyte to track.
+const HOST_LIMITS: Limits = Limits {
+    object: 10_000,
+    namespace: 50_000,
+};
+/// An Ingress above a limit keeps this many hosts of its rules, so that a mistake does not release them.
+const HOSTS_KEPT_ABOVE_LIMIT: usize = 100;
 
 /// One object's request for one hostname or wildcard.
 #[derive(Clone, Debug, Default)]
@@ -66,17 +74,67 @@ pub fn www_counterpart(host: &str) -> Option<String> {
     }
 }
 
+/// Sorts Ingresses by age, and says for each whether its hosts and aliases are within the limits.
+pub fn admit_hosts<'a>(
+    ingresses: impl IntoIterator<Item = &'a Arc<Ingress>>,
+) -> Vec<(&'a Ingress, Result<(), Rejection>)> {
+    let mut sorted: Vec<&Ingress> = ingresses.into_iter().map(Arc::as_ref).collect();
+    sorted.sort_by_key(|&ingress| {
+        (
+            ingress.metadata.creation_timestamp.as_ref().map(|time| time.0),
+            ingress.namespace(),
+            ingress.name(),
+        )
+    });
+    let annotation = format!("{}server-alias", nginx::PREFIX);
+    let budgets = NamespaceBudgets::new(HOST_LIMITS);
+    let admit = |ingress: &Ingress| {
+        let of_spec: HashSet<&str> = rule_hosts(ingress).chain(tls_hosts(ingress)).collect();
+        let aliases = ingress
+            .annotations()
+            .get(&annotation)
+            .map_or(0, |aliases| split_list(aliases).count());
+        budgets.for_object(ingress.namespace()).charge(of_spec.len() + aliases)
+    };
+    sorted.into_iter().map(|ingress| (ingress, admit(ingress))).collect()
+}
+
+fn rule_hosts(ingress: &Ingress) -> impl Iterator<Item = &str> {
+    let rules = ingress.spec.iter().flat_map(|spec| spec.rules.iter().flatten());
+    rules.filter_map(|rule| rule.host.as_deref())
+}
+
+fn tls_hosts(ingress: &Ingress) -> impl Iterator<Item = &str> {
+    let entries = ingress.spec.iter().flat_map(|spec| spec.tls.iter().flatten());
+    entries.flat_map(|tls| tls.hosts.iter().flatten()).map(String::as_str)
+}
+
+/// The claims of all Ingresses, within the limits.
+pub fn of_ingresses<'a>(ingresses: impl IntoIterator<Item = &'a Arc<Ingress>>) -> Vec<HostClaim> {
+    let mut claims = Vec::new();
+    for (ingress, admitted) in admit_hosts(ingresses) {
+        let kept =
+            |_| HostClaim::from_metadata(&ingress.metadata).for_hosts(rule_hosts(ingress).take(HOSTS_KEPT_ABOVE_LIMIT));
+        claims.extend(
+            admitted
+                .and_then(|()| contain_panic(|| of_ingress(ingress)))
+                .unwrap_or_else(kept),
+        );
+    }
+    claims
+}
+
 /// The claims of an Ingress: its rules, `tls.hosts`, `server-alias` and `from-to-www-redirect`.
 pub fn of_ingress(ingress: &Ingress) -> Vec<HostClaim> {
-    let Some(spec) = &ingress.spec else { return Vec::new() };
+    if ingress.spec.is_none() {
+        return Vec::new();
+    }
     let (annotations, _) = nginx::annotations::parse(ingress.annotations(), ingress.namespace());
     let claim = HostClaim {
         is_secondary: annotations.canary.is_some(),
         ..HostClaim::from_metadata(&ingress.metadata)
     };
-    let ruled = spec.rules.iter().flatten().filter_map(|rule| rule.host.as_deref());
-    let secured = spec.tls.iter().flatten().flat_map(|tls| tls.hosts.iter().flatten());
-    let mut claims = claim.for_hosts(ruled.clone().chain(secured.map(String::as_str)));
+    let mut claims = claim.for_hosts(rule_hosts(ingress).chain(tls_hosts(ingress)));
     // Editing an annotation does not raise the generation.
     let mut annotated = HostClaim {
         is_edited: true,
@@ -86,7 +144,7 @@ pub fn of_ingress(ingress: &Ingress) -> Vec<HostClaim> {
     claims.extend(annotated.for_hosts(aliases.clone()));
     if annotations.is_with_www {
         annotated.is_secondary = true;
-        let hosts = ruled.chain(aliases).filter_map(normalize);
+        let hosts = rule_hosts(ingress).chain(aliases).filter_map(normalize);
         let others: Vec<String> = hosts.filter_map(|host| www_counterpart(&host)).collect();
         claims.extend(annotated.for_hosts(others.iter().map(String::as_str)));
     }

@@ -194,6 +194,15 @@ impl HostOwners {
         self.holder(host).map(|holder| holder.namespace.as_str())
     }
 
+    /// The name by which a host is owned: itself or its wildcard.
+    pub fn owned_name(&self, host: &str) -> Option<&str> {
+        let entry = self
+            .holders
+            .get_key_value(host)
+            .or_else(|| self.holders.get_key_value(&wildcard(host)?));
+        entry.map(|(name, _)| name.as_str())
+    }
+
     /// The entries for the ledger.
     pub fn record(&self) -> OwnerRecord {
         let all = self.holders.iter();

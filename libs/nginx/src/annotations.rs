@@ -9,6 +9,8 @@ use crate::PREFIX;
 use crate::support::{self, AnnotationSupport};
 use crate::variables::Template;
 
+/// Each variable or capture group can copy 64 KiB of every request.
+const MAX_VARIABLES: usize = 64;
 pub(crate) const EXPECTED_NETWORKS: &str = "networks such as 10.0.0.0/8, separated by commas";
 
 /// The `backend-protocol` annotation.
@@ -229,9 +231,9 @@ fn is_request_host(authority: &str) -> bool {
     ["$host", "${host}", "$http_host", "$best_http_host"].contains(&authority)
 }
 
+/// Checks only the syntax, because annotations are parsed again after every change in the cluster.
 fn valid_regex(text: &str) -> Option<String> {
-    let compiled = regex::RegexBuilder::new(text).size_limit(1 << 20).build();
-    compiled.is_ok().then(|| text.to_owned())
+    crate::pattern::parse_cost(text).is_ok().then(|| text.to_owned())
 }
 
 /// Per-client rate limits.
@@ -444,7 +446,9 @@ impl<'a> AnnotationParser<'a> {
                 .template("upstream-hash-by")
                 .filter(|key| Template::parse(key).unknown().is_none()),
             error_statuses: self.error_statuses(),
-            default_backend: self.text("default-backend"),
+            default_backend: self.parsed("default-backend", "the name of a Service", |name| {
+                (name.len() <= 253).then(|| name.to_owned())
+            }),
             buffers_requests: self.parsed("proxy-request-buffering", "on or off", |text| {
                 ["on", "off"].contains(&text).then_some(text == "on")
             }),
@@ -457,8 +461,17 @@ impl<'a> AnnotationParser<'a> {
         self.number(name).filter(|limit| *limit > 0)
     }
 
-    fn template(&mut self, name: &str) -> Option<String> {
+    fn text_with_variables(&mut self, name: &str) -> Option<String> {
         let text = self.text(name)?;
+        if text.matches('$').count() > MAX_VARIABLES {
+            self.fail_closed(name, &format!("expected at most {MAX_VARIABLES} variables"));
+            return None;
+        }
+        Some(text)
+    }
+
+    fn template(&mut self, name: &str) -> Option<String> {
+        let text = self.text_with_variables(name)?;
         if let Some(unknown) = Template::parse(&text).unknown() {
             self.faults.push(format!(
                 "{PREFIX}{name}: expected a supported variable, found {unknown:?}"
@@ -468,8 +481,9 @@ impl<'a> AnnotationParser<'a> {
     }
 
     fn rewrite(&mut self) -> Option<String> {
+        // A refused target is kept, because it decides which paths return 503.
         let target = self.text("rewrite-target")?;
-        if Template::parse(&target).has_variables() {
+        if self.text_with_variables("rewrite-target").is_some() && Template::parse(&target).has_variables() {
             self.faults.push(format!(
                 "{PREFIX}rewrite-target: expected only capture groups such as $1, found {target:?}"
             ));
@@ -623,7 +637,7 @@ impl<'a> AnnotationParser<'a> {
             parts.is_none_or(|(_, domain)| domain.starts_with('.') && domain.len() > 1)
         };
         let (valid, invalid): (Vec<String>, Vec<String>) = all.into_iter().partition(is_bounded);
-        self.faults.extend(invalid.iter().map(|origin| {
+        self.faults.extend(invalid.iter().take(10).map(|origin| {
             format!("{PREFIX}cors-allow-origin: expected an origin such as https://*.example.com, found {origin:?}")
         }));
         valid
@@ -652,7 +666,7 @@ impl<'a> AnnotationParser<'a> {
     }
 
     fn external(&mut self) -> Option<ExternalAuthSettings> {
-        let url = self.text("auth-url")?;
+        let url = self.text_with_variables("auth-url")?;
         let (scheme, authority, _) = split_url(&url);
         let problem = match &*scheme.to_ascii_lowercase() {
             _ if Template::parse(&url).unknown().is_some() => Some("has an unsupported variable"),

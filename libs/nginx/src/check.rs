@@ -170,12 +170,7 @@ pub fn ingress(ingress: &Value, settings: &ControllerSettings, objects: &[Value]
     for (_, path) in paths.iter().filter(|(_, path)| path["pathType"] != "Exact") {
         let written = path["path"].as_str().unwrap_or("/");
         if parsed.has_regex_paths() {
-            if regex::RegexBuilder::new(written)
-                .case_insensitive(true)
-                .size_limit(1 << 20)
-                .build()
-                .is_err()
-            {
+            if crate::pattern::Pattern::new(&format!("(?i){written}")).is_err() {
                 let verdict = if parsed.restricts_access() {
                     Verdict::Blocked
                 } else {

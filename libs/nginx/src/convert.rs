@@ -377,7 +377,7 @@ impl IngressConverter<'_> {
             }
             if let Some(cookie) = &canary.cookie {
                 for (word, backend) in words {
-                    let pattern = format!("(.*; *)?{}={word}(;.*)?", regex::escape(cookie));
+                    let pattern = format!("(.*; *)?{}={word}(;.*)?", regex_syntax::escape(cookie));
                     by_header("Cookie", "RegularExpression", &pattern, backend);
                 }
             }

@@ -8,6 +8,7 @@ pub mod annotations;
 pub mod check;
 pub mod convert;
 pub mod destination;
+pub mod pattern;
 pub mod settings;
 pub mod streams;
 pub mod support;

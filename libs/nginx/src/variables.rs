@@ -1,5 +1,7 @@
 //! Text with nginx variables, such as `https://$host/start?rd=$escaped_request_uri`.
 
+use std::sync::Arc;
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Variable {
     Scheme,
@@ -59,7 +61,7 @@ enum Part {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Template(Vec<Part>);
+pub struct Template(Arc<[Part]>);
 
 impl Template {
     pub fn parse(text: &str) -> Self {
@@ -73,7 +75,7 @@ impl Template {
             parts.push(Variable::parse(name).map_or_else(unknown, Part::Variable));
             parts.push(Part::Text(rest.to_owned()));
         }
-        Self(parts)
+        Self(parts.into())
     }
 
     /// The first unsupported variable.

@@ -1,0 +1,194 @@
+//! Large objects are served if their parts can be shared. Otherwise they fail alone, and fail closed.
+
+use serde_json::{Value, json};
+
+use crate::access::{ingress, world};
+use crate::fixture::{FakeCluster, send_raw};
+use crate::gateways::{CLASS, get, head};
+use crate::live::opaque_secret;
+
+/// An Ingress that sends `/0{suffix}`, `/1{suffix}` and so on to the Service `web`.
+fn numbered_ingress(name: &str, paths: usize, suffix: &str, annotation: (&str, &str)) -> Value {
+    let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
+    let path = |number| json!({"path": format!("/{number}{suffix}"), "pathType": "Prefix", "backend": backend});
+    json!({
+        "kind": "Ingress",
+        "metadata": {"name": name, "annotations": {format!("{}{}", nginx::PREFIX, annotation.0): annotation.1}},
+        "spec": {"rules": [{"host": format!("{name}.test"), "http": {"paths": Vec::from_iter((0..paths).map(path))}}]},
+    })
+}
+
+fn aliases(domain: &str, count: usize) -> String {
+    Vec::from_iter((0..count).map(|number| format!("{number}.{domain}"))).join(",")
+}
+
+#[track_caller]
+fn expect(port: u16, cases: &[(&str, &str, &str)]) {
+    for (host, path, status) in cases {
+        assert_eq!(head(&send_raw(port, &get(host, path, ""))).0, *status, "{host}{path}");
+    }
+}
+
+#[test]
+fn aliases_and_headers_are_shared_by_all_paths() {
+    let mut world = world(&[], &["web"]);
+    world.add_values([
+        json!({"kind": "ConfigMap", "metadata": {"name": "headers"}, "data": {"x-large": "x".repeat(1_000_000)}}),
+        numbered_ingress("a", 500, "", ("server-alias", &aliases("a.test", 5000))),
+        numbered_ingress("b", 3000, "", ("custom-headers", "headers")),
+    ]);
+    let gateway = world.serve();
+    expect(
+        gateway.port.number(),
+        &[
+            ("4999.a.test", "/499", "200"),
+            ("4999.a.test", "/500", "404"),
+            ("b.test", "/2999", "200"),
+        ],
+    );
+}
+
+#[test]
+fn ingress_above_the_limit_fails_alone_and_keeps_its_paths() {
+    let mut world = world(&[ingress("web", "a.test/", "")], &["web"]);
+    world.add_values([numbered_ingress("a", 100, r"/x\w{16}", ("use-regex", "true"))]);
+    world.events = vec!["LimitExceeded"];
+    let gateway = world.serve();
+    expect(
+        gateway.port.number(),
+        &[("a.test", "/99/X0123456789abcdef", "503"), ("a.test", "/other", "200")],
+    );
+}
+
+#[test]
+fn namespace_above_its_limit_loses_only_its_newest_ingresses() {
+    let mut world = world(&[], &["web", "other/web"]);
+    world.add_values([json!({"kind": "ConfigMap", "metadata": {"name": "h"}, "data": {"x": "x".repeat(1_000_000)}})]);
+    let mut all =
+        Vec::from_iter((0..100).map(|number| numbered_ingress(&format!("i{number}"), 1, "", ("custom-headers", "h"))));
+    all.push(numbered_ingress("other", 1, "", ("use-regex", "true")));
+    all[100]["metadata"]["namespace"] = json!("other");
+    world.add_values(all);
+    world.events = vec!["LimitExceeded"; 17];
+    let gateway = world.serve();
+    expect(
+        gateway.port.number(),
+        &[
+            ("i0.test", "/0", "200"),
+            ("i99.test", "/0", "503"),
+            ("other.test", "/0", "200"),
+        ],
+    );
+}
+
+#[test]
+fn aliases_are_limited_per_namespace() {
+    let mut world = world(&[], &["web"]);
+    world.add_values(
+        ["a", "b", "c", "d", "e", "f"]
+            .map(|name| numbered_ingress(name, 1, "", ("server-alias", &aliases(name, 9000)))),
+    );
+    world.events = vec!["LimitExceeded"];
+    let gateway = world.serve();
+    expect(
+        gateway.port.number(),
+        &[("1.e", "/0", "200"), ("1.f", "/0", "404"), ("f.test", "/0", "503")],
+    );
+}
+
+#[test]
+fn settings_that_make_each_request_expensive_are_refused() {
+    let objects = [
+        opaque_secret("users", &[("auth", &format!("u:$2y$31${}", ".".repeat(53)))]),
+        ingress("web", "a.test/", "~auth-type: basic, ~auth-secret: users"),
+        ingress(
+            "web",
+            "b.test/(.*)",
+            &format!("~rewrite-target: /{}", "$1".repeat(1000)),
+        ),
+        ingress("web", &format!("c.test/{}", "(a?)".repeat(500)), "~use-regex: 'true'"),
+    ];
+    let mut world = world(&objects, &["web"]);
+    world.events = vec!["AccessControl", "Annotation", "BadPattern"];
+    let gateway = world.serve();
+    let login = send_raw(
+        gateway.port.number(),
+        &get("a.test", "/", "Authorization: Basic dTpw\r\n"),
+    );
+    assert_eq!(head(&login).0, "401");
+    expect(gateway.port.number(), &[("b.test", "/x", "503")]);
+}
+
+/// A Gateway with a route for everything, and the route `narrow` for `a.test` with these rules.
+fn routes(port: u16, rules: Value) -> FakeCluster {
+    let mut world = world(&[CLASS.to_owned()], &["web"]);
+    let parents = json!([{"name": "front"}]);
+    world.add_values([
+        json!({"kind": "Gateway", "metadata": {"name": "front"},
+            "spec": {"gatewayClassName": "keelson", "listeners": [{"name": "web", "port": port, "protocol": "HTTP"}]}}),
+        json!({"kind": "HTTPRoute", "metadata": {"name": "narrow"},
+            "spec": {"parentRefs": parents, "hostnames": ["a.test"], "rules": rules}}),
+        json!({"kind": "HTTPRoute", "metadata": {"name": "wide"}, "spec": {"parentRefs": parents,
+            "hostnames": ["a.test", "b.test"], "rules": [{"backendRefs": [{"name": "web", "port": 80}]}]}}),
+    ]);
+    world
+}
+
+#[test]
+fn invalid_route_rule_does_not_fall_through() {
+    let port = testing::ReservedPort::reserve();
+    let rules = json!([
+        {"matches": [{"path": {"type": "RegularExpression", "value": "/admin/(?!health).*"}}, {"path": {"value": "/staff"}}]},
+        {"matches": [{"headers": [{"type": "RegularExpression", "name": "x-role", "value": "("}]}]},
+        {"matches": [{"path": {"value": "/edit"}}],
+            "filters": [{"type": "RequestHeaderModifier", "requestHeaderModifier": {"remove": ["a b"]}}]},
+    ]);
+    let _gateway = routes(port.number(), rules).serve();
+    expect(
+        port.number(),
+        &[
+            ("a.test", "/admin/users", "503"),
+            ("a.test", "/staff", "503"),
+            ("a.test", "/edit", "503"),
+            ("a.test", "/", "200"),
+        ],
+    );
+    assert_eq!(
+        head(&send_raw(port.number(), &get("a.test", "/", "X-Role: a\r\n"))).0,
+        "503"
+    );
+}
+
+#[test]
+fn route_above_the_limit_fails_alone_and_keeps_its_paths() {
+    let port = testing::ReservedPort::reserve();
+    let matches =
+        (0..64).map(|number| json!({"path": {"type": "RegularExpression", "value": format!(r"/{number}/(\w{{16}})")}}));
+    let world = routes(port.number(), json!([{"matches": Vec::from_iter(matches)}]));
+    assert_eq!(
+        world.condition_summary("httproutes", "narrow"),
+        ["Accepted=False/LimitExceeded"]
+    );
+    let _gateway = world.serve();
+    let path = "/63/0123456789abcdef";
+    expect(
+        port.number(),
+        &[("a.test", path, "503"), ("b.test", path, "200"), ("a.test", "/", "200")],
+    );
+}
+
+#[test]
+fn listeners_are_limited_per_namespace() {
+    let mut world = FakeCluster::from_yaml(CLASS);
+    world.add_values((0..79).map(|number| {
+        let listeners =
+            (1..=64).map(|index| json!({"name": format!("l{index}"), "port": number * 64 + index, "protocol": "HTTP"}));
+        json!({"kind": "Gateway", "metadata": {"name": format!("g{number}")},
+            "spec": {"gatewayClassName": "keelson", "listeners": Vec::from_iter(listeners)}})
+    }));
+    assert_eq!(world.condition_summary("gateways", "g77")[0], "Accepted=True/Accepted");
+    assert_eq!(
+        world.condition_summary("gateways", "g78")[0],
+        "Accepted=False/LimitExceeded"
+    );
+}
