@@ -113,9 +113,13 @@ pub(crate) fn service(wanted: &DesiredGatewayService, key: &ObjectKey, before: O
     let [old_labels, old_annotations] =
         [COPIED_LABELS, COPIED_ANNOTATIONS].map(|name| annotations.remove(name).unwrap_or_default());
     let current = service.metadata.labels.get_or_insert_default();
-    current.retain(|key, _| !old_labels.split(',').any(|old| old == key));
+    for key in old_labels.split(',') {
+        current.remove(key);
+    }
     current.extend(labels);
-    annotations.retain(|key, _| !old_annotations.split(',').any(|old| old == key));
+    for key in old_annotations.split(',') {
+        annotations.remove(key);
+    }
     annotations.extend(wanted.annotations.clone());
     for (name, copied) in [
         (COPIED_LABELS, &wanted.labels),

@@ -139,7 +139,7 @@ impl OwnershipSnapshot {
         }
         let (ingresses, classes) = (known.ingresses.list(), known.ingress_classes.list());
         let served = ingresses.iter().filter(|ingress| is_served(ingress, &classes));
-        let mut claims: Vec<HostClaim> = served.flat_map(|ingress| claims::of_ingress(ingress)).collect();
+        let mut claims = claims::of_ingresses(served);
         let ingress_claims = claims.len();
         claims.extend(gateway_claims(sources));
         let policy = sources.policy.get(&ObjectKey::new(NAMESPACE, POLICY_CONFIG_MAP));

@@ -10,6 +10,7 @@ use api::{Object, ObjectKey};
 use client::CustomObject;
 use client::events::reference;
 use hostnames::{CertifiableHost, HostOwners};
+use isolation::{Limits, NamespaceBudgets};
 
 use crate::controllers::ingress_informers::{GROUP, GatewayClassSpec, GatewaySpec, IngressCaches, is_accepted, parent};
 
@@ -17,6 +18,11 @@ use crate::controllers::ingress_informers::{GROUP, GatewayClassSpec, GatewaySpec
 const ACME_ANNOTATION: &str = "gateway.keelson.dev/acme";
 /// Objects with such annotations are left to cert-manager.
 const CERT_MANAGER_PREFIX: &str = "cert-manager.io/";
+/// In hosts of all certificates. A `tls` entry without hosts repeats the hosts of all rules.
+const LIMITS: Limits = Limits {
+    object: 10_000,
+    namespace: 50_000,
+};
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct DesiredCertificate {
@@ -50,12 +56,28 @@ impl IngressObjects {
     }
 }
 
-/// The desired certificates, by Secret.
-pub(crate) fn desired_certificates(doors: &IngressObjects) -> BTreeMap<ObjectKey, DesiredCertificate> {
+/// The desired certificates by Secret, and the Ingresses that request too many.
+pub(crate) fn desired_certificates(
+    doors: &IngressObjects,
+) -> (BTreeMap<ObjectKey, DesiredCertificate>, Vec<HostRejection>) {
     let mut all = BTreeMap::new();
-    for ingress in &doors.ingresses {
-        if is_served(ingress, &doors.ingress_classes) && is_acme_enabled(ingress.annotations()) {
-            add_ingress(ingress, &mut all);
+    let mut refusals = Vec::new();
+    let budgets = NamespaceBudgets::new(LIMITS);
+    let mut ingresses: Vec<&Ingress> = doors.ingresses.iter().map(Arc::as_ref).collect();
+    ingresses.retain(|ingress| is_served(ingress, &doors.ingress_classes) && is_acme_enabled(ingress.annotations()));
+    ingresses.sort_by_key(|&ingress| {
+        (
+            ingress.metadata.creation_timestamp.as_ref().map(|time| time.0),
+            ingress.name(),
+        )
+    });
+    for ingress in ingresses {
+        match budgets.for_object(ingress.namespace()).charge(requested_hosts(ingress)) {
+            Ok(()) => add_ingress(ingress, &mut all),
+            Err(rejection) => refusals.push((
+                reference(ingress),
+                format!("no certificates are ordered: {}", rejection.describe("TLS hosts")),
+            )),
         }
     }
     let classes = doors
@@ -70,15 +92,27 @@ pub(crate) fn desired_certificates(doors: &IngressObjects) -> BTreeMap<ObjectKey
     for gateway in ours.clone() {
         add_listeners(gateway, "Gateway", has_http(gateway), &mut all);
     }
+    let gateways: BTreeMap<ObjectKey, _> = ours.map(|gateway| (gateway.key(), gateway)).collect();
     for set in &doors.sets {
         let key = parent(set);
-        if let Some(gateway) = ours.clone().find(|gateway| gateway.key() == key)
+        if let Some(gateway) = gateways.get(&key)
             && is_accepted(set)
         {
             add_listeners(set, "ListenerSet", has_http(gateway) || has_http(set), &mut all);
         }
     }
-    all
+    (all, refusals)
+}
+
+fn requested_hosts(ingress: &Ingress) -> usize {
+    let Some(spec) = &ingress.spec else { return 0 };
+    let rules = spec.rules.as_ref().map_or(0, Vec::len);
+    let hosts = spec
+        .tls
+        .iter()
+        .flatten()
+        .map(|tls| tls.hosts.as_ref().filter(|hosts| !hosts.is_empty()));
+    hosts.map(|hosts| hosts.map_or(rules, Vec::len)).sum()
 }
 
 /// An object whose hosts were rejected, and the reason.
@@ -144,7 +178,8 @@ fn add(all: &mut BTreeMap<ObjectKey, DesiredCertificate>, secret: ObjectKey, mor
     known.hosts.extend(more.hosts);
     known.has_http &= more.has_http;
     for who in more.asked_by {
-        if !known.asked_by.contains(&who) {
+        // The requests of one object are consecutive.
+        if known.asked_by.last() != Some(&who) {
             known.asked_by.push(who);
         }
     }
@@ -234,7 +269,7 @@ mod tests {
     }
 
     fn summarize(doors: &IngressObjects) -> Vec<(String, Vec<String>, bool)> {
-        let all = desired_certificates(doors).into_iter();
+        let all = desired_certificates(doors).0.into_iter();
         all.map(|(key, wanted)| (key.to_string(), wanted.hosts.into_iter().collect(), wanted.has_http))
             .collect()
     }
@@ -278,6 +313,7 @@ mod tests {
         let hosts = ["a.test", "b.test", "by-rule.test"].map(str::to_owned).to_vec();
         assert_eq!(summarize(&doors), [("shop/tls".to_owned(), hosts, true)]);
         let asked: Vec<_> = desired_certificates(&doors)
+            .0
             .into_values()
             .flat_map(|wanted| wanted.asked_by)
             .collect();
@@ -315,7 +351,7 @@ mod tests {
             Some(&recorded),
             present,
         );
-        let mut all = desired_certificates(&doors);
+        let mut all = desired_certificates(&doors).0;
         let refusals = retain_owned_hosts(&mut all, &owners);
         let left = all.iter().map(|(key, wanted)| format!("{key} {:?}", wanted.hosts));
         assert_eq!(
@@ -370,5 +406,27 @@ mod tests {
         };
         let one = |name: &str, has_http| (format!("shop/{name}"), vec![format!("{name}.test")], has_http);
         assert_eq!(summarize(&doors), [one("more", true), one("one", false)]);
+    }
+
+    #[test]
+    fn ingress_with_too_many_tls_hosts_is_refused_alone() {
+        let spec = |count: usize| {
+            let rules = Vec::from_iter((0..count).map(|number| json!({"host": format!("{number}.test")})));
+            let tls = Vec::from_iter((0..count).map(|number| json!({"secretName": format!("s{number}")})));
+            json!({"ingressClassName": "keelson", "rules": rules, "tls": tls})
+        };
+        let objects = IngressObjects {
+            ingresses: vec![
+                ingress("large", json!({}), spec(101)),
+                ingress("small", json!({}), spec(1)),
+            ],
+            ..sample_objects()
+        };
+        let (certificates, refusals) = desired_certificates(&objects);
+        assert_eq!(certificates.len(), 1);
+        assert_eq!(
+            Vec::from_iter(refusals.iter().map(|(about, _)| about.name.as_deref())),
+            [Some("large")]
+        );
     }
 }

@@ -53,6 +53,8 @@ const HOST_KEY_PREFIX: &str = "host.";
 /// A change reaches a gateway within milliseconds. A partitioned gateway costs one attempt.
 const CHALLENGE_PROPAGATION_DELAY: Duration = Duration::from_secs(1);
 const MAX_REASON_CHARS: usize = 600;
+/// A namespace's share of the 1 MiB of order records. No certificate can be ordered while that ConfigMap is full.
+const MAX_RECORD_BYTES_PER_NAMESPACE: usize = 256 << 10;
 const WORKERS: usize = 4;
 
 /// The queue key for a resync of all Secrets.
@@ -176,6 +178,21 @@ impl AcmeController {
             CertificateAction::Order(replaces) => {
                 let tries = tries.filter(|tries| !plan::resets_backoff(tries, secret.as_ref(), now));
                 let tries = OrderAttempts::with_attempt(tries.as_ref(), &wanted.hosts, now);
+                if !fits_namespace_share(&self.order_records().await?, &key, &tries, now) {
+                    let message = format!(
+                        "{}: the namespace has too many recent orders or hosts; remove unused TLS entries, or wait up to three days",
+                        key.name
+                    );
+                    for about in &wanted.asked_by {
+                        self.events.event_about(
+                            about.clone(),
+                            EventType::Warning,
+                            "CertificateRefused",
+                            message.clone(),
+                        );
+                    }
+                    return Ok(Action::RequeueAfter(Duration::from_secs(3600)));
+                }
                 self.save_attempts(&key, &tries).await?;
                 let work = self.order_certificate(&settings, &wanted, replaces.as_ref(), &tries);
                 let Some(outcome) = self.shutdown.run_until(work).await else {
@@ -203,8 +220,8 @@ impl AcmeController {
             self.is_tidy.store(true, Ordering::Relaxed);
         }
         let snapshot = OwnershipSnapshot::take(&self.entrances).await;
-        let mut wanted = desired::desired_certificates(&IngressObjects::from_caches(&self.entrances.known));
-        self.reject_foreign_hosts(&snapshot, &mut wanted);
+        let (mut wanted, refusals) = desired::desired_certificates(&IngressObjects::from_caches(&self.entrances.known));
+        self.reject_foreign_hosts(&snapshot, &mut wanted, refusals);
         let (then, before) = std::mem::replace(&mut *self.wanted.lock(), (Some(settings.clone()), wanted.clone()));
         self.advice.lock().retain(|key, _| wanted.contains_key(key));
         let is_same = then.is_some_and(|then| then == settings);
@@ -217,9 +234,14 @@ impl AcmeController {
     }
 
     /// Gateways answer every challenge, so the CA's validation does not prove that the namespace owns a host.
-    fn reject_foreign_hosts(&self, snapshot: &OwnershipSnapshot, wanted: &mut BTreeMap<ObjectKey, DesiredCertificate>) {
+    fn reject_foreign_hosts(
+        &self,
+        snapshot: &OwnershipSnapshot,
+        wanted: &mut BTreeMap<ObjectKey, DesiredCertificate>,
+        mut refusals: Vec<desired::HostRejection>,
+    ) {
         let (tracker, reported) = &mut *self.ownership.lock();
-        let refusals = desired::retain_owned_hosts(wanted, &snapshot.owners(tracker));
+        refusals.extend(desired::retain_owned_hosts(wanted, &snapshot.owners(tracker)));
         let before = std::mem::take(reported);
         for (about, message) in refusals {
             let key = (about.uid.clone(), message.clone());
@@ -465,28 +487,25 @@ impl AcmeController {
         Ok(())
     }
 
+    async fn order_records(&self) -> Result<BTreeMap<String, String>, Error> {
+        match self.client.api::<ConfigMap>().get(NAMESPACE, ORDERS_CONFIG_MAP).await {
+            Ok(map) => Ok(map.data.unwrap_or_default()),
+            Err(error) if error.is_not_found() => Ok(BTreeMap::new()),
+            Err(error) => Err(Error::client("read the ConfigMap acme-orders")(error)),
+        }
+    }
+
     async fn load_attempts(&self, key: &ObjectKey) -> Result<Option<OrderAttempts>, Error> {
-        let maps = self.client.api::<ConfigMap>();
-        let map = match maps.get(NAMESPACE, ORDERS_CONFIG_MAP).await {
-            Err(error) if error.is_not_found() => return Ok(None),
-            answer => answer.map_err(Error::client("read the ConfigMap acme-orders"))?,
-        };
-        let text = map.data.as_ref().and_then(|data| data.get(&attempts_key(key)));
+        let records = self.order_records().await?;
+        let text = records.get(&attempts_key(key));
         Ok(text.and_then(|text| serde_json::from_str(text).ok()))
     }
 
     /// Records the attempts for a Secret and prunes expired records.
     async fn save_attempts(&self, key: &ObjectKey, tries: &OrderAttempts) -> Result<(), Error> {
-        let maps = self.client.api::<ConfigMap>();
-        let known = maps
-            .get(NAMESPACE, ORDERS_CONFIG_MAP)
-            .await
-            .ok()
-            .and_then(|map| map.data);
+        let records = self.order_records().await.unwrap_or_default();
         let now = Timestamp::now();
-        let is_past =
-            |text: &str| serde_json::from_str::<OrderAttempts>(text).map_or(true, |tries| tries.is_expired(now));
-        let old = known.unwrap_or_default().into_iter().filter(|(_, text)| is_past(text));
+        let old = records.into_iter().filter(|(_, text)| is_expired(text, now));
         let mut data: BTreeMap<String, Option<String>> = old.map(|(key, _)| (key, None)).collect();
         data.insert(attempts_key(key), Some(json!(tries).to_string()));
         self.patch_config_map(ORDERS_CONFIG_MAP, &json!({"data": data})).await
@@ -531,6 +550,25 @@ fn attempts_key(key: &ObjectKey) -> String {
     format!("{}.{}", key.namespace, key.name)
 }
 
+fn is_expired(record: &str, now: Timestamp) -> bool {
+    serde_json::from_str::<OrderAttempts>(record).map_or(true, |attempts| attempts.is_expired(now))
+}
+
+fn fits_namespace_share(
+    records: &BTreeMap<String, String>,
+    secret: &ObjectKey,
+    attempts: &OrderAttempts,
+    now: Timestamp,
+) -> bool {
+    let prefix = format!("{}.", secret.namespace);
+    let replaced = attempts_key(secret);
+    let others = records
+        .iter()
+        .filter(|(key, text)| key.starts_with(&prefix) && **key != replaced && !is_expired(text, now));
+    let used: usize = others.map(|(key, text)| key.len() + text.len()).sum();
+    used + json!(attempts).to_string().len() <= MAX_RECORD_BYTES_PER_NAMESPACE
+}
+
 /// The CA's URL, sanitized for use as a Secret key.
 fn account_key(server: &str) -> String {
     let plain = server.trim_start_matches("https://");
@@ -539,4 +577,30 @@ fn account_key(server: &str) -> String {
         _ => '_',
     });
     plain.take(253).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_namespace_cannot_fill_the_order_records() {
+        let now = Timestamp::UNIX_EPOCH;
+        let hosts = (0..7000).map(|number| format!("{number}.shop.example.test")).collect();
+        let attempts = OrderAttempts::with_attempt(None, &hosts, now);
+        let records = [("shop.a".to_owned(), json!(attempts).to_string())].into();
+        for (namespace, name, days, expected) in [
+            ("shop", "a", 0, true),
+            ("shop", "b", 0, false),
+            ("shop", "b", 3, true),
+            ("sho", "b", 0, true),
+        ] {
+            let time = now + Duration::from_secs(days * 86_400);
+            assert_eq!(
+                fits_namespace_share(&records, &ObjectKey::new(namespace, name), &attempts, time),
+                expected,
+                "{namespace}/{name}"
+            );
+        }
+    }
 }
