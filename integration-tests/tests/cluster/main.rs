@@ -19,6 +19,7 @@ mod storage;
 mod streams;
 mod usage;
 mod workloads;
+mod worst_objects;
 
 use integration_tests::{Cluster, poll};
 
