@@ -20,6 +20,7 @@ mod storage;
 mod streams;
 mod usage;
 mod workloads;
+mod worst_objects;
 
 use integration_tests::{Cluster, poll};
 
