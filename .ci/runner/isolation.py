@@ -7,7 +7,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from typing import NoReturn
 
@@ -56,12 +56,6 @@ def start_daemons(keelson: Path, directory: Path, *options: str, path: str | Non
     up: list[str | Path] = [keelson, "local", "up", "--isolated", "--timeout=300", "--dir", directory, *options]
     environment = {**os.environ, "PATH": path or os.environ["PATH"]}
     subprocess.run(up, check=True, env=environment, stdout=subprocess.DEVNULL, start_new_session=True)
-    # On a small host, hundreds of starting containers would otherwise starve the daemons until their Leases expire.
-    for pid in subprocess.check_output(["pgrep", "^kube"], text=True).split():
-        with suppress(FileNotFoundError):
-            for thread in Path("/proc", pid, "task").iterdir():
-                with suppress(ProcessLookupError):
-                    os.setpriority(os.PRIO_PROCESS, int(thread.name), -10)
 
 
 @contextmanager

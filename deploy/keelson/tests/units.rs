@@ -144,3 +144,21 @@ fn every_unit_user_is_in_sysusers() {
         }
     }
 }
+
+#[test]
+fn daemons_have_cpu_weight_and_memory_protection() {
+    let mut total = 0;
+    for (daemon, _) in DAEMONS {
+        let text = unit(daemon);
+        let setting = |key: &str| text.lines().find_map(|line| line.strip_prefix(key));
+        assert_eq!(
+            setting("CPUWeight="),
+            (daemon != "keelson-gateway").then_some("1000"),
+            "{daemon}"
+        );
+        total += setting("MemoryLow=")
+            .and_then(|size| size.strip_suffix('M')?.parse::<u32>().ok())
+            .expect(daemon);
+    }
+    assert!(unit("kubelet").contains(&format!("system.slice MemoryLow={total}M")));
+}

@@ -15,6 +15,8 @@ use crate::host::{self, MountInfo};
 
 /// The controllers that pods need, which cgroup v2 must delegate explicitly.
 const CONTROLLERS: [&str; 5] = ["cpu", "cpuset", "io", "memory", "pids"];
+/// The memory of a node's daemons that the kernel reclaims last: the sum of `MemoryLow=` in the units.
+const PROTECTED_MEBIBYTES: usize = 512;
 
 /// The cgroup hierarchies mounted on this host.
 pub struct CgroupHierarchies {
@@ -66,6 +68,7 @@ impl CgroupHierarchies {
             for directory in [&self.tracking, &of_cluster, &of_node] {
                 delegate_controllers(directory)?;
             }
+            protect_memory(&daemons)?;
         }
         Ok(daemons)
     }
@@ -105,6 +108,27 @@ impl CgroupHierarchies {
     pub fn is_gone(&self, name: &str) -> bool {
         self.all.iter().all(|root| !root.join(name).exists())
     }
+}
+
+/// A cgroup's protection works only up to that of its ancestors. The cluster's is the sum of its nodes'.
+fn protect_memory(daemons: &Path) -> Result<()> {
+    let Some(of_cluster) = daemons
+        .ancestors()
+        .nth(2)
+        .filter(|_| daemons.join("memory.low").exists())
+    else {
+        return Ok(());
+    };
+    let nodes = fs::read_dir(of_cluster)?
+        .flatten()
+        .filter(|entry| entry.path().is_dir())
+        .count();
+    for (directory, count) in daemons.ancestors().zip([1, 1, nodes]) {
+        let path = directory.join("memory.low");
+        fs::write(&path, format!("{}M", count * PROTECTED_MEBIBYTES))
+            .with_context(|| format!("cannot write {}", path.display()))?;
+    }
+    Ok(())
 }
 
 fn delegate_controllers(directory: &Path) -> Result<()> {
@@ -171,5 +195,22 @@ mod tests {
             (Path::new("/c"), 1, true)
         );
         assert!(CgroupHierarchies::choose(vec![mount("/", "ext4", "rw")]).is_none());
+    }
+
+    #[test]
+    fn memory_is_protected_on_every_level() -> Result<()> {
+        let cluster = tempfile::tempdir()?;
+        for daemons in ["a/daemons", "b/daemons"].map(|path| cluster.path().join(path)) {
+            fs::create_dir_all(&daemons)?;
+            fs::write(daemons.join("memory.low"), "0")?;
+            protect_memory(&daemons)?;
+        }
+        for (path, expected) in [("a/daemons", "512M"), ("a", "512M"), ("", "1024M")] {
+            assert_eq!(
+                fs::read_to_string(cluster.path().join(path).join("memory.low"))?,
+                expected
+            );
+        }
+        Ok(())
     }
 }

@@ -13,11 +13,14 @@ use nix::unistd::Pid;
 use tokio::time::{Instant, sleep};
 
 use super::cluster::{LocalCluster, LocalNode};
+use crate::machine::UNITS;
 
 /// Log lines shown when a daemon exits.
 const TAIL_LINES: usize = 20;
 /// How long a daemon has to exit after SIGTERM.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+/// About ten times the CPU share of other processes, as `CPUWeight=` gives in the units.
+const NICE_INCREMENT: i32 = -10;
 
 /// The command line of a daemon to run on a node.
 #[derive(Debug, Clone)]
@@ -162,7 +165,7 @@ fn start(cluster: &LocalCluster, node: &LocalNode, daemon: &DaemonSpec, log: &Pa
         .open(log)
         .with_context(|| format!("cannot open {}", log.display()))?;
     let own = std::env::current_exe().context("cannot find the path of the keelson binary")?;
-    let child = Command::new(own)
+    let child = prioritized_command(daemon.name, &own)
         .args(["local", "exec", "--dir"])
         .arg(&cluster.dir)
         .args([&node.name, "--"])
@@ -175,6 +178,25 @@ fn start(cluster: &LocalCluster, node: &LocalNode, daemon: &DaemonSpec, log: &Pa
         .process_group(0)
         .spawn()?;
     Ok(child)
+}
+
+/// A node's daemons share one cgroup with containerd, so a nice value stands in for the CPU weight of their units.
+fn prioritized_command(daemon: &str, program: &Path) -> Command {
+    let mut command = Command::new(program);
+    if UNITS
+        .iter()
+        .any(|(name, unit)| *name == daemon && unit.contains("\nCPUWeight="))
+    {
+        // SAFETY: `nice` only makes system calls, which is allowed between fork and exec.
+        unsafe {
+            command.pre_exec(|| {
+                // Without CAP_SYS_NICE, the daemon runs at the normal priority.
+                nix::libc::nice(NICE_INCREMENT);
+                Ok(())
+            });
+        }
+    }
+    command
 }
 
 async fn stop(process: ProcessIdentity) -> Result<()> {
@@ -237,5 +259,20 @@ mod tests {
             report.contains("exit status: 1") && report.contains("line 99") && !report.contains("line 79"),
             "{report}"
         );
+    }
+
+    #[test]
+    fn daemons_but_not_containers_get_a_higher_priority_as_root() {
+        testing::require_root();
+        let niceness = |daemon: &str| -> i32 {
+            let output = prioritized_command(daemon, Path::new("nice"))
+                .output()
+                .expect("run nice");
+            String::from_utf8_lossy(&output.stdout)
+                .trim()
+                .parse()
+                .expect("a number")
+        };
+        assert_eq!(niceness("kubelet"), (niceness("containerd") - 10).max(-20));
     }
 }
