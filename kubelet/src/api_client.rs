@@ -99,8 +99,12 @@ impl ApiServerClient {
             }
             Err(error) => return Err(to_cluster_error(&error)),
         };
-        self.remembered.store(&key, object.as_deref());
-        answers.insert(key, object.clone(), Instant::now());
+        let size = object.as_ref().map_or(0, |object| object.encode().len());
+        if answers.insert(key.clone(), object.clone(), size, Instant::now()) {
+            self.remembered.store(&key, object.as_deref());
+        } else {
+            self.remembered.remove::<K>(&key);
+        }
         Ok(object)
     }
 

@@ -107,6 +107,7 @@ impl ApiPodSource {
         let params = ListParams::default().fields(&format!("spec.nodeName={}", self.node));
         let statuses = self.statuses.clone();
         Informer::<Pod>::new(&self.client, &params)
+            .transform(crate::pods::admit::size::truncate)
             .on_event(move |event| match track(&statuses, event) {
                 Event::Deleted(pod) if is_mirror(pod) => mirrors.observe_deletion(pod),
                 event if is_mirror(event.object()) => mirrors.observe(event.object().clone()),

@@ -92,6 +92,10 @@ impl ObjectCheckpoint {
             }
             _ => {}
         }
+        // The lock keeps this from coming between a store's creation of the directory and its write.
+        let _lock = self.is_mounted.lock();
+        // Fails unless this was the namespace's last object.
+        let _ = place.parent().map(std::fs::remove_dir);
     }
 
     pub(crate) fn retain<K: Object>(&self, is_needed: impl Fn(&ObjectKey) -> bool) {
@@ -174,6 +178,8 @@ mod tests {
         assert_eq!(second.find::<ConfigMap>(&key), None);
         assert_eq!(second.find::<ConfigMap>(&other), Some(None));
 
+        let namespaces = read_dir(root.path().join(CHECKPOINT_DIR).join("ConfigMap"))?;
+        assert_eq!(namespaces.count(), 1, "an empty namespace directory is removed");
         second.clear()?;
         assert_eq!(second.find::<ConfigMap>(&other), None);
         let directory = root.path().join(CHECKPOINT_DIR);

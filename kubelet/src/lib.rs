@@ -3,6 +3,9 @@
 //! Uses gRPC to kube-apiserver (`client`) and CRI v1 to containerd, and serves the Node service to kube-apiserver. Pod
 //! networking is left to kube-proxy and the CNI plugins.
 
+#[cfg(test)]
+extern crate self as kubelet;
+
 mod api_client;
 mod api_pods;
 mod backoff;
@@ -16,7 +19,12 @@ pub mod devices;
 pub mod dra;
 mod env;
 pub mod eviction;
+#[cfg(test)]
+#[allow(dead_code, reason = "the tests with containerd use the rest")]
+#[path = "../tests/containerd/fake_cluster.rs"]
+mod fake_cluster;
 pub mod gc;
+mod isolation;
 mod lazy_cache;
 mod logs;
 pub mod manifests;

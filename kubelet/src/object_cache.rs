@@ -10,17 +10,22 @@ use std::time::{Duration, Instant};
 const CACHE_TTL: Duration = Duration::from_secs(2);
 /// After a failed request, stale entries are served for this long without trying again.
 const UNREACHABLE_BACKOFF: Duration = Duration::from_secs(10);
+/// One pod can refer to thousands of large objects. Those beyond this are fetched each time.
+const MAX_NAMESPACE_BYTES: usize = 64 << 20;
 
 /// A cached lookup; `object` is `None` if it does not exist.
 struct ObjectCacheEntry<K> {
     /// When it was fetched; `None` if invalidated.
     at: Option<Instant>,
     object: Option<Arc<K>>,
+    /// The encoded size.
+    size: usize,
 }
 
 struct ObjectCacheState<K> {
     answers: HashMap<ObjectKey, ObjectCacheEntry<K>>,
     silent_since: Option<Instant>,
+    bytes_by_namespace: HashMap<String, usize>,
 }
 
 pub(crate) struct ObjectCache<K>(Mutex<ObjectCacheState<K>>);
@@ -30,6 +35,7 @@ impl<K> Default for ObjectCache<K> {
         Self(Mutex::new(ObjectCacheState {
             answers: HashMap::new(),
             silent_since: None,
+            bytes_by_namespace: HashMap::new(),
         }))
     }
 }
@@ -44,10 +50,25 @@ impl<K> ObjectCache<K> {
         is_good.then(|| answer.object.clone())
     }
 
-    pub(crate) fn insert(&self, key: ObjectKey, object: Option<Arc<K>>, now: Instant) {
-        let mut state = self.0.lock();
+    /// Returns whether the namespace has room for the object. If not, an older version is dropped too.
+    pub(crate) fn insert(&self, key: ObjectKey, object: Option<Arc<K>>, size: usize, now: Instant) -> bool {
+        let state = &mut *self.0.lock();
         state.silent_since = None;
-        state.answers.insert(key, ObjectCacheEntry { at: Some(now), object });
+        let used = state.bytes_by_namespace.entry(key.namespace.clone()).or_default();
+        *used -= state.answers.remove(&key).map_or(0, |old| old.size);
+        if *used + size > MAX_NAMESPACE_BYTES {
+            return false;
+        }
+        *used += size;
+        state.answers.insert(
+            key,
+            ObjectCacheEntry {
+                at: Some(now),
+                object,
+                size,
+            },
+        );
+        true
     }
 
     /// Records a failed request and returns the stale entry, if any.
@@ -59,7 +80,11 @@ impl<K> ObjectCache<K> {
 
     /// Inserts a stale entry from the checkpoint, unless there is one already.
     pub(crate) fn insert_stale(&self, key: ObjectKey, object: Option<Arc<K>>) {
-        let answer = ObjectCacheEntry { at: None, object };
+        let answer = ObjectCacheEntry {
+            at: None,
+            object,
+            size: 0,
+        };
         self.0.lock().answers.entry(key).or_insert(answer);
     }
 
@@ -77,10 +102,12 @@ impl<K> ObjectCache<K> {
     /// Evicts entries that are neither fresh nor needed.
     pub(crate) fn retain(&self, is_needed: impl Fn(&ObjectKey) -> bool, now: Instant) {
         let is_new = |answer: &ObjectCacheEntry<K>| answer.at.is_some_and(|at| now.duration_since(at) < CACHE_TTL);
-        self.0
-            .lock()
-            .answers
-            .retain(|key, answer| is_new(answer) || is_needed(key));
+        let state = &mut *self.0.lock();
+        state.answers.retain(|key, answer| is_new(answer) || is_needed(key));
+        state.bytes_by_namespace.clear();
+        for (key, answer) in &state.answers {
+            *state.bytes_by_namespace.entry(key.namespace.clone()).or_default() += answer.size;
+        }
     }
 }
 
@@ -93,7 +120,7 @@ mod tests {
         let (answers, key, start) = (ObjectCache::<u8>::default(), ObjectKey::new("n", "a"), Instant::now());
         let after = |seconds| start + Duration::from_secs(seconds);
         assert_eq!(answers.record_failure(&key, start), None, "nobody ever knew");
-        answers.insert(key.clone(), Some(Arc::new(1)), start);
+        answers.insert(key.clone(), Some(Arc::new(1)), 1, start);
         assert_eq!(answers.get_fresh(&key, after(1)), Some(Some(Arc::new(1))));
         assert_eq!(answers.get_fresh(&key, after(3)), None, "it may have changed");
         assert_eq!(answers.record_failure(&key, after(60)), Some(Some(Arc::new(1))));
@@ -104,7 +131,7 @@ mod tests {
         );
         assert_eq!(answers.get_fresh(&key, after(71)), None);
         answers.retain(|known| *known == key, after(80));
-        answers.insert(key.clone(), None, after(80));
+        answers.insert(key.clone(), None, 0, after(80));
         assert_eq!(answers.get_fresh(&key, after(81)), Some(None), "it is gone");
         answers.invalidate(|known| known.namespace == "n");
         assert_eq!(answers.get_fresh(&key, after(81)), None, "the entry was invalidated");
@@ -126,5 +153,18 @@ mod tests {
             None,
             "the entry must be fetched again"
         );
+    }
+
+    #[test]
+    fn namespace_cannot_fill_the_cache() {
+        let cache = ObjectCache::<u8>::default();
+        let now = Instant::now();
+        let insert = |namespace: &str, name: &str| cache.insert(ObjectKey::new(namespace, name), None, 40 << 20, now);
+        assert_eq!(
+            [insert("a", "1"), insert("a", "1"), insert("a", "2"), insert("b", "2")],
+            [true, true, false, true]
+        );
+        cache.retain(|_| false, now + CACHE_TTL);
+        assert!(insert("a", "2"));
     }
 }

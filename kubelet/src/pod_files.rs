@@ -103,14 +103,21 @@ pub(crate) fn pod_dns_config(pod: &Pod, settings: &DnsSettings) -> cri::DnsConfi
     if let Some(own) = spec.and_then(|spec| spec.dns_config.as_ref()) {
         dns.servers.extend(own.nameservers.iter().flatten().cloned());
         dns.searches.extend(own.searches.iter().flatten().cloned());
-        for option in own.options.iter().flatten() {
-            let name = option.name.clone().unwrap_or_default();
-            dns.options.retain(|text| text.split(':').next() != Some(name.as_str()));
-            dns.options.push(match &option.value {
-                Some(value) => format!("{name}:{value}"),
-                None => name,
-            });
+        // The last option with a name wins.
+        let mut names = std::collections::HashSet::new();
+        let mut options = Vec::new();
+        for option in own.options.iter().flatten().rev() {
+            let name = option.name.as_deref().unwrap_or_default();
+            if names.insert(name) {
+                options.push(match &option.value {
+                    Some(value) => format!("{name}:{value}"),
+                    None => name.to_owned(),
+                });
+            }
         }
+        dns.options
+            .retain(|text| !names.contains(text.split(':').next().unwrap_or_default()));
+        dns.options.extend(options.into_iter().rev());
     }
     dedup(&mut dns.servers);
     dedup(&mut dns.searches);

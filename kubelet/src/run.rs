@@ -110,7 +110,7 @@ async fn serve_until(
             health::serve(address, admin.health.clone(), shutdown.token()),
         );
     }
-    let runtime = CriClient::new(&settings.file.container_runtime_endpoint, metrics.clone())?;
+    let runtime = CriClient::new(&settings.file.container_runtime_endpoint, metrics.clone())?.with_root(&settings.root);
     let cgroups = CgroupManager::detect(Path::new(&settings.file.cgroup_root))?;
     warn_unsupported_settings(&settings, cgroups.version());
     if settings.file.protect_kernel_defaults {
@@ -244,6 +244,7 @@ async fn serve_until(
         admitted: admitted.clone(),
         disks: DiskUsageCache::new(volumes.clone(), node.log_root.clone()),
         rates: Default::default(),
+        layers: Default::default(),
     });
     let places = GcTargets {
         pinning,

@@ -7,6 +7,7 @@ pub mod pod_resources;
 mod registration;
 pub mod wire;
 
+use crate::isolation::KeyedSemaphore;
 use crate::pinning::{NumaDevice, NumaSet};
 use crate::plugin::PluginClient;
 use crate::runtime::resources::{ResourceList, is_sidecar, units};
@@ -19,7 +20,7 @@ use proto::cri;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
-use tokio::sync::{Mutex as Turn, watch};
+use tokio::sync::watch;
 use tonic::Status;
 use wire::{
     AllocateResponse, ContainerAllocateResponse, ContainerDeviceIdLists, ContainerPreferredAllocationRequest,
@@ -73,8 +74,8 @@ pub struct DeviceManager {
     directory: PathBuf,
     plugins: Mutex<BTreeMap<String, DevicePlugin>>,
     given: Mutex<DeviceCheckpoint>,
-    /// Serializes allocations.
-    turn: Turn<()>,
+    /// Serializes the allocations of each resource, so that a plugin that hangs delays no other.
+    resource_locks: KeyedSemaphore<String>,
     changed: watch::Sender<()>,
 }
 
@@ -86,7 +87,7 @@ impl DeviceManager {
             given: Mutex::new(state_file::read(&directory.join(CHECKPOINT_FILE))),
             directory,
             plugins: Mutex::default(),
-            turn: Turn::default(),
+            resource_locks: KeyedSemaphore::default(),
             changed: watch::Sender::default(),
         }
     }
@@ -179,7 +180,7 @@ impl DeviceManager {
         count: usize,
         nodes: &NumaSet,
     ) -> Result<DeviceAllocation, DeviceError> {
-        let _turn = self.turn.lock().await;
+        let _turn = self.resource_locks.acquire(name.to_owned()).await;
         let owner: DeviceOwner = (pod.metadata.uid.clone().unwrap_or_default(), container.name.clone());
         let (socket, options) = self.plugin(name)?;
         let refused = |status| DeviceError::Plugin {

@@ -9,6 +9,7 @@ pub mod wire;
 
 use crate::cluster::{ClusterApi, ClusterApiError};
 use crate::devices::wire::{CdiDevice as Device, ContainerAllocateResponse};
+use crate::isolation::KeyedSemaphore;
 use crate::state_file;
 use api::Object as _;
 use api::core::v1::{Container, Pod, ResourceHealth, ResourceStatus};
@@ -17,10 +18,10 @@ use drivers::DriverInstance;
 use parking_lot::Mutex;
 use predicates::claim::{self, PodClaimRef};
 use prepared::{ClaimCheckpoint, ClaimInfo};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Weak};
-use tokio::sync::{Mutex as Turn, watch};
+use std::sync::Weak;
+use tokio::sync::watch;
 use tonic::Status;
 use wire::{NodeResourcesRequest as Request, NodeUnprepareResourcesResponse};
 
@@ -60,8 +61,8 @@ pub struct DraManager {
     /// Oldest first.
     drivers: Mutex<Vec<Weak<DriverInstance>>>,
     prepared: Mutex<ClaimCheckpoint>,
-    /// By claim UID.
-    turns: Mutex<BTreeMap<String, Arc<Turn<()>>>>,
+    /// Serializes the pods that share a claim, by its UID.
+    claim_locks: KeyedSemaphore<String>,
     /// Signalled when the health of a device changes.
     changed: watch::Sender<()>,
 }
@@ -74,20 +75,13 @@ impl DraManager {
             prepared: Mutex::new(state_file::read(&file)),
             file,
             drivers: Mutex::default(),
-            turns: Mutex::default(),
+            claim_locks: KeyedSemaphore::default(),
             changed: watch::Sender::default(),
         }
     }
 
     pub(crate) fn health_changes(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
-    }
-
-    /// Serializes the pods that share a claim. Others go on, even if the claim's driver hangs.
-    fn claim_lock(&self, uid: &str) -> Arc<Turn<()>> {
-        let mut turns = self.turns.lock();
-        turns.retain(|_, turn| Arc::strong_count(turn) > 1);
-        turns.entry(uid.to_owned()).or_default().clone()
     }
 
     /// Prepares a pod's claims, unless they are already prepared.
@@ -143,7 +137,7 @@ impl DraManager {
             wanted.push((found.uid().to_owned(), entry));
         }
         for (uid, entry) in wanted {
-            let _turn = self.claim_lock(&uid).lock_owned().await;
+            let _turn = self.claim_locks.acquire(uid.clone()).await;
             self.update_checkpoint(|prepared| {
                 let entry = prepared.0.entry(uid.clone()).or_insert(entry);
                 entry.pods.insert(pod.uid().to_owned());
@@ -265,7 +259,7 @@ impl DraManager {
     pub(crate) async fn release(&self, pod: &str) -> Result<(), DraError> {
         let used = self.prepared.lock().claims_of_pod(pod);
         for uid in used {
-            let _turn = self.claim_lock(&uid).lock_owned().await;
+            let _turn = self.claim_locks.acquire(uid.clone()).await;
             let entry = self.prepared.lock().0.get(&uid).cloned().unwrap_or_default();
             if entry.pods.len() == 1 {
                 for name in entry.drivers() {

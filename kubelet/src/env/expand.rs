@@ -1,9 +1,18 @@
 //! Expands `$(VAR)` in commands, arguments and values. `$$` is a literal dollar sign, and unknown names are left
 //! unchanged.
 
+use super::budget::{TextBudget, TooLarge};
+
 /// Replaces every `$(NAME)` that `lookup` resolves.
-pub(crate) fn expand(text: &str, lookup: impl Fn(&str) -> Option<String>) -> String {
+pub(crate) fn expand<'a>(
+    text: &str,
+    lookup: impl Fn(&str) -> Option<&'a str>,
+    budget: &mut TextBudget,
+) -> Result<String, TooLarge> {
+    budget.spend(text.len())?;
     let mut out = String::with_capacity(text.len());
+    // Searching this part again for each `$(` would be quadratic.
+    let unclosed = text.rsplit(')').next().unwrap_or_default().len();
     let mut rest = text;
     while let Some(at) = rest.find('$') {
         let (before, tail) = rest.split_at(at);
@@ -14,10 +23,17 @@ pub(crate) fn expand(text: &str, lookup: impl Fn(&str) -> Option<String>) -> Str
             rest = remaining;
             continue;
         }
-        match after.strip_prefix('(').and_then(|inner| inner.split_once(')')) {
+        match after
+            .strip_prefix('(')
+            .filter(|inner| inner.len() > unclosed)
+            .and_then(|inner| inner.split_once(')'))
+        {
             Some((name, remaining)) => {
                 match lookup(name) {
-                    Some(value) => out.push_str(&value),
+                    Some(value) => {
+                        budget.spend(value.len())?;
+                        out.push_str(value);
+                    }
                     None => out.extend(["$(", name, ")"]),
                 }
                 rest = remaining;
@@ -29,7 +45,7 @@ pub(crate) fn expand(text: &str, lookup: impl Fn(&str) -> Option<String>) -> Str
         }
     }
     out.push_str(rest);
-    out
+    Ok(out)
 }
 
 #[cfg(test)]
@@ -37,13 +53,17 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
+    fn expand(text: &str, lookup: impl Fn(&str) -> Option<&'static str>) -> String {
+        super::expand(text, lookup, &mut TextBudget::environment()).unwrap()
+    }
+
     #[test]
     fn expansion_matches_upstream_cases() {
         let lookup = |name: &str| match name {
-            "VAR_A" => Some("A".to_owned()),
-            "VAR_B" => Some("B".to_owned()),
-            "VAR_REF" => Some("$(VAR_A)".to_owned()),
-            "VAR_EMPTY" => Some(String::new()),
+            "VAR_A" => Some("A"),
+            "VAR_B" => Some("B"),
+            "VAR_REF" => Some("$(VAR_A)"),
+            "VAR_EMPTY" => Some(""),
             _ => None,
         };
         for (input, expected) in [
@@ -70,13 +90,13 @@ mod tests {
     proptest! {
         #[test]
         fn text_without_dollars_is_unchanged(text in "[^$]*") {
-            prop_assert_eq!(expand(&text, |_| Some("x".into())), text);
+            prop_assert_eq!(expand(&text, |_| Some("x")), text);
         }
 
         #[test]
         fn doubled_dollars_are_an_escape(text in "\\PC*") {
             let escaped = text.replace('$', "$$");
-            prop_assert_eq!(expand(&escaped, |_| Some("x".into())), text);
+            prop_assert_eq!(expand(&escaped, |_| Some("x")), text);
         }
 
         #[test]

@@ -60,17 +60,20 @@ pub(crate) fn resolve_field_ref(pod: &Pod, facts: &PodRuntimeInfo, path: &str) -
 
 /// Formats labels or annotations as sorted `key="value"` lines, with Go quoting.
 fn format_map(map: Option<&BTreeMap<String, String>>) -> String {
-    let lines: Vec<String> = map
-        .into_iter()
-        .flatten()
-        .map(|(key, value)| format!("{key}={}", quoted(value)))
-        .collect();
-    lines.join("\n")
+    let entries = map.into_iter().flatten();
+    let mut out = String::with_capacity(entries.clone().map(|(key, value)| key.len() + value.len() + 4).sum());
+    for (key, value) in entries {
+        out.extend([key, "="]);
+        push_quoted(&mut out, value);
+        out.push('\n');
+    }
+    out.pop();
+    out
 }
 
 /// Go's `%q`.
-fn quoted(text: &str) -> String {
-    let mut out = String::from("\"");
+fn push_quoted(out: &mut String, text: &str) {
+    out.push('"');
     for c in text.chars() {
         match c {
             '"' => out.push_str("\\\""),
@@ -93,7 +96,6 @@ fn quoted(text: &str) -> String {
         }
     }
     out.push('"');
-    out
 }
 
 /// Resolves a `resourceFieldRef`. `own` is used if the reference names no container.

@@ -1,6 +1,7 @@
 //! Resolves a container's environment: Service variables, `envFrom`, and `env` with references. Later entries can refer
 //! to earlier ones.
 
+pub(crate) mod budget;
 pub(crate) mod expand;
 pub(crate) mod field;
 pub(crate) mod file;
@@ -9,6 +10,7 @@ pub(crate) mod services;
 use crate::cluster::{ClusterApi, ClusterApiError};
 use crate::volumes::VolumePaths;
 use api::core::v1::{Container, EnvVar, EnvVarSource, FileKeySelector, Pod};
+use budget::{TextBudget, TooLarge};
 use field::PodRuntimeInfo;
 use std::collections::BTreeMap;
 
@@ -35,6 +37,8 @@ pub(crate) enum EnvError {
     #[error("{0}")]
     File(String),
     #[error(transparent)]
+    TooLarge(#[from] TooLarge),
+    #[error(transparent)]
     Field(#[from] field::FieldRefError),
     #[error(transparent)]
     Cluster(#[from] ClusterApiError),
@@ -51,10 +55,11 @@ pub(crate) async fn resolve(
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let links = pod.spec.as_ref().and_then(|spec| spec.enable_service_links) != Some(false);
     let services = cluster.services();
-    let service_variables = services::variables(services.iter().map(AsRef::as_ref), namespace, links);
+    let budget = &mut TextBudget::environment();
+    let service_variables = services::variables(services.iter().map(AsRef::as_ref), namespace, links, budget)?;
 
     let mut result = OrderedEnv::default();
-    for (name, value) in resolve_env_from(cluster, namespace, container).await? {
+    for (name, value) in resolve_env_from(cluster, namespace, container, budget).await? {
         result.set(name, value);
     }
     for variable in container.env.iter().flatten() {
@@ -64,9 +69,16 @@ pub(crate) async fn resolve(
                 ..
             }) => from_file(places, selector).await?,
             Some(source) => value_from(cluster, pod, container, facts, source).await?,
-            None => Some(literal(variable, &result, &service_variables)),
+            None => Some(literal(variable, &result, &service_variables, budget)?),
         };
         if let Some(value) = value {
+            // A literal was counted while it was expanded.
+            let referenced = if variable.value_from.is_some() {
+                value.as_str()
+            } else {
+                ""
+            };
+            budget.spend_on_variable(&variable.name, referenced)?;
             result.set(variable.name.clone(), value);
         }
     }
@@ -103,29 +115,38 @@ impl OrderedEnv {
     }
 }
 
-fn literal(variable: &EnvVar, so_far: &OrderedEnv, services: &BTreeMap<String, String>) -> String {
+fn literal(
+    variable: &EnvVar,
+    so_far: &OrderedEnv,
+    services: &BTreeMap<String, String>,
+    budget: &mut TextBudget,
+) -> Result<String, TooLarge> {
     let text = variable.value.as_deref().unwrap_or_default();
-    expand::expand(text, |name| {
-        so_far
-            .get(name)
-            .or_else(|| services.get(name).map(String::as_str))
-            .map(str::to_owned)
-    })
+    let lookup = |name: &str| so_far.get(name).or_else(|| services.get(name).map(String::as_str));
+    expand::expand(text, lookup, budget)
 }
 
 async fn resolve_env_from(
     cluster: &dyn ClusterApi,
     namespace: &str,
     container: &Container,
+    budget: &mut TextBudget,
 ) -> Result<Vec<(String, String)>, EnvError> {
     let mut found = Vec::new();
     for source in container.env_from.iter().flatten() {
         let prefix = source.prefix.as_deref().unwrap_or_default();
+        let mut add = |key: &str, value: String| {
+            let name = format!("{prefix}{key}");
+            budget
+                .spend_on_variable(&name, &value)
+                .map(|()| found.push((name, value)))
+        };
         if let Some(reference) = &source.config_map_ref {
             match cluster.config_map(namespace, &reference.name).await? {
                 Some(map) => {
-                    let data = map.data.iter().flatten();
-                    found.extend(data.map(|(key, value)| (format!("{prefix}{key}"), value.clone())));
+                    for (key, value) in map.data.iter().flatten() {
+                        add(key, value.clone())?;
+                    }
                 }
                 None if reference.optional == Some(true) => {}
                 None => {
@@ -140,7 +161,7 @@ async fn resolve_env_from(
             match cluster.secret(namespace, &reference.name).await? {
                 Some(secret) => {
                     for (key, value) in secret.data.iter().flatten() {
-                        found.push((format!("{prefix}{key}"), decode_utf8(&reference.name, key, &value.0)?));
+                        add(key, decode_utf8(&reference.name, key, &value.0)?)?;
                     }
                 }
                 None if reference.optional == Some(true) => {}

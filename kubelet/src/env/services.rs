@@ -1,5 +1,6 @@
 //! Service environment variables: `<NAME>_SERVICE_HOST`, `<NAME>_SERVICE_PORT` and Docker's old link variables.
 
+use super::budget::{TextBudget, TooLarge};
 use api::core::v1::Service;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,7 +11,8 @@ pub(crate) fn variables<'a>(
     services: impl IntoIterator<Item = &'a Service>,
     namespace: &str,
     enable_links: bool,
-) -> BTreeMap<String, String> {
+    budget: &mut TextBudget,
+) -> Result<BTreeMap<String, String>, TooLarge> {
     let mut chosen: BTreeMap<&str, &Service> = BTreeMap::new();
     for service in services {
         let (own, name) = (
@@ -27,15 +29,25 @@ pub(crate) fn variables<'a>(
     }
     let mut out = BTreeMap::new();
     for (name, service) in chosen {
-        add_service_variables(name, service, &mut out);
+        add_service_variables(name, service, &mut |name, value| {
+            budget.spend_on_variable(&name, &value)?;
+            out.insert(name, value);
+            Ok(())
+        })?;
     }
-    out
+    Ok(out)
 }
 
-fn add_service_variables(name: &str, service: &Service, out: &mut BTreeMap<String, String>) {
-    let Some(spec) = service.spec.as_ref() else { return };
+fn add_service_variables(
+    name: &str,
+    service: &Service,
+    add: &mut dyn FnMut(String, String) -> Result<(), TooLarge>,
+) -> Result<(), TooLarge> {
+    let Some(spec) = service.spec.as_ref() else {
+        return Ok(());
+    };
     let Some(ip) = spec.cluster_ip.as_deref().filter(|ip| ip.parse::<IpAddr>().is_ok()) else {
-        return;
+        return Ok(());
     };
     let host = if ip.contains(':') {
         format!("[{ip}]")
@@ -44,16 +56,16 @@ fn add_service_variables(name: &str, service: &Service, out: &mut BTreeMap<Strin
     };
     let prefix = upper(name);
     let ports = spec.ports.as_deref().unwrap_or_default();
-    out.insert(format!("{prefix}_SERVICE_HOST"), ip.to_owned());
+    add(format!("{prefix}_SERVICE_HOST"), ip.to_owned())?;
     if let Some(first) = ports.first() {
-        out.insert(format!("{prefix}_SERVICE_PORT"), first.port.to_string());
+        add(format!("{prefix}_SERVICE_PORT"), first.port.to_string())?;
     }
     for port in ports {
         if let Some(port_name) = port.name.as_deref().filter(|name| !name.is_empty()) {
-            out.insert(
+            add(
                 format!("{prefix}_SERVICE_PORT_{}", upper(port_name)),
                 port.port.to_string(),
-            );
+            )?;
         }
     }
     for (index, port) in ports.iter().enumerate() {
@@ -62,13 +74,14 @@ fn add_service_variables(name: &str, service: &Service, out: &mut BTreeMap<Strin
         let url = format!("{lower}://{host}:{number}");
         let link = format!("{prefix}_PORT_{number}_{}", protocol.to_uppercase());
         if index == 0 {
-            out.insert(format!("{prefix}_PORT"), url.clone());
+            add(format!("{prefix}_PORT"), url.clone())?;
         }
-        out.insert(link.clone(), url);
-        out.insert(format!("{link}_PROTO"), lower);
-        out.insert(format!("{link}_PORT"), number.to_string());
-        out.insert(format!("{link}_ADDR"), ip.to_owned());
+        add(link.clone(), url)?;
+        add(format!("{link}_PROTO"), lower)?;
+        add(format!("{link}_PORT"), number.to_string())?;
+        add(format!("{link}_ADDR"), ip.to_owned())?;
     }
+    Ok(())
 }
 
 fn upper(name: &str) -> String {
@@ -113,7 +126,7 @@ mod tests {
             service("shop", "headless", "None", &[("", 80)]),
             service("other", "x", "10.96.0.9", &[("", 80)]),
         ];
-        let found = variables(&all, "shop", true);
+        let found = variables(&all, "shop", true, &mut TextBudget::environment()).unwrap();
         assert_eq!(
             found.get("KUBERNETES_SERVICE_HOST").map(String::as_str),
             Some("10.96.0.1")
@@ -136,7 +149,7 @@ mod tests {
                 .keys()
                 .any(|key| key.starts_with("HEADLESS") || key.starts_with("X_"))
         );
-        let few = variables(&all, "shop", false);
+        let few = variables(&all, "shop", false, &mut TextBudget::environment()).unwrap();
         assert!(few.keys().all(|key| key.starts_with("KUBERNETES_")), "{few:?}");
     }
 }

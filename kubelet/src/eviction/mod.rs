@@ -9,11 +9,14 @@ pub mod threshold;
 use crate::clock::monotonic_now;
 use crate::cluster::{ClusterApi, EventKind};
 use crate::gc::GarbageCollector;
+use crate::isolation::{KeyedSemaphore, catch_panic};
 use crate::metrics::Metrics;
 use crate::node::machine_info::FsSpace;
 use crate::pods::{AdmittedPods, PodEviction, PodWorkers};
 use crate::stats::dir_usage::DiskUsage;
 use crate::stats::{self, StatsDetail, StatsProvider, StatsSnapshot, cgroup, machine};
+use anyhow::Context as _;
+use api::Object as _;
 use api::core::v1::Pod;
 use daemon::failure_log::FailureLog;
 use evaluate::{SignalObservation, SignalObservations, ThresholdHistory};
@@ -25,6 +28,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use threshold::{EvictionSignal, EvictionThreshold, PressureCondition};
 use tokio::sync::watch as channel;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// Upstream's monitoring interval.
@@ -34,6 +38,10 @@ const POD_CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long an evicted pod's resources may take to be released.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Eviction waits this long for garbage collection, which then continues in the background.
+const COLLECTION_TIMEOUT: Duration = Duration::from_secs(60);
+/// Pods that are not measured by then are ranked by their last known disk usage.
+const MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(30);
 const HARD_EVICTION_GRACE_SECONDS: i64 = 1;
 
 #[derive(Clone, Debug, Default)]
@@ -66,10 +74,19 @@ struct ImageFsLocation {
     is_dedicated: bool,
 }
 
+/// What earlier rounds started.
+#[derive(Default)]
+struct ReclaimProgress {
+    collection: KeyedSemaphore<()>,
+    /// When each evicted pod should have terminated, by UID. One that is stuck would be the victim forever.
+    deadlines: BTreeMap<String, Instant>,
+}
+
 impl EvictionManager {
     pub async fn run(self, stop: CancellationToken) {
         let mut memory = ThresholdHistory::default();
         let mut images = None;
+        let mut progress = ReclaimProgress::default();
         let trouble = FailureLog::new(
             "reclaim node resources",
             "stop some pods, or free disk space on the node",
@@ -91,13 +108,13 @@ impl EvictionManager {
                     trouble.succeeded();
                     false
                 }
-                Some(threshold) => match self.reclaim(&threshold, images.as_ref(), &observations, &trouble).await {
-                    Ok(evicted) => evicted,
-                    Err(error) => {
+                Some(threshold) => {
+                    let reclaim = self.reclaim(&threshold, images.as_ref(), &observations, &trouble, &mut progress);
+                    catch_panic(reclaim).await.unwrap_or_else(|error| {
                         trouble.failed(&format!("{error:#}"));
                         false
-                    }
-                },
+                    })
+                }
             };
             // After an eviction, check again immediately.
             if !acted {
@@ -164,6 +181,7 @@ impl EvictionManager {
         images: Option<&ImageFsLocation>,
         observations: &SignalObservations,
         trouble: &FailureLog,
+        progress: &mut ReclaimProgress,
     ) -> anyhow::Result<bool> {
         let signal = threshold.signal;
         let text = format!("Attempting to reclaim {}", signal.resource());
@@ -177,23 +195,36 @@ impl EvictionManager {
         };
         if clears {
             // A garbage collection failure must not prevent eviction.
-            if let Err(error) = self.collector.reclaim_all().await {
+            let collector = self.collector.clone();
+            let collected =
+                progress
+                    .collection
+                    .run((), COLLECTION_TIMEOUT, async move { collector.reclaim_all().await });
+            if let Err(error) = collected.await.context("garbage collection").flatten() {
                 trouble.failed(&format!("{error:#}"));
             }
             if evaluate::is_resolved(&self.policy.thresholds, &self.observe(images).await) {
                 return Ok(false);
             }
         }
-        let pods = self.admitted.list();
+        let mut pods = self.admitted.list();
         if pods.is_empty() {
             return Ok(false);
         }
+        progress.deadlines.retain(|uid, _| self.admitted.get(uid).is_some());
+        pods.retain(|pod| {
+            progress
+                .deadlines
+                .get(pod.uid())
+                .is_none_or(|deadline| *deadline > Instant::now())
+        });
+        let mut detail = StatsDetail::CpuAndMemory;
         if signal.pressure() == PressureCondition::Disk {
-            for pod in &pods {
-                self.meter.disks.measure_pod(pod, SignedDuration::ZERO).await;
-            }
+            detail = StatsDetail::All;
+            let measured = self.meter.disks.measure_pods(pods.clone(), SignedDuration::ZERO);
+            let _ = tokio::time::timeout(MEASUREMENT_TIMEOUT, measured).await;
         }
-        let figures = self.meter.collect(StatsDetail::All).await?;
+        let figures = self.meter.collect(detail).await?;
         let uses: Vec<Option<PodEvictionUsage>> =
             pods.iter().map(|pod| pod_usage(pod, &figures, is_dedicated)).collect();
         let candidates: Vec<EvictionCandidate<'_>> = pods
@@ -205,8 +236,13 @@ impl EvictionManager {
             anyhow::bail!("the node is low on {}, and no pod can be evicted", signal.resource());
         };
         let observed = observations.get(&signal).copied().unwrap_or_default();
-        self.evict(chosen.0, rank::eviction_message(threshold, observed, chosen), threshold)
-            .await;
+        self.evict(
+            chosen.0,
+            rank::eviction_message(threshold, observed, chosen),
+            threshold,
+            progress,
+        )
+        .await;
         self.wait_for_release(images).await;
         Ok(true)
     }
@@ -224,7 +260,7 @@ impl EvictionManager {
     }
 
     /// Evicts a pod and waits until it has terminated.
-    async fn evict(&self, pod: &Pod, message: String, threshold: &EvictionThreshold) {
+    async fn evict(&self, pod: &Pod, message: String, threshold: &EvictionThreshold, progress: &mut ReclaimProgress) {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         self.cluster.event(pod, EventKind::Warning, "Evicted", &message);
         let signal = threshold.signal.as_str();
@@ -233,6 +269,15 @@ impl EvictionManager {
             (true, _) => Some(HARD_EVICTION_GRACE_SECONDS),
             (false, most) => Some(most).filter(|most| *most >= 0),
         };
+        let own_grace = pod
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.termination_grace_period_seconds)
+            .unwrap_or(30);
+        let seconds = own_grace.min(grace.unwrap_or(i64::MAX)).clamp(0, i32::MAX.into());
+        let deadline = Instant::now() + Duration::from_secs(seconds.unsigned_abs()) + POD_CLEANUP_TIMEOUT;
+        let earliest = progress.deadlines.entry(uid.to_owned()).or_insert(deadline);
+        *earliest = deadline.min(*earliest);
         let eviction = PodEviction {
             reason: "Evicted".into(),
             message,

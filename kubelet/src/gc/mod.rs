@@ -6,6 +6,7 @@ mod images;
 use crate::cluster::ClusterApi;
 use crate::devices::DeviceManager;
 use crate::dra::DraManager;
+use crate::isolation::{KeyedSemaphore, catch_panic};
 use crate::logs::links;
 use crate::metrics::Metrics;
 use crate::pinning::PinningManager;
@@ -16,9 +17,12 @@ use crate::runtime::labels;
 use crate::runtime::model::ObservedContainerState;
 use crate::runtime::{CriClient, CriError};
 use crate::volumes::NodeVolumes;
+use anyhow::Context as _;
 use api::core::v1::Pod;
 use daemon::failure_log::FailureLog;
 use failures::ErrorCollector;
+use futures_util::future::BoxFuture;
+use futures_util::{StreamExt as _, stream};
 pub use images::ImageGcPolicy;
 use images::{ImageGcDeps, ImageGcManager};
 use jiff::Timestamp;
@@ -37,6 +41,12 @@ const IMAGE_GC_PERIOD: Duration = Duration::from_secs(300);
 const DEAD_CONTAINERS_TO_KEEP: usize = 1;
 /// A sandbox younger than this may belong to a pod that is still being added.
 const ORPHAN_GRACE_NANOS: u64 = 1_000_000_000;
+const CONCURRENT_REMOVALS: usize = 8;
+/// Longer than an orphan's grace period.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(45);
+
+/// The ID of a container, sandbox or pod, and the work that removes it.
+type Removal = (String, BoxFuture<'static, anyhow::Result<()>>);
 
 /// Everything that can hold leftovers of a pod.
 pub struct GcTargets {
@@ -54,7 +64,8 @@ pub struct GcTargets {
 
 pub struct GarbageCollector {
     pods: Arc<PodWorkers>,
-    places: GcTargets,
+    places: Arc<GcTargets>,
+    removals: KeyedSemaphore<String>,
     store: ImageGcDeps,
     images: Mutex<ImageGcManager>,
 }
@@ -71,7 +82,8 @@ impl GarbageCollector {
         let (runtime, volumes) = (places.runtime.clone(), places.volumes.clone());
         Arc::new(Self {
             pods,
-            places,
+            places: Arc::new(places),
+            removals: KeyedSemaphore::default(),
             store: ImageGcDeps {
                 runtime,
                 puller,
@@ -108,7 +120,7 @@ impl GarbageCollector {
             "check that the container runtime is running",
         );
         loop {
-            match collect_pods(&self.pods, &self.places).await {
+            match catch_panic(self.collect_pods()).await {
                 Ok(()) => trouble.succeeded(),
                 Err(error) => trouble.failed(&format!("{error:#}")),
             }
@@ -124,100 +136,138 @@ impl GarbageCollector {
         let containers = self.places.runtime.list_containers(None).await?;
         let over = self.pods.list().into_iter().filter(|pod| is_terminal(pod));
         let over: BTreeSet<String> = over.filter_map(|pod| pod.metadata.uid.clone()).collect();
-        let mut failures = ErrorCollector::default();
-        for container in dispensable_containers(&containers, &over) {
-            failures.record(remove_container(container, &self.places).await);
-        }
+        let removals = dispensable_containers(&containers, &over)
+            .into_iter()
+            .map(|container| self.container_removal(container))
+            .collect();
+        let mut failures = self.remove_all(removals).await;
         failures.record(self.images.lock().await.remove_all_unused(&self.store).await);
+        failures.into_result()
+    }
+
+    fn removal<F>(&self, id: &str, work: impl FnOnce(Arc<GcTargets>) -> F) -> Removal
+    where
+        F: Future<Output = anyhow::Result<()>> + Send + 'static,
+    {
+        (id.to_owned(), Box::pin(work(self.places.clone())))
+    }
+
+    /// Removes a dead container, and its log first, which could not be found afterwards.
+    fn container_removal(&self, container: &cri::Container) -> Removal {
+        let owned = container.clone();
+        self.removal(&container.id, |places| async move {
+            links::remove_logs(&places.log_root, &owned)?;
+            Ok(places.runtime.remove_container(&owned.id).await?)
+        })
+    }
+
+    /// A removal that hangs in a shim, a driver or a mount holds up no other.
+    async fn remove_all(&self, removals: Vec<Removal>) -> ErrorCollector {
+        let mut attempts: Vec<BoxFuture<'_, anyhow::Result<()>>> = Vec::new();
+        for (id, work) in removals {
+            attempts.push(Box::pin(async move {
+                self.removals
+                    .run(id.clone(), REMOVAL_TIMEOUT, work)
+                    .await
+                    .with_context(|| format!("removal of {id}"))?
+            }));
+        }
+        let mut outcomes = stream::iter(attempts).buffer_unordered(CONCURRENT_REMOVALS).boxed();
+        let mut failures = ErrorCollector::default();
+        while let Some(outcome) = outcomes.next().await {
+            failures.record(outcome);
+        }
+        failures
+    }
+
+    async fn collect_pods(&self) -> anyhow::Result<()> {
+        let Self { pods, places, .. } = self;
+        let (sandboxes, containers) = tokio::try_join!(
+            places.runtime.list_sandboxes(None),
+            places.runtime.list_containers(None)
+        )?;
+        let directories = places.volumes.pods();
+        let cgroups = places.cgroups.pods();
+        // Read after the listings, so that a pod added in between is known.
+        let known = pods.uids();
+        places.cluster.retain_for_pods(&pods.list());
+        let mut removals = Vec::from_iter(
+            surplus_containers(&containers)
+                .into_iter()
+                .map(|container| self.container_removal(container)),
+        );
+        for id in surplus_sandboxes(&sandboxes, &containers) {
+            removals.push(self.removal(&id.clone(), |places| async move {
+                Ok(places.runtime.remove_sandbox(&id).await?)
+            }));
+        }
+        // Before the orphans, whose removal includes the same containers.
+        let mut failures = self.remove_all(std::mem::take(&mut removals)).await;
+        links::remove_dangling(&places.log_root);
+        let now = i64::try_from(Timestamp::now().as_nanosecond()).unwrap_or(i64::MAX);
+        for sandbox in &sandboxes {
+            let Some(uid) = sandbox.labels.get(labels::POD_UID) else {
+                continue;
+            };
+            if known.contains(uid) || now.abs_diff(sandbox.created_at) < ORPHAN_GRACE_NANOS {
+                continue;
+            }
+            tracing::info!(uid, sandbox = sandbox.id, "stopping the sandbox of a deleted pod");
+            let id = sandbox.id.clone();
+            let inside = Vec::from_iter(
+                containers
+                    .iter()
+                    .filter(|container| container.pod_sandbox_id == id)
+                    .cloned(),
+            );
+            removals.push(self.removal(&sandbox.id, |places| async move {
+                Ok(remove_orphan(&id, &inside, &places).await?)
+            }));
+        }
+        let in_use: BTreeSet<&String> = sandboxes
+            .iter()
+            .filter_map(|sandbox| sandbox.labels.get(labels::POD_UID))
+            .collect();
+        // Read again: a pod that arrived since may already have devices and CPUs.
+        let current = pods.uids();
+        let keeps = |uid: &str| current.contains(uid) || in_use.iter().any(|used| used.as_str() == uid);
+        places.devices.retain_pods(keeps);
+        places.pinning.retain_pods(keeps);
+        let is_gone = |uid: &String| !known.contains(uid) && !keeps(uid);
+        for uid in BTreeSet::from_iter(places.claims.pods()).into_iter().filter(is_gone) {
+            removals.push(self.removal(&format!("the claims of pod {uid}"), |places| async move {
+                // Its driver may be gone; the next round retries.
+                if let Err(error) = places.claims.release(&uid).await {
+                    tracing::debug!(%error, uid, "cannot unprepare the claims of a deleted pod");
+                }
+                Ok(())
+            }));
+        }
+        for uid in directories.into_iter().filter(is_gone) {
+            removals.push(self.removal(&format!("the volumes of pod {uid}"), |places| async move {
+                Ok(places.volumes.tear_down(&uid).await?)
+            }));
+        }
+        for (uid, path) in cgroups.into_iter().filter(|(uid, _)| is_gone(uid)) {
+            tracing::info!(uid, "removing the cgroup of a deleted pod");
+            removals.push(self.removal(&format!("the cgroup of pod {uid}"), |places| async move {
+                Ok(tokio::task::spawn_blocking(move || places.cgroups.remove(&path)).await??)
+            }));
+        }
+        failures.record(self.remove_all(removals).await.into_result());
         failures.into_result()
     }
 }
 
-async fn collect_pods(pods: &PodWorkers, places: &GcTargets) -> anyhow::Result<()> {
-    let (sandboxes, containers) = tokio::try_join!(
-        places.runtime.list_sandboxes(None),
-        places.runtime.list_containers(None)
-    )?;
-    let directories = places.volumes.pods();
-    let cgroups = places.cgroups.pods();
-    // Read after the listings, so that a pod added in between is known.
-    let known = pods.uids();
-    places.cluster.retain_for_pods(&pods.list());
-    let mut failures = ErrorCollector::default();
-    for container in surplus_containers(&containers) {
-        failures.record(remove_container(container, places).await);
-    }
-    for id in surplus_sandboxes(&sandboxes, &containers) {
-        failures.record(places.runtime.remove_sandbox(&id).await);
-    }
-    links::remove_dangling(&places.log_root);
-    let now = i64::try_from(Timestamp::now().as_nanosecond()).unwrap_or(i64::MAX);
-    for sandbox in &sandboxes {
-        let Some(uid) = sandbox.labels.get(labels::POD_UID) else {
-            continue;
-        };
-        if known.contains(uid) || now.abs_diff(sandbox.created_at) < ORPHAN_GRACE_NANOS {
-            continue;
-        }
-        tracing::info!(uid, sandbox = sandbox.id, "stopping the sandbox of a deleted pod");
-        failures.record(remove_orphan(sandbox, &containers, places).await);
-    }
-    let in_use: BTreeSet<&String> = sandboxes
-        .iter()
-        .filter_map(|sandbox| sandbox.labels.get(labels::POD_UID))
-        .collect();
-    // Read again: a pod that arrived since may already have devices and CPUs.
-    let current = pods.uids();
-    let keeps = |uid: &str| current.contains(uid) || in_use.iter().any(|used| used.as_str() == uid);
-    places.devices.retain_pods(keeps);
-    places.pinning.retain_pods(keeps);
-    for uid in places.claims.pods() {
-        if !known.contains(&uid) && !in_use.contains(&uid) {
-            // Its driver may be gone; the next round retries.
-            if let Err(error) = places.claims.release(&uid).await {
-                tracing::debug!(%error, uid, "cannot unprepare the claims of a deleted pod");
-            }
-        }
-    }
-    for uid in directories
-        .iter()
-        .filter(|uid| !known.contains(*uid) && !in_use.contains(uid))
-    {
-        failures.record(places.volumes.tear_down(uid).await);
-    }
-    for (uid, path) in cgroups
-        .iter()
-        .filter(|(uid, _)| !known.contains(uid) && !in_use.contains(uid))
-    {
-        tracing::info!(uid, "removing the cgroup of a deleted pod");
-        let (cgroups, path) = (places.cgroups.clone(), path.clone());
-        failures.record(tokio::task::spawn_blocking(move || cgroups.remove(&path)).await?);
-    }
-    failures.into_result()
-}
-
-/// Removes a dead container, and its log first, which could not be found afterwards.
-async fn remove_container(container: &cri::Container, places: &GcTargets) -> anyhow::Result<()> {
-    links::remove_logs(&places.log_root, container)?;
-    Ok(places.runtime.remove_container(&container.id).await?)
-}
-
 /// Stops and removes an orphaned sandbox and its containers.
-async fn remove_orphan(
-    sandbox: &cri::PodSandbox,
-    containers: &[cri::Container],
-    places: &GcTargets,
-) -> Result<(), CriError> {
-    for container in containers
-        .iter()
-        .filter(|container| container.pod_sandbox_id == sandbox.id)
-    {
+async fn remove_orphan(sandbox: &str, containers: &[cri::Container], places: &GcTargets) -> Result<(), CriError> {
+    for container in containers {
         if ObservedContainerState::from_cri(container.state) == ObservedContainerState::Running {
             places.runtime.stop_container(&container.id, 30).await?;
         }
     }
-    places.runtime.stop_sandbox(&sandbox.id).await?;
-    places.runtime.remove_sandbox(&sandbox.id).await
+    places.runtime.stop_sandbox(sandbox).await?;
+    places.runtime.remove_sandbox(sandbox).await
 }
 
 /// Dead containers other than, per pod and name, the newest and `DEAD_CONTAINERS_TO_KEEP` before it.

@@ -1,7 +1,9 @@
 //! Rotates the logs of running containers: an oversized file is renamed with a timestamp, the runtime reopens the log,
 //! and the oldest files are removed.
 
+use crate::isolation::KeyedSemaphore;
 use crate::runtime::{CriClient, model::ObservedContainerState};
+use anyhow::Context as _;
 use daemon::failure_log::FailureLog;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -9,6 +11,8 @@ use tokio_util::sync::CancellationToken;
 
 /// Upstream's `containerLogMonitorInterval`.
 const MONITOR_INTERVAL: Duration = Duration::from_secs(10);
+/// A slower rotation continues in the background. Cancelling it could leave the log under its new name.
+const ROTATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LogRotatePolicy {
@@ -24,6 +28,7 @@ pub(crate) async fn run(runtime: CriClient, policy: LogRotatePolicy, stop: Cance
         "rotate logs",
         "check that the container runtime is running and the disk has free space",
     );
+    let rotations = KeyedSemaphore::default();
     loop {
         tokio::select! {
             () = tokio::time::sleep(MONITOR_INTERVAL) => {}
@@ -36,13 +41,23 @@ pub(crate) async fn run(runtime: CriClient, policy: LogRotatePolicy, stop: Cance
                 continue;
             }
         };
+        let mut has_failed = false;
         for container in containers
             .iter()
             .filter(|c| ObservedContainerState::from_cri(c.state) == ObservedContainerState::Running)
         {
-            if let Err(error) = rotate_one(&runtime, &container.id, policy).await {
-                trouble.failed(&format!("{}: {error}", container.id));
+            let runtime = runtime.clone();
+            let id = container.id.clone();
+            let rotation = rotations.run(id.clone(), ROTATION_TIMEOUT, async move {
+                rotate_one(&runtime, &id, policy).await
+            });
+            if let Err(error) = rotation.await.context("rotation").flatten() {
+                trouble.failed(&format!("{}: {error:#}", container.id));
+                has_failed = true;
             }
+        }
+        if !has_failed {
+            trouble.succeeded();
         }
     }
 }

@@ -5,15 +5,20 @@ use crate::runtime::images;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use proto::cri;
-use serde_json::Value;
+use serde_json::value::RawValue;
+use std::collections::BTreeMap;
 use std::path::Path;
 
 /// Credentials for `image` in a docker configuration (`.dockerconfigjson` or the older `.dockercfg`); the longest match of a registry path first.
 pub(crate) fn for_image(image: &str, docker_config: &[u8]) -> Vec<cri::AuthConfig> {
-    let Ok(config) = serde_json::from_slice::<Value>(docker_config) else {
+    // No valid reference is this long, and it would be parsed for each entry.
+    if image.len() > 1024 {
         return Vec::new();
-    };
-    let entries = config.get("auths").unwrap_or(&config);
+    }
+    let mut entries = fields(docker_config);
+    if let Some(auths) = entries.remove("auths") {
+        entries = fields(auths.get().as_bytes());
+    }
     let registry = images::registry(image);
     let full = if image.starts_with(registry) {
         image.to_owned()
@@ -21,7 +26,7 @@ pub(crate) fn for_image(image: &str, docker_config: &[u8]) -> Vec<cri::AuthConfi
         format!("{registry}/{image}")
     };
     let mut found = Vec::new();
-    for (key, entry) in entries.as_object().into_iter().flatten() {
+    for (key, entry) in &entries {
         let (host, _, path) = pattern::split(key);
         let path = Path::new(path);
         // `docker login` may record the registry's API path.
@@ -42,10 +47,16 @@ pub(crate) fn for_image(image: &str, docker_config: &[u8]) -> Vec<cri::AuthConfi
     found.into_iter().map(|(_, auth)| auth).collect()
 }
 
-fn parse_auth(entry: &Value) -> Option<cri::AuthConfig> {
+/// One level of a JSON object. The whole tree could take a hundred times the size of its text.
+fn fields(json: &[u8]) -> BTreeMap<String, &RawValue> {
+    serde_json::from_slice(json).unwrap_or_default()
+}
+
+fn parse_auth(entry: &RawValue) -> Option<cri::AuthConfig> {
+    let entry = fields(entry.get().as_bytes());
     // No server address is set: containerd compares it with the registry in its own format, and ignores the
     // credentials on a mismatch.
-    let text = |key: &str| entry.get(key).and_then(Value::as_str).map(str::to_owned);
+    let text = |key: &str| serde_json::from_str::<String>(entry.get(key)?.get()).ok();
     let (username, password) = match (text("username"), text("password"), text("auth")) {
         (Some(username), Some(password), _) => (username, password),
         (_, _, Some(auth)) => {

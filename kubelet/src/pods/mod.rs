@@ -14,6 +14,8 @@ pub(crate) mod credentials;
 pub(crate) mod decide;
 #[cfg(test)]
 mod fields;
+#[cfg(test)]
+mod growth_tests;
 pub(crate) mod handler;
 pub(crate) mod hooks;
 mod http_get;
@@ -43,13 +45,14 @@ mod volumes;
 mod worker;
 mod workers;
 
-use crate::cluster::ClusterApi;
+use crate::cluster::{ClusterApi, EventKind};
 use crate::config::SecondaryNodeIp;
 use crate::credential_providers::CredentialProviders;
 use crate::devices::DeviceManager;
 use crate::devices::cdi::CdiRegistry;
 use crate::dra::DraManager;
 use crate::env::field::PodRuntimeInfo;
+use crate::isolation::Unfinished;
 use crate::manifests::mirrors::MirrorPodManager;
 use crate::metrics::Metrics;
 use crate::node::address;
@@ -67,10 +70,12 @@ pub use admission::PodAdmitter;
 pub use admitted::AdmittedPods;
 use api::Object as _;
 use api::core::v1::Pod;
+use daemon::failure_log::FailureLog;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use status_writer::PodStatusWriter;
 use std::collections::BTreeSet;
+use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -197,17 +202,37 @@ impl PodManager {
         };
         self.deps.pods_api.set(&pod);
         let (pods, uid) = (self.clone(), pod.uid().to_owned());
+        let failure = Arc::new(FailureLog::new("run a pod without an internal error", "delete the pod"));
         // A restarted worker finds the pod's containers just as after a kubelet restart.
         daemon::tasks::spawn_restartable("pods", format_pod(&pod), move || {
             let (pods, uid) = (pods.clone(), uid.clone());
             let worker = worker::PodWorker::new(pods.deps.clone(), updates.clone(), changed.clone());
+            let updates = updates.clone();
+            let failure = failure.clone();
             async move {
                 let run: BoxFuture<'static, ()> = worker.run().boxed();
-                if pods.stop.run_until_cancelled(run).await.is_some() {
-                    pods.deps.release(&uid);
-                    pods.deps.pods_api.remove(&uid);
-                    pods.pod_workers.remove(&uid);
+                let outcome = pods
+                    .stop
+                    .run_until_cancelled(AssertUnwindSafe(run).catch_unwind())
+                    .await;
+                if let Some(Err(panic)) = outcome {
+                    let update = updates.borrow().clone();
+                    let message = Unfinished::Panicked.to_string();
+                    pods.deps
+                        .cluster
+                        .event(&update.pod, EventKind::Warning, "FailedSync", &message);
+                    failure.failed(&format_args!("{}: {message}", format_pod(&update.pod)));
+                    // Once the object is gone, garbage collection removes the rest without reading the spec.
+                    if !update.gone {
+                        std::panic::resume_unwind(panic);
+                    }
+                } else if outcome.is_none() {
+                    return;
                 }
+
+                pods.deps.release(&uid);
+                pods.deps.pods_api.remove(&uid);
+                pods.pod_workers.remove(&uid);
             }
         });
     }

@@ -3,6 +3,7 @@
 use super::image_volumes::RuntimeImageMounts;
 use super::worker::PodWorker;
 use super::{EMPTY_DIR, HOSTS_FILE, TERMINATION_LOG_DIR};
+use crate::env::budget::TextBudget;
 use crate::env::expand::expand;
 use crate::pod_files;
 use crate::runtime::{labels, security, thermal};
@@ -10,6 +11,7 @@ use crate::volumes::source::PodVolumeSource;
 use crate::volumes::{self, VolumePaths, nested};
 use api::core::v1::{Container, Pod, Volume, VolumeMount};
 use proto::cri;
+use std::collections::{HashMap, HashSet};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
@@ -30,10 +32,16 @@ impl PodWorker {
         self.deps.volumes.release_sub_paths(&uid, &container.name).await?;
         let mut mounts = Vec::new();
         let can_recurse = self.supports_recursive_read_only(container).await;
+        let env: HashMap<&str, &str> = env
+            .iter()
+            .map(|(name, value)| (name.as_str(), value.as_str()))
+            .collect();
         for (index, mount) in container.volume_mounts.iter().flatten().enumerate() {
-            let lookup = |name: &str| env.iter().find(|(key, _)| key == name).map(|(_, value)| value.clone());
+            let lookup = |name: &str| env.get(name).copied();
             let sub_path = match &mount.sub_path_expr {
-                Some(expression) if !expression.is_empty() => Some(expand(expression, lookup)),
+                Some(expression) if !expression.is_empty() => {
+                    Some(expand(expression, lookup, &mut TextBudget::sub_path())?)
+                }
                 _ => mount.sub_path.clone(),
             };
             if let Some(image) = images.get(&mount.name) {
@@ -127,7 +135,7 @@ impl PodWorker {
     }
 }
 
-/// The container's raw block devices.
+/// The container's raw block devices. Blocks if a volume does not respond.
 pub(super) fn devices(pod: &Pod, container: &Container, places: &VolumePaths) -> anyhow::Result<Vec<cri::Device>> {
     let devices = container.volume_devices.iter().flatten();
     devices
@@ -160,19 +168,29 @@ fn is_read_only(pod: &Pod, name: &str) -> bool {
 }
 
 /// All of a container's mounts, for creating nested mount points in volumes.
-fn nested_mounts(pod: &Pod, container: &Container, mounts: &[cri::Mount]) -> Vec<nested::ContainerMountInfo> {
-    let is_written_here = |inside: &str| {
-        let mut own = container.volume_mounts.iter().flatten();
-        let own = own.find(|mount| absolute(&mount.mount_path) == inside);
-        own.and_then(|mount| volume(pod, &mount.name))
-            .is_some_and(|volume| matches!(PodVolumeSource::classify(pod, volume), PodVolumeSource::Files(_)))
-    };
+pub(super) fn nested_mounts(
+    pod: &Pod,
+    container: &Container,
+    mounts: &[cri::Mount],
+) -> Vec<nested::ContainerMountInfo> {
+    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    let written_volumes: HashSet<&String> = volumes
+        .filter(|volume| matches!(PodVolumeSource::classify(pod, volume), PodVolumeSource::Files(_)))
+        .map(|volume| &volume.name)
+        .collect();
+    let written_paths: HashSet<String> = container
+        .volume_mounts
+        .iter()
+        .flatten()
+        .filter(|mount| written_volumes.contains(&mount.name))
+        .map(|mount| absolute(&mount.mount_path))
+        .collect();
     let mut all: Vec<nested::ContainerMountInfo> = mounts
         .iter()
         .map(|mount| nested::ContainerMountInfo {
             inside: PathBuf::from(&mount.container_path),
             source: Some(PathBuf::from(&mount.host_path)),
-            is_written_here: is_written_here(&mount.container_path),
+            is_written_here: written_paths.contains(&mount.container_path),
         })
         .collect();
     for path in RUNTIME_MOUNTS.map(PathBuf::from) {

@@ -11,6 +11,7 @@ use crate::devices;
 use crate::devices::cdi::CdiError;
 use crate::devices::wire::ContainerAllocateResponse;
 use crate::env;
+use crate::isolation::on_own_thread;
 use crate::logs::links;
 use crate::runtime::container::{self, ContainerInputs};
 use crate::runtime::images::PullProgress;
@@ -22,6 +23,7 @@ use crate::volumes::supplemental_groups;
 use api::core::v1::{Container, EphemeralContainer};
 use jiff::{SignedDuration, Timestamp};
 use proto::cri;
+use std::collections::HashSet;
 use std::path::Path;
 
 /// Delay before retrying a container that could not be created.
@@ -30,6 +32,8 @@ const RETRY_INTERVAL: SignedDuration = SignedDuration::from_secs(5);
 /// A Docker configuration file in the kubelet's root directory, as written by `docker login`.
 const NODE_CREDENTIALS_FILE: &str = "config.json";
 
+/// Each costs one attempt to pull.
+const MAX_PULL_CREDENTIALS: usize = 32;
 const CONFIG_ERROR: &str = "CreateContainerConfigError";
 
 /// The waiting reason and message of a container that failed to start.
@@ -139,7 +143,12 @@ impl PodWorker {
             .mounts(container, &env, &sandbox.ips, &places, &images)
             .await
             .map_err(|error| self.start_failed(container, CONFIG_ERROR, &error))?;
-        let devices = mounts::devices(&self.pod, container, &places).map_err(|error| config_error(&error))?;
+        let pod = self.pod.clone();
+        let spec = container.clone();
+        let devices = on_own_thread(move || mounts::devices(&pod, &spec, &places)).await;
+        let devices = devices
+            .unwrap_or_else(|error| Err(error.into()))
+            .map_err(|error| config_error(&error))?;
         self.pin()
             .await
             .map_err(|error| self.start_failed(container, CONFIG_ERROR, &error))?;
@@ -335,18 +344,23 @@ impl PodWorker {
     async fn credentials(&self, image: &str) -> Vec<RegistryCredentials> {
         let namespace = self.pod.metadata.namespace.as_deref().unwrap_or_default();
         let mut found = Vec::new();
+        let mut seen = HashSet::new();
         for reference in self
             .pod
             .spec
             .iter()
             .flat_map(|spec| spec.image_pull_secrets.iter().flatten())
         {
+            if !seen.insert(&reference.name) {
+                continue;
+            }
             match self.deps.cluster.secret(namespace, &reference.name).await {
                 Ok(Some(secret)) => {
                     let data = secret.data.as_ref();
                     let file = data.and_then(|data| data.get(".dockerconfigjson").or_else(|| data.get(".dockercfg")));
                     let uid = secret.metadata.uid.as_deref().unwrap_or_default();
                     let all = file.into_iter().flat_map(|file| credentials::for_image(image, &file.0));
+                    let all = all.take(MAX_PULL_CREDENTIALS - found.len());
                     found.extend(all.map(|auth| RegistryCredentials::new(uid, auth)));
                 }
                 Ok(None) => {

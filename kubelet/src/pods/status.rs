@@ -122,6 +122,19 @@ pub(crate) fn generate(inputs: &PodStatusInputs<'_>) -> PodStatus {
         let is_restarting = restart_all::is_in_progress(pod, inputs.observed);
         conditions::set_restarting_condition(&mut status, is_restarting, inputs.now);
     }
+    // Clients show a waiting container's reason instead of the pod's.
+    let mut containers = status
+        .init_container_statuses
+        .iter()
+        .chain(&status.container_statuses)
+        .flatten();
+    let has_run = |container: &ContainerStatus| {
+        container.container_id.is_some() || terminated(container).is_some() || container.restart_count > 0
+    };
+    if inputs.over && status.reason.as_deref() == Some("Evicted") && !containers.any(has_run) {
+        status.init_container_statuses = None;
+        status.container_statuses = None;
+    }
     let has_totals = Feature::InPlacePodLevelResourcesVerticalScaling.enabled();
     status.allocated_resources = pod_level::effective(pod).requests.filter(|_| has_totals);
     status.resources = has_totals.then(|| pod_level::effective(inputs.in_force.pod.as_deref().unwrap_or(pod)));
@@ -457,7 +470,8 @@ pub(crate) fn rejected(
         reason: Some(reason.to_owned()),
         message: Some(message.to_owned()),
         observed_generation: generation,
-        qos_class: Some(qos.as_str().to_owned()),
+        // It is immutable, and that of a truncated spec can differ.
+        qos_class: old.qos_class.clone().or_else(|| Some(qos.as_str().to_owned())),
         ..old
     }
 }

@@ -393,3 +393,17 @@ fn a_rejected_pod_shows_its_reason_only() {
         (None, Some(1))
     );
 }
+
+#[test]
+fn pod_evicted_before_it_started_has_no_waiting_containers() {
+    let mut pod = pod("Always", &["setup"], &["app"]);
+    pod.status = Some(PodStatus {
+        reason: Some("Evicted".into()),
+        ..Default::default()
+    });
+    let status = status_of(&pod, Vec::new(), &[], true);
+    assert_eq!(status.init_container_statuses, None);
+    assert_eq!(status.container_statuses, None);
+    let started = vec![seen("setup", ObservedContainerState::Exited, 137, 0)];
+    assert!(status_of(&pod, started, &[], true).init_container_statuses.is_some());
+}

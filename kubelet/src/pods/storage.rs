@@ -162,7 +162,7 @@ impl PodWorker {
         );
         let own = self.deps.volumes.pod_directory(&self.uid());
         let names: Vec<String> = self.observed.running().map(|seen| seen.name.clone()).collect();
-        let mut usage = tokio::task::spawn_blocking(move || EphemeralStorageUsage {
+        let mut usage = crate::isolation::on_own_thread(move || EphemeralStorageUsage {
             volumes: directories
                 .iter()
                 .map(|(name, directory)| (name.clone(), size(directory)))

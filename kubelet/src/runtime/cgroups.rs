@@ -510,7 +510,7 @@ fn processes(directory: &Path) -> Vec<i32> {
         .collect()
 }
 
-/// Converts v1 shares to a v2 weight, with the formula of runc and systemd.
+/// Converts v1 shares to a v2 weight, linearly. Newer runtimes use another formula for containers.
 pub(super) fn shares_to_weight(shares: i64) -> i64 {
     1 + (shares.clamp(2, 262_144) - 2) * 9999 / 262_142
 }

@@ -1,6 +1,7 @@
 //! A container's configuration from the pod, its resolved environment and its mounts.
 
 use super::{labels, resources, security};
+use crate::env::budget::{TextBudget, TooLarge};
 use crate::env::expand;
 use api::core::v1::{Container, Pod};
 use proto::cri;
@@ -28,7 +29,7 @@ pub(crate) fn config(
     pod: &Pod,
     container: &Container,
     inputs: ContainerInputs<'_>,
-) -> Result<cri::ContainerConfig, security::SecurityContextError> {
+) -> anyhow::Result<cri::ContainerConfig> {
     let mut context = security::container(pod, container, inputs.image, inputs.seccomp)?;
     if let (Some(options), Some(target)) = (context.namespace_options.as_mut(), inputs.target_id) {
         options.pid = cri::NamespaceMode::Target as i32;
@@ -39,12 +40,13 @@ pub(crate) fn config(
         .iter()
         .map(|(name, value)| (name.as_str(), value.as_str()))
         .collect();
-    let expanded = |words: &Option<Vec<String>>| -> Vec<String> {
-        let lookup = |name: &str| variables.get(name).map(|value| (*value).to_owned());
+    let mut budget = TextBudget::command_line();
+    let mut expanded = |words: &Option<Vec<String>>| -> Result<Vec<String>, TooLarge> {
+        let lookup = |name: &str| variables.get(name).copied();
         words
             .iter()
             .flatten()
-            .map(|word| expand::expand(word, lookup))
+            .map(|word| expand::expand(word, lookup, &mut budget))
             .collect()
     };
     let name = &container.name;
@@ -58,16 +60,13 @@ pub(crate) fn config(
             user_specified_image: container.image.clone().unwrap_or_default(),
             ..Default::default()
         }),
-        command: expanded(&container.command),
-        args: expanded(&container.args),
+        command: expanded(&container.command)?,
+        args: expanded(&container.args)?,
         working_dir: container.working_dir.clone().unwrap_or_default(),
         envs: inputs
             .env
-            .iter()
-            .map(|(key, value)| cri::KeyValue {
-                key: key.clone(),
-                value: value.clone(),
-            })
+            .into_iter()
+            .map(|(key, value)| cri::KeyValue { key, value })
             .collect(),
         mounts: inputs.mounts,
         devices: inputs.devices,

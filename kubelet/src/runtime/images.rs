@@ -1,6 +1,7 @@
 //! Ensures that a container's image is present: pull policies, backoff after failed pulls, and upstream's reasons and
 //! messages.
 
+use super::pull_queue::PullQueue;
 use super::pull_records::{ImagePullRecords, ImageVerificationPolicy, PullSecretId, RegistryCredentials};
 use super::{CriClient, CriError};
 use crate::backoff::RestartBackoff;
@@ -11,7 +12,6 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::Semaphore;
 
 /// Reported for the pod's events.
 #[derive(Debug, PartialEq, Eq)]
@@ -40,7 +40,7 @@ pub(crate) struct ImagePullFailure {
 /// Pulls images, a bounded number at a time.
 pub struct ImagePuller {
     runtime: CriClient,
-    slots: Semaphore,
+    queue: PullQueue,
     backoff: Mutex<HashMap<String, (RestartBackoff, String)>>,
     pulled: ImagePullRecords,
 }
@@ -50,7 +50,7 @@ impl ImagePuller {
     pub fn new(runtime: CriClient, parallel: usize, root: &Path, policy: ImageVerificationPolicy) -> Arc<Self> {
         Arc::new(Self {
             runtime,
-            slots: Semaphore::new(parallel.max(1)),
+            queue: PullQueue::new(parallel.max(1)),
             backoff: Mutex::default(),
             pulled: ImagePullRecords::new(root, policy),
         })
@@ -112,18 +112,15 @@ impl ImagePuller {
         let key = format!("{key}_{image}");
         self.check_backoff(&key, image)?;
         let asked = Instant::now();
-        let Ok(_slot) = self.slots.acquire().await else {
-            return Err(ImagePullFailure {
-                reason: "ErrImagePull",
-                message: "the kubelet is stopping".into(),
-            });
+        let mut started = asked;
+        let pull = async {
+            report(PullProgress::Pulling);
+            started = Instant::now();
+            self.pull_and_record(&name, before.as_deref(), credentials, sandbox)
+                .await
         };
-        report(PullProgress::Pulling);
-        let started = Instant::now();
-        match self
-            .pull_and_record(&name, before.as_deref(), credentials, sandbox)
-            .await
-        {
+        let namespace = sandbox.metadata.as_ref().map_or("", |metadata| &metadata.namespace);
+        match self.queue.run(namespace, pull).await {
             Ok(pulled) => {
                 self.backoff.lock().remove(&key);
                 report(PullProgress::Pulled {

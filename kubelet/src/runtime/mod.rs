@@ -9,9 +9,11 @@ pub mod events;
 pub mod features;
 pub mod images;
 pub(crate) mod labels;
+mod listing;
 pub(crate) mod memory_qos;
 pub mod model;
 pub(crate) mod node_limit;
+mod pull_queue;
 pub mod pull_records;
 pub mod relist;
 pub mod resources;
@@ -92,6 +94,8 @@ pub struct CriClient {
     channel: Channel,
     metrics: Arc<Metrics>,
     socket: Arc<str>,
+    /// Has a subdirectory, named by UID, for each pod that has a container.
+    pods_directory: Option<Arc<std::path::Path>>,
 }
 
 type Result<T> = std::result::Result<T, CriError>;
@@ -112,6 +116,7 @@ impl CriClient {
             channel,
             metrics,
             socket: socket.into(),
+            pods_directory: None,
         })
     }
 
@@ -253,8 +258,7 @@ impl CriClient {
         })
     }
 
-    /// Every sandbox, or those of one pod.
-    pub(crate) async fn list_sandboxes(&self, pod_uid: Option<&str>) -> Result<Vec<cri::PodSandbox>> {
+    async fn request_sandboxes(&self, pod_uid: Option<&str>) -> Result<Vec<cri::PodSandbox>> {
         let filter = pod_uid.map(|uid| cri::PodSandboxFilter {
             label_selector: uid_selector(uid),
             ..Default::default()
@@ -295,8 +299,7 @@ impl CriClient {
             .url)
     }
 
-    /// Every container, or those of one pod, dead ones included.
-    pub async fn list_containers(&self, pod_uid: Option<&str>) -> Result<Vec<cri::Container>> {
+    async fn request_containers(&self, pod_uid: Option<&str>) -> Result<Vec<cri::Container>> {
         let filter = pod_uid.map(|uid| cri::ContainerFilter {
             label_selector: uid_selector(uid),
             ..Default::default()

@@ -2,12 +2,17 @@
 
 use super::dir_usage::{self, DiskUsage};
 use crate::clock::monotonic_now;
+use crate::isolation::{KeyedSemaphore, on_own_thread};
 use crate::node::machine_info::FsSpace as Space;
 use crate::pods::{AdmittedPods, HOSTS_FILE, TERMINATION_LOG_DIR};
 use crate::runtime::sandbox::pod_log_directory;
 use crate::volumes::source::PodVolumeSource;
-use crate::volumes::{NodeVolumes, VolumePaths, VolumeUsageSource};
+use crate::volumes::{NodeVolumes, VolumePaths};
+use anyhow::Context as _;
+use api::Object as _;
 use api::core::v1::Pod;
+use daemon::failure_log::FailureLog;
+use futures_util::{StreamExt as _, stream};
 use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
@@ -20,6 +25,11 @@ use tokio_util::sync::CancellationToken;
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The next measurement waits at least this multiple of the last one's duration, for pods with millions of files.
 const MEASURE_BACKOFF_FACTOR: i32 = 20;
+const CONCURRENT_PODS: usize = 4;
+/// After this, a pod keeps its last values until its measurement ends.
+const POD_TIMEOUT: Duration = Duration::from_secs(20);
+/// The part of it for drivers and servers.
+const EXTERNAL_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct PodDiskUsage {
@@ -63,6 +73,9 @@ pub struct DiskUsageCache {
     log_root: PathBuf,
     /// Keyed by pod UID.
     found: Mutex<HashMap<String, Arc<PodDiskUsage>>>,
+    measuring: KeyedSemaphore<String>,
+    /// The pods with a volume that does not respond.
+    failures: Mutex<HashMap<String, FailureLog>>,
 }
 
 impl DiskUsageCache {
@@ -73,6 +86,8 @@ impl DiskUsageCache {
             volumes,
             log_root,
             found,
+            measuring: KeyedSemaphore::default(),
+            failures: Mutex::default(),
         })
     }
 
@@ -91,12 +106,13 @@ impl DiskUsageCache {
             let pods = admitted.list();
             let uids: Vec<&str> = pods.iter().filter_map(|pod| pod.metadata.uid.as_deref()).collect();
             self.found.lock().retain(|uid, _| uids.contains(&uid.as_str()));
-            for pod in &pods {
-                let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-                if self.is_due(uid, monotonic_now()) && !stop.is_cancelled() {
-                    self.measure_pod(pod, period).await;
-                }
-            }
+            self.failures.lock().retain(|uid, _| uids.contains(&uid.as_str()));
+            let due = Vec::from_iter(
+                pods.iter()
+                    .filter(|pod| self.is_due(pod.uid(), monotonic_now()))
+                    .cloned(),
+            );
+            stop.run_until_cancelled(self.measure_pods(due, period)).await;
             tokio::select! {
                 () = tokio::time::sleep(CHECK_INTERVAL) => {}
                 () = stop.cancelled() => return,
@@ -104,21 +120,78 @@ impl DiskUsageCache {
         }
     }
 
+    /// Measures the pods independently of each other.
+    pub(crate) async fn measure_pods(self: &Arc<Self>, pods: Vec<Arc<Pod>>, period: SignedDuration) {
+        let measure = |pod: Arc<Pod>| async move {
+            let uid = pod.uid().to_owned();
+            let cache = self.clone();
+            let work = async move { cache.measure_pod(&pod, period).await };
+            if let Err(error) = self.measuring.run(uid.clone(), POD_TIMEOUT, work).await {
+                tracing::debug!(%error, uid, "keeping a pod's last disk usage");
+            }
+        };
+        stream::iter(pods).for_each_concurrent(CONCURRENT_PODS, measure).await;
+    }
+
+    /// Asks for the usage of volumes that the kubelet did not create. Stops at the first that does not respond, because
+    /// each would cost a thread.
+    async fn ask_external(
+        &self,
+        pod: &Pod,
+        places: &VolumePaths,
+        reported: &mut ReportedVolumeUsage,
+    ) -> anyhow::Result<()> {
+        for volume in pod
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.volumes.as_deref())
+            .unwrap_or_default()
+        {
+            let Some(place) = places.get(&volume.name) else {
+                continue;
+            };
+            let mut usage = self.volumes.csi().usage(place).await;
+            let source = PodVolumeSource::classify(pod, volume);
+            if usage.is_none() && matches!(source, PodVolumeSource::Claim { .. } | PodVolumeSource::Nfs(_)) {
+                usage = self
+                    .volumes
+                    .file_system_usage(place)
+                    .await
+                    .with_context(|| format!("volume {}", volume.name))?;
+            }
+            reported.extend(usage.map(|usage| (volume.name.clone(), usage)));
+        }
+        Ok(())
+    }
+
+    fn record_outcome(&self, pod: &Pod, outcome: anyhow::Result<()>) {
+        let mut failures = self.failures.lock();
+        let Err(error) = outcome else {
+            failures.remove(pod.uid());
+            return;
+        };
+        let new = || {
+            FailureLog::new(
+                "measure a pod's volumes",
+                "check that their disk, server or driver responds",
+            )
+        };
+        failures
+            .entry(pod.uid().to_owned())
+            .or_insert_with(new)
+            .failed(&format_args!("{}: {error:#}", pod.key()));
+    }
+
     pub async fn measure_pod(&self, pod: &Arc<Pod>, period: SignedDuration) {
         let uid = pod.metadata.uid.clone().unwrap_or_default();
         let (places, log_root) = (self.volumes.paths(&uid), self.log_root.clone());
         let measured = pod.clone();
-        let begun = monotonic_now();
         let mut told = ReportedVolumeUsage::new();
-        for (name, place) in &places {
-            match self.volumes.usage(place).await {
-                VolumeUsageSource::Here => {}
-                VolumeUsageSource::Told(space, taken) => drop(told.insert(name.clone(), Some((space, taken)))),
-                VolumeUsageSource::Unknown => drop(told.insert(name.clone(), None)),
-            }
-        }
+        let outcome = tokio::time::timeout(EXTERNAL_TIMEOUT, self.ask_external(pod, &places, &mut told)).await;
+        self.record_outcome(pod, outcome.context("timed out").flatten());
+        let begun = monotonic_now();
         let given = [HOSTS_FILE, TERMINATION_LOG_DIR].map(|name| self.volumes.pod_directory(&uid).join(name));
-        let found = tokio::task::spawn_blocking(move || {
+        let found = on_own_thread(move || {
             let (volumes, logs) = measure(&measured, &places, &told, &log_root);
             (volumes, logs, given.iter().map(|path| dir_usage::measure(path)).sum())
         });
@@ -138,8 +211,8 @@ impl DiskUsageCache {
     }
 }
 
-/// Usage reported by volume drivers, by volume name; `None` if currently unavailable.
-type ReportedVolumeUsage = BTreeMap<String, Option<(Space, DiskUsage)>>;
+/// Usage reported by drivers and file systems, by volume name.
+type ReportedVolumeUsage = BTreeMap<String, (Space, DiskUsage)>;
 
 fn measure(
     pod: &Pod,
@@ -154,26 +227,12 @@ fn measure(
             PodVolumeSource::Claim { name, .. } => Some(name.clone()),
             _ => None,
         };
-        if let Some(told) = told.get(&volume.name) {
-            return told.map(|(space, taken)| PodVolumeUsage {
-                name: volume.name.clone(),
-                claim,
-                is_ephemeral: false,
-                taken,
-                space,
-            });
-        }
-        // Skip block devices.
-        let place = places.get(&volume.name).filter(|place| place.is_dir())?;
-        let space = Space::read(place).ok()?;
-        // A PVC can be arbitrarily large, so use its file system's counters.
-        let taken = match &claim {
-            Some(_) => DiskUsage {
-                bytes: space.total.saturating_sub(space.free),
-                inodes: space.inodes.saturating_sub(space.inodes_free),
-            },
-            None if matches!(source, PodVolumeSource::HostPath(_) | PodVolumeSource::Csi(_)) => return None,
-            None => dir_usage::measure(place),
+        // Any other path may be on a mount that hangs.
+        let (space, taken) = if matches!(source, PodVolumeSource::EmptyDir(_) | PodVolumeSource::Files(_)) {
+            let place = places.get(&volume.name)?;
+            (Space::read(place).ok()?, dir_usage::measure(place))
+        } else {
+            *told.get(&volume.name)?
         };
         Some(PodVolumeUsage {
             name: volume.name.clone(),
@@ -200,7 +259,6 @@ fn measure_logs(pod: &Pod, root: &Path) -> BTreeMap<String, DiskUsage> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use api::Object as _;
 
     #[test]
     fn volumes_and_logs_of_a_pod_are_measured() -> anyhow::Result<()> {
@@ -224,7 +282,9 @@ mod tests {
         let (volumes, logs) = measure(
             &pod,
             &places,
-            &ReportedVolumeUsage::new(),
+            &["data", "named"]
+                .map(|name| (name.to_owned(), Default::default()))
+                .into(),
             &directory.path().join("logs"),
         );
         let shown: Vec<_> = volumes

@@ -15,7 +15,7 @@ use crate::pods::AdmittedPods;
 use crate::runtime::cgroups::CgroupManager;
 use crate::runtime::labels;
 use crate::runtime::model::ObservedContainerState;
-use crate::runtime::resources::all_containers;
+use crate::runtime::resources::{all_containers, container_resources};
 use crate::runtime::{CriClient, CriError};
 use cgroup::CgroupUsage;
 use dir_usage::DiskUsage;
@@ -124,6 +124,7 @@ pub struct StatsProvider {
     pub admitted: AdmittedPods,
     pub disks: Arc<DiskUsageCache>,
     pub rates: rates::CpuRateTracker,
+    pub layers: runtime::LayerSizes,
 }
 
 impl StatsProvider {
@@ -152,10 +153,11 @@ impl StatsProvider {
         let is_seen = |container: &ContainerStatsSnapshot| container.group.usage.cpu.is_some();
         let all_seen = figures.pods.iter().flat_map(|pod| &pod.containers).all(is_seen);
         if detail == StatsDetail::All || !all_seen {
-            let stats = self.runtime.container_stats(None).await?;
+            let stats = runtime::container_stats(&self.runtime, &figures.pods).await;
             runtime::merge_runtime_stats(&mut figures.pods, &stats);
+            self.layers.complete(&mut figures.pods);
         }
-        fill_image_names(&self.admitted, &mut figures.pods);
+        fill_from_spec(&self.admitted, &mut figures.pods);
         if detail == StatsDetail::All {
             figures.images = runtime::image_store(&self.runtime, &self.root, &figures.pods).await;
             for pod in &mut figures.pods {
@@ -266,14 +268,18 @@ fn collect_pod_stats(
     sandboxes.iter().filter(ready).filter(is_pod).map(pod).collect()
 }
 
-/// Uses the image names from the pod spec, since the runtime may report only a digest.
-fn fill_image_names(admitted: &AdmittedPods, pods: &mut [PodStatsSnapshot]) {
+/// Uses the image names from the pod spec, since the runtime may report only a digest, and the requested CPU
+/// shares, since runtimes differ in how they convert those to a cgroup v2 weight.
+fn fill_from_spec(admitted: &AdmittedPods, pods: &mut [PodStatsSnapshot]) {
     for pod in pods {
         let Some(object) = admitted.get(&pod.uid) else { continue };
         for container in &mut pod.containers {
             let named = all_containers(&object).find(|named| named.name == container.name);
             if let Some(image) = named.and_then(|named| named.image.clone()) {
                 container.image = image;
+            }
+            if let (Some(named), Some(shares)) = (named, &mut container.group.usage.limits.cpu_shares) {
+                *shares = container_resources(&object, named, i64::MAX).cpu_shares.unsigned_abs();
             }
         }
     }

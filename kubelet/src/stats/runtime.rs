@@ -5,10 +5,52 @@ use super::cgroup::{CgroupCpuUsage, CgroupMemoryUsage};
 use super::dir_usage::DiskUsage;
 use super::{ImageFsStats, PodStatsSnapshot, Space};
 use crate::runtime::CriClient;
+use futures_util::future::join_all;
+use parking_lot::Mutex;
 use proto::cri;
 use std::collections::HashMap;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
+use std::time::Duration;
+
+/// Two of these fit into Prometheus's default scrape timeout.
+const STATS_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The last known size of each writable layer, by container ID.
+#[derive(Default)]
+pub struct LayerSizes(Mutex<HashMap<String, DiskUsage>>);
+
+impl LayerSizes {
+    /// Fills in the sizes that the runtime did not report, and remembers the others.
+    pub(super) fn complete(&self, pods: &mut [PodStatsSnapshot]) {
+        let mut known = self.0.lock();
+        let previous = std::mem::take(&mut *known);
+        for container in pods.iter_mut().flat_map(|pod| &mut pod.containers) {
+            container.layer = container.layer.or_else(|| previous.get(&container.id).copied());
+            known.extend(container.layer.map(|layer| (container.id.clone(), layer)));
+        }
+    }
+}
+
+/// The stats of the containers that respond. One hung shim blocks the call for all, so each pod is then asked alone.
+pub(super) async fn container_stats(runtime: &CriClient, pods: &[PodStatsSnapshot]) -> Vec<cri::ContainerStats> {
+    if let Some(stats) = request_stats(runtime, None).await {
+        return stats;
+    }
+    let requests = Vec::from_iter(pods.iter().map(|pod| request_stats(runtime, Some(&pod.uid))));
+    join_all(requests).await.into_iter().flatten().flatten().collect()
+}
+
+async fn request_stats(runtime: &CriClient, uid: Option<&str>) -> Option<Vec<cri::ContainerStats>> {
+    let mut stats = tokio::time::timeout(STATS_TIMEOUT, runtime.container_stats(uid))
+        .await
+        .ok()?
+        .ok()?;
+    for attributes in stats.iter_mut().flat_map(|stats| &mut stats.attributes) {
+        attributes.annotations.clear();
+    }
+    Some(stats)
+}
 
 fn value(value: &Option<cri::UInt64Value>) -> u64 {
     value.as_ref().map_or(0, |value| value.value)

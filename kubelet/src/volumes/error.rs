@@ -22,6 +22,8 @@ pub enum VolumeError {
     },
     #[error("failed to fetch token: {source}")]
     Token { account: String, source: ClusterApiError },
+    #[error("the configMap, secret, downwardAPI and projected volumes of {owner} exceed {} MiB: mount fewer keys, or use an image or a PersistentVolume", .limit >> 20)]
+    TooLarge { owner: &'static str, limit: usize },
     #[error("clusterTrustBundle: {0}")]
     TrustBundle(String),
     #[error("podCertificate: {0}")]

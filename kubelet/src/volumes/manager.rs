@@ -26,6 +26,10 @@ const READY_WAIT_TIMEOUT: Duration = Duration::from_millis(100);
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 /// At termination, lets writes in progress finish before their directory is removed.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Each can hold a thread.
+const MAX_CONCURRENT_SET_UPS: usize = 16;
+/// A setup that takes longer is reported. It is not cancelled, because formatting or `fsGroup` can take hours.
+const SLOW_SET_UP: Duration = Duration::from_secs(130);
 
 /// Owns the task for one pod's volumes, which stops on drop.
 pub(crate) struct VolumeManager {
@@ -162,7 +166,7 @@ impl VolumeReconciler {
                 self.schedule.add(name, places.contains_key(name), now);
             }
             let next = self.schedule.next(now);
-            for name in next.due {
+            for name in next.due.into_iter().take(MAX_CONCURRENT_SET_UPS - running.len()) {
                 self.schedule.mark_started(&name);
                 running.push(self.set_up_task(&pod, name));
             }
@@ -209,8 +213,15 @@ impl VolumeReconciler {
     fn set_up_task(&self, pod: &Arc<Pod>, name: String) -> BoxFuture<'static, SetUpOutcome> {
         let (volumes, pod, facts) = (self.volumes.clone(), pod.clone(), self.facts.clone());
         let work = async move {
-            let outcome = volumes.set_up(&pod, &facts, &name).await;
-            (name, outcome)
+            let mut set_up = std::pin::pin!(volumes.set_up(&pod, &facts, &name));
+            loop {
+                if let Ok(outcome) = tokio::time::timeout(SLOW_SET_UP, &mut set_up).await {
+                    return (name.clone(), outcome);
+                }
+                let message =
+                    format!("Volume \"{name}\" is still being set up: check that its disk, server or driver responds");
+                volumes.cluster.event(&pod, EventKind::Warning, "FailedMount", &message);
+            }
         };
         work.boxed()
     }

@@ -11,6 +11,8 @@ pub mod csi;
 mod device;
 mod error;
 mod fs_group;
+#[cfg(test)]
+mod growth_tests;
 mod image;
 mod keys;
 mod local;
@@ -22,6 +24,7 @@ mod nfs;
 mod on_node;
 mod path_checkpoint;
 mod payload;
+mod payload_budget;
 mod pod_certificates;
 pub mod provisioned;
 mod quota;
@@ -33,12 +36,14 @@ mod subpath;
 pub(crate) mod supplemental_groups;
 pub(crate) mod tokens;
 mod trust_bundles;
+mod usage;
 
 use crate::cluster::ClusterApi;
+use crate::isolation::{KeyedSemaphore, on_own_thread};
 use crate::metrics::Metrics;
-use crate::node::machine_info::FsSpace;
+
 use crate::runtime::{CriClient, resources};
-use crate::stats::dir_usage::DiskUsage;
+
 use api::core::v1::{Container, EnvVar, Pod, VolumeDevice, VolumeMount};
 pub use error::{VolumeError, VolumeSetUpError};
 use local::io_error;
@@ -51,16 +56,6 @@ use std::sync::Arc;
 
 /// The directory of subPath bind mounts, in a pod's directory.
 const SUB_PATHS_DIR: &str = "volume-subpaths";
-
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum VolumeUsageSource {
-    /// Can be read directly from its file system.
-    Here,
-    /// Reported by its driver or server.
-    Told(FsSpace, DiskUsage),
-    /// Its driver or server is unresponsive, so it must not be accessed.
-    Unknown,
-}
 
 /// The host paths of a pod's volumes, by name.
 pub type VolumePaths = BTreeMap<String, PathBuf>;
@@ -78,9 +73,11 @@ pub struct NodeVolumes {
     given: Mutex<BTreeSet<(String, PathBuf)>>,
     /// Keyed by pod UID.
     places: Mutex<HashMap<String, VolumePaths>>,
-    silent: nfs::NfsStatsGuard,
-    /// A lock for each local volume that is being set up.
-    turns: Mutex<HashMap<PathBuf, Arc<tokio::sync::Mutex<()>>>>,
+    payloads: payload_budget::PayloadBudget,
+    /// The file systems that are being asked for their usage.
+    usage_calls: KeyedSemaphore<PathBuf>,
+    /// Serializes the setup of a directory, so that exactly one pod is its first user.
+    directory_locks: KeyedSemaphore<PathBuf>,
     metrics: Arc<Metrics>,
 }
 
@@ -96,8 +93,9 @@ impl NodeVolumes {
             runtime,
             given: Mutex::default(),
             places: Mutex::default(),
-            silent: nfs::NfsStatsGuard::default(),
-            turns: Mutex::default(),
+            payloads: Default::default(),
+            usage_calls: KeyedSemaphore::default(),
+            directory_locks: KeyedSemaphore::default(),
             metrics,
         }
     }
@@ -129,29 +127,15 @@ impl NodeVolumes {
             && !bind::is_local_volume_path(place)
     }
 
-    /// A volume's capacity and usage, where an NFS server or a CSI driver has to be queried.
-    pub(crate) async fn usage(&self, place: &Path) -> VolumeUsageSource {
-        let told = match nfs::is_nfs_volume_path(place) {
-            true => self.silent.usage(place).await,
-            false => match self.csi.usage(place).await {
-                None => return VolumeUsageSource::Here,
-                told => told,
-            },
-        };
-        told.map_or(VolumeUsageSource::Unknown, |(disk, taken)| {
-            VolumeUsageSource::Told(disk, taken)
-        })
-    }
-
     pub fn csi(&self) -> &csi::CsiVolumes {
         &self.csi
     }
 
     /// Whether all volumes that the pod's containers use are set up.
     pub(crate) fn all_set_up(&self, pod: &Pod) -> bool {
+        let mut used = used_volumes(pod).into_iter();
         let all = self.places.lock();
         let places = all.get(pod.metadata.uid.as_deref().unwrap_or_default());
-        let mut used = used_volumes(pod).into_iter();
         used.all(|name| places.is_some_and(|places| places.contains_key(name)))
     }
 
@@ -232,6 +216,7 @@ impl NodeVolumes {
         blocking(move || path_checkpoint::remove(&directory)).await?;
         self.csi.release(uid).await?;
         self.tokens.forget(uid);
+        self.payloads.forget(uid);
         self.certificates.forget(uid);
         self.places.lock().remove(uid);
         self.given.lock().retain(|(owner, _)| owner != uid);
@@ -281,11 +266,16 @@ pub(crate) fn used_volumes(pod: &Pod) -> BTreeSet<&str> {
     let spec = pod.spec.iter();
     let debugging = spec.flat_map(|spec| spec.ephemeral_containers.iter().flatten());
     let debugging = debugging.flat_map(|own| volume_names(&own.volume_mounts, &own.volume_devices, &own.env));
-    resources::all_containers(pod)
+    let mut used: BTreeSet<&str> = resources::all_containers(pod)
         .flat_map(used_by)
         .chain(debugging)
-        .filter(|name| !is_image_volume(pod, name))
-        .collect()
+        .collect();
+    for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
+        if matches!(PodVolumeSource::classify(pod, volume), PodVolumeSource::Image(_)) {
+            used.remove(volume.name.as_str());
+        }
+    }
+    used
 }
 
 pub(crate) fn is_image_volume(pod: &Pod, name: &str) -> bool {
@@ -339,12 +329,9 @@ fn unmount_below(directory: &Path) -> Result<(), VolumeError> {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, VolumeError> + Send + 'static,
 ) -> Result<T, VolumeError> {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(result) => result,
-        Err(error) => Err(io_error("run a blocking task", Path::new(""))(std::io::Error::other(
-            error,
-        ))),
-    }
+    on_own_thread(work)
+        .await
+        .map_err(io_error("run a blocking task", Path::new("")))?
 }
 
 #[cfg(test)]

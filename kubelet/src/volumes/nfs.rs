@@ -3,11 +3,7 @@
 
 use super::local::{create_dir, is_mount_point};
 use super::{VolumeError, blocking};
-use crate::node::machine_info::FsSpace;
-use crate::stats::dir_usage::DiskUsage;
 use api::core::v1::{NFSVolumeSource, PersistentVolume};
-use parking_lot::Mutex;
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
@@ -17,8 +13,8 @@ use tokio::process::Command;
 pub(super) const PLUGIN_DIR: &str = "kubernetes.io~nfs";
 /// Where mount(8) looks for its NFS helper.
 const HELPERS: [&str; 2] = ["/sbin/mount.nfs", "/usr/sbin/mount.nfs"];
-/// Short, because other volumes' stats wait for it.
-const STATS_TIMEOUT: Duration = Duration::from_secs(2);
+/// Longer than mount.nfs retries by default, because its error says more.
+const MOUNT_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct NfsMountSpec {
@@ -80,9 +76,9 @@ impl NfsMountSpec {
         let arguments = self.arguments(&target);
         let mut command = Command::new("mount");
         command.args(&arguments).stdin(Stdio::null()).kill_on_drop(true);
-        let output = command
-            .output()
+        let output = tokio::time::timeout(MOUNT_TIMEOUT, command.output())
             .await
+            .unwrap_or_else(|elapsed| Err(elapsed.into()))
             .map_err(super::io_error("run mount for", &target))?;
         if output.status.success() {
             return Ok(target);
@@ -122,31 +118,6 @@ pub(super) fn is_nfs_volume_path(place: &Path) -> bool {
         .parent()
         .and_then(Path::file_name)
         .is_some_and(|name| name == PLUGIN_DIR)
-}
-
-/// The mounts with a statvfs call in progress. Allows only one each, since it blocks if the server is unresponsive.
-#[derive(Default)]
-pub(super) struct NfsStatsGuard(std::sync::Arc<Mutex<BTreeSet<PathBuf>>>);
-
-impl NfsStatsGuard {
-    /// A mounted volume's capacity and usage; `None` while its server is unresponsive.
-    pub(super) async fn usage(&self, place: &Path) -> Option<(FsSpace, DiskUsage)> {
-        if !self.0.lock().insert(place.to_owned()) {
-            return None;
-        }
-        let (asked, place) = (self.0.clone(), place.to_owned());
-        let look = tokio::task::spawn_blocking(move || {
-            let found = FsSpace::read(&place);
-            asked.lock().remove(&place);
-            found
-        });
-        let disk = tokio::time::timeout(STATS_TIMEOUT, look).await.ok()?.ok()?.ok()?;
-        let taken = DiskUsage {
-            bytes: disk.total.saturating_sub(disk.free),
-            inodes: disk.inodes.saturating_sub(disk.inodes_free),
-        };
-        Some((disk, taken))
-    }
 }
 
 #[cfg(test)]

@@ -12,7 +12,6 @@ use api::core::v1::{LocalVolumeSource, PersistentVolume, PersistentVolumeClaim, 
 use jiff::Timestamp;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 impl NodeVolumes {
     /// Returns the path that containers mount.
@@ -36,12 +35,14 @@ impl NodeVolumes {
                 return blocking(move || loop_devices::attach(&pod_dir, &own.path)).await;
             }
         }
+        let local_path = spec.local.as_ref().map(|source| PathBuf::from(&source.path));
+        let is_device = blocking(move || Ok(local_path.is_some_and(|path| device::is_block_device(&path)))).await?;
         let (path, kind) = match (spec.host_path, spec.local) {
             (Some(source), _) => (PathBuf::from(source.path), source.type_.unwrap_or_default()),
             (None, Some(source)) if spec.volume_mode.as_deref() == Some("Block") => {
                 (PathBuf::from(source.path), "BlockDevice".to_owned())
             }
-            (None, Some(source)) if device::is_block_device(Path::new(&source.path)) => {
+            (None, Some(source)) if is_device => {
                 let options = mount_options(volume);
                 self.mount_device(pod, volume.name(), source, &target, options, read_only)
                     .await?;
@@ -147,7 +148,7 @@ impl NodeVolumes {
         if !is_mounted {
             self.warn_unsupported_options(pod, name, options);
         }
-        let turn = self.directory_lock(&resolved).lock_owned().await;
+        let turn = self.directory_locks.acquire(resolved.clone()).await;
         // A pod that uses the PVC twice, once read-only, may already have the mount.
         if !read_only && !options.is_read_only() {
             let current = if is_mounted { target } else { &resolved };
@@ -177,7 +178,7 @@ impl NodeVolumes {
         let path = Path::new(&source.path);
         let device = path.canonicalize().map_err(io_error("resolve", path))?;
         let is_writable = !read_only && !bind::BindMountOptions::parse(&options).is_read_only();
-        let (turn, place) = (self.directory_lock(&device).lock_owned().await, target.to_owned());
+        let (turn, place) = (self.directory_locks.acquire(device.clone()).await, target.to_owned());
         // The lock moves into the task, which finishes even if the pod is deleted while its volume is formatted.
         let _turn = blocking(move || {
             if !bind::is_mounted(&place)? {
@@ -217,9 +218,13 @@ impl NodeVolumes {
             .filter(|_| has_grown)
         {
             let (device, place) = (PathBuf::from(&source.path), place.to_owned());
-            if bind::is_local_volume_path(&place) && device::is_block_device(&device) {
-                blocking(move || device::grow(&device, &place)).await?;
-            }
+            blocking(move || {
+                if bind::is_local_volume_path(&place) && device::is_block_device(&device) {
+                    device::grow(&device, &place)?;
+                }
+                Ok(())
+            })
+            .await?;
             self.cluster.mark_pvc_resized(claim, size).await?;
         }
         Ok(VolumeValidity::PERIODIC)
@@ -250,13 +255,6 @@ impl NodeVolumes {
                 .event(pod, EventKind::Warning, "AlreadyMountedVolume", &message);
         }
         Ok(())
-    }
-
-    /// Serializes the setup of a directory, so that exactly one pod is its first user.
-    pub(super) fn directory_lock(&self, directory: &Path) -> Arc<tokio::sync::Mutex<()>> {
-        let mut turns = self.turns.lock();
-        turns.retain(|_, turn| Arc::strong_count(turn) > 1);
-        turns.entry(directory.to_owned()).or_default().clone()
     }
 }
 

@@ -1,6 +1,7 @@
 //! The files of configMap, secret, downwardAPI and projected volumes.
 
 use super::atomic::{ProjectedFile, VolumePayload};
+use super::payload_budget::PayloadBudget;
 use super::pod_certificates::PodCertificateManager;
 use super::set_up::VolumeValidity;
 use super::source::FileVolumeSource;
@@ -9,13 +10,16 @@ use super::{VolumeError, trust_bundles};
 use crate::cluster::ClusterApi;
 use crate::env::field::{self, PodRuntimeInfo};
 use api::core::v1::{DownwardAPIVolumeFile, KeyToPath, Pod, ServiceAccountTokenProjection, VolumeProjection};
-use std::collections::BTreeMap;
 use std::time::Instant;
 
 const DEFAULT_MODE: i32 = 0o644;
+/// What a file or directory takes besides its contents.
+const INODE_BYTES: usize = 4096;
 
 struct CollectedFiles {
     files: VolumePayload,
+    /// Includes files that a later source replaced.
+    size: usize,
     lasts: VolumeValidity,
 }
 
@@ -23,6 +27,7 @@ impl Default for CollectedFiles {
     fn default() -> Self {
         Self {
             files: VolumePayload::new(),
+            size: 0,
             lasts: VolumeValidity::Always,
         }
     }
@@ -34,8 +39,18 @@ impl CollectedFiles {
     }
 }
 
+/// The keys of a ConfigMap or Secret.
+struct KeySource<'a, 'data> {
+    kind: &'static str,
+    name: &'a str,
+    optional: bool,
+    all: &'a mut dyn Iterator<Item = (&'data str, &'data [u8])>,
+    get: &'a dyn Fn(&str) -> Option<&'data [u8]>,
+}
+
 pub(super) struct PayloadCollector<'a> {
     pub cluster: &'a dyn ClusterApi,
+    pub budget: &'a PayloadBudget,
     pub tokens: &'a TokenManager,
     pub certificates: &'a PodCertificateManager,
     /// The volume's name.
@@ -55,32 +70,40 @@ impl PayloadCollector<'_> {
         files: FileVolumeSource<'_>,
     ) -> Result<(VolumePayload, VolumeValidity), VolumeError> {
         let mut out = CollectedFiles::default();
+        let previous = self.budget.size(self.pod, self.volume);
+        let outcome = self.collect_into(files, &mut out).await;
+        // After a failure, the volume keeps its previous contents.
+        let size = if outcome.is_ok() { out.size } else { previous };
+        self.budget.resize(self.pod, self.volume, size)?;
+        outcome.map(|()| (out.files, out.lasts))
+    }
+
+    async fn collect_into(&self, files: FileVolumeSource<'_>, out: &mut CollectedFiles) -> Result<(), VolumeError> {
         match files {
             FileVolumeSource::ConfigMap(source) => {
                 let mode = source.default_mode.unwrap_or(DEFAULT_MODE);
                 let optional = source.optional == Some(true);
-                self.config_map(&source.name, source.items.as_deref(), mode, optional, &mut out)
+                self.config_map(&source.name, source.items.as_deref(), mode, optional, out)
                     .await?;
             }
             FileVolumeSource::Secret(source) => {
                 let mode = source.default_mode.unwrap_or(DEFAULT_MODE);
                 let name = source.secret_name.as_deref().unwrap_or_default();
                 let optional = source.optional == Some(true);
-                self.secret(name, source.items.as_deref(), mode, optional, &mut out)
-                    .await?;
+                self.secret(name, source.items.as_deref(), mode, optional, out).await?;
             }
             FileVolumeSource::DownwardApi(source) => {
                 let mode = source.default_mode.unwrap_or(DEFAULT_MODE);
-                self.downward(source.items.as_deref().unwrap_or_default(), mode, &mut out)?;
+                self.downward(source.items.as_deref().unwrap_or_default(), mode, out)?;
             }
             FileVolumeSource::Projected(source) => {
                 let mode = source.default_mode.unwrap_or(DEFAULT_MODE);
                 for (index, part) in source.sources.iter().flatten().enumerate() {
-                    self.projection(index, part, mode, &mut out).await?;
+                    self.projection(index, part, mode, out).await?;
                 }
             }
         }
-        Ok((out.files, out.lasts))
+        Ok(())
     }
 
     async fn projection(
@@ -109,7 +132,7 @@ impl PayloadCollector<'_> {
         if let Some(source) = &part.cluster_trust_bundle {
             let anchors = trust_bundles::contents(source, &self.cluster.trust_bundles().await?)?;
             out.limit_validity(VolumeValidity::CERTIFICATES);
-            self.insert_restricted(out, &source.path, anchors, mode);
+            self.insert_restricted(out, &source.path, anchors, mode)?;
         }
         if let Some(source) = &part.pod_certificate {
             let issued = self
@@ -126,7 +149,7 @@ impl PayloadCollector<'_> {
                 (&source.certificate_chain_path, issued.chain),
             ] {
                 if let Some(path) = path.as_ref().filter(|path| !path.is_empty()) {
-                    self.insert_restricted(out, path, text, mode);
+                    self.insert_restricted(out, path, text, mode)?;
                 }
             }
         }
@@ -164,8 +187,20 @@ impl PayloadCollector<'_> {
             .iter()
             .flatten()
             .map(|(key, value)| (key.as_str(), value.0.as_slice()));
-        let all: BTreeMap<&str, &[u8]> = text.chain(binary).collect();
-        project_keys(&all, items, mode, optional, "configmap", name, out)
+        let get = |key: &str| {
+            let binary = map.binary_data.as_ref().and_then(|data| data.get(key));
+            binary
+                .map(|value| value.0.as_slice())
+                .or_else(|| Some(map.data.as_ref()?.get(key)?.as_bytes()))
+        };
+        let source = KeySource {
+            kind: "configmap",
+            name,
+            optional,
+            all: &mut text.chain(binary),
+            get: &get,
+        };
+        self.project_keys(source, items, mode, out)
     }
 
     async fn secret(
@@ -189,13 +224,18 @@ impl PayloadCollector<'_> {
                 name: name.to_owned(),
             });
         };
-        let all: BTreeMap<&str, &[u8]> = secret
-            .data
-            .iter()
-            .flatten()
-            .map(|(key, value)| (key.as_str(), value.0.as_slice()))
-            .collect();
-        project_keys(&all, items, mode, optional, "secret", name, out)
+        let source = KeySource {
+            kind: "secret",
+            name,
+            optional,
+            all: &mut secret
+                .data
+                .iter()
+                .flatten()
+                .map(|(key, value)| (key.as_str(), value.0.as_slice())),
+            get: &|key| Some(secret.data.as_ref()?.get(key)?.0.as_slice()),
+        };
+        self.project_keys(source, items, mode, out)
     }
 
     fn downward(
@@ -211,7 +251,7 @@ impl PayloadCollector<'_> {
                 (None, Some(selector)) => field::resolve_resource_ref(self.pod, None, self.facts, selector)?,
                 (None, None) => continue,
             };
-            insert(out, &item.path, text.into_bytes(), item.mode.unwrap_or(mode), None);
+            self.insert(out, &item.path, text.as_bytes(), item.mode.unwrap_or(mode), None)?;
         }
         Ok(())
     }
@@ -228,12 +268,18 @@ impl PayloadCollector<'_> {
         ));
         // A clock jump makes it due earlier.
         out.limit_validity(VolumeValidity::PERIODIC);
-        self.insert_restricted(out, &source.path, token.text, mode);
+        self.insert_restricted(out, &source.path, token.text, mode)?;
         Ok(())
     }
 
     /// Adds a file that is restricted to the user or group that needs it, if that is known.
-    fn insert_restricted(&self, out: &mut CollectedFiles, path: &str, text: String, mode: i32) {
+    fn insert_restricted(
+        &self,
+        out: &mut CollectedFiles,
+        path: &str,
+        text: String,
+        mode: i32,
+    ) -> Result<(), VolumeError> {
         let context = self.pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
         let group = context.and_then(|context| context.fs_group);
         let owner = common_user(self.pod);
@@ -242,7 +288,60 @@ impl PayloadCollector<'_> {
         } else {
             mode
         };
-        insert(out, path, text.into_bytes(), mode, owner);
+        self.insert(out, path, text.as_bytes(), mode, owner)
+    }
+
+    fn insert(
+        &self,
+        out: &mut CollectedFiles,
+        path: &str,
+        data: &[u8],
+        mode: i32,
+        owner: Option<u32>,
+    ) -> Result<(), VolumeError> {
+        out.size += data.len() + path.split('/').count() * INODE_BYTES;
+        if out.size > self.budget.size(self.pod, self.volume) {
+            self.budget.resize(self.pod, self.volume, out.size)?;
+        }
+        let mode = u32::try_from(mode).unwrap_or(0o644) & 0o777;
+        out.files.insert(
+            path.to_owned(),
+            ProjectedFile {
+                data: data.to_vec(),
+                mode,
+                owner,
+            },
+        );
+        Ok(())
+    }
+
+    fn project_keys(
+        &self,
+        source: KeySource<'_, '_>,
+        items: Option<&[KeyToPath]>,
+        mode: i32,
+        out: &mut CollectedFiles,
+    ) -> Result<(), VolumeError> {
+        let Some(items) = items.filter(|items| !items.is_empty()) else {
+            for (key, data) in source.all {
+                self.insert(out, key, data, mode, None)?;
+            }
+            return Ok(());
+        };
+        for item in items {
+            match (source.get)(&item.key) {
+                Some(data) => self.insert(out, &item.path, data, item.mode.unwrap_or(mode), None)?,
+                None if source.optional => {}
+                None => {
+                    return Err(VolumeError::Key {
+                        kind: source.kind,
+                        name: source.name.to_owned(),
+                        key: item.key.clone(),
+                    });
+                }
+            }
+        }
+        Ok(())
     }
 }
 
@@ -255,40 +354,4 @@ fn common_user(pod: &Pod) -> Option<u32> {
         .all(|user| user == Some(first))
         .then(|| u32::try_from(first).ok())
         .flatten()
-}
-
-fn insert(out: &mut CollectedFiles, path: &str, data: Vec<u8>, mode: i32, owner: Option<u32>) {
-    let mode = u32::try_from(mode).unwrap_or(0o644) & 0o777;
-    out.files.insert(path.to_owned(), ProjectedFile { data, mode, owner });
-}
-
-fn project_keys(
-    all: &BTreeMap<&str, &[u8]>,
-    items: Option<&[KeyToPath]>,
-    mode: i32,
-    optional: bool,
-    kind: &'static str,
-    name: &str,
-    out: &mut CollectedFiles,
-) -> Result<(), VolumeError> {
-    let Some(items) = items.filter(|items| !items.is_empty()) else {
-        for (key, data) in all {
-            insert(out, key, data.to_vec(), mode, None);
-        }
-        return Ok(());
-    };
-    for item in items {
-        match all.get(item.key.as_str()) {
-            Some(data) => insert(out, &item.path, data.to_vec(), item.mode.unwrap_or(mode), None),
-            None if optional => {}
-            None => {
-                return Err(VolumeError::Key {
-                    kind,
-                    name: name.to_owned(),
-                    key: item.key.clone(),
-                });
-            }
-        }
-    }
-    Ok(())
 }

@@ -3,6 +3,7 @@
 
 use super::{VolumeError, keys, trust_bundles};
 use crate::cluster::{ClusterApi, EventKind};
+use crate::isolation::KeyedSemaphore;
 use api::certificates::v1::{PodCertificateRequest, PodCertificateRequestSpec};
 use api::core::v1::{Pod, PodCertificateProjection};
 use api::meta::ObjectMeta;
@@ -11,6 +12,7 @@ use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::LazyLock;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -27,6 +29,8 @@ const MAX_JITTER: SignedDuration = SignedDuration::from_mins(5);
 const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
 /// Keys are generated one at a time, on the kubelet's CPU time, however many a pod asks for.
 static KEY_GENERATION: Semaphore = Semaphore::const_new(1);
+/// A namespace has one place in the queue for it.
+static KEY_QUEUE: LazyLock<KeyedSemaphore<String>> = LazyLock::new(KeyedSemaphore::default);
 
 /// Both in PEM.
 #[derive(Clone)]
@@ -144,9 +148,11 @@ async fn request(
     let account = pod.spec.as_ref().and_then(|spec| spec.service_account_name.as_deref());
     let account = cluster.service_account(pod.namespace(), account.unwrap_or("default"));
     let account = account.await?;
-    let (turn, key_type) = (KEY_GENERATION.acquire().await, source.key_type.clone());
+    let place = KEY_QUEUE.acquire(pod.namespace().to_owned()).await;
+    let turn = KEY_GENERATION.acquire().await;
+    let key_type = source.key_type.clone();
     let key = super::blocking(move || {
-        let _turn = turn;
+        let _permits = (place, turn);
         keys::generate(&key_type).map_err(|error| VolumeError::Certificate(format!("cannot generate a key: {error}")))
     });
     let (key, node) = (key.await?, cluster.node());

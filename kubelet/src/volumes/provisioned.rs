@@ -215,6 +215,8 @@ pub(crate) async fn run_reconciler(
             }
         }
         removals.retain(|name, _| volumes.get(&ObjectKey::new("", name.as_str())).is_some());
+        let has_volume = |name: &std::ffi::OsStr| volumes.get(&ObjectKey::new("", &*name.to_string_lossy())).is_some();
+        sizes.given.retain(|path, _| path.file_name().is_some_and(has_volume));
     }
 }
 

@@ -62,6 +62,8 @@ impl VolumeSchedule {
                 None => {}
             }
         }
+        // Only some may start at once, and retries must not keep the others waiting.
+        next.due.sort_by_cached_key(|name| self.0[name].due);
         next
     }
 

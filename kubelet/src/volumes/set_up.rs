@@ -156,6 +156,7 @@ impl NodeVolumes {
     ) -> Result<ReadyVolume, VolumeError> {
         let collector = payload::PayloadCollector {
             cluster: self.cluster.as_ref(),
+            budget: &self.payloads,
             tokens: &self.tokens,
             certificates: &self.certificates,
             volume: name,

@@ -298,7 +298,7 @@ async fn csi_volumes_follow_the_pod_lifecycle() -> anyhow::Result<()> {
         "spec": {"attachRequired": false, "podInfoOnMount": true, "volumeLifecycleModes": ["Persistent", "Ephemeral"]}});
     *node.memory.csi_driver.lock() = Some(CSIDriver::from_value(object)?);
     let secret = api::core::v1::Secret::from_value(json!({"data": {"password": "c2VjcmV0"}}))?;
-    node.memory.secrets.lock().insert("login".into(), secret);
+    node.memory.secrets.lock().insert("login".into(), secret.into());
     let volume = json!({"metadata": {"name": "pv-1"}, "spec": {"accessModes": ["ReadWriteOnce"],
         "csi": {"driver": NAME, "volumeHandle": "handle-1", "nodePublishSecretRef": {"name": "login", "namespace": "default"}}}});
     let claim = json!({"metadata": {"name": "data"}, "spec": {"volumeName": "pv-1"}, "status": {"phase": "Bound"}});
@@ -456,7 +456,7 @@ async fn hung_driver_blocks_nothing_else(node: &TestKubelet, driver: &Mutex<Fake
     node.memory
         .config_maps
         .lock()
-        .insert("settings".into(), settings("old")?);
+        .insert("settings".into(), settings("old")?.into());
     let mounts = json!([{"name": "driven", "mountPath": "/driven"}, {"name": "settings", "mountPath": "/settings"}]);
     let spec = json!({"terminationGracePeriodSeconds": 1,
         "containers": [{"name": "main", "command": ["sleep", "1000"], "volumeMounts": mounts}],
@@ -468,7 +468,7 @@ async fn hung_driver_blocks_nothing_else(node: &TestKubelet, driver: &Mutex<Fake
     node.memory
         .config_maps
         .lock()
-        .insert("settings".into(), settings("new")?);
+        .insert("settings".into(), settings("new")?.into());
     running.metadata.annotations = Some([("look".to_owned(), "again".to_owned())].into());
     node.apply(running);
     node.eventually("silent driver", || driver.lock().calls.contains(&"hangs"))

@@ -5,8 +5,10 @@ mod certificates;
 mod claims;
 mod csi;
 mod devices;
+mod fake_cluster;
 mod grpc_go;
 mod image_volumes;
+mod isolation;
 mod local_volumes;
 mod pod_features;
 mod pods_api;
@@ -103,7 +105,7 @@ async fn pod_lifecycle_on_containerd() -> anyhow::Result<()> {
         data: Some([("greeting".to_owned(), "hello".to_owned())].into()),
         ..Default::default()
     };
-    memory.config_maps.lock().insert("settings".into(), map);
+    memory.config_maps.lock().insert("settings".into(), map.into());
     let node = TestKubelet::start(&containerd, memory.clone(), &root).await?;
 
     runs_to_completion(&node).await?;

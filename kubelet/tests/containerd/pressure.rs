@@ -40,7 +40,7 @@ fn collector(node: &TestKubelet) -> Arc<GarbageCollector> {
     )
 }
 
-fn manager(node: &TestKubelet, threshold: EvictionThreshold) -> EvictionManager {
+pub(super) fn manager(node: &TestKubelet, threshold: EvictionThreshold) -> EvictionManager {
     EvictionManager {
         policy: EvictionConfig {
             thresholds: vec![threshold],

@@ -79,7 +79,10 @@ async fn image_pull_secrets_grant_registry_access() -> anyhow::Result<()> {
         ("new".to_owned(), secret(".dockerconfigjson", new)),
         ("old".to_owned(), secret(".dockercfg", old)),
     ];
-    node.memory.secrets.lock().extend(secrets);
+    node.memory
+        .secrets
+        .lock()
+        .extend(secrets.map(|(name, secret)| (name, secret.into())));
 
     let asking = |name: &str, policy: &str, secrets: serde_json::Value| {
         let container = json!({"name": "c", "image": image, "imagePullPolicy": policy, "command": ["true"]});

@@ -65,9 +65,12 @@ async fn replacement_of_a_force_deleted_pod_is_admitted() -> anyhow::Result<()> 
 async fn volume_with_a_missing_object_does_not_block_other_volumes() -> anyhow::Result<()> {
     let (_containerd, node) = kubelet().await?;
     let map = ConfigMap::from_value(json!({"data": {"key": "old"}}))?;
-    node.memory.config_maps.lock().insert("first".into(), map);
+    node.memory.config_maps.lock().insert("first".into(), map.into());
     let secret = |text: &str| Secret::from_value(json!({"data": {"key": text}}));
-    node.memory.secrets.lock().insert("second".into(), secret("b2xk")?);
+    node.memory
+        .secrets
+        .lock()
+        .insert("second".into(), secret("b2xk")?.into());
     let mounts = json!([{"name": "first", "mountPath": "/first"}, {"name": "second", "mountPath": "/second"}]);
     let spec = json!({"terminationGracePeriodSeconds": 1,
         "containers": [{"name": "main", "command": ["sleep", "1000"], "volumeMounts": mounts}],
@@ -85,7 +88,10 @@ async fn volume_with_a_missing_object_does_not_block_other_volumes() -> anyhow::
         (Some("old".into()), Some("old".into()))
     );
     node.memory.config_maps.lock().clear();
-    node.memory.secrets.lock().insert("second".into(), secret("bmV3")?);
+    node.memory
+        .secrets
+        .lock()
+        .insert("second".into(), secret("bmV3")?.into());
     let mut looked_at = running;
     looked_at.metadata.annotations = Some([("look".to_owned(), "again".to_owned())].into());
     node.apply(looked_at);

@@ -84,7 +84,10 @@ async fn file_is_attached_while_pods_use_it() -> anyhow::Result<()> {
 async fn restarted_container_sees_the_current_config_map() -> anyhow::Result<()> {
     let (_containerd, node) = kubelet().await?;
     let map = |value: &str| ConfigMap::from_value(json!({"data": {"value": value}}));
-    node.memory.config_maps.lock().insert("settings".into(), map("wrong")?);
+    node.memory
+        .config_maps
+        .lock()
+        .insert("settings".into(), map("wrong")?.into());
     // The first run fails once the optional Secret appears.
     let script = "grep right /settings/value && exit; until [ -e /late/key ]; do sleep 0.1; done; exit 1";
     let spec = json!({"restartPolicy": "OnFailure", "volumes": [
@@ -95,9 +98,12 @@ async fn restarted_container_sees_the_current_config_map() -> anyhow::Result<()>
     node.apply(pod("reads", spec)?);
     node.eventually("start", || node.event_message("reads", "Started").is_some())
         .await?;
-    node.memory.config_maps.lock().insert("settings".into(), map("right")?);
+    node.memory
+        .config_maps
+        .lock()
+        .insert("settings".into(), map("right")?.into());
     let secret = Secret::from_value(json!({"data": {"key": "a2V5"}}))?;
-    node.memory.secrets.lock().insert("late".into(), secret);
+    node.memory.secrets.lock().insert("late".into(), secret.into());
     let over = node.until("uid-reads", "end", is_terminal).await?;
     assert_eq!(json!(over.status)["containerStatuses"][0]["restartCount"], 1);
     node.delete("uid-reads", 1).await
@@ -107,9 +113,9 @@ async fn restarted_container_sees_the_current_config_map() -> anyhow::Result<()>
 async fn api_backed_volumes_are_read_only() -> anyhow::Result<()> {
     let (_containerd, node) = kubelet().await?;
     let map = ConfigMap::from_value(json!({"data": {"app.conf": "a", "passwd": "root:x:0:0::/:/bin/sh"}}))?;
-    node.memory.config_maps.lock().insert("settings".into(), map);
+    node.memory.config_maps.lock().insert("settings".into(), map.into());
     let secret = Secret::from_value(json!({"data": {"key": "a2V5"}}))?;
-    node.memory.secrets.lock().insert("login".into(), secret);
+    node.memory.secrets.lock().insert("login".into(), secret.into());
     // Files and directories, including the runtime's own, are mounted inside read-only volumes.
     let script = "set -e; ! touch /etc/new; ! touch /login/new; ! touch /facts/new; ! rm /login/..data; \
         test $(cat /login/one.conf) = a; touch /login/scratch/new; test $(cat /etc/hostname) = reads; grep -q reads /etc/hosts; \

@@ -6,6 +6,7 @@ mod ports;
 pub(crate) mod preempt;
 mod pressure;
 mod resources;
+pub(crate) mod size;
 pub(crate) mod sysctls;
 
 use crate::eviction::threshold::PressureCondition;
@@ -70,6 +71,7 @@ pub(crate) fn admit<'a>(
         let message = "Pod was rejected as the node is shutting down.";
         return Err(AdmissionRejection::new(shutdown::REJECTED_REASON, message));
     }
+    size::check(pod)?;
     pressure::check(pod, offer.pressures)?;
     check_os(pod)?;
     check_groups_policy(pod, offer.features)?;

@@ -2,6 +2,7 @@
 
 use super::freezer::FrozenCgroup;
 use super::reserve::DiskThresholds;
+use crate::isolation::KeyedSemaphore;
 use crate::runtime::cgroups::CgroupManager;
 use crate::volumes::provisioned::ProvisionedVolume;
 use crate::volumes::source::PodVolumeSource;
@@ -12,7 +13,6 @@ use client::{Cache, Client, Patch};
 use daemon::Shutdown;
 use daemon::backoff::Backoff;
 use daemon::failure_log::FailureLog;
-use parking_lot::Mutex;
 use serde_json::json;
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -64,7 +64,7 @@ impl CopyJobs {
             cgroups,
             eviction,
             slots: Semaphore::new(MAX_CONCURRENT_COPIES),
-            namespaces: Mutex::default(),
+            namespaces: KeyedSemaphore::default(),
         };
         Self {
             copier: Arc::new(copier),
@@ -146,7 +146,7 @@ struct Copier {
     eviction: DiskThresholds,
     slots: Semaphore,
     /// A namespace gets one slot at a time, so that it cannot starve the others or pause a pod twice.
-    namespaces: Mutex<HashMap<Option<String>, Arc<tokio::sync::Mutex<()>>>>,
+    namespaces: KeyedSemaphore<Option<String>>,
 }
 
 impl Copier {
@@ -189,15 +189,8 @@ impl Copier {
         cache: &Cache<PersistentVolume>,
         cancel: &CancellationToken,
     ) -> anyhow::Result<()> {
-        let lock = {
-            let mut locks = self.namespaces.lock();
-            locks.retain(|_, lock| Arc::strong_count(lock) > 1);
-            locks
-                .entry(volume.labels().get(NAMESPACE).cloned())
-                .or_default()
-                .clone()
-        };
-        let slot = async { (lock.lock().await, self.slots.acquire().await) };
+        let namespace = volume.labels().get(NAMESPACE).cloned();
+        let slot = async { (self.namespaces.acquire(namespace).await, self.slots.acquire().await) };
         let _slot = cancel.run_until_cancelled(slot).await.context("cancelled")?;
         let key = ObjectKey::new("", pending_source(volume).unwrap_or_default());
         let find = || {

@@ -40,8 +40,7 @@ impl CsiVolumes {
         let driver = self.driver(&wanted.driver)?;
         if driver.has_capability(capability::EXPAND) {
             let staging = self.staging_path(&wanted.driver, &wanted.handle);
-            let turn = self.volume_lock(&staging);
-            let _turn = turn.lock().await;
+            let _turn = self.volume_locks.acquire(staging.clone()).await;
             let bytes = api::quantity::Quantity::parse(&size.0).map_or(0, |size| size.as_i64());
             let request = NodeExpandVolumeRequest {
                 volume: wanted.handle.clone(),

@@ -16,6 +16,7 @@ use super::source::PodVolumeSource;
 use super::tokens::TokenManager;
 use super::{VolumeError, blocking, fs_group};
 use crate::cluster::ClusterApi;
+use crate::isolation::KeyedSemaphore;
 use api::core::v1::{CSIVolumeSource, PersistentVolume, Pod, ServiceAccountTokenProjection};
 use api::storage::v1::{CSIDriverSpec, VolumeAttachment};
 use drivers::{CsiDriverRegistry, RegisteredCsiDriver};
@@ -23,10 +24,10 @@ use parking_lot::Mutex;
 use predicates::attachment;
 use records::{CsiVolumeRecord, PLUGIN_DIR, STAGING_DIR};
 use spec::{CsiVolumeSpec, SecretRef, pod_info};
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use tokio::sync::{Mutex as Turn, Notify};
+use tokio::sync::Notify;
 use tonic::Status;
 use wire::{Empty, NodePublishVolumeRequest, NodeStageVolumeRequest, NodeTeardownRequest, capability, method};
 
@@ -44,8 +45,8 @@ pub struct CsiVolumes {
     in_use: Mutex<BTreeSet<String>>,
     /// UIDs of pods with a volume that the node has no capacity to attach.
     over_limit: Mutex<BTreeSet<String>>,
-    /// A lock per volume.
-    turns: Mutex<HashMap<PathBuf, Arc<Turn<()>>>>,
+    /// By staging path.
+    volume_locks: KeyedSemaphore<PathBuf>,
 }
 
 impl CsiVolumes {
@@ -59,7 +60,7 @@ impl CsiVolumes {
             unstage_deferred: Notify::new(),
             over_limit: Mutex::default(),
             in_use: Mutex::new(in_use(root)),
-            turns: Mutex::default(),
+            volume_locks: KeyedSemaphore::default(),
         }
     }
 
@@ -147,8 +148,7 @@ impl CsiVolumes {
         }
         let driver = self.driver(&wanted.driver)?;
         let staging = self.staging_path(&wanted.driver, &wanted.handle);
-        let turn = self.volume_lock(&staging);
-        let _turn = turn.lock().await;
+        let _turn = self.volume_locks.acquire(staging.clone()).await;
         // A pod may use one PVC as two volumes.
         if self.published.lock().get(&target) == Some(&false) {
             return Ok(target);
@@ -256,8 +256,7 @@ impl CsiVolumes {
         for (place, record) in blocking(move || Ok(records::list(&directory))).await? {
             let driver = self.driver(&record.driver_name)?;
             let staging = self.staging_path(&record.driver_name, &record.volume_handle);
-            let turn = self.volume_lock(&staging);
-            let _turn = turn.lock().await;
+            let _turn = self.volume_locks.acquire(staging.clone()).await;
             let target = place.join("mount");
             let request = NodeTeardownRequest {
                 volume: record.volume_handle.clone(),
@@ -375,12 +374,6 @@ impl CsiVolumes {
             ))
         };
         self.drivers.get(name).ok_or_else(missing)
-    }
-
-    fn volume_lock(&self, staging: &Path) -> Arc<Turn<()>> {
-        let mut turns = self.turns.lock();
-        turns.retain(|_, turn| Arc::strong_count(turn) > 1);
-        turns.entry(staging.to_owned()).or_default().clone()
     }
 
     fn csi_directory(&self, uid: &str) -> PathBuf {

@@ -99,8 +99,10 @@ impl CsiVolumes {
     }
 
     async fn retry(&self, directory: PathBuf, record: &CsiVolumeRecord) -> Result<(), VolumeError> {
-        let turn = self.volume_lock(&self.staging_path(&record.driver_name, &record.volume_handle));
-        let _turn = turn.lock().await;
+        let _turn = self
+            .volume_locks
+            .acquire(self.staging_path(&record.driver_name, &record.volume_handle))
+            .await;
         if self.is_used_by_other_pod(&directory, record).await? {
             return blocking(move || records::remove(&directory)).await;
         }

@@ -13,7 +13,8 @@ const STATS_TIMEOUT: Duration = Duration::from_secs(10);
 impl CsiVolumes {
     /// The capacity and usage of the volume at `target`; `None` if it has no driver or the driver reports no stats.
     pub(crate) async fn usage(&self, target: &Path) -> Option<(FsSpace, DiskUsage)> {
-        let record = records::read(target.parent()?)?;
+        // The parent of another kind of volume may be on a mount that hangs.
+        let record = records::read(target.parent().filter(|_| super::is_csi_volume_path(target))?)?;
         let driver = self.drivers.get(&record.driver_name)?;
         if !driver.has_capability(capability::STATS) {
             return None;

@@ -94,7 +94,7 @@ impl NodeVolumes {
         let (file, source) = (directory.join(RECORD_FILE), spec.clone());
         let lun = blocking(move || state_file::read::<Option<Lun>>(&file).map_or_else(|| Lun::from_spec(&source), Ok))
             .await?;
-        let (turn, record) = (self.directory_lock(&lun.lock_key(name)).lock_owned().await, lun.clone());
+        let (turn, record) = (self.directory_locks.acquire(lun.lock_key(name)).await, lun.clone());
         // The lock moves into each task, which finishes even if the pod is deleted meanwhile.
         let turn = blocking(move || {
             create_dir(&directory, 0o750)?;
@@ -155,7 +155,7 @@ impl NodeVolumes {
     pub(super) async fn release_san(&self, uid: &str) -> Result<(), VolumeError> {
         let directory = self.pod_directory(uid);
         for (name, lun) in blocking(move || Ok(records(&directory))).await? {
-            let turn = self.directory_lock(&lun.lock_key(&name)).lock_owned().await;
+            let turn = self.directory_locks.acquire(lun.lock_key(&name)).await;
             let (root, directory, volume) = (self.root.clone(), self.pod_directory(uid), name.clone());
             let (is_last, _turn) = blocking(move || {
                 // This also ends copies of the mount in other mount namespaces. If it fails, the device is found busy.
