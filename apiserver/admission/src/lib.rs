@@ -24,6 +24,7 @@ pub mod metrics;
 mod mirrors;
 mod namespace_exists;
 mod namespace_lifecycle;
+mod node_addresses;
 mod node_certificate;
 mod node_restriction;
 mod node_token;

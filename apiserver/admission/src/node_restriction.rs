@@ -11,7 +11,7 @@ use serde_json::Value;
 use types::field::{list, text};
 
 use super::certificates::common_name;
-use super::{AdmissionPlugin, PluginContext, forbidden, mirrors, node_certificate, node_token};
+use super::{AdmissionPlugin, PluginContext, forbidden, mirrors, node_addresses, node_certificate, node_token};
 
 pub(super) const MIRROR: &str = "/metadata/annotations/kubernetes.io~1config.mirror";
 const KUBELET_SIGNERS: [&str; 2] = [
@@ -21,11 +21,9 @@ const KUBELET_SIGNERS: [&str; 2] = [
 const KUBE_PROXY_USER: &str = "system:kube-proxy";
 const API_SERVER_LABEL: &str = "/metadata/labels/apiserver.kubernetes.io~1identity";
 /// The fields of its own Node that a kubelet cannot set.
-const PROTECTED_NODE_FIELDS: [(&str, &str); 4] = [
+const PROTECTED_NODE_FIELDS: [(&str, &str); 3] = [
     // It could have itself garbage collected, and register again without its taints and labels.
     ("metadata", "ownerReferences"),
-    // It could prevent its removal.
-    ("metadata", "finalizers"),
     // The other nodes route these addresses to it.
     ("spec", "podCIDR"),
     ("spec", "podCIDRs"),
@@ -61,6 +59,10 @@ impl AdmissionPlugin for NodeRestriction {
                 "a node cannot set the label apiserver.kubernetes.io/identity",
             ));
         }
+        check_finalizers(request, object)?;
+        if request.user.name == KUBE_PROXY_USER {
+            kube_proxy_lease(request, object)?;
+        }
         if gateway::is_gateway(request.user) {
             gateways_lease(request, object)?;
             gateways_status(request, object)?;
@@ -80,7 +82,10 @@ impl AdmissionPlugin for NodeRestriction {
             ("", "persistentvolumeclaims", "status") => claim_status(node, request, object),
             ("", "persistentvolumeclaims", _) => Err(forbidden(request, "may only update PVC status")),
             ("", "persistentvolumes", "status") => copy_result(node, request, object),
-            ("", "nodes", _) => own_node(node, request, object),
+            ("", "nodes", _) => {
+                own_node(node, request, object)?;
+                node_addresses::check(cx, node, request, object).await
+            }
             ("", "serviceaccounts", "token") => node_token::check(cx, node, request, object).await,
             ("coordination.k8s.io", "leases", "") => lease(node, request, object),
             ("storage.k8s.io", "csinodes", "") => csi_node(node, request, object),
@@ -92,6 +97,32 @@ impl AdmissionPlugin for NodeRestriction {
             _ => Ok(()),
         }
     }
+}
+
+/// A finalizer would outlast the node's removal, and keep a Node, a pod, its namespace or an address's Lease forever.
+fn check_finalizers(request: &AdmissionRequest<'_>, object: &Value) -> Result<(), Error> {
+    let is_write = matches!(
+        request.operation,
+        AdmissionOperation::Create | AdmissionOperation::Update
+    );
+    let old = request.old.unwrap_or(&Value::Null);
+    if is_write && list(old, "/metadata/finalizers") != list(object, "/metadata/finalizers") {
+        return Err(forbidden(request, "a node is not allowed to modify finalizers"));
+    }
+    Ok(())
+}
+
+/// RBAC cannot grant names by prefix.
+fn kube_proxy_lease(request: &AdmissionRequest<'_>, object: &Value) -> Result<(), Error> {
+    let is_public_lease = request.attributes.resource == "leases" && request.attributes.namespace == "kube-public";
+    let name = text(request.old.unwrap_or(object), "/metadata/name");
+    if is_public_lease && !name.starts_with("address-") && !name.starts_with("node-") {
+        return Err(forbidden(
+            request,
+            "kube-proxy can only write the leases address-* and node-*",
+        ));
+    }
+    Ok(())
 }
 
 async fn pod(cx: &PluginContext, node: &str, request: &AdmissionRequest<'_>, object: &Value) -> Result<(), Error> {

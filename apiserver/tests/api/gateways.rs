@@ -12,10 +12,10 @@ use crate::{TestApiServer, TestClient, TestPki, resource};
 
 const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const DEFINITION: &str = "gatewayclasses.gateway.networking.k8s.io";
-const GATEWAY_CLASS: &str = "/apis/gateway.networking.k8s.io/v1/gatewayclasses/keelson";
+pub(super) const GATEWAY_CLASS: &str = "/apis/gateway.networking.k8s.io/v1/gatewayclasses/keelson";
 const INGRESS_CLASSES: &str = "/apis/networking.k8s.io/v1/ingressclasses";
 
-async fn eventually(client: &TestClient, path: &str) -> Value {
+pub(super) async fn eventually(client: &TestClient, path: &str) -> Value {
     let timeout = Instant::now() + Duration::from_secs(60);
     loop {
         let (code, body) = client.get(path).await;

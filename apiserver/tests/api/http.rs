@@ -7,6 +7,7 @@ use ::http::{HeaderMap, Method, Request, StatusCode};
 use bytes::Bytes;
 use egress::tls::{ClientIdentity, TrustRoots, config};
 use http_body_util::{BodyExt, Full};
+use hyper::client::conn::http1::SendRequest;
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
 
@@ -60,19 +61,7 @@ pub async fn send_bytes(
     headers: &[(&str, &str)],
     body: Bytes,
 ) -> (Parts, Bytes) {
-    let roots = TrustRoots::Bundle(std::fs::read(server.dir.path().join("ca.crt")).unwrap());
-    let identity = identity
-        .map(|path| ClientIdentity::from_files(&path.with_extension("crt"), &path.with_extension("key")).unwrap());
-    let tls = config(&roots, identity).unwrap();
-    let tcp = tokio::net::TcpStream::connect(("127.0.0.1", server.port))
-        .await
-        .unwrap();
-    let name = rustls_pki_types::ServerName::try_from("localhost").unwrap();
-    let stream = tokio_rustls::TlsConnector::from(tls).connect(name, tcp).await.unwrap();
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
-        .await
-        .unwrap();
-    tokio::spawn(connection);
+    let mut sender = connect(server, identity).await;
     let mut request = Request::builder().method(method).uri(path).header("host", "localhost");
     for (name, value) in headers {
         request = request.header(*name, value.as_bytes());
@@ -89,4 +78,22 @@ pub async fn get_with_token(server: &TestApiServer, token: &str, path: &str) -> 
     let authorization = format!("Bearer {token}");
     let headers = [("authorization", authorization.as_str())];
     send(server, None, Method::GET, path, &headers, Value::Null).await
+}
+
+pub async fn connect(server: &TestApiServer, identity: Option<&Path>) -> SendRequest<Full<Bytes>> {
+    let roots = TrustRoots::Bundle(std::fs::read(server.dir.path().join("ca.crt")).unwrap());
+    let identity = identity
+        .map(|path| ClientIdentity::from_files(&path.with_extension("crt"), &path.with_extension("key")).unwrap());
+    let tls = config(&roots, identity).unwrap();
+    let tcp = tokio::net::TcpStream::connect(("127.0.0.1", server.port))
+        .await
+        .unwrap();
+    tcp.set_nodelay(true).unwrap();
+    let name = rustls_pki_types::ServerName::try_from("localhost").unwrap();
+    let stream = tokio_rustls::TlsConnector::from(tls).connect(name, tcp).await.unwrap();
+    let (sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
+        .await
+        .unwrap();
+    tokio::spawn(connection);
+    sender
 }

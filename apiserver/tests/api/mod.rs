@@ -32,6 +32,7 @@ mod proxies;
 mod reads;
 mod remote;
 mod scopes;
+mod stolen_node;
 mod streams;
 mod tables;
 mod tls_server;

@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 use crate::{TestApiServer, TestClient, TestPki};
 
 const KUBELET: (&str, &str) = ("system:node:one", "system:nodes");
-const PROXY: (&str, &str) = ("system:kube-proxy", "system:node-proxier");
-const GATEWAY: (&str, &str) = ("system:keelson-gateway", "keelson:gateways");
+pub(super) const PROXY: (&str, &str) = ("system:kube-proxy", "system:node-proxier");
+pub(super) const GATEWAY: (&str, &str) = ("system:keelson-gateway", "keelson:gateways");
 
 fn client(server: &TestApiServer, (user, group): (&str, &str)) -> TestClient {
     TestPki::load(server.dir.path()).issue(user, group);
@@ -50,7 +50,7 @@ async fn worker_cannot_label_a_lease_as_an_api_server() {
     for (identity, namespace, name) in [
         (GATEWAY, "kube-system", "keelson-gateway-one"),
         (KUBELET, "kube-node-lease", "one"),
-        (PROXY, "kube-public", "one"),
+        (PROXY, "kube-public", "node-one"),
     ] {
         let worker = client(&server, identity);
         let leases = format!("/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases");
@@ -95,5 +95,66 @@ async fn kubelet_cannot_choose_its_pod_cidr_or_block_its_removal() {
     assert_eq!(patch(&admin, path, forbidden[0].clone()).await, StatusCode::OK);
     let label = json!({"metadata": {"labels": {"a": "b"}}});
     assert_eq!(patch(&kubelet, path, label).await, StatusCode::OK);
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn kubelet_cannot_claim_the_address_of_a_live_node() {
+    let (server, admin) = TestApiServer::start().await;
+    let kubelet = client(&server, KUBELET);
+    let node = |name: &str, kind: &str, address: &str| json!({"metadata": {"name": name}, "status": {"addresses": [{"type": kind, "address": address}]}});
+    assert_eq!(
+        admin
+            .create("/api/v1/nodes", node("two", "InternalIP", "192.0.2.20"))
+            .await
+            .0,
+        201
+    );
+    assert_eq!(
+        admin
+            .create("/api/v1/nodes", node("nat", "ExternalIP", "192.0.2.9"))
+            .await
+            .0,
+        201
+    );
+    let claim = node("one", "InternalIP", "192.0.2.20");
+    assert_eq!(kubelet.create("/api/v1/nodes", claim.clone()).await.0, 403);
+    assert_eq!(
+        kubelet
+            .create("/api/v1/nodes", node("one", "InternalIP", "192.0.2.2"))
+            .await
+            .0,
+        201
+    );
+    let path = "/api/v1/nodes/one/status";
+    for (kind, address, expected) in [
+        ("InternalIP", "192.0.2.20", 403),
+        ("Hostname", "::ffff:192.0.2.20", 403),
+        ("ExternalIP", "192.0.2.9", 200),
+    ] {
+        assert_eq!(
+            patch(&kubelet, path, node("one", kind, address)).await,
+            expected,
+            "{address}"
+        );
+    }
+    // The address of a dead node can be reused, and is kept if that node returns.
+    for ready in ["Unknown", "True"] {
+        let status = json!({"status": {"conditions": [{"type": "Ready", "status": ready}]}});
+        assert_eq!(patch(&admin, "/api/v1/nodes/two/status", status).await, 200);
+        assert_eq!(patch(&kubelet, path, claim.clone()).await, 200);
+    }
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn kube_proxy_cannot_delete_other_leases_with_their_collection() {
+    let (server, admin) = TestApiServer::start().await;
+    let leases = "/apis/coordination.k8s.io/v1/namespaces/kube-public/leases";
+    admin.create(leases, json!({"metadata": {"name": "operator"}})).await;
+    client(&server, PROXY)
+        .call(Method::DELETE, leases, "", Value::Null)
+        .await;
+    assert_eq!(admin.get(&format!("{leases}/operator")).await.0, 200);
     server.stop().await;
 }
