@@ -17,6 +17,8 @@ mod default_tolerations;
 mod event_rate_limit;
 mod extended_resources;
 mod external_ips;
+#[cfg(test)]
+mod growth_tests;
 mod image_policy;
 mod limit_ranger;
 pub mod manifest_metrics;

@@ -140,6 +140,7 @@ impl Registry {
         kind.strategy.prepare_create(&cx, &mut object);
         let mut faults = meta::validate(&object, kind.info.namespaced, &*kind.strategy);
         faults.extend(meta::validate_finalizer_names(&object, &kind.info));
+        faults.extend(types::workload_size::validate(&kind.storage, &object, None));
         faults.extend(kind.strategy.validate(&cx, &object));
         if !faults.is_empty() {
             return Err(Error::invalid(&kind.group_kind(), &access.attributes.name, faults));

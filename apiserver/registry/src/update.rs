@@ -293,6 +293,7 @@ impl Registry {
         kind.strategy.prepare_update(cx, new, old);
         let mut faults = meta::validate_update(new, old);
         faults.extend(meta::validate_finalizer_names(new, &kind.info));
+        faults.extend(types::workload_size::validate(&kind.storage, new, Some(old)));
         faults.extend(kind.strategy.validate_update(cx, new, old));
         kinds::gated::tolerate_stored_values(&mut faults, || {
             // Warnings about the stored object are not for this client.

@@ -104,7 +104,7 @@ type BatchConversion = Pin<Box<dyn Future<Output = Result<(), Error>> + Send>>;
 pub struct ResourceWatch {
     pub kind: Arc<ServedResource>,
     /// Events still to be delivered. They point to the store's entries and hold no copies. A webhook can change what
-    /// the selectors see, so its kinds are filtered on the way out, and all others on the way in.
+    /// the selectors see, so its kinds are filtered after conversion, and all others before they are queued.
     pending: VecDeque<WatcherEvent>,
     watcher: StoreWatcher,
     /// The conversion of the first pending batch. Kept here so that cancelling `next` does not restart it.

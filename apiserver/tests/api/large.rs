@@ -138,3 +138,28 @@ async fn patch_that_copies_too_much_is_told_the_limit() {
     assert!(refused["message"].to_string().contains("limit 3145728"), "{refused}");
     server.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn workload_that_is_large_once_decoded_is_rejected() {
+    let (server, admin) = TestApiServer::start().await;
+    let replica_set = |volumes: usize| {
+        let volumes: Value = (0..volumes).map(|index| json!({"name": format!("v{index}")})).collect();
+        json!({"metadata": {"name": "r"}, "spec": {"selector": {"matchLabels": {"a": "b"}}, "template": {
+            "metadata": {"labels": {"a": "b"}},
+            "spec": {"containers": [{"name": "c", "image": "i"}], "volumes": volumes},
+        }}})
+    };
+    let path = "/apis/apps/v1/namespaces/default/replicasets";
+    let (code, status) = admin.create(path, replica_set(3_000)).await;
+    assert_eq!(code, 422);
+    assert!(
+        status["message"].to_string().contains("the limit is 12 MiB"),
+        "{status}"
+    );
+    assert_eq!(admin.create(path, replica_set(1_000)).await.0, 201);
+    let (code, _) = admin
+        .call(Method::PUT, &format!("{path}/r"), JSON, replica_set(3_000))
+        .await;
+    assert_eq!(code, 422);
+    server.stop().await;
+}

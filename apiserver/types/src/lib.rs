@@ -18,3 +18,4 @@ pub mod table;
 pub mod text;
 pub mod versions;
 pub mod wire;
+pub mod workload_size;

@@ -55,9 +55,15 @@ pub(crate) fn missed(smaller: Option<&Cost>, cost: &Cost, max_peak_bytes: u64) -
 }
 
 /// Whether the work beyond that for the seed grows fast enough to justify a larger object.
-pub(crate) fn looks_superlinear(seed: &Cost, smaller: &Cost, cost: &Cost) -> bool {
+pub(crate) fn looks_superlinear(seed: &Cost, smaller: &Cost, cost: &Cost, size: usize) -> bool {
+    let added_peak = |cost: &Cost| cost.peak_bytes.saturating_sub(seed.peak_bytes);
+    if size < 1_000 && added_peak(cost) > added_peak(smaller) * 13 + (128 << 10) {
+        return true;
+    }
     WORK_GOALS.iter().any(|goal| {
         let added = |cost| (goal.read)(cost).saturating_sub((goal.read)(seed));
-        added(cost) > added(smaller) * goal.factor + goal.floor / 500
+        // In a small object, linear work still hides most of a quadratic term.
+        let factor = if size < 1_000 { goal.factor.min(13) } else { goal.factor };
+        added(cost) > added(smaller) * factor + goal.floor / 1_000
     })
 }

@@ -10,13 +10,13 @@ use extensions::definition::CompiledCrd;
 use serde_json::Value;
 use store::MemoryStore;
 use types::access::UserInfo;
-use types::meta;
 use types::strategy::{Strategy, WriteContext};
+use types::{meta, workload_size};
 
 use crate::shape::Shape;
 
 const BUILT_IN_CRDS: &str = include_str!("../../../apiserver/src/gateway_api/definitions.yaml");
-pub(crate) const MAX_STORED_BYTES: usize = 3 << 19;
+const MAX_STORED_BYTES: usize = 3 << 19;
 
 pub(crate) struct Kind {
     info: ResourceInfo,
@@ -32,7 +32,25 @@ enum Rules {
 /// An object as the API server would store it.
 pub(crate) struct Stored {
     pub object: Value,
+    pub size: ObjectSize,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct ObjectSize {
     pub bytes: usize,
+    workload_bytes: usize,
+}
+
+impl ObjectSize {
+    /// How many items fit within the size limits, if `items` of them have grown `seed` to this size.
+    pub fn fitting_items(self, seed: Self, items: usize) -> usize {
+        let fitting =
+            |limit: usize, before: usize, after: usize| (limit - before) * items / after.saturating_sub(before).max(1);
+        let stored = fitting(MAX_STORED_BYTES, seed.bytes, self.bytes);
+        let decoded = fitting(workload_size::MAX_BYTES, seed.workload_bytes, self.workload_bytes);
+        // The margin is for length prefixes and numbers, which get longer.
+        stored.min(decoded) * 97 / 100
+    }
 }
 
 /// Validation errors, without the offending values.
@@ -90,8 +108,9 @@ impl Kind {
         let status = object.get("status").cloned();
         strategy.default(&mut object);
         strategy.prepare_create(&context, &mut object);
+        let workload_bytes = workload_size::of(&self.info, &object);
         let bytes = self.stored_bytes(&object).map_err(|error| Errors::from([error]))?;
-        if bytes > MAX_STORED_BYTES {
+        if bytes > MAX_STORED_BYTES || workload_bytes > workload_size::MAX_BYTES {
             return Err(Errors::from(["the object is too large".to_owned()]));
         }
         let mut errors = meta::validate(&object, self.info.namespaced, strategy);
@@ -103,7 +122,10 @@ impl Kind {
         if let Some(status) = status {
             object["status"] = status;
         }
-        Ok(Stored { object, bytes })
+        Ok(Stored {
+            object,
+            size: ObjectSize { bytes, workload_bytes },
+        })
     }
 
     fn stored_bytes(&self, object: &Value) -> Result<usize, String> {

@@ -45,6 +45,7 @@ mod goals;
 mod kind;
 mod meter;
 mod runner;
+pub mod seeds;
 mod shape;
 mod vary;
 

@@ -8,7 +8,7 @@ use rand::seq::{IndexedRandom, SliceRandom};
 use serde_json::Value;
 
 use crate::dimension::{self, Dimension};
-use crate::kind::{Kind, MAX_STORED_BYTES, Stored};
+use crate::kind::{Kind, ObjectSize, Stored};
 use crate::{Cost, Growth, goals};
 
 const FIRST_SIZE: usize = 20;
@@ -20,7 +20,7 @@ struct Runner<'a> {
     kind: &'a Kind,
     growth: &'a Growth,
     seed_cost: Cost,
-    seed_bytes: usize,
+    seed_size: ObjectSize,
     run: &'a mut dyn FnMut(Value) -> Cost,
 }
 
@@ -37,7 +37,7 @@ pub(crate) fn failures(mut growth: Growth, run: &mut dyn FnMut(Value) -> Cost) -
         kind: &kind,
         growth: &growth,
         seed_cost: run(seed.object),
-        seed_bytes: seed.bytes,
+        seed_size: seed.size,
         run,
     };
     let valid_forms = |dimension: &Dimension| dimension.valid_forms(&kind, &growth.seed, &growth.kept);
@@ -116,26 +116,24 @@ impl Runner<'_> {
             let label = crate::join(case.len(), " and ", |index| {
                 format!("{} x{}", case[index].name, sizes[index])
             });
-            let label = format!("{label}, {} bytes", stored.bytes);
+            let label = format!("{label}, {} bytes", stored.size.bytes);
             eprintln!("{label}");
             let Ok(cost) = catch_unwind(AssertUnwindSafe(|| (self.run)(stored.object))) else {
                 return Some(format!("{label}: panicked"));
             };
+            eprintln!("  {cost:?}");
             if let Some(goal) = goals::missed(previous_cost.as_ref(), &cost, self.growth.max_peak_bytes) {
                 return Some(format!("{label}: {goal}"));
             }
 
-            // The margin is for length prefixes and numbers, which get longer.
-            let added_bytes = stored.bytes.saturating_sub(self.seed_bytes).max(1);
-            let fitting_size = (MAX_STORED_BYTES - self.seed_bytes) * size / added_bytes * 97 / 100;
             if !only_integers {
-                max_size = fitting_size.min(MAX_ITEMS);
+                max_size = stored.size.fitting_items(self.seed_size, size).min(MAX_ITEMS);
             }
             let is_suspect = previous_cost.is_none_or(|previous: Cost| {
                 let added_peak = cost.peak_bytes.saturating_sub(previous.peak_bytes);
                 let expected_peak = cost.peak_bytes + added_peak * max_size as u64 / size as u64 * 10 / 9;
                 expected_peak > self.growth.max_peak_bytes
-                    || goals::looks_superlinear(&self.seed_cost, &previous, &cost)
+                    || goals::looks_superlinear(&self.seed_cost, &previous, &cost, size)
             });
             let is_largest = size + size / 20 >= max_size || !sizes.contains(&size);
             if is_largest || !(is_suspect || to_full_size || only_integers) {
