@@ -460,3 +460,34 @@ async fn names_are_generated_and_objects_normalized_after_mutation() {
     );
     server.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn field_sets_damaged_by_a_webhook_are_restored() {
+    let (server, admin) = TestApiServer::start().await;
+    let hooks = FakeWebhookServer::start(|_, review| {
+        let damage: Value = serde_json::from_str(review["object"]["data"]["damage"].as_str().unwrap()).unwrap();
+        patch(json!([{"op": "replace", "path": "/metadata/managedFields/0/fieldsV1", "value": damage}]))
+    })
+    .await;
+    configure(
+        &admin,
+        MUTATING,
+        "c",
+        json!([hooks.hook("/mutate", &["configmaps"], Value::Null)]),
+    )
+    .await;
+    for damage in [json!("text"), json!("{}"), json!(1), json!({"f:data": 1})] {
+        let object = json!({"metadata": {"generateName": "m"}, "data": {"damage": damage.to_string()}});
+        let (code, created) = admin.create(MAPS, object).await;
+        assert_eq!(code, 201, "{damage}: {created}");
+        let path = format!("{MAPS}/{}", created["metadata"]["name"].as_str().unwrap());
+        let change = json!({"data": {"other": ""}});
+        let (code, patched) = admin
+            .call(Method::PATCH, &path, "application/merge-patch+json", change)
+            .await;
+        assert_eq!(code, 200, "{damage}: {patched}");
+        let fields = &patched["metadata"]["managedFields"][0]["fieldsV1"];
+        assert_eq!(fields["f:data"]["f:damage"], json!({}), "{damage}: {fields}");
+    }
+    server.stop().await;
+}

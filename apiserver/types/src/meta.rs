@@ -151,7 +151,7 @@ pub fn repair_after_admission(object: &mut Value, before: &Value) -> Vec<String>
     let mut warnings: Vec<String> = deduplicate(object, " after mutating admission happens")
         .into_iter()
         .collect();
-    if let Some(why) = managed_fields_error(object) {
+    if let Some(why) = managed_fields_error(object).or_else(|| field_set_error(object, before)) {
         match before.at("/metadata/managedFields") {
             Some(fields) => metadata_mut(object).insert("managedFields".into(), fields.clone()),
             None => metadata_mut(object).remove("managedFields"),
@@ -179,6 +179,24 @@ fn managed_fields_error(object: &Value) -> Option<String> {
             other => Some(format!("invalid fieldsType {other:?} in managed fields entry {index}")),
         }
     })
+}
+
+/// Finds a changed `fieldsV1` that does not consist of nested objects.
+fn field_set_error(object: &Value, before: &Value) -> Option<String> {
+    fn is_field_set(value: &Value) -> bool {
+        value
+            .as_object()
+            .is_some_and(|fields| fields.values().all(is_field_set))
+    }
+    const ENTRIES: &str = "/metadata/managedFields";
+    let entries = object
+        .at(ENTRIES)
+        .filter(|entries| Some(*entries) != before.at(ENTRIES))?;
+    let mut unpacked = serde_json::json!({"metadata": {"managedFields": entries}});
+    api::codec::packed::unpack(&mut unpacked);
+    let mut sets = unpacked.at(ENTRIES)?.as_array()?.iter().map(|entry| &entry["fieldsV1"]);
+    let index = sets.position(|set| !set.is_null() && !is_field_set(set))?;
+    Some(format!("invalid fieldsV1 in managed fields entry {index}"))
 }
 
 fn deduplicate(object: &mut Value, when: &str) -> Option<String> {
