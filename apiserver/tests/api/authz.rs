@@ -330,3 +330,36 @@ async fn constrained_impersonation_gets_no_page_ticket() {
     assert_eq!(as_amy(&admin, &ticket).await, StatusCode::CREATED);
     server.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn user_facing_roles_cover_routes_and_snapshots() {
+    const GATEWAY: &str = "gateway.networking.k8s.io";
+    const SNAPSHOT: &str = "snapshot.storage.k8s.io";
+    let (server, admin) = TestApiServer::start().await;
+    for (verb, group, resource, expected) in [
+        ("list", GATEWAY, "httproutes", "view edit admin"),
+        ("list", SNAPSHOT, "volumesnapshots", "view edit admin"),
+        ("create", GATEWAY, "httproutes", "edit admin"),
+        ("create", SNAPSHOT, "volumesnapshots", "edit admin"),
+        ("create", GATEWAY, "referencegrants", "admin"),
+        ("create", GATEWAY, "gateways", ""),
+        ("update", GATEWAY, "httproutes/status", ""),
+        ("create", SNAPSHOT, "volumesnapshotcontents", ""),
+    ] {
+        let has = |list: &Value, item: &str| list.as_array().unwrap().contains(&json!(item));
+        let mut allowed = Vec::new();
+        for name in ["view", "edit", "admin"] {
+            let (_, role) = admin
+                .get(&format!("/apis/rbac.authorization.k8s.io/v1/clusterroles/{name}"))
+                .await;
+            let mut rules = role["rules"].as_array().unwrap().iter();
+            if rules.any(|rule| {
+                has(&rule["verbs"], verb) && has(&rule["apiGroups"], group) && has(&rule["resources"], resource)
+            }) {
+                allowed.push(name);
+            }
+        }
+        assert_eq!(allowed.join(" "), expected, "{verb} {resource}");
+    }
+    server.stop().await;
+}
