@@ -2,10 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use crate::budget::Budgets;
 use crate::{ObjectRef, Problem, Report, Scope, Tally, Unchecked};
 
 const MAX_PROBLEMS: usize = 100;
 const MAX_AFFECTED: usize = 12;
+/// The steps charged for each object that a problem involves, which bounds their memory.
+pub(crate) const INVOLVEMENT_STEPS: usize = 200;
 
 #[derive(Default)]
 pub(crate) struct Findings {
@@ -14,10 +17,37 @@ pub(crate) struct Findings {
     /// The problems that an object causes or suffers from.
     by_object: HashMap<ObjectRef, BTreeSet<usize>>,
     pub tallies: BTreeMap<&'static str, Tally>,
+    budgets: Budgets,
 }
 
 impl Findings {
+    pub fn new(budgets: Budgets) -> Self {
+        Self {
+            budgets,
+            ..Self::default()
+        }
+    }
+
+    /// Discards the problems of namespaces whose budget ran out, because the rules saw only some of their objects.
+    /// Problems that are added later are not charged.
+    pub fn without_incomplete(self) -> Self {
+        let mut complete = Self {
+            tallies: self.tallies,
+            ..Self::default()
+        };
+        drop((self.by_cause, self.by_object));
+        for problem in self.problems {
+            if !self.budgets.is_exhausted(&problem.object.namespace) {
+                complete.add(problem);
+            }
+        }
+        complete
+    }
+
     pub fn add(&mut self, mut problem: Problem) {
+        if self.budgets.is_exhausted(&problem.object.namespace) {
+            return;
+        }
         let mut involved = std::mem::take(&mut problem.affects);
         involved.insert(problem.object.clone());
         let next = self.problems.len();
@@ -34,6 +64,8 @@ impl Findings {
 
     fn involve(&mut self, index: usize, object: &ObjectRef) {
         let is_new = self.by_object.entry(object.clone()).or_default().insert(index);
+        self.budgets
+            .spend(&object.namespace, if is_new { INVOLVEMENT_STEPS } else { 1 });
         if is_new && self.problems[index].object != *object {
             self.problems[index].affects.insert(object.clone());
         }
@@ -46,8 +78,10 @@ impl Findings {
     /// Records that the problems of `cause` affect `victims`. Returns whether it has any.
     pub fn propagate(&mut self, cause: &ObjectRef, victims: &[ObjectRef]) -> bool {
         let indexes = self.by_object.get(cause).cloned().unwrap_or_default();
-        for index in &indexes {
-            victims.iter().for_each(|victim| self.involve(*index, victim));
+        for victim in victims {
+            if !self.budgets.is_exhausted(&victim.namespace) {
+                indexes.iter().for_each(|index| self.involve(*index, victim));
+            }
         }
         !indexes.is_empty()
     }

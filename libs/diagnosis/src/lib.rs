@@ -3,10 +3,13 @@
 //! Everything is read through a [`Source`], which has the caller's permissions. The rules are pure functions of a
 //! snapshot. They decide from the state of objects; an event only explains a problem that the state shows.
 
+mod budget;
 mod certificates;
 mod control_plane;
 mod custom;
 mod findings;
+#[cfg(test)]
+mod growth_tests;
 mod json;
 mod pod;
 mod ports;
@@ -18,12 +21,13 @@ mod source;
 
 use jiff::Timestamp;
 
+use budget::CancelOnDrop;
 use findings::Findings;
 pub use report::{Fix, FixAction, LogRef, ObjectRef, Problem, Report, Severity, Tally, Unchecked};
 pub use selector::volume_fits_node;
 use snapshot::Snapshot;
 use source::Reader;
-pub use source::{Get, ReadError, Source};
+pub use source::{Get, Permit, ReadError, Source};
 
 /// A group of checks. They differ in cost, so the console repeats them at different intervals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,7 +82,7 @@ pub async fn diagnose(source: &dyn Source, scope: &Scope<'_>, now: Timestamp) ->
     let mut findings = Findings::default();
     if scope.checks.contains(&Check::Resources) {
         let snapshot = Snapshot::read(&reader, now).await;
-        match tokio::task::spawn_blocking(move || rules::evaluate(&snapshot)).await {
+        match evaluate(snapshot, &reader, source.permit()).await {
             Ok((found, suspects)) => {
                 findings = found;
                 ports::verify(&reader, suspects, &mut findings).await;
@@ -96,4 +100,26 @@ pub async fn diagnose(source: &dyn Source, scope: &Scope<'_>, now: Timestamp) ->
         certificates::check(&reader, now, &mut findings).await;
     }
     findings.into_report(scope, reader.into_unchecked())
+}
+
+/// Runs the rules on another thread. Dropping the future stops them.
+async fn evaluate(
+    snapshot: Snapshot,
+    reader: &Reader<'_>,
+    permit: Option<Permit>,
+) -> Result<(Findings, Vec<ports::SuspectPort>), tokio::task::JoinError> {
+    let budgets = snapshot.budgets.clone();
+    let _cancel = CancelOnDrop(budgets.clone());
+    let task = tokio::task::spawn_blocking(move || {
+        let _permit = permit;
+        rules::evaluate(&snapshot)
+    });
+    let result = task.await;
+    for namespace in budgets.exhausted() {
+        reader.unchecked(
+            &format!("namespace {namespace}"),
+            "its objects are too many or too large to compare",
+        );
+    }
+    result
 }

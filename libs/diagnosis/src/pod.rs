@@ -6,6 +6,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::ObjectRef;
+use crate::budget::StepBudget;
 use crate::json::Json;
 use crate::source::parse_trimmed;
 
@@ -18,6 +19,9 @@ pub(crate) struct Pod {
     /// The whole object, or null for a healthy pod.
     #[serde(skip)]
     pub full: Value,
+    /// The budget of its namespace.
+    #[serde(skip)]
+    pub budget: StepBudget,
 }
 
 #[derive(Default, Deserialize)]
@@ -133,6 +137,7 @@ impl Pod {
             .containers
             .iter()
             .chain(&self.spec.init_containers)
+            .take_while(|container| self.budget.spend(1 + container.ports.len()))
             .flat_map(|container| &container.ports)
     }
 
@@ -145,15 +150,18 @@ impl Pod {
     pub fn has_labels(&self, labels: &[(&str, &str)]) -> bool {
         labels
             .iter()
-            .all(|(key, value)| self.metadata.labels.get(*key).is_some_and(|own| own == value))
+            .all(|(key, value)| self.budget.spend(1) && self.metadata.labels.get(*key).is_some_and(|own| own == value))
     }
 
     /// Whether a LabelSelector selects this pod.
     pub fn matches(&self, selector: &Value) -> bool {
         let holds = |expression: &Value| {
             let value = self.metadata.labels.get(expression["key"].text());
-            crate::selector::satisfies(expression, value.map(String::as_str))
+            self.budget.spend(1 + expression["values"].items().len())
+                && crate::selector::satisfies(expression, value.map(String::as_str))
         };
-        self.has_labels(&selector["matchLabels"].pairs()) && selector["matchExpressions"].items().iter().all(holds)
+        let mut labels = selector["matchLabels"].as_object().into_iter().flatten();
+        labels.all(|(key, value)| self.has_labels(&[(key, value.text())]))
+            && selector["matchExpressions"].items().iter().all(holds)
     }
 }

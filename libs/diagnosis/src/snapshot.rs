@@ -8,10 +8,11 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::ObjectRef;
+use crate::budget::{Budgets, StepBudget};
 use crate::json::Json;
 use crate::pod::Pod;
 use crate::report::shortened;
-use crate::source::{CONCURRENCY, Collection, Reader};
+use crate::source::{CONCURRENCY, Collection, Reader, TOO_LARGE};
 
 const NETWORKING: &str = "networking.k8s.io/v1";
 const GATEWAY: &str = "gateway.networking.k8s.io/v1";
@@ -99,8 +100,9 @@ pub(crate) struct Snapshot {
     /// By namespace.
     pods: BTreeMap<String, Vec<Pod>>,
     pub has_all_pods: bool,
-    /// By the UID of their object.
-    warnings: HashMap<String, Vec<Warning>>,
+    pub budgets: Budgets,
+    /// By their namespace and the UID of their object. Any tenant can write an event that names another's UID.
+    warnings: HashMap<(String, String), Vec<Warning>>,
 }
 
 impl Snapshot {
@@ -134,7 +136,7 @@ impl Snapshot {
             .scan(Collection::namespaced("v1", "Pod", "pods"), &mut keep)
             .await;
 
-        let mut warnings: HashMap<String, Vec<Warning>> = HashMap::new();
+        let mut warnings: HashMap<_, Vec<Warning>> = HashMap::new();
         let mut keep = |text: &str| {
             let mut event: Warning = serde_json::from_str(text)?;
             let times = [
@@ -149,7 +151,7 @@ impl Snapshot {
             if event.age < MAX_EVENT_AGE_SECONDS {
                 event.message = shortened(&event.message);
                 warnings
-                    .entry(event.involved_object.uid.clone())
+                    .entry((event.metadata.namespace.clone(), event.involved_object.uid.clone()))
                     .or_default()
                     .push(event);
             }
@@ -157,7 +159,9 @@ impl Snapshot {
         };
         let events = Collection::namespaced("v1", "Event", "events").filtered("fieldSelector=type%3DWarning");
         reader.scan(events, &mut keep).await;
+        let all_objects = objects.values().flat_map(BTreeMap::values).flat_map(BTreeMap::values);
         Self {
+            budgets: assign_budgets(all_objects, &mut pods),
             now,
             namespace: reader.namespace.into(),
             objects,
@@ -177,6 +181,7 @@ impl Snapshot {
             .into_iter()
             .flat_map(BTreeMap::values)
             .flat_map(BTreeMap::values)
+            .filter(|object| self.visit(object))
     }
 
     pub fn within(&self, kind: &str, namespace: &str) -> impl Iterator<Item = &Value> + use<'_> {
@@ -185,6 +190,11 @@ impl Snapshot {
             .and_then(|namespaces| namespaces.get(namespace))
             .into_iter()
             .flat_map(BTreeMap::values)
+            .take_while(|object| self.visit(object))
+    }
+
+    fn visit(&self, object: &Value) -> bool {
+        self.budgets.spend(object.namespace(), 1)
     }
 
     pub fn get(&self, kind: &str, namespace: &str, name: &str) -> Option<&Value> {
@@ -202,7 +212,7 @@ impl Snapshot {
     }
 
     pub fn pods(&self) -> impl Iterator<Item = &Pod> {
-        self.pods.values().flatten()
+        self.pods.values().flatten().filter(|pod| pod.budget.spend(1))
     }
 
     pub fn active_pods(&self, namespace: &str) -> impl Iterator<Item = &Pod> + use<'_> {
@@ -210,6 +220,7 @@ impl Snapshot {
             .get(namespace)
             .into_iter()
             .flatten()
+            .take_while(|pod| pod.budget.spend(1))
             .filter(|pod| pod.is_active())
     }
 
@@ -230,10 +241,15 @@ impl Snapshot {
 
     /// The newest warning about an object among those that are wanted.
     pub fn warning(&self, object: &Value, is_wanted: impl Fn(&Warning) -> bool) -> Option<&Warning> {
-        let events = self.warnings.get(object["metadata"]["uid"].text())?.iter();
-        // Any tenant can write an event that names another's UID.
+        let key = (
+            object.namespace().to_owned(),
+            object["metadata"]["uid"].text().to_owned(),
+        );
+        let events = self.warnings.get(&key)?.iter();
+
         events
-            .filter(|event| event.metadata.namespace == object.namespace() && is_wanted(event))
+            .take_while(|_| self.visit(object))
+            .filter(|event| is_wanted(event))
             .min_by_key(|event| event.age)
     }
 
@@ -244,4 +260,24 @@ impl Snapshot {
     pub fn age(&self, object: &Value) -> i64 {
         object["metadata"]["creationTimestamp"].age(self.now)
     }
+}
+
+/// Gives each namespace its budget. One with an object that was too large to parse gets none.
+fn assign_budgets<'a>(objects: impl Iterator<Item = &'a Value>, pods: &'a mut BTreeMap<String, Vec<Pod>>) -> Budgets {
+    let mut budgets: BTreeMap<String, StepBudget> = BTreeMap::new();
+    for (namespace, pods) in pods.iter_mut() {
+        let budget = budgets.entry(namespace.clone()).or_default();
+        for pod in pods {
+            budget.add_pod();
+            pod.budget = budget.clone();
+        }
+    }
+    let full_pods = pods.values().flatten().map(|pod| &pod.full);
+    for object in objects.chain(full_pods).filter(|object| !object.namespace().is_empty()) {
+        let budget = budgets.entry(object.namespace().to_owned()).or_default();
+        if object[TOO_LARGE] == true {
+            budget.exhaust();
+        }
+    }
+    Budgets(budgets.into())
 }

@@ -1,7 +1,7 @@
 //! Reads the API in pages, and records what could not be read.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -14,6 +14,10 @@ use crate::report::shortened;
 
 const PAGE_SIZE: usize = 1000;
 const MAX_PAGE_BYTES: usize = 64 << 20;
+/// Each JSON object takes about 700 bytes once parsed.
+const MAX_NESTED_OBJECTS: usize = 50_000;
+/// Marks an object of which only the name and namespace were parsed.
+pub(crate) const TOO_LARGE: &str = "$tooLarge";
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// How many requests of one diagnosis run at once.
 pub(crate) const CONCURRENCY: usize = 6;
@@ -53,9 +57,17 @@ impl ReadError {
     }
 }
 
+/// The caller's share of a concurrency limit.
+pub type Permit = Arc<dyn Send + Sync>;
+
 /// The Kubernetes API, with the permissions of the user who asked.
 pub trait Source: Sync {
     fn get<'a>(&'a self, request: Get<'a>) -> BoxFuture<'a, Result<Vec<u8>, ReadError>>;
+
+    /// Held until the rules have stopped, which is shortly after an abandoned diagnosis is dropped.
+    fn permit(&self) -> Option<Permit> {
+        None
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -251,6 +263,9 @@ impl<'a> Reader<'a> {
         let mut objects = Vec::new();
         let mut keep = |text: &str| {
             let mut object = parse_trimmed(text)?;
+            if object[TOO_LARGE] == true {
+                self.unchecked(collection.plural, "some objects are too large");
+            }
             object["apiVersion"] = collection.api_version.into();
             object["kind"] = collection.kind.into();
             objects.push(object);
@@ -262,6 +277,9 @@ impl<'a> Reader<'a> {
 
 pub(crate) fn parse_trimmed(text: &str) -> serde_json::Result<Value> {
     use unstructured::At;
+    if text.len() > MAX_NESTED_OBJECTS && text.matches('{').count() > MAX_NESTED_OBJECTS {
+        return parse_identity(text);
+    }
     let mut object = Value::Object(serde_json::from_str(text)?);
     for (parent, key) in [
         ("/metadata", "managedFields"),
@@ -279,4 +297,18 @@ pub(crate) fn parse_trimmed(text: &str) -> serde_json::Result<Value> {
         }
     }
     Ok(object)
+}
+
+fn parse_identity(text: &str) -> serde_json::Result<Value> {
+    #[derive(Deserialize)]
+    struct Object {
+        metadata: Metadata,
+    }
+    #[derive(Deserialize)]
+    struct Metadata {
+        name: String,
+        namespace: Option<String>,
+    }
+    let Object { metadata } = serde_json::from_str(text)?;
+    Ok(serde_json::json!({"metadata": {"name": metadata.name, "namespace": metadata.namespace}, TOO_LARGE: true}))
 }

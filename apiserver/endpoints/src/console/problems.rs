@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use api::Error;
 use daemon::http::TlsPeer;
-use diagnosis::{Check, Get, ReadError, Scope, Source};
+use diagnosis::{Check, Get, Permit, ReadError, Scope, Source};
 use futures_util::future::BoxFuture;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use http_body_util::BodyExt;
@@ -32,7 +32,7 @@ const MAX_WAIT: Duration = Duration::from_secs(10);
 const MAX_DURATION: Duration = Duration::from_secs(60);
 
 pub(super) struct Diagnoses {
-    running: Semaphore,
+    running: Arc<Semaphore>,
     /// One permit for each tenant and check, so that no tenant takes all of `running`.
     turns: Mutex<HashMap<(String, String), Weak<Semaphore>>>,
 }
@@ -40,7 +40,7 @@ pub(super) struct Diagnoses {
 impl Diagnoses {
     pub(super) fn new() -> Self {
         Self {
-            running: Semaphore::new(MAX_RUNNING),
+            running: Arc::new(Semaphore::new(MAX_RUNNING)),
             turns: Mutex::default(),
         }
     }
@@ -79,8 +79,10 @@ impl Diagnoses {
             return Err(Error::bad_request("namespace: invalid name"));
         }
         let turn = self.turn(&user, query.get("check"));
-        let permits = tokio::time::timeout(MAX_WAIT, async { (turn.acquire().await, self.running.acquire().await) });
-        let _permits = permits
+        let permits = tokio::time::timeout(MAX_WAIT, async {
+            (turn.acquire_owned().await, self.running.clone().acquire_owned().await)
+        });
+        let permits = permits
             .await
             .map_err(|_| Error::too_many_requests("too many diagnoses are running", 5))?;
 
@@ -98,6 +100,7 @@ impl Diagnoses {
             user,
             impersonation,
             peer,
+            permits: Arc::new(permits),
         };
         let report = tokio::time::timeout(MAX_DURATION, diagnosis::diagnose(&caller, &scope, Timestamp::now())).await;
         let report = report.map_err(|_| Error::timeout("the diagnosis took too long; select a namespace", 0))?;
@@ -120,9 +123,14 @@ struct Caller {
     impersonation: HeaderMap,
     /// For the source address in the audit log.
     peer: Option<TlsPeer>,
+    permits: Permit,
 }
 
 impl Source for Caller {
+    fn permit(&self) -> Option<Permit> {
+        Some(self.permits.clone())
+    }
+
     fn get<'a>(&'a self, get: Get<'a>) -> BoxFuture<'a, Result<Vec<u8>, ReadError>> {
         Box::pin(async move {
             let mut request = Request::new(RequestBody::empty());

@@ -75,7 +75,10 @@ pub(super) fn extensions(snapshot: &Snapshot, findings: &mut Findings) {
         for webhook in configuration["webhooks"].items() {
             let service = service_ref(&webhook["clientConfig"]["service"]);
             let (state, action) = match snapshot.find(&service) {
-                Some(found) if services::has_no_endpoints(snapshot, found) => {
+                Some(found)
+                    if services::has_no_endpoints(snapshot, found)
+                        && !snapshot.budgets.is_exhausted(&service.namespace) =>
+                {
                     ("has no ready endpoints", FixAction::Open)
                 }
                 None if !service.name.is_empty() && snapshot.knows("Service") => ("does not exist", FixAction::Create),

@@ -1,5 +1,7 @@
 //! Why a container does not start, keeps exiting, or is not ready.
 
+use std::collections::HashMap;
+
 use serde_json::Value;
 
 use super::REACTION_SECONDS;
@@ -70,23 +72,28 @@ pub(super) fn missing_reference(namespace: &str, message: &str) -> Option<Proble
 }
 
 pub(super) fn cause(snapshot: &Snapshot, pod: &Pod, workload: &ObjectRef) -> Option<Problem> {
+    let mut specs = HashMap::new();
+    for (list, is_init) in [("containers", false), ("initContainers", true)] {
+        specs.extend(
+            pod.full["spec"][list]
+                .items()
+                .iter()
+                .map(|spec| (spec["name"].text(), (spec, is_init))),
+        );
+    }
     let containers = || {
         statuses(pod).map(|status| {
-            let find = |list: &str| {
-                pod.full["spec"][list]
-                    .items()
-                    .iter()
-                    .find(|spec| spec["name"] == status["name"])
-            };
-            let init = find("initContainers");
-            let spec = init.or_else(|| find("containers")).unwrap_or(&Value::Null);
+            let (spec, is_init) = specs
+                .get(status["name"].text())
+                .copied()
+                .unwrap_or((&Value::Null, false));
             Container {
                 snapshot,
                 pod,
                 workload,
                 spec,
                 status,
-                is_init: init.is_some(),
+                is_init,
             }
         })
     };

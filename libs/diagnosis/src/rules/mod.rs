@@ -21,17 +21,18 @@ const REACTION_SECONDS: i64 = 5;
 const PROGRESS_SECONDS: i64 = 60;
 
 pub(crate) fn evaluate(snapshot: &Snapshot) -> (Findings, Vec<SuspectPort>) {
-    let mut findings = Findings::default();
+    let mut findings = Findings::new(snapshot.budgets.clone());
     cluster::nodes(snapshot, &mut findings);
     storage::check(snapshot, &mut findings);
     pods::check(snapshot, &mut findings);
     workloads::check(snapshot, &mut findings);
     let backends = routes::check(snapshot, &mut findings);
-    let suspects = services::check(snapshot, &backends, &mut findings);
+    let mut suspects = services::check(snapshot, &backends, &mut findings);
     cluster::extensions(snapshot, &mut findings);
     cluster::deletions(snapshot, &mut findings);
     tally(snapshot, &mut findings);
-    (findings, suspects)
+    suspects.retain(|suspect| !snapshot.budgets.is_exhausted(&suspect.pod.namespace));
+    (findings.without_incomplete(), suspects)
 }
 
 fn tally(snapshot: &Snapshot, findings: &mut Findings) {

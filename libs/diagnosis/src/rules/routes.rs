@@ -1,6 +1,6 @@
 //! Ingresses, Gateways and their routes.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use serde_json::Value;
 
@@ -10,8 +10,10 @@ use crate::json::{Json, listed};
 use crate::snapshot::Snapshot;
 use crate::{FixAction, ObjectRef, Problem};
 
-/// For each Service, the routes that lead to it and the Service port that each uses.
-pub(super) type Backends = HashMap<ObjectRef, Vec<(ObjectRef, i64)>>;
+/// The routes that lead to each port of a Service.
+pub(super) type RoutesByPort = BTreeMap<i64, BTreeSet<ObjectRef>>;
+/// By Service.
+pub(super) type Backends = HashMap<ObjectRef, RoutesByPort>;
 
 pub(super) fn check(snapshot: &Snapshot, findings: &mut Findings) -> Backends {
     let mut backends = Backends::new();
@@ -42,7 +44,11 @@ pub(super) fn check(snapshot: &Snapshot, findings: &mut Findings) -> Backends {
         let all = paths
             .map(|path| &path["backend"])
             .chain([&ingress["spec"]["defaultBackend"]]);
-        for backend in all.filter_map(|backend| backend.get("service")) {
+        let mut seen = HashSet::new();
+        for backend in all
+            .filter_map(|backend| backend.get("service"))
+            .filter(|backend| seen.insert(*backend))
+        {
             let service = ObjectRef::core("Service", ingress.namespace(), backend["name"].text());
             let port = backend["port"].get("name").unwrap_or(&backend["port"]["number"]);
             link(snapshot, ingress, service, port, &mut backends, findings);
@@ -145,6 +151,9 @@ fn link(
     backends: &mut Backends,
     findings: &mut Findings,
 ) {
+    if snapshot.budgets.is_exhausted(route.namespace()) || snapshot.budgets.is_exhausted(&service.namespace) {
+        return;
+    }
     let route = ObjectRef::of(route);
     if snapshot.lacks("Service", &service.namespace, &service.name) {
         let detail = format!(
@@ -165,8 +174,14 @@ fn link(
         return;
     };
     let ports = found["spec"]["ports"].items();
+    if !snapshot.budgets.spend(&route.namespace, ports.len()) {
+        return;
+    }
     match ports.iter().find(|own| own["port"] == *port || own["name"] == *port) {
-        Some(own) => backends.entry(service).or_default().push((route, own["port"].number())),
+        Some(own) => {
+            let routes = backends.entry(service).or_default();
+            routes.entry(own["port"].number()).or_default().insert(route);
+        }
         None => findings.add(
             Problem::critical(
                 route,

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::routes::Backends;
-use super::{REACTION_SECONDS, network_policies, workloads};
-use crate::findings::Findings;
+use super::network_policies::Policies;
+use super::routes::{Backends, RoutesByPort};
+use super::{REACTION_SECONDS, workloads};
+use crate::findings::{Findings, INVOLVEMENT_STEPS};
 use crate::json::{Json, listed, listed_pairs};
 use crate::pod::Pod;
 use crate::ports::SuspectPort;
@@ -48,18 +49,15 @@ pub(super) fn has_no_endpoints(snapshot: &Snapshot, service: &Value) -> bool {
 
 pub(super) fn check(snapshot: &Snapshot, backends: &Backends, findings: &mut Findings) -> Vec<SuspectPort> {
     let mut suspects = Vec::new();
+    let mut policies = Policies::new(snapshot);
+    let no_routes = RoutesByPort::new();
     for service in snapshot
         .all("Service")
         .filter(|service| service["spec"]["type"] != "ExternalName")
     {
         let reference = ObjectRef::of(service);
-        let routes = backends.get(&reference).map_or(&[][..], Vec::as_slice);
-        let victims: Vec<ObjectRef> = routes
-            .iter()
-            .map(|(route, _)| route)
-            .chain([&reference])
-            .cloned()
-            .collect();
+        let routes = backends.get(&reference).unwrap_or(&no_routes);
+        let victims: Vec<ObjectRef> = routes.values().flatten().chain([&reference]).cloned().collect();
         let is_settled = snapshot.age(service) >= REACTION_SECONDS;
         let mut is_explained = false;
         for pod in selected(snapshot, service)
@@ -69,7 +67,7 @@ pub(super) fn check(snapshot: &Snapshot, backends: &Backends, findings: &mut Fin
             is_explained |= findings.propagate(&pod.reference(), &victims);
         }
         if !has_no_endpoints(snapshot, service) {
-            ports(snapshot, service, routes, findings, &mut suspects);
+            ports(snapshot, service, routes, &mut policies, findings, &mut suspects);
         } else if is_settled && !is_explained {
             no_endpoints(snapshot, service, victims, findings);
         }
@@ -96,6 +94,7 @@ fn no_endpoints(snapshot: &Snapshot, service: &Value, victims: Vec<ObjectRef>, f
         .flat_map(|kind| snapshot.within(kind, service.namespace()));
     let owner = workloads.find(|workload| {
         !selector.is_empty()
+            && snapshot.budgets.spend(service.namespace(), selector.len())
             && selector
                 .iter()
                 .all(|(key, value)| workload["spec"]["template"]["metadata"]["labels"][key] == *value)
@@ -113,6 +112,7 @@ fn no_endpoints(snapshot: &Snapshot, service: &Value, victims: Vec<ObjectRef>, f
         let labels = snapshot.active_pods(service.namespace()).flat_map(|pod| {
             selector
                 .iter()
+                .take_while(|_| pod.budget.spend(1))
                 .filter_map(|(key, _)| pod.metadata.labels.get_key_value(*key))
         });
         let mut labels: Vec<_> = labels.collect::<BTreeSet<_>>().into_iter().collect();
@@ -155,10 +155,11 @@ fn no_endpoints(snapshot: &Snapshot, service: &Value, victims: Vec<ObjectRef>, f
     findings.add(problem.affecting(victims));
 }
 
-fn ports(
-    snapshot: &Snapshot,
-    service: &Value,
-    routes: &[(ObjectRef, i64)],
+fn ports<'a>(
+    snapshot: &'a Snapshot,
+    service: &'a Value,
+    routes: &RoutesByPort,
+    policies: &mut Policies<'a>,
     findings: &mut Findings,
     suspects: &mut Vec<SuspectPort>,
 ) {
@@ -173,11 +174,10 @@ fn ports(
             .map(|port| format!("{} {}", port.name, port.container_port).trim().to_owned()),
     );
     for port in service["spec"]["ports"].items() {
-        let routes: Vec<ObjectRef> = routes
-            .iter()
-            .filter(|(_, number)| port["port"] == *number)
-            .map(|(route, _)| route.clone())
-            .collect();
+        if !first.budget.spend(1) {
+            return;
+        }
+        let routes = routes.get(&port["port"].number()).cloned().unwrap_or_default();
         let target = &port["targetPort"];
         let mismatch = || {
             Problem::warning(
@@ -196,7 +196,7 @@ fn ports(
             findings.add(mismatch().critical_if(true));
             continue;
         };
-        if let Some(policy) = network_policies::blocking(snapshot, pod, number, &port["protocol"]) {
+        if let Some(policy) = policies.blocking(pod, number, port["protocol"].text()) {
             findings.add(
                 Problem::warning(
                     ObjectRef::of(policy),
@@ -222,6 +222,7 @@ fn ports(
         }
         let declares_others = pod.ports().next().is_some();
         if !routes.is_empty() {
+            first.budget.spend(INVOLVEMENT_STEPS);
             suspects.push(SuspectPort {
                 pod: pod.reference(),
                 port: number,
