@@ -5,7 +5,7 @@ import { ask, attempt, button, h, put } from "./dom.js";
 import { note } from "./widgets.js";
 
 const NAME = "keelson-console";
-const CONFIG_MAP = `/api/v1/namespaces/kube-public/configmaps/${NAME}`;
+export const CONFIG_MAP = `/api/v1/namespaces/kube-public/configmaps/${NAME}`;
 const RBAC = "rbac.authorization.k8s.io";
 /** All have enough contrast with white text. */
 const COLORS = new Map(Object.entries({ teal: "#0b7268", blue: "#1d5fd1", purple: "#7140c9", green: "#26742e", orange: "#ad4e00", red: "#c22a2a" }));

@@ -1,7 +1,8 @@
-// Figures from before the page was opened. The API keeps none; a Prometheus does, where the cluster names one: the Service with the label
-// `keelson.dev/prometheus=true`, which is asked through the API server, as the person who looks.
+// Metrics from before the page was opened. The API keeps none, so they come from the Prometheus that the ConfigMap kube-public/keelson-console
+// names. It is queried through the API server, with the user's permissions.
 
 import { findKind, json, path } from "./api.js";
+import { CONFIG_MAP } from "./cluster.js";
 
 /** How many points a chart has. */
 export const POINTS = 120;
@@ -26,10 +27,19 @@ export function forgetPrometheus() {
 async function find() {
   const services = findKind("services", "");
   if (!services) return undefined;
-  const list = await json(path(services), { query: { labelSelector: "keelson.dev/prometheus=true" } });
-  // Any tenant can set the label. The oldest Service counts, so that a new one cannot replace the charts.
-  const created = (/** @type {any} */ one) => Date.parse(one.metadata.creationTimestamp);
-  const [service] = [...(list.items ?? [])].sort((one, other) => created(one) - created(other));
+  const { data } = await json(CONFIG_MAP).catch((error) => {
+    if (error.code === 404 || error.code === 403) return {};
+    throw error;
+  });
+  let service;
+  if (data?.prometheus === undefined) {
+    // Any tenant can set this label, so a second Service with it must not win.
+    const { items } = await json(path(services), { query: { labelSelector: "keelson.dev/prometheus=true" } });
+    if (items?.length === 1) [service] = items;
+  } else {
+    const [namespace, name] = data.prometheus.trim().split("/");
+    if (namespace && name) service = await json(path(services, namespace, name));
+  }
   const ports = service?.spec?.ports ?? [];
   const port = ports.find((/** @type {any} */ one) => /^(https?-?)?web$|^https?$/.test(one.name ?? "")) ?? ports[0];
   if (!port) return undefined;

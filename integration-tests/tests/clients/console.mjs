@@ -593,7 +593,10 @@ const views = {
     const flags = [`--web.listen-address=${here}:${port}`, `--config.file=${join(folder, "prometheus.yaml")}`, `--storage.tsdb.path=${join(folder, "prometheus")}`];
     const prometheus = spawn(process.env.PROMETHEUS, flags, { stdio: "ignore" });
     try {
-      serve("figures", port, { "keelson.dev/prometheus": "true" });
+      // A tenant's older Service with the label must not be used.
+      kubectl("label service guest -n console keelson.dev/prometheus=true");
+      serve("figures", port, {});
+      kubectl("create configmap keelson-console -n kube-public --from-literal=prometheus=console/figures");
       const query = encodeURIComponent('rate(container_network_receive_bytes_total{id="/"}[1m])');
       const ask = () => fetch(`http://${here}:${port}/api/v1/query?query=${query}`).then((answer) => answer.text(), String);
       for (let tries = 0; !(await ask()).includes('"value"'); tries += 1) {
