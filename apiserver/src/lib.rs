@@ -369,6 +369,7 @@ async fn start(
         });
     }
     critical::spawn("counts of objects", count_objects(state.clone(), shutdown.clone()));
+    critical::spawn("metrics cleanup", forget_removed_kinds(state.clone(), shutdown.clone()));
     if config.aggregation.peer_ca.is_some() {
         let refresh = peer_refresh::run(state.clone(), leases.clone(), config.advertise, shutdown.clone());
         critical::spawn("resources of other API servers", refresh);
@@ -590,6 +591,19 @@ fn token_chain(
         issuers: authn::reload::start(settings.clone(), outgoing.clone(), shutdown.clone())?,
         webhook: webhook.transpose()?,
     }))
+}
+
+/// Removes the metrics of deleted CRDs until shutdown.
+async fn forget_removed_kinds(state: Arc<http::ServerState>, shutdown: Shutdown) {
+    let mut kinds = state.registry.catalog().subscribe();
+    let cleanup = async {
+        while kinds.changed().await.is_ok() {
+            // Lets requests for a removed kind finish, and handles a burst of changes at once.
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            state.metrics.forget_removed_kinds(&state.registry);
+        }
+    };
+    shutdown.run_until(cleanup).await;
 }
 
 /// Updates `apiserver_storage_objects` until shutdown.

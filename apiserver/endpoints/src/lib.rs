@@ -9,5 +9,6 @@ pub mod flowcontrol;
 pub mod grpc;
 pub mod http;
 mod proxy;
+mod series;
 mod streams;
 pub mod usage;

@@ -245,3 +245,39 @@ async fn extension_servers_can_delegate_authn_and_authz() {
     assert_ne!(answer["status"]["authenticated"], json!(true));
     server.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn metrics_of_deleted_apis_are_removed() {
+    use super::custom::{CRDS, FOOS, crd, until};
+
+    let (server, admin) = TestApiServer::start().await;
+    let wait_for_series = async |text: &str, expected: bool| {
+        let deadline = Instant::now() + Duration::from_secs(30);
+        while super::policies::metrics(&admin).await.contains(text) != expected {
+            assert!(Instant::now() < deadline, "a series with {text} exists: {}", !expected);
+            tokio::time::sleep(Duration::from_millis(250)).await;
+        }
+    };
+    let spec = json!({"group": "ext.test.io", "version": "v1", "groupPriorityMinimum": 100, "versionPriority": 10,
+        "service": {"namespace": "default", "name": "missing"}});
+    admin
+        .create(SERVICES, json!({"metadata": {"name": "v1.ext.test.io"}, "spec": spec}))
+        .await;
+    wait_for_series(r#"aggregator_unavailable_apiservice{name="v1.ext.test.io"} 1"#, true).await;
+    admin
+        .call(Method::DELETE, &format!("{SERVICES}/v1.ext.test.io"), "", Value::Null)
+        .await;
+    wait_for_series("ext.test.io", false).await;
+
+    // A CRD that is created again gets its series back.
+    for _ in 0..2 {
+        admin.create(CRDS, crd()).await;
+        until(&admin, FOOS, |code, _| code == 200).await;
+        wait_for_series(r#"code="200",component="apiserver",dry_run="",group="a.example""#, true).await;
+        let path = format!("{CRDS}/foos.a.example");
+        admin.call(Method::DELETE, &path, "", Value::Null).await;
+        until(&admin, &path, |code, _| code == 404).await;
+        wait_for_series("a.example", false).await;
+    }
+    server.stop().await;
+}

@@ -43,7 +43,7 @@ fn labelled(name: &str, labels: Value) -> Value {
     object
 }
 
-async fn metrics(admin: &TestClient) -> String {
+pub(super) async fn metrics(admin: &TestClient) -> String {
     let response = admin.send(Method::GET, "/metrics", "", Value::Null).await;
     let body = response.into_body().collect().await.unwrap().to_bytes();
     String::from_utf8(body.to_vec()).unwrap()

@@ -1,6 +1,7 @@
 //! Maintains the table of extension API servers, their conditions, the local APIServices, and the authentication
 //! ConfigMap for extension servers.
 
+use std::collections::HashSet;
 use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -109,6 +110,8 @@ impl Aggregator {
             let shutdown = shutdown.clone();
             daemon::spawn(async move { shutdown.run_until(examined).await });
         }
+        let names: HashSet<&str> = objects.iter().map(|object| text(object, "/metadata/name")).collect();
+        self.retain_metrics(|name| names.contains(name));
         for step in plan(&wanted(registry.kinds().iter().map(|kind| &**kind)), &objects) {
             apply(registry, step).await?;
         }
@@ -180,6 +183,15 @@ async fn poll_availability(aggregator: Weak<Aggregator>, registry: Arc<Registry>
     let told = FailureLatch::default();
     while let (Some(aggregator), Some(remote)) = (aggregator.upgrade(), remote.upgrade()) {
         let (verdict, found) = check(&remote, aggregator.outgoing.resolver()).await;
+        // The APIService may have been deleted or changed during the check.
+        if !aggregator
+            .table()
+            .remotes
+            .iter()
+            .any(|current| Arc::ptr_eq(current, &remote))
+        {
+            return;
+        }
         let available = verdict.available;
         let now = RemoteHealth {
             available,

@@ -30,6 +30,7 @@ use crate::http::ServerState;
 use crate::http::body::{Request, Response, TEXT, build_response, full};
 use crate::http::router::{info, user};
 use crate::proxy::{ProxyTarget, forward};
+use crate::series::{self, Labels};
 use crate::usage;
 use available::RemoteDiscovery;
 use config::AggregationConfig;
@@ -220,6 +221,14 @@ impl Aggregator {
         if was_available && !verdict.available {
             metrics.gone.with_label_values(&[name, verdict.reason]).inc();
         }
+    }
+
+    /// Keeps only the series of APIServices whose name satisfies `keep`.
+    fn retain_metrics(&self, keep: impl Fn(&str) -> bool) {
+        let Some(metrics) = &self.metrics else { return };
+        let keep = |labels: &Labels<'_>| keep(labels["name"]);
+        series::retain(&metrics.unavailable, &keep);
+        series::retain(&metrics.gone, &keep);
     }
 
     pub(crate) fn table(&self) -> Arc<ApiServiceTable> {

@@ -1,6 +1,6 @@
 //! Request metrics under upstream's names.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -25,6 +25,7 @@ use super::layer::Next;
 use super::negotiate::{APPLY, media_type};
 use super::request_info::RequestInfo;
 use super::router::info;
+use crate::series::{self, Labels};
 
 const BUCKETS: &[f64] = &[
     0.005, 0.025, 0.05, 0.1, 0.2, 0.4, 0.6, 0.8, 1.0, 1.25, 1.5, 2.0, 3.0, 4.0, 5.0, 6.0, 8.0, 10.0, 15.0, 20.0, 30.0,
@@ -256,6 +257,32 @@ impl ServerMetrics {
     pub(crate) fn count(&self, resource: &api::GroupResource) -> u64 {
         let gauge = self.objects.with_label_values(&[&resource.to_string()]);
         u64::try_from(gauge.get()).unwrap_or(0)
+    }
+
+    /// Removes the series of resources that are no longer served.
+    pub fn forget_removed_kinds(&self, served: &registry::Registry) {
+        let is_served = |group: &str, version: &str, resource: &str| {
+            resource.is_empty() || served.find(group, version, resource).is_some()
+        };
+        let keep = |labels: &Labels<'_>| is_served(labels["group"], labels["version"], labels["resource"]);
+        for counter in [&self.requests, &self.terminations, &self.watch_events] {
+            series::retain(counter, &keep);
+        }
+        for histogram in [&self.durations, &self.own_durations, &self.sizes, &self.watch_sizes] {
+            series::retain(histogram, &keep);
+        }
+        for gauge in [&self.long_running, &self.deprecated] {
+            series::retain(gauge, &keep);
+        }
+        // Last and entirely, so that a kind that has just returned keeps no handle to a removed series.
+        self.series.write().clear();
+
+        let names: HashSet<String> = served
+            .kinds()
+            .iter()
+            .map(|kind| kind.group_resource().to_string())
+            .collect();
+        series::retain(&self.objects, &|labels| names.contains(labels["resource"]));
     }
 
     /// The metric handles for these label values.
