@@ -1,6 +1,6 @@
 //! Device binding conditions (KEP-5007): a pod is bound only after the drivers report its devices as ready.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use api::Object;
 use api::resource::v1::{DeviceRequestAllocationResult, ResourceClaim};
@@ -8,6 +8,7 @@ use client::Cache;
 use jiff::Timestamp;
 use predicates::claim::is_reserved_for;
 use predicates::device::{allocated, allocation};
+use tokio::time::Instant;
 
 use crate::devices::revision;
 
@@ -66,26 +67,41 @@ pub(crate) async fn wait(
 ) -> Result<(), String> {
     let key = written.key();
     let since = allocation(written).and_then(|it| it.allocation_timestamp.as_ref());
+    let check = || {
+        // Until the cache has caught up, it shows an earlier state of the claim.
+        if claims.revision() < revision(written) {
+            return Ok(false);
+        }
+        let claim = claims.get(&key).filter(|claim| is_reserved_for(claim, pod_uid));
+        let claim = claim.ok_or_else(|| format!("claim {key} is no longer reserved for the pod"))?;
+        is_ready(&claim)
+    };
+    if poll(since.map(|time| time.0), timeout, Timestamp::now, check).await? {
+        return Ok(());
+    }
+    Err(format!(
+        "claim {key} binding timeout: its devices did not become ready within {timeout:?}"
+    ))
+}
+
+/// Returns whether `check` succeeds within `timeout` after `since`.
+async fn poll(
+    since: Option<Timestamp>,
+    timeout: Duration,
+    wall_clock: impl Fn() -> Timestamp,
+    check: impl Fn() -> Result<bool, String>,
+) -> Result<bool, String> {
     // The wall clock is read only once, so that a step does not change the wait.
-    let age = since.and_then(|time| Duration::try_from(Timestamp::now().duration_since(time.0)).ok());
+    let age = since.and_then(|time| Duration::try_from(wall_clock().duration_since(time)).ok());
     let remaining = timeout.saturating_sub(age.unwrap_or_default());
     let started = Instant::now();
-    loop {
-        // Until the cache has caught up, it shows an earlier state of the claim.
-        if claims.revision() >= revision(written) {
-            let claim = claims.get(&key).filter(|claim| is_reserved_for(claim, pod_uid));
-            let claim = claim.ok_or_else(|| format!("claim {key} is no longer reserved for the pod"))?;
-            if is_ready(&claim)? {
-                return Ok(());
-            }
-        }
+    while !check()? {
         if started.elapsed() >= remaining {
-            return Err(format!(
-                "claim {key} binding timeout: its devices did not become ready within {timeout:?}"
-            ));
+            return Ok(false);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+    Ok(true)
 }
 
 #[cfg(test)]
@@ -124,6 +140,29 @@ mod tests {
                 expected,
                 "{device} {conditions}"
             );
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn wall_clock_step_does_not_change_the_timeout() {
+        for (age, step, expected) in [
+            (0, 0, 60),
+            (20, 3600, 40),
+            (20, -3600, 40),
+            (90, -3600, 0),
+            (-30, 3600, 60),
+        ] {
+            let started = Instant::now();
+            let wall_clock = || {
+                let elapsed = started.elapsed().as_secs() as i64;
+                Timestamp::from_second(age + elapsed + if elapsed >= 10 { step } else { 0 }).unwrap()
+            };
+            let outcome = poll(Some(Timestamp::UNIX_EPOCH), Duration::from_secs(60), wall_clock, || {
+                Ok(false)
+            })
+            .await;
+            assert_eq!(outcome, Ok(false));
+            assert_eq!(started.elapsed().as_secs(), expected, "age {age}, step {step}");
         }
     }
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use crate::cluster::ClusterCache;
 use crate::counts::Id;
 use crate::framework::{CycleContext, Filter, FilterVerdict, NodeCheck, Reason};
+use crate::isolate::isolate;
 use crate::node::NodeInfo;
 use crate::pod::PodInfo;
 use crate::preemption::CandidateLimit;
@@ -14,6 +15,8 @@ use crate::profile::SchedulingProfile;
 
 /// Below this many nodes, all feasible nodes are found (upstream's value).
 const MIN_FEASIBLE: usize = 100;
+/// Each missing resource is a reason, and the message must fit into the pod.
+const MAX_LISTED_REASONS: usize = 100;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Placement {
@@ -24,7 +27,7 @@ pub(crate) struct Placement {
 pub(crate) struct FeasibleNodes {
     nodes: Vec<Id>,
     /// Why the other nodes were rejected.
-    rejections: Vec<Rejection>,
+    rejections: Rejections,
     /// Rejected nodes that are candidates for preemption.
     crowded: Vec<Id>,
 }
@@ -34,7 +37,7 @@ impl FeasibleNodes {
     pub(crate) fn from_slots(nodes: Vec<Id>) -> Self {
         Self {
             nodes,
-            rejections: Vec::new(),
+            rejections: Rejections::new(),
             crowded: Vec::new(),
         }
     }
@@ -50,17 +53,17 @@ impl FeasibleNodes {
     }
 }
 
-/// Plugin name, reason and node count.
-type Rejection = (&'static str, Reason, usize);
+/// By reason: the plugin's name and the number of nodes.
+type Rejections = BTreeMap<Reason, (&'static str, usize)>;
 
-fn fit_error(nodes: usize, rejections: Vec<Rejection>, crowded: Vec<String>) -> FitError {
+fn fit_error(nodes: usize, rejections: Rejections, crowded: Vec<String>) -> FitError {
     FitError {
         nodes,
         refusal: None,
-        rejected_by: rejections.iter().map(|(by, ..)| *by).collect(),
+        rejected_by: rejections.values().map(|(by, _)| *by).collect(),
         reasons: rejections
             .into_iter()
-            .map(|(_, why, count)| (why.into_owned(), count))
+            .map(|(why, (_, count))| (why.into_owned(), count))
             .collect(),
         crowded,
     }
@@ -79,6 +82,17 @@ pub struct FitError {
     pub crowded: Vec<String>,
 }
 
+impl FitError {
+    /// The error for a pod that the scheduler cannot handle on any node.
+    pub(crate) fn refused(cluster: &ClusterCache, why: String) -> Self {
+        Self {
+            nodes: cluster.nodes().len(),
+            refusal: Some(why),
+            ..Self::default()
+        }
+    }
+}
+
 impl std::fmt::Display for FitError {
     /// Upstream's format: count first, sorted as text.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -95,6 +109,10 @@ impl std::fmt::Display for FitError {
             .map(|(reason, count)| format!("{count} {reason}"))
             .collect();
         reasons.sort_unstable();
+        if reasons.len() > MAX_LISTED_REASONS {
+            let omitted = reasons.split_off(MAX_LISTED_REASONS).len();
+            reasons.push(format!("and {omitted} more reasons"));
+        }
         match reasons.is_empty() {
             true => f.write_str("."),
             false => write!(f, ": {}.", reasons.join(", ")),
@@ -247,8 +265,8 @@ impl NodePicker {
     ) -> Placement {
         let nodes: Vec<&NodeInfo> = feasible.nodes(cycle.cluster).collect();
         let best = match nodes.as_slice() {
-            [only] => only,
-            several => self.best(cycle, several, added),
+            [only] => *only,
+            several => isolate(&cycle.pod.key, || self.best(cycle, several, added)).unwrap_or(several[0]),
         };
         Placement {
             node: best.name().to_owned(),
@@ -272,15 +290,18 @@ impl NodePicker {
 
     /// Returns the verdict of the first filter that rejects the node.
     fn run_filters(&self, cycle: CycleContext<'_>, node: &NodeInfo, is_asked: impl Fn(&str) -> bool) -> FilterVerdict {
-        let checks = prepare(&self.profile, cycle, is_asked);
-        let verdicts = checks.iter().map(|(_, check)| match check.pre_filter_rejection() {
-            Some(why) => FilterVerdict::Unresolvable(why.to_owned().into()),
-            None => check.check(node),
+        let verdict = isolate(&cycle.pod.key, || {
+            let checks = prepare(&self.profile, cycle, is_asked);
+            let verdicts = checks.iter().map(|(_, check)| match check.pre_filter_rejection() {
+                Some(why) => FilterVerdict::Unresolvable(why.to_owned().into()),
+                None => check.check(node),
+            });
+            verdicts
+                .into_iter()
+                .find(|verdict| *verdict != FilterVerdict::Fits)
+                .unwrap_or(FilterVerdict::Fits)
         });
-        verdicts
-            .into_iter()
-            .find(|verdict| *verdict != FilterVerdict::Fits)
-            .unwrap_or(FilterVerdict::Fits)
+        verdict.unwrap_or_else(|why| FilterVerdict::Unresolvable(why.into()))
     }
 
     /// The node with the highest weighted score. Ties go to the first, which varies with the rotating start index.
@@ -330,7 +351,7 @@ struct NodeSearch<'a, 'n> {
     checks: &'a [PreparedFilter<'a>],
     pod: &'a PodInfo,
     feasible: Vec<&'n NodeInfo>,
-    rejections: Vec<Rejection>,
+    rejections: Rejections,
     /// Preemption candidates, each with the number of nodes evaluated up to it.
     crowded: Vec<(&'n NodeInfo, usize)>,
     looked_at: usize,
@@ -342,7 +363,7 @@ impl<'a, 'n> NodeSearch<'a, 'n> {
             checks,
             pod,
             feasible: Vec::new(),
-            rejections: Vec::new(),
+            rejections: Rejections::new(),
             crowded: Vec::new(),
             looked_at: 0,
         }
@@ -383,10 +404,7 @@ impl<'a, 'n> NodeSearch<'a, 'n> {
     }
 
     fn reject(&mut self, by: &'static str, why: Reason) {
-        match self.rejections.iter_mut().find(|(_, reason, _)| *reason == why) {
-            Some((_, _, count)) => *count += 1,
-            None => self.rejections.push((by, why, 1)),
-        }
+        self.rejections.entry(why).or_insert((by, 0)).1 += 1;
     }
 
     /// Limits the preemption candidates; returns the number of nodes evaluated up to the last one.

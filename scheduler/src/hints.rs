@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::cluster::ClusterCache;
 use crate::framework::{ClusterEvent, ClusterEventKind, Filter};
+use crate::isolate::isolate;
 use crate::placers::ProfileMap;
 use crate::pod::PodInfo;
 
@@ -39,7 +40,10 @@ impl QueueingHint<'_> {
         }
         let filters = self.placers.profile_of(pod).filters.iter();
         let mut asked = filters.filter(|filter| self.is_for(&***filter, by));
-        asked.any(|filter| filter.should_requeue(pod, &self.change, self.cluster))
+        isolate(&pod.key, || {
+            asked.any(|filter| filter.should_requeue(pod, &self.change, self.cluster))
+        })
+        .unwrap_or(true)
     }
 
     fn is_for(&self, filter: &dyn Filter, by: &RejectingPlugins) -> bool {

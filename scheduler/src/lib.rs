@@ -18,6 +18,7 @@ mod extender;
 mod failure_reporter;
 mod framework;
 mod hints;
+mod isolate;
 mod label_index;
 mod metrics;
 mod node;

@@ -169,10 +169,18 @@ impl NodeInfo {
         self.requested.subtract(&pod.requests);
         self.scored_milli_cpu -= pod.scored_milli_cpu;
         self.scored_memory -= pod.scored_memory;
-        for port in &pod.ports {
-            if let Some(at) = self.ports.iter().position(|taken| taken == port) {
-                self.ports.swap_remove(at);
+        if !pod.ports.is_empty() {
+            let mut released: HashMap<&HostPort, usize> = HashMap::new();
+            for port in &pod.ports {
+                *released.entry(port).or_default() += 1;
             }
+            self.ports.retain(|port| match released.get_mut(port) {
+                Some(count) if *count > 0 => {
+                    *count -= 1;
+                    false
+                }
+                _ => true,
+            });
         }
         true
     }

@@ -17,6 +17,7 @@ use predicates::requests::{self, ContainerRequests};
 use crate::affinity::PodAffinity;
 use crate::counts::{controller_hash, label_hash};
 use crate::devices::{ExtendedRequest, extended_requests};
+use crate::isolate::isolate;
 use crate::prune::prune;
 use crate::resources::ResourceAmounts;
 use crate::spread::PodSpread;
@@ -25,6 +26,11 @@ use crate::spread::PodSpread;
 const DEFAULT_MILLI_CPU: i64 = 100;
 /// The memory request that least-allocated scoring assumes for a container without one, in bytes (upstream's value).
 const DEFAULT_MEMORY: i64 = 200 << 20;
+/// The limit on a pod's spread constraints and pod affinity terms. Each needs its own counts for all nodes.
+const MAX_TOPOLOGY_TERMS: usize = 1000;
+/// The most that a bound pod counts for, per resource. A pod that names its node was never checked against it, and
+/// must not overflow the node's totals.
+const MAX_BOUND_AMOUNT: i64 = 1 << 48;
 
 /// The condition of a pod that is being disrupted; its reason for preemption follows.
 pub(crate) const DISRUPTION_TARGET: &str = "DisruptionTarget";
@@ -51,10 +57,13 @@ pub struct PodInfo {
     pub scored_milli_cpu: i64,
     /// Memory for scoring, in bytes.
     pub scored_memory: i64,
+    /// Sorted by [`port_order`].
     pub ports: Vec<HostPort>,
     /// Its PVCs, and whether each belongs to an ephemeral volume.
     pub claims: Vec<(ObjectKey, bool)>,
     pub affinity: Option<Arc<PodAffinity>>,
+    /// Why the scheduler cannot handle the pod. Its pod affinity and spread constraints are then ignored.
+    pub refusal: Option<Box<str>>,
     /// Hash of the fields that selectors can see.
     pub likeness: u64,
     /// Present only until the pod is bound.
@@ -97,6 +106,13 @@ impl PodInfo {
         let requests = requests::of_pod(spec, status);
         let scored = requests::of_containers(spec, &|container| scored(&ContainerRequests::new(container, status)));
         let node = spec.node_name.clone().filter(|node| !node.is_empty());
+        let refusal = check_topology_terms(spec).err();
+        let has_topology = refusal.is_none();
+        let affinity = if has_topology {
+            PodAffinity::from_pod(pod, spec)
+        } else {
+            None
+        };
         let mut info = Self {
             metadata: slim(pod),
             key: pod.key(),
@@ -111,11 +127,18 @@ impl PodInfo {
             scored_memory: scored.memory,
             ports: predicates::ports::of_pod(spec).collect(),
             claims: claims_of(pod, spec).collect(),
-            affinity: PodAffinity::from_pod(pod, spec).map(Arc::new),
+            affinity: affinity.map(Arc::new),
+            refusal: refusal.map(Box::from),
             likeness: 0,
-            wishes: node.is_none().then(|| Arc::new(PendingPodInfo::from_pod(pod, spec))),
+            wishes: node
+                .is_none()
+                .then(|| Arc::new(PendingPodInfo::from_pod(pod, spec, has_topology))),
             node,
         };
+        info.ports.sort_unstable_by(|a, b| port_order(a).cmp(&port_order(b)));
+        if info.node.is_some() {
+            info.clamp_requests();
+        }
         let mut hasher = DefaultHasher::new();
         (
             &info.key.namespace,
@@ -126,6 +149,33 @@ impl PodInfo {
             .hash(&mut hasher);
         info.likeness = hasher.finish();
         info
+    }
+
+    /// Stands in for a pod whose spec could not be processed.
+    fn unreadable(pod: Pod, why: String) -> Self {
+        let spec = pod.spec.map(|spec| PodSpec {
+            node_name: spec.node_name,
+            scheduler_name: spec.scheduler_name,
+            ..PodSpec::default()
+        });
+        Self {
+            refusal: Some(why.into()),
+            ..Self::new(&Pod { spec, ..pod })
+        }
+    }
+
+    fn clamp_requests(&mut self) {
+        let requests = &mut self.requests;
+        let fixed = [
+            &mut requests.milli_cpu,
+            &mut requests.memory,
+            &mut requests.ephemeral_storage,
+            &mut self.scored_milli_cpu,
+            &mut self.scored_memory,
+        ];
+        for amount in fixed.into_iter().chain(requests.extended.values_mut()) {
+            *amount = MAX_BOUND_AMOUNT.min(*amount);
+        }
     }
 
     /// The pod's node requirements; empty for a bound pod.
@@ -248,7 +298,7 @@ impl PodInfo {
 }
 
 impl PendingPodInfo {
-    fn from_pod(pod: &Pod, spec: &PodSpec) -> Self {
+    fn from_pod(pod: &Pod, spec: &PodSpec, has_topology: bool) -> Self {
         let node_affinity = spec
             .affinity
             .as_ref()
@@ -268,18 +318,19 @@ impl PendingPodInfo {
         let status = pod.status.as_ref();
         let mut conditions = status.iter().flat_map(|status| status.conditions.iter().flatten());
         let gates = spec.scheduling_gates.iter().flatten();
-        let awaited =
-            claim::entries(pod).filter(|entry| matches!(PodClaimRef::resolve(pod, entry), PodClaimRef::Awaited));
-        let awaited = awaited.map(|entry| format!("resource claim {}, not created yet", entry.name));
+        let awaited = claim::resolved(pod).filter(|(_, claim)| *claim == PodClaimRef::Awaited);
+        let awaited = awaited.map(|(entry, _)| format!("resource claim {}, not created yet", entry.name));
         Self {
-            spread: PodSpread::from_pod(pod, &kept),
+            spread: if has_topology {
+                PodSpread::from_pod(pod, &kept)
+            } else {
+                PodSpread::default()
+            },
             images: containers
                 .map(|container| container.image.clone().unwrap_or_default())
                 .collect(),
             gates: gates.map(|gate| gate.name.clone()).chain(awaited).collect(),
-            devices: claim::entries(pod)
-                .map(|entry| PodClaimRef::resolve(pod, entry))
-                .collect(),
+            devices: claim::resolved(pod).map(|(_, claim)| claim).collect(),
             extended: extended_requests(spec),
             features: predicates::declared_features::required_to_run(spec),
             told: SchedulingStatus {
@@ -291,6 +342,33 @@ impl PendingPodInfo {
             spec: kept,
         }
     }
+}
+
+/// Sorts by port, and within a port the wildcard address first.
+pub(crate) fn port_order(port: &HostPort) -> (i32, &str, &str) {
+    let address = if port.ip == "0.0.0.0" { "" } else { &port.ip };
+    (port.port, &port.protocol, address)
+}
+
+fn check_topology_terms(spec: &PodSpec) -> Result<(), String> {
+    fn count<T>(list: &Option<Vec<T>>) -> usize {
+        list.as_ref().map_or(0, Vec::len)
+    }
+    let mut terms = count(&spec.topology_spread_constraints);
+    if let Some(affinity) = spec.affinity.as_ref().and_then(|all| all.pod_affinity.as_ref()) {
+        terms += count(&affinity.required_during_scheduling_ignored_during_execution);
+        terms += count(&affinity.preferred_during_scheduling_ignored_during_execution);
+    }
+    if let Some(anti_affinity) = spec.affinity.as_ref().and_then(|all| all.pod_anti_affinity.as_ref()) {
+        terms += count(&anti_affinity.required_during_scheduling_ignored_during_execution);
+        terms += count(&anti_affinity.preferred_during_scheduling_ignored_during_execution);
+    }
+    if terms > MAX_TOPOLOGY_TERMS {
+        return Err(format!(
+            "the pod has {terms} topology spread constraints and pod affinity terms, and the limit is {MAX_TOPOLOGY_TERMS}"
+        ));
+    }
+    Ok(())
 }
 
 fn is_preempted(status: &PodStatus) -> bool {
@@ -372,7 +450,8 @@ impl Object for PodInfo {
     }
 
     fn decode(message: &[u8]) -> Result<Self, codec::Error> {
-        Ok(Self::new(&Pod::decode(&prune(message))?))
+        let pod = Pod::decode(&prune(message))?;
+        Ok(isolate(&pod.key(), || Self::new(&pod)).unwrap_or_else(|why| Self::unreadable(pod, why)))
     }
 
     /// Encodes only the metadata; the scheduler never writes a pod from this type.

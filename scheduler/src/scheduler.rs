@@ -21,6 +21,7 @@ use crate::cycle::{FeasibleNodes, FitError};
 use crate::extender::{self, ExtenderRequest, ExtenderResponse};
 use crate::framework::{ClusterEvent, CycleContext};
 use crate::hints::QueueingHint;
+use crate::isolate::isolate;
 use crate::node::NodeInfo;
 use crate::nominees::Nominator;
 use crate::placers::ProfileMap;
@@ -434,6 +435,9 @@ impl Scheduler {
 
     /// Finds nodes on which the pod fits both with and without the nominated pods.
     fn search(&mut self, pod: &Arc<PodInfo>) -> Result<(PodQueries, FeasibleNodes), FitError> {
+        if let Some(why) = &pod.refusal {
+            return Err(FitError::refused(&self.cluster, why.to_string()));
+        }
         self.nominees.apply_for(pod, &mut self.cluster);
         let asked = self.cluster.register_queries(pod);
         let cluster = &self.cluster;
@@ -444,7 +448,8 @@ impl Scheduler {
             cluster,
             asked: &asked,
         };
-        let mut feasible = placer.find_feasible_nodes(cycle, promised)?;
+        let mut feasible = isolate(&pod.key, || placer.find_feasible_nodes(cycle, promised))
+            .map_err(|why| FitError::refused(cluster, why))??;
         if asked.depends_on_other_pods() && self.nominees.hide(&mut self.cluster) {
             feasible = self.confirm(pod, &asked, feasible)?;
         }
@@ -454,9 +459,9 @@ impl Scheduler {
     /// Rechecks previously found nodes against the current cluster state.
     fn confirm(&self, pod: &Arc<PodInfo>, asked: &PodQueries, found: FeasibleNodes) -> Result<FeasibleNodes, FitError> {
         let cluster = &self.cluster;
-        self.placers
-            .for_pod(pod)
-            .confirm(CycleContext { pod, cluster, asked }, found)
+        let placer = self.placers.for_pod(pod);
+        isolate(&pod.key, || placer.confirm(CycleContext { pod, cluster, asked }, found))
+            .map_err(|why| FitError::refused(cluster, why))?
     }
 
     /// Assumes the pod on the best of these nodes; `added` gives the extender scores.
@@ -641,6 +646,8 @@ fn affects_scheduling(old: &Node, new: &Node) -> bool {
         || declared_features::of_node(old) != declared_features::of_node(new)
 }
 
+#[cfg(test)]
+mod isolation_tests;
 #[cfg(test)]
 mod simulation;
 #[cfg(test)]

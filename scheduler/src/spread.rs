@@ -4,6 +4,7 @@
 //! unless its profile has other defaults. (Upstream uses the selectors of the pod's Services and controllers, which
 //! match the same pods in all but unusual cases.)
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use api::Object;
@@ -51,9 +52,10 @@ impl PodSpread {
             .iter()
             .flat_map(|spec| spec.topology_spread_constraints.iter().flatten());
         let mut spread = Self::default();
+        let mut policies = InclusionPolicies::new(spec);
         for constraint in own {
             spread.is_strict = true;
-            spread.add(constraint, SpreadConstraint::new(constraint, pod, spec));
+            spread.add(constraint, SpreadConstraint::new(constraint, pod, &mut policies));
         }
         if !spread.is_strict {
             spread.soft = defaults(pod, spec);
@@ -64,12 +66,13 @@ impl PodSpread {
     /// A profile's default constraints, for pods without their own.
     pub(crate) fn by_profile(constraints: &[TopologySpreadConstraint], pod: &impl Object, spec: &Arc<PodSpec>) -> Self {
         let mut spread = Self::default();
+        let mut policies = InclusionPolicies::new(spec);
         let Some(siblings) = siblings(pod) else { return spread };
         for constraint in constraints {
             spread.is_strict = true;
             spread.add(
                 constraint,
-                SpreadConstraint::with_selection(constraint, siblings.clone(), true, spec),
+                SpreadConstraint::with_selection(constraint, siblings.clone(), true, &mut policies),
             );
         }
         spread
@@ -114,8 +117,29 @@ fn defaults(pod: &Pod, spec: &Arc<PodSpec>) -> Vec<SpreadConstraint> {
     DEFAULTS.map(one).into()
 }
 
+/// A pod's node inclusion policies. Its constraints share them, because each is as large as the pod's node affinity and
+/// tolerations.
+struct InclusionPolicies<'a> {
+    spec: &'a Arc<PodSpec>,
+    built: BTreeMap<(bool, bool), Option<Arc<NodeInclusionPolicy>>>,
+}
+
+impl<'a> InclusionPolicies<'a> {
+    fn new(spec: &'a Arc<PodSpec>) -> Self {
+        Self {
+            spec,
+            built: BTreeMap::new(),
+        }
+    }
+
+    fn get(&mut self, affinity: bool, taints: bool) -> Option<Arc<NodeInclusionPolicy>> {
+        let build = || NodeInclusionPolicy::new(self.spec, affinity, taints).map(Arc::new);
+        self.built.entry((affinity, taints)).or_insert_with(build).clone()
+    }
+}
+
 impl SpreadConstraint {
-    fn new(constraint: &TopologySpreadConstraint, pod: &Pod, spec: &Arc<PodSpec>) -> Self {
+    fn new(constraint: &TopologySpreadConstraint, pod: &Pod, policies: &mut InclusionPolicies<'_>) -> Self {
         let keys = constraint.match_label_keys.as_deref().unwrap_or_default();
         let (selector, mark) = read_selector(constraint.label_selector.as_ref(), keys, &[], pod.labels());
         let has_self = selector.matches(pod.labels());
@@ -125,14 +149,19 @@ impl SpreadConstraint {
             pods: PodMatcher::Labelled(selector),
             with_leaving: false,
         };
-        Self::with_selection(constraint, Arc::new(PodSelection::new(pattern, mark)), has_self, spec)
+        Self::with_selection(
+            constraint,
+            Arc::new(PodSelection::new(pattern, mark)),
+            has_self,
+            policies,
+        )
     }
 
     fn with_selection(
         constraint: &TopologySpreadConstraint,
         pods: Arc<PodSelection>,
         has_self: bool,
-        spec: &Arc<PodSpec>,
+        policies: &mut InclusionPolicies<'_>,
     ) -> Self {
         let honors = |policy: &Option<String>, default: &str| policy.as_deref().unwrap_or(default) == "Honor";
         let (affinity, taints) = (
@@ -144,7 +173,7 @@ impl SpreadConstraint {
             max_skew: constraint.max_skew.into(),
             min_domains: constraint.min_domains.unwrap_or(1).into(),
             pods,
-            nodes: NodeInclusionPolicy::new(spec, affinity, taints).map(Arc::new),
+            nodes: policies.get(affinity, taints),
             has_self,
         }
     }

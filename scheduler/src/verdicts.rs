@@ -8,6 +8,7 @@ use api::quantity::Quantity;
 
 use crate::cluster::ClusterCache;
 use crate::framework::{CycleContext, FilterVerdict};
+use crate::isolate::isolate;
 use crate::node::NodeInfo;
 use crate::pod::PodInfo;
 use crate::profile::SchedulingProfile;
@@ -32,6 +33,15 @@ pub(crate) fn explain(pod: &Arc<PodInfo>, profile: &SchedulingProfile, cluster: 
         cluster,
         asked: &asked,
     };
+    let explanation = match &pod.refusal {
+        Some(why) => Err(why.to_string()),
+        None => isolate(&pod.key, || explain_filters(cycle, profile)),
+    };
+    explanation.unwrap_or_else(|why| format!("{} cannot run on any node: {why}\n", pod.key))
+}
+
+fn explain_filters(cycle: CycleContext<'_>, profile: &SchedulingProfile) -> String {
+    let pod = cycle.pod;
     let nodes = cycle.cluster.nodes();
     let filters = profile.filters.iter();
     let checks: Vec<_> = filters

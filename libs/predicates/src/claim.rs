@@ -1,7 +1,9 @@
 //! A pod's ResourceClaims, and who may use them.
 
+use std::collections::BTreeMap;
+
 use api::Object;
-use api::core::v1::{Pod, PodResourceClaim};
+use api::core::v1::{Pod, PodResourceClaim, PodResourceClaimStatus};
 use api::resource::v1::ResourceClaim;
 
 /// Protects a claim while it has devices allocated.
@@ -22,14 +24,14 @@ pub enum PodClaimRef {
 
 impl PodClaimRef {
     pub fn resolve(pod: &Pod, entry: &PodResourceClaim) -> Self {
+        Self::new(entry, statuses(pod).find(|status| status.name == entry.name))
+    }
+
+    fn new(entry: &PodResourceClaim, status: Option<&PodResourceClaimStatus>) -> Self {
         if let Some(name) = &entry.resource_claim_name {
             return Self::Given(name.clone());
         }
-        let statuses = pod
-            .status
-            .iter()
-            .flat_map(|status| status.resource_claim_statuses.iter().flatten());
-        match statuses.into_iter().find(|status| status.name == entry.name) {
+        match status {
             Some(status) => status.resource_claim_name.clone().map_or(Self::None, Self::Made),
             None => Self::Awaited,
         }
@@ -48,9 +50,21 @@ pub fn entries(pod: &Pod) -> impl Iterator<Item = &PodResourceClaim> {
     pod.spec.iter().flat_map(|spec| spec.resource_claims.iter().flatten())
 }
 
+/// Each entry with its claim, as [`PodClaimRef::resolve`] returns it, without searching the status for each.
+pub fn resolved(pod: &Pod) -> impl Iterator<Item = (&PodResourceClaim, PodClaimRef)> {
+    let statuses: BTreeMap<_, _> = statuses(pod).map(|status| (&status.name, status)).collect();
+    entries(pod).map(move |entry| (entry, PodClaimRef::new(entry, statuses.get(&entry.name).copied())))
+}
+
+fn statuses(pod: &Pod) -> impl Iterator<Item = &PodResourceClaimStatus> {
+    pod.status
+        .iter()
+        .flat_map(|status| status.resource_claim_statuses.iter().flatten())
+}
+
 /// The names of all existing claims of a pod, including the one for its extended resources.
 pub fn names(pod: &Pod) -> Vec<String> {
-    let named = entries(pod).filter_map(|entry| PodClaimRef::resolve(pod, entry).name().map(str::to_owned));
+    let named = resolved(pod).filter_map(|(_, claim)| claim.name().map(str::to_owned));
     let extended = pod
         .status
         .iter()

@@ -415,9 +415,9 @@ impl TopologyCounts {
     }
 
     /// Starts counting the pods of a selection.
-    fn register_query(&mut self, selection: &Arc<PodSelection>, key: EligibleNodesKey) -> CountQuery {
+    fn register_query(&mut self, selection: Id, key: EligibleNodesKey) -> CountQuery {
         let topology = key.topology;
-        let (selection, extent) = (self.selection(selection), self.extent(key));
+        let extent = self.extent(key);
         if let Some(tally) = self.tallies.find(&(selection, extent)) {
             self.tallies[tally].1 = self.now;
             return CountQuery {
@@ -448,12 +448,15 @@ impl TopologyCounts {
         self.now += 1;
         let mut asked = PodQueries::default();
         if let Some(affinity) = &pod.affinity {
-            let company = affinity.company.iter();
-            asked.required = company
-                .flat_map(|company| affinity.required.iter().map(move |term| (company, term)))
-                .map(|(company, term)| self.term_query(company, &term.topology_key))
-                .collect();
-            let mut one = |term: &affinity::AffinityTerm| self.term_query(&term.pods, &term.topology_key);
+            if let Some(company) = &affinity.company {
+                let company = self.selection(company);
+                let terms = affinity.required.iter();
+                asked.required = terms.map(|term| self.term_query(company, &term.topology_key)).collect();
+            }
+            let mut one = |term: &affinity::AffinityTerm| {
+                let selection = self.selection(&term.pods);
+                self.term_query(selection, &term.topology_key)
+            };
             asked.forbidden = affinity.forbidden.iter().map(&mut one).collect();
             asked.preferred = affinity
                 .preferred
@@ -477,7 +480,7 @@ impl TopologyCounts {
         asked
     }
 
-    fn term_query(&mut self, pods: &Arc<PodSelection>, topology_key: &str) -> CountQuery {
+    fn term_query(&mut self, pods: Id, topology_key: &str) -> CountQuery {
         let topology = self.topology(&TopologyKey::Label(topology_key.to_owned()));
         self.register_query(pods, EligibleNodesKey::all_nodes(topology))
     }
@@ -492,22 +495,26 @@ impl TopologyCounts {
     ) -> Vec<CountQuery> {
         let label = |constraint: &SpreadConstraint| TopologyKey::Label(constraint.topology_key.clone());
         let topologies: Vec<Id> = constraints.iter().map(|one| self.topology(&label(one))).collect();
+        let others: Arc<[Id]> = if needs_all && topologies.len() > 1 {
+            let mut sorted = topologies.clone();
+            sorted.sort_unstable();
+            sorted.into()
+        } else {
+            Arc::default()
+        };
         let mut questions = Vec::with_capacity(constraints.len());
         for (constraint, topology) in constraints.iter().zip(&topologies) {
             let key = if is_preference && constraint.topology_key == HOSTNAME {
                 EligibleNodesKey::all_nodes(self.topology(&TopologyKey::Each(HOSTNAME.to_owned())))
             } else {
-                let mut others = topologies.clone();
-                others.retain(|other| needs_all && other != topology);
-                others.sort_unstable();
-                others.dedup();
                 EligibleNodesKey {
                     topology: *topology,
-                    others,
+                    others: others.clone(),
                     nodes: constraint.nodes.clone(),
                 }
             };
-            questions.push(self.register_query(&constraint.pods, key));
+            let selection = self.selection(&constraint.pods);
+            questions.push(self.register_query(selection, key));
         }
         questions
     }

@@ -48,7 +48,7 @@ pub fn controller_hash(uid: &str) -> IndexHash {
     hash_of(&(1_u8, uid))
 }
 
-fn hash_of(what: &impl Hash) -> u64 {
+pub(super) fn hash_of(what: &impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
     what.hash(&mut hasher);
     hasher.finish()

@@ -8,6 +8,7 @@ use api::Object;
 use api::core::v1::{Node, PodSpec};
 use predicates::node::{RequiredNodeAffinity, tolerates};
 
+use super::selection::hash_of;
 use super::table::Id;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -40,10 +41,14 @@ pub(crate) struct Topology {
 impl Topology {
     pub(crate) fn set_node(&mut self, key: &TopologyKey, slot: Id, node: Option<&Node>) {
         let at = slot as usize;
+        let value = node.and_then(|node| key.value(node));
         if self.of.len() <= at {
+            // Pods can name any key, so one that no node has must take no memory per node.
+            if value.is_none() {
+                return;
+            }
             self.of.resize(at + 1, None);
         }
-        let value = node.and_then(|node| key.value(node));
         // Add before removing, so that an unchanged domain keeps its ID.
         let new = value.map(|value| self.enter(value));
         let old = std::mem::replace(&mut self.of[at], new);
@@ -90,8 +95,10 @@ pub struct NodeInclusionPolicy {
     spec: Arc<PodSpec>,
     affinity: bool,
     taints: bool,
-    /// Fingerprint used for equality and hashing.
+    /// Fingerprint used for equality.
     print: String,
+    /// Hash of the fingerprint, which can be long.
+    digest: u64,
 }
 
 impl NodeInclusionPolicy {
@@ -103,11 +110,13 @@ impl NodeInclusionPolicy {
         }
         let wanted = affinity.then(|| RequiredNodeAffinity::from_pod_spec(spec)).flatten();
         let tolerations = taints.then_some(&spec.tolerations);
+        let print = format!("{wanted:?} {tolerations:?}");
         Some(Self {
             spec: spec.clone(),
             affinity,
             taints,
-            print: format!("{wanted:?} {tolerations:?}"),
+            digest: hash_of(&print),
+            print,
         })
     }
 
@@ -133,15 +142,15 @@ impl Eq for NodeInclusionPolicy {}
 
 impl Hash for NodeInclusionPolicy {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        self.print.hash(state);
+        self.digest.hash(state);
     }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct EligibleNodesKey {
     pub topology: Id,
-    /// Other topologies in which a node must also have a domain.
-    pub others: Vec<Id>,
+    /// The topologies in which a node must have a domain, shared by a pod's constraints. Empty if it is only this one.
+    pub others: Arc<[Id]>,
     pub nodes: Option<Arc<NodeInclusionPolicy>>,
 }
 
@@ -150,7 +159,7 @@ impl EligibleNodesKey {
     pub(crate) fn all_nodes(topology: Id) -> Self {
         Self {
             topology,
-            others: Vec::new(),
+            others: Arc::default(),
             nodes: None,
         }
     }

@@ -3,7 +3,7 @@
 use crate::cluster::ClusterCache;
 use crate::framework::{ClusterEvent, ClusterEventKind, CycleContext, Filter, FilterVerdict, NodeCheck};
 use crate::node::NodeInfo;
-use crate::pod::{HostPort, PodInfo};
+use crate::pod::{HostPort, PodInfo, port_order};
 
 #[derive(Debug)]
 pub struct NodePorts;
@@ -12,8 +12,16 @@ struct NodePortsCheck<'a>(&'a [HostPort]);
 
 impl NodePortsCheck<'_> {
     fn collides_with(&self, taken: &[HostPort]) -> bool {
-        let mut taken = taken.iter();
-        taken.any(|taken| self.0.iter().any(|wanted| wanted.collides_with(taken)))
+        taken.iter().any(|taken| {
+            // Only the first entry for the port, which may be a wildcard, and the one with the same address can decide.
+            let (port, protocol, address) = port_order(taken);
+            ["", address].into_iter().any(|address| {
+                let index = self
+                    .0
+                    .partition_point(|wanted| port_order(wanted) < (port, protocol, address));
+                self.0.get(index).is_some_and(|wanted| wanted.collides_with(taken))
+            })
+        })
     }
 }
 

@@ -34,7 +34,10 @@ impl Filter for VolumeRestrictions {
 
     fn should_requeue(&self, pod: &PodInfo, change: &ClusterEvent<'_>, _: &ClusterCache) -> bool {
         match change {
-            ClusterEvent::PodRemoved(gone) => gone.claims.iter().any(|(claim, _)| pod.uses(claim)),
+            ClusterEvent::PodRemoved(gone) => {
+                let released: HashSet<_> = gone.claims.iter().map(|(claim, _)| claim).collect();
+                pod.claims.iter().any(|(claim, _)| released.contains(claim))
+            }
             ClusterEvent::Claim(claim) => pod.uses(claim),
             _ => false,
         }

@@ -8,7 +8,7 @@ use crate::profile::SchedulingProfile;
 use crate::queue::BACKOFF;
 use crate::testing::{node, pod};
 
-fn scheduler() -> (Scheduler, Instant) {
+pub(super) fn scheduler() -> (Scheduler, Instant) {
     let placers = ProfileMap::new(vec![(
         "default-scheduler".into(),
         NodePicker::new(SchedulingProfile::default(), 0),

@@ -1,0 +1,176 @@
+//! One pod can neither exhaust the scheduler nor keep it from scheduling others.
+
+use api::core::v1::Pod;
+use growth::{Growth, seeds};
+use serde_json::{Value, json};
+
+use super::tests::scheduler;
+use super::*;
+use crate::cycle::NodePicker;
+use crate::framework::{ClusterEventKind, Filter, FilterVerdict, NodeCheck};
+use crate::profile::SchedulingProfile;
+use crate::queue::BACKOFF;
+use crate::testing::{node, pod};
+
+fn add_node(scheduler: &mut Scheduler, name: &str, now: Instant) {
+    let node = node(name)
+        .cpu("2")
+        .label("zone", name)
+        .taint("soft", "", "PreferNoSchedule");
+    scheduler.handle_input(SchedulerInput::Node(Event::Added(node.build())), now);
+}
+
+/// Adds a pod, and returns its node or why it has none.
+fn schedule(scheduler: &mut Scheduler, pod: Arc<PodInfo>, now: Instant) -> String {
+    scheduler.handle_input(SchedulerInput::Pod(Event::Added(pod)), now);
+    match scheduler.schedule_one(now) {
+        Some(SchedulingDecision::Bind { node, .. }) => node,
+        Some(SchedulingDecision::Explain { why, .. }) => why.to_string(),
+        _ => String::new(),
+    }
+}
+
+/// Schedules the pod beside a running replica with other host ports, and then deletes both.
+fn check_growth(spec: Value) {
+    let encode = |object| {
+        let mut pod = Pod::from_value(object).unwrap();
+        let pending = pod.encode();
+        pod.metadata.name = Some("replica".into());
+        let spec = pod.spec.as_mut().unwrap();
+        spec.node_name = Some("a".into());
+        for port in spec
+            .containers
+            .iter_mut()
+            .flat_map(|container| container.ports.iter_mut().flatten())
+        {
+            port.protocol = Some("UDP".into());
+        }
+        [pod.encode(), pending]
+    };
+    Growth::new(seeds::pod(spec)).draws(4).check_with(encode, |messages| {
+        let (mut scheduler, now) = scheduler();
+        add_node(&mut scheduler, "a", now);
+        add_node(&mut scheduler, "b", now);
+        let pods = messages.map(|message| Arc::new(PodInfo::decode(&message).unwrap()));
+        for pod in &pods {
+            schedule(&mut scheduler, pod.clone(), now);
+        }
+        for pod in pods {
+            scheduler.handle_input(SchedulerInput::Pod(Event::Deleted(pod)), now);
+        }
+    });
+}
+
+#[test]
+fn topology_spread_growth_is_bounded() {
+    check_growth(json!({
+        "tolerations": [{"key": "k", "operator": "Exists"}],
+        "topologySpreadConstraints": [
+            {"maxSkew": 1, "topologyKey": "zone", "whenUnsatisfiable": "DoNotSchedule", "nodeTaintsPolicy": "Honor"},
+        ],
+    }));
+}
+
+#[test]
+fn affinity_growth_is_bounded() {
+    const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
+    let node_term = json!({"matchExpressions": [{"key": "zone", "operator": "In", "values": ["a"]}]});
+    check_growth(json!({"affinity": {
+        "nodeAffinity": {REQUIRED: {"nodeSelectorTerms": [node_term]}},
+        "podAffinity": {REQUIRED: [{"topologyKey": "zone", "labelSelector": {"matchLabels": {"app": "web"}}}]},
+    }}));
+}
+
+#[test]
+fn host_port_growth_is_bounded() {
+    check_growth(json!({"containers": [{"name": "c", "image": "i", "ports": [{"containerPort": 1, "hostPort": 1}]}]}));
+}
+
+#[test]
+fn resource_growth_is_bounded() {
+    check_growth(json!({"containers": [{"name": "c", "image": "i", "resources": {"limits": {"a.example/r": "1"}}}]}));
+}
+
+#[test]
+fn claim_growth_is_bounded() {
+    check_growth(json!({
+        "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}],
+        "resourceClaims": [{"name": "d", "resourceClaimName": "c"}],
+    }));
+}
+
+#[test]
+fn pod_with_too_many_terms_is_unschedulable() {
+    let refusal = "0/1 nodes are available: the pod has 1001 topology spread constraints and pod affinity terms, and the limit is 1000.";
+    for (terms, expected) in [(999, "a"), (1000, refusal)] {
+        let (mut scheduler, now) = scheduler();
+        add_node(&mut scheduler, "a", now);
+        let pod = (0..terms).fold(pod("p").spread_with("web", "zone"), |pod, _| {
+            pod.away_from("db", "zone")
+        });
+        assert_eq!(schedule(&mut scheduler, pod.info(), now), expected);
+    }
+}
+
+#[test]
+fn huge_request_of_a_bound_pod_does_not_corrupt_its_node() {
+    let (mut scheduler, now) = scheduler();
+    add_node(&mut scheduler, "a", now);
+    assert_eq!(schedule(&mut scheduler, pod("first").cpu("2").info(), now), "a");
+    let huge = pod("huge").cpu("9223372036854775807m").on("a").info();
+    schedule(&mut scheduler, huge.clone(), now);
+    scheduler.handle_input(SchedulerInput::Pod(Event::Deleted(huge)), now);
+    let outcome = schedule(&mut scheduler, pod("second").cpu("1").info(), now);
+    assert_eq!(outcome, "0/1 nodes are available: 1 Insufficient cpu.");
+}
+
+/// Panics while it filters the pod `filter`, and in the queueing hint for the pod `hint`.
+struct FaultyPlugin;
+
+impl Filter for FaultyPlugin {
+    fn name(&self) -> &'static str {
+        "Faulty"
+    }
+
+    fn prepare<'a>(&'a self, cycle: CycleContext<'a>) -> Option<Box<dyn NodeCheck + 'a>> {
+        assert_ne!(cycle.pod.key.name, "filter");
+        (cycle.pod.key.name == "hint").then(|| Box::new(Self) as Box<dyn NodeCheck>)
+    }
+
+    fn remedy(&self) -> &'static str {
+        ""
+    }
+
+    fn retry_after(&self) -> &'static [ClusterEventKind] {
+        &[ClusterEventKind::Node]
+    }
+
+    fn should_requeue(&self, _: &PodInfo, _: &ClusterEvent<'_>, _: &ClusterCache) -> bool {
+        panic!("a bug");
+    }
+}
+
+impl NodeCheck for FaultyPlugin {
+    fn check(&self, _: &NodeInfo) -> FilterVerdict {
+        FilterVerdict::Unresolvable("rejected".into())
+    }
+}
+
+#[test]
+fn panic_in_a_plugin_fails_only_its_pod() {
+    let mut profile = SchedulingProfile::default();
+    profile.filters.push(Box::new(FaultyPlugin));
+    let profiles = ProfileMap::new(vec![("default-scheduler".into(), NodePicker::new(profile, 0))]);
+    let mut scheduler = Scheduler::new(profiles, SchedulingQueue::new(BACKOFF));
+    let now = Instant::now();
+    add_node(&mut scheduler, "a", now);
+    let faulty = pod("filter").info();
+    assert!(schedule(&mut scheduler, faulty.clone(), now).contains("internal error"));
+    assert!(scheduler.explain(&faulty.key, now).unwrap().contains("internal error"));
+    assert!(schedule(&mut scheduler, pod("hint").info(), now).contains("rejected"));
+    add_node(&mut scheduler, "b", now);
+    assert_eq!(
+        schedule(&mut scheduler, pod("good").node_selector("zone", "b").info(), now),
+        "b"
+    );
+}
