@@ -22,6 +22,17 @@ impl Now {
     }
 }
 
+#[cfg(test)]
+impl Now {
+    /// The reading after `seconds`, during which the wall clock also jumped by `step` seconds.
+    pub(crate) fn after_step(self, seconds: u32, step: i64) -> Self {
+        Self {
+            wall: self.wall + jiff::SignedDuration::from_secs(i64::from(seconds) + step),
+            monotonic: self.monotonic + std::time::Duration::from_secs(seconds.into()),
+        }
+    }
+}
+
 /// Compares each stored time with the wall clock only once, and follows the monotonic clock from then on.
 #[derive(Debug, Default)]
 pub(crate) struct AnchoredClock(BTreeMap<Timestamp, Now>);
@@ -38,8 +49,6 @@ impl AnchoredClock {
 mod tests {
     use std::time::Duration;
 
-    use jiff::SignedDuration;
-
     use super::*;
 
     #[test]
@@ -49,10 +58,7 @@ mod tests {
             let start = Now::read();
             let stored = start.wall - Duration::from_secs(100);
             assert_eq!(clock.now_for(stored, start), start.wall);
-            let later = Now {
-                wall: start.wall + SignedDuration::from_secs(10 + step),
-                monotonic: start.monotonic + Duration::from_secs(10),
-            };
+            let later = start.after_step(10, step);
             assert_eq!(clock.now_for(stored, later), stored + Duration::from_secs(110));
             assert_eq!(clock.now_for(later.wall, later), later.wall, "written after the step");
         }

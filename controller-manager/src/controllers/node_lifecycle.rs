@@ -20,6 +20,7 @@ use serde_json::json;
 
 use super::node_zones::{ClusterHealth, EvictionRates, ZoneEvictionLimiter};
 use crate::cached_pod::CachedPod;
+use crate::clock::Now;
 use crate::pods;
 use crate::setup::{ControllerSetup, NODE};
 
@@ -299,7 +300,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     setup.informers.leases.on_event(move |event| {
         // Lease events enqueue nothing; each node's own timer checks them. 5000 nodes renew 500 times per second.
         if !matches!(event, Event::Deleted(_)) {
-            beats.observe_lease(event.object(), Instant::now());
+            beats.observe_lease(event.object(), Now::read().monotonic);
         }
     });
     let (waking, beats) = (queue.clone(), heartbeats.clone());
@@ -356,7 +357,7 @@ fn handle_node_event(event: &Event<Node>, heartbeats: &NodeHeartbeats, queue: &Q
     let node = event.object();
     match event {
         Event::Deleted(_) => heartbeats.forget(node.name()),
-        _ => heartbeats.observe_status(node, Instant::now()),
+        _ => heartbeats.observe_status(node, Now::read().monotonic),
     }
     queue.add(node.key());
 }
@@ -381,12 +382,12 @@ impl NodeLifecycleController {
             return Ok(Action::Done);
         };
         let now = Timestamp::now();
-        let silence = self.heartbeats.silence(&key.name, Instant::now());
+        let silence = self.heartbeats.silence(&key.name, Now::read().monotonic);
         let alive = silence < self.grace;
         let is_well = alive && is_ready(&node);
         let (spared, next) = match is_well {
             true => (false, None),
-            false => self.should_defer_eviction(&node, Instant::now()),
+            false => self.should_defer_eviction(&node, Now::read().monotonic),
         };
         let observed = NodeHealthState {
             node: &node,

@@ -14,6 +14,7 @@ use controller::Error;
 
 use super::node_lifecycle;
 use crate::cached_pod::CachedPod;
+use crate::clock::Now;
 use crate::disrupt::{self, Disruption};
 use crate::pods;
 use crate::setup::ControllerSetup;
@@ -100,10 +101,10 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             pods: caches.pods,
             nodes: caches.nodes,
             threshold,
-            missing: HashMap::new(),
+            missing: MissingNodes::default(),
         };
         while shutdown.run_until(tokio::time::sleep(GC_INTERVAL)).await.is_some() {
-            collector.collect(crate::clock::Now::read().monotonic).await;
+            collector.collect(Now::read()).await;
         }
     });
 }
@@ -113,12 +114,27 @@ struct PodGcController {
     pods: Cache<CachedPod>,
     nodes: Cache<Node>,
     threshold: usize,
-    /// Nodes that pods reference but the cache lacks, and since when.
-    missing: HashMap<String, Instant>,
+    missing: MissingNodes,
+}
+
+/// Nodes that pods reference but the cache lacks, and since when.
+#[derive(Default)]
+struct MissingNodes(HashMap<String, Instant>);
+
+impl MissingNodes {
+    /// Records the nodes that are absent now, and returns those whose quarantine is over.
+    fn update<'a>(&mut self, mut absent: HashSet<&'a str>, now: Now) -> HashSet<&'a str> {
+        self.0.retain(|node, _| absent.contains(node.as_str()));
+        absent.retain(|node| {
+            let since = self.0.entry((*node).to_owned()).or_insert(now.monotonic);
+            now.monotonic.duration_since(*since) >= QUARANTINE
+        });
+        absent
+    }
 }
 
 impl PodGcController {
-    async fn collect(&mut self, now: Instant) {
+    async fn collect(&mut self, now: Now) {
         let pods = self.pods.list();
         let nodes: HashMap<_, _> = self
             .nodes
@@ -138,20 +154,15 @@ impl PodGcController {
     }
 
     /// The nodes that have been missing long enough, confirmed with the API server.
-    async fn confirmed_missing_nodes(&mut self, pods: &[Arc<CachedPod>], now: Instant) -> HashSet<String> {
+    async fn confirmed_missing_nodes(&mut self, pods: &[Arc<CachedPod>], now: Now) -> HashSet<String> {
         let named = pods.iter().map(|pod| pods::node(pod)).filter(|node| !node.is_empty());
         let absent: HashSet<&str> = named
             .filter(|node| self.nodes.get(&ObjectKey::new("", *node)).is_none())
             .collect();
-        self.missing.retain(|node, _| absent.contains(node.as_str()));
-        for node in absent {
-            self.missing.entry(node.to_owned()).or_insert(now);
-        }
         let mut confirmed = HashSet::new();
-        for (node, since) in &self.missing {
-            let asked = now.duration_since(*since) >= QUARANTINE;
-            if asked && matches!(disrupt::get_live_node(&self.client, node).await, Ok(None)) {
-                confirmed.insert(node.clone());
+        for node in self.missing.update(absent, now) {
+            if matches!(disrupt::get_live_node(&self.client, node).await, Ok(None)) {
+                confirmed.insert(node.to_owned());
             }
         }
         confirmed
@@ -248,5 +259,20 @@ mod tests {
         );
         assert_eq!(removed(pods.clone(), 3), []);
         assert_eq!(removed(pods, 0), [], "0 keeps all");
+    }
+
+    #[test]
+    fn wall_clock_step_does_not_change_the_quarantine() {
+        for (seconds, step, is_over) in [(39, 0, false), (39, 3600, false), (40, 0, true), (40, -3600, true)] {
+            let start = Now::read();
+            let mut missing = MissingNodes::default();
+            assert!(missing.update(["n"].into(), start).is_empty());
+            let expired = missing.update(["n"].into(), start.after_step(seconds, step));
+            assert_eq!(
+                expired.contains("n"),
+                is_over,
+                "after {seconds} s and a step of {step} s"
+            );
+        }
     }
 }

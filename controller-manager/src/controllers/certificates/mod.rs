@@ -5,7 +5,7 @@ mod names;
 mod rules;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use api::authorization::v1::{ResourceAttributes, SubjectAccessReview};
 use api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestCondition};
@@ -18,6 +18,7 @@ use jiff::{SignedDuration, Timestamp};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::node_lifecycle::NodeHeartbeats;
+use crate::clock::Now;
 use crate::pods::elapsed;
 use crate::setup::{Caches, ControllerSetup, enqueue};
 pub use issue::{CertificateTemplate, SigningCa};
@@ -84,7 +85,7 @@ pub(crate) fn start_approving(setup: &mut ControllerSetup) {
     let observer = heartbeats.clone();
     setup.informers.leases.on_event(move |event| match event {
         Event::Deleted(lease) => observer.forget(lease.name()),
-        _ => observer.observe_lease(event.object(), Instant::now()),
+        _ => observer.observe_lease(event.object(), Now::read().monotonic),
     });
     let client = setup.client.clone();
     setup.run("certificate_approving", queue, 1, move |caches| {
@@ -123,7 +124,7 @@ async fn approve(
             return Ok(Action::Done);
         }
         if let ("nodeclient", Some(node)) = (*permission, wanted.node()) {
-            let left = node_alive_for(caches, node, heartbeats.silence(node, Instant::now()));
+            let left = node_alive_for(caches, node, heartbeats.silence(node, Now::read().monotonic));
             if !left.is_zero() {
                 tracing::warn!(
                     request = key.name,

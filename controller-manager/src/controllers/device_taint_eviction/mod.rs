@@ -5,6 +5,7 @@ mod plan;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
+use std::time::Duration;
 
 use api::features::Feature;
 use api::resource::v1::{DeviceTaintRule, ResourceClaim, ResourceSlice};
@@ -173,7 +174,7 @@ impl DeviceTaintEvictionController {
             return Ok(Action::Done);
         };
         let mut clock = waiting.unwrap_or_default();
-        let left = pods::elapsed(clock.now_for(first.at, Now::read()), first.at);
+        let left = time_left(&mut clock, first.at, Now::read());
         if !left.is_zero() {
             self.waiting.lock().insert(key, clock);
             return Ok(Action::RequeueAfter(left));
@@ -296,5 +297,27 @@ impl DeviceTaintEvictionController {
             }
         }
         impact
+    }
+}
+
+/// The time until an eviction that is due `at`.
+fn time_left(clock: &mut AnchoredClock, at: Timestamp, now: Now) -> Duration {
+    pods::elapsed(clock.now_for(at, now), at)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wall_clock_step_does_not_move_a_scheduled_eviction() {
+        for (seconds, step, expected) in [(10, 0, 50), (10, 3600, 50), (10, -3600, 50), (60, -3600, 0)] {
+            let start = Now::read();
+            let due = start.wall + Duration::from_secs(60);
+            let mut clock = AnchoredClock::default();
+            assert_eq!(time_left(&mut clock, due, start).as_secs(), 60);
+            let left = time_left(&mut clock, due, start.after_step(seconds, step));
+            assert_eq!(left.as_secs(), expected, "after {seconds} s and a step of {step} s");
+        }
     }
 }
