@@ -28,7 +28,7 @@ pub struct CachedPod {
     pub ips: Box<[String]>,
     pub hostname: Option<String>,
     pub subdomain: Option<String>,
-    /// Named ports of containers, then of sidecars.
+    /// Named ports, sorted by name and protocol. Among equal ones, those of containers precede those of sidecars.
     pub ports: Box<[NamedPort]>,
     /// The PVCs that its volumes use.
     pub claims: Box<[PodVolumeClaim]>,
@@ -117,7 +117,9 @@ fn named_ports(spec: &PodSpec) -> Box<[NamedPort]> {
             number: port.container_port,
         })
     });
-    named.collect()
+    let mut named: Box<[NamedPort]> = named.collect();
+    named.sort_by(|a, b| (&a.name, &a.protocol).cmp(&(&b.name, &b.protocol)));
+    named
 }
 
 fn claims(pod: &str, spec: &PodSpec) -> Box<[PodVolumeClaim]> {
@@ -259,7 +261,7 @@ mod tests {
         assert_eq!(*pod.ips, ["10.0.0.1"]);
         assert_eq!(pod.ready.map(|ready| ready.status).as_deref(), Some("False"));
         let ports = pod.ports.iter().map(|it| (&*it.name, &*it.protocol, it.number));
-        assert_eq!(Vec::from_iter(ports), [("web", "TCP", 80), ("dns", "UDP", 53)]);
+        assert_eq!(Vec::from_iter(ports), [("dns", "UDP", 53), ("web", "TCP", 80)]);
         let claims = pod.claims.iter().map(|it| (&*it.name, it.is_ephemeral));
         assert_eq!(Vec::from_iter(claims), [("d", false), ("p-scratch", true)]);
         assert_eq!((pod.most_restarts, pod.all_restarts), (2, 10));

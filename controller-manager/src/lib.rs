@@ -16,6 +16,7 @@ mod label_index;
 mod ownership;
 mod pod_control;
 mod pods;
+mod refused_deletions;
 mod replacement_backoff;
 mod semantic;
 pub mod setup;

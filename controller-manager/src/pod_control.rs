@@ -14,9 +14,14 @@ use parking_lot::Mutex;
 
 use crate::cached_pod::CachedPod;
 use crate::clock::Now;
+use crate::controllers::replicas::BURST;
+use crate::refused_deletions::RefusedDeletions;
 use crate::replacement_backoff::ReplacementBackoff;
 use crate::setup::OWNER;
 use crate::{ownership, pods};
+
+/// The memory for the new pods of one reconcile. Its requests and responses take as much again.
+const MAX_BATCH_BYTES: usize = 8 << 20;
 
 /// Manages the pods of one controller's objects.
 pub(crate) struct PodControl {
@@ -25,6 +30,7 @@ pub(crate) struct PodControl {
     pods: Cache<CachedPod>,
     writes: Expectations<ObjectKey>,
     backoff: Mutex<ReplacementBackoff>,
+    refused: Mutex<RefusedDeletions>,
     /// Separate from `events`, whose rate limit for the owner is exhausted by the creations before the back-off starts.
     backoff_events: EventRecorder,
 }
@@ -38,6 +44,7 @@ impl PodControl {
             pods,
             writes: Expectations::new(),
             backoff: Mutex::default(),
+            refused: Mutex::default(),
         }
     }
 
@@ -66,6 +73,7 @@ impl PodControl {
     pub(crate) fn forget(&self, owner: &ObjectKey) {
         self.writes.forget(owner);
         self.backoff.lock().forget(owner);
+        self.refused.lock().forget(owner);
     }
 
     /// How many of its `missing` pods an owner may create now, and when to retry the rest. Throttled while its new pods
@@ -120,12 +128,16 @@ impl PodControl {
         (created.len(), error)
     }
 
-    /// Deletes pods concurrently. Returns the first error.
+    /// Deletes pods concurrently, but only one of those whose deletion was rejected before. Returns the first error.
     pub(crate) async fn delete<K: Object>(&self, owner: &K, pods: &[Arc<CachedPod>]) -> Option<client::Error> {
         let api = self.client.api::<Pod>();
+        let pods = self.refused.lock().select(&owner.key(), pods);
         let deletions = pods.iter().map(async |pod| {
             let only = DeleteParams::default().uid(pod.uid());
-            match api.delete(pod.namespace(), pod.name(), &only).await {
+            let outcome = api.delete(pod.namespace(), pod.name(), &only).await;
+            let is_refused = outcome.as_ref().is_err_and(controller::budget::is_refusal);
+            self.refused.lock().record(&owner.key(), pod.uid(), is_refused);
+            match outcome {
                 Err(error) if !error.is_not_found() => {
                     let message = failure_message(owner, "Delete", "deleting", pod.name(), &error);
                     self.events.event(owner, EventType::Warning, "FailedDelete", message);
@@ -141,6 +153,26 @@ impl PodControl {
         });
         join_all(deletions).await.into_iter().flatten().next()
     }
+}
+
+/// Builds as many of an owner's new pods as one reconcile may create. Their events trigger the next reconcile.
+pub(crate) fn batch(pods: impl Iterator<Item = Pod>) -> Vec<Pod> {
+    let mut pods = pods.peekable();
+    let count = pods.peek().map_or(0, batch_size);
+    pods.take(count).collect()
+}
+
+/// How many pods like this one a reconcile may create.
+pub(crate) fn batch_size(pod: &Pod) -> usize {
+    // Text and small fields grow by about this factor when decoded. The largest structs are counted separately.
+    let mut bytes = pod.encode().len() * 8;
+    if let Some(spec) = &pod.spec {
+        bytes += size_of_val(spec.volumes.as_deref().unwrap_or_default());
+        for container in spec.containers.iter().chain(spec.init_containers.iter().flatten()) {
+            bytes += size_of_val(container) + size_of_val(container.env.as_deref().unwrap_or_default());
+        }
+    }
+    (MAX_BATCH_BYTES / bytes.max(1)).clamp(1, BURST)
 }
 
 /// The event message for a created or deleted pod. StatefulSets use upstream's distinct wording, which people search

@@ -158,6 +158,10 @@ impl ControlPlane {
         Kubectl::new("kubectl".into(), self.pki().join("admin.kubeconfig"))
     }
 
+    pub fn controller_manager_url(&self) -> String {
+        format!("https://127.0.0.1:{}", self.ports[1].number())
+    }
+
     pub fn url(&self) -> String {
         format!("https://127.0.0.1:{}", self.ports[0].number())
     }

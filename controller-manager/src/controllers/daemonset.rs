@@ -26,7 +26,7 @@ use crate::cached_pod::CachedPod;
 use crate::history::{self, REVISION_HASH};
 use crate::intstr::{Rounding, scaled};
 use crate::ownership::wake_owners;
-use crate::pod_control::{PodControl, into_reconcile_result};
+use crate::pod_control::{self, PodControl, into_reconcile_result};
 use crate::pods::{self, PodAvailability};
 use crate::semantic;
 use crate::setup::{ControllerSetup, NODE};
@@ -75,7 +75,11 @@ fn node_should_run_daemon_pod(spec: &PodSpec, node: &Node) -> (bool, bool) {
         return (false, false);
     }
     let taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
-    let bad = |taint: &&Taint| !tolerations(spec).iter().any(|toleration| tolerates(toleration, taint));
+    let bad = |taint: &&Taint| {
+        let mut own = spec.tolerations.iter().flatten();
+        !own.any(|toleration| tolerates(toleration, taint))
+            && !default_tolerations(spec).any(|toleration| tolerates(&toleration, taint))
+    };
     let untolerated: Vec<_> = taints.filter(bad).map(|taint| taint.effect.as_str()).collect();
     let evicted = untolerated.contains(&"NoExecute");
     (!evicted && !untolerated.contains(&"NoSchedule"), !evicted)
@@ -93,18 +97,24 @@ fn is_affected_by(node: &Node, set: &DaemonSet, has_pod: bool) -> bool {
     }
 }
 
-/// The template's tolerations plus the defaults.
-fn tolerations(spec: &PodSpec) -> Vec<Toleration> {
-    let mut tolerations = spec.tolerations.clone().unwrap_or_default();
+fn default_tolerations(spec: &PodSpec) -> impl Iterator<Item = Toleration> {
     let network = ("node.kubernetes.io/network-unavailable", "NoSchedule");
     let extra = spec.host_network.unwrap_or(false).then_some(network);
-    for (key, effect) in DEFAULT_TOLERATIONS.into_iter().chain(extra) {
-        let toleration = Toleration {
+    DEFAULT_TOLERATIONS
+        .into_iter()
+        .chain(extra)
+        .map(|(key, effect)| Toleration {
             key: Some(key.into()),
             operator: Some("Exists".into()),
             effect: Some(effect.into()),
             ..Default::default()
-        };
+        })
+}
+
+/// The template's tolerations plus the defaults.
+fn tolerations(spec: &PodSpec) -> Vec<Toleration> {
+    let mut tolerations = spec.tolerations.clone().unwrap_or_default();
+    for toleration in default_tolerations(spec) {
         if !tolerations.contains(&toleration) {
             tolerations.push(toleration);
         }
@@ -128,7 +138,7 @@ fn target_node(pod: &CachedPod) -> Option<Cow<'_, str>> {
         .next()
 }
 
-fn new_daemon_pod(set: &DaemonSet, node: &str, hash: &str) -> Pod {
+pub(super) fn new_daemon_pod(set: &DaemonSet, node: &str, hash: &str) -> Pod {
     let template = set.spec.template.clone();
     let mut pod = pods::from_template(&template, set.namespace(), set.name(), set.owner_reference(true));
     let labels = pod.metadata.labels.get_or_insert_default();
@@ -481,11 +491,7 @@ impl DaemonSetController {
             };
             self.events.event(&*set, kind, reason, message);
         }
-        let new: Vec<_> = plan
-            .create
-            .iter()
-            .map(|node| new_daemon_pod(&set, node, &hash))
-            .collect();
+        let new = pod_control::batch(plan.create.iter().map(|node| new_daemon_pod(&set, node, &hash)));
         let deleted = self.control.delete(&*set, &plan.delete).await;
         let failure = self.control.create(&*set, &new).await.or(deleted);
         let written = DaemonSet {

@@ -63,6 +63,8 @@ pub(crate) mod ttl;
 pub(crate) mod ttl_after_finished;
 pub(crate) mod volume_attributes_class;
 pub(crate) mod volume_expander;
+#[cfg(test)]
+mod workload_growth_tests;
 
 use api::apps::v1::ReplicaSet;
 use api::core::v1::ReplicationController;

@@ -17,7 +17,7 @@ use jiff::Timestamp;
 use super::replicas::{ReplicaChange, ReplicaFailure, ReplicaSetView, ReplicaStatus, plan};
 use crate::cached_pod::CachedPod;
 use crate::ownership::wake_owners;
-use crate::pod_control::{PodControl, into_reconcile_result};
+use crate::pod_control::{self, PodControl, into_reconcile_result};
 use crate::setup::{Caches, ControllerSetup, Informers, NAMESPACE, OWNER, SharedInformer, enqueue};
 use crate::{pods, semantic};
 
@@ -297,7 +297,8 @@ impl<K: Replicated> ReplicaController<K> {
     async fn create(&self, object: &K, count: usize) -> Option<client::Error> {
         let reference = object.owner_reference(true);
         let pod = pods::from_template(object.template()?, object.namespace(), object.name(), reference);
-        self.control.create(object, &vec![pod; count]).await
+        let pods = pod_control::batch(std::iter::repeat_n(pod, count));
+        self.control.create(object, &pods).await
     }
 }
 

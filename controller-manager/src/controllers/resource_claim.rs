@@ -22,6 +22,9 @@ const POD_CLAIM_NAME_ANNOTATION: &str = "resource.kubernetes.io/pod-claim-name";
 /// Leaves space for five random characters and a hyphen within 63.
 const MAX_PREFIX_LEN: usize = 57;
 
+/// The claims to write in one reconcile, each of which can be large.
+const MAX_WRITES_PER_SYNC: usize = 8;
+
 /// The work remaining for a pod.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct PodClaimsPlan {
@@ -48,8 +51,15 @@ pub(crate) fn plan_pod(
         return Ok(plan);
     }
     let whole = pod.to_pod();
-    for entry in claim::entries(&whole) {
-        let named = PodClaimRef::resolve(&whole, entry);
+    let own_by_entry: BTreeMap<&String, &Arc<ResourceClaim>> = own
+        .iter()
+        .rev()
+        .filter_map(|claim| Some((claim.annotations().get(POD_CLAIM_NAME_ANNOTATION)?, claim)))
+        .collect();
+    for (entry, named) in claim::resolved(&whole) {
+        if plan.missing.len() + plan.unreserved.len() == MAX_WRITES_PER_SYNC {
+            break;
+        }
         let known = named.name().and_then(&claim);
         let is_usable =
             |known: &ResourceClaim| !matches!(named, PodClaimRef::Made(_)) || claim::is_generated_for(known, pod.uid());
@@ -60,6 +70,7 @@ pub(crate) fn plan_pod(
                     && !pods::is_terminated(pod)
                     && is_allocated
                     && !claim::is_reserved_for(&known, pod.uid())
+                    && !plan.unreserved.iter().any(|planned| planned.name() == known.name())
                 {
                     plan.unreserved.push(with_reservation(&known, pod));
                 }
@@ -68,10 +79,7 @@ pub(crate) fn plan_pod(
                 let Some(name) = &entry.resource_claim_template_name else {
                     continue;
                 };
-                let made_for = |claim: &&Arc<ResourceClaim>| {
-                    claim.annotations().get(POD_CLAIM_NAME_ANNOTATION) == Some(&entry.name)
-                };
-                match own.iter().find(made_for) {
+                match own_by_entry.get(&entry.name) {
                     Some(found) => drop(plan.found.insert(entry.name.clone(), found.name().to_owned())),
                     None => {
                         let missing = || {
@@ -272,6 +280,7 @@ impl PodClaimController {
             }
         };
         let api = self.client.api::<ResourceClaim>();
+        let is_partial = plan.missing.len() + plan.unreserved.len() == MAX_WRITES_PER_SYNC;
         let mut found = plan.found;
         for (entry, claim) in plan.missing {
             let made = match api.create(&claim).await {
@@ -311,6 +320,9 @@ impl PodClaimController {
         for claim in plan.unreserved {
             let doing = format!("reserve ResourceClaim {} for pod {key}", claim.key());
             api.update_status(&claim).await.map_err(Error::client(doing))?;
+        }
+        if is_partial {
+            return Ok(Action::RequeueAfter(std::time::Duration::from_millis(100)));
         }
         Ok(Action::Done)
     }

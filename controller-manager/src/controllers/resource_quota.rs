@@ -94,6 +94,11 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             wake(&devices, &late_devices, event.object().namespace());
         }
     });
+    let watched = Arc::<Mutex<CountedResources>>::default();
+    setup
+        .informers
+        .definitions
+        .on_event(follow_definitions(watched.clone(), late.clone(), queue.clone()));
     let classes = queue.clone();
     setup
         .informers
@@ -105,7 +110,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             client,
             caches,
             queue: workers,
-            watched: Mutex::default(),
+            watched,
             shutdown,
         });
         move |key| {
@@ -113,6 +118,44 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             async move { counter.reconcile(key).await }
         }
     });
+}
+
+/// The informers for resources with object-count quotas, by `resource.group`.
+type CountedResources = HashMap<String, CountedResource>;
+
+struct CountedResource {
+    cache: Cache<PartialObject>,
+    stop: Shutdown,
+}
+
+/// When a CRD is deleted or serves another version, stops its informer and recounts the quotas that name it.
+fn follow_definitions(
+    watched: Arc<Mutex<CountedResources>>,
+    quotas: LazyCache<ResourceQuota>,
+    queue: Queue<ObjectKey>,
+) -> impl Fn(&Event<CustomResourceDefinition>) + Send + Sync {
+    move |event| {
+        if let Event::Updated { old, new } = event
+            && served_version(old) == served_version(new)
+        {
+            return;
+        }
+        let name = event.object().name();
+        if let Some(resource) = watched.lock().remove(name) {
+            resource.stop.request();
+        }
+        let counter = format!("count/{name}");
+        for quota in quotas.list() {
+            let hard = quota.spec.as_ref().and_then(|spec| spec.hard.as_ref());
+            if hard.is_some_and(|hard| hard.contains_key(&counter)) {
+                queue.add(quota.key());
+            }
+        }
+    }
+}
+
+fn served_version(definition: &CustomResourceDefinition) -> Option<String> {
+    custom_resources::resource(definition).map(|info| info.version.to_string())
 }
 
 /// Whether an object was deleted or has just terminated.
@@ -190,8 +233,7 @@ struct ResourceQuotaController {
     client: Client,
     caches: Caches,
     queue: Queue<ObjectKey>,
-    /// Caches for resources with object-count quotas.
-    watched: Mutex<HashMap<String, Cache<PartialObject>>>,
+    watched: Arc<Mutex<CountedResources>>,
     shutdown: Shutdown,
 }
 
@@ -225,34 +267,40 @@ impl ResourceQuotaController {
         let read = quota.metadata.resource_version.as_deref().and_then(|v| v.parse().ok());
         let read: u64 = read.unwrap_or(u64::MAX);
         let mut used = ResourceList::new();
-        let mut sum = |counted: QuotaEvaluator<'_>, objects: &[Value]| {
-            for object in objects
-                .iter()
-                .filter(|object| counted.is_covered(object, &hard, &scopes))
-            {
+        // Takes one object at a time, because a JSON value is many times larger than a cached object.
+        let mut add = |counted: QuotaEvaluator<'_>, object: &Value| {
+            if counted.is_covered(object, &hard, &scopes) {
                 quota::add(&mut used, &counted.usage(object, now));
             }
         };
         let names = |counted: QuotaEvaluator<'_>| hard.keys().any(|name| counted.matches_name(name));
         let mut pods = Vec::new();
         if names(PODS) {
-            pods = self.objects(&self.caches.pods, namespace, read).await?;
-            sum(PODS, &pods);
+            for pod in self.objects(&self.caches.pods, namespace, read).await? {
+                let value = pod.to_value();
+                add(PODS, &value);
+                if names(DEVICES) {
+                    pods.push(value);
+                }
+            }
         }
         if names(SERVICES) {
-            sum(SERVICES, &self.objects(&self.caches.services, namespace, read).await?);
+            for service in self.objects(&self.caches.services, namespace, read).await? {
+                add(SERVICES, &service.to_value());
+            }
         }
         if names(CLAIMS) {
-            sum(
-                CLAIMS,
-                &self
-                    .objects(&self.caches.persistent_volume_claims, namespace, read)
-                    .await?,
-            );
+            for claim in self
+                .objects(&self.caches.persistent_volume_claims, namespace, read)
+                .await?
+            {
+                add(CLAIMS, &claim.to_value());
+            }
         }
         if names(DEVICES) {
             let claims = self.list::<ResourceClaim>(namespace).await?;
-            sum(DEVICES, &claims);
+            let claims: Vec<Value> = claims.iter().map(|claim| claim.to_value()).collect();
+            claims.iter().for_each(|claim| add(DEVICES, claim));
             if scopes.is_empty() {
                 let classes: Vec<Value> = self
                     .caches
@@ -289,18 +337,17 @@ impl ResourceQuotaController {
     }
 
     /// Reads the cache if it includes everything admitted when the quota was read, otherwise the API server.
-    async fn objects<K: Object>(&self, cache: &Cache<K>, namespace: &str, read: u64) -> Result<Vec<Value>, Error> {
+    async fn objects<K: Object>(&self, cache: &Cache<K>, namespace: &str, read: u64) -> Result<Vec<Arc<K>>, Error> {
         if cache.revision() > read {
-            let found = cache.by_index(NAMESPACE, namespace);
-            return Ok(found.iter().map(|object| object.to_value()).collect());
+            return Ok(cache.by_index(NAMESPACE, namespace));
         }
         self.list::<K>(namespace).await
     }
 
-    async fn list<K: Object>(&self, namespace: &str) -> Result<Vec<Value>, Error> {
+    async fn list<K: Object>(&self, namespace: &str) -> Result<Vec<Arc<K>>, Error> {
         let listed = self.client.api::<K>().list(&ListParams::namespace(namespace)).await;
         let listed = listed.map_err(Error::client(format!("list {} in {namespace}", K::URL_PATH_SEGMENT)))?;
-        Ok(listed.items.iter().map(Object::to_value).collect())
+        Ok(listed.items.into_iter().map(Arc::new).collect())
     }
 
     /// The number of objects of a resource; `None` while no version is served.
@@ -320,13 +367,9 @@ impl ResourceQuotaController {
             version.as_str(),
             resource.as_str(),
         ));
-        let cache = {
-            let mut watched = self.watched.lock();
-            let known = watched.entry(format!("{resource}.{group}"));
-            known.or_insert_with(|| self.watch(&dynamic)).clone()
-        };
+        let cache = self.cache(group, &version, resource, &dynamic);
         let count = |number: usize| Some(i64::try_from(number).unwrap_or(i64::MAX));
-        if cache.revision() > read {
+        if let Some(cache) = cache.filter(|cache| cache.revision() > read) {
             return Ok(count(cache.by_index(NAMESPACE, namespace).len()));
         }
         let listed = dynamic.list(&ListParams::namespace(namespace)).await;
@@ -334,13 +377,28 @@ impl ResourceQuotaController {
         Ok(count(listed.items.len()))
     }
 
+    /// The resource's cache, started on first use. `None` while the cached CRD has another version.
+    fn cache(&self, group: &str, version: &str, resource: &str, api: &DynamicApi) -> Option<Cache<PartialObject>> {
+        let name = format!("{resource}.{group}");
+        // Locked first, so that any later change of the cached CRD finds the informer and stops it.
+        let mut watched = self.watched.lock();
+        if api::resources::find(group, version, resource).is_none() {
+            let definition = self.caches.definitions.get(&ObjectKey::new("", &*name))?;
+            if served_version(&definition)? != version {
+                return None;
+            }
+        }
+        Some(watched.entry(name).or_insert_with(|| self.watch(api)).cache.clone())
+    }
+
     /// Watches a resource and recounts a namespace when an object is deleted.
-    fn watch(&self, resource: &DynamicApi) -> Cache<PartialObject> {
+    fn watch(&self, resource: &DynamicApi) -> CountedResource {
         fn namespace(object: &PartialObject) -> &str {
             object.metadata.namespace.as_deref().unwrap_or_default()
         }
         let (queue, quotas) = (self.queue.clone(), self.caches.resource_quotas.clone());
-        Informer::partial(resource, &ListParams::default())
+        let stop = self.shutdown.child();
+        let cache = Informer::partial(resource, &ListParams::default())
             .index(NAMESPACE, |object| vec![namespace(object).to_owned()])
             .on_event(move |event: &Event<PartialObject>| {
                 if releases_quota(event, |_| false) {
@@ -348,7 +406,8 @@ impl ResourceQuotaController {
                     concerned.iter().for_each(|quota| queue.add_urgent(quota.key()));
                 }
             })
-            .start(&self.shutdown)
+            .start(&stop);
+        CountedResource { cache, stop }
     }
 
     /// A version in which a resource can be listed, preferably the storage version.
@@ -363,11 +422,9 @@ impl ResourceQuotaController {
         match self.client.api::<CustomResourceDefinition>().get("", &name).await {
             Err(error) if error.is_not_found() => Ok(ListableVersion::Unknown),
             Err(error) => Err(Error::client(format!("read CustomResourceDefinition {name}"))(error)),
-            Ok(definition) => Ok(
-                custom_resources::resource(&definition).map_or(ListableVersion::NotServed, |info| {
-                    ListableVersion::Served(info.version.to_string())
-                }),
-            ),
+            Ok(definition) => {
+                Ok(served_version(&definition).map_or(ListableVersion::NotServed, ListableVersion::Served))
+            }
         }
     }
 }

@@ -61,7 +61,13 @@ pub(crate) fn target_port(pod: &CachedPod, port: &ServicePort) -> Option<i32> {
         Some(IntOrString::String(name)) if name.is_empty() => Some(port.port),
         Some(IntOrString::String(name)) => {
             let protocol = port.protocol.as_deref().unwrap_or("TCP");
-            let found = pod.ports.iter().find(|it| it.name == *name && it.protocol == protocol);
+            let index = pod
+                .ports
+                .partition_point(|it| (&it.name, &*it.protocol) < (name, protocol));
+            let found = pod
+                .ports
+                .get(index)
+                .filter(|it| it.name == *name && it.protocol == protocol);
             found.map(|found| found.number)
         }
     }

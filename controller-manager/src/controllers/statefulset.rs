@@ -4,7 +4,7 @@
 //! Pods are created in order and deleted in reverse, each step waiting for the previous pods, unless the policy is
 //! `Parallel`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,12 +16,13 @@ use client::{Cache, Client, EventRecorder, EventType};
 use controller::{Action, Error};
 use jiff::Timestamp;
 
+use super::replicas::BURST;
 use super::statefulset_claims::{ClaimRetentionPolicy, is_stale_claim, owners};
 use crate::cached_pod::CachedPod;
 use crate::history::{self, REVISION_HASH};
 use crate::intstr::{Rounding, scaled};
 use crate::ownership::wake_owners;
-use crate::pod_control::{PodControl, into_reconcile_result};
+use crate::pod_control::{self, PodControl, into_reconcile_result};
 use crate::pods::{self, PodAvailability};
 use crate::semantic;
 use crate::setup::{ControllerSetup, enqueue};
@@ -33,6 +34,9 @@ const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
 
 /// Poll interval while a pod waits for an old PVC to be deleted.
 const CLAIM_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+const MAX_CLAIM_LABELS: usize = 30_000;
+const MAX_BATCH_CLAIM_BYTES: usize = 4 << 20;
 
 pub(crate) struct StatefulSetState<'a> {
     pub set: &'a StatefulSet,
@@ -89,7 +93,11 @@ pub(crate) fn plan(observed: &StatefulSetState<'_>, now: Timestamp) -> StatefulS
     let healthy =
         |pod: &CachedPod| !pod.is_deleting() && pods::availability(pod, minimum, now) == PodAvailability::Available;
     let in_order = spec.pod_management_policy.as_deref() != Some("Parallel");
-    for ordinal in wanted.clone() {
+    // `replicas` can be in the billions, so only the first missing ordinals are visited.
+    let missing = wanted.clone().filter(|ordinal| !by_ordinal.contains_key(ordinal));
+    let mut ordinals: BTreeSet<i32> = missing.take(if in_order { 1 } else { BURST }).collect();
+    ordinals.extend(by_ordinal.keys().filter(|ordinal| wanted.contains(ordinal)));
+    for ordinal in ordinals {
         match by_ordinal.get(&ordinal) {
             None => plan
                 .create
@@ -222,13 +230,13 @@ fn status(
 }
 
 /// Builds a pod and its PVCs, with the PVCs as its volumes.
-fn pod_and_claims(
+pub(super) fn pod_and_claims(
     set: &StatefulSet,
     template: &PodTemplateSpec,
     ordinal: i32,
     revision: &str,
 ) -> (Pod, Vec<PersistentVolumeClaim>) {
-    let spec = set.spec.clone();
+    let spec = &set.spec;
     let mut pod = pods::from_template(template, set.namespace(), set.name(), set.owner_reference(true));
     let name = format!("{}-{ordinal}", set.name());
     pod.metadata.name = Some(name.clone());
@@ -239,29 +247,60 @@ fn pod_and_claims(
     let pod_spec = pod.spec.get_or_insert_default();
     pod_spec.hostname = Some(name.clone());
     pod_spec.subdomain = spec.service_name.clone().filter(|service| !service.is_empty());
-    let (mut claims, with_set) = (Vec::new(), ClaimRetentionPolicy::from_spec(&spec).with_set);
-    for template in spec.volume_claim_templates.into_iter().flatten() {
-        let volume = template.name().to_owned();
-        let mut claim = template;
-        claim.metadata.owner_references = with_set.then(|| vec![set.owner_reference(true)]);
-        claim.metadata.name = Some(format!("{volume}-{name}"));
-        claim.metadata.namespace = Some(set.namespace().to_owned());
-        let selected = spec.selector.match_labels.clone().unwrap_or_default();
-        claim.metadata.labels.get_or_insert_default().extend(selected);
-        claim.status = None;
-        let volumes = pod_spec.volumes.get_or_insert_default();
-        volumes.retain(|other| other.name != volume);
-        volumes.push(Volume {
-            name: volume,
-            persistent_volume_claim: Some(PersistentVolumeClaimVolumeSource {
-                claim_name: claim.name().to_owned(),
+    let claims = claims_of(set, ordinal);
+    let templates = || spec.volume_claim_templates.iter().flatten();
+    let mut names: HashSet<&str> = templates().map(Object::name).collect();
+    if let Some(volumes) = &mut pod_spec.volumes {
+        volumes.retain(|volume| !names.contains(volume.name.as_str()));
+    }
+    for (template, claim) in templates().zip(&claims) {
+        // Templates with the same name share a volume.
+        if names.remove(template.name()) {
+            pod_spec.volumes.get_or_insert_default().push(Volume {
+                name: template.name().to_owned(),
+                persistent_volume_claim: Some(PersistentVolumeClaimVolumeSource {
+                    claim_name: claim.name().to_owned(),
+                    ..Default::default()
+                }),
                 ..Default::default()
-            }),
-            ..Default::default()
-        });
-        claims.push(claim);
+            });
+        }
     }
     (pod, claims)
+}
+
+/// The PVCs of an ordinal, one for each template.
+fn claims_of(set: &StatefulSet, ordinal: i32) -> Vec<PersistentVolumeClaim> {
+    let with_set = ClaimRetentionPolicy::from_spec(&set.spec).with_set;
+    let mut claims = set.spec.volume_claim_templates.clone().unwrap_or_default();
+    for claim in &mut claims {
+        claim.metadata.owner_references = with_set.then(|| vec![set.owner_reference(true)]);
+        claim.metadata.name = Some(format!("{}-{}-{ordinal}", claim.name(), set.name()));
+        claim.metadata.namespace = Some(set.namespace().to_owned());
+        let selected = set.spec.selector.match_labels.clone().unwrap_or_default();
+        claim.metadata.labels.get_or_insert_default().extend(selected);
+        claim.status = None;
+    }
+    claims
+}
+
+/// Every PVC gets a copy of the selector's labels, so their product is limited.
+pub(super) fn check_claim_labels(spec: &StatefulSetSpec) -> Result<(), String> {
+    let templates = spec.volume_claim_templates.as_ref().map_or(0, Vec::len);
+    let labels = spec.selector.match_labels.as_ref().map_or(0, BTreeMap::len);
+    if templates * labels <= MAX_CLAIM_LABELS {
+        return Ok(());
+    }
+    Err(format!(
+        "{templates} volumeClaimTemplates times {labels} selector labels exceed the limit of {MAX_CLAIM_LABELS}; recreate the StatefulSet with fewer"
+    ))
+}
+
+/// How many pods one reconcile may create. It holds all of its requests in memory, including those for PVCs.
+fn batch_size(set: &StatefulSet) -> usize {
+    let (pod, claims) = pod_and_claims(set, &set.spec.template, 0, "");
+    let claim_bytes: usize = claims.iter().map(|claim| claim.encode().len()).sum();
+    pod_control::batch_size(&pod).min(MAX_BATCH_CLAIM_BYTES.div_ceil(claim_bytes.max(1)))
 }
 
 fn selector(set: &StatefulSet) -> Option<Selector> {
@@ -319,6 +358,10 @@ impl StatefulSetController {
         let (Some(selector), spec) = (selector(&set), &set.spec) else {
             return Ok(Action::Done);
         };
+        if let Err(message) = check_claim_labels(spec) {
+            self.events.event(&*set, EventType::Warning, "FailedCreate", message);
+            return Ok(Action::Done);
+        }
         // A pod with another name has no ordinal; it belongs to a user or to another set.
         let is_member = |pod: &CachedPod| selector.matches(pod.labels()) && ordinal(&set, pod).is_some();
         let Some(pods) = self.control.claim_pods(&*set, is_member).await? else {
@@ -351,6 +394,9 @@ impl StatefulSetController {
         }
         let (allowed, wait) = self.control.creation_allowance(&*set, &pods, plan.create.len());
         plan.create.truncate(allowed);
+        if plan.create.len() > 1 {
+            plan.create.truncate(batch_size(&set));
+        }
         plan.wait = plan.wait.into_iter().chain(wait).min();
         let mut failure = self.control.delete(&*set, &plan.delete).await;
         for (ordinal, updated) in &plan.create {
@@ -388,17 +434,17 @@ impl StatefulSetController {
     /// Sets the PVCs' owners according to the retention policy, before any pod is deleted, and recreates PVCs that a
     /// pending pod needs.
     async fn sync_claims(&self, set: &StatefulSet, pods: &[Arc<CachedPod>]) -> Result<(), Error> {
-        let spec = set.spec.clone();
+        let spec = &set.spec;
         if spec.volume_claim_templates.iter().flatten().next().is_none() {
             return Ok(());
         }
-        let retention = ClaimRetentionPolicy::from_spec(&spec);
+        let retention = ClaimRetentionPolicy::from_spec(spec);
         let first = spec.ordinals.as_ref().and_then(|ordinals| ordinals.start).unwrap_or(0);
         let wanted = first..first.saturating_add(spec.replicas.unwrap_or(1));
         let api = self.client.api::<PersistentVolumeClaim>();
         for pod in pods {
             let Some(ordinal) = ordinal(set, pod) else { continue };
-            for claim in pod_and_claims(set, &spec.template, ordinal, "").1 {
+            for claim in claims_of(set, ordinal) {
                 let Some(there) = self.claims.get(&claim.key()) else {
                     if pods::phase(pod) == "Pending" && !pod.is_deleting() {
                         self.create_claim(set, pod.name(), &claim).await?;
@@ -418,10 +464,10 @@ impl StatefulSetController {
 
     /// Whether a PVC of this ordinal is still being deleted with the previous pod.
     fn waits_for_claims(&self, set: &StatefulSet, ordinal: i32) -> bool {
-        let template = set.spec.template.clone();
-        let (pod, claims) = pod_and_claims(set, &template, ordinal, "");
+        let pod = format!("{}-{ordinal}", set.name());
+        let claims = claims_of(set, ordinal);
         let mut there = claims.iter().filter_map(|claim| self.claims.get(&claim.key()));
-        there.any(|claim| is_stale_claim(&claim, pod.name()))
+        there.any(|claim| is_stale_claim(&claim, &pod))
     }
 
     async fn create_claim(&self, set: &StatefulSet, pod: &str, claim: &PersistentVolumeClaim) -> Result<(), Error> {
@@ -619,5 +665,13 @@ mod tests {
         let volume = &spec.volumes.as_ref().unwrap()[0];
         assert_eq!(volume.persistent_volume_claim.as_ref().unwrap().claim_name, "data-db-3");
         assert_eq!(pod.labels()[POD_INDEX], "3");
+    }
+
+    #[test]
+    fn parallel_pods_are_created_in_batches_and_later_ones_are_still_replaced() {
+        let mut failed = member(9000, false, "new");
+        failed.status.as_mut().unwrap().phase = Some("Failed".into());
+        let changes = planned(&parallel(set(10_000)), &[member(0, true, "new"), failed], "new");
+        assert_eq!(changes[499..], ["+500", "-db-9000"]);
     }
 }

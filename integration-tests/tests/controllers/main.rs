@@ -3,6 +3,7 @@
 mod devices;
 mod extender;
 mod horizontal_pod_autoscaler;
+mod limits;
 mod memory;
 mod ownership;
 mod refusals;

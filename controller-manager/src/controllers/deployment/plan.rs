@@ -168,17 +168,23 @@ impl RolloutPlanner<'_> {
     }
 
     fn total(&self) -> i32 {
-        self.all().map(|set| size(set)).sum()
+        self.all().map(|set| size(set)).fold(0, i32::saturating_add)
     }
 
     /// Desired replicas plus surge.
     fn max_replicas(&self) -> i32 {
-        desired_replicas(self.deployment) + RolloutLimits::for_deployment(self.deployment).surge
+        desired_replicas(self.deployment).saturating_add(RolloutLimits::for_deployment(self.deployment).surge)
     }
 
     /// Sets the revision of the current template's ReplicaSet, creating it if it is missing and `create` is set.
     fn sync_revision(&mut self, create: bool) {
-        let next = self.old.iter().map(|set| revision_of(&**set)).max().unwrap_or(0) + 1;
+        let next = self
+            .old
+            .iter()
+            .map(|set| revision_of(&**set))
+            .max()
+            .unwrap_or(0)
+            .saturating_add(1);
         let revision = match &self.new {
             Some(set) => {
                 let renewed = updated_replica_set(self.deployment, set, next);
@@ -257,7 +263,7 @@ impl RolloutPlanner<'_> {
             return false;
         }
         let minimum = desired_replicas(self.deployment) - RolloutLimits::for_deployment(self.deployment).unavailable;
-        let most = self.total() - minimum - (size(new) - available(new));
+        let most = (self.total() - minimum).saturating_sub(size(new) - available(new));
         if most <= 0 {
             return false;
         }

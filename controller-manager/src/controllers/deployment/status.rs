@@ -194,7 +194,10 @@ fn counts(deployment: &Deployment, sets: &[Arc<ReplicaSet>], new: Option<&Replic
     };
     let old = deployment.status.clone().unwrap_or_default();
     let available = sum(|status| status.available_replicas.unwrap_or(0));
-    let sized: i32 = sets.iter().map(|set| super::plan::size(set)).sum();
+    let sized: i32 = sets
+        .iter()
+        .map(|set| super::plan::size(set))
+        .fold(0, i32::saturating_add);
     let number = |count: i32| (count != 0).then_some(count);
     DeploymentStatus {
         observed_generation: deployment.metadata.generation,

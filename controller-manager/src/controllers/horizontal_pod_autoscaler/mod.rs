@@ -173,6 +173,7 @@ impl HorizontalController {
         let text = scale.status.as_ref().and_then(|status| status.selector.as_deref());
         let text = text.unwrap_or_default();
         let selector = selection::parse(text)?;
+        selection::check_metric_count(spec(autoscaler).metrics.as_ref().map_or(0, Vec::len))?;
         let pods = select_pods(&self.caches.pods, &key.namespace, &selector);
         {
             let mut known = self.known.lock();

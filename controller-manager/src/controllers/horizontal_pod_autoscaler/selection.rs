@@ -8,7 +8,10 @@ use api::{Object, ObjectKey};
 use super::status::{HpaConditionType, StatusBuilder};
 use crate::cached_pod::CachedPod;
 
-/// Why the target's pods cannot be determined.
+/// Each metric is a request in every sync period, whose response has a sample for each pod.
+const MAX_METRICS: usize = 200;
+
+/// Why the target's pods cannot be measured.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct SelectorError {
     event: &'static str,
@@ -25,6 +28,17 @@ impl SelectorError {
         };
         report.set_condition(HpaConditionType::ScalingActive, false, self.condition, message);
     }
+}
+
+pub(crate) fn check_metric_count(count: usize) -> Result<(), SelectorError> {
+    if count <= MAX_METRICS {
+        return Ok(());
+    }
+    Err(SelectorError {
+        event: "TooManyMetrics",
+        condition: "TooManyMetrics",
+        why: format!("spec.metrics has {count} entries, and the limit is {MAX_METRICS}"),
+    })
 }
 
 /// Parses the selector from a target's scale.

@@ -36,7 +36,7 @@ use self::pod_summary::{
 use self::policy::{FailureAction, failure_action, match_success_policy};
 use crate::cached_pod::CachedPod;
 use crate::ownership::wake_owners;
-use crate::pod_control::{PodControl, into_reconcile_result};
+use crate::pod_control::{self, PodControl, into_reconcile_result};
 use crate::pods::{self, elapsed};
 use crate::semantic;
 use crate::setup::{ControllerSetup, enqueue};
@@ -428,7 +428,7 @@ fn manage_pods(plan: &mut JobPlan, spec: &JobSpec, seen: &JobPodSummary, now: Ti
 
 /// Builds a pod for the Job. An indexed pod gets its index as a label, an annotation, in its host name and in its
 /// environment.
-fn new_pod(job: &Job, spec: &JobSpec, new: &NewPod) -> Pod {
+pub(super) fn new_pod(job: &Job, spec: &JobSpec, new: &NewPod) -> Pod {
     const MAX_PREFIX_LEN: usize = 253 - 5;
     let mut pod = pods::from_template(&spec.template, job.namespace(), job.name(), job.owner_reference(true));
     pod.metadata
@@ -565,9 +565,9 @@ impl JobController {
         )
         .await?;
         let deleted = self.control.delete(&*job, &plan.delete).await;
-        let new: Vec<_> = plan.create.iter().map(|new| new_pod(&job, spec, new)).collect();
+        let new = pod_control::batch(plan.create.iter().map(|new| new_pod(&job, spec, new)));
         let (made, refusal) = self.control.create_counting(&*job, &new).await;
-        plan.subtract_rejected(new.len() - made);
+        plan.subtract_rejected(plan.create.len() - made);
         let failure = refusal.or(deleted);
         let written = Job {
             status: Some(plan.status),

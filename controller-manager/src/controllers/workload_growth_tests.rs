@@ -1,0 +1,211 @@
+//! The cost of planning for the largest workloads, pods and Services.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+use api::Object;
+use api::apps::v1::{DaemonSet, Deployment, StatefulSet};
+use api::batch::v1::{CronJob, Job};
+use api::core::v1::{ContainerPort, Node, Pod, Service};
+use api::policy::v1::PodDisruptionBudget;
+use api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
+use growth::{Growth, seeds};
+use serde_json::{Value, json};
+
+use super::deployment::plan::{DeploymentChange, DeploymentState};
+use super::service_pods::testing::backend;
+use super::{
+    cronjob, daemonset, deployment, disruption, endpoints, endpointslice, ephemeral_volume, job, resource_claim,
+    statefulset, taint_eviction,
+};
+use crate::cached_pod::CachedPod;
+use crate::pods::testing::{cached, now};
+use crate::{history, pod_control};
+
+fn growth(seed: Value) -> Growth {
+    Growth::new(seed).draws(4)
+}
+
+fn tainted_node() -> Arc<Node> {
+    let node = json!({"metadata": {"name": "n1"}, "spec": {"taints": [{"key": "k", "effect": "NoExecute"}]}});
+    Arc::new(Node::from_value(node).unwrap())
+}
+
+#[test]
+fn stateful_set_growth_is_bounded() {
+    let claim = json!({"metadata": {"name": "data"}, "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1"}}}});
+    let spec = json!({"replicas": 1, "podManagementPolicy": "Parallel", "volumeClaimTemplates": [claim]});
+    growth(seeds::workload("StatefulSet", spec))
+        .dimension("selector", |set, labels| {
+            for key in (0..labels).map(|index| format!("k{index:06}")) {
+                set["spec"]["selector"]["matchLabels"][&key] = "v".into();
+                set["spec"]["template"]["metadata"]["labels"][&key] = "v".into();
+            }
+        })
+        .check(|set: &StatefulSet| {
+            let state = statefulset::StatefulSetState {
+                set,
+                pods: &[],
+                update: "a",
+                current: "a",
+            };
+            let revisions = history::plan(set, &set.spec.template, &[], |_| false, 10);
+            let plan = statefulset::plan(&state, now());
+            let first = statefulset::check_claim_labels(&set.spec)
+                .map(|()| statefulset::pod_and_claims(set, &set.spec.template, 0, "a"));
+            (revisions, plan, first)
+        });
+}
+
+#[test]
+fn deployment_growth_is_bounded() {
+    let spec = json!({"replicas": 2, "minReadySeconds": 1, "progressDeadlineSeconds": 600,
+        "strategy": {"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 1}}});
+    growth(seeds::workload("Deployment", spec)).check(|deployment: &Deployment| {
+        let mut state = DeploymentState {
+            deployment: Arc::new(deployment.clone()),
+            replica_sets: Vec::new(),
+            old_pods_running: false,
+        };
+        // Creation, the start of a rollout, its next step, and scaling during it.
+        for (hostname, fewer_replicas) in [("a", 0), ("b", 0), ("b", 0), ("b", 1)] {
+            let spec = &mut Arc::make_mut(&mut state.deployment).spec;
+            spec.template.spec.as_mut().unwrap().hostname = Some(hostname.into());
+            spec.replicas = spec.replicas.map(|replicas| replicas - fewer_replicas);
+            for change in deployment::plan::plan(&state, now()) {
+                if let DeploymentChange::Create(mut set) = change {
+                    set.metadata.uid = Some(hostname.into());
+                    state.replica_sets.push(set.into());
+                }
+            }
+        }
+    });
+}
+
+#[test]
+fn daemon_set_growth_is_bounded() {
+    let spec = json!({"template": {"spec": {"tolerations": [{"key": "k", "operator": "Exists"}]}}});
+    let nodes = vec![tainted_node(); 100];
+    growth(seeds::workload("DaemonSet", spec)).check(|set: &DaemonSet| {
+        let state = daemonset::DaemonSetState {
+            set,
+            nodes: &nodes,
+            pods: &[],
+            hash: "a",
+            failures: &Default::default(),
+            at: Instant::now(),
+        };
+        (
+            daemonset::plan(&state, now()),
+            daemonset::new_daemon_pod(set, "n1", "a"),
+        )
+    });
+}
+
+#[test]
+fn job_growth_is_bounded() {
+    let spec = json!({"completionMode": "Indexed", "completions": 2, "parallelism": 2, "activeDeadlineSeconds": 1});
+    growth(seeds::workload("Job", spec)).check(|job: &Job| {
+        let plan = job::plan(job, &[], &HashMap::new(), now());
+        let spec = job.spec.as_ref().unwrap();
+        job::new_pod(job, spec, &plan.create[0])
+    });
+}
+
+#[test]
+fn batch_of_large_pods_fits_in_memory() {
+    for (spec, expected) in [
+        (json!({}), 500..=500),
+        (json!({"hostname": "x".repeat(1_400_000)}), 1..=1),
+        (json!({"containers": vec![json!({}); 200]}), 2..=50),
+        (json!({"volumes": vec![json!({}); 200]}), 2..=50),
+        (json!({"containers": [{"env": vec![json!({}); 2_000]}]}), 2..=50),
+    ] {
+        let pod = Pod::from_value(seeds::pod(spec)).unwrap();
+        let (pods, cost) = growth::measure(|| pod_control::batch(std::iter::repeat_n(pod, 1_000)));
+        assert!(expected.contains(&pods.len()), "{}", pods.len());
+        assert!(cost.peak_bytes < 16 << 20, "{cost:?}");
+    }
+}
+
+#[test]
+fn cron_job_growth_is_bounded() {
+    let template = seeds::workload("Job", json!({}))["spec"]["template"].take();
+    let spec = json!({"schedule": "* * * * *", "startingDeadlineSeconds": 100, "jobTemplate": {"spec": {"template": template}}});
+    growth(json!({"apiVersion": "batch/v1", "kind": "CronJob", "spec": spec}))
+        .dimension("schedule", |cron, minutes| {
+            cron["spec"]["schedule"] = format!("{}0 * * * *", "1-59,".repeat(minutes)).into();
+        })
+        .check(|cron: &CronJob| {
+            let schedule = times::Schedule::parse(&cron.spec.schedule, jiff::tz::TimeZone::UTC).unwrap();
+            cronjob::plan(cron, &[], Some(&schedule), "2026-01-01T00:00:30Z".parse().unwrap())
+        });
+}
+
+#[test]
+fn service_growth_is_bounded() {
+    let nodes = HashMap::from([("n1".to_owned(), tainted_node())]);
+    let with_pod = |object| {
+        let service = Service::from_value(object).unwrap();
+        let count = service.spec.as_ref().unwrap().ports.as_ref().unwrap().len();
+        let mut pod = backend("a", "10.244.0.2", true);
+        let ports = pod.spec.as_mut().unwrap().containers[0].ports.as_mut().unwrap();
+        ports.extend((0..count).map(|index| ContainerPort {
+            name: Some(format!("http{index:06}")),
+            container_port: 1,
+            ..Default::default()
+        }));
+        (service, [cached(&pod)])
+    };
+    growth(seeds::service()).check_with(with_pod, |(service, pods)| {
+        let slices = endpointslice::EndpointSliceState {
+            service: &service,
+            pods: &pods,
+            nodes: &nodes,
+            zones: Default::default(),
+            slices: &[],
+        };
+        let endpoints = endpoints::EndpointsState {
+            service: Some(&service),
+            deleted: false,
+            pods: &pods,
+            endpoints: None,
+        };
+        (endpointslice::plan(&slices), endpoints::plan(&endpoints))
+    });
+}
+
+#[test]
+fn pod_growth_is_bounded() {
+    let claim_spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1"}}});
+    let seed = seeds::pod(json!({
+        "nodeName": "n1",
+        "tolerations": [{"key": "k", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 1}],
+        "volumes": [{"name": "v", "ephemeral": {"volumeClaimTemplate": {"spec": claim_spec}}}],
+        "resourceClaims": [{"name": "a", "resourceClaimTemplateName": "t"}, {"name": "b", "resourceClaimName": "c"}],
+    }));
+    let metadata = json!({"annotations": {"large": "x".repeat(250_000)}});
+    let template = Arc::new(ResourceClaimTemplate::from_value(json!({"spec": {"metadata": metadata}})).unwrap());
+    let claim =
+        Arc::new(ResourceClaim::from_value(json!({"metadata": metadata, "status": {"allocation": {}}})).unwrap());
+    let taints = tainted_node().spec.clone().unwrap().taints.unwrap();
+    growth(seed).keep("resourceClaimName").check_with(
+        |object| Pod::from_value(object).unwrap().encode(),
+        |message| {
+            let pod = CachedPod::decode(&message).unwrap();
+            (
+                taint_eviction::plan(&pod, &taints, now(), |_| now()),
+                ephemeral_volume::plan(&pod, |_| None),
+                resource_claim::plan_pod(&pod, &[], |_| Some(claim.clone()), |_| Some(template.clone())),
+            )
+        },
+    );
+}
+
+#[test]
+fn disruption_budget_growth_is_bounded() {
+    let pods = [cached(&backend("a", "10.244.0.2", true))];
+    growth(json!({"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "spec": {"maxUnavailable": 1}}))
+        .check(|budget: &PodDisruptionBudget| disruption::plan(budget, &pods, || Ok(i32::MAX), now()));
+}
