@@ -42,6 +42,8 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 const COLLECTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pods that are not measured by then are ranked by their last known disk usage.
 const MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(30);
+/// A filling disk slows the runtime down, and without the sizes of the writable layers the wrong pod is evicted.
+const LAYER_SIZE_TIMEOUT: Duration = Duration::from_secs(20);
 const HARD_EVICTION_GRACE_SECONDS: i64 = 1;
 
 #[derive(Clone, Debug, Default)]
@@ -218,13 +220,15 @@ impl EvictionManager {
                 .get(pod.uid())
                 .is_none_or(|deadline| *deadline > Instant::now())
         });
-        let mut detail = StatsDetail::CpuAndMemory;
-        if signal.pressure() == PressureCondition::Disk {
-            detail = StatsDetail::All;
+        let figures = if signal.pressure() == PressureCondition::Disk {
             let measured = self.meter.disks.measure_pods(pods.clone(), SignedDuration::ZERO);
             let _ = tokio::time::timeout(MEASUREMENT_TIMEOUT, measured).await;
-        }
-        let figures = self.meter.collect(detail).await?;
+            self.meter
+                .collect_with_timeout(StatsDetail::All, LAYER_SIZE_TIMEOUT)
+                .await?
+        } else {
+            self.meter.collect(StatsDetail::CpuAndMemory).await?
+        };
         let uses: Vec<Option<PodEvictionUsage>> =
             pods.iter().map(|pod| pod_usage(pod, &figures, is_dedicated)).collect();
         let candidates: Vec<EvictionCandidate<'_>> = pods

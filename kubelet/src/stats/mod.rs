@@ -132,6 +132,15 @@ impl StatsProvider {
     ///
     /// If the runtime cannot list its sandboxes and containers.
     pub async fn collect(&self, detail: StatsDetail) -> Result<StatsSnapshot, CriError> {
+        self.collect_with_timeout(detail, runtime::STATS_TIMEOUT).await
+    }
+
+    /// `timeout` applies to each request for the runtime's container statistics.
+    pub(crate) async fn collect_with_timeout(
+        &self,
+        detail: StatsDetail,
+        timeout: std::time::Duration,
+    ) -> Result<StatsSnapshot, CriError> {
         let (sandboxes, containers) =
             tokio::try_join!(self.runtime.list_sandboxes(None), self.runtime.list_containers(None))?;
         let (cgroups, socket) = (self.cgroups.clone(), self.runtime.socket().to_owned());
@@ -153,7 +162,7 @@ impl StatsProvider {
         let is_seen = |container: &ContainerStatsSnapshot| container.group.usage.cpu.is_some();
         let all_seen = figures.pods.iter().flat_map(|pod| &pod.containers).all(is_seen);
         if detail == StatsDetail::All || !all_seen {
-            let stats = runtime::container_stats(&self.runtime, &figures.pods).await;
+            let stats = runtime::container_stats(&self.runtime, &figures.pods, timeout).await;
             runtime::merge_runtime_stats(&mut figures.pods, &stats);
             self.layers.complete(&mut figures.pods);
         }

@@ -14,7 +14,7 @@ use std::path::Path;
 use std::time::Duration;
 
 /// Two of these fit into Prometheus's default scrape timeout.
-const STATS_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const STATS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The last known size of each writable layer, by container ID.
 #[derive(Default)]
@@ -33,16 +33,20 @@ impl LayerSizes {
 }
 
 /// The stats of the containers that respond. One hung shim blocks the call for all, so each pod is then asked alone.
-pub(super) async fn container_stats(runtime: &CriClient, pods: &[PodStatsSnapshot]) -> Vec<cri::ContainerStats> {
-    if let Some(stats) = request_stats(runtime, None).await {
+pub(super) async fn container_stats(
+    runtime: &CriClient,
+    pods: &[PodStatsSnapshot],
+    timeout: Duration,
+) -> Vec<cri::ContainerStats> {
+    if let Some(stats) = request_stats(runtime, None, timeout).await {
         return stats;
     }
-    let requests = Vec::from_iter(pods.iter().map(|pod| request_stats(runtime, Some(&pod.uid))));
+    let requests = Vec::from_iter(pods.iter().map(|pod| request_stats(runtime, Some(&pod.uid), timeout)));
     join_all(requests).await.into_iter().flatten().flatten().collect()
 }
 
-async fn request_stats(runtime: &CriClient, uid: Option<&str>) -> Option<Vec<cri::ContainerStats>> {
-    let mut stats = tokio::time::timeout(STATS_TIMEOUT, runtime.container_stats(uid))
+async fn request_stats(runtime: &CriClient, uid: Option<&str>, timeout: Duration) -> Option<Vec<cri::ContainerStats>> {
+    let mut stats = tokio::time::timeout(timeout, runtime.container_stats(uid))
         .await
         .ok()?
         .ok()?;

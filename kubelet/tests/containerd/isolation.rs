@@ -7,7 +7,7 @@ use api::Object as _;
 use api::core::v1::ConfigMap;
 use kubelet::eviction::threshold::{EvictionSignal, EvictionThreshold, ThresholdValue};
 use kubelet::runtime::CriClient;
-use kubelet::stats::StatsDetail;
+use kubelet::stats::{StatsDetail, StatsProvider};
 use nix::mount::{MsFlags, mount};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -74,14 +74,18 @@ impl Drop for StoppedShim {
     }
 }
 
-/// Evicts pods until `uid` has failed.
-async fn evict_until(node: &TestKubelet, signal: EvictionSignal, uid: &str) -> anyhow::Result<()> {
-    let threshold = EvictionThreshold {
+fn always_exceeded(signal: EvictionSignal) -> EvictionThreshold {
+    EvictionThreshold {
         signal,
         floor: ThresholdValue::Fixed(1 << 60),
         grace: Duration::ZERO,
         reclaim: None,
-    };
+    }
+}
+
+/// Evicts pods until `uid` has failed.
+async fn evict_until(node: &TestKubelet, signal: EvictionSignal, uid: &str) -> anyhow::Result<()> {
+    let threshold = always_exceeded(signal);
     tokio::select! {
         () = pressure::manager(node, threshold).run(node.token()) => anyhow::bail!("the eviction manager ended"),
         evicted = node.until(uid, "eviction", |pod| phase(pod) == "Failed") => evicted.map(drop),
@@ -136,6 +140,56 @@ async fn hung_shim_stops_neither_stats_nor_eviction() -> anyhow::Result<()> {
     let has_layer = Vec::from_iter(stats??.pods.iter().map(|pod| pod.containers[0].layer.is_some()));
     assert_eq!(has_layer, [true, true]);
     evicted
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn slow_runtime_does_not_hide_the_pod_that_fills_the_disk() -> anyhow::Result<()> {
+    let (_containerd, node) = kubelet().await?;
+    let writer = |path: &str, mebibytes: u32| {
+        let mut spec = sleeper(&[json!({"name": "scratch", "emptyDir": {}})]);
+        let script = format!("dd if=/dev/zero of={path} bs=1M count={mebibytes}; exec sleep 1000");
+        spec["containers"][0]["command"] = json!(["sh", "-c", script]);
+        spec
+    };
+    start(&node, "small", writer("/scratch/file", 1)).await?;
+    start(&node, "large", writer("/file", 30)).await?;
+    // containerd measures layers periodically.
+    let measured = async {
+        loop {
+            let stats = node.meter.collect(StatsDetail::All).await?;
+            let layer = stats.pod("uid-large").and_then(|pod| pod.containers[0].layer);
+            if layer.is_some_and(|layer| layer.bytes >= 30 << 20) {
+                return anyhow::Ok(());
+            }
+            tokio::time::sleep(Duration::from_millis(500)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(120), measured).await??;
+
+    // A provider that nothing has scraped knows no earlier sizes.
+    let mut manager = pressure::manager(&node, always_exceeded(EvictionSignal::NodeFs));
+    manager.meter = std::sync::Arc::new(StatsProvider {
+        runtime: node.meter.runtime.clone(),
+        cgroups: node.meter.cgroups.clone(),
+        root: node.meter.root.clone(),
+        admitted: node.meter.admitted.clone(),
+        disks: node.meter.disks.clone(),
+        rates: Default::default(),
+        layers: Default::default(),
+    });
+    let shim = StoppedShim::of_pod(&node, "uid-large").await?;
+    let resume = async {
+        tokio::time::sleep(Duration::from_secs(12)).await;
+        drop(shim);
+    };
+    let first = tokio::select! {
+        _ = async { tokio::join!(manager.run(node.token()), resume) } => anyhow::bail!("the eviction manager ended"),
+        evicted = node.until("uid-small", "eviction", |pod| phase(pod) == "Failed") => evicted,
+        evicted = node.until("uid-large", "eviction", |pod| phase(pod) == "Failed") => evicted,
+    };
+    delete_all(&node).await?;
+    assert_eq!(first?.name(), "large");
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
