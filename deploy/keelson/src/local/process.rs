@@ -13,7 +13,7 @@ use nix::unistd::Pid;
 use tokio::time::{Instant, sleep};
 
 use super::cluster::{LocalCluster, LocalNode};
-use crate::machine::UNITS;
+use crate::config::daemons::UNITS;
 
 /// Log lines shown when a daemon exits.
 const TAIL_LINES: usize = 20;

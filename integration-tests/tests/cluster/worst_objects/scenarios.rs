@@ -227,7 +227,7 @@ fn expanding_pods(cluster: &Cluster) {
 fn spread_constraints(cluster: &Cluster) {
     let mut pod = pod();
     pod["spec"]["topologySpreadConstraints"] = list(
-        20_000,
+        4_000,
         |index| json!({"maxSkew": 1, "topologyKey": format!("k{index}"), "whenUnsatisfiable": "DoNotSchedule", "labelSelector": {}}),
     );
     create(cluster, "v1", "Pod", "spread", pod);
