@@ -27,6 +27,8 @@ const LIMITS: Limits = Limits {
 const ELEMENT_COST: usize = 50;
 const RULE_COST: usize = 500;
 const SET_COST: usize = 5_000;
+/// For a peer that becomes an element only if it has a named port.
+const CANDIDATE_COST: usize = 5;
 
 /// The node information that a policy plan needs.
 #[derive(Clone, Debug, Default)]
@@ -263,7 +265,7 @@ impl<'a> PolicyPlanner<'a> {
                 *self.reach = PeerScope::All;
                 self.index.pods.values().flatten().copied().collect()
             }
-            PolicyDirection::Egress => self.select_pods(peers)?,
+            PolicyDirection::Egress => self.select_pods(peers, CANDIDATE_COST)?,
         };
         self.budget.charge(SET_COST + pods.len() * names.len())?;
         let mut members = BTreeSet::new();
@@ -304,7 +306,7 @@ impl<'a> PolicyPlanner<'a> {
         );
         if !self.existing_peers.contains_key(&name) && !self.output.peers.contains_key(&name) {
             self.budget.charge(SET_COST)?;
-            let pods = self.select_pods(peers)?;
+            let pods = self.select_pods(peers, ELEMENT_COST)?;
             let members = pods.iter().flat_map(|pod| pod.addresses.iter().copied());
             self.output.peers.insert(name.clone(), members.collect());
         }
@@ -342,8 +344,12 @@ impl<'a> PolicyPlanner<'a> {
         Ok(ranges::merge(allowed))
     }
 
-    /// The pods that the peers select, possibly with duplicates. Each is paid for as a set element.
-    fn select_pods(&mut self, peers: &[NetworkPolicyPeer]) -> Result<Vec<&'a PolicyPod>, Rejection> {
+    /// The pods that the peers select, possibly with duplicates.
+    fn select_pods(
+        &mut self,
+        peers: &[NetworkPolicyPeer],
+        cost_per_pod: usize,
+    ) -> Result<Vec<&'a PolicyPod>, Rejection> {
         let mut selected = Vec::new();
         for peer in peers.iter().filter(|peer| peer.ip_block.is_none()) {
             let selector = parse_selector(peer.pod_selector.as_ref());
@@ -359,7 +365,7 @@ impl<'a> PolicyPlanner<'a> {
                 self.budget
                     .charge(pods.len() * selector_cost(peer.pod_selector.as_ref()))?;
                 for pod in pods.iter().filter(|pod| selector.matches(&pod.labels)) {
-                    self.budget.charge(ELEMENT_COST)?;
+                    self.budget.charge(cost_per_pod)?;
                     selected.push(*pod);
                 }
             }

@@ -328,3 +328,13 @@ fn namespace_limit_rejects_only_the_last_policies() {
     );
     assert_eq!(planned(&policies).rejected, [expected].into());
 }
+
+#[test]
+fn peers_without_the_named_port_are_cheap() {
+    let mut pods = members(&pods());
+    pods.extend(vec![pods[2].clone(); 30_000]);
+    let rule = json!({"to": [{"namespaceSelector": {}}], "ports": [{"port": "dns"}]});
+    let policies = vec![policy(json!({"egress": [rule]})); 20];
+    let planned = plan_policies(&policies, &pods, &namespaces(), &topology());
+    assert_eq!(planned.rejected, [].into());
+}
