@@ -138,13 +138,21 @@ pub enum ListenerHandler {
     /// Serves HTTP over TLS.
     Https(Arc<ListenerRules>, Arc<ServerConfig>),
     /// Terminates TLS and forwards the stream, or passes TLS through if there is no configuration.
-    Tls(Vec<(HostPattern, Arc<StreamBackends>)>, Option<Arc<ServerConfig>>),
+    Tls(Vec<StreamRoute>, Option<Arc<ServerConfig>>),
     /// Forwards TCP or UDP.
     Bytes(Arc<StreamBackends>),
     /// Has no certificate yet: only ACME challenges are served.
     Waits,
     /// Closes connections, because something that it needs is missing.
     Nothing,
+}
+
+/// A TLS, TCP or UDP route on a listener.
+#[derive(Clone, Debug)]
+pub struct StreamRoute {
+    /// They count only as far as the listener matches them.
+    pub hosts: Arc<[HostPattern]>,
+    pub backends: Arc<StreamBackends>,
 }
 
 /// The backends of a TLS, TCP or UDP route.
@@ -182,6 +190,19 @@ impl PlanListener {
         // A Gateway's own routes, such as an HTTPS redirect, apply to all hosts delegated to it.
         let is_delegate = || self.owners.owner(host).is_some() && self.owners.may_serve(namespace, host);
         self.owners.policy().allows(namespace, host) || is_delegate()
+    }
+
+    /// The backends of the route with the most specific hostname. The earlier route wins a tie.
+    pub(crate) fn tls_backends<'a>(&self, routes: &'a [StreamRoute], host: &str) -> Option<&'a Arc<StreamBackends>> {
+        let candidates = routes.iter().filter_map(|route| {
+            let matching = route.hosts.iter().filter(|pattern| pattern.matches(host));
+            let common = matching.filter_map(|pattern| pattern.intersection(&self.hosts));
+            Some((common.map(HostPattern::specificity).max()?, &route.backends))
+        });
+        candidates
+            .filter(|(_, backends)| self.allows(&backends.owner, host))
+            .min_by_key(|(specificity, _)| std::cmp::Reverse(*specificity))
+            .map(|(_, backends)| backends)
     }
 
     fn quic_tls_config(&self) -> Option<&Arc<ServerConfig>> {

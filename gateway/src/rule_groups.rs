@@ -16,6 +16,8 @@ pub(crate) struct Rank {
     pub yields: bool,
     /// The numbers of headers and query parameters.
     pub conditions: Reverse<(usize, usize)>,
+    /// The position of its route by age.
+    pub position: usize,
 }
 
 /// Rules in order of rank. Clones share them.

@@ -157,13 +157,14 @@ impl RequestMatcher {
     }
 
     /// Lower for more specific matches, in the specification's order.
-    pub(crate) fn rank(&self) -> Rank {
+    pub(crate) fn rank(&self, position: usize) -> Rank {
         let (class, length) = self.paths.precedence();
         Rank {
             class,
             length,
             yields: self.method.is_none(),
             conditions: Reverse((self.headers.len(), self.query.len())),
+            position,
         }
     }
 }
@@ -210,7 +211,7 @@ pub struct RoutingRule {
 /// A rejected route. All its listeners share it, because an entry for each listener and host may be what it could not afford.
 #[derive(Debug)]
 pub(crate) struct BlockedRoute {
-    pub hosts: Vec<HostPattern>,
+    pub hosts: Arc<[HostPattern]>,
     pub rules: RuleGroup,
 }
 
@@ -231,7 +232,7 @@ impl ListenerRules {
         }
     }
 
-    /// Adds a route's rules. Earlier ones win ties.
+    /// Adds a route's rules.
     pub(crate) fn add(&mut self, host: &RoutableHost, rules: RuleGroup) {
         let key = HostPattern::parse(host.as_str()).key().to_owned();
         self.by_host.entry(key).or_default().push(rules);
@@ -300,7 +301,7 @@ mod tests {
             };
             site.add(
                 &hostnames::HostOwners::default().grant_route("test", host).unwrap(),
-                RuleGroup::new(vec![(terms.rank(), rule)]),
+                RuleGroup::new(vec![(terms.rank(0), rule)]),
             );
         }
         site

@@ -403,12 +403,7 @@ impl SocketContext {
             HostHandler::Listener(number) => match &port_config.listeners[number].serves {
                 ListenerHandler::Https(_, config) => Some(config.clone()),
                 ListenerHandler::Tls(routes, config) => {
-                    let is_allowed =
-                        |streams: &StreamBackends| port_config.listeners[number].allows(&streams.owner, &name);
-                    let route = routes
-                        .iter()
-                        .find(|(hosts, streams)| hosts.matches(&name) && is_allowed(streams));
-                    let Some((_, streams)) = route else {
+                    let Some(streams) = port_config.listeners[number].tls_backends(routes, &name) else {
                         return Ok(close_connection());
                     };
                     let (streams, is_sealed) = (streams.clone(), config.is_none());

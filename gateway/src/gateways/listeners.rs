@@ -16,7 +16,7 @@ use super::objects::{GROUP, GatewaySpec, Listener as Spec, ListenerSetSpec, Refe
 use super::{ClusterLookups, GatewayApiObject, GatewayApiObjects, Translation, TranslationCaches};
 use crate::certificates::CertificateCache;
 use crate::hosts::{HostPattern, HostSet};
-use crate::plan::{ListenerHandler, PlanListener, SocketKey, StreamBackends};
+use crate::plan::{ListenerHandler, PlanListener, SocketKey, StreamRoute};
 use crate::rules::ListenerRules;
 use crate::tls::{CaBundle, ClientCertValidation};
 
@@ -63,8 +63,8 @@ pub(crate) struct ListenerState {
     pub namespaces: NamespaceFilter,
     /// Its HTTP rules.
     pub site: ListenerRules,
-    /// Its stream routes.
-    pub streams: Vec<(HostPattern, Arc<StreamBackends>)>,
+    /// Its stream routes, oldest first.
+    pub streams: Vec<StreamRoute>,
     accepted: DesiredCondition,
     resolved: DesiredCondition,
     conflict: Option<&'static str>,
@@ -631,7 +631,7 @@ impl ListenerState {
     /// What the listener serves, if anything.
     fn take_handler(&mut self) -> ListenerHandler {
         let site = Arc::new(std::mem::take(&mut self.site));
-        let mut streams = std::mem::take(&mut self.streams);
+        let streams = std::mem::take(&mut self.streams);
         let is_open = self
             .spec
             .tls
@@ -640,12 +640,9 @@ impl ListenerState {
         match (self.spec.protocol.as_str(), self.tls.take()) {
             ("HTTP", _) => ListenerHandler::Http(site),
             ("HTTPS", Some(config)) => ListenerHandler::Https(site, config),
-            ("TLS", config) if is_open || config.is_some() => {
-                streams.sort_by_key(|(hosts, _)| std::cmp::Reverse(hosts.specificity()));
-                ListenerHandler::Tls(streams, config)
-            }
+            ("TLS", config) if is_open || config.is_some() => ListenerHandler::Tls(streams, config),
             ("TCP" | "UDP", _) => match streams.into_iter().next() {
-                Some((_, streams)) => ListenerHandler::Bytes(streams),
+                Some(route) => ListenerHandler::Bytes(route.backends),
                 None => ListenerHandler::Nothing,
             },
             ("HTTPS" | "TLS", None) => ListenerHandler::Waits,

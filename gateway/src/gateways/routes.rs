@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use api::ObjectKey;
 use api::meta::ObjectMeta;
+use hostnames::HostOwners;
 use isolation::{NamespaceBudgets, Rejection};
 
 use super::backends::{BackendProtocol, BackendResolver, BackendTlsConfigs};
@@ -20,7 +21,7 @@ use super::{ClusterLookups, GatewayApiObject, GatewayApiObjects, TranslationCach
 use crate::actions::{RouteAction, RouteFilters, RouteOwner, WeightedBackend};
 use crate::costs;
 use crate::hosts::HostPattern;
-use crate::plan::StreamBackends;
+use crate::plan::{StreamBackends, StreamRoute};
 use crate::rule_groups::RuleGroup;
 use crate::rules::{BlockedRoute, RoutingRule};
 
@@ -101,7 +102,12 @@ impl AnyRoute {
     }
 
     /// Translates the route for a Gateway. Returns the conditions that do not depend on attachment.
-    fn translate(&self, key: &ObjectKey, finder: &mut BackendResolver<'_>) -> (TranslatedRoute, Vec<DesiredCondition>) {
+    fn translate(
+        &self,
+        key: &ObjectKey,
+        position: usize,
+        finder: &mut BackendResolver<'_>,
+    ) -> (TranslatedRoute, Vec<DesiredCondition>) {
         let owner = RouteOwner {
             kind: self.kind(),
             key: key.clone(),
@@ -127,7 +133,7 @@ impl AnyRoute {
                 }),
             }
         }
-        (TranslatedRoute::Rules(ranked(rules)), conditions)
+        (TranslatedRoute::Rules(ranked(rules, position)), conditions)
     }
 
     /// The cost of one translation, without its backends and regular expressions.
@@ -141,7 +147,7 @@ impl AnyRoute {
     }
 
     /// Rules that return 503 for all its matches.
-    fn blocked(&self, key: &ObjectKey) -> BlockedRoute {
+    fn blocked(&self, key: &ObjectKey, position: usize) -> BlockedRoute {
         let mut parser = MatchParser::default();
         let matchers = match self {
             Self::Http(route) => route
@@ -168,14 +174,19 @@ impl AnyRoute {
             action: action.clone(),
         });
         BlockedRoute {
-            hosts: self.hosts(),
-            rules: ranked(rules),
+            hosts: self.hosts().into(),
+            rules: ranked(rules, position),
         }
     }
 }
 
-fn ranked(rules: impl IntoIterator<Item = RoutingRule>) -> RuleGroup {
-    RuleGroup::new(rules.into_iter().map(|rule| (rule.terms.rank(), rule)).collect())
+fn ranked(rules: impl IntoIterator<Item = RoutingRule>, position: usize) -> RuleGroup {
+    RuleGroup::new(
+        rules
+            .into_iter()
+            .map(|rule| (rule.terms.rank(position), rule))
+            .collect(),
+    )
 }
 
 fn translate_stream_route(
@@ -258,7 +269,7 @@ pub(crate) fn attach(
         tls_configs: HashMap::new(),
     };
     let mut statuses = Vec::with_capacity(routes.len());
-    for route in &routes {
+    for (position, route) in routes.iter().enumerate() {
         let key = route.precedence().1;
         let mut parents = Vec::new();
         for parent in route.parents() {
@@ -279,10 +290,10 @@ pub(crate) fn attach(
         }
         let budget = budgets.for_object(&key.namespace);
         let attached = around.within_budget(&budget, |lookups| {
-            attacher.attach(route, &key, &parents, lookups, &budget)
+            attacher.attach(route, &key, position, &parents, lookups, &budget)
         });
         let conditions = attached.unwrap_or_else(|rejection| {
-            attacher.block(route, &key, &parents);
+            attacher.block(route, &key, position, &parents, &around.sharing.owners);
             let rejected = DesiredCondition::rejected(rejection, "rules, hostnames and regular expressions");
             vec![vec![rejected]; parents.len()]
         });
@@ -323,6 +334,7 @@ impl RouteAttacher<'_> {
         &mut self,
         route: &AnyRoute,
         key: &ObjectKey,
+        position: usize,
         parents: &[Parent<'_>],
         lookups: &ClusterLookups<'_>,
         budget: &isolation::Budget,
@@ -350,7 +362,7 @@ impl RouteAttacher<'_> {
                     certificate: front.certificate.as_ref(),
                     used: Default::default(),
                 };
-                let (translated, conditions) = route.translate(key, &mut resolver);
+                let (translated, conditions) = route.translate(key, position, &mut resolver);
                 budget.charge(resolver.used.len() * parents.len() * costs::ENTRY)?;
                 entry.insert((translated, conditions, resolver.used));
             }
@@ -378,14 +390,41 @@ impl RouteAttacher<'_> {
         Ok(statuses)
     }
 
-    /// Keeps the requests of a rejected route from falling through to a wider one.
-    fn block(&mut self, route: &AnyRoute, key: &ObjectKey, parents: &[Parent<'_>]) {
-        let Ok(blocked) = isolation::contain_panic(|| Arc::new(route.blocked(key))) else {
+    /// Keeps the traffic of a rejected route from falling through to a wider one.
+    fn block(
+        &mut self,
+        route: &AnyRoute,
+        key: &ObjectKey,
+        position: usize,
+        parents: &[Parent<'_>],
+        owners: &HostOwners,
+    ) {
+        let Ok(blocked) = isolation::contain_panic(|| Arc::new(route.blocked(key, position))) else {
             return;
         };
+        let closed = StreamRoute {
+            hosts: blocked.hosts.clone(),
+            backends: Arc::new(StreamBackends {
+                owner: Arc::new(RouteOwner {
+                    kind: route.kind(),
+                    key: key.clone(),
+                }),
+                choices: Vec::new(),
+                sends_proxy_protocol: false,
+            }),
+        };
+        // The rest of the hostname policy is checked for each request.
+        let needs_host = blocked.hosts.contains(&HostPattern::All) && owners.grant_route(&key.namespace, "").is_err();
         for parent in parents {
             for index in parent.listeners.iter().flatten() {
-                self.fronts[parent.gateway].entries[*index].site.block(blocked.clone());
+                let listener = &mut self.fronts[parent.gateway].entries[*index];
+                if needs_host && listener.hosts == HostPattern::All {
+                    continue;
+                }
+                match route {
+                    AnyRoute::Stream(..) => listener.streams.push(closed.clone()),
+                    AnyRoute::Http(_) | AnyRoute::Grpc(_) => listener.site.block(blocked.clone()),
+                }
             }
         }
     }
@@ -489,7 +528,10 @@ fn attach_to_listeners(
                     entry.site.add(granted, rules.clone());
                     entry.taken.entry(route.kind()).or_default().insert(hosts);
                 }
-                TranslatedRoute::Streams(streams) => entry.streams.push((hosts.clone(), streams.clone())),
+                TranslatedRoute::Streams(streams) => entry.streams.push(StreamRoute {
+                    hosts: [hosts.clone()].into(),
+                    backends: streams.clone(),
+                }),
             }
         }
     }

@@ -260,7 +260,6 @@ fn apply_forwarding(
 /// Applies an Ingress's annotations to an action, except the rewrite, which depends on the path, and returns the errors.
 pub(crate) fn apply(
     action: &mut RouteAction,
-
     nginx_annotations: &NginxAnnotations,
     ingress: &ObjectKey,
     means: &IngressBuildContext<'_>,

@@ -86,6 +86,15 @@ fn canary_key(host: &RoutableHost, namespace: &str) -> (RoutableHost, String) {
     (host.clone(), scope.to_owned())
 }
 
+/// One rule for all paths that no other rule matches.
+fn fallback_group(action: RouteAction) -> RuleGroup {
+    let rule = RoutingRule {
+        terms: RequestMatcher::path(PathMatcher::Rest),
+        action: Arc::new(action),
+    };
+    RuleGroup::new(vec![(CompiledPath::fallback(None).rank(), rule)])
+}
+
 impl TableBuilder<'_> {
     fn register_canary(&mut self, compiled: &CompiledIngress<'_>) {
         let Some(settings) = compiled.annotations.canary.clone().map(Arc::new) else {
@@ -149,6 +158,24 @@ impl TableBuilder<'_> {
             }
         }
         self.add_certificates(compiled);
+        // A rejected canary has no rules.
+        if compiled.is_rejected && !compiled.rules.is_empty() {
+            self.block_unclaimed_hosts(compiled);
+        }
+    }
+
+    /// Hosts above the limit have no owner, so any namespace's rules without a host would serve them.
+    fn block_unclaimed_hosts(&mut self, compiled: &CompiledIngress<'_>) {
+        let action = RouteAction::fail_closed(compiled.template.owner.clone());
+        let rules = Arc::new(vec![fallback_group(action)]);
+        // Checking a wildcard visits all hosts below it, and an Ingress can repeat one.
+        let hosts: HashSet<String> = hostnames::claims::routed_hosts(compiled.ingress).collect();
+        for host in hosts {
+            if self.context.owners.is_available(&compiled.key.namespace, &host) {
+                let hash = self.table.host_hash(&host);
+                self.table.unclaimed.entry(hash).or_insert_with(|| rules.clone());
+            }
+        }
     }
 
     fn build_hosts(
@@ -234,14 +261,7 @@ impl TableBuilder<'_> {
                 host: Some(host.as_str().to_owned()),
                 ..RedirectFilter::with_status(StatusCode::PERMANENT_REDIRECT)
             });
-            let rule = RoutingRule {
-                terms: RequestMatcher::path(PathMatcher::Rest),
-                action: Arc::new(action),
-            };
-            self.push(
-                &other,
-                RuleGroup::new(vec![(CompiledPath::fallback(None).rank(), rule)]),
-            );
+            self.push(&other, fallback_group(action));
         }
     }
 

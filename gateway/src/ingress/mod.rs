@@ -9,6 +9,7 @@ mod problems;
 pub(crate) mod streams;
 
 use std::collections::{BTreeMap, HashMap};
+use std::hash::BuildHasher as _;
 use std::sync::Arc;
 
 use api::ObjectKey;
@@ -42,6 +43,8 @@ pub(crate) enum HostHandshake {
 pub struct IngressTable {
     /// By host: an exact name, a `*.` wildcard, or empty for all other hosts.
     hosts: HashMap<String, HostRules>,
+    /// Returns 503 for the hosts that rejected Ingresses could not claim. By hash, because their number has no limit.
+    unclaimed: HashMap<u64, Arc<HostRules>>,
     /// By host, with the same keys.
     pub secrets: BTreeMap<String, ObjectKey>,
     /// By host, with the same keys.
@@ -121,10 +124,20 @@ impl IngressTable {
         self.owners.may_serve(&rule.action.owner.key.namespace, host)
     }
 
+    fn host_hash(&self, name: &str) -> u64 {
+        self.unclaimed.hasher().hash_one(name)
+    }
+
+    fn rules_named(&self, name: &str) -> Option<&HostRules> {
+        self.hosts
+            .get(name)
+            .or_else(|| self.unclaimed.get(&self.host_hash(name)).map(Arc::as_ref))
+    }
+
     fn rules_for_host(&self, host: &str) -> Option<&HostRules> {
-        let own = self.hosts.get(host).filter(|_| !host.is_empty());
+        let own = self.rules_named(host).filter(|_| !host.is_empty());
         own.or_else(|| {
-            let rules = self.hosts.get(&wildcard(host)?)?;
+            let rules = self.rules_named(&wildcard(host)?)?;
             rules
                 .iter()
                 .filter_map(|group| group.iter().next())
@@ -148,7 +161,7 @@ impl IngressTable {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.hosts.is_empty()
+        self.hosts.is_empty() && self.unclaimed.is_empty()
     }
 }
 

@@ -1,9 +1,11 @@
 //! Large objects are served if their parts can be shared. Otherwise they fail alone, and fail closed.
 
+use std::io::{Read as _, Write as _};
+
 use serde_json::{Value, json};
 
 use crate::access::{ingress, world};
-use crate::fixture::{FakeCluster, send_raw};
+use crate::fixture::{FakeCluster, connect, echo, send_raw, start_backend};
 use crate::gateways::{CLASS, get, head};
 use crate::live::opaque_secret;
 
@@ -92,7 +94,7 @@ fn aliases_are_limited_per_namespace() {
     let gateway = world.serve();
     expect(
         gateway.port.number(),
-        &[("1.e", "/0", "200"), ("1.f", "/0", "404"), ("f.test", "/0", "503")],
+        &[("1.e", "/0", "200"), ("1.f", "/0", "503"), ("f.test", "/0", "503")],
     );
 }
 
@@ -191,4 +193,134 @@ fn listeners_are_limited_per_namespace() {
         world.condition_summary("gateways", "g78")[0],
         "Accepted=False/LimitExceeded"
     );
+}
+
+fn hostname_policy(data: Value) -> Value {
+    json!({"kind": "ConfigMap", "data": data,
+        "metadata": {"namespace": hostnames::NAMESPACE, "name": hostnames::POLICY_CONFIG_MAP}})
+}
+
+#[test]
+fn hosts_above_the_limit_do_not_reach_rules_without_a_host() {
+    let others = [
+        ingress("other/any", "/", ""),
+        ingress("other/own", "a.theirs.test/", ""),
+    ];
+    let mut world = world(&others, &["web", "other/any", "other/own"]);
+    let mut large = numbered_ingress("a", 1, "", ("server-alias", "alias.test"));
+    let last = ["*.wild.test", "a.theirs.test", "*.theirs.test", "reserved.test"].map(str::to_owned);
+    let hosts = (0..10_000).map(|number| format!("{number}.test")).chain(last);
+    large["spec"]["rules"] = hosts.map(|host| json!({"host": host})).collect();
+    world.add_values([large, hostname_policy(json!({"domains": "reserved.test: other"}))]);
+    world.events = vec!["LimitExceeded"];
+    let gateway = world.serve();
+    expect(
+        gateway.port.number(),
+        &[
+            ("9999.test", "/", "503"),
+            ("alias.test", "/", "503"),
+            ("a.wild.test", "/", "503"),
+            ("unrelated.test", "/", "200"),
+            // It cannot block what it could not have claimed.
+            ("a.theirs.test", "/", "200"),
+            ("b.theirs.test", "/", "200"),
+            ("reserved.test", "/", "200"),
+        ],
+    );
+}
+
+/// This many backends exceed the limit of a route.
+const TOO_MANY: usize = 14_000;
+
+/// A listener, and routes to `web` from oldest to newest: their namespace, hostnames and number of backends.
+fn shared_listener(port: u16, protocol: &str, routes: &[(&str, &[&str], usize)]) -> FakeCluster {
+    let mut world = FakeCluster::from_yaml(CLASS);
+    let mut listener =
+        json!({"name": "a", "port": port, "protocol": protocol, "allowedRoutes": {"namespaces": {"from": "All"}}});
+    if protocol == "TLS" {
+        listener["tls"] = json!({"mode": "Passthrough"});
+    }
+    world.add_values([json!({"kind": "Gateway", "metadata": {"name": "front"},
+        "spec": {"gatewayClassName": "keelson", "listeners": [listener]}})]);
+    world.add_values(routes.iter().enumerate().map(|(index, (namespace, hosts, backends))| {
+        json!({"kind": format!("{protocol}Route"), "metadata": {"namespace": namespace, "name": format!("r{index}")},
+            "spec": {"parentRefs": [{"namespace": "shop", "name": "front"}], "hostnames": hosts,
+                "rules": [{"backendRefs": vec![json!({"name": "web", "port": 80}); *backends]}]}})
+    }));
+    world
+}
+
+#[test]
+fn rejected_route_keeps_its_age() {
+    let port = testing::ReservedPort::reserve();
+    let mut world = shared_listener(
+        port.number(),
+        "HTTP",
+        &[
+            ("shop", &["a.test"], 1),
+            ("other", &["a.test", "b.test"], TOO_MANY),
+            ("shop", &["b.test"], 1),
+        ],
+    );
+    world.service("web", None, &[echo("web")]);
+    let _gateway = world.serve();
+    expect(port.number(), &[("a.test", "/", "200"), ("b.test", "/", "503")]);
+}
+
+#[test]
+fn rejected_route_needs_permission_to_omit_its_host() {
+    for (allowed, status) in [("shop", "404"), ("shop, other", "503")] {
+        let port = testing::ReservedPort::reserve();
+        let mut world = shared_listener(port.number(), "HTTP", &[("other", &[], TOO_MANY)]);
+        world.add_values([hostname_policy(json!({"without-host": allowed}))]);
+        let _gateway = world.serve();
+        expect(port.number(), &[("a.test", "/", status)]);
+    }
+}
+
+/// Whether a TLS ClientHello for a host reaches a backend.
+fn reaches_backend(protocol: &str, routes: &[(&str, &[&str], usize)], host: &'static str) -> bool {
+    let port = testing::ReservedPort::reserve();
+    let mut world = shared_listener(port.number(), protocol, routes);
+    let backend = start_backend("127.0.0.1", |stream| {
+        let _ = stream.write_all(b"!");
+        let _ = stream.read_to_end(&mut Vec::new());
+    });
+    world.service("web", None, &[backend]);
+    let _gateway = world.serve();
+    let config = rustls::ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_root_certificates(rustls::RootCertStore::empty())
+        .with_no_client_auth();
+    let mut client = rustls::ClientConnection::new(config.into(), host.try_into().unwrap()).unwrap();
+    let mut stream = connect(port.number());
+    let mut reply = [0];
+    client.write_tls(&mut stream).is_ok() && stream.read_exact(&mut reply).is_ok() && reply == *b"!"
+}
+
+#[test]
+fn rejected_tls_route_does_not_fall_through() {
+    let routes: &[(&str, &[&str], usize)] = &[
+        ("shop", &["*.test", "older.test"], 1),
+        ("other", &["a.test", "older.test", "*.b.test"], TOO_MANY),
+        ("shop", &["exact.b.test"], 1),
+    ];
+    for (host, expected) in [
+        ("c.test", true),
+        ("older.test", true),
+        ("exact.b.test", true),
+        ("a.test", false),
+        ("a.b.test", false),
+    ] {
+        assert_eq!(reaches_backend("TLS", routes, host), expected, "{host}");
+    }
+}
+
+#[test]
+fn rejected_tcp_route_keeps_its_listener() {
+    let accepted = ("shop", &[][..], 1);
+    let rejected = ("other", &[][..], TOO_MANY);
+    assert!(reaches_backend("TCP", &[accepted, rejected], "a.test"));
+    assert!(!reaches_backend("TCP", &[rejected, accepted], "a.test"));
 }

@@ -86,17 +86,24 @@ pub fn admit_hosts<'a>(
             ingress.name(),
         )
     });
-    let annotation = format!("{}server-alias", nginx::PREFIX);
     let budgets = NamespaceBudgets::new(HOST_LIMITS);
     let admit = |ingress: &Ingress| {
         let of_spec: HashSet<&str> = rule_hosts(ingress).chain(tls_hosts(ingress)).collect();
-        let aliases = ingress
-            .annotations()
-            .get(&annotation)
-            .map_or(0, |aliases| split_list(aliases).count());
-        budgets.for_object(ingress.namespace()).charge(of_spec.len() + aliases)
+        budgets
+            .for_object(ingress.namespace())
+            .charge(of_spec.len() + aliases(ingress).count())
     };
     sorted.into_iter().map(|ingress| (ingress, admit(ingress))).collect()
+}
+
+/// The hosts of an Ingress's rules, and their aliases.
+pub fn routed_hosts(ingress: &Ingress) -> impl Iterator<Item = String> {
+    rule_hosts(ingress).chain(aliases(ingress)).filter_map(normalize)
+}
+
+fn aliases(ingress: &Ingress) -> impl Iterator<Item = &str> {
+    let annotation = ingress.annotations().get(&format!("{}server-alias", nginx::PREFIX));
+    split_list(annotation.map_or("", String::as_str))
 }
 
 fn rule_hosts(ingress: &Ingress) -> impl Iterator<Item = &str> {

@@ -194,6 +194,14 @@ impl HostOwners {
         self.holder(host).map(|holder| holder.namespace.as_str())
     }
 
+    /// Whether a host or wildcard has no owner, and a claim by this namespace would get it.
+    pub fn is_available(&self, namespace: &str, host: &str) -> bool {
+        self.holder(host).is_none()
+            && self.policy.errors.is_empty()
+            && self.policy.allows(namespace, host)
+            && !self.overlaps(namespace, host)
+    }
+
     /// The name by which a host is owned: itself or its wildcard.
     pub fn owned_name(&self, host: &str) -> Option<&str> {
         let entry = self
