@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
+use api::At;
 use serde_json::Value;
 
 use crate::kind::Kind;
@@ -94,16 +95,16 @@ impl Dimension {
 
     pub fn grow(&self, object: &mut Value, size: usize) {
         for field in &self.absent {
-            if let Some(Value::Object(parent)) = object.pointer_mut(&field.parent) {
+            if let Some(Value::Object(parent)) = object.at_mut(&field.parent) {
                 parent.entry(&field.name).or_insert_with(|| field.example.clone());
             }
         }
-        match (&self.change, object.pointer_mut(&self.pointer)) {
+        match (&self.change, object.at_mut(&self.pointer)) {
             (Change::List { item, varied }, Some(Value::Array(items))) => {
                 for _ in 0..size {
                     let mut copy = item.clone();
                     for leaf in varied {
-                        vary::value(copy.pointer_mut(leaf).expect("a leaf of the item"), items.len());
+                        vary::value(copy.at_mut(leaf).expect("a leaf of the item"), items.len());
                     }
                     items.push(copy);
                 }
@@ -150,7 +151,7 @@ impl Dimension {
             // A large index shows whether a number has a narrow range, like a weight.
             let mut probe = form(&allowed, "");
             if let Change::List { item, .. } = &mut probe.change
-                && let Some(number @ Value::Number(_)) = item.pointer_mut(&leaf)
+                && let Some(number @ Value::Number(_)) = item.at_mut(&leaf)
             {
                 vary::value(number, 1_000);
             }
