@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::api::ApiClient;
+use super::config_sealed::SealedKeys;
 use super::config_store::{Revision, SECRET, SECRETS, digest, random_hex};
 use crate::config::ClusterConfig;
 
@@ -21,6 +22,8 @@ pub struct HistoryEntry {
     pub revision: String,
     /// When and by whom it was applied.
     pub origin: String,
+    #[serde(default)]
+    pub sealed: SealedKeys,
     digest: String,
 }
 
@@ -40,7 +43,7 @@ impl HistoryEntry {
         );
         let (config, _salt): (_, String) =
             serde_json::from_slice(&bytes).context("the revision is from a newer release")?;
-        Ok(config)
+        self.sealed.load_into(api, config).await
     }
 }
 
@@ -61,6 +64,7 @@ pub async fn record(api: &ApiClient, history: &mut Vec<HistoryEntry>, revision: 
         number,
         revision: revision.id.clone(),
         origin: origin.to_owned(),
+        sealed: revision.sealed.clone(),
         digest: digest(&bytes),
     });
     history.drain(..history.len().saturating_sub(KEPT));

@@ -15,6 +15,7 @@ use sha2::{Digest, Sha256};
 
 use super::api::{ApiClient, status_code};
 use super::config_history::HistoryEntry;
+use super::config_sealed::SealedKeys;
 use super::workloads::Baseline;
 use crate::config::ClusterConfig;
 use crate::config::schema::strings;
@@ -29,16 +30,20 @@ const ROLE: &str = "keelson:config";
 pub struct Revision {
     /// Random, so that neither a restore nor a second attempt reuses one.
     pub id: String,
+    /// Without the keys in `sealed`.
     pub config: ClusterConfig,
+    #[serde(default)]
+    pub sealed: SealedKeys,
     /// It describes the nodes as they already were.
     pub adopted: bool,
 }
 
 impl Revision {
-    pub fn new(config: ClusterConfig) -> Result<Self> {
+    pub fn new(config: &ClusterConfig) -> Result<Self> {
         Ok(Self {
             id: random_hex::<6>()?,
-            config,
+            config: config.without_sealed_keys(),
+            sealed: SealedKeys::default(),
             adopted: false,
         })
     }

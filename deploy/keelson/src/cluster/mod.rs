@@ -4,6 +4,7 @@ pub mod api;
 pub mod ca_rotation;
 pub mod config_history;
 pub mod config_objects;
+pub mod config_sealed;
 pub mod config_store;
 pub mod drain;
 pub mod kubeconfig;

@@ -11,7 +11,7 @@ use super::config_store::{self, ConcurrentChange, NodeReport, Revision, StoredCo
 use super::lease::{self, RolloutLease};
 use super::nodes::{self, ClusterNode};
 use super::workloads::{Baseline, OBSERVATION_PERIOD, OVERRIDE_ADVICE, ReadyReplicas, WorkloadsFlag, has_condition};
-use super::{config_history, config_objects};
+use super::{config_history, config_objects, config_sealed};
 use crate::config::ClusterConfig;
 use crate::config::nodes::NodeSettings;
 use crate::config::render::{Document, GENERATED_DIR, HostEnvironment, NodeDescription, NodeFiles};
@@ -47,7 +47,8 @@ fn restarts_daemons(configs: [&ClusterConfig; 2], node: &NodeDescription) -> boo
                 .filter(|(path, _)| path.starts_with(GENERATED_DIR)),
         )
     };
-    generated(&old) != generated(&new)
+    configs[0].proxy != configs[1].proxy
+        || generated(&old) != generated(&new)
         || old.flags != new.flags
         || [Document::Kubelet, Document::Proxy]
             .into_iter()
@@ -107,15 +108,33 @@ impl<'a> Rollout<'a> {
                 "{name} has a release that lacks some of these keys; upgrade it first"
             );
         }
-        if self.stored.next.as_ref().is_some_and(|next| next.config != new) {
+        let latest = self.stored.next.as_ref().unwrap_or(&self.stored.current);
+        let sealed = latest.sealed.updated(self.api, &new).await?;
+        let is_unchanged = self
+            .stored
+            .current
+            .sealed
+            .load_into(self.api, old.clone())
+            .await
+            .is_ok_and(|current| current == new);
+        let new = new.without_sealed_keys();
+        if self
+            .stored
+            .next
+            .as_ref()
+            .is_some_and(|next| next.config != new || next.sealed != sealed)
+        {
             self.progress.step("rolling back an interrupted change first");
             self.roll_back().await?;
-            if new == old {
+            if is_unchanged {
                 return retry(API_TIMEOUT, async || config_objects::update(self.api, &old, &new).await).await;
             }
         }
         if self.stored.next.is_none() {
-            self.stored.next = Some(Revision::new(new.clone())?);
+            self.stored.next = Some(Revision {
+                sealed,
+                ..Revision::new(&new)?
+            });
         }
         self.save().await?;
         config_store::grant_nodes(self.api).await?;
@@ -142,6 +161,8 @@ impl<'a> Rollout<'a> {
         }
         self.stored.released.clear();
         self.save().await?;
+        // The next rollout deletes what this one leaves.
+        let _ = config_sealed::collect_garbage(self.api, &self.stored).await;
         self.progress.step("the configuration is applied");
         Ok(())
     }

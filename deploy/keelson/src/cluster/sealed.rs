@@ -1,4 +1,5 @@
-//! Encrypts the shared control plane keys for a joining node, with the part of the token that the cluster never sees.
+//! Encrypts what readers of Secrets must not see, with the control plane's key or the part of a join token that the
+//! cluster never sees.
 
 use std::collections::BTreeMap;
 
@@ -15,26 +16,29 @@ pub type KeyFiles = BTreeMap<String, String>;
 
 /// Seals `files` with the token's `key`.
 pub fn seal(files: &KeyFiles, key: &str) -> Result<Vec<u8>> {
+    seal_bytes(&serde_json::to_vec(files)?, key)
+}
+
+pub fn seal_bytes(text: &[u8], key: &str) -> Result<Vec<u8>> {
     let mut nonce = [0; NONCE_LEN];
     let random = default_provider().secure_random;
     random
         .fill(&mut nonce)
         .map_err(|_| anyhow!("cannot generate random numbers"))?;
-    let text = serde_json::to_vec(files)?;
-    let sealed = cipher(key).encrypt(&Nonce::from(nonce), text.as_slice());
-    Ok([
-        &nonce[..],
-        &sealed.map_err(|_| anyhow!("cannot encrypt the shared keys"))?,
-    ]
-    .concat())
+    let sealed = cipher(key).encrypt(&Nonce::from(nonce), text);
+    Ok([&nonce[..], &sealed.map_err(|_| anyhow!("encryption failed"))?].concat())
 }
 
 /// Decrypts files sealed with the same key.
 pub fn open(sealed: &[u8], key: &str) -> Result<KeyFiles> {
-    let wrong = || anyhow!("the token cannot decrypt the control plane keys; make sure you copied all of it");
-    let (nonce, sealed) = sealed.split_first_chunk::<NONCE_LEN>().ok_or_else(wrong)?;
-    let text = cipher(key).decrypt(&Nonce::from(*nonce), sealed).map_err(|_| wrong())?;
+    let text = open_bytes(sealed, key)
+        .context("the token cannot decrypt the control plane keys; make sure you copied all of it")?;
     serde_json::from_slice(&text).context("the decrypted control plane keys are malformed")
+}
+
+pub fn open_bytes(sealed: &[u8], key: &str) -> Option<Vec<u8>> {
+    let (nonce, sealed) = sealed.split_first_chunk::<NONCE_LEN>()?;
+    cipher(key).decrypt(&Nonce::from(*nonce), sealed).ok()
 }
 
 /// The key is random and long enough, so a plain hash suffices as key derivation.

@@ -7,7 +7,9 @@ use anyhow::{Context, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
 
+use super::{backup, manifests};
 use crate::cluster::api::ApiClient;
+use crate::cluster::config_sealed::LostPart;
 use crate::cluster::config_store::{self, NodeReport, NotApproved, Revision, StoredConfig};
 use crate::cluster::lease::RolloutLease;
 use crate::cluster::rollout::Rollout;
@@ -24,7 +26,7 @@ use crate::system::{block_on, output};
 /// View and change the cluster configuration.
 #[derive(clap::Subcommand)]
 pub enum ConfigCommand {
-    /// Print the cluster's configuration, including registry passwords, and what overrides it. Run on a control plane node.
+    /// Print the cluster's configuration, including passwords, and what overrides it. Run on a control plane node.
     Get,
     /// Show what applying a file would change. Run on a control plane node.
     Diff(FileArgument),
@@ -37,7 +39,7 @@ pub enum ConfigCommand {
     },
     /// List the last ten configurations and what each changed, or print one. Run on a control plane node.
     History {
-        /// The revision to print, including its registry passwords.
+        /// The revision to print, including its passwords.
         revision: Option<usize>,
     },
     /// Return to an earlier configuration, one node at a time. Run on a control plane node.
@@ -88,7 +90,7 @@ pub fn run(command: &ConfigCommand) -> Result<()> {
     match command {
         ConfigCommand::Schema => output::line(format_args!("{:#}", *schema::SCHEMA)),
         ConfigCommand::Validate(FileArgument { file }) => {
-            ConfigFile::read(file)?.check(None)?;
+            check(ConfigFile::read(file)?, None)?;
             output::line(format_args!("{} is valid", file.display()));
         }
         ConfigCommand::Enable => agent::enable()?,
@@ -105,7 +107,7 @@ pub fn run(command: &ConfigCommand) -> Result<()> {
             Cluster::open()?.apply(file, workloads, &lease)?;
         }
         ConfigCommand::History { revision: None } => block_on(Cluster::open()?.print_history())?,
-        ConfigCommand::History { revision } => output::line(Cluster::open()?.earlier_file(*revision)?.trim_end()),
+        ConfigCommand::History { revision } => print_file(&Cluster::open()?.earlier_file(*revision)?),
         ConfigCommand::Rollback { revision, workloads } => {
             let lease = RolloutLease::acquire(&node_list()?.api()?, "config rollback")?;
             let cluster = Cluster::open()?;
@@ -123,6 +125,18 @@ pub fn run(command: &ConfigCommand) -> Result<()> {
     Ok(())
 }
 
+/// [`ConfigFile::check`], and the syntax of the manifests.
+pub fn check(file: ConfigFile, running: Option<&ClusterConfig>) -> Result<ClusterConfig> {
+    let config = file.check(running)?;
+    manifests::check(&config.manifests)?;
+    Ok(config)
+}
+
+/// Keeps the line breaks at the end, which may belong to a manifest.
+fn print_file(text: &str) {
+    output::line(text.strip_suffix('\n').unwrap_or(text));
+}
+
 fn print_changes(changes: &[String]) {
     changes.iter().for_each(output::line);
     if changes.is_empty() {
@@ -133,9 +147,11 @@ fn print_changes(changes: &[String]) {
 struct Cluster {
     api: ApiClient,
     stored: StoredConfig,
-    /// False if `stored` had to be made from this node's files.
+    /// False if `stored` had to be made from this node's files, or a part of it is lost.
     is_stored: bool,
-    /// The stored configuration with the ConfigMaps' present contents.
+    /// The stored configuration with its sealed keys, unless they are lost.
+    current: ClusterConfig,
+    /// The same with the ConfigMaps' present contents.
     live: ClusterConfig,
 }
 
@@ -159,7 +175,7 @@ pub fn local_revision() -> Result<Revision> {
         Some(revision) => Ok(revision),
         None => Ok(Revision {
             adopted: true,
-            ..Revision::new(adopt::adopt(&files::read_file)?)?
+            ..Revision::new(&adopt::adopt(&files::read_file)?)?
         }),
     }
 }
@@ -175,16 +191,30 @@ impl Cluster {
                 }
                 stored => stored?,
             };
-            let is_stored = stored.is_some();
+            let mut is_stored = stored.is_some();
             let stored = match stored {
                 Some(stored) => stored,
                 None => StoredConfig::new(local_revision()?, config_store::approved_digests(&api).await?),
             };
-            let live = config_objects::with_config_maps(&api, &stored.current.config).await?;
+            let current = match stored
+                .current
+                .sealed
+                .load_into(&api, stored.current.config.clone())
+                .await
+            {
+                Err(error) if error.is::<LostPart>() => {
+                    eprintln!("warning: leaving out `backup` and `manifests`: {error}");
+                    is_stored = false;
+                    stored.current.config.clone()
+                }
+                current => current?,
+            };
+            let live = config_objects::with_config_maps(&api, &current).await?;
             Ok(Self {
                 api,
                 stored,
                 is_stored,
+                current,
                 live,
             })
         })?
@@ -192,8 +222,8 @@ impl Cluster {
 
     /// The configuration in a file, and what applying it would change.
     fn compare(&self, file: ConfigFile) -> Result<(ClusterConfig, Vec<String>)> {
-        let old = &self.stored.current.config;
-        let new = file.check(Some(old))?;
+        let old = &self.current;
+        let new = check(file, Some(old))?;
         let managed = config_objects::managed_part(self.live.clone(), [old, &new]);
         ensure!(
             new.components.service_proxy || managed.api.virtual_address == self.live.api.virtual_address,
@@ -211,7 +241,12 @@ impl Cluster {
             changes.push("store the present settings as the cluster configuration".into());
         }
         if let Some(next) = &self.stored.next {
-            let action = if next.config == new { "resume" } else { "roll back" };
+            let action =
+                if block_on(next.sealed.load_into(&self.api, next.config.clone()))?.is_ok_and(|next| next == new) {
+                    "resume"
+                } else {
+                    "roll back"
+                };
             changes.push(format!("{action} an unfinished change"));
         }
         Ok((new, changes))
@@ -231,20 +266,20 @@ impl Cluster {
 
     /// The overrides are comments, so that the output remains a valid file.
     fn print(&self) -> Result<()> {
-        let stored = &self.stored.current.config;
+        let stored = &self.current;
         let reports = block_on(NodeReport::list(&self.api))??.into_iter();
         let mut overrides = BTreeMap::from_iter(reports.map(|(name, report)| (format!("on {name}"), report.overrides)));
         if let Some(node) = crate::node::this_node() {
-            overrides.insert(
-                format!("on {}", node.name),
-                files::overrides(&node, &local_revision()?.config)?,
-            );
+            let mut lines = files::overrides(&node, &local_revision()?.config)?;
+            lines.extend(backup::has_own_settings().then(|| "backup: set by `keelson backup enable`".to_owned()));
+            lines.extend(manifests::has_own_files().then(|| format!("manifests: added by {}", manifests::FOLDER)));
+            overrides.insert(format!("on {}", node.name), lines);
         }
         overrides.insert(
             "in ConfigMaps, and included above".into(),
             diff::lines(stored, &self.live),
         );
-        output::line(file::to_yaml(&self.live)?.trim_end());
+        print_file(&file::to_yaml(&self.live)?);
         for (place, lines) in overrides.iter().filter(|(_, lines)| !lines.is_empty()) {
             output::line(format_args!("# Overridden {place}:"));
             for line in lines {
@@ -290,7 +325,10 @@ impl Cluster {
             Some(number) => history.find(|entry| entry.number == number),
             None if self.stored.next.is_some() => {
                 if let [.., previous, current] = &self.stored.history[..]
-                    && block_on(previous.load(&self.api))?.ok() == self.stored.next.clone().map(|next| next.config)
+                    && block_on(previous.load(&self.api))?
+                        .ok()
+                        .map(|config| config.without_sealed_keys())
+                        == self.stored.next.clone().map(|next| next.config)
                 {
                     bail!(
                         "a return to revision {} is unfinished; give that number to resume it, or {} to undo it",
@@ -298,7 +336,7 @@ impl Cluster {
                         current.number
                     );
                 }
-                return file::to_yaml(&self.stored.current.config);
+                return file::to_yaml(&self.current);
             }
             None => history.nth_back(1),
         };
@@ -311,6 +349,12 @@ impl Cluster {
         print_changes(&changes);
         if changes.is_empty() {
             return block_on(self.check_reports())?;
+        }
+        let has_new_backup = new.backup.is_some() && new.backup != self.current.backup;
+        let ends_backups = new.backup.is_none() && self.stored.current.sealed.backup.is_set();
+        let has_new_manifests = new.manifests != self.current.manifests;
+        if has_new_backup || new.proxy != self.current.proxy {
+            backup::configured::check_bucket(&new)?;
         }
         agent::enable()?;
         let has_new_address = new.api.virtual_address != self.stored.current.config.api.virtual_address;
@@ -325,6 +369,14 @@ impl Cluster {
             let mut register = node_list()?;
             sync_node_list(&mut register)??;
             register.refresh()?;
+        }
+        if has_new_manifests {
+            manifests::apply_configured()?;
+        }
+        if has_new_backup {
+            backup::configured::start().context("correct the new backup settings, or run `keelson config rollback`")?;
+        } else if ends_backups {
+            backup::configured::stop()?;
         }
         Ok(())
     }

@@ -15,9 +15,10 @@ use crate::cluster::rollout::retry;
 use crate::config::file::{self, ConfigFile};
 use crate::config::{ClusterConfig, Profile, diff};
 use crate::node::{files, host_state, this_node, token_join};
-use crate::system::host;
+use crate::system::{host, output};
 
-/// Exists until the first revision is stored. Until then, `keelson init` accepts a corrected configuration.
+/// Exists until the first revision is stored. Until then, `keelson init` accepts a corrected configuration. It holds
+/// the whole configuration, because the revision lacks the sealed keys.
 const UNFINISHED_FILE: &str = "/etc/kubernetes/applied/initializing";
 
 #[derive(clap::Args, Default, PartialEq)]
@@ -72,7 +73,7 @@ impl ConfigFlags {
         for component in &self.disable {
             file.set("--disable", &format!("components.{component}"), false.into());
         }
-        file.check(previous.filter(|_| has_data))
+        config::check(file, previous.filter(|_| has_data))
     }
 
     /// The part of `keelson preflight` that depends on the configuration.
@@ -80,30 +81,47 @@ impl ConfigFlags {
         crate::node::overlap::check(&self.load(None, false)?, None)
     }
 
-    /// The revision to install. `None` leaves a node from an earlier release as it is.
-    pub fn revision(&self) -> Result<Option<Revision>> {
+    /// The revision to install, and its configuration with the sealed keys that remain to be stored. `None` leaves a
+    /// node from an earlier release as it is.
+    pub fn revision(&self) -> Result<(Option<Revision>, ClusterConfig)> {
         let (has_flags, has_data) = (*self != Self::default(), host_state::has_data(Path::new("/")));
         let applied = files::applied()?;
         if is_new_cluster() {
             let config = match applied {
-                Some(applied) => self.load(Some(&applied.config), has_data)?,
+                Some(applied) => {
+                    let mut previous = applied.config;
+                    if let Some(Ok(ClusterConfig { backup, manifests, .. })) =
+                        files::read_file(UNFINISHED_FILE)?.as_deref().map(serde_json::from_str)
+                    {
+                        previous = ClusterConfig {
+                            backup,
+                            manifests,
+                            ..previous
+                        };
+                    }
+                    self.load(Some(&previous), has_data)?
+                }
                 None if self.config.is_some() => self.load(None, false)?,
                 // The operator may have prepared the daemons' files.
                 None if has_flags => self.load(Some(&config::local_revision()?.config), false)?,
                 None => config::local_revision()?.config,
             };
-            return Revision::new(config).map(Some);
+            return Ok((Some(Revision::new(&config)?), config));
         }
         if has_flags {
             let running = config::local_revision()?.config;
-            let changes = diff::lines(&running, &self.load(Some(&running), true)?);
+            let given = self.load(Some(&running), true)?;
+            if given.has_sealed_keys() {
+                output::line("the cluster keeps its `backup` and `manifests`; change them with `keelson config apply`");
+            }
+            let changes = diff::lines(&running, &given.without_sealed_keys());
             ensure!(
                 changes.is_empty(),
                 "this host is already part of a cluster; make these changes with `keelson config apply`:\n{}",
                 changes.join("\n")
             );
         }
-        Ok(applied)
+        Ok((applied.clone(), applied.unwrap_or_default().config))
     }
 }
 
@@ -112,20 +130,26 @@ fn is_new_cluster() -> bool {
     !(has_keys || host_state::has_data(Path::new("/"))) || Path::new(UNFINISHED_FILE).exists()
 }
 
-pub fn begin() -> Result<()> {
-    files::write_file(UNFINISHED_FILE, is_new_cluster().then_some(""), true)
+pub fn begin(config: &ClusterConfig) -> Result<()> {
+    let text = serde_json::to_string(config)?;
+    files::write_file(UNFINISHED_FILE, is_new_cluster().then_some(&text), true)
 }
 
 /// Stores the first revision, or stores this node's again if the cluster has lost its data.
-pub async fn finish(api: &ApiClient, revision: &Revision) -> Result<()> {
+pub async fn finish(api: &ApiClient, revision: &Revision, config: &ClusterConfig) -> Result<()> {
     retry(Duration::from_secs(60), async || {
         let digests = config_store::approved_digests(api).await?;
         if is_new_cluster() || digests.is_empty() {
             config_store::grant_nodes(api).await?;
             config_objects::update(api, &ClusterConfig::default(), &revision.config).await?;
-            StoredConfig::new(revision.clone(), digests).write(api).await?;
+            let mut revision = revision.clone();
+            if is_new_cluster() {
+                revision.sealed = revision.sealed.updated(api, config).await?;
+                files::record(&revision)?;
+            }
+            StoredConfig::new(revision, digests).write(api).await?;
             if !is_new_cluster() {
-                crate::system::output::line("warning: the cluster had lost its configuration, and may be empty; if you expected data, stop kube-apiserver and mount /var/lib/kube-apiserver, or run `keelson restore --replace`");
+                output::line("warning: the cluster had lost its configuration, and may be empty; if you expected data, stop kube-apiserver and mount /var/lib/kube-apiserver, or run `keelson restore --replace`");
             }
         }
         Ok(())

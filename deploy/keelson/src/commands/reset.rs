@@ -33,7 +33,8 @@ const RESET_MARKER: &str = "/var/lib/keelson/reset";
 const DAEMON_USERS: [&str; 3] = ["kube-apiserver", "kube-scheduler", "kube-controller-manager"];
 
 /// Files and directories that are removed entirely.
-const OWNED_PATHS: [&str; 26] = [
+const OWNED_PATHS: [&str; 27] = [
+    super::manifests::PAUSED_FILE,
     files::LAST_REVISION_FILE,
     files::STATE_DIR,
     crate::config::render::GENERATED_DIR,
@@ -102,7 +103,7 @@ pub fn reset(arguments: &ResetArguments) -> Result<()> {
             "{error:#}; the other control plane nodes may lose quorum without this one: start them first, or use --force"
         );
     }
-    let took_backups = super::backup::is_daily();
+    let took_backups = super::backup::has_own_settings();
     output::line("stopping the daemons");
     stop_units()?;
     // Ignore errors: a full disk must not prevent the cleanup.

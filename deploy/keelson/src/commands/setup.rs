@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use time::OffsetDateTime;
 
-use super::backup::record;
+use super::backup::{configured, record};
 use super::member::MembershipClient;
 use super::{init_config, token, virtual_address};
 use crate::cluster::token::JoinToken;
@@ -125,8 +125,8 @@ fn duration(text: &str) -> Result<Duration, String> {
 
 pub fn init(arguments: &InitArguments) -> Result<()> {
     preflight::check(true)?;
-    let revision = arguments.config.revision()?;
-    let wanted = revision.clone().unwrap_or_default().config;
+    let (revision, wanted) = arguments.config.revision()?;
+    configured::check_bucket(&wanted)?;
     let (name, address) = init_config::identity(arguments.name.clone(), arguments.address, &wanted)?;
     preflight::check_address(address)?;
     overlap::check(&wanted, Some(address))?;
@@ -173,7 +173,7 @@ pub fn init(arguments: &InitArguments) -> Result<()> {
     if virtual_address.is_some() {
         register.set_virtual_address(virtual_address)?;
     }
-    init_config::begin()?;
+    init_config::begin(&wanted)?;
     register.set_api_names(wanted.api_names())?;
     let bundle = JoinBundle {
         revision,
@@ -181,11 +181,16 @@ pub fn init(arguments: &InitArguments) -> Result<()> {
     };
     crate::node::bootstrap::permit_during(|| install_bundle(&bundle, arguments.without_gateway))?;
     if let Some(revision) = &bundle.revision {
-        block_on(init_config::finish(&register.api()?, revision))??;
+        block_on(init_config::finish(&register.api()?, revision, &wanted))??;
     }
     agent::enable()?;
     if let Some(address) = virtual_address {
         virtual_address::publish(&register, address)?;
+    }
+    if wanted.backup.is_some()
+        && let Err(error) = configured::start()
+    {
+        output::line(format_args!("warning: {error:#}"));
     }
     if has_moved {
         let _ = sync_node_list(&mut register)?;
@@ -340,9 +345,9 @@ fn remove(register: &mut NodeList, name: &str, forced: bool, timeout: Duration) 
         "removed {name} from the cluster; run `keelson reset` on it to clean up"
     ));
     let record = block_on(async { record::read(&register.api()?).await })?;
-    if matches!(record, Ok(Some(record)) if record.machine == name) {
+    if matches!(record, Ok(Some(record)) if record.machine == name) && !configured::is_set() {
         output::line(format_args!(
-            "{name} was taking the cluster's daily backups; run `keelson backup enable` here, with the same options for S3 and encryption, to continue them"
+            "{name} was taking the cluster's daily backups; to continue them, set `backup` in the cluster configuration, or run `keelson backup enable` here with the same options"
         ));
     }
     Ok(())

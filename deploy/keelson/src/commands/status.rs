@@ -331,8 +331,11 @@ async fn report_backups(register: &NodeList) -> usize {
     let record = async { record::read(&register.api()?).await };
     let (text, is_trouble) = match record.await {
         Ok(Some(record)) => record.with_unit_state().describe(Timestamp::now()),
+        Ok(None) if super::backup::configured::is_set() => {
+            ("none has been taken yet; run `keelson backup enable`".to_owned(), true)
+        }
         Ok(None) => (
-            "not enabled; run `keelson backup enable` to take one every day".to_owned(),
+            "not enabled; set `backup` in the cluster configuration, or run `keelson backup enable`".to_owned(),
             false,
         ),
         Err(error) => (format!("unknown: {error:#}"), true),

@@ -35,6 +35,7 @@ pub fn child_key(parent: &str, name: &str) -> String {
 pub trait Includes {
     fn text(&mut self, key: &str, path: &str) -> Result<String, String>;
     fn yaml(&mut self, key: &str, path: &str) -> Result<Value, String>;
+    fn manifests(&mut self, key: &str, path: &str) -> Result<Value, String>;
 }
 
 /// Checks `document`, replacing each file name with the file's contents.
@@ -74,6 +75,8 @@ impl Checker<'_> {
     fn include(&mut self, key: &str, value: &mut Value, schema: &Value) -> Result<(), String> {
         match (schema["format"].as_str(), value.as_str()) {
             (Some("yaml-file"), Some(path)) => *value = self.includes.yaml(key, path)?,
+            (Some("manifest-directory"), Some(path)) => *value = self.includes.manifests(key, path)?,
+            (Some("text-file"), Some(path)) => *value = self.includes.text(key, path)?.into(),
             (Some("pem"), Some(path)) if !path.contains('\n') && !path.contains("-----") => {
                 *value = self.includes.text(key, path)?.into();
             }

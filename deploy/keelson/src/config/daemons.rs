@@ -6,6 +6,7 @@ pub const SCHEDULER: &str = "kube-scheduler";
 pub const KUBELET: &str = "kubelet";
 pub const PROXY: &str = "kube-proxy";
 pub const GATEWAY: &str = "keelson-gateway";
+pub const CONTAINERD: &str = "containerd";
 /// Those that Kubernetes has too.
 pub const DAEMONS: [&str; 5] = [API_SERVER, CONTROLLER_MANAGER, SCHEDULER, KUBELET, PROXY];
 

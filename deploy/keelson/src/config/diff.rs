@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Value;
 
 use super::check::child_key;
-use super::{ClusterConfig, file};
+use super::{ClusterConfig, file, http_proxy};
 
 /// One line for each key that is added, removed or changed. Secrets are masked.
 pub fn lines(old: &ClusterConfig, new: &ClusterConfig) -> Vec<String> {
@@ -42,8 +42,13 @@ fn flatten(key: String, value: Value, leaves: &mut BTreeMap<String, Value>) {
 }
 
 fn show(key: &str, value: &Value) -> String {
+    const SECRETS: [&str; 4] = [".auth.password", ".auth.auth", ".passphrase", ".secretAccessKey"];
     match value.as_str() {
-        _ if key.ends_with(".auth.password") || key.ends_with(".auth.auth") => "(secret)".into(),
+        Some(text) if key.starts_with("manifests.") => format!("({} bytes)", text.len()),
+        _ if SECRETS.iter().any(|suffix| key.ends_with(suffix)) => "(secret)".into(),
+        Some(url) if key.ends_with("proxy.url") && url.contains('@') => {
+            format!("http://(secret)@{}", http_proxy::address(url).unwrap_or_default())
+        }
         Some(text) if text.contains("-----BEGIN") => "(PEM)".into(),
         _ => value.to_string(),
     }

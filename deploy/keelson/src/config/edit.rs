@@ -9,12 +9,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::ClusterConfig;
-use super::arguments;
 use super::daemons::{API_SERVER, KUBELET, PROXY, SCHEDULER, UNITS, environment};
 use super::render::{Document, FlagValue, GENERATED_DIR, HostEnvironment, NodeDescription, NodeFiles, SCHEDULER_FILE};
+use super::{arguments, http_proxy};
 
 /// Appended to the name of an operator's file that had to be replaced.
-const SAVED_SUFFIX: &str = ".before-keelson";
+pub const SAVED_SUFFIX: &str = ".before-keelson";
 /// With this in its environment, kube-apiserver creates a cluster only when `keelson init` asks for it.
 const BOOTSTRAP_GUARD: &str = "KEELSON_BOOTSTRAP_ON_REQUEST";
 
@@ -38,7 +38,8 @@ impl FileEdit {
             path => UNITS
                 .map(|(daemon, _)| daemon)
                 .into_iter()
-                .find(|daemon| environment(daemon).0 == path),
+                .find(|daemon| environment(daemon).0 == path)
+                .or_else(|| http_proxy::unit_of(path)),
         }
     }
 }

@@ -11,10 +11,13 @@ use serde_json::{Value, json};
 use serde_saphyr::Spanned;
 
 use super::check::{self, Includes, Problem, child_key};
-use super::{API_VERSION, ClusterConfig, KIND, rules, schema};
+use super::manifest_folder::MAX_TOTAL_BYTES;
+use super::{API_VERSION, ClusterConfig, KIND, manifest_folder, rules, schema};
 
 /// During a rollout, two configurations must fit into one Secret.
 const MAX_SIZE: usize = 400 << 10;
+/// Leaves room for the indentation or escapes of inline manifests.
+const MAX_FILE_SIZE: usize = 3 * MAX_TOTAL_BYTES;
 
 /// A configuration that has been parsed but not checked yet.
 pub struct ConfigFile {
@@ -69,9 +72,17 @@ impl ConfigFile {
         if let Some(fields) = self.document.as_object_mut() {
             fields.retain(|name, _| name != "apiVersion" && name != "kind");
         }
-        let config: ClusterConfig = serde_json::from_value(self.document)?;
+        let mut config: ClusterConfig = serde_json::from_value(self.document)?;
+        if let Some(backup) = &mut config.backup {
+            backup.inline_passphrase();
+        }
         ensure!(
-            json!(config).to_string().len() <= MAX_SIZE,
+            config.manifests.values().map(String::len).sum::<usize>() <= MAX_TOTAL_BYTES,
+            "manifests: the files exceed {} MiB",
+            MAX_TOTAL_BYTES >> 20
+        );
+        ensure!(
+            json!((config.without_sealed_keys(), &config.backup)).to_string().len() <= MAX_SIZE,
             "the configuration and the files that it names exceed {} KiB",
             MAX_SIZE >> 10
         );
@@ -93,8 +104,8 @@ fn read_text(path: &Path) -> Result<String> {
             _ => Box::new(std::fs::File::open(path)?),
         };
         let mut bytes = Vec::new();
-        input.take(MAX_SIZE as u64 + 1).read_to_end(&mut bytes)?;
-        ensure!(bytes.len() <= MAX_SIZE, "it exceeds {} KiB", MAX_SIZE >> 10);
+        input.take(MAX_FILE_SIZE as u64 + 1).read_to_end(&mut bytes)?;
+        ensure!(bytes.len() <= MAX_FILE_SIZE, "it exceeds {} MiB", MAX_FILE_SIZE >> 20);
         Ok(daemon::text::decode(&bytes)?.replace("\r\n", "\n"))
     };
     read().with_context(|| format!("cannot read {}", path.display()))
@@ -179,6 +190,12 @@ impl Includes for Origins {
         read_text(&self.resolve(key, path)).map_err(|error| format!("{error:#}"))
     }
 
+    fn manifests(&mut self, key: &str, path: &str) -> Result<Value, String> {
+        manifest_folder::read_all(&self.resolve(key, path))
+            .map(Value::from_iter)
+            .map_err(|error| format!("{error:#}"))
+    }
+
     fn yaml(&mut self, key: &str, path: &str) -> Result<Value, String> {
         let text = self.text(key, path)?;
         // Such as the output of a failed template, which would remove every mirror and credential.
@@ -258,8 +275,15 @@ fn remove_unset(value: &mut Value, schema: &Value) {
 
 /// A self-contained file with this configuration.
 pub fn to_yaml(config: &ClusterConfig) -> Result<String> {
-    Ok(format!(
+    let mut value = to_value(config);
+    // Last, because they are long.
+    let manifests = value.as_object_mut().and_then(|fields| fields.remove("manifests"));
+    let mut text = format!(
         "apiVersion: {API_VERSION}\nkind: {KIND}\n{}",
-        serde_saphyr::to_string(&to_value(config))?
-    ))
+        serde_saphyr::to_string(&value)?
+    );
+    if let Some(manifests) = manifests {
+        text += &serde_saphyr::to_string(&json!({"manifests": manifests}))?;
+    }
+    Ok(text)
 }

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use api::names;
 use ipnet::IpNet;
 
-use super::{nodes, registries};
+use super::{http_proxy, nodes, registries};
 
 pub fn check(format: &str, text: &str) -> Result<(), String> {
     if let ("cidr" | "address-range", Ok(network)) = (format, text.parse::<IpNet>())
@@ -78,6 +78,15 @@ pub fn check(format: &str, text: &str) -> Result<(), String> {
             registries::Endpoint::parse(text).is_some(),
             "a URL without credentials, such as https://mirror.example:5000",
         ),
+        "proxy-url" => (
+            http_proxy::address(text).is_some(),
+            "http://HOST:PORT, or http://USER:PASSWORD@HOST:PORT with special characters percent-encoded",
+        ),
+        "no-proxy" => (
+            is_ip || text.parse::<IpNet>().is_ok() || is_authority(bare.trim_start_matches('.')),
+            "one domain, IP address or network",
+        ),
+        "text-file" => (true, ""),
         "pem" => (
             x509_parser::pem::parse_x509_pem(text.as_bytes()).is_ok(),
             "a certificate or key in PEM format",

@@ -4,6 +4,7 @@
 
 pub mod adopt;
 pub mod arguments;
+pub mod backup;
 mod check;
 pub mod daemons;
 pub mod diff;
@@ -13,7 +14,9 @@ pub mod file;
 mod flag_value;
 mod formats;
 mod hardened;
+pub mod http_proxy;
 mod kubelet_keys;
+pub mod manifest_folder;
 mod model;
 pub mod nodes;
 pub mod overrides;
@@ -24,4 +27,5 @@ pub mod schema;
 #[cfg(test)]
 mod tests;
 
+pub use http_proxy::HttpProxy;
 pub use model::*;

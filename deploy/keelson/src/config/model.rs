@@ -11,6 +11,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use super::backup::BackupSettings;
+use super::http_proxy::HttpProxy;
 use super::kubelet_keys::KubeletKeys;
 use super::schema::{Labels, items, keys, yaml_file};
 use crate::pki::{self, DOMAIN, SERVICE_CIDR};
@@ -55,6 +57,16 @@ pub struct ClusterConfig {
     pub load_balancer: LoadBalancer,
     /// Automatic TLS certificates. Setting this agrees to the CA's terms of service.
     pub acme: Option<Acme>,
+    /// HTTP proxy for image pulls, the API server, ACME and S3.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub proxy: Option<HttpProxy>,
+    /// Daily backups. `{}` enables them with the defaults.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backup: Option<BackupSettings>,
+    /// Add-ons: the path of a directory of manifests, or their text by file name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(extend("type" = ["object", "string"], "format" = "manifest-directory"))]
+    pub manifests: BTreeMap<String, String>,
     /// Built-in components. Turn one off to install another in its place.
     pub components: Components,
     /// How commands reach the hosts over SSH.
@@ -77,6 +89,9 @@ impl ClusterConfig {
             "podsPerCore",
             "tlsCurvePreferences",
         ];
+        if self.proxy.is_some() || self.has_sealed_keys() {
+            return 1;
+        }
         let groups = self.node_groups.iter().map(|group| &group.kubelet);
         let sections = groups
             .chain(self.hosts.iter().map(|host| &host.kubelet))
@@ -85,6 +100,19 @@ impl ClusterConfig {
             .flat_map(Map::keys)
             .any(|key| NEW_KUBELET_KEYS.contains(&key.as_str()));
         u32::from(has_new_key || self.scheduler.is_some() || !self.extra_args.is_empty())
+    }
+
+    pub fn has_sealed_keys(&self) -> bool {
+        self.backup.is_some() || !self.manifests.is_empty()
+    }
+
+    /// The part that workers may read. The other keys would give them control of the cluster.
+    pub fn without_sealed_keys(&self) -> Self {
+        Self {
+            backup: None,
+            manifests: BTreeMap::new(),
+            ..self.clone()
+        }
     }
 
     pub fn is_hardened(&self) -> bool {

@@ -14,7 +14,7 @@ pub use super::flag_value::FlagValue;
 pub use super::hardened::{SYSCTL_FILE, TMPFILES_FILE};
 use super::nodes::NodeSettings;
 pub use super::registries::HOSTS_DIR;
-use super::{Audit, ClusterConfig, Network, OIDC_FLAGS, extra_args, hardened, registries};
+use super::{Audit, ClusterConfig, Network, OIDC_FLAGS, extra_args, hardened, http_proxy, registries};
 use crate::system::containerd_config::CgroupDriver;
 
 /// Holds the files that the control plane's flags name.
@@ -134,6 +134,7 @@ impl NodeFiles {
             );
             files.flag(SCHEDULER, "--config", SCHEDULER_FILE);
         }
+        http_proxy::render(config, node, &mut files);
         extra_args::render(config, &mut files);
         if node.raft_id.is_none() {
             files

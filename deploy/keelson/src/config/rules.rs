@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use serde_json::{Value, json};
 
 use super::check::Problem;
-use super::{ClusterConfig, WireGuard, extra_args, formats, registries};
+use super::{ClusterConfig, WireGuard, backup, extra_args, formats, registries};
 
 #[derive(Default)]
 pub(super) struct Problems(Vec<Problem>);
@@ -30,6 +30,7 @@ pub fn check(config: &ClusterConfig) -> Vec<Problem> {
         hosts,
         scheduler,
         registries::check,
+        backup::check,
         extra_args::check,
     ] {
         rule(config, &mut problems);

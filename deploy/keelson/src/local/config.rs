@@ -24,6 +24,12 @@ pub fn size(file: &ClusterConfig) -> Result<Option<(u8, u8)>> {
 pub fn differences(file: &ClusterConfig) -> impl Iterator<Item = &'static str> {
     [
         (!file.hosts.is_empty(), "hosts: the nodes get local addresses"),
+        (file.proxy.is_some(), "proxy: not used"),
+        (file.backup.is_some(), "backup: not used"),
+        (
+            !file.manifests.is_empty(),
+            "manifests: not applied; use `kubectl apply --server-side -R -f DIR`",
+        ),
         (file.api.virtual_address.is_some(), "api.virtualAddress: not used"),
         (
             !file.load_balancer.pools.is_empty(),
@@ -47,6 +53,7 @@ pub fn effective(cluster: &LocalCluster) -> ClusterConfig {
     on.network_policy &= !spec.disabled.contains(&Component::NetworkPolicy);
     on.load_balancer &= !spec.disabled.contains(&Component::LoadBalancer);
     config.load_balancer.pools = Vec::from_iter(on.load_balancer.then(|| cluster.service_addresses()));
+    config.proxy = None;
     config.api.virtual_address = None;
     config.hosts.sort_by_key(|host| !host.is_control_plane());
     let mut listed = std::mem::take(&mut config.hosts).into_iter();

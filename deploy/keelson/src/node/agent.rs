@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::bundle::NodeDescription;
 use super::watches::Watches;
-use super::{CLUSTER_DIR, NodeList, api_servers, files, this_node};
+use super::{CLUSTER_DIR, NodeList, api_servers, files, http_proxy, services, this_node};
 use crate::cluster::api::is_not_found;
 use crate::cluster::config_objects;
 use crate::cluster::config_store::{self, Revision, StoredConfig};
@@ -51,6 +51,8 @@ pub fn report_status() -> usize {
         true => Some("this node does not follow changes; run `keelson config enable`".to_owned()),
         false => files::read_file(PROBLEM_FILE).ok().flatten(),
     };
+    let config = files::applied().ok().flatten().unwrap_or_default().config;
+    let problem = problem.or_else(|| http_proxy::check(&config).err().map(|error| format!("{error:#}")));
     problem.map_or(0, |problem| {
         output::line(format_args!("\ncluster configuration: {problem}"));
         1
@@ -165,6 +167,9 @@ impl Agent {
                 Err(error) => return Err(error),
             }
         }
+        if let Some(stored) = self.stored.as_ref().filter(|_| self.machine.raft_id.is_some()) {
+            services::reconcile(&stored.current.sealed)?;
+        }
         self.administer()
     }
 
@@ -202,7 +207,17 @@ impl Agent {
             Some(applied) if !crate::cluster::rollout::affects(&applied.config, &wanted.config, &self.machine) => {
                 files::record(wanted)
             }
-            _ => files::change(&self.machine, wanted),
+            _ => {
+                // Only during the rollout of a new proxy, so that its outage blocks neither a rollback nor other changes.
+                if self
+                    .stored
+                    .as_ref()
+                    .is_some_and(|stored| stored.current.config.proxy != wanted.config.proxy)
+                {
+                    http_proxy::check(&wanted.config)?;
+                }
+                files::change(&self.machine, wanted)
+            }
         }
     }
 }

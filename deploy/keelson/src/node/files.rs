@@ -17,12 +17,12 @@ use super::install::{self, CONFIG_DIR};
 use super::{node_list, renewal, units};
 use crate::cluster::config_store::Revision;
 use crate::cluster::rollout::retry;
-use crate::config::daemons::{API_SERVER, UNITS};
+use crate::config::daemons::{API_SERVER, CONTAINERD, UNITS};
 use crate::config::edit::{self, FileEdit};
 use crate::config::render::{
     Document, GENERATED_DIR, HOSTS_DIR, HostEnvironment, NodeFiles, SYSCTL_FILE, TMPFILES_FILE,
 };
-use crate::config::{ClusterConfig, overrides};
+use crate::config::{ClusterConfig, http_proxy, overrides};
 use crate::pki;
 use crate::system::{block_on, host, output};
 
@@ -53,6 +53,7 @@ fn read_json<T: DeserializeOwned>(path: &str) -> Result<Option<T>> {
 }
 
 pub fn write_file(path: &str, text: Option<&str>, is_private: bool) -> Result<()> {
+    let is_drop_in = http_proxy::unit_of(path).is_some();
     let path = Path::new(path);
     let directory = path.parent().unwrap_or(path);
     let set_mode = |path, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode));
@@ -60,12 +61,16 @@ pub fn write_file(path: &str, text: Option<&str>, is_private: bool) -> Result<()
         if path.exists() {
             fs::remove_file(path).with_context(|| format!("cannot remove {}", path.display()))?;
         }
-        if directory.starts_with(HOSTS_DIR) {
+        if directory.starts_with(HOSTS_DIR) || is_drop_in {
             // An empty directory would hide the settings for all registries. This fails if it is not empty.
             let _ = fs::remove_dir(directory);
         }
         return Ok(());
     };
+    if is_drop_in {
+        // Otherwise the directory would be private.
+        fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
+    }
     let mode = fs::metadata(path).map_or(0o644, |file| file.permissions().mode());
     // The operator may have made the file a symbolic link.
     pki::write_private(
@@ -155,14 +160,18 @@ pub fn install(machine: &NodeDescription, revision: &Revision) -> Result<()> {
     restore_files()?;
     write_file(JOURNAL_FILE, None, true)?;
     if let Some(last) = read_json::<Revision>(LAST_REVISION_FILE)?.filter(|last| last.id != revision.id) {
-        write(&edit::change(
+        let edits = edit::change(
             [&last.config, &revision.config],
             machine,
             &host_environment(),
             &read_file,
-        )?)?;
+        )?;
+        write(&edits)?;
+        reload_proxy(&edits)?;
     }
-    write(&plan(machine, &revision.config)?)?;
+    let edits = plan(machine, &revision.config)?;
+    write(&edits)?;
+    reload_proxy(&edits)?;
     record(revision)
 }
 
@@ -246,6 +255,7 @@ fn restart(machine: &NodeDescription, config: &ClusterConfig, edits: &[FileEdit]
     let is_affected = |daemon: &&str| {
         edits.iter().any(|edit| edit.daemon() == Some(daemon)) || (has_new_names && *daemon == API_SERVER)
     };
+    reload_proxy(edits)?;
     let mut daemons = Vec::from_iter(UNITS.map(|(daemon, _)| daemon).into_iter().filter(is_affected));
     daemons.retain(|daemon| *daemon != GATEWAY || gateway::is_enabled());
     let state = |daemon| host::run("systemctl", &["show", "--property=InvocationID,ActiveState", daemon]);
@@ -263,6 +273,18 @@ fn restart(machine: &NodeDescription, config: &ClusterConfig, edits: &[FileEdit]
             state(daemon)? == started,
             "{daemon} exited after it had started (see `journalctl -u {daemon}`)"
         );
+    }
+    Ok(())
+}
+
+/// Makes systemd and containerd read the proxy's files, if they changed. Containers keep running.
+fn reload_proxy(edits: &[FileEdit]) -> Result<()> {
+    let units = Vec::from_iter(edits.iter().filter_map(|edit| http_proxy::unit_of(&edit.path)));
+    if !units.is_empty() {
+        host::run("systemctl", &["daemon-reload"])?;
+    }
+    if units.contains(&CONTAINERD) {
+        host::run("systemctl", &["try-restart", CONTAINERD])?;
     }
     Ok(())
 }

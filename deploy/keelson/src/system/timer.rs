@@ -26,6 +26,10 @@ impl SystemdTimer {
         install_units([(&service, self.service), (&timer, self.timer)])
     }
 
+    pub fn is_enabled(&self) -> bool {
+        host::run("systemctl", &["is-enabled", "--quiet", &format!("{}.timer", self.name)]).is_ok()
+    }
+
     /// Enables and starts the timer.
     pub fn enable(&self) -> Result<()> {
         let timer = format!("{}.timer", self.name);

@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::ApplyArguments;
 use super::plan::{self, Action, HostPlan, WantedRelease};
 use crate::cluster::{lease, nodes};
-use crate::commands::config::ClusterSummary;
+use crate::commands::config::{self, ClusterSummary};
 use crate::config::file::{self, ConfigFile};
 use crate::config::{ClusterConfig, Host};
 use crate::fleet::facts::HostFacts;
@@ -27,7 +27,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(180);
 
 pub fn apply(arguments: &ApplyArguments) -> Result<()> {
     let progress = Progress::start();
-    let config = ConfigFile::read(&arguments.file)?.check(None)?;
+    let config = config::check(ConfigFile::read(&arguments.file)?, None)?;
     for name in &arguments.remove {
         ensure!(
             config.host(name).is_none(),

@@ -2,18 +2,22 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use super::archive::{self, BackupContents};
+use super::configured;
 use super::passphrase::Passphrase;
 use super::s3::{self, S3Arguments};
 use super::schedule::{self, EnableArguments};
-use super::take::{DEFAULT_BACKUP_DIR, TakeArguments, list_local, take_backup};
+use super::take::{BackupJob, TakeArguments, list_local, take_backup};
+use crate::config::backup::DEFAULT_BACKUP_DIR;
 use crate::system::output;
 
 /// Back up the running cluster to a single file. Run on a control plane node.
+///
+/// Without options, it uses the key `backup` of the cluster configuration, if set.
 #[derive(clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub struct BackupArguments {
@@ -27,7 +31,7 @@ pub struct BackupArguments {
 enum BackupCommand {
     /// Verify a backup and show its contents.
     Check(BackupSource),
-    /// List the backups in S3, or else those of the daily backups on this node.
+    /// List the backups in S3, or else the daily backups.
     List(S3Arguments),
     /// Take a backup now and schedule daily backups.
     Enable(EnableArguments),
@@ -71,7 +75,10 @@ impl BackupSource {
 pub fn run(arguments: BackupArguments) -> Result<()> {
     match arguments.command {
         None => {
-            let outcome = take_backup(&arguments.take);
+            let Some(job) = choose_job(arguments.take).transpose() else {
+                return Ok(());
+            };
+            let outcome = job.and_then(take_backup);
             schedule::record_run(&outcome);
             outcome.map(drop)
         }
@@ -86,16 +93,43 @@ pub fn run(arguments: BackupArguments) -> Result<()> {
     }
 }
 
-fn list(remote: &S3Arguments) -> Result<()> {
-    let (location, backups) = match remote.s3.as_ref().zip(remote.open()?) {
-        Some((url, folder)) => (url.to_string(), folder.list()?),
-        None => {
-            let folder = schedule::setting("--folder").unwrap_or_else(|| DEFAULT_BACKUP_DIR.to_owned());
-            (
-                format!("{}/", folder.trim_end_matches('/')),
-                list_local(folder.as_ref())?,
-            )
-        }
+/// `None` if the daily service has nothing to do on this node.
+fn choose_job(arguments: TakeArguments) -> Result<Option<BackupJob>> {
+    let is_service = schedule::is_service();
+    if !is_service && arguments != TakeArguments::default() {
+        return arguments.into_job().map(Some);
+    }
+    let Some(job) = configured::job()? else {
+        // The key was removed while this node was down.
+        let is_obsolete = is_service && configured::has_enabled_timer();
+        return (!is_obsolete).then(|| arguments.into_job()).transpose();
+    };
+    if !is_service {
+        return Ok(Some(BackupJob { keep: None, ..job }));
+    }
+    if let Some(peer) = configured::responsible_peer()? {
+        output::line(format_args!("{peer} takes the daily backups"));
+        return Ok(None);
+    }
+    Ok(Some(job))
+}
+
+fn list(arguments: &S3Arguments) -> Result<()> {
+    let mut remote = arguments.open()?;
+    let mut folder = schedule::setting("--folder").unwrap_or_else(|| DEFAULT_BACKUP_DIR.to_owned());
+    if remote.is_none()
+        && configured::is_set()
+        && let Some(job) = configured::job().context("cannot read the backup settings; give --s3 and --s3-config")?
+    {
+        remote = job.remote?;
+        folder = job.folder.display().to_string();
+    }
+    let (location, backups) = match remote {
+        Some(remote) => (remote.url.to_string(), remote.list()?),
+        None => (
+            format!("{}/", folder.trim_end_matches('/')),
+            list_local(folder.as_ref())?,
+        ),
     };
     if backups.is_empty() {
         output::line(format_args!("no backups in {location}"));

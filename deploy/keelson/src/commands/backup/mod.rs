@@ -7,6 +7,7 @@
 
 mod archive;
 mod command;
+pub mod configured;
 mod files;
 mod passphrase;
 pub mod record;
@@ -19,4 +20,4 @@ mod take;
 
 pub use command::{BackupArguments, run};
 pub use restore::{RestoreArguments, restore};
-pub use schedule::is_enabled as is_daily;
+pub use schedule::has_own_settings;

@@ -33,6 +33,10 @@ impl Passphrase {
         Ok(Self(line.to_owned().into()))
     }
 
+    pub fn new(text: String) -> Self {
+        Self(text.into())
+    }
+
     /// Wraps `output` in encryption. The caller must call `finish` on the result.
     pub fn encrypt<W: Write>(&self, output: W) -> Result<StreamWriter<W>> {
         let mut recipient = Recipient::new(self.0.clone());

@@ -11,8 +11,10 @@ const CONFIG_MAPS_PATH: &str = "/api/v1/namespaces/kube-system/configmaps";
 const CONFIG_MAP_NAME: &str = "keelson-backups";
 /// Daily backups count as stopped if the last one is older than this.
 const MAX_BACKUP_AGE: SignedDuration = SignedDuration::from_hours(48);
+/// A day, the timer's random delay, and the time limit of a run.
+const MAX_INTERVAL: SignedDuration = SignedDuration::from_hours(26);
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BackupRecord {
     /// The node that takes the backups.
     pub machine: String,
@@ -34,6 +36,14 @@ impl BackupRecord {
             problem: Some(text("problem"))
                 .filter(|problem| !problem.is_empty() && text("problemAfter") == text("taken")),
         }
+    }
+
+    /// Whether the other nodes can leave the next backup to this one.
+    pub fn is_on_schedule(&self, now: Timestamp) -> bool {
+        self.problem.is_none()
+            && self
+                .taken
+                .is_some_and(|taken| now.duration_since(taken).abs() <= MAX_INTERVAL)
     }
 
     /// On the backup node, adds what the service could not record, such as being killed.
@@ -64,7 +74,7 @@ impl BackupRecord {
                 (format!("last taken {last} on {machine}, in {directory}"), false)
             }
             _ => {
-                let remedy = "check `systemctl status keelson-backup` on that node, or run `keelson backup enable` with the same options on another control plane node";
+                let remedy = "check `systemctl status keelson-backup` on that node, and set `backup` in the cluster configuration so that other nodes take over";
                 (
                     format!("daily backups on {machine} have stopped (last backup: {last}); {remedy}"),
                     true,
@@ -109,6 +119,24 @@ pub async fn clear(api: &ApiClient, machine: &str) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn other_nodes_take_over_after_a_failed_or_missed_run() {
+        let now = Timestamp::UNIX_EPOCH;
+        for (hours, problem, expected) in [
+            (25, None, true),
+            (27, None, false),
+            (-1000, None, false),
+            (1, Some("disk full".into()), false),
+        ] {
+            let record = BackupRecord {
+                taken: Some(now - SignedDuration::from_hours(hours)),
+                problem,
+                ..BackupRecord::default()
+            };
+            assert_eq!(record.is_on_schedule(now), expected, "{record:?}");
+        }
+    }
 
     #[test]
     fn stopped_backups_are_a_warning() {

@@ -22,7 +22,7 @@ use super::command::{BackupSource, taken_at};
 use super::files::{BackupFile, CLUSTER_DIR, CONFIG_DIR};
 use super::{retention, schedule};
 use crate::commands::member::MembershipClient;
-use crate::commands::setup;
+use crate::commands::{manifests, setup};
 use crate::node::{self, NodeList, STORE_PARTS};
 use crate::pki;
 use crate::system::{host, output};
@@ -170,6 +170,9 @@ fn restore_from(path: &Path, arguments: &RestoreArguments) -> Result<()> {
     // The agent would write into the directories that are being replaced.
     node::agent::stop();
     stop_control_plane()?;
+    let is_paused = arguments.replace
+        && files == RestoreMode::Complete
+        && manifests::pause_if_changed(|path| Some(&*kept.get(path.strip_prefix(root).ok()?)?.content))?;
     let aside = format!("replaced-{}", retention::timestamp(now));
     let mut moved = move_store_aside(&store, &aside)?;
     if files == RestoreMode::Replace {
@@ -194,7 +197,14 @@ fn restore_from(path: &Path, arguments: &RestoreArguments) -> Result<()> {
             directory.display()
         ));
     }
-    for (other, _) in others {
+    if is_paused {
+        output::line(manifests::PAUSED_MESSAGE);
+    }
+    for (mut other, _) in others {
+        // Neither the backup nor the node list has a node there, so it may be a former address.
+        if other.parse::<IpAddr>().is_ok() {
+            other += ", only if it is still a control plane node of this cluster";
+        }
         output::line(format_args!(
             "{other}: run `rm -r /var/lib/kube-apiserver` on that node before starting its API server; it will then rejoin"
         ));
@@ -209,13 +219,13 @@ fn finish(contents: &BackupContents, mode: &RestoreMode) -> Result<()> {
             "a backup does not contain these; put back those that the old host had:
   volume data (see `kubectl get pv -o wide`)
   images from `keelson image load`
-  drop-ins from `systemctl edit`, such as a proxy or the backup schedule
+  drop-ins from `systemctl edit`, such as the backup schedule
   /etc/keelson/release-key.asc, without which upgrades check no signatures",
         );
         for other in &contents.note.others {
             output::line(format_args!(
                 "  {} of {}, if that node is lost too",
-                crate::commands::manifests::FOLDER,
+                manifests::FOLDER,
                 other.name
             ));
         }

@@ -9,17 +9,13 @@ use jiff::Timestamp;
 use super::passphrase::Passphrase;
 use super::record::{self, BackupRecord};
 use super::s3::S3Arguments;
-use super::take::{self, DEFAULT_BACKUP_DIR};
+use super::{configured, take};
 use crate::config::arguments;
-use crate::system::timer::SystemdTimer;
+use crate::config::backup::DEFAULT_BACKUP_DIR;
+use crate::node::services::{BACKUP_TIMER, BACKUP_TIMER_MARK};
 use crate::system::{block_on, host, output};
 use crate::{node, pki};
 
-const UNITS: SystemdTimer = SystemdTimer {
-    name: "keelson-backup",
-    service: include_str!("../../../../systemd/keelson-backup.service"),
-    timer: include_str!("../../../../systemd/keelson-backup.timer"),
-};
 const SERVICE: &str = "keelson-backup.service";
 /// Environment file with extra flags for the service.
 const ENV_FILE: &str = "/etc/kubernetes/keelson-backup.env";
@@ -83,13 +79,9 @@ impl EnableArguments {
     }
 }
 
-/// Whether daily backups are enabled on this node.
-pub fn is_enabled() -> bool {
-    host::run(
-        "systemctl",
-        &["is-enabled", "--quiet", &format!("{}.timer", UNITS.name)],
-    )
-    .is_ok()
+/// Whether this node takes daily backups by `keelson backup enable`.
+pub fn has_own_settings() -> bool {
+    BACKUP_TIMER.is_enabled() && !configured::is_set()
 }
 
 /// The value of a flag of the daily backups.
@@ -104,6 +96,14 @@ pub fn enable(arguments: &EnableArguments) -> Result<()> {
         node::this_node().is_some(),
         "this host is not part of a cluster; create one with `keelson init`"
     );
+    if configured::job()?.is_some() {
+        ensure!(
+            arguments.service_flags()?.is_empty(),
+            "the cluster configuration sets these options; change its key `backup` with `keelson config apply`"
+        );
+        return configured::start();
+    }
+    node::files::write_file(BACKUP_TIMER_MARK, None, true)?;
     // A typo must not replace settings that work.
     if let Some(remote) = arguments.remote.open()? {
         remote.list()?;
@@ -126,7 +126,7 @@ pub fn enable(arguments: &EnableArguments) -> Result<()> {
         }
         bail!("{error:#}; the settings were not changed");
     }
-    UNITS.enable()?;
+    BACKUP_TIMER.enable()?;
     let folder = destination();
     write_record(&own_record(&folder, Timestamp::now())?)
         .context("the backup succeeded, but recording it in the cluster failed")?;
@@ -140,8 +140,8 @@ pub fn enable(arguments: &EnableArguments) -> Result<()> {
 }
 
 /// Runs the service as the timer will, so that problems show up now.
-fn run_service() -> Result<()> {
-    UNITS.install()?;
+pub(super) fn run_service() -> Result<()> {
+    BACKUP_TIMER.install()?;
     if host::run("systemctl", &["start", SERVICE]).is_err() {
         let said = host::run("journalctl", &["--output=cat", "--lines=20", "--unit", SERVICE]).unwrap_or_default();
         let cause = said.lines().rev().find_map(|line| line.strip_prefix("keelson: "));
@@ -154,7 +154,11 @@ fn run_service() -> Result<()> {
 }
 
 pub fn disable() -> Result<()> {
-    UNITS.disable()?;
+    ensure!(
+        configured::job()?.is_none(),
+        "the cluster configuration enables backups; remove its key `backup` with `keelson config apply`"
+    );
+    BACKUP_TIMER.disable()?;
     if let Some(settings) = read_settings()?.filter(|settings| !settings.contains(DISABLED_MARK)) {
         write_settings(&format!("{DISABLED_MARK}{settings}"))?;
     }
@@ -168,7 +172,16 @@ pub fn disable() -> Result<()> {
 /// Continues the daily backups after the restore of a backup from `taken`, and returns what the operator must know.
 /// Takes none now, because it would displace an older backup before the restore has been verified.
 pub(super) fn resume(taken: Timestamp) -> Result<String> {
-    if !is_enabled() && read_settings()?.is_none_or(|settings| settings.contains(DISABLED_MARK)) {
+    if let Some(job) = configured::job()? {
+        let location = job
+            .remote?
+            .map_or(job.folder.display().to_string(), |remote| remote.url.to_string());
+        write_record(&own_record(&location, taken)?)?;
+        return Ok(format!(
+            "daily backups to {location} are on; if this restore is only a test, remove `backup` from its cluster configuration"
+        ));
+    }
+    if !BACKUP_TIMER.is_enabled() && read_settings()?.is_none_or(|settings| settings.contains(DISABLED_MARK)) {
         let Some(mut record) = read_record()? else {
             return Ok("daily backups are off; run `keelson backup enable`".to_owned());
         };
@@ -177,8 +190,8 @@ pub(super) fn resume(taken: Timestamp) -> Result<String> {
         write_record(&record)?;
         return Ok(format!("{} took the daily backups; {remedy}", record.machine));
     }
-    UNITS.install()?;
-    UNITS.enable()?;
+    BACKUP_TIMER.install()?;
+    BACKUP_TIMER.enable()?;
     let paths = ["--passphrase-file", "--s3-config", "--folder"]
         .into_iter()
         .filter_map(setting);
@@ -205,7 +218,7 @@ pub(super) fn is_service() -> bool {
 
 /// Records a run of the service in the cluster. A manual backup does not count, or it would hide that they fail.
 pub(super) fn record_run(outcome: &Result<String>) {
-    if !is_service() || !is_enabled() {
+    if !is_service() || !BACKUP_TIMER.is_enabled() {
         return;
     }
     let recorded = match outcome {
@@ -219,9 +232,10 @@ pub(super) fn record_run(outcome: &Result<String>) {
 
 fn record_failure(error: &anyhow::Error) -> Result<()> {
     let (_, name) = take::load_local_control_plane()?;
-    let Some(mut record) = read_record()?.filter(|record| record.machine == name) else {
+    let Some(mut record) = read_record()?.filter(|record| record.machine == name || configured::is_set()) else {
         return Ok(());
     };
+    record.machine = name;
     record.problem = Some(format!(
         "the last run failed: {error:#}; fix that, then run `keelson backup enable` there"
     ));
@@ -230,7 +244,8 @@ fn record_failure(error: &anyhow::Error) -> Result<()> {
 
 /// What is wrong with the units on the node that should take the daily backups.
 pub(super) fn unit_problem() -> Option<&'static str> {
-    if !is_enabled() || host::run("systemctl", &["is-active", "--quiet", "keelson-backup.timer"]).is_err() {
+    if !BACKUP_TIMER.is_enabled() || host::run("systemctl", &["is-active", "--quiet", "keelson-backup.timer"]).is_err()
+    {
         return Some("the timer is off; run `keelson backup enable`");
     }
     has_failed().then_some("the last run failed; see `journalctl -u keelson-backup`")
@@ -268,12 +283,12 @@ fn own_record(directory: &str, taken: Timestamp) -> Result<BackupRecord> {
     })
 }
 
-fn read_record() -> Result<Option<BackupRecord>> {
+pub(super) fn read_record() -> Result<Option<BackupRecord>> {
     let (nodes, _) = take::load_local_control_plane()?;
     block_on(record::read(&nodes.api()?))?
 }
 
-fn write_record(record: &BackupRecord) -> Result<()> {
+pub(super) fn write_record(record: &BackupRecord) -> Result<()> {
     let (nodes, _) = take::load_local_control_plane()?;
     block_on(record::write(&nodes.api()?, record))?
 }

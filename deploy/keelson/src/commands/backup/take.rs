@@ -13,15 +13,15 @@ use time::OffsetDateTime;
 
 use super::archive::{self, BackupContents, BackupWriter, ControlPlanePeer};
 use super::passphrase::Passphrase;
-use super::s3::S3Arguments;
+use super::s3::{S3Arguments, S3Folder};
 use super::store::{SnapshotSummary, SnapshotVerifier};
 use super::{files, retention, schedule};
 use crate::cluster::api::{self, ApiClient};
 use crate::cluster::nodes;
+use crate::config::backup::DEFAULT_BACKUP_DIR;
 use crate::node::{ADMIN_KUBECONFIG, NodeList};
 use crate::system::{block_on, output};
 
-pub(super) const DEFAULT_BACKUP_DIR: &str = "/var/backups/keelson";
 /// Printed for backups without a passphrase.
 pub(super) const UNENCRYPTED_WARNING: &str =
     "the backup contains the cluster's private keys and is not encrypted; store it securely, or use --passphrase-file";
@@ -29,7 +29,7 @@ pub(super) const UNENCRYPTED_WARNING: &str =
 const PARTIAL_FILE: &str = ".keelson-backup.part";
 
 /// Destination and contents of a backup.
-#[derive(clap::Args)]
+#[derive(clap::Args, Default, PartialEq)]
 #[command(args_override_self = true)]
 pub struct TakeArguments {
     /// File to write the backup to.
@@ -52,31 +52,51 @@ pub struct TakeArguments {
     remote: S3Arguments,
 }
 
+/// What to back up and where to, from flags or from the cluster configuration.
+pub(super) struct BackupJob {
+    pub output: Option<PathBuf>,
+    pub folder: PathBuf,
+    pub keep: Option<u16>,
+    pub passphrase: Option<Passphrase>,
+    pub kubeconfig: Option<PathBuf>,
+    /// An error here does not prevent the local backup.
+    pub remote: Result<Option<S3Folder>>,
+}
+
+impl TakeArguments {
+    pub(super) fn into_job(self) -> Result<BackupJob> {
+        Ok(BackupJob {
+            output: self.output,
+            folder: self.folder.unwrap_or_else(|| DEFAULT_BACKUP_DIR.into()),
+            keep: self.keep,
+            passphrase: self.passphrase_file.as_deref().map(Passphrase::read).transpose()?,
+            kubeconfig: self.kubeconfig,
+            remote: self.remote.open(),
+        })
+    }
+}
+
 /// Returns the directory or S3 prefix that has the backup.
-pub fn take_backup(arguments: &TakeArguments) -> Result<String> {
-    let passphrase = arguments.passphrase_file.as_deref().map(Passphrase::read).transpose()?;
-    let has_keys = arguments.kubeconfig.is_none();
+pub(super) fn take_backup(job: BackupJob) -> Result<String> {
+    let passphrase = job.passphrase;
+    let has_keys = job.kubeconfig.is_none();
     if has_keys {
         load_local_control_plane()?;
     }
-    let identity = cluster_identity(arguments.kubeconfig.as_deref().unwrap_or(ADMIN_KUBECONFIG.as_ref()))?;
+    let identity = cluster_identity(job.kubeconfig.as_deref().unwrap_or(ADMIN_KUBECONFIG.as_ref()))?;
     let name = retention::file_name(OffsetDateTime::now_utc(), &identity, has_keys, passphrase.is_some());
-    let path = match &arguments.output {
+    let path = match &job.output {
         Some(path) => std::path::absolute(path)?,
-        None => arguments
-            .folder
-            .as_deref()
-            .unwrap_or(DEFAULT_BACKUP_DIR.as_ref())
-            .join(&name),
+        None => job.folder.join(&name),
     };
     let folder = path.parent().context("--output must name a file")?;
-    if arguments.output.is_none() {
+    if job.output.is_none() {
         let made = DirBuilder::new().recursive(true).mode(0o700).create(folder);
         made.with_context(|| format!("cannot create {}", folder.display()))?;
     }
     let _only_one = lock(folder)?;
     let unfinished = folder.join(PARTIAL_FILE);
-    let written = write(&unfinished, passphrase.as_ref(), arguments.kubeconfig.as_deref())
+    let written = write(&unfinished, passphrase.as_ref(), job.kubeconfig.as_deref())
         .and_then(|written| verify_backup(&unfinished, passphrase.as_ref(), &written))
         .and_then(|contents| {
             fs::rename(&unfinished, &path).with_context(|| format!("cannot write {}", path.display()))?;
@@ -104,17 +124,13 @@ pub fn take_backup(arguments: &TakeArguments) -> Result<String> {
             ));
         }
     }
-    let uploaded = arguments
-        .remote
-        .open()
-        .and_then(|remote| remote.map_or(Ok(()), |remote| remote.upload(&path, &name, arguments.keep)));
-    let url = arguments.remote.s3.as_ref().map(ToString::to_string);
+    let location = job.remote.and_then(|remote| match remote {
+        Some(remote) => remote.upload(&path, &name, job.keep).map(|()| remote.url.to_string()),
+        None => Ok(folder.display().to_string()),
+    });
     // Also after a failed upload, so that an S3 outage does not fill the disk.
-    let removed = arguments
-        .keep
-        .map_or(Ok(()), |keep| remove_old(folder, &name, keep.into()));
-    uploaded.and(removed)?;
-    Ok(url.unwrap_or_else(|| folder.display().to_string()))
+    let removed = job.keep.map_or(Ok(()), |keep| remove_old(folder, &name, keep.into()));
+    location.and_then(|location| removed.map(|()| location))
 }
 
 /// The UID of kube-system. Unlike the CA, it outlasts a rotation, and differs in a cluster rebuilt with the same keys.

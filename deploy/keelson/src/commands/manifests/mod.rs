@@ -1,23 +1,26 @@
-//! The manifests folder: its files are applied to the cluster, and objects that leave it are pruned.
+//! Applies the key `manifests` and the manifests folder, and prunes the objects that leave them.
 //!
 //! [`folder`] reads the files, [`plan`] and [`safeguards`] decide (pure), and [`sync`] and [`prune`] act through
 //! [`cluster`]. What a node has applied is recorded on its own disk ([`state`]), so a reinstalled node with an empty
 //! folder prunes nothing. Each object lists the nodes whose folder has it, and only the last of them deletes it.
 
 mod cluster;
-mod folder;
 mod plan;
 mod prune;
 mod safeguards;
 mod service;
+mod sources;
 mod state;
 mod sync;
 
-use std::path::PathBuf;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 
-use crate::node::{CLUSTER_DIR, NodeList};
+use crate::config::file::ConfigFile;
+use crate::config::manifest_folder as folder;
+use crate::node::{CLUSTER_DIR, NodeList, files};
 use crate::system::output;
 pub use service::enable;
 use state::ManifestState;
@@ -25,6 +28,9 @@ use sync::PassOptions;
 
 /// Not `/etc/kubernetes/manifests`, which by convention holds static pods.
 pub const FOLDER: &str = "/etc/kubernetes/addons";
+/// Exists while a restore has paused the folder. It is not in backups.
+pub const PAUSED_FILE: &str = "/var/lib/keelson/manifests-paused";
+pub const PAUSED_MESSAGE: &str = "manifests are paused, because the folder differs from the restored backup; check `keelson manifests diff`, then run `keelson manifests apply`";
 
 #[derive(clap::Subcommand)]
 pub enum ManifestsCommand {
@@ -35,6 +41,9 @@ pub enum ManifestsCommand {
         /// A directory to preview in place of the whole folder.
         #[arg(value_name = "DIR", default_value = FOLDER)]
         directory: PathBuf,
+        /// A cluster configuration file whose `manifests` to preview.
+        #[arg(short, long, value_name = "FILE")]
+        file: Option<PathBuf>,
     },
     /// List the objects that have left the folder, and delete them now.
     Prune {
@@ -52,10 +61,18 @@ pub fn run(command: &ManifestsCommand) -> Result<()> {
     ensure!(nix::unistd::geteuid().is_root(), "this command must be run as root");
     local_control_plane()?;
     match command {
-        ManifestsCommand::Apply => apply()?,
-        ManifestsCommand::Diff { directory } => {
+        ManifestsCommand::Apply => {
+            files::write_file(PAUSED_FILE, None, true)?;
+            apply()?;
+        }
+        ManifestsCommand::Diff { directory, file } => {
+            let config = file
+                .as_deref()
+                .map(|path| super::config::check(ConfigFile::read(path)?, None))
+                .transpose()?;
             let (state, _) = sync::run(&PassOptions {
                 preview: Some(directory),
+                configured: config.as_ref().map(|config| &config.manifests),
                 ..PassOptions::default()
             })?;
             print_result(&state)?;
@@ -70,11 +87,53 @@ pub fn run(command: &ManifestsCommand) -> Result<()> {
     Ok(())
 }
 
+/// Checks the key `manifests` as far as that is possible without a cluster.
+pub fn check(files: &BTreeMap<String, String>) -> Result<()> {
+    let mut defined_in = BTreeMap::new();
+    for (file, text) in files {
+        for mut manifest in plan::parse(file, text.as_bytes()).with_context(|| format!("manifests: {file}"))? {
+            manifest.id.namespace.take_if(|namespace| namespace == "default");
+            if let Some(other) = defined_in.insert(manifest.id.clone(), file) {
+                bail!("manifests: {} is defined in {other} and {file}; keep one", manifest.id);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Failures are only warnings, because an object may have to wait for the webhook of its operator.
+pub fn apply_configured() -> Result<()> {
+    let (state, _) = sync::run(&PassOptions::default())?;
+    if print_result(&state).is_err() {
+        output::line("warning: not all manifests are applied yet; `keelson status` shows what remains");
+    }
+    Ok(())
+}
+
+pub fn has_own_files() -> bool {
+    folder::list(FOLDER.as_ref()).is_ok_and(|files| !files.is_empty())
+}
+
+/// Keeps files that are newer than a backup from undoing its restore. They stay, since the folder may be a mount or a
+/// Git checkout.
+pub fn pause_if_changed<'a>(backed_up: impl Fn(&Path) -> Option<&'a [u8]>) -> Result<bool> {
+    let paths = folder::list(FOLDER.as_ref()).unwrap_or_default();
+    let has_changed = paths
+        .iter()
+        .any(|path| folder::read(path).ok().as_deref() != backed_up(path));
+    files::write_file(PAUSED_FILE, has_changed.then_some(""), true)?;
+    Ok(has_changed)
+}
+
 fn apply() -> Result<()> {
     let (state, _) = sync::run(&PassOptions::default())?;
     print_result(&state)?;
     let applied = state.objects.iter().filter(|object| object.removal.is_none());
-    output::line(format_args!("{FOLDER}: {} object(s) applied", applied.count()));
+    output::line(format_args!(
+        "{}: {} object(s) applied",
+        location(&state),
+        applied.count()
+    ));
     Ok(())
 }
 
@@ -98,8 +157,21 @@ fn prune(is_confirmed: bool) -> Result<()> {
     apply()
 }
 
+fn location(state: &ManifestState) -> String {
+    if state.objects.iter().any(|object| sources::is_configured(&object.file)) {
+        format!("the cluster configuration and {FOLDER}")
+    } else {
+        FOLDER.to_owned()
+    }
+}
+
 fn print_result(state: &ManifestState) -> Result<()> {
-    state.pending.iter().chain(&state.problems).for_each(output::line);
+    state
+        .pending
+        .iter()
+        .chain(&state.conflicts)
+        .chain(&state.problems)
+        .for_each(output::line);
     ensure!(
         state.problems.is_empty(),
         "found {} problem(s), see above",
@@ -123,13 +195,18 @@ pub fn report_status() -> usize {
         return 0;
     }
     let mut state = ManifestState::load().unwrap_or_else(|error| ManifestState::failed(&error));
+    state.problems.append(&mut state.conflicts);
+    if Path::new(PAUSED_FILE).exists() {
+        state.problems = vec![PAUSED_MESSAGE.to_owned()];
+    }
     if !service::is_active() {
         state
             .problems
             .push("the folder is not watched; run `keelson manifests enable`".to_owned());
     }
     output::line(format_args!(
-        "\nmanifests in {FOLDER}: {} object(s)",
+        "\nmanifests in {}: {} object(s)",
+        location(&state),
         state.objects.len()
     ));
     for line in state.pending.iter().chain(&state.problems) {

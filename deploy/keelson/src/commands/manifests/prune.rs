@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use super::plan::{self, NODES_ANNOTATION, ObjectId, PRUNE_ANNOTATION};
 use super::safeguards::{self, DELAY_SECONDS};
+use super::sources::{self, CONFIGURATION};
 use super::state::AppliedObject;
 use super::sync::SyncPass;
 use crate::cluster::api::percent_encode;
@@ -82,10 +83,11 @@ impl SyncPass<'_> {
         removed: &[AppliedObject],
     ) -> Result<Option<Candidate<'a>>> {
         let found = self.client.find(&object.id).await?;
-        let Some((path, live)) = found.filter(|(_, live)| plan::source_nodes(live).contains(self.node.as_str())) else {
+        let source = sources::of_file(&object.file, &self.node);
+        let Some((path, live)) = found.filter(|(_, live)| plan::source_nodes(live).contains(source)) else {
             return Ok(None);
         };
-        let other_nodes = self.other_source_nodes(&live).await?;
+        let other_nodes = self.other_source_nodes(&live, source).await?;
         let kept_because = match &other_nodes {
             Some(nodes) => Some(format!("it is still in the folder of {nodes}")),
             None if plan::may_delete(&object.id.kind, &live) => None,
@@ -161,16 +163,11 @@ impl SyncPass<'_> {
     }
 
     /// Leaves out nodes that have been removed from the cluster.
-    async fn other_source_nodes(&self, live: &Value) -> Result<Option<String>> {
+    pub(super) async fn other_source_nodes(&self, live: &Value, own: &str) -> Result<Option<String>> {
         let mut others = Vec::new();
         for node in plan::source_nodes(live) {
-            if node != self.node
-                && !self
-                    .client
-                    .get(&format!("/api/v1/nodes/{}", percent_encode(node)))
-                    .await?
-                    .is_null()
-            {
+            let path = format!("/api/v1/nodes/{}", percent_encode(node));
+            if node != own && (node == CONFIGURATION || !self.client.get(&path).await?.is_null()) {
                 others.push(node);
             }
         }

@@ -8,12 +8,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use daemon::backoff::Backoff;
 
+use super::FOLDER;
 use super::state::{ManifestState, STATE_FILE};
 use super::sync::{self, PassOptions, PassOutcome};
-use super::{FOLDER, folder};
-use crate::system::{host, output, timer};
+use crate::config::manifest_folder as folder;
+use crate::node::services;
+use crate::system::{host, output};
 
-const PATH_UNIT: &str = "keelson-manifests.path";
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const INITIAL_BACKOFF: Duration = Duration::from_secs(5);
 /// Changes made in the cluster are reverted this often.
@@ -28,23 +29,18 @@ pub fn enable() -> Result<()> {
         let created = DirBuilder::new().recursive(true).mode(0o700).create(FOLDER);
         created.with_context(|| format!("cannot create {FOLDER}"))?;
     }
-    timer::install_units([
-        (
-            "keelson-manifests.service",
-            include_str!("../../../../systemd/keelson-manifests.service"),
-        ),
-        (PATH_UNIT, include_str!("../../../../systemd/keelson-manifests.path")),
-    ])?;
-    host::run("systemctl", &["enable", "--quiet", "--now", PATH_UNIT]).map(drop)
+    services::enable_manifests()
 }
 
 pub(super) fn is_active() -> bool {
-    host::run("systemctl", &["is-active", "--quiet", PATH_UNIT]).is_ok()
+    host::run("systemctl", &["is-active", "--quiet", services::MANIFESTS_PATH_UNIT]).is_ok()
 }
 
-/// The path unit's condition.
+/// The path unit's condition, or the agent's.
 pub(super) fn has_work() -> bool {
-    Path::new(STATE_FILE).exists() || fs::read_dir(FOLDER).is_ok_and(|mut entries| entries.next().is_some())
+    Path::new(STATE_FILE).exists()
+        || fs::read_dir(FOLDER).is_ok_and(|mut entries| entries.next().is_some())
+        || services::known_keys().manifests.is_set()
 }
 
 /// Returns when nothing is left to watch, or when an upgrade has replaced this program. The path unit then starts the
@@ -55,7 +51,7 @@ pub(super) fn watch() {
     let mut last_pass = Instant::now();
     let program = std::env::current_exe().ok();
     while has_work() && std::env::current_exe().ok() == program {
-        let found = Some(folder::fingerprint(Path::new(FOLDER)));
+        let found = Some((folder::fingerprint(Path::new(FOLDER)), services::known_keys().manifests));
         if found != seen {
             // Applied after one quiet interval, so that a copy in progress can finish.
             (seen, due) = (found, Instant::now());
@@ -69,7 +65,7 @@ pub(super) fn watch() {
                 sync::run(&options).unwrap_or_else(|error| (ManifestState::failed(&error), PassOutcome::default()));
             last_pass = Instant::now();
             let mut delay = RESYNC_INTERVAL;
-            if state.problems.is_empty() {
+            if state.problems.is_empty() && state.conflicts.is_empty() {
                 backoff.reset();
             } else {
                 delay = backoff.next_delay();
@@ -78,7 +74,7 @@ pub(super) fn watch() {
                 delay = delay.min(COUNTDOWN_INTERVAL);
             }
             due = last_pass + delay;
-            let lines = [state.pending, state.problems].concat();
+            let lines = [state.pending, state.conflicts, state.problems].concat();
             lines
                 .iter()
                 .filter(|line| !logged.contains(*line))

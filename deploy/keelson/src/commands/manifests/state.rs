@@ -7,9 +7,7 @@ use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
 use super::plan::{Manifest, ObjectId};
-
-/// `keelson-manifests.path` has this path too.
-pub(super) const STATE_FILE: &str = "/var/lib/keelson/cluster/manifests.json";
+pub(super) use crate::node::services::MANIFESTS_STATE_FILE as STATE_FILE;
 
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct ManifestState {
@@ -18,6 +16,9 @@ pub(super) struct ManifestState {
     /// A line for each object that has left the folder and is not pruned yet.
     #[serde(default)]
     pub pending: Vec<String>,
+    /// A line for each object that differs in the folder of another node.
+    #[serde(default)]
+    pub conflicts: Vec<String>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]

@@ -1,4 +1,4 @@
-//! One pass over the folder: apply, then prune.
+//! One pass over the folder and the configured manifests: apply, then prune.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -10,9 +10,12 @@ use serde_json::Value;
 
 use super::cluster::{ObjectClient, ServedResource};
 use super::plan::{self, Manifest, NODES_ANNOTATION, ObjectId};
+use super::sources::{self, CONFIGURATION, DIGESTS_ANNOTATION};
 use super::state::{AppliedObject, ManifestState, Removal};
-use super::{FOLDER, folder, local_control_plane, safeguards};
+use super::{FOLDER, PAUSED_FILE, PAUSED_MESSAGE, local_control_plane, safeguards};
 use crate::cluster::api::{ApiClient, is_not_found};
+use crate::config::manifest_folder as folder;
+use crate::node::services;
 use crate::system::{block_on, output};
 
 /// How long after a change to a CustomResourceDefinition an unknown kind is waited for.
@@ -27,6 +30,8 @@ const HELD_MESSAGE: &str = "pruning needs a confirmation; put the files back, or
 pub(super) struct PassOptions<'a> {
     /// Change nothing, and print what would happen if this directory were the folder.
     pub preview: Option<&'a Path>,
+    /// For a preview, in place of the cluster's key `manifests`.
+    pub configured: Option<&'a BTreeMap<String, String>>,
     /// Counts toward the delay of objects that were already missing.
     pub elapsed: Duration,
     /// Objects to prune at once, if they are still missing.
@@ -100,14 +105,51 @@ impl SyncPass<'_> {
         self.outcome.failures.push((file.to_owned(), error));
     }
 
+    /// The name and contents of each file.
+    async fn read_files(&self, directory: &Path) -> Result<Vec<(String, Result<Vec<u8>>)>> {
+        let has_objects = |is_configured| {
+            self.state
+                .objects
+                .iter()
+                .any(|object| sources::is_configured(&object.file) == is_configured)
+        };
+        let configured = match self.options.configured {
+            Some(given) => given.clone(),
+            None => {
+                let is_needed = has_objects(true) || services::known_keys().manifests.is_set();
+                services::current_revision(&self.api, is_needed)
+                    .await?
+                    .sealed
+                    .manifests
+                    .load(&self.api)
+                    .await?
+            }
+        };
+        let mut files = Vec::from_iter(
+            configured
+                .into_iter()
+                .map(|(name, text)| (sources::configured_file(&name), Ok(text.into_bytes()))),
+        );
+        // A restore does not bring back an empty folder.
+        if directory.exists() || directory != Path::new(FOLDER) || has_objects(false) {
+            for path in folder::list(directory)? {
+                files.push((path.strip_prefix(directory)?.display().to_string(), folder::read(&path)));
+            }
+        }
+        Ok(files)
+    }
+
     async fn sync_folder(&mut self) -> Result<()> {
+        ensure!(
+            self.options.preview.is_some() || !Path::new(PAUSED_FILE).exists(),
+            PAUSED_MESSAGE
+        );
+        self.state.conflicts.clear();
         let directory = self.options.preview.unwrap_or(Path::new(FOLDER));
         let fingerprint = folder::fingerprint(directory);
         let mut manifests = Vec::new();
         let mut texts = BTreeMap::new();
-        for path in folder::list(directory)? {
-            let file = path.strip_prefix(directory)?.display().to_string();
-            let content = folder::read(&path);
+        for (file, content) in self.read_files(directory).await? {
             texts.insert(
                 file.clone(),
                 String::from_utf8_lossy(content.as_deref().unwrap_or_default()).into_owned(),
@@ -121,7 +163,7 @@ impl SyncPass<'_> {
             }
         }
         // Counted first, so that the objects of a wrong directory do not outnumber the missing ones.
-        let total = self.state.objects.len();
+        let total = count_by_source(&self.state.objects);
         self.truncated = plan::truncated(&self.state.objects, &manifests);
         self.apply_all(manifests).await;
 
@@ -131,14 +173,16 @@ impl SyncPass<'_> {
         );
         texts.retain(|file, _| self.outcome.failures.iter().any(|(faulty, _)| faulty == file));
         let mut removed = plan::removed(&self.state.objects, &self.present, &texts);
-        let missing = removed.len();
+        let missing = count_by_source(&removed);
         for object in &mut removed {
             if let Some(removal) = &mut object.removal {
                 removal.seconds += self.options.elapsed.as_secs();
             }
             let Removal { suspicion, .. } = object.removal.get_or_insert_default();
             if suspicion.is_none() {
-                let is_empty = folder::left_empty_directory(&directory.join(&object.file));
+                let is_configured = sources::is_configured(&object.file);
+                let [missing, total] = [missing, total].map(|counts| counts[usize::from(is_configured)]);
+                let is_empty = !is_configured && folder::left_empty_directory(&directory.join(&object.file));
                 *suspicion = safeguards::suspicion(missing, total, is_empty, self.truncated.contains_key(&object.file));
             }
         }
@@ -203,6 +247,12 @@ impl SyncPass<'_> {
             known.removal = None;
             owner = Some(known.file.as_str());
         }
+        // The configuration takes precedence, so that all nodes choose alike.
+        let configured = definitions
+            .iter()
+            .map(|other| other.file.as_str())
+            .find(|file| sources::is_configured(file));
+        let owner = configured.or(owner);
         let faulty_owner = owner.filter(|file| self.unparsed.contains(*file));
         let chosen = plan::choose(definitions, owner, faulty_owner.is_some()).with_context(|| {
             let files = Vec::from_iter(definitions.iter().map(|other| other.file.as_str()).chain(faulty_owner));
@@ -228,7 +278,28 @@ impl SyncPass<'_> {
         let path = resource.path(id);
         let live = self.client.get(&path).await?;
         let mut nodes = plan::source_nodes(&live);
-        nodes.insert(&self.node);
+        let source = sources::of_file(&manifest.file, &self.node);
+        nodes.retain(|node| *node != self.node && *node != CONFIGURATION);
+        if source != CONFIGURATION
+            && let Some(others) = self.other_source_nodes(&live, source).await?
+        {
+            let versions = sources::compare(&live, &manifest.object, source, &others);
+            for node in versions.differing {
+                self.state.conflicts.push(format!(
+                    "{}: {id} differs on {node}; make the files identical, or move them to the cluster configuration",
+                    manifest.file
+                ));
+            }
+            if versions.is_settled {
+                return if self.options.preview.is_some() {
+                    Ok(())
+                } else {
+                    self.state.track(manifest.into())
+                };
+            }
+            object["metadata"]["annotations"][DIGESTS_ANNOTATION] = versions.annotation.into();
+        }
+        nodes.insert(source);
         object["metadata"]["annotations"][NODES_ANNOTATION] = Vec::from_iter(nodes).join(",").into();
         if let Some(metadata) = object["metadata"].as_object_mut() {
             // The path has the namespace. The others are left over from `kubectl get -o yaml`.
@@ -287,4 +358,13 @@ impl SyncPass<'_> {
         }
         Ok(())
     }
+}
+
+/// The objects of the folder and those of the configuration, so that neither hides the loss of the other.
+fn count_by_source(objects: &[AppliedObject]) -> [usize; 2] {
+    let configured = objects
+        .iter()
+        .filter(|object| sources::is_configured(&object.file))
+        .count();
+    [objects.len() - configured, configured]
 }

@@ -18,8 +18,8 @@ use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, RootCertStore};
 use rusty_s3::{Bucket, Credentials, S3Action};
 
-use super::settings::S3Settings;
 use crate::commands::backup::schedule;
+use crate::config::backup::S3Settings;
 
 /// Only the daily service takes the last three, because an operator would rather see the error.
 const RETRY_DELAY_SECONDS: [u64; 5] = [1, 4, 15, 60, 180];
@@ -41,11 +41,10 @@ impl S3Client {
     pub(super) fn new(settings: S3Settings, bucket: &str) -> Result<Self> {
         let roots = match &settings.ca_file {
             None => system_roots(),
-            Some(path) => {
-                let pem = daemon::text::read(path).with_context(|| format!("cannot read {}", path.display()))?;
+            Some(pem) => {
                 let mut roots = RootCertStore::empty();
                 roots.add_parsable_certificates(CertificateDer::pem_slice_iter(pem.as_bytes()).flatten());
-                ensure!(!roots.is_empty(), "{} contains no PEM certificate", path.display());
+                ensure!(!roots.is_empty(), "caFile contains no PEM certificate");
                 roots
             }
         };

@@ -10,16 +10,17 @@ use anyhow::{Context, Result};
 use tempfile::NamedTempFile;
 
 use super::retention;
+use crate::config::HttpProxy;
+use crate::config::backup::{S3Settings, S3Url};
+use crate::node::files;
 use crate::system::{block_on, output};
 use client::S3Client;
-use settings::S3Settings;
-pub(super) use settings::S3Url;
 
 const DOWNLOAD_CHUNK_BYTES: u64 = 8 << 20;
 /// `/tmp` is often in memory.
 const DOWNLOAD_DIR: &str = "/var/tmp";
 
-#[derive(clap::Args)]
+#[derive(clap::Args, Default, PartialEq)]
 pub(super) struct S3Arguments {
     /// Bucket and prefix for backups in S3-compatible storage, as s3://BUCKET/PREFIX.
     #[arg(long, value_name = "URL", requires = "s3_config")]
@@ -38,14 +39,29 @@ impl S3Arguments {
 
 /// The backups directly under one prefix.
 pub(super) struct S3Folder {
-    url: S3Url,
+    pub url: S3Url,
     client: S3Client,
+    keep_all: bool,
 }
 
 impl S3Folder {
     fn open(url: S3Url, config: &Path) -> Result<Self> {
-        let client = S3Client::new(S3Settings::read(config)?, &url.bucket)?;
-        Ok(Self { url, client })
+        // Unreadable for a user other than root.
+        let applied = files::applied().ok().flatten();
+        Self::new(
+            url,
+            S3Settings::read(config)?,
+            applied.and_then(|revision| revision.config.effective_proxy()),
+        )
+    }
+
+    pub(super) fn new(url: S3Url, mut settings: S3Settings, cluster_proxy: Option<HttpProxy>) -> Result<Self> {
+        settings.proxy = settings.proxy.or(cluster_proxy);
+        Ok(Self {
+            keep_all: settings.keep_all,
+            client: S3Client::new(settings, &url.bucket)?,
+            url,
+        })
     }
 
     /// The names and sizes of the backups, oldest first.
@@ -59,7 +75,8 @@ impl S3Folder {
 
     /// Uploads `file`, and only then deletes older backups so that `keep` remain.
     pub(super) fn upload(&self, file: &Path, name: &str, keep: Option<u16>) -> Result<()> {
-        let Self { url, client } = self;
+        let Self { url, client, keep_all } = self;
+        let keep = keep.filter(|_| !keep_all);
         // First, because a server that rejects a large upload may close the connection without saying why.
         let others = self.list()?.into_iter().map(|(other, _)| other);
         block_on(client.put(&url.key(name), std::fs::File::open(file)?))?

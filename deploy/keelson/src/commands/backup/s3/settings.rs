@@ -1,85 +1,21 @@
-//! The location of the backups, and the file with the endpoint and credentials, which have no other source.
+//! Reads the file with the endpoint and credentials.
 
-use std::fmt;
-use std::path::{Path, PathBuf};
-use std::str::FromStr;
+use std::path::Path;
 
 use anyhow::{Context, Result, anyhow};
 use hyper::Uri;
 use rusty_s3::{Bucket, UrlStyle};
-use serde::Deserialize;
 
-/// `s3://BUCKET/PREFIX`.
-#[derive(Clone, Debug)]
-pub(crate) struct S3Url {
-    pub bucket: String,
-    /// Empty, or ends with a slash.
-    pub prefix: String,
-}
-
-impl S3Url {
-    pub(super) fn key(&self, name: &str) -> String {
-        format!("{}{name}", self.prefix)
-    }
-}
-
-impl FromStr for S3Url {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        // These need no quoting in a URL, in XML or in the environment file of the daily backups.
-        let is_plain = |segment: &str| {
-            !matches!(segment, "" | "." | "..")
-                && segment
-                    .bytes()
-                    .all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte))
-        };
-        let mut segments = text
-            .strip_prefix("s3://")
-            .unwrap_or_default()
-            .trim_end_matches('/')
-            .split('/');
-        if !segments.clone().all(is_plain) {
-            return Err(
-                "expected s3://BUCKET/PREFIX, with only letters, digits, '-', '.' and '_' between the slashes"
-                    .to_owned(),
-            );
-        }
-        Ok(Self {
-            bucket: segments.next().unwrap_or_default().to_owned(),
-            prefix: segments.flat_map(|segment| [segment, "/"]).collect(),
-        })
-    }
-}
-
-impl fmt::Display for S3Url {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "s3://{}/{}", self.bucket, self.prefix)
-    }
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub(super) struct S3Settings {
-    endpoint: String,
-    #[serde(default = "default_region")]
-    pub region: String,
-    pub access_key_id: String,
-    pub secret_access_key: String,
-    pub ca_file: Option<PathBuf>,
-    #[serde(default)]
-    virtual_hosted_style: bool,
-}
-
-fn default_region() -> String {
-    "us-east-1".to_owned()
-}
+use crate::config::backup::S3Settings;
 
 impl S3Settings {
     pub(super) fn read(path: &Path) -> Result<Self> {
         let mut settings: Self = daemon::config::deserialize_strict(daemon::config::load_value(path)?)
             .map_err(|error| anyhow!("{}: {error}", path.display()))?;
-        settings.ca_file = settings.ca_file.map(|file| path.with_file_name(file));
+        if let Some(ca) = settings.ca_file.as_mut().filter(|ca| !ca.contains('\n')) {
+            let file = path.with_file_name(&ca);
+            *ca = daemon::text::read(&file).with_context(|| format!("cannot read {}", file.display()))?;
+        }
         Ok(settings)
     }
 
@@ -104,6 +40,7 @@ impl S3Settings {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::backup::S3Url;
 
     #[test]
     fn urls_are_normalized_or_rejected() {

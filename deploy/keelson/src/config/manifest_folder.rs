@@ -1,15 +1,18 @@
 //! Finds and reads the manifest files.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 
+/// For the key `manifests`, of which the datastore keeps up to eleven compressed versions.
+pub const MAX_TOTAL_BYTES: usize = 16 << 20;
 const MAX_FILE_BYTES: u64 = 32 << 20;
 
 /// The manifests below `directory`, sorted. Fails rather than return a part, because the rest would be pruned.
-pub(super) fn list(directory: &Path) -> Result<Vec<PathBuf>> {
+pub fn list(directory: &Path) -> Result<Vec<PathBuf>> {
     let describe = || format!("cannot read {}", directory.display());
     let mut files = Vec::new();
     for entry in fs::read_dir(directory).with_context(describe)? {
@@ -30,7 +33,7 @@ pub(super) fn list(directory: &Path) -> Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-pub(super) fn read(path: &Path) -> Result<Vec<u8>> {
+pub fn read(path: &Path) -> Result<Vec<u8>> {
     let metadata = fs::metadata(path)?;
     ensure!(
         metadata.is_file(),
@@ -44,14 +47,37 @@ pub(super) fn read(path: &Path) -> Result<Vec<u8>> {
     Ok(fs::read(path)?)
 }
 
+/// The text of each manifest by its path below `directory`.
+pub fn read_all(directory: &Path) -> Result<BTreeMap<String, String>> {
+    let mut texts = BTreeMap::new();
+    let mut total = 0;
+    for path in list(directory)? {
+        let text = read(&path).and_then(|content| Ok(daemon::text::decode(&content)?.replace("\r\n", "\n")));
+        let text = text.with_context(|| format!("cannot read {}", path.display()))?;
+        total += text.len();
+        ensure!(
+            total <= MAX_TOTAL_BYTES,
+            "the files exceed {} MiB",
+            MAX_TOTAL_BYTES >> 20
+        );
+        texts.insert(path.strip_prefix(directory)?.display().to_string(), text);
+    }
+    ensure!(
+        !texts.is_empty(),
+        "{} has no .yaml, .yml or .json file; to remove all add-ons, delete this key",
+        directory.display()
+    );
+    Ok(texts)
+}
+
 /// Whether the closest directory that is left of a removed file's path is empty, as a mount point is without its mount.
-pub(super) fn left_empty_directory(file: &Path) -> bool {
+pub fn left_empty_directory(file: &Path) -> bool {
     let closest = file.ancestors().find_map(|directory| fs::read_dir(directory).ok());
     closest.is_some_and(|mut entries| entries.next().is_none())
 }
 
 /// Changes whenever a manifest is added, changed or removed.
-pub(super) fn fingerprint(directory: &Path) -> impl PartialEq + use<> {
+pub fn fingerprint(directory: &Path) -> impl PartialEq + use<> {
     let stamp = |path: PathBuf| {
         let metadata = fs::metadata(&path).ok();
         (

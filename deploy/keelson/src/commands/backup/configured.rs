@@ -1,0 +1,104 @@
+//! Backups by the key `backup`. Every control plane node has the timer, and one of them takes the backup.
+
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use jiff::Timestamp;
+
+use super::passphrase::Passphrase;
+use super::record::{self, BackupRecord};
+use super::s3::S3Folder;
+use super::schedule;
+use super::take::{self, BackupJob};
+use crate::cluster::nodes;
+use crate::config::ClusterConfig;
+use crate::config::backup::BackupSettings;
+use crate::node::services;
+use crate::system::{block_on, output};
+
+fn job_for(settings: BackupSettings, config: &ClusterConfig) -> BackupJob {
+    let open =
+        |(url, s3): (String, _)| S3Folder::new(url.parse().map_err(anyhow::Error::msg)?, s3, config.effective_proxy());
+    BackupJob {
+        output: None,
+        folder: settings.folder.into(),
+        keep: Some(settings.keep),
+        passphrase: settings.passphrase.map(Passphrase::new),
+        kubeconfig: None,
+        remote: settings.s3.zip(settings.s3_config).map(open).transpose(),
+    }
+}
+
+/// `None` if the configuration has no such key, or this is no control plane node.
+pub(super) fn job() -> Result<Option<BackupJob>> {
+    let Ok((nodes, _)) = take::load_local_control_plane() else {
+        return Ok(None);
+    };
+    let api = nodes.api()?;
+    block_on(async {
+        let revision = services::current_revision(&api, is_set()).await?;
+        let settings: Option<BackupSettings> = revision.sealed.backup.load(&api).await?;
+        Ok(settings.map(|settings| job_for(settings, &revision.config)))
+    })?
+}
+
+/// As far as this node knows without the API.
+pub fn is_set() -> bool {
+    services::known_keys().backup.is_set()
+}
+
+pub(super) fn has_enabled_timer() -> bool {
+    Path::new(services::BACKUP_TIMER_MARK).exists()
+}
+
+/// Keeps a typo from replacing settings that work.
+pub fn check_bucket(config: &ClusterConfig) -> Result<()> {
+    let Some(settings) = config.backup.clone() else {
+        return Ok(());
+    };
+    let remote = job_for(settings, config).remote.context("backup.s3Config")?;
+    remote.map_or(Ok(()), |remote| remote.list().map(drop).context("backup.s3"))
+}
+
+/// The other node that takes the backups, if it still does.
+pub(super) fn responsible_peer() -> Result<Option<String>> {
+    let (list, own) = take::load_local_control_plane()?;
+    let nodes = block_on(nodes::list(&list.api()?))??;
+    let is_ready_peer = |name: &String| {
+        *name != own
+            && nodes
+                .iter()
+                .any(|node| node.name == *name && node.control_plane && node.is_ready)
+    };
+    let record = schedule::read_record()?.filter(|record| record.is_on_schedule(Timestamp::now()));
+    Ok(record.map(|record| record.machine).filter(is_ready_peer))
+}
+
+/// Makes this the node that takes the backups, and takes one as its timer will.
+pub fn start() -> Result<()> {
+    let (nodes, machine) = take::load_local_control_plane()?;
+    services::reconcile(&block_on(services::current_revision(&nodes.api()?, true))??.sealed)?;
+    schedule::write_record(&BackupRecord {
+        machine,
+        ..schedule::read_record()?.unwrap_or_default()
+    })?;
+    output::note("taking a backup");
+    schedule::run_service()?;
+    let directory = schedule::read_record()?.unwrap_or_default().directory;
+    output::line(format_args!("backup written to {directory}; daily backups are enabled"));
+    if job()?.is_some_and(|job| job.passphrase.is_none()) {
+        output::line(
+            "warning: the backups contain the cluster's private keys and are not encrypted; set backup.passphraseFile",
+        );
+    }
+    Ok(())
+}
+
+/// Called when the key has been removed, so that the missing backups raise no alert.
+pub fn stop() -> Result<()> {
+    let (nodes, _) = take::load_local_control_plane()?;
+    let machine = schedule::read_record()?.unwrap_or_default().machine;
+    block_on(record::clear(&nodes.api()?, &machine))??;
+    output::line("daily backups are off, except on nodes that have their own from `keelson backup enable`");
+    Ok(())
+}
