@@ -20,7 +20,7 @@ use crate::config::{ClusterConfig, adopt, diff, schema};
 use crate::node::host_state::HostState;
 use crate::node::install::CONFIG_DIR;
 use crate::node::node_list::sync_node_list;
-use crate::node::{NodeList, agent, files, renewal};
+use crate::node::{NodeList, agent, containerd, files, renewal};
 use crate::system::{block_on, output};
 
 /// View and change the cluster configuration.
@@ -58,6 +58,8 @@ pub enum ConfigCommand {
     Schema,
     /// Make a node that an earlier release set up follow the cluster configuration.
     Enable,
+    /// Bring this node's containerd configuration up to date, and restart containerd if it changed. Pods keep running.
+    Containerd,
     /// Apply changes to this node. Used by keelson-config.service.
     #[command(hide = true)]
     Agent,
@@ -94,6 +96,12 @@ pub fn run(command: &ConfigCommand) -> Result<()> {
             output::line(format_args!("{} is valid", file.display()));
         }
         ConfigCommand::Enable => agent::enable()?,
+        ConfigCommand::Containerd => {
+            let registries = files::applied()?.unwrap_or_default().config.registries;
+            crate::node::this_node().context("this host is not part of a cluster")?;
+            block_on(containerd::update(files::host_environment().cgroup_driver, &registries))??;
+            output::line("containerd's configuration is up to date");
+        }
         ConfigCommand::Agent => agent::run()?,
         ConfigCommand::Get => Cluster::open()?.print()?,
         ConfigCommand::Diff(FileArgument { file }) => {

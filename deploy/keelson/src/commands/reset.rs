@@ -33,7 +33,8 @@ const RESET_MARKER: &str = "/var/lib/keelson/reset";
 const DAEMON_USERS: [&str; 3] = ["kube-apiserver", "kube-scheduler", "kube-controller-manager"];
 
 /// Files and directories that are removed entirely.
-const OWNED_PATHS: [&str; 27] = [
+const OWNED_PATHS: [&str; 28] = [
+    crate::node::library_updates::NEEDRESTART_FILE,
     super::manifests::PAUSED_FILE,
     files::LAST_REVISION_FILE,
     files::STATE_DIR,

@@ -1,6 +1,7 @@
 //! `keelson status`: a one-screen summary of this node and its cluster.
 
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use jiff::Timestamp;
@@ -13,11 +14,12 @@ use crate::cluster::config_store::StoredConfig;
 use crate::cluster::nodes::{self, ClusterNode};
 use crate::cluster::reboot_mark::RebootRun;
 use crate::node::bundle::NodeDescription;
+use crate::node::containerd_registries::{self, RegistryProblem};
 use crate::node::gateway::{self, GATEWAY};
 use crate::node::host_state::HostState;
 use crate::node::install::CONFIG_DIR;
 use crate::node::node_list::NodeList;
-use crate::node::{CLUSTER_DIR, preflight, units};
+use crate::node::{CLUSTER_DIR, files, library_updates, preflight, units};
 use crate::pki;
 use crate::system::{block_on, host, output, report};
 
@@ -27,6 +29,8 @@ const WARNING_SINCE_FLAG: &str = "--since=-1h";
 
 /// A ready node renews its Lease within a minute, so a larger difference in seconds is clock skew.
 const MAX_CLOCK_SKEW_SECONDS: i64 = 120;
+/// Kubelets renew every ten seconds by default.
+const LEASE_RENEWAL_WAIT: Duration = Duration::from_secs(12);
 /// Percent of the store's quota; the same threshold as in the alert.
 const STORE_WARNING_PERCENT: f64 = 80.0;
 
@@ -50,7 +54,20 @@ pub fn status() -> Result<()> {
     }
     troubles += crate::node::agent::report_status();
     troubles += report_certificates(OffsetDateTime::now_utc())?;
-    for advice in preflight::warnings(machine.raft_id.is_some())? {
+    let mut warnings = preflight::warnings(machine.raft_id.is_some())?;
+    warnings.extend(library_updates::pending_restart());
+    let registries = files::applied().ok().flatten().unwrap_or_default().config.registries;
+    match containerd_registries::problem(&registries) {
+        Ok(None) => (),
+        Ok(Some(RegistryProblem::Ignored)) => {
+            troubles += 1;
+            warnings.push("containerd ignores the key `registries`; run `keelson config containerd`".into());
+        }
+        Ok(Some(RegistryProblem::InlineSettings)) => warnings
+            .push("containerd 2.2 can fail with its inline registry settings; run `keelson config containerd`".into()),
+        Err(error) => warnings.push(format!("cannot read containerd's configuration: {error:#}")),
+    }
+    for advice in warnings {
         output::line(format_args!("\nthis host: {advice}"));
         report::push("warnings", advice);
     }
@@ -263,19 +280,30 @@ async fn report_dra_authorization(nodes: &NodeList) {
 
 /// Reports nodes whose clocks differ from this host's.
 async fn report_clock_skew(register: &NodeList, neighbours: &[ClusterNode]) -> usize {
-    let leases = async {
+    let list = async || {
         register
             .api()?
-            .get("/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases")
+            .list("/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases", "")
             .await
     };
-    let leases = leases.await.unwrap_or_default();
+    let earlier = list().await.unwrap_or_default();
     let is_ready = |lease: &&Value| {
         neighbours
             .iter()
             .any(|node| node.is_ready && lease["metadata"]["name"] == node.name)
     };
-    let leases = leases["items"].as_array().into_iter().flatten().filter(is_ready);
+    if !earlier
+        .iter()
+        .filter(is_ready)
+        .any(|lease| clock_skew_warning(lease, Timestamp::now()).is_some())
+    {
+        return 0;
+    }
+    // After a restore or an outage, a node that is off still looks Ready. Only a renewal shows its clock.
+    output::line("  checking the nodes' clocks");
+    tokio::time::sleep(LEASE_RENEWAL_WAIT).await;
+    let leases = list().await.unwrap_or_default();
+    let leases = leases.iter().filter(|lease| !earlier.contains(lease));
     let wrong: Vec<_> = leases
         .filter_map(|lease| clock_skew_warning(lease, Timestamp::now()))
         .collect();

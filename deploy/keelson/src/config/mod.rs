@@ -20,7 +20,7 @@ pub mod manifest_folder;
 mod model;
 pub mod nodes;
 pub mod overrides;
-mod registries;
+pub mod registries;
 pub mod render;
 pub mod rules;
 pub mod schema;

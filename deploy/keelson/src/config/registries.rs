@@ -9,8 +9,8 @@ use super::formats::{consists_of, is_authority};
 use super::render::{Document, NodeFiles};
 use super::rules::Problems;
 use super::{ClusterConfig, Mirror, Registries, RegistryAuth, RegistryConfig, RegistryTls};
+pub use crate::system::containerd_config::registries::HOSTS_DIR;
 
-pub const HOSTS_DIR: &str = "/etc/containerd/certs.d";
 const DOCKER_HUB: [&str; 3] = ["docker.io", "registry-1.docker.io", "index.docker.io"];
 
 pub struct Endpoint<'a> {
@@ -166,6 +166,10 @@ fn tls_lines(config: Option<&RegistryConfig>, stem: &str, files: &mut NodeFiles)
         return text;
     };
     let mut file = |suffix: &str, pem: &String| {
+        // Settings from containerd's own configuration keep naming their files.
+        if !pem.contains("-----BEGIN") {
+            return pem.clone();
+        }
         let path = format!("{stem}-{suffix}.pem");
         files.private_file(path.clone(), pem.clone());
         path

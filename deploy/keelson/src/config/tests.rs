@@ -430,3 +430,53 @@ proptest! {
         }
     }
 }
+
+const SEALED_KEYS: &str = "proxy: {url: 'http://me:hush@proxy:3128', noProxy: [.corp.example]}
+manifests: {a.yaml: 'hush'}
+backup: {passphrase: hush, s3: 's3://b', s3Config: {endpoint: 'https://s3', accessKeyId: a, secretAccessKey: hush}}";
+
+#[test]
+fn secrets_stay_out_of_diffs_and_public_files() {
+    let config = config(SEALED_KEYS);
+    let changes = diff::lines(&ClusterConfig::default(), &config).join("\n");
+    assert!(
+        !changes.contains("hush") && changes.contains("(secret)@proxy:3128"),
+        "{changes}"
+    );
+    let files = NodeFiles::new(&config, &node(), &HostEnvironment::default()).files;
+    assert!(
+        files
+            .values()
+            .all(|file| file.is_private || !file.text.contains("hush"))
+    );
+    let environment = &files["/etc/systemd/system/containerd.service.d/keelson-proxy.env"].text;
+    assert!(environment.ends_with("NO_PROXY=.corp.example,10.244.0.0/16,10.96.0.0/16,.svc,.cluster.local\n"));
+    assert_eq!(
+        json!(config.without_sealed_keys()).to_string().matches("hush").count(),
+        1
+    );
+}
+
+#[test]
+fn unusable_backup_settings_are_refused() {
+    for (body, expected) in [
+        ("folder: /tmp/b", "backup.folder: expected an absolute path outside"),
+        ("s3: 's3://b'", "expected both s3 and s3Config"),
+        ("passphraseFile: /dev/null", "exactly one non-empty line"),
+        ("passphraseFile: /dev/null, passphrase: a", "give either"),
+        ("passphraseFile: /typo", "cannot read /typo"),
+    ] {
+        let error = load(&format!("{HEADER}backup: {{{body}}}"), None).unwrap_err();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+proptest! {
+    #[test]
+    fn manifests_and_passphrases_survive_printing(text in "([ \n\t\r#:'\"|>-]|\n|---|a{30}|.){0,40}", passphrase in "[!-~][ -~]{0,120}") {
+        let mut config = config(SEALED_KEYS);
+        config.manifests.insert("z/1.yaml".into(), text);
+        config.backup.as_mut().unwrap().passphrase = Some(passphrase);
+        prop_assert_eq!(load(&(file::to_yaml(&config).unwrap() + "# Overridden\n"), None), Ok(config));
+    }
+}

@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::bundle::NodeDescription;
 use super::watches::Watches;
-use super::{CLUSTER_DIR, NodeList, api_servers, files, http_proxy, services, this_node};
+use super::{CLUSTER_DIR, NodeList, api_servers, files, http_proxy, library_updates, services, this_node};
 use crate::cluster::api::is_not_found;
 use crate::cluster::config_objects;
 use crate::cluster::config_store::{self, Revision, StoredConfig};
@@ -92,7 +92,11 @@ pub fn run() -> Result<()> {
             continue;
         }
         let servers = api_servers::update(&agent.machine);
-        let error = agent.step().and(servers).err();
+        let error = agent
+            .step()
+            .and(servers)
+            .and(library_updates::exclude_from_needrestart())
+            .err();
         // `keelson status` reports an unreachable API server by itself.
         let lasting = error
             .as_ref()

@@ -7,12 +7,17 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use toml_edit::DocumentMut;
 
+use super::containerd_registries;
 use super::install::write;
+use crate::cluster::rollout::retry;
+use crate::config::Registries;
 use crate::system::containerd_config::edit::{self, NodeSettings};
 use crate::system::containerd_config::{self, CONFIG_FILE, CgroupDriver, PAUSE_IMAGE, cni_links};
 use crate::system::host::{self, RuntimeSupport};
 use crate::system::{output, runtime, selinux};
 
+const SOCKET: &str = "/run/containerd/containerd.sock";
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// The first line of a drop-in that a reset restores.
 const DROP_IN_MARKER: &str = "# Updated by keelson; `keelson reset` restores the previous file.\n";
 
@@ -43,23 +48,34 @@ fn choose_driver(containerd: &str, kubelet: &str, has_systemd: bool) -> CgroupDr
     }
 }
 
-/// Adds Keelson's settings to containerd's configuration, unless they are already there, and imports the pause image.
-pub async fn prepare(programs: &Path, cgroups: CgroupDriver) -> Result<()> {
-    if configure(cgroups)? {
+/// Adds Keelson's settings to containerd's configuration, unless they are already there.
+pub async fn update(cgroups: CgroupDriver, registries: &Registries) -> Result<()> {
+    let has_changed = configure(cgroups)?;
+    let repaired = containerd_registries::repair(registries);
+    if has_changed || matches!(repaired, Ok(true)) {
         host::run("systemctl", &["restart", "containerd"])?;
     }
+    if let Err(error) = repaired {
+        // Settings that cannot be converted still work with most versions.
+        ensure!(*registries == Registries::default(), error);
+        output::line(format_args!("warning: {error:#}"));
+    }
     host::run("systemctl", &["enable", "--quiet", "--now", "containerd"])?;
-    let socket = Path::new("/run/containerd/containerd.sock");
-    tokio::time::timeout(Duration::from_secs(30), runtime::wait_for_socket(socket))
-        .await
-        .context("containerd is not responding; see `journalctl -u containerd`")?;
+    retry(START_TIMEOUT, async || {
+        tokio::time::timeout(START_TIMEOUT, runtime::check_cri(SOCKET.as_ref())).await?
+    })
+    .await
+    .context("containerd does not serve CRI; see `journalctl -u containerd`")
+}
+
+pub async fn import_pause_image(programs: &Path) -> Result<()> {
     let image = tempfile::NamedTempFile::new().context("cannot create a temporary file for the pause image")?;
     let kubelet = programs.join("kubelet");
     host::run(
         &kubelet.to_string_lossy(),
         &["--write-pause-image", &image.path().to_string_lossy()],
     )?;
-    runtime::import(socket, image.path(), &containerd_config::snapshotter()?).await
+    runtime::import(SOCKET.as_ref(), image.path(), &containerd_config::snapshotter()?).await
 }
 
 /// Returns whether the configuration changed.
@@ -142,7 +158,7 @@ fn migrate_drop_ins(config: &DocumentMut, defaults: &DocumentMut) -> Result<()> 
     Ok(())
 }
 
-fn rewrite_drop_in(file: &Path, drop_in: &DocumentMut) -> Result<()> {
+pub(super) fn rewrite_drop_in(file: &Path, drop_in: &DocumentMut) -> Result<()> {
     if !daemon::text::read(file)?.starts_with(DROP_IN_MARKER) {
         back_up(file, &unused_backup_path(file))?;
     }
@@ -178,7 +194,7 @@ fn detect_settings(config: &DocumentMut, defaults: &DocumentMut, cgroups: Cgroup
     })
 }
 
-fn back_up(path: &Path, backup: &Path) -> Result<()> {
+pub(super) fn back_up(path: &Path, backup: &Path) -> Result<()> {
     fs::copy(path, backup).with_context(|| format!("cannot write {}", backup.display()))?;
     output::line(format_args!(
         "updating {}; saved the existing file as {}",
@@ -189,7 +205,7 @@ fn back_up(path: &Path, backup: &Path) -> Result<()> {
 }
 
 /// Keeps the file's mode, because it may hold registry passwords.
-fn rewrite(path: &Path, text: &str) -> Result<()> {
+pub(super) fn rewrite(path: &Path, text: &str) -> Result<()> {
     let Ok(metadata) = path.metadata() else {
         return write(path, text);
     };

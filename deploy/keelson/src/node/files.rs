@@ -12,9 +12,10 @@ use serde::de::DeserializeOwned;
 use time::OffsetDateTime;
 
 use super::bundle::NodeDescription;
+use super::containerd_registries::{self, RegistryProblem};
 use super::gateway::{self, GATEWAY};
 use super::install::{self, CONFIG_DIR};
-use super::{node_list, renewal, units};
+use super::{containerd, node_list, renewal, units};
 use crate::cluster::config_store::Revision;
 use crate::cluster::rollout::retry;
 use crate::config::daemons::{API_SERVER, CONTAINERD, UNITS};
@@ -109,7 +110,7 @@ fn plan(machine: &NodeDescription, new: &ClusterConfig) -> Result<Vec<FileEdit>>
 pub fn host_environment() -> HostEnvironment {
     let kubelet = daemon::text::read(Document::Kubelet.path().as_ref()).unwrap_or_default();
     HostEnvironment {
-        cgroup_driver: super::containerd::cgroup_driver(&kubelet),
+        cgroup_driver: containerd::cgroup_driver(&kubelet),
         resolv_conf: host::upstream_resolv_conf(),
         has_default_route: host::has_default_route(),
     }
@@ -194,6 +195,16 @@ pub fn uninstall(machine: &NodeDescription) -> Result<()> {
 /// Changes a running node.
 pub fn change(machine: &NodeDescription, revision: &Revision) -> Result<()> {
     let old = applied()?.unwrap_or_default().config;
+    let registries = &revision.config.registries;
+    // Not in the journal, because it suits the old settings too.
+    if old.registries != *registries
+        && matches!(
+            containerd_registries::problem(registries)?,
+            Some(RegistryProblem::Ignored)
+        )
+    {
+        block_on(containerd::update(host_environment().cgroup_driver, registries))??;
+    }
     let edits = plan(machine, &revision.config)?;
     write_file(
         JOURNAL_FILE,

@@ -55,7 +55,8 @@ pub async fn install(bundle: &JoinBundle, gateway: GatewayAction) -> Result<()> 
     if let Some(revision) = &bundle.revision {
         files::install(machine, revision)?;
     }
-    containerd::prepare(&programs, cgroups).await?;
+    containerd::update(cgroups, &files::applied()?.unwrap_or_default().config.registries).await?;
+    containerd::import_pause_image(&programs).await?;
     units::start(machine, gateway.unit())?;
     gateway.apply();
     renewal::TIMER.install()?;

@@ -3,12 +3,12 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use proto::cri::runtime_service_client::RuntimeServiceClient;
-use proto::cri::{ListPodSandboxRequest, RemovePodSandboxRequest, StopPodSandboxRequest};
+use proto::cri::{ListPodSandboxRequest, RemovePodSandboxRequest, StatusRequest, StopPodSandboxRequest};
 use tokio::net::UnixStream;
 use tokio::process::Command;
-use tonic::transport::Endpoint;
+use tonic::transport::{Channel, Endpoint};
 
 /// Waits until `socket` accepts connections. Does not check that containerd is still running.
 pub async fn wait_for_socket(socket: &Path) {
@@ -46,10 +46,26 @@ pub async fn import(socket: &Path, archive: &Path, snapshotter: &str) -> Result<
     Ok(())
 }
 
+async fn connect(socket: &Path) -> Result<RuntimeServiceClient<Channel>> {
+    let endpoint = Endpoint::from_shared(format!("unix://{}", socket.display()))?;
+    Ok(RuntimeServiceClient::new(
+        endpoint.connect().await.context("cannot connect to containerd")?,
+    ))
+}
+
+/// containerd keeps running if its CRI plugin rejects the configuration.
+pub async fn check_cri(socket: &Path) -> Result<()> {
+    connect(socket)
+        .await?
+        .status(StatusRequest::default())
+        .await
+        .map(drop)
+        .map_err(|status| anyhow!("{}", status.message()))
+}
+
 /// Stops and removes all pod sandboxes, with their containers and networks. Returns how many there were.
 pub async fn remove_pods(socket: &Path) -> Result<usize> {
-    let endpoint = Endpoint::from_shared(format!("unix://{}", socket.display()))?;
-    let mut client = RuntimeServiceClient::new(endpoint.connect().await.context("cannot connect to containerd")?);
+    let mut client = connect(socket).await?;
     let pods = client.list_pod_sandbox(ListPodSandboxRequest::default()).await?;
     let pods = pods.into_inner().items;
     for pod in &pods {

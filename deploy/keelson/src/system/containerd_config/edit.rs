@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use toml_edit::{Array, DocumentMut, InlineTable, Item, Table, TableLike, Value};
 
 use super::PAUSE_IMAGE;
+use super::registries::HOSTS_DIR;
 
 const CRI: &str = "io.containerd.grpc.v1.cri";
 /// Version 3 splits the CRI plugin's settings between these two.
@@ -28,7 +29,7 @@ pub fn version(config: &DocumentMut) -> i64 {
     config.get("version").and_then(Item::as_integer).unwrap_or(1)
 }
 
-fn get<'a>(config: &'a DocumentMut, path: &[&str]) -> Option<&'a Item> {
+pub(super) fn get<'a>(config: &'a DocumentMut, path: &[&str]) -> Option<&'a Item> {
     path.iter().try_fold(config.as_item(), |item, key| item.get(key))
 }
 
@@ -56,20 +57,20 @@ fn table<'a>(config: &'a mut DocumentMut, path: &[&str]) -> &'a mut dyn TableLik
     table
 }
 
-fn set(config: &mut DocumentMut, path: &[&str], value: impl Into<Value>) {
+pub(super) fn set(config: &mut DocumentMut, path: &[&str], value: impl Into<Value>) {
     if let [parents @ .., key] = path {
         // Inserting would drop the comment above the key.
         *table(config, parents).entry(key).or_insert(Item::None) = toml_edit::value(value);
     }
 }
 
-fn remove(config: &mut DocumentMut, path: &[&str]) {
+pub(super) fn remove(config: &mut DocumentMut, path: &[&str]) {
     if let ([parents @ .., key], Some(_)) = (path, get(config, path)) {
         table(config, parents).remove(key);
     }
 }
 
-fn keys(config: &DocumentMut, path: &[&str]) -> Vec<String> {
+pub(super) fn keys(config: &DocumentMut, path: &[&str]) -> Vec<String> {
     let entries = get(config, path).and_then(Item::as_table_like).into_iter();
     entries
         .flat_map(TableLike::iter)
@@ -78,14 +79,14 @@ fn keys(config: &DocumentMut, path: &[&str]) -> Vec<String> {
 }
 
 /// Where a configuration's version keeps the settings.
-struct Layout {
-    images: &'static str,
+pub(super) struct Layout {
+    pub images: &'static str,
     runtime: &'static str,
     pause_image: &'static [&'static str],
     snapshotter: &'static [&'static str],
 }
 
-fn layout(config: &DocumentMut) -> Layout {
+pub(super) fn layout(config: &DocumentMut) -> Layout {
     match version(config) {
         ..=2 => Layout {
             images: CRI,
@@ -208,14 +209,14 @@ pub fn apply(config: &mut DocumentMut, settings: &NodeSettings) {
         }
     }
 
-    // containerd refuses `config_path` together with the older settings for mirrors and TLS.
+    // containerd refuses `config_path` together with the older settings for mirrors and TLS, which are converted later.
     let registry = |key| ["plugins", images, "registry", key];
     let has_tls = |host: &String| get(config, &["plugins", images, "registry", "configs", host, "tls"]).is_some();
     if keys(config, &registry("mirrors")).is_empty()
         && !keys(config, &registry("configs")).iter().any(has_tls)
         && text(config, &registry("config_path")).is_none()
     {
-        set(config, &registry("config_path"), "/etc/containerd/certs.d");
+        set(config, &registry("config_path"), HOSTS_DIR);
     }
 
     let cni = |key| ["plugins", runtime, "cni", key];

@@ -2,6 +2,7 @@
 
 pub mod cni_links;
 pub mod edit;
+pub mod registries;
 pub mod template;
 
 use std::fs;
