@@ -60,6 +60,8 @@ FULL: dict[str, Part] = {
             "coredns",
             "s3-server",
             "systemd-resolved",
+            "containerd-2",
+            "tinyproxy",
         ),
     ),
     "differential": Part(DIFFERENTIAL, ("kubernetes",)),

@@ -8,8 +8,8 @@ use crate::machine::Machine;
 use crate::{DAEMONS, copy_binaries, copy_kubectl, traffic};
 
 pub const PAGE: &str = "docs/install/cluster-configuration.md";
-const HEADER: &str = "apiVersion: config.keelson.dev/v1\nkind: ClusterConfiguration\n";
-const APPLY: &str = "keelson config apply -f cluster.yaml";
+pub const HEADER: &str = "apiVersion: config.keelson.dev/v1\nkind: ClusterConfiguration\n";
+pub const APPLY: &str = "keelson config apply -f cluster.yaml";
 /// Starts the manual's registry, with TLS and a password, and pushes the sample image.
 const START_REGISTRY: &str = r#"cp /etc/kubernetes/pki/ca.crt registry-ca.crt
 echo 'nodes:$2b$04$jaj5ZSBouornIPrLd9H5QOSrEayB4J.HHV0rtChhrvoQkMM1NrkKO' >htpasswd
@@ -85,7 +85,7 @@ fn two_hosts(label: &str) -> (tempfile::TempDir, Machine, Machine) {
     (directory, one, two)
 }
 
-fn start_pod(server: &Machine, name: &str, node: &str, image: &str, flags: &str) {
+pub fn start_pod(server: &Machine, name: &str, node: &str, image: &str, flags: &str) {
     let overrides = format!(r#"{{"spec":{{"nodeName":"{node}"}}}}"#);
     wait_for(
         server,

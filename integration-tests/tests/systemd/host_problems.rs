@@ -5,6 +5,12 @@ use integration_tests::poll;
 
 use crate::{ADDRESS, gateway, keelson, kubectl, machine_with_kubectl};
 
+const RENEW_WITH_WRONG_CLOCK: &str = r#"export KUBECONFIG=/var/lib/keelson/cluster/pki/admin.kubeconfig
+while sleep 2; do /keelson/kubectl patch lease one -n kube-node-lease -p "spec: {renewTime: '2020-01-01T$(date +%T).000000Z'}"; done"#;
+/// Evaluates the file as needrestart does.
+const EXCLUDED_UNITS: &str = r#"perl -e 'do "/etc/needrestart/conf.d/keelson.conf";
+    for $re (keys %{$nrconf{override_rc}}) { print grep /$re/, qw(kube-apiserver.service ssh.service) }'"#;
+
 #[test]
 fn status_reports_host_problems() {
     let (_folder, machine) = machine_with_kubectl("around");
@@ -15,6 +21,7 @@ fn status_reports_host_problems() {
             said.contains(text).then_some(()).ok_or(said)
         });
     };
+    shell("mkdir -p /etc/needrestart/conf.d");
     shell("cp -a /var/lib /root/lib; mount -t tmpfs -o size=600M disk /var/lib; cp -a /root/lib/. /var/lib");
     machine.write(
         "/etc/hosts",
@@ -50,9 +57,19 @@ fn status_reports_host_problems() {
         &machine,
         r#"patch lease one -n kube-node-lease -p {"spec":{"renewTime":"2020-01-01T00:00:00.000000Z"}}"#,
     );
+    let status = shell("/keelson/keelson status 2>&1 || true");
+    assert!(!status.contains("set-ntp"), "{status}");
+    assert!(status.contains("start it with `systemctl restart kubelet`"), "{status}");
+    machine.write("renew.sh", RENEW_WITH_WRONG_CLOCK.as_bytes());
+    shell("systemd-run --unit=renew sh /root/renew.sh");
     status_says("behind this host's: run `timedatectl set-ntp true`");
-    status_says("start it with `systemctl restart kubelet`");
+    shell("systemctl stop renew");
     shell("systemctl restart kubelet");
+
+    eprintln!("--- a library update restarts nothing, and is reported");
+    assert_eq!(shell(EXCLUDED_UNITS), "kube-apiserver.service");
+    shell("library=$(ls /usr/lib/*/libgcc_s.so.1); cp $library $library.new; mv $library.new $library");
+    status_says("a system library was updated");
 
     eprintln!("--- the disk is full, also for an API server that starts");
     shell("cat /dev/zero >/var/lib/ballast || true; systemctl restart --no-block kube-apiserver");

@@ -3,8 +3,10 @@
 mod backup;
 mod cluster_apply;
 mod cluster_config;
+mod cluster_services;
 mod cluster_upgrade;
 mod coexistence;
+mod containerd_registries;
 mod faults;
 mod firewalls;
 mod gateway;

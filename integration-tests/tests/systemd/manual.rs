@@ -9,9 +9,8 @@ use crate::machine::Machine;
 
 const PROGRAMS: [&str; 4] = ["keelson ", "kubectl ", "systemctl ", "rm "];
 /// Commands that are not run where the manual has them.
-const SKIPPED: [&str; 6] = [
-    // These need an S3 server, and have their own test.
-    "keelson backup enable --s3 ",
+const SKIPPED: [&str; 5] = [
+    // It needs an S3 server, and has its own test.
     "keelson restore s3://",
     // It needs a browser, and has its own tests.
     "keelson console",

@@ -472,6 +472,8 @@ fn unusable_backup_settings_are_refused() {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(1), failure_persistence: None, ..ProptestConfig::default() })]
+
     #[test]
     fn manifests_and_passphrases_survive_printing(text in "([ \n\t\r#:'\"|>-]|\n|---|a{30}|.){0,40}", passphrase in "[!-~][ -~]{0,120}") {
         let mut config = config(SEALED_KEYS);
