@@ -129,71 +129,51 @@ pub struct KubeconfigTarget {
 /// # Errors
 /// One line that names the file and the key.
 pub fn read(path: &Path) -> Result<KubeconfigTarget, ConfigError> {
-    read_all(&[path.to_owned()])
-}
-
-/// Merges several files, as listed in `KUBECONFIG`: the first entry of a name wins, and missing files are skipped.
-///
-/// # Errors
-///
-/// As [`read`], and when no file exists.
-pub fn read_all(paths: &[PathBuf]) -> Result<KubeconfigTarget, ConfigError> {
-    let files = KubeconfigFiles::load(paths)?;
-    let context_name = files.current_context();
-    let Some((from, context)) = files.find::<ContextEntry>("context", &context_name)? else {
-        return Err(files.fail(format!(
-            "current-context: expected the name of a context, found {context_name:?}"
-        )));
-    };
-    let missing = |kind: &str, name: &str| ConfigError::Content {
-        path: from.to_owned(),
-        what: format!("contexts: {kind} {name:?} is not in {kind}s"),
-    };
-    let (cluster_file, cluster) = files
-        .find::<ClusterEntry>("cluster", &context.cluster)?
-        .ok_or_else(|| missing("cluster", &context.cluster))?;
-    let (user_file, user) = files
-        .find::<UserEntry>("user", &context.user)?
-        .ok_or_else(|| missing("user", &context.user))?;
-
-    let of_cluster = |key: &str| format!("clusters[{}].cluster.{key}", context.cluster);
-    let of_user = |key: &str| format!("users[{}].user.{key}", context.user);
-    let fail = |path: &Path, what: String| ConfigError::Content {
+    let document = load_value(path)?;
+    let fail = |what: String| ConfigError::Content {
         path: path.to_owned(),
         what,
     };
+    // Both keys are optional, as in kubectl.
+    for (key, expected) in [("apiVersion", "v1"), ("kind", "Config")] {
+        if let Some(found) = document.get(key).filter(|found| !found.is_null() && *found != expected) {
+            return Err(fail(format!("{key}: expected {expected}, found {found}")));
+        }
+    }
+    let context_name = document["current-context"].as_str().unwrap_or_default();
+    let context: ContextEntry = find_entry(&document, "context", context_name).map_err(fail)?;
+    let cluster: ClusterEntry = find_entry(&document, "cluster", &context.cluster).map_err(fail)?;
+    let user: UserEntry = find_entry(&document, "user", &context.user).map_err(fail)?;
+
+    let of_cluster = |key: &str| format!("clusters[{}].cluster.{key}", context.cluster);
+    let of_user = |key: &str| format!("users[{}].user.{key}", context.user);
     if let Some((key, remedy)) = cluster.unsupported_key() {
         let what = format!("{}: not supported; {remedy}", of_cluster(key));
-        return Err(fail(cluster_file, what));
+        return Err(fail(what));
     }
     if let Some(key) = user.unsupported_key() {
         let what = format!("{}: not supported; use a client certificate", of_user(key));
-        return Err(fail(user_file, what));
+        return Err(fail(what));
     }
     let mut servers = Vec::new();
     for url in std::iter::once(cluster.server.clone()).chain(more_servers(&cluster)) {
         let address = address(&url).ok_or_else(|| {
             let what = format!("{}: expected https://host[:port], found {url:?}", of_cluster("server"));
-            fail(cluster_file, what)
+            fail(what)
         })?;
         if !servers.contains(&address) {
             servers.push(address);
         }
     }
     let (certificate, certificate_pem) = load_pem(
-        user_file,
+        path,
         &of_user("client-certificate"),
         &user.client_certificate,
         &user.client_certificate_data,
     )?;
-    let (key, key_pem) = load_pem(
-        user_file,
-        &of_user("client-key"),
-        &user.client_key,
-        &user.client_key_data,
-    )?;
+    let (key, key_pem) = load_pem(path, &of_user("client-key"), &user.client_key, &user.client_key_data)?;
     let (ca, ca_pem) = load_pem(
-        cluster_file,
+        path,
         &of_cluster("certificate-authority"),
         &cluster.certificate_authority,
         &cluster.certificate_authority_data,
@@ -204,74 +184,19 @@ pub fn read_all(paths: &[PathBuf]) -> Result<KubeconfigTarget, ConfigError> {
     Ok(KubeconfigTarget { servers, tls })
 }
 
-struct KubeconfigFiles(Vec<(PathBuf, Value)>);
-
-impl KubeconfigFiles {
-    fn load(paths: &[PathBuf]) -> Result<Self, ConfigError> {
-        let mut files = Vec::new();
-        let mut missing = None;
-        for path in paths {
-            match load_value(path) {
-                Err(ConfigError::Read { path, source }) if source.kind() == std::io::ErrorKind::NotFound => {
-                    missing.get_or_insert(ConfigError::Read { path, source });
-                }
-                document => files.push((path.clone(), document?)),
-            }
-        }
-        for (path, document) in &files {
-            // Both keys are optional, as in kubectl.
-            for (key, expected) in [("apiVersion", "v1"), ("kind", "Config")] {
-                if let Some(found) = document.get(key).filter(|found| !found.is_null() && *found != expected) {
-                    return Err(ConfigError::Content {
-                        path: path.clone(),
-                        what: format!("{key}: expected {expected}, found {found}"),
-                    });
-                }
-            }
-        }
-        match missing {
-            Some(missing) if files.is_empty() => Err(missing),
-            _ => Ok(Self(files)),
-        }
-    }
-
-    /// An error attributed to the first file.
-    fn fail(&self, what: String) -> ConfigError {
-        let path = self.0.first().map(|(path, _)| path.clone()).unwrap_or_default();
-        ConfigError::Content { path, what }
-    }
-
-    fn current_context(&self) -> String {
-        let named = self
-            .0
-            .iter()
-            .filter_map(|(_, file)| file.get("current-context")?.as_str());
-        named
-            .filter(|name| !name.is_empty())
-            .map(str::to_owned)
-            .next()
-            .unwrap_or_default()
-    }
-
-    /// Finds an entry by kind (such as `cluster`, listed in `clusters`) and name, and the file that contains it.
-    fn find<T: serde::de::DeserializeOwned>(&self, kind: &str, name: &str) -> Result<Option<(&Path, T)>, ConfigError> {
-        for (path, file) in &self.0 {
-            let listed = file.get(format!("{kind}s")).and_then(Value::as_array);
-            let entry = listed.into_iter().flatten().find(|entry| entry["name"] == name);
-            let Some(entry) = entry
-                .and_then(|entry| entry.get(kind))
-                .cloned()
-                .filter(|entry| !entry.is_null())
-            else {
-                continue;
-            };
-            let parsed = deserialize_strict(entry).map_err(|what| ConfigError::Content {
-                path: path.clone(),
-                what: format!("{kind}s[{name}].{kind}.{what}"),
-            })?;
-            return Ok(Some((path, parsed)));
-        }
-        Ok(None)
+/// Finds an entry by kind (such as `cluster`, listed in `clusters`) and name.
+fn find_entry<T: serde::de::DeserializeOwned>(document: &Value, kind: &str, name: &str) -> Result<T, String> {
+    let mut listed = document[format!("{kind}s")].as_array().into_iter().flatten();
+    match listed
+        .find(|entry| entry["name"] == name)
+        .map(|entry| &entry[kind])
+        .filter(|entry| !entry.is_null())
+    {
+        Some(entry) => deserialize_strict(entry.clone()).map_err(|what| format!("{kind}s[{name}].{kind}.{what}")),
+        None if kind == "context" => Err(format!(
+            "current-context: expected the name of a context, found {name:?}"
+        )),
+        None => Err(format!("contexts: {kind} {name:?} is not in {kind}s")),
     }
 }
 
@@ -344,15 +269,11 @@ mod tests {
 
     const CONTEXTS: &str = "contexts: [{name: a, context: {cluster: c, user: u, namespace: x, extensions: [{name: y}]}}]\ncurrent-context: a\n";
 
-    fn error_of(files: &[&str]) -> String {
+    fn error_of(text: &str) -> String {
         let dir = tempfile::tempdir().unwrap();
-        let paths: Vec<PathBuf> = (0..files.len())
-            .map(|number| dir.path().join(number.to_string()))
-            .collect();
-        for (path, text) in paths.iter().zip(files).filter(|(_, text)| !text.is_empty()) {
-            std::fs::write(path, text).unwrap();
-        }
-        let error = read_all(&paths).unwrap_err().to_string();
+        let path = dir.path().join("0");
+        std::fs::write(&path, text).unwrap();
+        let error = read(&path).unwrap_err().to_string();
         error.replace(&format!("{}/", dir.path().display()), "")
     }
 
@@ -392,24 +313,22 @@ mod tests {
                 "0: users[u].user.exec: not supported; use a client certificate",
             ),
         ] {
-            assert_eq!(error_of(&[&text]), expected);
+            assert_eq!(error_of(&text), expected);
         }
         assert_eq!(
-            error_of(&[&with("client-certifikate: x")]),
+            error_of(&with("client-certifikate: x")),
             "0: users[u].user.client-certifikate: unknown key"
         );
     }
 
     #[test]
     fn entries_outside_the_current_context_are_ignored() {
-        let others = "preferences: {colors: true}\nusers: [{name: eks, user: {exec: {command: aws}}}]\n\
-            clusters: [{name: old, cluster: {server: 'http://x', insecure-skip-tls-verify: true}}]\n";
-        // The second file does not exist; the third supplies what the first lacks.
-        let rest = "clusters: [{name: c, cluster: {server: 'https://x'}}]\nusers: [{name: u, user: {client-certificate-data: '%'}}]\n";
+        let entries = "preferences: {colors: true}\n\
+            users: [{name: eks, user: {exec: {command: aws}}}, {name: u, user: {client-certificate-data: '%'}}]\n\
+            clusters: [{name: old, cluster: {insecure-skip-tls-verify: true}}, {name: c, cluster: {server: 'https://x'}}]\n";
         assert_eq!(
-            error_of(&[&format!("{CONTEXTS}{others}"), "", rest]),
-            "2: users[u].user.client-certificate-data: expected base64"
+            error_of(&format!("{CONTEXTS}{entries}")),
+            "0: users[u].user.client-certificate-data: expected base64"
         );
-        assert!(error_of(&["", ""]).starts_with("0: cannot be read"));
     }
 }
