@@ -10,10 +10,10 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper_rustls::builderstates::WantsProtocols1;
 use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, RootCertStore};
+use webproxy::ProxyConnector;
 
 use crate::tls::system;
 
@@ -31,14 +31,20 @@ pub struct ResponseLimits {
 /// An HTTP client. Clones share the connection pool.
 #[derive(Clone, Debug)]
 pub struct PooledHttpClient {
-    client: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
+    client: Client<HttpsConnector<ProxyConnector>, Full<Bytes>>,
+    proxy: ProxyConnector,
     limits: ResponseLimits,
 }
 
 impl PooledHttpClient {
     pub fn new(tls: ClientConfig, limits: ResponseLimits) -> Self {
+        Self::with_proxy(tls, ProxyConnector::default(), limits)
+    }
+
+    pub fn with_proxy(tls: ClientConfig, proxy: ProxyConnector, limits: ResponseLimits) -> Self {
         Self::from_builder(
             HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http(),
+            proxy,
             limits,
         )
     }
@@ -48,16 +54,21 @@ impl PooledHttpClient {
         let builder = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http();
         Self::from_builder(
             builder.with_server_name_resolver(FixedServerNameResolver::new(name)),
+            ProxyConnector::default(),
             limits,
         )
     }
 
-    fn from_builder(builder: HttpsConnectorBuilder<WantsProtocols1>, limits: ResponseLimits) -> Self {
+    fn from_builder(
+        builder: HttpsConnectorBuilder<WantsProtocols1>,
+        proxy: ProxyConnector,
+        limits: ResponseLimits,
+    ) -> Self {
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(POOL_IDLE_TIMEOUT)
-            .build(builder.enable_http1().build());
-        Self { client, limits }
+            .build(builder.enable_http1().wrap_connector(proxy.clone()));
+        Self { client, proxy, limits }
     }
 
     /// Sends a request with an absolute URL and reads the whole response.
@@ -65,7 +76,8 @@ impl PooledHttpClient {
     /// # Errors
     ///
     /// If there is no response within the limits. The caller checks the status code.
-    pub async fn send(&self, request: Request<Full<Bytes>>) -> Result<Response<Bytes>> {
+    pub async fn send(&self, mut request: Request<Full<Bytes>>) -> Result<Response<Bytes>> {
+        self.proxy.authorize(&mut request);
         let ResponseLimits { time, size } = self.limits;
         let exchange = async {
             let (head, body) = self.client.request(request).await?.into_parts();

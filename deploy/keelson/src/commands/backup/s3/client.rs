@@ -17,6 +17,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, RootCertStore};
 use rusty_s3::{Bucket, Credentials, S3Action};
+use webproxy::{ProxyConnector, WebProxy};
 
 use crate::commands::backup::schedule;
 use crate::config::backup::S3Settings;
@@ -35,6 +36,7 @@ pub(super) struct S3Client {
     bucket: Bucket,
     credentials: Credentials,
     tls: ClientConfig,
+    connector: ProxyConnector,
 }
 
 impl S3Client {
@@ -48,7 +50,14 @@ impl S3Client {
                 roots
             }
         };
+        let connector = match &settings.proxy {
+            None => ProxyConnector::default(),
+            Some(proxy) => WebProxy::parse(&proxy.url, &proxy.no_proxy.join(","))
+                .context("proxy.url: expected http://HOST:PORT")?
+                .into(),
+        };
         Ok(Self {
+            connector,
             bucket: settings.bucket(bucket)?,
             tls: tls_config_with_roots(roots)?,
             credentials: Credentials::new(settings.access_key_id, settings.secret_access_key),
@@ -170,7 +179,7 @@ impl S3Client {
             time: BASE_TIMEOUT + Duration::from_secs(u64::from(has_data) * PART_BYTES / MIN_BYTES_PER_SECOND),
             size: MAX_RESPONSE_BYTES,
         };
-        let http = PooledHttpClient::new(self.tls.clone(), limits);
+        let http = PooledHttpClient::with_proxy(self.tls.clone(), self.connector.clone(), limits);
         let retries = if schedule::is_service() {
             RETRY_DELAY_SECONDS.len()
         } else {
@@ -231,7 +240,7 @@ fn child_text<'a>(parent: Node<'a, '_>, name: &str) -> Option<&'a str> {
 fn response_error(response: &Response<Bytes>) -> anyhow::Error {
     let field = |name| xml_field(response, name);
     let Some(code) = field("Code") else {
-        return anyhow!("HTTP {}; check the endpoint", response.status());
+        return anyhow!("HTTP {}; check the endpoint and any proxy", response.status());
     };
     let remedy = match code.as_str() {
         "InvalidAccessKeyId" => "; check accessKeyId",
