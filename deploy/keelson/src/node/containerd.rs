@@ -85,10 +85,12 @@ fn configure(cgroups: CgroupDriver) -> Result<bool> {
     let defaults = containerd_config::defaults()?;
     if is_keelson_config(&present) {
         let version = edit::version(&present.parse().context(CONFIG_FILE)?);
-        if version >= edit::version(&defaults) {
+        let mut migrated = containerd_config::migrate(&present, &defaults).context(CONFIG_FILE)?;
+        let before = migrated.to_string();
+        edit::add_unpack_config(&mut migrated, None);
+        if version >= edit::version(&defaults) && migrated.to_string() == before {
             return Ok(false);
         }
-        let migrated = containerd_config::migrate(&present, &defaults).context(CONFIG_FILE)?;
         back_up(path, &path.with_extension(format!("toml.version-{version}")))?;
         migrate_drop_ins(&migrated, &defaults)?;
         return rewrite(path, &migrated.to_string()).map(|()| true);

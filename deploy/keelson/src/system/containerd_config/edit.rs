@@ -186,19 +186,7 @@ pub fn apply(config: &mut DocumentMut, settings: &NodeSettings) {
     if matches!(snapshotter(config), None | Some("overlayfs")) {
         set(config, layout.snapshotter, settings.snapshotter);
     }
-    // containerd 2 pulls and imports through its transfer service, which by default unpacks for overlayfs only.
-    let unpack = ["plugins", "io.containerd.transfer.v1.local", "unpack_config"];
-    if let Some(chosen) = snapshotter(config).filter(|name| *name != "overlayfs")
-        && version(config) > 2
-        && get(config, &unpack).is_none()
-    {
-        let entry = |name| InlineTable::from_iter([("platform", api::features::PLATFORM), ("snapshotter", name)]);
-        let entries: Array = BTreeSet::from([chosen, settings.snapshotter])
-            .into_iter()
-            .map(entry)
-            .collect();
-        set(config, &unpack, entries);
-    }
+    add_unpack_config(config, Some(settings.snapshotter));
     for (key, is_needed) in [
         ("enable_cdi", true),
         ("enable_selinux", settings.selinux),
@@ -243,6 +231,22 @@ pub fn apply(config: &mut DocumentMut, settings: &NodeSettings) {
             &runtime_option(runtime, &name, "SystemdCgroup"),
             settings.systemd_cgroups,
         );
+    }
+}
+
+/// containerd 2 pulls and imports through its transfer service, which by default unpacks for overlayfs only.
+pub fn add_unpack_config(config: &mut DocumentMut, other_snapshotter: Option<&str>) {
+    let unpack = ["plugins", "io.containerd.transfer.v1.local", "unpack_config"];
+    if let Some(chosen) = snapshotter(config).filter(|name| *name != "overlayfs")
+        && version(config) > 2
+        && get(config, &unpack).is_none()
+    {
+        let entry = |name| InlineTable::from_iter([("platform", api::features::PLATFORM), ("snapshotter", name)]);
+        let entries: Array = BTreeSet::from([chosen, other_snapshotter.unwrap_or(chosen)])
+            .into_iter()
+            .map(entry)
+            .collect();
+        set(config, &unpack, entries);
     }
 }
 
