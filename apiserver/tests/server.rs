@@ -197,7 +197,8 @@ impl TestApiServer {
 
 impl TestClient {
     async fn ready(&self) {
-        let timeout = Instant::now() + Duration::from_secs(60);
+        // Three servers of a debug build can take over a minute on a busy machine.
+        let timeout = Instant::now() + Duration::from_secs(180);
         while self.call(Method::GET, "/readyz", "", Value::Null).await.0 != StatusCode::OK {
             assert!(Instant::now() < timeout, "the server does not become ready");
             tokio::time::sleep(Duration::from_millis(20)).await;
