@@ -17,11 +17,11 @@ use rustls::pki_types::ServerName;
 use rustls::{CertificateError, ClientConfig};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use webproxy::WebProxy;
 
 use super::ServiceReference;
 use super::resolve::{ResolveError, ServiceResolver};
 use super::tunnel::TunnelProxy;
-use super::web_proxy::WebProxy;
 
 /// Timeout for one connection attempt, and for the handshake.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -110,8 +110,10 @@ impl EgressConnector {
             None => self.open(host, port).await?,
         };
         if let Some(proxy) = proxy {
-            let tunnel = tokio::time::timeout(CONNECT_TIMEOUT, proxy.tunnel(&mut *stream, host, port)).await;
-            tunnel.map_err(|_| ConnectError::Proxy("i/o timeout".into()))??;
+            let tunnel = tokio::time::timeout(CONNECT_TIMEOUT, proxy.tunnel(&mut stream, host, port)).await;
+            tunnel
+                .map_err(|_| ConnectError::Proxy("i/o timeout".into()))?
+                .map_err(|error| ConnectError::Proxy(error.to_string()))?;
         }
         match tls {
             true => handshake(stream, host, if offer_h2 { &self.pooled } else { &self.plain }).await,

@@ -1,6 +1,6 @@
 //! All outbound HTTP and HTTPS of the API server: webhooks, aggregated API servers, and proxies to nodes, pods and
-//! Services. Handles Service resolution, TLS, connection pools, timeouts and response size limits. Never follows
-//! redirects.
+//! Services. Handles Service resolution, TLS, connection pools, timeouts and response size limits. Only
+//! [`EgressClient::get_following_redirects`] follows redirects.
 //!
 //! [`Egress`] creates a [`EgressClient`] per target (a webhook's `clientConfig`, an APIService). Keep it while the
 //! target is unchanged, since it owns the connections.
@@ -10,13 +10,13 @@ mod connect;
 mod error;
 pub mod failure_latch;
 pub mod kubeconfig;
+mod redirect;
 mod resolve;
 mod selector;
 #[cfg(test)]
 mod tests;
 pub mod tls;
 mod tunnel;
-mod web_proxy;
 
 use std::net::SocketAddr;
 use std::ops::Deref;
@@ -39,7 +39,7 @@ use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper::body::Incoming;
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-pub use resolve::{ResolveError, ServiceResolver, host_port};
+pub use resolve::{ResolveError, ServiceResolver};
 use rustls::ClientConfig;
 pub use selector::EgressSelector;
 use selector::TrafficClass;
@@ -47,11 +47,13 @@ use serde_json::Value;
 use store::Store;
 use tls::{ClientIdentity, TrustRoots};
 use types::body::{Body, full};
-use web_proxy::WebProxy;
+use webproxy::WebProxy;
+pub use webproxy::host_port;
 
 /// Boxed, so that the HTTP client is compiled here and not in every calling crate.
 pub type ResponseFuture<'a, T> = BoxFuture<'a, Result<T, CallError>>;
 
+const MAX_REDIRECTS: usize = 10;
 const MAX_IDLE_PER_HOST: usize = 64;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
@@ -152,7 +154,7 @@ impl Egress {
     pub fn new(store: Arc<dyn Store>) -> Self {
         Self {
             resolver: ServiceResolver::new(store),
-            proxy: WebProxy::from_env().map(Arc::new),
+            proxy: WebProxy::from_env("HTTPS_PROXY").map(Arc::new),
             selector: EgressSelector::default(),
             url_class: Some(TrafficClass::ControlPlane),
         }
@@ -298,6 +300,14 @@ fn new_pool(connector: EgressConnector) -> ConnectionPool {
         .build(connector)
 }
 
+fn successful_body(response: http::Response<Bytes>) -> Result<Bytes, CallError> {
+    if response.status().is_success() {
+        Ok(response.into_body())
+    } else {
+        Err(CallError::status(response.status().as_u16(), response.body()))
+    }
+}
+
 impl EgressClient {
     fn new(base: Uri, connector: EgressConnector) -> Self {
         let inner = ClientInner {
@@ -356,7 +366,7 @@ impl EgressClient {
                     outcome => outcome,
                 }
             };
-            self.with_timeout(Method::POST, &url, limits.time, call).await
+            successful_body(self.with_timeout(Method::POST, &url, limits.time, call).await?)
         })
     }
 
@@ -369,8 +379,44 @@ impl EgressClient {
         Box::pin(async move {
             let url = url?.to_string();
             let call = self.exchange(Method::GET, &url, headers, Bytes::new(), limits.answer);
-            self.with_timeout(Method::GET, &url, limits.time, call).await
+            successful_body(self.with_timeout(Method::GET, &url, limits.time, call).await?)
         })
+    }
+
+    /// Reads the target's URL, and follows redirects to HTTPS URLs. Only for servers that an administrator configured.
+    ///
+    /// # Errors
+    /// As [`EgressClient::post`].
+    pub fn get_following_redirects(&self, mut headers: HeaderMap, limits: CallLimits) -> ResponseFuture<'_, Bytes> {
+        let call = async move {
+            let mut url = self.base.clone();
+            for _ in 0..=MAX_REDIRECTS {
+                let response = self
+                    .exchange(
+                        Method::GET,
+                        &url.to_string(),
+                        headers.clone(),
+                        Bytes::new(),
+                        limits.answer,
+                    )
+                    .await?;
+                let location = response
+                    .headers()
+                    .get(header::LOCATION)
+                    .and_then(|value| value.to_str().ok());
+                let Some(location) = location.filter(|_| response.status().is_redirection()) else {
+                    return successful_body(response);
+                };
+                url = redirect::resolve(&url, location).ok_or_else(|| {
+                    CallError::Request(format!("{url} redirects to {location:?}, which is not an HTTPS URL"))
+                })?;
+                if url.authority() != self.base.authority() {
+                    headers.remove(header::AUTHORIZATION);
+                }
+            }
+            Err(CallError::Request(format!("stopped after {MAX_REDIRECTS} redirects")))
+        };
+        Box::pin(async move { self.with_timeout(Method::GET, &self.url(""), limits.time, call).await })
     }
 
     async fn with_timeout<T>(
@@ -393,7 +439,7 @@ impl EgressClient {
         headers: HeaderMap,
         body: Bytes,
         limit: usize,
-    ) -> Result<Bytes, CallError> {
+    ) -> Result<http::Response<Bytes>, CallError> {
         let mut request = http::Request::builder().method(method.clone()).uri(url);
         if let Some(map) = request.headers_mut() {
             *map = headers;
@@ -411,17 +457,13 @@ impl EgressClient {
         };
         let sent = balanced.as_ref().unwrap_or(&self.ways.pool).request(request).await;
         let response = sent.map_err(|error| CallError::sent(method.clone(), url, &error))?;
-        let status = response.status();
-        let body = match Limited::new(response.into_body(), limit).collect().await {
+        let (head, body) = response.into_parts();
+        let body = match Limited::new(body, limit).collect().await {
             Ok(collected) => collected.to_bytes(),
             Err(error) if error.is::<LengthLimitError>() => return Err(CallError::TooLarge { limit }),
             Err(error) => return Err(CallError::broken(method, url, &*error)),
         };
-        if status.is_success() {
-            Ok(body)
-        } else {
-            Err(CallError::status(status.as_u16(), &body))
-        }
+        Ok(http::Response::from_parts(head, body))
     }
 
     /// Sends a request with an absolute URI over a pooled connection, without a timeout.

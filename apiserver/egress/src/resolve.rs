@@ -51,15 +51,6 @@ pub struct ServiceResolver {
     store: Arc<dyn Store>,
 }
 
-/// `host:port`, with brackets around IPv6 addresses.
-pub fn host_port(host: &str, port: u16) -> String {
-    if host.contains(':') {
-        format!("[{host}]:{port}")
-    } else {
-        format!("{host}:{port}")
-    }
-}
-
 /// Identifies a Service port in a proxy request or a reference.
 #[derive(Debug, Clone, Copy)]
 enum PortSelector<'a> {

@@ -26,6 +26,12 @@ async fn answer(request: http::Request<Incoming>) -> Result<http::Response<Body>
     Ok(match request.uri().path() {
         "/slow" => std::future::pending().await,
         "/large" => http::Response::new(full(vec![b'x'; 64 << 10])),
+        "/authorized" => http::Response::new(full(request.headers().contains_key(header::AUTHORIZATION).to_string())),
+        "/redirect" => http::Response::builder()
+            .status(302)
+            .header(header::LOCATION, request.uri().query().unwrap_or("/redirect"))
+            .body(full(""))
+            .unwrap(),
         "/bad" => {
             let mut response = http::Response::new(full("boom"));
             *response.status_mut() = http::StatusCode::INTERNAL_SERVER_ERROR;
@@ -187,7 +193,9 @@ async fn errors_have_the_expected_messages() {
 #[tokio::test]
 async fn a_service_is_reached_through_its_endpoints() {
     let server = serve("hook.default.svc", true).await;
-    let (outgoing, store) = outgoing();
+    let (mut outgoing, store) = outgoing();
+    // The server does not understand CONNECT, so a call through this proxy would fail.
+    outgoing.proxy = WebProxy::parse(&server.address.to_string(), "").map(Arc::new);
     let config = json!({"service": {"namespace": "default", "name": "hook", "path": "/a"}, "caBundle": server.bundle});
     let caller = outgoing
         .client(&EgressTarget::from_client_config(&config).unwrap())
@@ -305,5 +313,31 @@ async fn peer_needs_a_certificate_for_the_api() {
             .0
             .api_server(server.address, tls::config(&roots, None).unwrap());
         assert_eq!(post(&caller, seconds(30)).await.is_ok(), is_trusted, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn redirects_are_followed_only_on_request_and_credentials_stay_with_their_host() {
+    let server = serve("localhost", false).await;
+    let other_host = format!("?https://localhost:{}/authorized", server.address.port());
+    for (query, expected) in [
+        ("?/authorized", Ok("true")),
+        (&other_host, Ok("false")),
+        ("", Err("stopped after 10 redirects")),
+    ] {
+        let path = format!("/redirect{query}");
+        let config = json!({"url": format!("https://{}{path}", server.address), "caBundle": server.bundle});
+        let client = outgoing()
+            .0
+            .client(&EgressTarget::from_client_config(&config).unwrap())
+            .unwrap();
+        let headers = HeaderMap::from_iter([(header::AUTHORIZATION, HeaderValue::from_static("Bearer a"))]);
+        let result = client.get_following_redirects(headers, seconds(30)).await;
+        assert_eq!(
+            result.map_err(|error| error.to_string()),
+            expected.map(Bytes::from).map_err(str::to_owned)
+        );
+        let result = client.get(&path, HeaderMap::new(), seconds(30)).await;
+        assert!(matches!(result, Err(CallError::Status { code: 302, .. })));
     }
 }

@@ -4,14 +4,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use rustls::ClientConfig;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
+use webproxy::{host_port, request_tunnel};
 
 use super::connect::{ByteStream, CONNECT_TIMEOUT, ConnectError, handshake};
-use super::host_port;
-
-/// Maximum size of the proxy's response to CONNECT, in bytes.
-const MAX_RESPONSE_HEAD: usize = 8 << 10;
 
 /// The proxy of an egress selection, such as a Konnectivity server.
 #[derive(Debug)]
@@ -29,7 +25,9 @@ impl TunnelProxy {
     pub(super) async fn open(&self, host: &str, port: u16) -> Result<Box<dyn ByteStream>, ConnectError> {
         let open = async {
             let mut stream = self.connect().await?;
-            request_tunnel(&mut *stream, host, port, None).await?;
+            request_tunnel(&mut stream, host, port, None)
+                .await
+                .map_err(|error| ConnectError::Proxy(error.to_string()))?;
             Ok(stream)
         };
         let opened = tokio::time::timeout(CONNECT_TIMEOUT, open).await;
@@ -53,36 +51,5 @@ impl TunnelProxy {
                 Ok(Box::new(secured.map_err(|error| failed(&error))?))
             }
         }
-    }
-}
-
-/// Asks the proxy at the other end of the stream to connect it to the host. `credentials` are in base64.
-pub(super) async fn request_tunnel(
-    stream: &mut dyn ByteStream,
-    host: &str,
-    port: u16,
-    credentials: Option<&str>,
-) -> Result<(), ConnectError> {
-    let broken = |error: std::io::Error| ConnectError::Proxy(error.to_string());
-    let target = host_port(host, port);
-    let credentials = credentials
-        .map(|own| format!("Proxy-Authorization: Basic {own}\r\n"))
-        .unwrap_or_default();
-    let request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{credentials}\r\n");
-    stream.write_all(request.as_bytes()).await.map_err(broken)?;
-    stream.flush().await.map_err(broken)?;
-    let mut head = Vec::new();
-    // Do not read past the header: the following bytes come from the target.
-    while !head.ends_with(b"\r\n\r\n") {
-        if head.len() == MAX_RESPONSE_HEAD {
-            return Err(ConnectError::Proxy("the response header is too large".into()));
-        }
-        head.push(stream.read_u8().await.map_err(broken)?);
-    }
-    let line = String::from_utf8_lossy(&head);
-    let line = line.lines().next().unwrap_or_default();
-    match line.split(' ').nth(1) {
-        Some("200") => Ok(()),
-        _ => Err(ConnectError::Proxy(line.to_owned())),
     }
 }

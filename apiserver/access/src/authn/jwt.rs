@@ -1,8 +1,9 @@
-//! JSON Web Tokens: signing (ES256, RS256), verifying (also RS384, RS512, PS256, PS384, PS512, ES384) and key sets.
-//! Independent of Kubernetes.
+//! JSON Web Tokens: signing (ES256, RS256), verifying (also RS384, RS512, PS256, PS384, PS512, ES384, ES512) and key
+//! sets. Independent of Kubernetes.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
+use p521::ecdsa::signature::Verifier as _;
 use ring::rand::SystemRandom;
 use ring::signature::{
     ECDSA_P256_SHA256_FIXED, ECDSA_P256_SHA256_FIXED_SIGNING, ECDSA_P384_SHA384_FIXED, EcdsaKeyPair,
@@ -27,8 +28,8 @@ const SPKI_PREFIX: [u8; 26] = [
 const RSA_ALGORITHM: [u8; 15] = [
     0x30, 0x0d, 0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x01, 0x05, 0x00,
 ];
-/// Length in bytes of an uncompressed P-256 and P-384 point.
-const POINTS: [usize; 2] = [65, 97];
+/// Length in bytes of an uncompressed P-256, P-384 and P-521 point.
+const POINTS: [usize; 3] = [65, 97, 133];
 /// Longer tokens are rejected unparsed; they exceed the request header limit.
 const MAX_TOKEN: usize = 1 << 20;
 
@@ -185,6 +186,7 @@ impl PublicKey {
                 let known: &'static EcdsaVerificationAlgorithm = match (algorithm, point.len()) {
                     ("ES256", 65) => &ECDSA_P256_SHA256_FIXED,
                     ("ES384", 97) => &ECDSA_P384_SHA384_FIXED,
+                    ("ES512", 133) => return verify_p521(point, message, signature).is_ok(),
                     _ => return false,
                 };
                 UnparsedPublicKey::new(known, point).verify(message, signature).is_ok()
@@ -205,6 +207,12 @@ impl PublicKey {
             }
         }
     }
+}
+
+/// ring does not support this curve.
+fn verify_p521(point: &[u8], message: &[u8], signature: &[u8]) -> Result<(), p521::ecdsa::Error> {
+    let signature = p521::ecdsa::Signature::from_slice(signature)?;
+    p521::ecdsa::VerifyingKey::from_sec1_bytes(point)?.verify(message, &signature)
 }
 
 /// Encodes one DER value; supports lengths below 64 KiB.
@@ -336,7 +344,9 @@ pub fn verify(token: &str, keys: &[PublicKey]) -> Result<Value, JwtError> {
         .filter(|(_, body)| !body.contains('.'))
         .ok_or(JwtError::Malformed)?;
     let header = part(Some(header))?;
-    const ALGORITHMS: [&str; 8] = ["ES256", "ES384", "RS256", "RS384", "RS512", "PS256", "PS384", "PS512"];
+    const ALGORITHMS: [&str; 9] = [
+        "ES256", "ES384", "ES512", "RS256", "RS384", "RS512", "PS256", "PS384", "PS512",
+    ];
     let algorithm = header["alg"].as_str().unwrap_or_default();
     if !ALGORITHMS.contains(&algorithm) {
         return Err(JwtError::Algorithm);
@@ -421,5 +431,15 @@ pub(super) mod tests {
         let keys = PublicKey::all_from_pem(&[&one[..], one].concat());
         assert_eq!(keys, Ok(vec![rsa().public().clone(), rsa().public().clone()]));
         assert_eq!(PublicKey::all_from_pem(b"no key"), Err(JwtError::Key));
+    }
+
+    #[test]
+    fn es512_token_from_openssl_is_verified() {
+        let sample: Value = serde_json::from_str(include_str!("testdata/es512.json")).unwrap();
+        let keys = [PublicKey::from_jwk(&sample["jwk"]).unwrap()];
+        let token = sample["token"].as_str().unwrap();
+        assert_eq!(verify(token, &keys), Ok(json!({"sub": "amy"})));
+        let forged = token.replace(&BASE64.encode(r#"{"sub":"amy"}"#), &BASE64.encode("{}"));
+        assert_eq!(verify(&forged, &keys), Err(JwtError::Signature));
     }
 }

@@ -65,7 +65,7 @@ impl OidcIssuers {
             return None;
         }
         let claims = jwt::claims(token).ok()?;
-        let url = claims["iss"].as_str()?;
+        let url = issuer_url(&claims)?;
         let issuer = self.issuers.iter().find(|issuer| issuer.config.url == url)?;
         Some(issuer.authenticate(token).await.map_err(|why| format!("oidc: {why}")))
     }
@@ -153,7 +153,7 @@ impl OidcIssuer {
         let answer = self.keys.get(endpoint, headers).await.map_err(failed)?;
         let token = std::str::from_utf8(&answer).map_err(|e| failed(e.to_string()))?.trim();
         let unverified = jwt::claims(token).map_err(|e| failed(e.to_string()))?;
-        let keys = self.keys_of(unverified["iss"].as_str().unwrap_or_default());
+        let keys = self.keys_of(issuer_url(&unverified).unwrap_or_default());
         let mut found = self.verify(&keys, token).await.map_err(failed)?;
         match found.get_mut(claim) {
             Some(value) => claims[claim] = value.take(),
@@ -173,6 +173,14 @@ impl OidcIssuer {
             .or_insert_with(|| Arc::new(self.keys.for_issuer(issuer)));
         keys.clone()
     }
+}
+
+/// Google may omit the scheme, and upstream accepts that.
+fn issuer_url(claims: &Value) -> Option<&str> {
+    Some(match claims["iss"].as_str()? {
+        "accounts.google.com" => "https://accounts.google.com",
+        url => url,
+    })
 }
 
 /// Checks the validity period and the audience.
@@ -431,6 +439,16 @@ userValidationRules:
             ),
         ] {
             assert_eq!(config(&text).err().as_deref(), Some(why));
+        }
+    }
+
+    #[test]
+    fn only_googles_issuer_may_omit_its_scheme() {
+        for (claim, url) in [
+            ("accounts.google.com", "https://accounts.google.com"),
+            ("idp.test", "idp.test"),
+        ] {
+            assert_eq!(issuer_url(&json!({"iss": claim})), Some(url));
         }
     }
 }

@@ -146,9 +146,9 @@ impl RemoteKeySet {
             identity: None,
         };
         let caller = self.outgoing.client(&target).map_err(|error| error.to_string())?;
-        let path: http::Uri = url.parse().map_err(|error: http::uri::InvalidUri| error.to_string())?;
-        let path = path.path_and_query().map_or("/", |p| p.as_str());
-        let answer = caller.get(path, headers, CallLimits::within(TIMEOUT)).await;
+        let answer = caller
+            .get_following_redirects(headers, CallLimits::within(TIMEOUT))
+            .await;
         answer.map_err(|error| error.to_string())
     }
 }

@@ -1,22 +1,27 @@
-//! HTTP proxy support: `HTTPS_PROXY` and `NO_PROXY`, interpreted as Go does. Only URL targets use the proxy; Services,
-//! nodes and pods are reached directly.
+//! HTTP proxies from `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`, interpreted as Go does. They are only for calls to
+//! configured URLs. Connections between daemons, and to Services, nodes and pods, never use them.
+
+mod connector;
+mod tunnel;
 
 use std::net::IpAddr;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use http::Uri;
+use http::{HeaderValue, Uri};
+use percent_encoding::percent_decode_str;
+use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::connect::{ByteStream, ConnectError};
-use super::tunnel::request_tunnel;
+pub use connector::{ProxyConnector, ProxyStream};
+pub use tunnel::request_tunnel;
 
 /// A proxy and its exclusions.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct WebProxy {
-    pub(super) host: String,
-    pub(super) port: u16,
-    /// `user:password` in base64.
-    credentials: Option<String>,
+pub struct WebProxy {
+    pub host: String,
+    pub port: u16,
+    /// Marked as sensitive, so `Debug` omits it.
+    authorization: Option<HeaderValue>,
     except: Vec<NoProxyEntry>,
 }
 
@@ -33,40 +38,39 @@ enum NoProxyEntry {
 }
 
 impl WebProxy {
-    pub(super) fn from_env() -> Option<Self> {
+    /// The proxy in this environment variable, or in its lowercase form.
+    pub fn from_env(variable: &str) -> Option<Self> {
         let read = |name: &str| {
             let values = [name.to_owned(), name.to_lowercase()].map(std::env::var);
             values.into_iter().flatten().find(|value| !value.is_empty())
         };
-        let proxy = read("HTTPS_PROXY")?;
+        let proxy = read(variable)?;
         let found = Self::parse(&proxy, &read("NO_PROXY").unwrap_or_default());
         if found.is_none() {
-            tracing::warn!("HTTPS_PROXY is not used: expected a URL such as http://proxy.example.com:3128");
+            tracing::warn!("{variable} is not used: expected a URL such as http://proxy.example.com:3128");
         }
         found
     }
 
-    fn parse(proxy: &str, except: &str) -> Option<Self> {
+    /// `None` unless the proxy speaks plain HTTP. `except` has the format of `NO_PROXY`.
+    pub fn parse(proxy: &str, except: &str) -> Option<Self> {
         let url = match proxy.contains("://") {
             true => proxy.to_owned(),
             false => format!("http://{proxy}"),
         };
         let uri: Uri = url.parse().ok()?;
         let authority = uri.authority().filter(|_| uri.scheme_str() == Some("http"))?;
-        let credentials = authority
-            .as_str()
-            .rsplit_once('@')
-            .map(|(credentials, _)| decoded(credentials));
+        let credentials = authority.as_str().rsplit_once('@');
         Some(Self {
             host: bare(authority.host()).to_owned(),
             port: authority.port_u16().unwrap_or(80),
-            credentials: credentials.map(|credentials| STANDARD.encode(credentials)),
+            authorization: credentials.and_then(|(credentials, _)| basic_authorization(credentials)),
             except: except.split(',').filter_map(NoProxyEntry::parse).collect(),
         })
     }
 
     /// Whether connections to the host use this proxy.
-    pub(super) fn is_for(&self, host: &str, port: u16) -> bool {
+    pub fn is_for(&self, host: &str, port: u16) -> bool {
         let host = host.trim_end_matches('.').to_lowercase();
         let ip = host.parse::<IpAddr>().ok();
         let is_here = host == "localhost" || ip.is_some_and(|ip| ip.is_loopback());
@@ -74,8 +78,17 @@ impl WebProxy {
     }
 
     /// Opens a tunnel to the host through the proxy.
-    pub(super) async fn tunnel(&self, stream: &mut dyn ByteStream, host: &str, port: u16) -> Result<(), ConnectError> {
-        request_tunnel(stream, host, port, self.credentials.as_deref()).await
+    ///
+    /// # Errors
+    /// As [`request_tunnel`].
+    pub async fn tunnel(
+        &self,
+        stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+        host: &str,
+        port: u16,
+    ) -> std::io::Result<()> {
+        let authorization = self.authorization.as_ref().and_then(|value| value.to_str().ok());
+        request_tunnel(stream, host, port, authorization).await
     }
 }
 
@@ -92,7 +105,7 @@ impl NoProxyEntry {
             return Some(Self::Network(ip, if ip.is_ipv4() { 32 } else { 128 }));
         }
         let (name, port) = match text.rsplit_once(':') {
-            Some((name, port)) => (name, Some(port.parse().ok()?)),
+            Some((name, port)) => (bare(name), Some(port.parse().ok()?)),
             None => (text.as_str(), None),
         };
         let name = name.strip_prefix('*').unwrap_or(name);
@@ -134,24 +147,20 @@ fn bare(host: &str) -> &str {
     host.trim_start_matches('[').trim_end_matches(']')
 }
 
-/// Percent-decodes, for example `%40` to `@`.
-fn decoded(text: &str) -> Vec<u8> {
-    let (mut out, mut rest) = (Vec::new(), text.as_bytes());
-    while let Some((byte, after)) = rest.split_first() {
-        let digits = after.get(..2).and_then(|two| std::str::from_utf8(two).ok());
-        let code = digits.and_then(|digits| u8::from_str_radix(digits, 16).ok());
-        match code.filter(|_| *byte == b'%') {
-            Some(code) => {
-                out.push(code);
-                rest = after.get(2..).unwrap_or_default();
-            }
-            None => {
-                out.push(*byte);
-                rest = after;
-            }
-        }
+/// `host:port`, with brackets around IPv6 addresses.
+pub fn host_port(host: &str, port: u16) -> String {
+    if host.contains(':') {
+        format!("[{host}]:{port}")
+    } else {
+        format!("{host}:{port}")
     }
-    out
+}
+
+fn basic_authorization(user_info: &str) -> Option<HeaderValue> {
+    let credentials: Vec<u8> = percent_decode_str(user_info).collect();
+    let mut value = HeaderValue::try_from(format!("Basic {}", STANDARD.encode(credentials))).ok()?;
+    value.set_sensitive(true);
+    Some(value)
 }
 
 #[cfg(test)]
@@ -163,7 +172,7 @@ mod tests {
 
     #[test]
     fn no_proxy_matches_as_in_go() {
-        let except = "corp.example, .sub.example,*.star.example,10.0.0.0/8,192.0.2.7,fd00::/8,one.example:8443";
+        let except = "corp.example, .sub.example,*.star.example,10.0.0.0/8,192.0.2.7,fd00::/8,one.example:8443,[2001:db8::1]:443";
         let proxy = WebProxy::parse("proxy:3128", except).unwrap();
         assert_eq!((proxy.host.as_str(), proxy.port), ("proxy", 3128));
         for (host, port, expected) in [
@@ -180,6 +189,7 @@ mod tests {
             ("11.9.8.7", 443, true),
             ("192.0.2.7", 443, false),
             ("fd12::1", 443, false),
+            ("2001:db8::1", 443, false),
             ("one.example", 8443, false),
             ("one.example", 443, true),
         ] {
@@ -195,7 +205,7 @@ mod tests {
             ("HTTP/1.1 200 Connection established\r\nVia: x\r\n\r\nhello", ""),
             (
                 "HTTP/1.1 407 Proxy Authentication Required\r\n\r\n",
-                "proxy: HTTP/1.1 407 Proxy Authentication Required",
+                "HTTP/1.1 407 Proxy Authentication Required",
             ),
         ] {
             let listener = TcpListener::bind("127.0.0.1:0").await?;
