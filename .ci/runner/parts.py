@@ -92,7 +92,10 @@ FULL: dict[str, Part] = {
 # Everything that no other part takes, so a new test runs in `make test` unless it is moved on purpose.
 MAIN = Part(
     f"all() - {any_of(CLUSTERS, SYSTEMD, DIFFERENTIAL, CHAOS, UPGRADE, KERNEL, PLATFORMS, GATEWAY_APPLICATIONS)}",
-    ("kubernetes", "peers", "pods-client", "playwright", "prometheus", "pebble", "grpc-go", "debian-host", "nginx"),
+    (
+        *("kubernetes", "peers", "pods-client", "playwright", "prometheus", "pebble", "tinyproxy", "grpc-go"),
+        *("debian-host", "nginx"),
+    ),
     profile="default",
 )
 UNIT = Part(
@@ -137,6 +140,7 @@ SKIPPABLE: dict[str, str] = {
     "release-f2230b6": "test(release_f2230b6_)",
     "s3-server": "binary(=systemd) & test(/^s3::/)",
     "systemd-resolved": "test(/^node_network::dns_/)",
+    "tinyproxy": "test(/^acme::orders::.*proxy/)",
 }
 
 

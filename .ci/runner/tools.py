@@ -251,6 +251,7 @@ TOOLS: dict[str, Tool] = {
     "s3-server": conda("minio-server=2025.01.20.14.49.07"),
     "socket-relay": go_program("socketrelay"),
     "systemd-resolved": debian("systemd-resolved"),
+    "tinyproxy": debian("tinyproxy-bin"),
     "typescript": npm("typescript@5.9.3"),
     **{f"release-{commit[:7]}": release(commit) for commit in RELEASES},
 }

@@ -252,6 +252,10 @@ informers! {
     acme: ConfigMap = |_, client: &Client| {
         SharedInformer::new(client, &ListParams::namespace("kube-system").fields("metadata.name=acme"))
     };
+    /// The Secret with the confidential ACME settings.
+    acme_credentials: Secret = |_, client: &Client| {
+        SharedInformer::new(client, &ListParams::namespace("kube-system").fields("metadata.name=acme-credentials"))
+    };
     /// Without their schemas.
     definitions: CustomResourceDefinition = |_, client: &Client| {
         SharedInformer::from(Informer::new(client, &ListParams::default()).transform(custom_resources::without_schemas))

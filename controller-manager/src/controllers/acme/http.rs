@@ -7,28 +7,35 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use daemon::http_client::{PooledHttpClient, ResponseLimits, system_roots, tls_config_with_roots};
+use daemon::http_client::{system_roots, tls_config_with_roots};
 use http::{Request, StatusCode, header};
-use http_body_util::BodyExt as _;
-use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient};
+use http_body_util::{BodyExt as _, Full, Limited};
+use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
+use hyper_util::client::legacy::Client;
+use hyper_util::rt::{TokioExecutor, TokioTimer};
+use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient, Problem};
+use jiff::{SignedDuration, Timestamp};
+use webproxy::ProxyConnector;
 
+use super::error::OrderError;
 use super::settings::{AcmeSettings, DnsProvider};
 
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// Larger than any certificate chain.
-const LIMITS: ResponseLimits = ResponseLimits {
-    time: Duration::from_secs(30),
-    size: 1 << 20,
-};
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
 #[derive(Clone)]
-pub(crate) struct AcmeHttpClient(PooledHttpClient);
+pub(crate) struct AcmeHttpClient {
+    pool: Client<HttpsConnector<ProxyConnector>, Full<Bytes>>,
+    proxy: ProxyConnector,
+}
 
 impl AcmeHttpClient {
     /// Trusts the system CAs and those in the settings.
     ///
     /// # Errors
     /// If a certificate cannot be parsed.
-    pub(crate) fn new(settings: &AcmeSettings) -> Result<Self, String> {
+    pub(crate) fn new(settings: &AcmeSettings, proxy: ProxyConnector) -> Result<Self, String> {
         let mut roots = system_roots();
         if !settings.authorities.is_empty() {
             for certificate in daemon::pem::certificates(settings.authorities.as_bytes())? {
@@ -36,14 +43,31 @@ impl AcmeHttpClient {
             }
         }
         let tls = tls_config_with_roots(roots).map_err(|error| error.to_string())?;
-        Ok(Self(PooledHttpClient::new(tls, LIMITS)))
+        let connector = HttpsConnectorBuilder::new()
+            .with_tls_config(tls)
+            .https_or_http()
+            .enable_http1()
+            .wrap_connector(proxy.clone());
+        let pool = Client::builder(TokioExecutor::new())
+            .pool_timer(TokioTimer::new())
+            .build(connector);
+        Ok(Self { pool, proxy })
     }
 
-    async fn send(&self, request: Request<BodyWrapper<Bytes>>) -> Result<http::Response<Bytes>, Error> {
+    async fn send(&self, mut request: Request<BodyWrapper<Bytes>>) -> Result<http::Response<Bytes>, Error> {
+        self.proxy.authorize(&mut request);
         let (head, body) = request.into_parts();
         let Ok(body) = body.collect().await;
-        let answer = self.0.send(Request::from_parts(head, body.to_bytes().into())).await;
-        answer.map_err(|error| Error::Other(error.into()))
+        let request = Request::from_parts(head, Full::new(body.to_bytes()));
+        let exchange = async {
+            let (head, body) = self.pool.request(request).await?.into_parts();
+            let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await?;
+            Ok(http::Response::from_parts(head, body.to_bytes()))
+        };
+        let result = tokio::time::timeout(TIMEOUT, exchange).await;
+        result
+            .unwrap_or_else(|_| Err(format!("no response within {TIMEOUT:?}").into()))
+            .map_err(Error::Other)
     }
 
     /// Sends an unauthenticated GET.
@@ -94,8 +118,37 @@ impl HttpClient for AcmeHttpClient {
         let client = self.clone();
         Box::pin(async move {
             let answer = client.send(request).await?;
-            Ok(BytesResponse::from(answer.map(http_body_util::Full::new)))
+            if let Some(error) = throttling_error(&answer) {
+                return Err(Error::Other(error.into()));
+            }
+            Ok(BytesResponse::from(answer.map(Full::new)))
         })
+    }
+}
+
+/// The errors of the ACME library have no headers, so this one is passed through it.
+fn throttling_error(response: &http::Response<Bytes>) -> Option<OrderError> {
+    let status = response.status();
+    if !matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
+        return None;
+    }
+    let problem = serde_json::from_slice::<Problem>(response.body());
+    Some(OrderError {
+        message: problem.map_or_else(
+            |_| format!("the CA responded with {status}"),
+            |problem| problem.to_string(),
+        ),
+        retry_after: retry_after(response, Timestamp::now()),
+        is_transient: true,
+    })
+}
+
+/// Parses `Retry-After`, which has seconds or an HTTP date.
+pub(crate) fn retry_after(response: &http::Response<Bytes>, now: Timestamp) -> Option<SignedDuration> {
+    let text = response.headers().get(header::RETRY_AFTER)?.to_str().ok()?.trim();
+    match text.parse() {
+        Ok(seconds) => Some(SignedDuration::from_secs(seconds)),
+        Err(_) => Some(now.duration_until(jiff::fmt::rfc2822::parse(text).ok()?.timestamp())),
     }
 }
 

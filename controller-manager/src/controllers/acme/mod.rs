@@ -5,15 +5,18 @@
 //! before it starts, so no crash, restart or leader change can cause an order loop.
 
 mod desired;
+mod error;
 mod http;
 mod order;
 mod plan;
+mod quota;
+mod records;
 mod settings;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use api::core::v1::{ConfigMap, Secret};
 use api::meta::ObjectMeta;
@@ -26,14 +29,17 @@ use instant_acme::Account;
 use jiff::Timestamp;
 use serde_json::json;
 use tokio::sync::Mutex;
+use webproxy::ProxyConnector;
 
 use self::desired::{DesiredCertificate, IngressObjects};
+use self::error::OrderError;
 use self::http::AcmeHttpClient;
-use self::order::{ChallengeMethod, ChallengeResponse, IssuedCertificate, StoredAccount};
+use self::order::{ChallengeMethod, ChallengeResponse, FinalizedOrder, IssuedCertificate, StoredAccount};
 use self::plan::{
-    ACME_SERVER_ANNOTATION, CertificateAction, CertificateId, CertificateSummary, OrderAttempts, RenewalInfo,
-    RenewalInfoResponse,
+    ACME_SERVER_ANNOTATION, CertificateAction, CertificateId, CertificateSummary, OrderAttempts, OrderScope,
+    RenewalInfo, RenewalInfoResponse,
 };
+use self::quota::{OrderQuotas, QuotaError};
 use self::settings::{AcmeCredentials, AcmeSettings};
 use super::host_owners::{self, OwnershipCaches, OwnershipSnapshot};
 use crate::setup::{Caches, ControllerSetup};
@@ -53,9 +59,9 @@ const HOST_KEY_PREFIX: &str = "host.";
 /// A change reaches a gateway within milliseconds. A partitioned gateway costs one attempt.
 const CHALLENGE_PROPAGATION_DELAY: Duration = Duration::from_secs(1);
 const MAX_REASON_CHARS: usize = 600;
-/// A namespace's share of the 1 MiB of order records. No certificate can be ordered while that ConfigMap is full.
-const MAX_RECORD_BYTES_PER_NAMESPACE: usize = 256 << 10;
-const WORKERS: usize = 4;
+/// How long an order is resumed before a new one replaces it.
+const MAX_RESUME_AGE: Duration = Duration::from_secs(6 * 3600);
+const WORKERS: usize = 3 * quota::CONCURRENT_ORDERS;
 
 /// The queue key for a resync of all Secrets.
 fn resync_key() -> ObjectKey {
@@ -67,6 +73,11 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     let (client, shutdown, events) = (setup.client.clone(), setup.shutdown.clone(), setup.events("acme"));
     let by_settings = queue.clone();
     setup.informers.acme.on_event(move |_| by_settings.add(resync_key()));
+    let by_credentials = queue.clone();
+    setup
+        .informers
+        .acme_credentials
+        .on_event(move |_| by_credentials.add(resync_key()));
     let by_secret = queue.clone();
     setup
         .informers
@@ -88,6 +99,9 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             wanted: parking_lot::Mutex::default(),
             ownership: parking_lot::Mutex::default(),
             advice: parking_lot::Mutex::default(),
+            quotas: parking_lot::Mutex::default(),
+            unfinished: parking_lot::Mutex::default(),
+            proxy: ProxyConnector::from_env(),
             account: Mutex::default(),
             trouble: FailureLog::new("read the ACME settings", "fix the ConfigMap kube-system/acme"),
         });
@@ -106,6 +120,23 @@ struct AcmeSession {
     account: Account,
 }
 
+/// Hosts to be certified in a Secret.
+struct CertificateRequest<'a> {
+    key: &'a ObjectKey,
+    secret: Option<&'a Secret>,
+    wanted: &'a DesiredCertificate,
+    scope: OrderScope,
+    settings: &'a AcmeSettings,
+}
+
+/// An order whose certificate is not stored yet.
+struct UnfinishedOrder {
+    order: FinalizedOrder,
+    /// See [`OrderAttempts::request`].
+    request: String,
+    finalized_at: Instant,
+}
+
 struct AcmeController {
     client: Client,
     caches: Caches,
@@ -115,12 +146,16 @@ struct AcmeController {
     entrances: OwnershipCaches,
     /// Whether challenges left by a previous leader have been cleared.
     is_tidy: AtomicBool,
-    /// The settings and desired certificates as of the last resync.
-    wanted: parking_lot::Mutex<(Option<AcmeSettings>, BTreeMap<ObjectKey, DesiredCertificate>)>,
+    /// The digest of the settings and the desired certificates as of the last resync.
+    wanted: parking_lot::Mutex<(Option<String>, BTreeMap<ObjectKey, DesiredCertificate>)>,
     /// Host ownership, and the rejections already reported, by object UID.
     ownership: parking_lot::Mutex<(hostnames::OwnershipTracker, BTreeSet<(Option<String>, String)>)>,
     /// The CA's renewal information for each Secret. A new leader fetches it again.
     advice: parking_lot::Mutex<BTreeMap<ObjectKey, RenewalInfo>>,
+    quotas: parking_lot::Mutex<OrderQuotas>,
+    /// By record key.
+    unfinished: parking_lot::Mutex<BTreeMap<String, UnfinishedOrder>>,
+    proxy: ProxyConnector,
     account: Mutex<Option<Arc<AcmeSession>>>,
     trouble: FailureLog,
 }
@@ -144,6 +179,10 @@ impl AcmeController {
         if key == resync_key() {
             return self.resync(settings).await;
         }
+        // Checked before any API call, because many Secrets may be waiting.
+        if self.quotas.lock().is_busy(&key.namespace) {
+            return Ok(Action::RequeueAfter(busy_delay()));
+        }
         let Some(wanted) = self.wanted.lock().1.get(&key).cloned() else {
             return Ok(Action::Done);
         };
@@ -152,63 +191,145 @@ impl AcmeController {
             Err(error) if error.is_not_found() => None,
             answer => Some(answer.map_err(Error::client(format!("get Secret {key}")))?),
         };
-        let tries = self.load_attempts(&key).await?;
-        let now = Timestamp::now();
-        let advice = self.advice.lock().get(&key).cloned();
-        let known = (tries.as_ref(), advice.as_ref());
-        match plan::decide(&key, &wanted, secret.as_ref(), known, &settings.server, now) {
-            CertificateAction::Leave => Ok(Action::Done),
-            CertificateAction::Later(wait) => Ok(Action::RequeueAfter(wait)),
-            CertificateAction::Ask(about) => {
-                let Some(heard) = self
-                    .shutdown
-                    .run_until(self.fetch_renewal_info(&settings, &about))
-                    .await
-                else {
-                    return Ok(Action::Done);
-                };
-                let heard = heard.unwrap_or_else(|error| {
-                    tracing::info!(secret = %key, %error, "cannot get renewal information from the CA");
-                    RenewalInfoResponse::default()
-                });
-                let advice = RenewalInfo::updated(advice.as_ref(), about, heard, Timestamp::now());
-                self.advice.lock().insert(key, advice);
-                Ok(Action::RequeueAfter(Duration::from_secs(1)))
-            }
-            CertificateAction::Order(replaces) => {
-                let tries = tries.filter(|tries| !plan::resets_backoff(tries, secret.as_ref(), now));
-                let tries = OrderAttempts::with_attempt(tries.as_ref(), &wanted.hosts, now);
-                if !fits_namespace_share(&self.order_records().await?, &key, &tries, now) {
-                    let message = format!(
-                        "{}: the namespace has too many recent orders or hosts; remove unused TLS entries, or wait up to three days",
-                        key.name
-                    );
-                    for about in &wanted.asked_by {
-                        self.events.event_about(
-                            about.clone(),
-                            EventType::Warning,
-                            "CertificateRefused",
-                            message.clone(),
-                        );
-                    }
-                    return Ok(Action::RequeueAfter(Duration::from_secs(3600)));
+        let request = CertificateRequest {
+            key: &key,
+            secret: secret.as_ref(),
+            wanted: &wanted,
+            scope: OrderScope::AllHosts,
+            settings: &settings,
+        };
+        self.shutdown
+            .run_until(self.advance(request))
+            .await
+            .unwrap_or(Ok(Action::Done))
+    }
+
+    /// Takes the next step for all hosts or, while that has to wait, for those that are already certified.
+    async fn advance(&self, all: CertificateRequest<'_>) -> Result<Action, Error> {
+        let certified = all.secret.and_then(|secret| plan::certified_part(all.wanted, secret));
+        let fallback = certified.as_ref().map(|wanted| CertificateRequest {
+            wanted,
+            scope: OrderScope::CertifiedHosts,
+            ..all
+        });
+        let records = self.order_records().await?;
+        let mut wait = Duration::MAX;
+        for request in std::iter::once(all).chain(fallback) {
+            let CertificateRequest {
+                key,
+                secret,
+                wanted,
+                scope,
+                settings,
+            } = request;
+            let digest = plan::digest(&format!("{} {:?}", self.settings_digest(settings), wanted.hosts));
+            let attempts = records
+                .get(&records::key(key, scope))
+                .and_then(|text| serde_json::from_str::<OrderAttempts>(text).ok())
+                .filter(|attempts| attempts.request == digest);
+            let advice = self.advice.lock().get(key).cloned();
+            let now = Timestamp::now();
+            match plan::decide(
+                key,
+                wanted,
+                secret,
+                (attempts.as_ref(), advice.as_ref()),
+                &settings.server,
+                now,
+            ) {
+                CertificateAction::Leave => return Ok(Action::Done),
+                CertificateAction::Later(delay) => wait = wait.min(delay),
+                CertificateAction::Ask(id) => {
+                    let response = self.fetch_renewal_info(settings, &id).await.unwrap_or_else(|error| {
+                        tracing::info!(secret = %key, %error, "cannot get renewal information from the CA");
+                        RenewalInfoResponse::default()
+                    });
+                    let advice = RenewalInfo::updated(advice.as_ref(), id, response, Timestamp::now());
+                    self.advice.lock().insert(key.clone(), advice);
+                    return Ok(Action::RequeueAfter(Duration::from_secs(1)));
                 }
-                self.save_attempts(&key, &tries).await?;
-                let work = self.order_certificate(&settings, &wanted, replaces.as_ref(), &tries);
-                let Some(outcome) = self.shutdown.run_until(work).await else {
-                    return Ok(Action::Done);
-                };
-                let outcome = match outcome {
-                    Ok(_) if !self.is_still_wanted(&key, &wanted) => {
-                        Err("the hosts changed during the order, so the certificate was discarded".to_owned())
-                    }
-                    Ok(issued) => self.store_certificate(&key, &settings, secret, issued).await?,
-                    Err(why) => Err(why),
-                };
-                self.report_outcome(&key, &wanted, tries, outcome).await?;
-                Ok(Action::RequeueAfter(Duration::from_secs(1)))
+                CertificateAction::Order(replaces) => {
+                    let earlier = attempts.filter(|attempts| !plan::resets_backoff(attempts, secret, now));
+                    let attempts = OrderAttempts::with_attempt(earlier.as_ref(), &digest, now);
+                    return self.attempt(&request, replaces.as_ref(), attempts).await;
+                }
             }
         }
+        Ok(Action::RequeueAfter(wait))
+    }
+
+    /// Changes with everything that an administrator can correct after a failed order.
+    fn settings_digest(&self, settings: &AcmeSettings) -> String {
+        // The digest is stored in a ConfigMap, so it must not allow guessing a password.
+        let credentials = self
+            .caches
+            .acme_credentials
+            .get(&ObjectKey::new(NAMESPACE, CREDENTIALS_SECRET));
+        let version = credentials.as_ref().map(|secret| &secret.metadata.resource_version);
+        plan::digest(&format!("{settings:?} {version:?} {:?}", self.proxy))
+    }
+
+    /// Makes one attempt to get the certificate, if the namespace's quota allows it.
+    async fn attempt(
+        &self,
+        request: &CertificateRequest<'_>,
+        replaces: Option<&CertificateId>,
+        attempts: OrderAttempts,
+    ) -> Result<Action, Error> {
+        let limit = quota::orders_per_period(request.settings);
+        let permit = self
+            .quotas
+            .lock()
+            .start_order(&request.key.namespace, limit, Instant::now());
+        let _permit = match permit {
+            Ok(permit) => permit,
+            Err(QuotaError::Busy) => return Ok(Action::RequeueAfter(busy_delay())),
+            Err(QuotaError::Exhausted(wait)) => {
+                let message = format!(
+                    "{}: the namespace has used its {limit} orders for three hours; next attempt in {} minutes",
+                    request.key.name,
+                    wait.as_secs().div_ceil(60)
+                );
+                self.record_event(request.wanted, EventType::Warning, "CertificateRefused", &message);
+                return Ok(Action::RequeueAfter(wait));
+            }
+        };
+        self.save_attempts(request, &attempts).await?;
+        let outcome = self.obtain_certificate(request, replaces, &attempts).await;
+        self.report_outcome(request, attempts, outcome).await?;
+        Ok(Action::RequeueAfter(Duration::from_secs(1)))
+    }
+
+    /// Resumes the previous order or places a new one, and stores its certificate.
+    async fn obtain_certificate(
+        &self,
+        request: &CertificateRequest<'_>,
+        replaces: Option<&CertificateId>,
+        attempts: &OrderAttempts,
+    ) -> Result<CertificateSummary, OrderError> {
+        let record_key = records::key(request.key, request.scope);
+        self.unfinished
+            .lock()
+            .retain(|_, order| order.finalized_at.elapsed() < MAX_RESUME_AGE);
+        let previous = self.unfinished.lock().remove(&record_key);
+        let mut unfinished = match previous.filter(|order| order.request == attempts.request) {
+            Some(order) => order,
+            None => UnfinishedOrder {
+                order: self
+                    .order_certificate(request.settings, request.wanted, replaces, attempts)
+                    .await?,
+                request: attempts.request.clone(),
+                finalized_at: Instant::now(),
+            },
+        };
+        let outcome = match unfinished.order.download().await {
+            Ok(issued) => self.store_certificate(request, issued).await,
+            Err(error) => Err(error),
+        };
+        if outcome.as_ref().is_err_and(|error| error.is_transient) {
+            self.unfinished.lock().insert(record_key, unfinished);
+        }
+        outcome
     }
 
     /// Recomputes the desired certificates and enqueues those that changed.
@@ -222,9 +343,10 @@ impl AcmeController {
         let snapshot = OwnershipSnapshot::take(&self.entrances).await;
         let (mut wanted, refusals) = desired::desired_certificates(&IngressObjects::from_caches(&self.entrances.known));
         self.reject_foreign_hosts(&snapshot, &mut wanted, refusals);
-        let (then, before) = std::mem::replace(&mut *self.wanted.lock(), (Some(settings.clone()), wanted.clone()));
+        let digest = self.settings_digest(&settings);
+        let (then, before) = std::mem::replace(&mut *self.wanted.lock(), (Some(digest.clone()), wanted.clone()));
         self.advice.lock().retain(|key, _| wanted.contains_key(key));
-        let is_same = then.is_some_and(|then| then == settings);
+        let is_same = then.is_some_and(|then| then == digest);
         for (key, now) in wanted {
             if !is_same || before.get(&key) != Some(&now) {
                 self.queue.add(key);
@@ -263,9 +385,9 @@ impl AcmeController {
         &self,
         settings: &AcmeSettings,
         about: &CertificateId,
-    ) -> Result<RenewalInfoResponse, String> {
+    ) -> Result<RenewalInfoResponse, OrderError> {
         let opened = self.session(settings, None).await?;
-        order::fetch_renewal_info(&opened.http, &settings.server, about, Timestamp::now()).await
+        Ok(order::fetch_renewal_info(&opened.http, &settings.server, about, Timestamp::now()).await?)
     }
 
     async fn order_certificate(
@@ -274,20 +396,28 @@ impl AcmeController {
         wanted: &DesiredCertificate,
         replaces: Option<&CertificateId>,
         tries: &OrderAttempts,
-    ) -> Result<IssuedCertificate, String> {
+    ) -> Result<FinalizedOrder, OrderError> {
         let way = ChallengeMethod::for_attempt(settings, wanted.has_http, tries.count);
         let mut rejected = None;
-        let (opened, (mut order, proofs)) = loop {
+        let (opened, (order, proofs)) = loop {
             let opened = self.session(settings, rejected.as_deref()).await?;
-            match order::start_order(&opened.account, &wanted.granted, replaces, &way).await {
-                Err(error) if rejected.is_none() && order::is_unknown_account(&error) => rejected = Some(opened),
+            match order::start_order(
+                &opened.account,
+                &wanted.granted,
+                settings.profile.as_deref(),
+                replaces,
+                &way,
+            )
+            .await
+            {
+                Err(error) if rejected.is_none() && error.is_unknown_account() => rejected = Some(opened),
                 started => break (opened, started?),
             }
         };
         let shown = self.set_challenges(&opened, &way, &proofs, true).await;
         let outcome = match shown {
-            Ok(()) => order::finish_order(&mut order, &way).await,
-            Err(error) => Err(error),
+            Ok(()) => order::finalize_order(order, &way).await,
+            Err(error) => Err(error.into()),
         };
         if let Err(error) = self.set_challenges(&opened, &way, &proofs, false).await {
             tracing::debug!(%error, "cannot clean up ACME challenges");
@@ -301,7 +431,7 @@ impl AcmeController {
         &self,
         settings: &AcmeSettings,
         rejected: Option<&AcmeSession>,
-    ) -> Result<Arc<AcmeSession>, String> {
+    ) -> Result<Arc<AcmeSession>, OrderError> {
         let said = |doing: &str| {
             let doing = doing.to_owned();
             move |error: client::Error| format!("{doing}: {error}")
@@ -324,7 +454,7 @@ impl AcmeController {
         {
             return Ok(opened.clone());
         }
-        let http = AcmeHttpClient::new(settings)?;
+        let http = AcmeHttpClient::new(settings, self.proxy.clone())?;
         let name = account_key(&settings.server);
         let accounts = match secrets.get(NAMESPACE, ACCOUNTS_SECRET).await {
             Err(error) if error.is_not_found() => None,
@@ -338,7 +468,7 @@ impl AcmeController {
             })?),
         };
         let (account, news) = match order::open_account(&http, settings, &credentials, kept).await {
-            Err(error) if order::is_unknown_account(&error) => {
+            Err(error) if error.is_unknown_account() => {
                 order::open_account(&http, settings, &credentials, None).await?
             }
             outcome => outcome?,
@@ -413,16 +543,19 @@ impl AcmeController {
     /// Stores a certificate in its Secret, unless the Secret was created in the meantime.
     async fn store_certificate(
         &self,
-        key: &ObjectKey,
-        settings: &AcmeSettings,
-        before: Option<Secret>,
+        request: &CertificateRequest<'_>,
         issued: IssuedCertificate,
-    ) -> Result<Result<CertificateSummary, String>, Error> {
-        let Some(held) = CertificateSummary::from_pem(issued.chain.as_bytes()) else {
-            return Ok(Err("the CA returned an invalid certificate".to_owned()));
-        };
-        let is_new = before.is_none();
-        let mut secret = before.unwrap_or_else(|| Secret {
+    ) -> Result<CertificateSummary, OrderError> {
+        let CertificateRequest { key, settings, .. } = *request;
+        if !self.is_still_wanted(key, request.wanted) {
+            return Err("the hosts changed during the order, so the certificate was discarded"
+                .to_owned()
+                .into());
+        }
+        let held = CertificateSummary::from_pem(issued.chain.as_bytes())
+            .ok_or_else(|| "the CA returned an invalid certificate".to_owned())?;
+        let is_new = request.secret.is_none();
+        let mut secret = request.secret.cloned().unwrap_or_else(|| Secret {
             metadata: meta(&key.namespace, &key.name),
             type_: Some("kubernetes.io/tls".to_owned()),
             ..Secret::default()
@@ -438,28 +571,32 @@ impl AcmeController {
             false => secrets.update(&secret).await,
         };
         match written {
-            Ok(_) => Ok(Ok(held)),
-            Err(error) if error.is_already_exists() => Ok(Err(
-                "the Secret was created during the order and is left unchanged".to_owned(),
-            )),
-            Err(error) if error.is_namespace_terminating() => Ok(Err("the namespace is being deleted".to_owned())),
-            Err(error) => Err(Error::client(format!("write Secret {key}"))(error)),
+            Ok(_) => Ok(held),
+            Err(error) if error.is_already_exists() => {
+                Err("the Secret was created during the order and is left unchanged"
+                    .to_owned()
+                    .into())
+            }
+            Err(error) => Err(OrderError {
+                message: format!("cannot write the Secret: {error}"),
+                retry_after: None,
+                is_transient: true,
+            }),
         }
     }
 
-    /// Records an event on each object that requested the certificate.
     async fn report_outcome(
         &self,
-        key: &ObjectKey,
-        wanted: &DesiredCertificate,
+        request: &CertificateRequest<'_>,
         mut tries: OrderAttempts,
-        outcome: Result<CertificateSummary, String>,
+        outcome: Result<CertificateSummary, OrderError>,
     ) -> Result<(), Error> {
+        let CertificateRequest { key, wanted, .. } = *request;
         let hosts: Vec<&str> = wanted.hosts.iter().map(String::as_str).collect();
         let (kind, reason, text) = match outcome {
             Ok(held) => {
                 tries.issued = Some((held.from, held.until));
-                self.save_attempts(key, &tries).await?;
+                self.save_attempts(request, &tries).await?;
                 tracing::info!(secret = %key, ?hosts, until = %held.until, "a certificate was issued");
                 let text = format!(
                     "{}: a certificate for {} until {}",
@@ -469,9 +606,12 @@ impl AcmeController {
                 );
                 (EventType::Normal, "CertificateIssued", text)
             }
-            Err(why) => {
-                tries.why = why.chars().take(MAX_REASON_CHARS).collect();
-                self.save_attempts(key, &tries).await?;
+            Err(error) => {
+                if let Some(retry_after) = error.retry_after {
+                    tries.postpone(retry_after, Timestamp::now());
+                }
+                tries.why = error.message.chars().take(MAX_REASON_CHARS).collect();
+                self.save_attempts(request, &tries).await?;
                 let text = format!(
                     "{}: {}; next attempt at {}",
                     key.name,
@@ -481,10 +621,15 @@ impl AcmeController {
                 (EventType::Warning, "CertificateFailed", text)
             }
         };
-        for about in &wanted.asked_by {
-            self.events.event_about(about.clone(), kind, reason, text.clone());
-        }
+        self.record_event(wanted, kind, reason, &text);
         Ok(())
+    }
+
+    /// Records an event on each object that requested the certificate.
+    fn record_event(&self, wanted: &DesiredCertificate, kind: EventType, reason: &'static str, message: &str) {
+        for about in &wanted.asked_by {
+            self.events.event_about(about.clone(), kind, reason, message.to_owned());
+        }
     }
 
     async fn order_records(&self) -> Result<BTreeMap<String, String>, Error> {
@@ -495,19 +640,9 @@ impl AcmeController {
         }
     }
 
-    async fn load_attempts(&self, key: &ObjectKey) -> Result<Option<OrderAttempts>, Error> {
-        let records = self.order_records().await?;
-        let text = records.get(&attempts_key(key));
-        Ok(text.and_then(|text| serde_json::from_str(text).ok()))
-    }
-
-    /// Records the attempts for a Secret and prunes expired records.
-    async fn save_attempts(&self, key: &ObjectKey, tries: &OrderAttempts) -> Result<(), Error> {
-        let records = self.order_records().await.unwrap_or_default();
-        let now = Timestamp::now();
-        let old = records.into_iter().filter(|(_, text)| is_expired(text, now));
-        let mut data: BTreeMap<String, Option<String>> = old.map(|(key, _)| (key, None)).collect();
-        data.insert(attempts_key(key), Some(json!(tries).to_string()));
+    async fn save_attempts(&self, request: &CertificateRequest<'_>, attempts: &OrderAttempts) -> Result<(), Error> {
+        let key = records::key(request.key, request.scope);
+        let data = records::patch(&self.order_records().await?, &key, attempts, Timestamp::now());
         self.patch_config_map(ORDERS_CONFIG_MAP, &json!({"data": data})).await
     }
 
@@ -545,28 +680,9 @@ fn round_to_second(time: Timestamp) -> Timestamp {
     Timestamp::from_second(time.as_second()).unwrap_or(time)
 }
 
-/// Unique, because namespace names contain no dots.
-fn attempts_key(key: &ObjectKey) -> String {
-    format!("{}.{}", key.namespace, key.name)
-}
-
-fn is_expired(record: &str, now: Timestamp) -> bool {
-    serde_json::from_str::<OrderAttempts>(record).map_or(true, |attempts| attempts.is_expired(now))
-}
-
-fn fits_namespace_share(
-    records: &BTreeMap<String, String>,
-    secret: &ObjectKey,
-    attempts: &OrderAttempts,
-    now: Timestamp,
-) -> bool {
-    let prefix = format!("{}.", secret.namespace);
-    let replaced = attempts_key(secret);
-    let others = records
-        .iter()
-        .filter(|(key, text)| key.starts_with(&prefix) && **key != replaced && !is_expired(text, now));
-    let used: usize = others.map(|(key, text)| key.len() + text.len()).sum();
-    used + json!(attempts).to_string().len() <= MAX_RECORD_BYTES_PER_NAMESPACE
+/// Random, so that the waiting Secrets of a namespace do not all return at once.
+fn busy_delay() -> Duration {
+    Duration::from_millis(rand::random_range(1_000..15_000))
 }
 
 /// The CA's URL, sanitized for use as a Secret key.
@@ -577,30 +693,4 @@ fn account_key(server: &str) -> String {
         _ => '_',
     });
     plain.take(253).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn one_namespace_cannot_fill_the_order_records() {
-        let now = Timestamp::UNIX_EPOCH;
-        let hosts = (0..7000).map(|number| format!("{number}.shop.example.test")).collect();
-        let attempts = OrderAttempts::with_attempt(None, &hosts, now);
-        let records = [("shop.a".to_owned(), json!(attempts).to_string())].into();
-        for (namespace, name, days, expected) in [
-            ("shop", "a", 0, true),
-            ("shop", "b", 0, false),
-            ("shop", "b", 3, true),
-            ("sho", "b", 0, true),
-        ] {
-            let time = now + Duration::from_secs(days * 86_400);
-            assert_eq!(
-                fits_namespace_share(&records, &ObjectKey::new(namespace, name), &attempts, time),
-                expected,
-                "{namespace}/{name}"
-            );
-        }
-    }
 }

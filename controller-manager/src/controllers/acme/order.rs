@@ -4,21 +4,23 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use hostnames::CertifiableHost;
-use http::header::RETRY_AFTER;
 use instant_acme::{
     Account, AccountCredentials, AuthorizationStatus, CertificateIdentifier, ChallengeStatus, ChallengeType, Error,
     ExternalAccountKey, Identifier, NewAccount, NewOrder, Order, OrderStatus, RetryPolicy,
 };
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::http::{AcmeHttpClient, error_chain};
-use super::plan::{CertificateId, RenewalInfoResponse};
+use super::error::OrderError;
+use super::http::{AcmeHttpClient, retry_after};
+use super::plan::{CertificateId, RenewalInfoResponse, without_redundant_hosts};
 use super::settings::{AcmeCredentials, AcmeSettings, DnsProvider};
 
-/// How long the CA may take to validate a host, and to sign.
+/// How long the CA may take to validate a host, and to sign. The library gives up once its next delay would pass the
+/// timeout, so the delay must not grow.
 const POLL_POLICY: RetryPolicy = RetryPolicy::new()
-    .initial_delay(Duration::from_millis(500))
+    .initial_delay(Duration::from_secs(2))
+    .backoff(1.0)
     .timeout(Duration::from_secs(120));
 
 /// How control of a host is proven to the CA.
@@ -80,11 +82,6 @@ pub(crate) struct StoredAccount {
     pub credentials: AccountCredentials,
 }
 
-/// Whether an error says that the CA does not know the account (RFC 8555 6.7), for example after it was reinstalled.
-pub(crate) fn is_unknown_account(error: &str) -> bool {
-    error.contains("urn:ietf:params:acme:error:accountDoesNotExist")
-}
-
 /// Opens the stored account or creates one. Also returns the account data if it must be stored.
 ///
 /// # Errors
@@ -94,24 +91,18 @@ pub(crate) async fn open_account(
     settings: &AcmeSettings,
     credentials: &AcmeCredentials,
     kept: Option<StoredAccount>,
-) -> Result<(Account, Option<StoredAccount>), String> {
+) -> Result<(Account, Option<StoredAccount>), OrderError> {
     let builder = || Account::builder_with_http(Box::new(http.clone()));
     let contact = settings.email.as_ref().map(|email| format!("mailto:{email}"));
     let contact: Vec<&str> = contact.iter().map(String::as_str).collect();
     if let Some(StoredAccount { email, credentials }) = kept {
         // The credentials are not `Clone`, so copy them through JSON.
         let text = serde_json::to_string(&credentials).map_err(|error| error.to_string())?;
-        let account = builder()
-            .from_credentials(credentials)
-            .await
-            .map_err(|error| error_chain(&error))?;
+        let account = builder().from_credentials(credentials).await?;
         if email == settings.email {
             return Ok((account, None));
         }
-        account
-            .update_contacts(&contact)
-            .await
-            .map_err(|error| error_chain(&error))?;
+        account.update_contacts(&contact).await?;
         let credentials = serde_json::from_str(&text).map_err(|error| error.to_string())?;
         return Ok((
             account,
@@ -129,7 +120,7 @@ pub(crate) async fn open_account(
         only_return_existing: false,
     };
     let made = builder().create(&new, settings.server.clone(), customer.as_ref()).await;
-    let (account, credentials) = made.map_err(|error| error_chain(&error))?;
+    let (account, credentials) = made?;
     Ok((
         account,
         Some(StoredAccount {
@@ -157,19 +148,10 @@ pub(crate) async fn fetch_renewal_info(
         answer = http.get(&url).await?;
     }
     let window = serde_json::from_value(read(answer.body())["suggestedWindow"].clone());
-    let pause = answer.headers().get(RETRY_AFTER).and_then(|text| text.to_str().ok());
     Ok(RenewalInfoResponse {
         window: window.ok().filter(|_| answer.status().is_success()),
-        pause: pause.and_then(|text| parse_retry_after(text.trim(), now)),
+        pause: retry_after(&answer, now),
     })
-}
-
-/// Parses seconds or an HTTP date.
-fn parse_retry_after(text: &str, now: Timestamp) -> Option<SignedDuration> {
-    match text.parse() {
-        Ok(seconds) => Some(SignedDuration::from_secs(seconds)),
-        Err(_) => Some(now.duration_until(jiff::fmt::rfc2822::parse(text).ok()?.timestamp())),
-    }
 }
 
 fn identifier(id: &CertificateId) -> CertificateIdentifier<'_> {
@@ -184,20 +166,22 @@ fn identifier(id: &CertificateId) -> CertificateIdentifier<'_> {
 async fn place_order(
     account: &Account,
     hosts: &BTreeSet<String>,
+    profile: Option<&str>,
     replaces: Option<&CertificateId>,
 ) -> Result<Order, Error> {
-    let identifiers: Vec<Identifier> = hosts.iter().cloned().map(Identifier::Dns).collect();
+    let identifiers: Vec<Identifier> = without_redundant_hosts(hosts).cloned().map(Identifier::Dns).collect();
+    let new_order = || match profile {
+        Some(profile) => NewOrder::new(&identifiers).profile(profile),
+        None => NewOrder::new(&identifiers),
+    };
     if let Some(id) = replaces {
-        match account
-            .new_order(&NewOrder::new(&identifiers).replaces(identifier(id)))
-            .await
-        {
-            Err(Error::Api(problem)) if problem.status == Some(429) => return Err(problem.into()),
+        match account.new_order(&new_order().replaces(identifier(id))).await {
+            Err(Error::Other(cause)) if cause.is::<OrderError>() => return Err(Error::Other(cause)),
             Err(error) => tracing::debug!(%error, "ordering without naming the replaced certificate"),
             placed => return placed,
         }
     }
-    account.new_order(&NewOrder::new(&identifiers)).await
+    account.new_order(&new_order()).await
 }
 
 /// Places an order and returns the challenge responses to publish.
@@ -207,34 +191,31 @@ async fn place_order(
 pub(crate) async fn start_order(
     account: &Account,
     hosts: &[CertifiableHost],
+    profile: Option<&str>,
     replaces: Option<&CertificateId>,
     way: &ChallengeMethod,
-) -> Result<(Order, Vec<ChallengeResponse>), String> {
+) -> Result<(Order, Vec<ChallengeResponse>), OrderError> {
     let hosts: &BTreeSet<String> = &hosts.iter().map(|host| host.as_str().to_owned()).collect();
     if let Some(host) = hosts
         .iter()
         .find(|host| host.starts_with("*.") && !matches!(way, ChallengeMethod::Dns(_)))
     {
-        return Err(format!(
-            "{host}: wildcard certificates need dns-url in the ConfigMap kube-system/acme"
-        ));
+        return Err(format!("{host}: wildcard certificates need dns-url in the ConfigMap kube-system/acme").into());
     }
-    let mut order = place_order(account, hosts, replaces)
-        .await
-        .map_err(|error| error_chain(&error))?;
+    let mut order = place_order(account, hosts, profile, replaces).await?;
     let mut proofs = Vec::new();
     let mut all = order.authorizations();
     while let Some(authorization) = all.next().await {
-        let mut authorization = authorization.map_err(|error| error_chain(&error))?;
+        let mut authorization = authorization?;
         let host = match authorization.identifier().identifier {
             Identifier::Dns(host) => host.clone(),
-            other => return Err(format!("the CA returned an unexpected identifier {other:?}")),
+            other => return Err(format!("the CA returned an unexpected identifier {other:?}").into()),
         };
         match authorization.status {
             AuthorizationStatus::Valid => continue,
             AuthorizationStatus::Pending => {}
             status => {
-                return Err(format!("{host}: the authorization is {status:?} before validation"));
+                return Err(format!("{host}: the authorization is {status:?} before validation").into());
             }
         }
         let kind = way.challenge();
@@ -255,29 +236,41 @@ pub(crate) async fn start_order(
 ///
 /// # Errors
 /// The CA's error for each host.
-pub(crate) async fn finish_order(order: &mut Order, way: &ChallengeMethod) -> Result<IssuedCertificate, String> {
+pub(crate) async fn finalize_order(mut order: Order, way: &ChallengeMethod) -> Result<FinalizedOrder, OrderError> {
     let mut all = order.authorizations();
     while let Some(authorization) = all.next().await {
-        let mut authorization = authorization.map_err(|error| error_chain(&error))?;
+        let mut authorization = authorization?;
         if authorization.status == AuthorizationStatus::Pending
             && let Some(mut challenge) = authorization.challenge(way.challenge())
         {
-            challenge.set_ready().await.map_err(|error| error_chain(&error))?;
+            challenge.set_ready().await?;
         }
     }
-    let status = order
-        .poll_ready(&POLL_POLICY)
-        .await
-        .map_err(|error| error_chain(&error))?;
+    let status = order.poll_ready(&POLL_POLICY).await?;
     if status != OrderStatus::Ready {
-        return Err(validation_errors(order).await);
+        return Err(validation_errors(&mut order).await.into());
     }
-    let key = order.finalize().await.map_err(|error| error_chain(&error))?;
-    let chain = order
-        .poll_certificate(&POLL_POLICY)
-        .await
-        .map_err(|error| error_chain(&error))?;
-    Ok(IssuedCertificate { chain, key })
+    let key = order.finalize().await?;
+    Ok(FinalizedOrder { order, key })
+}
+
+/// An order that the CA is signing. It counts against rate limits, whether or not its certificate is downloaded.
+pub(crate) struct FinalizedOrder {
+    order: Order,
+    key: String,
+}
+
+impl FinalizedOrder {
+    /// Waits for the certificate. Can be called again.
+    ///
+    /// # Errors
+    /// The CA's error, or a timeout.
+    pub(crate) async fn download(&mut self) -> Result<IssuedCertificate, OrderError> {
+        Ok(IssuedCertificate {
+            chain: self.order.poll_certificate(&POLL_POLICY).await?,
+            key: self.key.clone(),
+        })
+    }
 }
 
 async fn validation_errors(order: &mut Order) -> String {
@@ -304,11 +297,15 @@ async fn validation_errors(order: &mut Order) -> String {
 mod tests {
     use std::io::{BufRead as _, BufReader, Read as _, Write as _};
     use std::net::TcpListener;
+    use std::pin::Pin;
     use std::sync::mpsc::{Receiver, channel};
 
     use base64::Engine as _;
     use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+    use instant_acme::{BodyWrapper, BytesResponse, HttpClient};
+    use jiff::SignedDuration;
     use serde_json::{Value, json};
+    use webproxy::ProxyConnector;
 
     use super::super::plan::RenewalWindow;
     use super::*;
@@ -321,6 +318,7 @@ mod tests {
         let settings = AcmeSettings {
             server: format!("{own}/directory"),
             email: None,
+            profile: None,
             authorities: String::new(),
             dns: None,
         };
@@ -355,7 +353,9 @@ mod tests {
                         let payload = BASE64_URL_SAFE_NO_PAD
                             .decode(signed["payload"].as_str().unwrap())
                             .unwrap();
-                        let replaces = serde_json::from_slice::<Value>(&payload).unwrap()["replaces"].clone();
+                        let payload: Value = serde_json::from_slice(&payload).unwrap();
+                        assert_eq!(payload["profile"], "shortlived");
+                        let replaces = payload["replaces"].clone();
                         sender.send(replaces.clone()).unwrap();
                         match replaces.as_str() {
                             Some("key.replaced") => (
@@ -365,7 +365,7 @@ mod tests {
                             ),
                             Some("key.busy") => (
                                 429,
-                                "",
+                                "retry-after: 7200\r\n",
                                 json!({"type": "urn:ietf:params:acme:error:rateLimited", "status": 429}),
                             ),
                             _ => (
@@ -408,7 +408,7 @@ mod tests {
             (false, "good", None, None),
         ] {
             let (settings, _orders) = mock_ca(knows);
-            let http = AcmeHttpClient::new(&settings).unwrap();
+            let http = AcmeHttpClient::new(&settings, ProxyConnector::default()).unwrap();
             let heard = fetch_renewal_info(&http, &settings.server, &id(serial), Timestamp::UNIX_EPOCH).await;
             let pause = hours.map(SignedDuration::from_hours);
             assert_eq!(heard, Ok(RenewalInfoResponse { window, pause }), "{serial}");
@@ -432,19 +432,65 @@ mod tests {
             (false, "good", json!([null]), true),
         ] {
             let (settings, orders) = mock_ca(knows);
-            let http = AcmeHttpClient::new(&settings).unwrap();
+            let http = AcmeHttpClient::new(&settings, ProxyConnector::default()).unwrap();
             let (account, _) = open_account(&http, &settings, &AcmeCredentials::default(), None)
                 .await
                 .unwrap();
             let begun = start_order(
                 &account,
                 &[owners.grant_certificate("shop", "a.test").unwrap()],
+                Some("shortlived"),
                 Some(&id(serial)),
                 &ChallengeMethod::Http,
             )
             .await;
             assert_eq!(begun.is_ok(), is_placed, "{serial}: {:?}", begun.err());
+            let retry_after = begun.err().and_then(|error| error.retry_after);
+            assert_eq!(retry_after, (!is_placed).then_some(SignedDuration::from_hours(2)));
             assert_eq!(orders.try_iter().collect::<Value>(), expected);
         }
+    }
+
+    /// A CA whose only order is signed at this time.
+    struct SlowCa(tokio::time::Instant);
+
+    impl HttpClient for SlowCa {
+        fn request(
+            &self,
+            _: http::Request<BodyWrapper<bytes::Bytes>>,
+        ) -> Pin<Box<dyn Future<Output = Result<BytesResponse, Error>> + Send>> {
+            let status = if tokio::time::Instant::now() < self.0 {
+                "processing"
+            } else {
+                "valid"
+            };
+            // One document serves as directory, account, order and certificate.
+            let body = json!({"newNonce": "/", "newAccount": "/", "newOrder": "/",
+                "status": status, "authorizations": [], "finalize": "/", "certificate": "/"});
+            let response = http::Response::builder()
+                .header("replay-nonce", "a")
+                .header("location", "/")
+                .body(BodyWrapper::from(body.to_string().into_bytes()));
+            Box::pin(async { Ok(response?.into()) })
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn ca_may_take_almost_two_minutes_to_sign() {
+        let ca = SlowCa(tokio::time::Instant::now() + Duration::from_secs(110));
+        let new_account = NewAccount {
+            contact: &[],
+            terms_of_service_agreed: true,
+            only_return_existing: false,
+        };
+        let (account, _) = Account::builder_with_http(Box::new(ca))
+            .create(&new_account, "/".to_owned(), None)
+            .await
+            .unwrap();
+        let mut order = FinalizedOrder {
+            order: account.order("/".to_owned()).await.unwrap(),
+            key: String::new(),
+        };
+        order.download().await.unwrap();
     }
 }

@@ -19,6 +19,8 @@ pub(crate) const ACME_SERVER_ANNOTATION: &str = "gateway.keelson.dev/acme-server
 /// Doubles with each attempt. CAs block a host for an hour after five failures within one.
 const INITIAL_BACKOFF: SignedDuration = SignedDuration::from_mins(5);
 const MAX_BACKOFF: SignedDuration = SignedDuration::from_hours(24);
+/// The longest period of Let's Encrypt's rate limits.
+const MAX_RETRY_AFTER: SignedDuration = SignedDuration::from_hours(7 * 24);
 /// Attempts are forgotten this long after their backoff has elapsed.
 const ATTEMPTS_TTL: SignedDuration = SignedDuration::from_hours(48);
 /// Bounds the wait, so that changes to the clock or the Secret are noticed.
@@ -31,7 +33,8 @@ const RENEWAL_INFO_INTERVAL_BOUNDS: (SignedDuration, SignedDuration) =
 /// The orders for one Secret so far. Successful ones count too, so that repeatedly deleting a Secret backs off as well.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct OrderAttempts {
-    pub hosts: BTreeSet<String>,
+    /// A digest of the hosts and settings. The backoff applies only while they are unchanged.
+    pub request: String,
     pub count: u32,
     /// The earliest time for the next attempt.
     pub next: Timestamp,
@@ -48,19 +51,58 @@ impl OrderAttempts {
         self.next.duration_until(now) > ATTEMPTS_TTL
     }
 
-    /// Adds an attempt for these hosts. The backoff resets when the hosts change.
-    pub(crate) fn with_attempt(before: Option<&Self>, hosts: &BTreeSet<String>, now: Timestamp) -> Self {
-        let before = before.filter(|tries| tries.hosts == *hosts && !tries.is_expired(now));
+    /// Extends the backoff to the CA's `Retry-After`.
+    pub(crate) fn postpone(&mut self, retry_after: SignedDuration, now: Timestamp) {
+        let allowed = now.checked_add(retry_after.min(MAX_RETRY_AFTER));
+        self.next = self.next.max(allowed.unwrap_or(now));
+    }
+
+    /// Adds an attempt to the earlier ones for the same request.
+    pub(crate) fn with_attempt(before: Option<&Self>, request: &str, now: Timestamp) -> Self {
+        let before = before.filter(|tries| !tries.is_expired(now));
         let count = before.map_or(0, |tries| tries.count).saturating_add(1);
         let pause = (INITIAL_BACKOFF * 2_i32.pow((count - 1).min(16))).min(MAX_BACKOFF);
         Self {
-            hosts: hosts.clone(),
+            request: request.to_owned(),
             count,
             next: now.checked_add(pause).unwrap_or(Timestamp::MAX),
             why: String::new(),
             issued: None,
         }
     }
+}
+
+/// A short digest that is valid in a ConfigMap key.
+pub(crate) fn digest(text: &str) -> String {
+    BASE64_URL_SAFE_NO_PAD.encode(&Sha256::digest(text)[..12])
+}
+
+/// Which of a Secret's hosts are ordered. Each scope has its own backoff.
+#[derive(Clone, Copy)]
+pub(crate) enum OrderScope {
+    AllHosts,
+    /// See [`certified_part`].
+    CertifiedHosts,
+}
+
+fn matches_wildcard(names: &BTreeSet<String>, host: &str) -> bool {
+    host.split_once('.')
+        .is_some_and(|(label, domain)| label != "*" && names.contains(&format!("*.{domain}")))
+}
+
+/// Let's Encrypt refuses an order for a wildcard and a name that it covers.
+pub(crate) fn without_redundant_hosts(hosts: &BTreeSet<String>) -> impl Iterator<Item = &String> {
+    hosts.iter().filter(|host| !matches_wildcard(hosts, host))
+}
+
+/// The wanted hosts that the Secret's certificate covers, if these are some but not all. They are renewed on their own
+/// while the CA refuses the others.
+pub(crate) fn certified_part(wanted: &DesiredCertificate, secret: &Secret) -> Option<DesiredCertificate> {
+    let certificate = CertificateSummary::from_secret(secret)?;
+    let mut part = wanted.clone();
+    part.hosts.retain(|host| certificate.covers(host));
+    part.granted.retain(|host| certificate.covers(host.as_str()));
+    (1..wanted.hosts.len()).contains(&part.hosts.len()).then_some(part)
 }
 
 /// A certificate identifier (RFC 9773).
@@ -142,6 +184,14 @@ pub(crate) struct CertificateSummary {
 }
 
 impl CertificateSummary {
+    fn from_secret(secret: &Secret) -> Option<Self> {
+        Self::from_pem(&secret.data.as_ref()?.get("tls.crt")?.0)
+    }
+
+    fn covers(&self, host: &str) -> bool {
+        self.hosts.contains(host) || matches_wildcard(&self.hosts, host)
+    }
+
     /// Parses the first certificate in PEM data.
     pub(crate) fn from_pem(pem: &[u8]) -> Option<Self> {
         let all = daemon::pem::certificates(pem).ok()?;
@@ -192,7 +242,7 @@ impl CertificateSummary {
 
 /// Whether the last order's certificate has lasted a third of its lifetime, so that replacing it is no sign of a loop.
 pub(crate) fn resets_backoff(tries: &OrderAttempts, secret: Option<&Secret>, now: Timestamp) -> bool {
-    let held = secret.and_then(|secret| CertificateSummary::from_pem(&secret.data.as_ref()?.get("tls.crt")?.0));
+    let held = secret.and_then(CertificateSummary::from_secret);
     // A tenant can put any certificate into the Secret, so it must be the one that was issued.
     held.is_some_and(|held| {
         tries.issued == Some((held.from, held.until))
@@ -217,13 +267,10 @@ pub(crate) fn decide(
         let Some(by) = secret.annotations().get(ACME_SERVER_ANNOTATION) else {
             return CertificateAction::Leave;
         };
-        let pem = secret.data.as_ref().and_then(|data| data.get("tls.crt"));
-        held = pem
-            .filter(|_| by == server)
-            .and_then(|pem| CertificateSummary::from_pem(&pem.0));
+        held = CertificateSummary::from_secret(secret).filter(|_| by == server);
     }
     if let Some(held) = &held
-        && wanted.hosts.is_subset(&held.hosts)
+        && wanted.hosts.iter().all(|host| held.covers(host))
         && now < held.until
     {
         let advice = advice.filter(|advice| Some(&advice.about) == held.id.as_ref());
@@ -237,7 +284,7 @@ pub(crate) fn decide(
             return later(advice.map_or(renewal, |advice| advice.next.min(renewal)));
         }
     }
-    match tries.filter(|tries| tries.hosts == wanted.hosts && now < tries.next) {
+    match tries.filter(|tries| now < tries.next) {
         Some(tries) => later(tries.next),
         // A certificate with no host in common replaces nothing.
         None => CertificateAction::Order(
@@ -344,7 +391,7 @@ mod tests {
                 }
                 CertificateAction::Order(_) => {
                     orders.push(now);
-                    tries = Some(OrderAttempts::with_attempt(tries.as_ref(), &hosts.hosts, now));
+                    tries = Some(OrderAttempts::with_attempt(tries.as_ref(), "request", now));
                     held = secret_with_serial(&["a.test"], Some(SERVER), Some(orders.len() as u64 + 1));
                 }
                 CertificateAction::Later(wait) => now += wait,
@@ -446,20 +493,13 @@ mod tests {
             match decide(&key, &hosts, None, (tries.as_ref(), None), SERVER, now) {
                 CertificateAction::Order(_) => {
                     orders.push(now.duration_since(start).as_mins());
-                    tries = Some(OrderAttempts::with_attempt(tries.as_ref(), &hosts.hosts, now));
+                    tries = Some(OrderAttempts::with_attempt(tries.as_ref(), "request", now));
                 }
                 CertificateAction::Later(wait) => now += wait,
                 CertificateAction::Leave | CertificateAction::Ask(_) => unreachable!("there is no Secret"),
             }
         }
         assert_eq!(orders, [0, 5, 15, 35, 75, 155, 315, 635, 1275, 2555, 3995]);
-        // A corrected host is tried immediately.
-        let step = decide(&key, &wanted(&["b.test"]), None, (tries.as_ref(), None), SERVER, now);
-        assert_eq!(step, CertificateAction::Order(None));
-        assert_eq!(
-            OrderAttempts::with_attempt(tries.as_ref(), &wanted(&["b.test"]).hosts, now).count,
-            1
-        );
     }
 
     #[test]
@@ -479,6 +519,39 @@ mod tests {
                 ..OrderAttempts::default()
             };
             assert_eq!(resets_backoff(&tries, secret, now), expected, "{issued:?} {now}");
+        }
+    }
+
+    #[test]
+    fn wildcard_covers_exactly_one_label() {
+        let all = wanted(&["*.a.test", "*.b.a.test", "a.test", "b.a.test", "d.c.a.test"]);
+        assert_eq!(
+            Vec::from_iter(without_redundant_hosts(&all.hosts)),
+            ["*.a.test", "*.b.a.test", "a.test", "d.c.a.test"]
+        );
+        let held = secret(&["*.a.test"], Some(SERVER));
+        let covered = wanted(&["*.a.test", "b.a.test"]);
+        assert_eq!(certified_part(&all, &held).as_ref(), Some(&covered));
+        assert_eq!(certified_part(&covered, &held), None);
+        assert_eq!(certified_part(&wanted(&["a.test"]), &held), None);
+        let action = decide(
+            &ObjectKey::new("shop", "tls"),
+            &covered,
+            Some(&held),
+            (None, None),
+            SERVER,
+            at("2026-01-02T00:00:00Z"),
+        );
+        assert_eq!(action, CertificateAction::Later(MAX_REQUEUE_DELAY.unsigned_abs()));
+    }
+
+    #[test]
+    fn retry_after_extends_the_backoff_by_at_most_a_week() {
+        let now = Timestamp::UNIX_EPOCH;
+        for (seconds, expected) in [(i64::MIN, 300), (1, 300), (7200, 7200), (i64::MAX, 604_800)] {
+            let mut attempts = OrderAttempts::with_attempt(None, "request", now);
+            attempts.postpone(SignedDuration::from_secs(seconds), now);
+            assert_eq!(attempts.next.as_second(), expected);
         }
     }
 }

@@ -34,6 +34,8 @@ pub(crate) struct AcmeSettings {
     pub server: String,
     /// The account's contact address.
     pub email: Option<String>,
+    /// The CA's certificate profile, which determines the lifetime.
+    pub profile: Option<String>,
     /// Extra PEM roots for verifying the CA's server, besides the system's.
     pub authorities: String,
     /// Set if hosts are validated by DNS-01.
@@ -41,6 +43,10 @@ pub(crate) struct AcmeSettings {
 }
 
 impl AcmeSettings {
+    pub(crate) fn is_lets_encrypt_production(&self) -> bool {
+        self.server == WELL_KNOWN_SERVERS[0].1
+    }
+
     /// Parses the ConfigMap.
     ///
     /// # Errors
@@ -85,14 +91,16 @@ impl AcmeSettings {
         if !authorities.is_empty() {
             daemon::pem::certificates(authorities.as_bytes()).map_err(|error| format!("ca.crt: {error}"))?;
         }
+        let profile = given.remove("profile").map(str::to_owned);
         if let Some(key) = given.keys().next() {
             return Err(format!(
-                "{key}: unknown setting; expected server, email, ca.crt, dns-url or dns-wait"
+                "{key}: unknown setting; expected server, email, profile, ca.crt, dns-url or dns-wait"
             ));
         }
         Ok(Self {
             server: server.to_owned(),
             email: email.map(str::to_owned),
+            profile,
             authorities,
             dns,
         })

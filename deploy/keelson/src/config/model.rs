@@ -449,6 +449,9 @@ pub struct Acme {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(extend("format" = "acme-server"))]
     pub server: Option<String>,
+    /// The CA's certificate profile, such as `shortlived`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub profile: Option<String>,
     /// The ACME server's CA: PEM text, or the path of a file.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(extend("format" = "pem"))]
@@ -464,9 +467,10 @@ pub struct Acme {
 }
 
 /// Each key of `acme`, and its key in the ConfigMap.
-pub const ACME_KEYS: [(&str, &str); 5] = [
+pub const ACME_KEYS: [(&str, &str); 6] = [
     ("email", "email"),
     ("server", "server"),
+    ("profile", "profile"),
     ("ca", "ca.crt"),
     ("dnsURL", "dns-url"),
     ("dnsWait", "dns-wait"),

@@ -1,5 +1,7 @@
 //! ACME: Pebble, Let's Encrypt's test server, validates the cluster's gateways with each challenge type.
 
+mod orders;
+
 use std::fs::File;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream, UdpSocket};
@@ -47,6 +49,22 @@ fn run(command: &mut Command) -> String {
         String::from_utf8_lossy(&output.stderr)
     );
     String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+fn write_server_certificate(address: &str, certificate: &str, key: &str) {
+    run(Command::new("openssl")
+        .args([
+            "req",
+            "-x509",
+            "-newkey",
+            "rsa:2048",
+            "-nodes",
+            "-subj",
+            "/CN=authority",
+        ])
+        .args(["-addext", &format!("subjectAltName=IP:{address}")])
+        .args(["-addext", "basicConstraints=critical,CA:FALSE"])
+        .args(["-keyout", key, "-out", certificate]));
 }
 
 /// Translates `dns-url` calls into records in the test server's DNS.
@@ -101,19 +119,7 @@ pub fn certificates(cluster: &Cluster) {
     );
     let files = ["server.crt", "server.key", "pebble.json"].map(|name| dir.join(name).display().to_string());
     let [certificate, key, settings] = &files;
-    run(Command::new("openssl")
-        .args([
-            "req",
-            "-x509",
-            "-newkey",
-            "rsa:2048",
-            "-nodes",
-            "-subj",
-            "/CN=authority",
-        ])
-        .args(["-addext", &format!("subjectAltName=IP:{node}")])
-        .args(["-addext", "basicConstraints=critical,CA:FALSE"])
-        .args(["-keyout", key, "-out", certificate]));
+    write_server_certificate(&node, certificate, key);
     let text = json!({"pebble": {
         "listenAddress": server, "managementListenAddress": pages,
         "certificate": certificate, "privateKey": key, "httpPort": 80, "tlsPort": 443,
