@@ -146,7 +146,11 @@ groups:
           summary: '{{ $value | humanizePercentage }} of the requests to {{ $labels.kind }} {{ $labels.namespace }}/{{ $labels.name }} fail.'
 
       - alert: KeelsonHostCertificateEnds
-        expr: min by (namespace, secret) (gateway_certificate_end_timestamp_seconds) - time() < 14 * 86400
+        expr: >-
+          min by (namespace, secret) (
+          gateway_certificate_end_timestamp_seconds - time() < 14 * 86400
+          unless gateway_certificate_end_timestamp_seconds - time()
+          > (gateway_certificate_end_timestamp_seconds - gateway_certificate_start_timestamp_seconds) / 4)
         for: 1h
         labels:
           severity: warning

@@ -148,10 +148,13 @@ impl CertificateCache {
         self.0.keys()
     }
 
-    /// The expiry of each certificate, as a Unix timestamp.
-    pub(crate) fn expiry_times(&self) -> impl Iterator<Item = (&ObjectKey, i64)> {
-        let all = self.0.iter();
-        all.filter_map(|(key, known)| Some((key, daemon::tls::expiry_timestamp(known.pair.as_ref().ok()?)?)))
+    /// The validity period of each certificate, in Unix timestamps.
+    pub(crate) fn validity_periods(&self) -> impl Iterator<Item = (&ObjectKey, std::ops::Range<i64>)> {
+        self.0.iter().filter_map(|(key, known)| {
+            let (_, leaf) = x509_parser::parse_x509_certificate(known.pair.as_ref().ok()?.cert.first()?).ok()?;
+            let validity = leaf.validity();
+            Some((key, validity.not_before.timestamp()..validity.not_after.timestamp()))
+        })
     }
 }
 

@@ -34,6 +34,7 @@ pub struct Metrics {
     duration: Histogram,
     routes: IntGauge,
     certificates: GaugeVec,
+    certificate_starts: GaugeVec,
     /// Connections upgraded to another protocol, such as WebSocket.
     pub upgraded: IntGauge,
 }
@@ -68,6 +69,13 @@ impl Metrics {
                 ),
                 &["namespace", "secret"],
             )?,
+            certificate_starts: GaugeVec::new(
+                Opts::new(
+                    "gateway_certificate_start_timestamp_seconds",
+                    "Start of the validity of the certificate in a Secret, as a Unix timestamp.",
+                ),
+                &["namespace", "secret"],
+            )?,
             upgraded: IntGauge::new(
                 "gateway_upgraded_connections",
                 "Number of open connections upgraded from HTTP, such as WebSockets.",
@@ -77,6 +85,7 @@ impl Metrics {
         registry.register(Box::new(metrics.duration.clone()))?;
         registry.register(Box::new(metrics.routes.clone()))?;
         registry.register(Box::new(metrics.certificates.clone()))?;
+        registry.register(Box::new(metrics.certificate_starts.clone()))?;
         registry.register(Box::new(metrics.upgraded.clone()))?;
         Ok(metrics)
     }
@@ -138,10 +147,14 @@ impl Metrics {
         });
         self.routes.set(i64::try_from(rules.sum::<usize>()).unwrap_or(i64::MAX));
         self.certificates.reset();
-        for (secret, end) in read.expiry_times() {
+        self.certificate_starts.reset();
+        #[expect(clippy::cast_precision_loss, reason = "seconds are exact for millions of years")]
+        for (secret, validity) in read.validity_periods() {
             let labels = [secret.namespace.as_str(), secret.name.as_str()];
-            #[expect(clippy::cast_precision_loss, reason = "seconds are exact for millions of years")]
-            self.certificates.with_label_values(&labels).set(end as f64);
+            self.certificates.with_label_values(&labels).set(validity.end as f64);
+            self.certificate_starts
+                .with_label_values(&labels)
+                .set(validity.start as f64);
         }
     }
 }

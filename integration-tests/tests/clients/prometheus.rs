@@ -20,6 +20,16 @@ impl Drop for PrometheusProcess {
     }
 }
 
+#[test]
+fn prometheus_works_with_the_certificate_alert() {
+    let promtool = testing::tool("prometheus").join("usr/bin/promtool");
+    let output = Command::new(promtool)
+        .args(["test", "rules", "tests/clients/alerts-test.yaml"])
+        .output()
+        .expect("run promtool");
+    assert!(output.status.success(), "{output:?}");
+}
+
 pub fn scrapes(cluster: &Cluster) {
     let programs = testing::tool("prometheus").join("usr/bin");
     let kubectl = cluster.kubectl();

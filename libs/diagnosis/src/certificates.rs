@@ -20,6 +20,7 @@ const DAY: i64 = 86_400;
 const NOTICE: i64 = 14 * DAY;
 /// Rotating the CA involves every node and kubeconfig.
 const CA_NOTICE: i64 = 90 * DAY;
+const ISSUER_ANNOTATIONS: [&str; 2] = ["gateway.keelson.dev/acme-server", "cert-manager.io/certificate-name"];
 const MAX_SECRET_LOOKUPS: usize = 100;
 
 /// The remaining seconds of each certificate in a PEM bundle.
@@ -31,6 +32,22 @@ fn remaining(pem: &[u8], now: Timestamp) -> impl Iterator<Item = i64> {
 
 fn decoded(field: &Value) -> Vec<u8> {
     STANDARD.decode(field.text()).unwrap_or_default()
+}
+
+/// A short-lived certificate that is renewed automatically is only a problem once its renewal is overdue.
+fn secret_notice(secret: &Value) -> i64 {
+    let annotations = &secret["metadata"]["annotations"];
+    if !ISSUER_ANNOTATIONS.iter().any(|key| annotations[key].is_string()) {
+        return NOTICE;
+    }
+    let lifetime = Pem::iter_from_buffer(&decoded(&secret["data"]["tls.crt"]))
+        .next()
+        .and_then(|block| {
+            let block = block.ok()?;
+            let leaf = block.parse_x509().ok()?;
+            Some(leaf.validity().not_after.timestamp() - leaf.validity().not_before.timestamp())
+        });
+    lifetime.map_or(NOTICE, |seconds| NOTICE.min(seconds / 4))
 }
 
 fn expiring(object: &Value, what: &str, seconds: Option<i64>, notice: i64) -> Option<Problem> {
@@ -135,7 +152,7 @@ async fn secrets(reader: &Reader<'_>, now: Timestamp, findings: &mut Findings) {
             secret,
             "a certificate",
             remaining(&decoded(&secret["data"]["tls.crt"]), now).min(),
-            NOTICE,
+            secret_notice(secret),
         ) {
             findings.add(
                 problem
@@ -178,6 +195,30 @@ async fn secrets(reader: &Reader<'_>, now: Timestamp, findings: &mut Findings) {
                 }
             }
             findings.propagate(&secret, &[ObjectRef::of(&ingress)]);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn notice_for_renewed_certificates_follows_their_lifetime() {
+        for (annotation, end_month, days) in [
+            (ISSUER_ANNOTATIONS[0], 1, 2),
+            (ISSUER_ANNOTATIONS[0], 4, 14),
+            ("other", 1, 14),
+        ] {
+            let mut params = rcgen::CertificateParams::default();
+            params.not_before = rcgen::date_time_ymd(2026, 1, 1);
+            params.not_after = rcgen::date_time_ymd(2026, end_month, 9);
+            let pem = params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().pem();
+            let secret =
+                json!({"metadata": {"annotations": {annotation: ""}}, "data": {"tls.crt": STANDARD.encode(pem)}});
+            assert_eq!(secret_notice(&secret), days * DAY);
         }
     }
 }
