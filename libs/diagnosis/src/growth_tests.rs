@@ -120,3 +120,20 @@ fn abandoned_diagnosis_is_cancelled_and_keeps_its_permit_until_it_stops() {
         assert_eq!(Arc::strong_count(&permit), 1);
     });
 }
+
+#[tokio::test]
+async fn routes_cannot_spend_the_budget_of_another_namespace() {
+    let mut api = cluster(1);
+    api.0["services"] = (0..20)
+        .map(|number| json!({"metadata": {"namespace": "other", "name": format!("s{number}")}}))
+        .collect();
+    let backends: Value = (0..24_000)
+        .map(|number| json!({"namespace": "other", "name": format!("m{number}")}))
+        .collect();
+    api.0["httproutes"] =
+        json!([{"metadata": {"namespace": "default", "name": "r"}, "spec": {"rules": [{"backendRefs": backends}]}}]);
+    let snapshot = Snapshot::read(&Reader::new(&api, ""), Timestamp::now()).await;
+    let (findings, _) = rules::evaluate(&snapshot);
+    assert!(!snapshot.budgets.is_exhausted("other"));
+    assert!(findings.involves(&crate::ObjectRef::of(snapshot.all("HTTPRoute").next().unwrap())));
+}

@@ -156,6 +156,15 @@ fn link(
     }
     let route = ObjectRef::of(route);
     if snapshot.lacks("Service", &service.namespace, &service.name) {
+        // A route can name any namespace, and must not add to that namespace's problems or spend its budget.
+        if service.namespace != route.namespace {
+            let summary = format!("refers to {service}, which does not exist");
+            return findings.add(
+                Problem::critical(route, "BackendNotFound", summary)
+                    .remedy("Correct `backendRefs`, or create the Service.")
+                    .edit("backendRefs"),
+            );
+        }
         let detail = format!(
             "Services in its namespace: {}.",
             listed(snapshot.within("Service", &service.namespace).map(Json::name))
