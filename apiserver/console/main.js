@@ -9,12 +9,12 @@ import { kindsView, listView } from "./list.js";
 import { loginView } from "./login.js";
 import { drawMenu, kindsMenu } from "./menu.js";
 import { objectView } from "./object.js";
-import { arrive, isBack, renewIfDue } from "./openid.js";
+import { arrive, isBack, renewIfDue, revoke } from "./openid.js";
 import { overview } from "./overview.js";
 import { openPalette } from "./palette.js";
 import { forgetPrometheus } from "./past.js";
 import { adjust, groupOf, link, read, selectedNamespaces } from "./places.js";
-import { findSession, followLink, identify, logOut, person, sessionEvents } from "./session.js";
+import { currentRenewal, findSession, followLink, identify, logOut, person, sessionEvents } from "./session.js";
 import { releaseAll, workspaceMenu } from "./workspace.js";
 
 const SHORTCUTS = [
@@ -174,7 +174,10 @@ async function start() {
         "div",
         { class: "who" },
         h("span", { title: [person.name, ...person.groups].join("\n") }, person.name.replace("system:serviceaccount:", "")),
-        button("Log out", () => leave(false)),
+        button("Log out", () => {
+          revoke(currentRenewal());
+          leave(false);
+        }),
       ),
     ),
     content,

@@ -102,11 +102,11 @@ export async function arrive() {
   const code = given.get("code");
   if (!code) throw new Error(given.get("error_description") ?? given.get("error") ?? "The issuer returned no authorization code.");
   const { client } = await ways();
-  const { token_endpoint: endpoint } = await discover(trip.issuer);
+  const { token_endpoint: endpoint, revocation_endpoint: revocation } = await discover(trip.issuer);
   const said = await ask(endpoint, { grant_type: "authorization_code", code, redirect_uri: here(), client_id: client, code_verifier: trip.verifier });
   const wrong = objection(claimsOf(said.id_token), { issuer: trip.issuer, client, nonce: trip.nonce });
   if (wrong) throw new Error(`Login failed: ${wrong}.`);
-  const renewal = said.refresh_token && { endpoint, client, issuer: trip.issuer, refresh: said.refresh_token, due: renewalTime(said.id_token) };
+  const renewal = said.refresh_token && { endpoint, revocation, client, issuer: trip.issuer, refresh: said.refresh_token, due: renewalTime(said.id_token) };
   if (!(await logIn(said.id_token, renewal))) throw new Error("The API server rejected the issuer's token.");
   return true;
 }
@@ -115,6 +115,17 @@ export async function arrive() {
 function renewalTime(token) {
   const { iat, exp } = claimsOf(token);
   return Date.now() + 1000 * Math.min(Math.max(10, (exp - iat) * 0.8), 86400);
+}
+
+/**
+ * Revokes a refresh token (RFC 7009), which may otherwise stay valid for weeks. Logging out does not depend on it.
+ * @param {import("./session.js").Renewal | undefined} renewal
+ */
+export function revoke(renewal) {
+  if (!renewal?.revocation) return;
+  const body = new URLSearchParams({ token: renewal.refresh, token_type_hint: "refresh_token", client_id: renewal.client });
+  // The request must outlive a tab that is closed right away.
+  fetch(renewal.revocation, { method: "POST", body, keepalive: true }).catch(() => undefined);
 }
 
 let retryAt = 0;
@@ -127,6 +138,8 @@ export async function renewIfDue() {
   await navigator.locks.request("renewal", async () => {
     if (currentRenewal() !== due || retryAt > Date.now()) return;
     const said = await ask(due.endpoint, { grant_type: "refresh_token", refresh_token: due.refresh, client_id: due.client }).catch(() => undefined);
+    // The user logged out during the request.
+    if (said?.refresh_token && !currentRenewal()) revoke({ ...due, refresh: said.refresh_token });
     if (!said || currentRenewal() !== due || objection(claimsOf(said.id_token), due)) {
       retryAt = Date.now() + 30000;
       return;

@@ -1,7 +1,7 @@
 // Who is logged in. The token is in the tab's session storage, and a new tab asks the open ones for it. It is never in a
 // URL, and never in a cookie, which the browser would also send for other sites and to other ports of the host.
 
-/** How to get the next OIDC token, and when. @typedef {{ endpoint: string, client: string, issuer: string, refresh: string, due: number }} Renewal */
+/** How to get the next OIDC token, and when. @typedef {{ endpoint: string, revocation?: string, client: string, issuer: string, refresh: string, due: number }} Renewal */
 /** `id` is the same in all tabs that share a login. @typedef {{ id: string, token: string, renewal?: Renewal }} Session */
 
 const KEY = "session";

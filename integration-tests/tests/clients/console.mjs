@@ -101,7 +101,7 @@ async function provider(client) {
   const { key, certificate } = certify("issuer", 5, "IP:127.0.0.1");
   const signing = readFileSync(key, "utf8");
   const coded = (value) => Buffer.from(typeof value === "string" ? value : JSON.stringify(value)).toString("base64url");
-  const seen = { logins: [], grants: [] };
+  const seen = { logins: [], grants: [], revoked: [] };
   let asked;
   const token = (nonce) => {
     const now = Math.floor(Date.now() / 1000);
@@ -112,12 +112,16 @@ async function provider(client) {
     const { pathname, searchParams } = new URL(request.url, url);
     const form = new URLSearchParams(Buffer.concat(await request.toArray()).toString());
     const json = (code, value) => response.writeHead(code, { "content-type": "application/json", "access-control-allow-origin": request.headers.origin ?? "*" }).end(JSON.stringify(value));
-    if (pathname === "/.well-known/openid-configuration") json(200, { issuer: url, jwks_uri: `${url}/keys`, authorization_endpoint: `${url}/authorize`, token_endpoint: `${url}/token` });
-    else if (pathname === "/keys") json(200, { keys: [{ ...createPublicKey(signing).export({ format: "jwk" }), kid: "one", alg: "ES256", use: "sig" }] });
+    if (pathname === "/.well-known/openid-configuration") json(200, { issuer: url, jwks_uri: `${url}/keys`, authorization_endpoint: `${url}/authorize`, token_endpoint: `${url}/token`, revocation_endpoint: `${url}/revoke` });
+    else if (pathname === "/keys") response.writeHead(302, { location: "/moved-keys" }).end();
+    else if (pathname === "/moved-keys") json(200, { keys: [{ ...createPublicKey(signing).export({ format: "jwk" }), kid: "one", alg: "ES256", use: "sig" }] });
     else if (pathname === "/authorize") {
       asked = Object.fromEntries(searchParams);
       seen.logins.push(asked);
       response.writeHead(302, { location: `${asked.redirect_uri}?${new URLSearchParams({ code: "once", state: asked.state, iss: url })}` }).end();
+    } else if (pathname === "/revoke") {
+      seen.revoked.push(Object.fromEntries(form));
+      json(200, {});
     } else if (form.get("grant_type") === "refresh_token") {
       seen.grants.push(form.get("refresh_token"));
       json(200, { id_token: token(), refresh_token: "second" });
@@ -652,6 +656,9 @@ const views = {
       await page.clock.fastForward("50:00");
       await renewed;
       assert.deepEqual(issuer.seen.grants, [true, "first"]);
+      await eventually(async () => assert.match(await page.evaluate(() => sessionStorage.session), /"refresh":"second"/));
+      await press(page, "Log out");
+      await eventually(async () => assert.deepEqual(issuer.seen.revoked, [{ token: "second", token_type_hint: "refresh_token", client_id: "keelson-console" }]));
       await page.goto(`${server.url}/console/?code=once&state=forged`);
       await page.getByText("This login was not started here").waitFor();
       assert.ok(!page.url().includes("code="));
