@@ -12,7 +12,7 @@ use types::access::{AuthorizationDecision, Authorizer, RequestAttributes, UserIn
 
 use super::{AuthorizedRequest, Registry};
 use crate::admission::{Admission, AdmissionRequest, AdmissionReservation, Reviewer};
-use crate::catalog::CustomKindCatalog;
+use crate::catalog::{CustomKindCatalog, CustomKindTable};
 
 /// Authorizes and admits everything, and performs no reviews.
 pub struct AllowAll;
@@ -59,6 +59,11 @@ pub fn registry(store: Arc<dyn Store>, admission: Arc<dyn Admission>) -> Arc<Reg
         Arc::new(AllowAll),
         catalog,
     ))
+}
+
+/// Serves these custom kinds and no others.
+pub fn serve_custom_kinds(registry: &Registry, kinds: Vec<Arc<crate::ServedResource>>) {
+    registry.catalog().replace(CustomKindTable::new(kinds));
 }
 
 /// A request on a `v1` resource.

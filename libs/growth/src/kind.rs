@@ -57,11 +57,11 @@ impl ObjectSize {
 pub(crate) type Errors = BTreeSet<String>;
 
 impl Kind {
-    pub fn of(seed: &Value) -> Self {
+    pub fn of(seed: &Value, definition: Option<Value>) -> Self {
         let name = seed["kind"].as_str().expect("the seed has a kind");
         let (group, version) = api::split_api_version(seed["apiVersion"].as_str().expect("the seed has an apiVersion"));
         let (info, rules) = built_in(group, version, name)
-            .or_else(|| custom(version, name))
+            .or_else(|| custom(version, &definition.or_else(|| built_in_definition(name))?))
             .unwrap_or_else(|| panic!("{name} is not a built-in kind in {group}/{version}"));
         Self {
             info,
@@ -149,14 +149,19 @@ fn built_in(group: &str, version: &str, kind: &str) -> Option<(ResourceInfo, Rul
     Some((info.clone(), Rules::BuiltIn(*strategy)))
 }
 
-fn custom(version: &str, kind: &str) -> Option<(ResourceInfo, Rules)> {
+/// The CustomResourceDefinition of a Gateway API kind.
+pub fn built_in_definition(kind: &str) -> Option<Value> {
     let kind_line = format!("\n    kind: {kind}\n");
     let manifest = BUILT_IN_CRDS
         .split("\n---\n")
         .find(|manifest| manifest.contains(&kind_line))?;
     let mut crd = codec::parse_yaml(manifest.as_bytes()).ok()?;
     crd["status"]["acceptedNames"] = crd["spec"]["names"].clone();
-    let crd = Arc::new(CompiledCrd::read(&crd)?);
+    Some(crd)
+}
+
+fn custom(version: &str, crd: &Value) -> Option<(ResourceInfo, Rules)> {
+    let crd = Arc::new(CompiledCrd::read(crd)?);
     let index = crd.versions.iter().position(|served| served.name == version)?;
     let info = crd.info(&crd.versions[index])?;
     let schema = crd.versions[index].document();

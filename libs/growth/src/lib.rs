@@ -56,12 +56,14 @@ use serde_json::Value;
 
 use dimension::Dimension;
 pub use goals::MAX_PEAK_BYTES;
+pub use kind::built_in_definition;
 pub use meter::{Cost, measure, step};
 
 /// A growth test of one seed object.
 #[must_use]
 pub struct Growth {
     seed: Value,
+    definition: Option<Value>,
     custom: Vec<Dimension>,
     kept: Vec<String>,
     draws: u64,
@@ -73,11 +75,18 @@ impl Growth {
     pub fn new(seed: Value) -> Self {
         Self {
             seed,
+            definition: None,
             custom: Vec::new(),
             kept: Vec::new(),
             draws: 12,
             max_peak_bytes: MAX_PEAK_BYTES,
         }
+    }
+
+    /// Sets the CustomResourceDefinition of the seed's kind, with its accepted names.
+    pub fn definition(mut self, definition: Value) -> Self {
+        self.definition = Some(definition);
+        self
     }
 
     /// Adds a dimension. `grow` changes the object to have `n` of something. It runs after the schema's dimensions.
@@ -127,10 +136,18 @@ impl Growth {
     /// # Panics
     /// If the seed or an added dimension is invalid, or with a list of all cases that miss a goal.
     pub fn check_with<T, R>(self, mut prepare: impl FnMut(Value) -> T, mut run: impl FnMut(T) -> R) {
-        let failures = runner::failures(self, &mut |object| {
+        self.check_costs(|object| {
             let input = prepare(object);
             measure(|| run(input)).1
         });
+    }
+
+    /// Checks the costs that `run` has measured itself.
+    ///
+    /// # Panics
+    /// As [`Growth::check_with`].
+    pub fn check_costs(self, mut run: impl FnMut(Value) -> Cost) {
+        let failures = runner::failures(self, &mut run);
         assert!(failures.is_empty(), "growth goals missed:\n{}", failures.join("\n"));
     }
 }

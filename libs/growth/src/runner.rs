@@ -26,7 +26,7 @@ struct Runner<'a> {
 
 /// Runs all cases, and describes those that miss a goal.
 pub(crate) fn failures(mut growth: Growth, run: &mut dyn FnMut(Value) -> Cost) -> Vec<String> {
-    let kind = Kind::of(&growth.seed);
+    let kind = Kind::of(&growth.seed, growth.definition.take());
     kind.complete_metadata(&mut growth.seed);
     let seed = kind
         .create(growth.seed.clone())
