@@ -244,6 +244,12 @@ TOOLS: dict[str, Tool] = {
     # Later versions refuse to start on Debian 12's Node.js 18.
     "playwright": npm("playwright-core@1.61.0 axe-core@4.14.1"),
     "pods-client": go_program("podsclient"),
+    # A version whose nftables rules ignore the destination address.
+    "portmap": Tool(
+        f'CGO_ENABLED=0 GOBIN=$PWD go install -trimpath -gcflags="{GO_COMPILER_FLAGS}" '
+        "github.com/containernetworking/plugins/plugins/meta/portmap@v1.7.1",
+        needs_go=True,
+    ),
     "prometheus": debian("prometheus"),
     # websocket-client has Debian 12's version, whose Origin header begins with http://.
     "python-clients": python("kubernetes==35.0.0 websocket-client==1.2.3 pyte==0.8.2"),

@@ -10,6 +10,8 @@ use std::path::{Path, PathBuf};
 use ipnet::IpNet;
 use serde_json::{Value, json};
 
+use crate::firewall::PortmapBackend;
+
 pub(crate) const NETWORK_NAME: &str = "keelson";
 pub(crate) const CNI_VERSION: &str = "0.4.0";
 /// The runtime uses the first file in name order. The second name is for hosts where another file sorts before the
@@ -57,7 +59,7 @@ pub(crate) enum CniWriteOutcome {
 }
 
 /// The plugin list for pods with addresses from `pod_cidrs`. Without `mtu`, the kernel's default applies.
-pub fn conflist(pod_cidrs: &[IpNet], mtu: Option<u32>) -> Value {
+pub fn conflist(pod_cidrs: &[IpNet], mtu: Option<u32>, host_ports: PortmapBackend) -> Value {
     let ranges: Vec<_> = pod_cidrs
         .iter()
         .map(|cidr| json!([{ "subnet": cidr.trunc().to_string() }]))
@@ -78,8 +80,7 @@ pub fn conflist(pod_cidrs: &[IpNet], mtu: Option<u32>) -> Value {
     if let Some(mtu) = mtu {
         attach["mtu"] = json!(mtu);
     }
-    let host_ports = json!({ "type": "portmap", "capabilities": { "portMappings": true } });
-    json!({ "cniVersion": CNI_VERSION, "name": NETWORK_NAME, "plugins": [attach, host_ports] })
+    json!({ "cniVersion": CNI_VERSION, "name": NETWORK_NAME, "plugins": [attach, host_ports.plugin()] })
 }
 
 /// Writes the configuration atomically into `dir`, unless another cluster network is configured there.
@@ -195,6 +196,10 @@ fn subnets(configuration: &Value) -> Vec<IpNet> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn conflist(pod_cidrs: &[IpNet], mtu: Option<u32>) -> Value {
+        super::conflist(pod_cidrs, mtu, PortmapBackend::Iptables)
+    }
 
     fn cidrs(texts: &[&str]) -> Vec<IpNet> {
         texts.iter().map(|t| t.parse().unwrap()).collect()

@@ -120,6 +120,8 @@ pub struct NodeNetworkConfig {
     pub cni_conf_dir: PathBuf,
     pub mode: NetworkMode,
     pub vxlan_port: u16,
+    /// Of pods and tunnel devices. By default it follows the routes to the other nodes.
+    pub mtu: Option<u32>,
     pub wireguard: WireguardConfig,
     /// Masquerade traffic that leaves the pod network.
     pub masquerade_pods: bool,
@@ -141,6 +143,7 @@ impl Default for NodeNetworkConfig {
             cni_conf_dir: "/etc/cni/net.d".into(),
             mode: NetworkMode::Auto,
             vxlan_port: 4789,
+            mtu: None,
             wireguard: WireguardConfig::default(),
             masquerade_pods: true,
             service_proxy: true,
@@ -157,6 +160,9 @@ impl Default for NodeNetworkConfig {
 impl NodeNetworkConfig {
     /// The error starts with the key.
     fn validate(&self) -> Result<(), String> {
+        if self.mtu.is_some_and(|mtu| !(576..=65_000).contains(&mtu)) {
+            return Err("mtu: expected a number from 576 to 65000".to_owned());
+        }
         if self.load_balancer && !self.service_proxy {
             return Err("loadBalancer: must be false if serviceProxy is false".to_owned());
         }
@@ -659,6 +665,11 @@ mod tests {
                 &["--config=proxy.yaml"],
                 json!({"mode": "ipvs"}),
                 "proxy.yaml: mode: expected nftables, found \"ipvs\"",
+            ),
+            (
+                &[],
+                json!({"nodeNetwork": {"mtu": 0}}),
+                "nodeNetwork.mtu: expected a number from 576 to 65000",
             ),
             (
                 &[],

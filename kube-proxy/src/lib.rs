@@ -14,7 +14,7 @@ pub mod cni;
 pub mod config;
 pub mod conntrack;
 pub mod dns;
-mod firewall;
+pub mod firewall;
 #[cfg(test)]
 mod growth_tests;
 mod health_check;

@@ -14,6 +14,7 @@ use rtnetlink::sys::protocols::NETLINK_ROUTE;
 use crate::cache::{NodeNetworkInfo, ProxyCaches, SyncSignals, node_network_info};
 use crate::cni::{self, CniWriteOutcome};
 use crate::config::{Config, NetworkMode};
+use crate::firewall::PortmapBackend;
 use crate::netlink_monitor::NetlinkMonitor;
 use crate::network::{NetlinkClient, NextHop, PeerNode, TUNNEL_DEVICE, VxlanEndpoint, plan_routes};
 use crate::sysctl::SysctlManager;
@@ -23,6 +24,8 @@ const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// Devices, addresses and routes change together, so they are read this long after the first change.
 const SETTLE_DELAY: Duration = Duration::from_secs(1);
+/// The kernel disables IPv6 on a device with a smaller MTU.
+const MIN_IPV6_MTU: u32 = 1280;
 
 /// Changes of devices, addresses and routes of both families.
 const NETLINK_GROUPS: [u32; 5] = [
@@ -130,7 +133,9 @@ impl PodNetworkReconciler {
             return Ok(());
         };
         let has = |ipv6| own.pod_cidrs.iter().any(|cidr| cidr.addr().is_ipv6() == ipv6);
-        self.settings.apply(has(false), has(true), &config.conntrack);
+        let uplinks = self.kernel.devices_with(&own.addresses).await?;
+        let uplinks = Vec::from_iter(uplinks.iter().map(|device| device.name.as_str()));
+        self.settings.apply(has(false), has(true), &uplinks, &config.conntrack);
 
         let (others, problems) = self.caches.other_nodes(&config, &own.pod_cidrs);
         match problems.first() {
@@ -147,13 +152,22 @@ impl PodNetworkReconciler {
         });
         let uses_vxlan =
             network.mode == NetworkMode::Vxlan || routes.values().any(|hop| matches!(hop, NextHop::Vxlan(_)));
-        let mtu = match tunnel {
-            Some(own) if self.mesh.is_some() => self.kernel.tunnel_mtu(own.node, wireguard::OVERHEAD).await?,
-            Some(own) if uses_vxlan => self.kernel.tunnel_mtu(own.node, own.overhead()).await?,
-            _ => None,
+        let overhead = match tunnel {
+            _ if self.mesh.is_some() => wireguard::OVERHEAD,
+            Some(own) if uses_vxlan => own.overhead(),
+            _ => 0,
         };
+        let mtu = match network.mtu {
+            Some(mtu) => Some(mtu),
+            None => self
+                .underlay_mtu(&own, &peers)
+                .await?
+                .map(|mtu| mtu.saturating_sub(overhead)),
+        };
+        let mtu = mtu.map(|mtu| if has(true) { mtu.max(MIN_IPV6_MTU) } else { mtu });
         if !network.cni_conf_dir.as_os_str().is_empty() {
-            let written = cni::write(&network.cni_conf_dir, &cni::conflist(&own.pod_cidrs, mtu))?;
+            let conflist = cni::conflist(&own.pod_cidrs, mtu, PortmapBackend::detect().await);
+            let written = cni::write(&network.cni_conf_dir, &conflist)?;
             self.log_cni_outcome(written);
         }
         if network.mode == NetworkMode::None {
@@ -170,7 +184,7 @@ impl PodNetworkReconciler {
             mesh.configure(&config, &own, &others)?;
         }
         // A failure can concern a single node, and the others need the remaining steps.
-        let routed = self.kernel.apply_routes(&routes, tunnel, network.vxlan_port).await;
+        let routed = self.kernel.apply_routes(&routes, tunnel, network.vxlan_port, mtu).await;
         // With these source addresses, replies to the node's own traffic return through the tunnel.
         let inner: Vec<IpAddr> = own.pod_cidrs.iter().map(IpNet::network).collect();
         self.kernel.add_addresses(device, &inner).await?;
@@ -178,6 +192,19 @@ impl PodNetworkReconciler {
             mesh.publish(&config, &own).await?;
         }
         Ok(routed?)
+    }
+
+    async fn underlay_mtu(&self, own: &NodeNetworkInfo, peers: &[PeerNode]) -> anyhow::Result<Option<u32>> {
+        let pod_networks = self.caches.pod_networks(&self.config.cluster_cidrs);
+        let mut addresses = Vec::new();
+        for peer in peers {
+            // A node can report any number of addresses.
+            addresses.extend(peer.addresses.iter().copied().find(IpAddr::is_ipv4));
+            addresses.extend(peer.addresses.iter().copied().find(IpAddr::is_ipv6));
+        }
+        // The route to a pod has the MTU that is computed here, which would shrink with every sync.
+        addresses.retain(|ip| !pod_networks.iter().any(|network| network.contains(ip)));
+        Ok(self.kernel.underlay_mtu(&own.addresses, &addresses).await?)
     }
 
     /// Completes when the WireGuard key is due for rotation.

@@ -29,12 +29,12 @@ impl SysctlManager {
     }
 
     /// Enables forwarding for the families that the node has pods in, and sets the conntrack table size and timeouts.
-    pub(crate) fn apply(&mut self, ipv4: bool, ipv6: bool, conntrack: &ConntrackConfig) {
+    pub(crate) fn apply(&mut self, ipv4: bool, ipv6: bool, uplinks: &[&str], conntrack: &ConntrackConfig) {
         if ipv4 {
             self.set("net/ipv4/ip_forward", 1);
         }
         if ipv6 && self.get("net/ipv6/conf/all/forwarding") != Some(1) {
-            self.keep_accepting_ra();
+            self.keep_accepting_ra(uplinks);
             self.set("net/ipv6/conf/all/forwarding", 1);
         }
         // Count all of the host's CPUs, regardless of this process's affinity.
@@ -51,10 +51,10 @@ impl SysctlManager {
     }
 
     /// With forwarding on, the kernel ignores router advertisements unless `accept_ra` is 2, and the node would lose
-    /// its advertised default route.
-    fn keep_accepting_ra(&mut self) {
+    /// its advertised default route. `uplinks` have the node's addresses, and their router may not have been heard yet.
+    fn keep_accepting_ra(&mut self, uplinks: &[&str]) {
         let routes = std::fs::read_to_string(self.root.join("net/ipv6_route")).unwrap_or_default();
-        for device in ra_default_route_devices(&routes) {
+        for device in ra_default_route_devices(&routes).iter().chain(uplinks) {
             let name = format!("net/ipv6/conf/{device}/accept_ra");
             if self.get(&name) == Some(1) {
                 self.set(&name, 2);
@@ -134,11 +134,11 @@ mod tests {
     fn conntrack_sysctls_are_set_once_the_module_loads() {
         let (_folder, mut kept) = fake_proc(&[("sys/net/ipv4/ip_forward", "0\n")]);
         let established = "sys/net/netfilter/nf_conntrack_tcp_timeout_established";
-        kept.apply(true, false, &ConntrackConfig::default());
+        kept.apply(true, false, &[], &ConntrackConfig::default());
         assert_eq!(kept.get("net/ipv4/ip_forward"), Some(1));
         assert!(!kept.root.join(established).exists() && kept.refused.is_empty());
         put(&kept, &[(established, "432000\n"), ("sys/net/ipv4/ip_forward", "0\n")]);
-        kept.apply(true, false, &ConntrackConfig::default());
+        kept.apply(true, false, &[], &ConntrackConfig::default());
         assert_eq!(
             kept.get("net/netfilter/nf_conntrack_tcp_timeout_established"),
             Some(86_400)
@@ -154,7 +154,7 @@ mod tests {
     fn all_host_cpus_are_counted() {
         let stat = "cpu  1 2\ncpu0 1 2\ncpu1 1 2\ncpu17 0 0\nintr 5\ncpus 3\n".repeat(5);
         let (_folder, mut kept) = fake_proc(&[("stat", &stat), ("sys/net/netfilter/nf_conntrack_max", "1")]);
-        kept.apply(false, false, &ConntrackConfig::default());
+        kept.apply(false, false, &[], &ConntrackConfig::default());
         assert_eq!(kept.get("net/netfilter/nf_conntrack_max"), Some(15 * 32_768));
     }
 
@@ -172,12 +172,20 @@ mod tests {
             ("sys/net/ipv6/conf/all/forwarding", "0"),
             ("sys/net/ipv6/conf/eth0/accept_ra", "1"),
             ("sys/net/ipv6/conf/eth1/accept_ra", "1"),
+            ("sys/net/ipv6/conf/eth2/accept_ra", "1"),
+            ("sys/net/ipv6/conf/eth3/accept_ra", "0"),
         ]);
-        kept.apply(false, true, &ConntrackConfig::default());
-        let accepted = ["all/forwarding", "eth0/accept_ra", "eth1/accept_ra"];
+        kept.apply(false, true, &["eth2", "eth3"], &ConntrackConfig::default());
+        let accepted = [
+            "all/forwarding",
+            "eth0/accept_ra",
+            "eth1/accept_ra",
+            "eth2/accept_ra",
+            "eth3/accept_ra",
+        ];
         assert_eq!(
             accepted.map(|name| kept.get(&format!("net/ipv6/conf/{name}"))),
-            [Some(1), Some(2), Some(1)]
+            [Some(1), Some(2), Some(1), Some(2), Some(0)]
         );
     }
 }

@@ -1,4 +1,4 @@
-//! kube-proxy on real hosts: DNS beside systemd-resolved, parts that are switched off, and a reboot without the API.
+//! kube-proxy on real hosts: DNS, host ports, the MTU, parts that are switched off, and a reboot without the API.
 
 use std::fs;
 
@@ -9,7 +9,7 @@ use crate::joining::join_commands;
 use crate::machine::Machine;
 use crate::{ADDRESS, copy_binaries, copy_kubectl, keelson, kubectl};
 
-const SECOND: &str = "192.0.2.2";
+pub const SECOND: &str = "192.0.2.2";
 const SERVICE: &str = "apiVersion: v1
 kind: Service
 metadata: {name: web}
@@ -38,7 +38,7 @@ resolvectl dns dns52 198.51.100.52
 resolvectl domain dns52 '~vpn.example' '~vpn.local'
 "#;
 
-fn programs() -> tempfile::TempDir {
+pub fn programs() -> tempfile::TempDir {
     let directory = tempfile::tempdir().expect("temporary folder");
     copy_binaries(directory.path());
     copy_kubectl(directory.path());
@@ -54,7 +54,7 @@ fn create(one: &Machine, manifest: &str) {
 }
 
 /// Starts a pod that is named after its node, and returns its IP.
-fn start_pod(one: &Machine, node: &Machine, name: &str) -> String {
+pub fn start_pod(one: &Machine, node: &Machine, name: &str) -> String {
     node.sh("keelson image build-web --busybox /keelson/busybox --output web.tar; keelson image load web.tar");
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"app": "web"}},
         "spec": {"nodeName": name, "containers": [{"name": "web", "image": "keelson.dev/web:1"}]}});
@@ -80,7 +80,7 @@ fn configure(machine: &Machine, keys: &Value) {
 }
 
 /// The name of the pod that responds, or an empty string.
-fn responder(machine: &Machine, ip: &str, port: u16) -> String {
+pub fn responder(machine: &Machine, ip: &str, port: u16) -> String {
     let request = format!(r#"exec 3<>/dev/tcp/{ip}/{port} && printf "GET / HTTP/1.0\r\n\r\n" >&3 && cat <&3"#);
     let page = machine.sh(&format!("timeout 5 bash -c '{request}' || true"));
     page.split_whitespace().last().unwrap_or_default().to_owned()
@@ -210,4 +210,84 @@ fn services_survive_a_reboot_without_the_api_and_can_be_switched_off() {
         one.sh("ip route show proto 75").is_empty() && !has_rule("10.244.0.0/24")
     });
     assert_resolves(&one, "web.default.svc.cluster.local", "10.96.0.80");
+}
+
+#[test]
+fn host_port_gets_only_the_nodes_traffic_without_iptables() {
+    let programs = programs();
+    let portmap = testing::tool("portmap");
+    let one = Machine::boot("ports", &[(programs.path(), "/keelson"), (&portmap, "/portmap")]);
+    let client = Machine::boot("ports-client", &[]);
+    one.connect_all(ADDRESS, &[(&client, SECOND)]);
+    client.sh(&format!("ip route add 10.244.0.0/16 via {ADDRESS}"));
+    one.sh("cp /portmap/portmap /usr/lib/cni; rm /usr/sbin/iptables* /usr/sbin/ip6tables*");
+    keelson(&one, &format!("init --name one --address {ADDRESS}")).expect("a cluster");
+    let other_pod = start_pod(&one, &one, "one");
+    let ports = json!([{"containerPort": 8080, "hostPort": 8080},
+        {"containerPort": 8080, "hostPort": 8081, "hostIP": other_pod}]);
+    let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "mapped"},
+        "spec": {"containers": [{"name": "web", "image": "keelson.dev/web:1", "ports": ports}]}});
+    create(&one, &pod.to_string());
+    eventually("the host port", || responder(&client, ADDRESS, 8080) == "mapped");
+    let responders =
+        || [(ADDRESS, 8080), (&other_pod, 8080), (&other_pod, 8081)].map(|(ip, port)| responder(&client, ip, port));
+    let expected = ["mapped", "one", ""];
+    assert_eq!(responders(), expected);
+    one.sh("grep -q fib /etc/cni/net.d/10-keelson.conflist");
+
+    eprintln!("--- rules from before an upgrade are corrected, and flushed ones restored");
+    one.sh("systemctl stop kube-proxy
+        nft 'flush chain ip cni_hostport prerouting; add rule ip cni_hostport prerouting jump hostports'");
+    assert_eq!(responder(&client, &other_pod, 8080), "mapped");
+    one.sh("systemctl start kube-proxy");
+    eventually("the corrected rules", || responders() == expected);
+    one.sh("nft flush ruleset");
+    eventually("the restored rules", || responders() == expected);
+    kubectl(&one, "delete pod mapped --grace-period=1");
+    eventually("no rules", || {
+        !one.sh("nft list table ip cni_hostport").contains("dport")
+    });
+}
+
+#[test]
+fn mtu_follows_the_routes_to_other_nodes() {
+    let programs = programs();
+    let one = Machine::boot("mtu", &[(programs.path(), "/keelson")]);
+    one.sh(&format!(
+        "ip link set lo up; ip address add {ADDRESS}/32 dev lo
+        ip link add uplink mtu 1400 up type veth peer name switch; ip link set switch up
+        ip address add 198.51.100.1/24 dev uplink; ip route add default via 198.51.100.254"
+    ));
+    keelson(&one, &format!("init --name one --address {ADDRESS}")).expect("a cluster");
+    let expect = |file: &str, text: &str| {
+        poll(text, || {
+            let found = one.sh(&format!("cat {file} || true"));
+            found.contains(text).then_some(()).ok_or(found)
+        });
+    };
+    let expect_for_pods = |mtu: u32| expect("/etc/cni/net.d/10-keelson.conflist", &format!("\"mtu\": {mtu}"));
+    let add_node = |number: u8, address: &str| {
+        let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": format!("n{number}")},
+            "spec": {"podCIDR": format!("10.244.{number}.0/24")},
+            "status": {"addresses": [{"type": "InternalIP", "address": address}]}});
+        create(&one, &node.to_string());
+    };
+    expect_for_pods(1400);
+    add_node(2, "198.51.100.2");
+    one.sh("ip link set uplink mtu 9000");
+    expect_for_pods(9000);
+    one.sh("ip route add 203.0.113.3 nexthop via 198.51.100.253 nexthop via 198.51.100.254");
+    add_node(3, "203.0.113.3");
+    expect_for_pods(8950);
+    // The route to this address is the tunnel itself, whose MTU would shrink with every sync.
+    add_node(4, "10.244.3.4");
+    one.sh("ip route add 203.0.113.5 mtu 1450 nexthop via 198.51.100.253 nexthop via 198.51.100.254");
+    add_node(5, "203.0.113.5");
+    expect_for_pods(1400);
+    expect("<(ip link show keelson-vxlan)", "mtu 1400");
+    configure(&one, &json!({"mtu": 1300}));
+    expect_for_pods(1300);
+    expect("<(ip link show keelson-vxlan)", "mtu 1300");
+    configure(&one, &json!({"mtu": null}));
+    expect_for_pods(1400);
 }

@@ -1,11 +1,13 @@
 //! Restores host port rules. The CNI plugin `portmap` creates them only when a pod starts. If another firewall removes
-//! them, the plugin is invoked again with each pod's cached CNI result.
+//! them or they are too wide, the plugin is invoked again with each pod's cached CNI result.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
 use super::chains::ForeignChain;
+use super::portmap_backend::{LOCAL_DESTINATION, PortmapBackend, TABLE};
 use super::run::run_command;
 use crate::cni;
 
@@ -27,17 +29,32 @@ struct PortmapInvocation {
 
 /// Whether the plugin's rules exist, in iptables or nftables form.
 pub(super) fn rules_exist<'a>(chains: impl IntoIterator<Item = &'a ForeignChain>) -> bool {
-    let is_plugins = |chain: &ForeignChain| chain.name.starts_with("CNI-HOSTPORT") || chain.table == "cni_hostport";
+    let is_plugins = |chain: &ForeignChain| chain.name.starts_with("CNI-HOSTPORT") || chain.table == TABLE;
     chains.into_iter().any(is_plugins)
+}
+
+/// Whether the plugin wrote nftables rules without the conditions of [`PortmapBackend::plugin`].
+pub(super) async fn rules_are_too_wide(chains: &BTreeSet<ForeignChain>) -> bool {
+    for chain in chains
+        .iter()
+        .filter(|chain| chain.table == TABLE && chain.name == "prerouting")
+    {
+        let listed = run_command("nft", &["list", "chain", chain.family, TABLE, &chain.name], &[], "").await;
+        if listed.is_ok_and(|rules| !rules.contains(LOCAL_DESTINATION)) {
+            return PortmapBackend::detect().await == PortmapBackend::Nftables;
+        }
+    }
+    false
 }
 
 /// Recreates the rules of all pods with host ports. Returns the number of pods.
 pub(super) async fn restore() -> Result<usize, String> {
+    let backend = PortmapBackend::detect().await;
     let devices = std::fs::read_to_string("/proc/self/net/dev").unwrap_or_default();
     let entries = std::fs::read_dir(CNI_RESULTS_DIR).into_iter().flatten().flatten();
     let remembered = |path: PathBuf| serde_json::from_slice(&std::fs::read(path).ok()?).ok();
     let calls: Vec<PortmapInvocation> = entries
-        .filter_map(|entry| invocation_from_cache(&remembered(entry.path())?))
+        .filter_map(|entry| invocation_from_cache(&remembered(entry.path())?, backend))
         // Skip leftovers of deleted pods, and pods of other nodes on the same host, which share the directory.
         .filter(|call| call.sandbox.exists() && has_device(&devices, &call.peer))
         .collect();
@@ -61,7 +78,7 @@ pub(super) async fn restore() -> Result<usize, String> {
 }
 
 /// The invocation that recreates a pod's rules; `None` for pods without host ports or on other networks.
-fn invocation_from_cache(remembered: &Value) -> Option<PortmapInvocation> {
+fn invocation_from_cache(remembered: &Value, backend: PortmapBackend) -> Option<PortmapInvocation> {
     let text = |value: &Value| value.as_str().map(str::to_owned);
     let ports = &remembered["capabilityArgs"]["portMappings"];
     let result = &remembered["result"];
@@ -70,18 +87,17 @@ fn invocation_from_cache(remembered: &Value) -> Option<PortmapInvocation> {
     }
     let interfaces = result["interfaces"].as_array()?;
     let sandbox = |interface: &Value| text(&interface["sandbox"]).filter(|sandbox| !sandbox.is_empty());
+    let mut configuration = backend.plugin();
+    configuration["cniVersion"] = json!(cni::CNI_VERSION);
+    configuration["name"] = json!(cni::NETWORK_NAME);
+    configuration["runtimeConfig"] = json!({ "portMappings": ports });
+    configuration["prevResult"] = result.clone();
     Some(PortmapInvocation {
         container: text(&remembered["containerId"])?,
         device: text(&remembered["ifName"])?,
         sandbox: interfaces.iter().find_map(sandbox)?.into(),
         peer: text(&interfaces.iter().find(|interface| sandbox(interface).is_none())?["name"])?,
-        configuration: json!({
-            "cniVersion": cni::CNI_VERSION,
-            "name": cni::NETWORK_NAME,
-            "type": PLUGIN,
-            "runtimeConfig": { "portMappings": ports },
-            "prevResult": result,
-        }),
+        configuration,
     })
 }
 
@@ -103,6 +119,7 @@ mod tests {
             "ips": [{"version": "4", "interface": 1, "address": "10.244.0.2/24"}]});
         let mut remembered = json!({"kind": "cniCacheV1", "containerId": "c1", "ifName": "eth0", "networkName": "keelson",
             "capabilityArgs": {"portMappings": ports, "dns": {}}, "result": result});
+        let invocation_from_cache = |cached: &Value| invocation_from_cache(cached, PortmapBackend::Iptables);
         let call_of = invocation_from_cache(&remembered).unwrap();
         assert_eq!(
             (

@@ -54,6 +54,8 @@ struct FirewallMonitor {
     /// When iptables was last run.
     asked: Option<Instant>,
     told: BTreeSet<String>,
+    /// Each attempt to correct them adds rules, so one that has no effect is not repeated.
+    has_wide_host_ports: bool,
 }
 
 impl FirewallMonitor {
@@ -87,11 +89,16 @@ impl FirewallMonitor {
         if !is_new {
             return;
         }
-        if !host_ports::rules_exist(&now.0) && !has_legacy_iptables(NftFamily::V4) {
+        let are_missing = !host_ports::rules_exist(&now.0) && !has_legacy_iptables(NftFamily::V4);
+        let were_too_wide = std::mem::replace(
+            &mut self.has_wide_host_ports,
+            host_ports::rules_are_too_wide(&now.0).await,
+        );
+        if are_missing || self.has_wide_host_ports && !were_too_wide {
             match host_ports::restore().await {
                 Ok(0) => (),
                 Ok(pods) => {
-                    tracing::warn!(pods, "host port rules were removed externally and have been restored");
+                    tracing::warn!(pods, "host port rules were missing or too wide and have been restored");
                     has_changed |= chains::list_foreign().is_ok_and(|chains| host_ports::rules_exist(&chains));
                 }
                 Err(why) => self.warn_once(&format!("host ports will not work until their pods restart: {why}")),

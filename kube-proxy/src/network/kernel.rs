@@ -1,6 +1,6 @@
 //! Manages addresses, devices, routes and neighbours through netlink.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use futures_util::TryStreamExt;
@@ -9,7 +9,7 @@ use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags};
 use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags};
 use rtnetlink::packet_route::neighbour::{NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState};
-use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteProtocol};
+use rtnetlink::packet_route::route::{RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteProtocol, RouteType};
 use rtnetlink::{Handle, LinkUnspec, LinkVxlan, LinkWireguard, RouteMessageBuilder};
 
 use super::routes::{ConnectedNetwork, NextHop, VxlanEndpoint};
@@ -35,7 +35,9 @@ pub enum NetworkError {
 }
 
 #[derive(Default)]
-struct DeviceInfo {
+pub(crate) struct DeviceInfo {
+    pub name: String,
+    is_loopback: bool,
     mac: Option<Vec<u8>>,
     mtu: Option<u32>,
     is_up: bool,
@@ -178,6 +180,7 @@ impl NetlinkClient {
         routes: &BTreeMap<IpNet, NextHop>,
         own: Option<VxlanEndpoint>,
         port: u16,
+        mtu: Option<u32>,
     ) -> Result<(), NetworkError> {
         let tunnels: Vec<VxlanEndpoint> = routes
             .values()
@@ -187,7 +190,7 @@ impl NetlinkClient {
             })
             .collect();
         let tunnel = match own {
-            Some(own) if !tunnels.is_empty() => Some(self.ensure_tunnel_device(own, port).await?),
+            Some(own) if !tunnels.is_empty() => Some(self.ensure_tunnel_device(own, port, mtu).await?),
             _ => self.device_index(TUNNEL_DEVICE).await?,
         };
         // A node can report an address that the kernel rejects, which must not affect the routes to the others.
@@ -232,7 +235,7 @@ impl NetlinkClient {
 
     /// Removes kube-proxy's routes and the tunnel device.
     pub async fn remove_routes(&self) -> Result<(), NetworkError> {
-        self.apply_routes(&BTreeMap::new(), None, 0).await?;
+        self.apply_routes(&BTreeMap::new(), None, 0, None).await?;
         self.remove_device(TUNNEL_DEVICE).await?;
         self.remove_device(wireguard::DEVICE).await
     }
@@ -259,7 +262,13 @@ impl NetlinkClient {
     }
 
     async fn our_routes(&self) -> Result<BTreeMap<IpNet, RouteMessage>, NetworkError> {
-        let mut found = BTreeMap::new();
+        let routes = self.all_routes().await?.into_iter();
+        let ours = routes.filter(|route| route.header.protocol == ROUTE_PROTOCOL);
+        Ok(ours.filter_map(|route| Some((destination(&route)?, route))).collect())
+    }
+
+    async fn all_routes(&self) -> Result<Vec<RouteMessage>, NetworkError> {
+        let mut found = Vec::new();
         for query in [
             RouteMessageBuilder::<Ipv4Addr>::new().build(),
             RouteMessageBuilder::<std::net::Ipv6Addr>::new().build(),
@@ -272,17 +281,16 @@ impl NetlinkClient {
                 .try_collect()
                 .await
                 .map_err(netlink_error("cannot list routes"))?;
-            let ours = messages.into_iter().filter(|m| m.header.protocol == ROUTE_PROTOCOL);
-            found.extend(ours.filter_map(|message| Some((destination(&message)?, message))));
+            found.extend(messages);
         }
         Ok(found)
     }
 
     /// Creates the tunnel device, replaces it if its MAC address is wrong, and repairs external changes.
-    async fn ensure_tunnel_device(&self, own: VxlanEndpoint, port: u16) -> Result<u32, NetworkError> {
+    async fn ensure_tunnel_device(&self, own: VxlanEndpoint, port: u16, mtu: Option<u32>) -> Result<u32, NetworkError> {
         if let Some(device) = self.device_index(TUNNEL_DEVICE).await? {
             if self.device_info(device).await?.mac.as_deref() == Some(&own.mac()) {
-                self.prepare_tunnel(device, own).await?;
+                self.prepare_tunnel(device, own, mtu).await?;
                 return Ok(device);
             }
             self.handle
@@ -307,14 +315,13 @@ impl NetlinkClient {
                 rtnetlink::Error::RequestFailed,
             ));
         };
-        self.prepare_tunnel(device, own).await?;
+        self.prepare_tunnel(device, own, mtu).await?;
         tracing::info!(device = TUNNEL_DEVICE, address = %own.inner, "made");
         Ok(device)
     }
 
-    async fn prepare_tunnel(&self, device: u32, own: VxlanEndpoint) -> Result<(), NetworkError> {
-        self.bring_up(device, self.tunnel_mtu(own.node, own.overhead()).await?)
-            .await?;
+    async fn prepare_tunnel(&self, device: u32, own: VxlanEndpoint, mtu: Option<u32>) -> Result<(), NetworkError> {
+        self.bring_up(device, mtu).await?;
         self.add_addresses(TUNNEL_DEVICE, &[own.inner]).await
     }
 
@@ -344,9 +351,11 @@ impl NetlinkClient {
         let mut found = DeviceInfo::default();
         if let Some(link) = link.map_err(netlink_error("cannot read a network device"))? {
             found.is_up = link.header.flags.contains(LinkFlags::Up);
+            found.is_loopback = link.header.flags.contains(LinkFlags::Loopback);
             for attribute in link.attributes {
                 match attribute {
                     LinkAttribute::Address(mac) => found.mac = Some(mac),
+                    LinkAttribute::IfName(name) => found.name = name,
                     LinkAttribute::Mtu(mtu) => found.mtu = Some(mtu),
                     _ => (),
                 }
@@ -360,17 +369,74 @@ impl NetlinkClient {
         Ok(self.device_info(device).await?.mac.and_then(|mac| mac.try_into().ok()))
     }
 
-    /// The MTU of the device that has the node's own address, less `overhead`.
-    pub(crate) async fn tunnel_mtu(&self, own: IpAddr, overhead: u32) -> Result<Option<u32>, NetworkError> {
-        let links = self.links().await?;
-        let Some(link) = links.iter().find(|link| link.network.addr() == own) else {
-            return Ok(None);
-        };
-        Ok(self
-            .device_info(link.device)
+    /// The devices that have one of these addresses, except loopback.
+    pub(crate) async fn devices_with(&self, addresses: &[IpAddr]) -> Result<Vec<DeviceInfo>, NetworkError> {
+        let mut devices = Vec::new();
+        for link in self.links().await? {
+            if addresses.contains(&link.network.addr()) {
+                devices.push(self.device_info(link.device).await?);
+            }
+        }
+        devices.retain(|device| !device.is_loopback);
+        Ok(devices)
+    }
+
+    /// The smallest MTU of the routes to `peers`. Without any, that of the device with one of the node's `own`
+    /// addresses, or else of the default routes.
+    pub(crate) async fn underlay_mtu(&self, own: &[IpAddr], peers: &[IpAddr]) -> Result<Option<u32>, NetworkError> {
+        let mut routes = Vec::new();
+        for peer in peers {
+            routes.extend(self.route_to(*peer).await);
+        }
+        if let Some(mtu) = self.smallest_mtu(&routes).await? {
+            return Ok(Some(mtu));
+        }
+        if let Some(mtu) = self
+            .devices_with(own)
             .await?
-            .mtu
-            .map(|mtu| mtu.saturating_sub(overhead)))
+            .iter()
+            .filter_map(|device| device.mtu)
+            .min()
+        {
+            return Ok(Some(mtu));
+        }
+        let mut defaults = self.all_routes().await?;
+        defaults
+            .retain(|route| route.header.destination_prefix_length == 0 && route.header.table == libc::RT_TABLE_MAIN);
+        self.smallest_mtu(&defaults).await
+    }
+
+    /// `None` if the address is unreachable.
+    async fn route_to(&self, ip: IpAddr) -> Option<RouteMessage> {
+        let mut query = RouteMessageBuilder::<IpAddr>::new()
+            .destination_prefix(ip, max_prefix(&ip))
+            .ok()?
+            .build();
+        // The configured route, without a path MTU that ICMP messages have lowered for a few minutes.
+        query.header.flags |= RouteFlags::FibMatch;
+        self.handle.route().get(query).execute().try_next().await.ok()?
+    }
+
+    async fn smallest_mtu(&self, routes: &[RouteMessage]) -> Result<Option<u32>, NetworkError> {
+        let mut devices = BTreeSet::new();
+        let mut mtus = Vec::new();
+        let unicast = routes.iter().filter(|route| route.header.kind == RouteType::Unicast);
+        for attribute in unicast.flat_map(|route| &route.attributes) {
+            match attribute {
+                RouteAttribute::Oif(device) => _ = devices.insert(*device),
+                RouteAttribute::MultiPath(hops) => devices.extend(hops.iter().map(|hop| hop.interface_index)),
+                RouteAttribute::Metrics(metrics) => mtus.extend(metrics.iter().filter_map(|metric| match metric {
+                    RouteMetric::Mtu(mtu) => Some(*mtu),
+                    _ => None,
+                })),
+                _ => (),
+            }
+        }
+        for device in devices {
+            let device = self.device_info(device).await?;
+            mtus.extend(device.mtu.filter(|_| !device.is_loopback));
+        }
+        Ok(mtus.into_iter().min())
     }
 
     /// Reconciles the tunnel's neighbour entries (inner address to MAC) and FDB entries (MAC to node).

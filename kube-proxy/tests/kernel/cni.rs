@@ -8,6 +8,7 @@ use std::sync::Arc;
 use api::core::v1::Service;
 use api::discovery::v1::EndpointSlice;
 use kube_proxy::cni;
+use kube_proxy::firewall::PortmapBackend;
 use kube_proxy::rules::{LocalNodeInfo, NftFamily, RuleApplier, plan_rules};
 use serde_json::{Value, json};
 
@@ -24,7 +25,7 @@ fn plugins() -> PathBuf {
 
 /// Runs the first plugin of the list as a container runtime would, and returns its result.
 fn attach(node: &NetnsHost, pod: &NetnsHost, id: &'static str, data: &Path, verb: &'static str) -> Value {
-    let list = cni::conflist(&["10.244.1.0/24".parse().unwrap()], None);
+    let list = cni::conflist(&["10.244.1.0/24".parse().unwrap()], None, PortmapBackend::Iptables);
     let mut plugin = list["plugins"][0].clone();
     plugin["cniVersion"] = list["cniVersion"].clone();
     plugin["name"] = list["name"].clone();

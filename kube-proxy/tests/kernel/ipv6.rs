@@ -236,7 +236,7 @@ fn dual_stack_pods_reach_other_nodes_directly_and_over_vxlan() {
                     node,
                     inner: [10, 244, n, 0].into(),
                 };
-                kernel.apply_routes(&routes, Some(own), 4789).await.unwrap();
+                kernel.apply_routes(&routes, Some(own), 4789, None).await.unwrap();
             });
         }
         for (pod, to, name, source) in [

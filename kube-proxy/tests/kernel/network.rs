@@ -52,7 +52,7 @@ fn route(host: &NetnsHost, n: u8, mode: NetworkMode) -> BTreeMap<IpNet, NextHop>
             inner: [10, 244, n, 0].into(),
         };
         for _ in 0..2 {
-            kernel.apply_routes(&routes, Some(own), 4789).await.unwrap();
+            kernel.apply_routes(&routes, Some(own), 4789, None).await.unwrap();
         }
         routes
     })
@@ -167,7 +167,7 @@ fn unusable_node_address_does_not_block_other_routes() {
                 node: [192, 0, 2, 1].into(),
                 inner: [10, 244, 1, 0].into(),
             };
-            kernel.apply_routes(&routes, Some(own), 4789).await
+            kernel.apply_routes(&routes, Some(own), 4789, None).await
         });
         assert!(host.sh("ip route").contains("10.244.3.0/24"), "{mode:?}: {applied:?}");
     }

@@ -46,6 +46,7 @@ pub fn adopt(read: ReadFile<'_>) -> Result<ClusterConfig> {
     assign(&mut network.domain, text(&kubelet["clusterDomain"]));
     assign(&mut network.mode, text(&proxy["mode"]));
     assign(&mut network.vxlan_port, Some(proxy["vxlanPort"].to_string()));
+    network.mtu = proxy["mtu"].as_u64().and_then(|mtu| mtu.try_into().ok());
 
     let dns = text(&kubelet["clusterDNS"][0]).and_then(|address| address.parse().ok());
     config.dns.address = dns.filter(|address| *address != config.dns_address());

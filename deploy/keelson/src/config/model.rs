@@ -159,6 +159,10 @@ pub struct Network {
     /// UDP port of VXLAN.
     #[schemars(range(min = 1, max = 65_535))]
     pub vxlan_port: u16,
+    /// MTU of new pods and of the tunnel. By default, that of the routes to the other nodes, less the tunnel's headers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 576, max = 65_000))]
+    pub mtu: Option<u16>,
     /// Settings of the mode `wireguard`.
     pub wireguard: WireGuard,
     /// Only warn if a new node has addresses or routes inside these networks.
@@ -189,6 +193,7 @@ impl Default for Network {
             node_port_range: "30000-32767".into(),
             mode: "auto".into(),
             vxlan_port: 4789,
+            mtu: None,
             wireguard: WireGuard::default(),
             allow_overlap: false,
         }

@@ -334,6 +334,7 @@ impl NodeFiles {
                 json!(network.vxlan_port),
                 json!(Network::default().vxlan_port),
             ),
+            ("mtu", json!(network.mtu), Value::Null),
             ("wireguard", json!(network.wireguard), json!({})),
             ("masqueradePods", json!(on.pod_network), json!(true)),
             ("serviceProxy", json!(on.service_proxy), json!(true)),

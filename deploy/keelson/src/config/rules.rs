@@ -121,6 +121,12 @@ fn components(config: &ClusterConfig, problems: &mut Problems) {
             "loadBalancer",
             on.load_balancer,
         ),
+        (
+            "network.mtu",
+            config.network.mtu.is_some(),
+            "podNetwork",
+            on.pod_network,
+        ),
         ("acme", config.acme.is_some(), "gateway", on.gateway),
         (
             "network.mode",

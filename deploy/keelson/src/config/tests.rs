@@ -356,6 +356,7 @@ fn extra_arguments_are_rendered_and_only_manual_edits_are_overrides() {
 #[test]
 fn stored_form_stays_readable_for_release_0_2_0() {
     let stored = json!(config("acme: {email: a}"));
+    assert_eq!(stored["network"].get("mtu"), None);
     let keys = Vec::from_iter(stored.as_object().unwrap().keys().cloned());
     assert_eq!(
         keys.join(" "),
@@ -369,7 +370,7 @@ fn stored_form_stays_readable_for_release_0_2_0() {
 
 #[test]
 fn adoption_reads_back_what_was_rendered() {
-    let body = "network: {podCIDRs: ['fd00:1::/56'], serviceCIDRs: ['fd00:2::/112'], domain: a.b, nodePortRange: 1-9, mode: vxlan}
+    let body = "network: {podCIDRs: ['fd00:1::/56'], serviceCIDRs: ['fd00:2::/112'], domain: a.b, nodePortRange: 1-9, mode: vxlan, mtu: 1400}
 components: {console: false, loadBalancer: false}
 api:
   oidc: {issuerURL: 'https://a', clientID: b}
