@@ -27,7 +27,7 @@ impl Display for BlockingChain {
     }
 }
 
-/// The default-drop chains of a table that never mentions `pods`. `text` is the output of `nft list table`.
+/// The default-drop chains of a table that does not account for `pods`. `text` is the output of `nft list table`.
 pub fn blocking_chains(text: &str, pods: &[IpNet]) -> Vec<BlockingChain> {
     let mut lines = text.lines().map(str::trim);
     let table = lines.find_map(|line| line.strip_prefix("table ")).unwrap_or_default();
@@ -37,9 +37,13 @@ pub fn blocking_chains(text: &str, pods: &[IpNet]) -> Vec<BlockingChain> {
         .copied()
         .filter(|pods| !table.starts_with(if pods.addr().is_ipv4() { "ip6 " } else { "ip " }))
         .collect();
-    if of_family.iter().all(|pods| mentions_pods(text, pods)) {
-        return Vec::new();
-    }
+    let mentions = |direction| of_family.iter().all(|pods| mentions_pods(text, table, pods, direction));
+    let allows_source = mentions(Direction::Source);
+    let allows_destination = mentions(Direction::Destination);
+    let is_allowed = |hook: &str| match hook {
+        "input" => allows_source || accepts_dns(text),
+        _ => allows_source && allows_destination,
+    };
     let (mut found, mut chain, mut hook, mut drops) = (Vec::new(), "", None, false);
     for line in lines {
         if let Some(name) = line.strip_prefix("chain ") {
@@ -51,10 +55,7 @@ pub fn blocking_chains(text: &str, pods: &[IpNet]) -> Vec<BlockingChain> {
             drops = line.ends_with("policy drop;");
         } else if line != "}" {
             drops |= hook.is_some() && drops_everything(line);
-        } else if let Some(hook) = hook
-            .take()
-            .filter(|hook| drops && !(*hook == "input" && accepts_dns(text)))
-        {
+        } else if let Some(hook) = hook.take().filter(|hook| drops && !is_allowed(hook)) {
             found.push(BlockingChain {
                 table: table.to_owned(),
                 chain: chain.to_owned(),
@@ -76,15 +77,44 @@ fn drops_everything(rule: &str) -> bool {
     matches!(words.next(), Some("drop" | "reject"))
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Direction {
+    Source,
+    Destination,
+}
+
+fn is_firewalld(table: &str) -> bool {
+    table.ends_with(" firewalld")
+}
+
 /// Whether a table mentions a network containing the pods, or their devices, which suggests that it accounts for them.
-fn mentions_pods(text: &str, pods: &IpNet) -> bool {
+fn mentions_pods(text: &str, table: &str, pods: &IpNet, wanted: Direction) -> bool {
+    // A firewalld zone also lists its sources as destinations, but only a policy lets other zones reach them.
+    let needs_policy = is_firewalld(table) && wanted == Direction::Destination;
+    let mut chain = "";
+    text.lines().map(str::trim).any(|line| {
+        chain = line.strip_prefix("chain ").unwrap_or(chain);
+        let is_policy = [chain, line].iter().any(|text| text.contains("filter_FWD_pol"));
+        (is_policy || !needs_policy) && line_mentions_pods(line, pods, wanted)
+    })
+}
+
+fn line_mentions_pods(line: &str, pods: &IpNet, wanted: Direction) -> bool {
     let contains = |word: &str| match (word.parse::<IpNet>(), word.parse::<IpAddr>()) {
         (Ok(network), _) => network.contains(pods),
         (_, Ok(address)) => pods.contains(&address),
         _ => false,
     };
-    text.split([' ', '\n', '\t', ',', '{', '}'])
-        .any(|word| contains(word) || word == "\"veth*\"")
+    // The elements of a named set can be used in either direction.
+    let mut direction = wanted;
+    line.split([' ', ',', '{', '}']).any(|word| {
+        match word {
+            "saddr" | "iifname" => direction = Direction::Source,
+            "daddr" | "oifname" => direction = Direction::Destination,
+            _ => (),
+        }
+        direction == wanted && (contains(word) || word == "\"veth*\"")
+    })
 }
 
 /// Whether a table accepts DNS queries from any source.
@@ -96,9 +126,20 @@ fn accepts_dns(text: &str) -> bool {
 
 fn remedy(text: &str, table: &str, chain: &str, hook: &str, pods: &[IpNet]) -> String {
     let each = |command: &dyn Fn(&IpNet) -> String| pods.iter().map(command).collect::<Vec<_>>().join("; ");
-    if table.ends_with(" firewalld") {
-        let add = each(&|pods| format!("firewall-cmd --permanent --zone=trusted --add-source={pods}"));
-        return format!("{add}; firewall-cmd --reload");
+    if is_firewalld(table) {
+        const COMMAND: &str = "firewall-cmd --permanent";
+        let mut commands = vec![each(&|pods| format!("{COMMAND} --zone=trusted --add-source={pods}"))];
+        if hook == "forward" {
+            let policy = format!("{COMMAND} --policy=keelson");
+            commands.push(format!("{COMMAND} --new-policy=keelson"));
+            commands.push(format!("{policy} --add-ingress-zone=ANY"));
+            commands.push(format!("{policy} --add-egress-zone=ANY"));
+            commands.push(each(&|pods| {
+                let family = if pods.addr().is_ipv4() { "ipv4" } else { "ipv6" };
+                format!("{policy} --add-rich-rule='rule family={family} destination address={pods} accept'")
+            }));
+        }
+        return format!("{}; firewall-cmd --reload", commands.join("; "));
     }
     if text.contains("ufw-user-") || text.contains("ufw6-user-") {
         return each(&|pods| match hook {
@@ -144,9 +185,11 @@ mod tests {
             "iifname \"veth*\" accept",
             "ip saddr { 10.1.0.0/16, 10.244.0.0/16 } accept",
         ] {
+            let count = |rules: &str| findings(&table.replace("ct state established accept", rules)).len();
+            let reverse = rule.replace("saddr", "daddr").replace("iifname", "oifname");
             assert_eq!(
-                findings(&table.replace("ct state established accept", rule)),
-                [],
+                [count(rule), count(&reverse), count(&format!("{rule}\n{reverse}"))],
+                [1, 1, 0],
                 "{rule}"
             );
         }
@@ -162,8 +205,15 @@ mod tests {
     fn final_drop_rule_counts_as_drop_policy() {
         let firewalld = "table inet firewalld {\n\tchain filter_FORWARD {\n\t\ttype filter hook forward priority filter + 10; policy accept;\n\
             \t\tct status dnat accept\n\t\tct state invalid drop\n\t\treject with icmpx admin-prohibited\n\t}\n}\n";
-        let remedy = "firewall-cmd --permanent --zone=trusted --add-source=10.244.0.0/16; firewall-cmd --reload";
-        assert_eq!(findings(firewalld), expect("inet firewalld filter_FORWARD", remedy));
+        assert_eq!(findings(firewalld)[0].0, "inet firewalld filter_FORWARD");
+        for (chain, expected) in [("filter_FWD_trusted_allow", 1), ("filter_FWD_policy_keelson_allow", 0)] {
+            let rules = "ip saddr 10.244.0.0/16 accept\nip daddr 10.244.0.0/16 accept";
+            assert_eq!(
+                findings(&format!("{firewalld}chain {chain} {{\n{rules}\n}}")).len(),
+                expected,
+                "{chain}"
+            );
+        }
         let ufw = "table ip filter {\n\tchain ufw-user-input {\n\t}\n\tchain INPUT {\n\t\ttype filter hook input priority filter; policy accept;\n\
             \t\tcounter packets 12 bytes 3456 drop\n\t}\n}\n";
         assert_eq!(findings(ufw), expect("ip filter INPUT", "ufw allow from 10.244.0.0/16"));
