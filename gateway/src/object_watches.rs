@@ -8,6 +8,7 @@ use api::{Object, ObjectKey};
 use client::{Cache, Client, Informer, ListParams};
 use daemon::Shutdown;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::cluster::ChangeNotifier;
 
@@ -49,6 +50,12 @@ struct ObjectWatch<K> {
 impl<K: Object> NamespaceWatches<K> {
     fn is_full(&self) -> bool {
         self.missing >= MAX_MISSING || self.watches.len() >= MAX_WATCHES
+    }
+
+    fn has_unreadable(&self) -> bool {
+        self.watches
+            .values()
+            .any(|watch| watch.was_awaited && !watch.cache.has_synced())
     }
 
     fn objects(&self) -> impl Iterator<Item = Arc<K>> {
@@ -124,12 +131,17 @@ impl<K: Object> ObjectWatches<K> {
     }
 
     /// Briefly waits for newly started watches to sync, and returns whether there were any.
-    pub(crate) async fn await_new_watches(&self) -> bool {
+    ///
+    /// Every namespace's changes wait too, so a namespace that already has an unreadable object is not waited for.
+    pub(crate) async fn await_new_watches(&self, deadline: Instant) -> bool {
         let mut new = Vec::new();
-        for namespace in self.namespaces.lock().values_mut() {
+        for (name, namespace) in self.namespaces.lock().iter_mut() {
+            let is_skipped = namespace.has_unreadable() && name != hostnames::NAMESPACE;
             for watch in namespace.watches.values_mut().filter(|watch| !watch.was_awaited) {
                 watch.was_awaited = true;
-                new.push(watch.cache.clone());
+                if !is_skipped {
+                    new.push(watch.cache.clone());
+                }
             }
         }
         let wait = async {
@@ -138,7 +150,7 @@ impl<K: Object> ObjectWatches<K> {
             }
         };
         // A later sync triggers another reconcile.
-        let _ = tokio::time::timeout(INITIAL_SYNC_TIMEOUT, wait).await;
+        let _ = tokio::time::timeout_at(deadline.min(Instant::now() + INITIAL_SYNC_TIMEOUT), wait).await;
         self.namespaces
             .lock()
             .values_mut()
@@ -170,5 +182,33 @@ impl<K: Object> ObjectWatches<K> {
             }
             !namespace.watches.is_empty()
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use api::core::v1::Secret;
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn namespace_with_an_unreadable_object_is_waited_for_once() {
+        let server = client::InProcessServer::new(tower::service_fn(|_| std::future::pending()));
+        let watches = ObjectWatches::<Secret>::new(
+            &Client::in_process(server),
+            &ChangeNotifier::default(),
+            &Shutdown::new(),
+        );
+        let refer_to = |namespace: &str, name: &str| {
+            watches.get(&ObjectKey::new(namespace, name));
+            watches.await_new_watches(Instant::now() + INITIAL_SYNC_TIMEOUT)
+        };
+        assert!(refer_to("tenant", "a").await);
+        for name in ["b", "c", "d"] {
+            watches.prune();
+            assert_eq!(refer_to("tenant", name).now_or_never(), Some(false));
+        }
+        assert!(refer_to("other", "a").await);
     }
 }

@@ -18,6 +18,7 @@ use nginx::settings;
 use futures_util::FutureExt as _;
 use tokio::sync::watch;
 use tokio::task::JoinError;
+use tokio::time::Instant;
 
 use crate::checkpoint::CheckpointStore;
 use crate::cluster::{ChangeNotifier, GatewayCaches};
@@ -40,8 +41,10 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 const REJECTION_EVENT_INTERVAL: Duration = Duration::from_secs(30 * 60);
 /// How long to wait for the initial lists before serving from the checkpoint.
 const CHECKPOINT_FALLBACK_TIMEOUT: Duration = Duration::from_secs(3);
-/// Each round can start the next batch of watches of a namespace.
-const MAX_WATCH_ROUNDS: usize = 10;
+/// How long a plan is held back for objects that it is the first to refer to. Until they arrive, they count as missing.
+const NEW_OBJECTS_TIMEOUT: Duration = Duration::from_secs(1);
+/// The same for the first plan, which starts all watches, in batches.
+const FIRST_OBJECTS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The statuses to write.
 pub(crate) type DesiredStatuses = Arc<Vec<StatusReport>>;
@@ -146,6 +149,7 @@ impl GatewayReconciler {
 
     async fn follow_rules(self: &Arc<Self>, subscribers: &PlanSubscribers, is_checkpoint_stale: &AtomicBool) {
         let mut reported: HashSet<IngressProblem> = HashSet::new();
+        let mut objects_timeout = FIRST_OBJECTS_TIMEOUT;
         let mut reminders = tokio::time::interval(REJECTION_EVENT_INTERVAL);
         let mut sweeps = tokio::time::interval(SWEEP_INTERVAL);
         let failures = FailureLog::new(
@@ -164,10 +168,11 @@ impl GatewayReconciler {
             tokio::time::sleep(DEBOUNCE).await;
             // This rebuild includes the changes of the delay.
             self.news.wait_for_rules().now_or_never();
-            match self.rebuild(subscribers, &mut reported).await {
+            match self.rebuild(subscribers, &mut reported, objects_timeout).await {
                 Ok(()) => failures.succeeded(),
                 Err(error) => failures.failed(&error),
             }
+            objects_timeout = NEW_OBJECTS_TIMEOUT;
             is_checkpoint_stale.store(true, Ordering::Relaxed);
         }
     }
@@ -189,12 +194,16 @@ impl GatewayReconciler {
         self: &Arc<Self>,
         subscribers: &PlanSubscribers,
         reported: &mut HashSet<IngressProblem>,
+        objects_timeout: Duration,
     ) -> Result<(), JoinError> {
         let mut output = self.plan_in_background(self.clone()).await?;
         // Objects requested for the first time have not synced yet.
-        for _ in 0..MAX_WATCH_ROUNDS {
-            let (new_maps, new_secrets) =
-                tokio::join!(self.maps.await_new_watches(), self.passwords.await_new_watches());
+        let deadline = Instant::now() + objects_timeout;
+        while Instant::now() < deadline {
+            let (new_maps, new_secrets) = tokio::join!(
+                self.maps.await_new_watches(deadline),
+                self.passwords.await_new_watches(deadline)
+            );
             if !new_maps && !new_secrets {
                 break;
             }
