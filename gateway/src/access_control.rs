@@ -20,6 +20,7 @@ use crate::client_auth::ClientAuth;
 use crate::endpoints::OutlierEjection;
 use crate::htpasswd::HtpasswdUsers;
 use crate::ingress::IngressTable;
+use crate::match_budget::MatchBudget;
 use crate::pool::{ConnectionPool, FreshConnection};
 use crate::rules::{MatchInput, PathMatcher};
 use crate::services::BackendHandle;
@@ -118,7 +119,7 @@ impl AccessControl {
         }
         if let Some(passwords) = &self.passwords {
             passwords
-                .check(&subject.variables.action.owner.key.namespace, headers)
+                .check(&subject.variables.action.owner.key.namespace, client, headers)
                 .await?;
             pass.reserved.push(header::AUTHORIZATION);
         }
@@ -171,7 +172,7 @@ impl BasicAuth {
         true
     }
 
-    async fn check(self: &Arc<Self>, namespace: &str, headers: &HeaderMap) -> Result<(), AccessDenial> {
+    async fn check(self: &Arc<Self>, namespace: &str, client: IpAddr, headers: &HeaderMap) -> Result<(), AccessDenial> {
         let given = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
         let coded = given
             .and_then(|text| text.split_once(' '))
@@ -184,7 +185,7 @@ impl BasicAuth {
             }
             let own = self.clone();
             // Password hashes are deliberately slow.
-            let is_right = blocking::run(&blocking::PASSWORD_CHECKS, namespace, move || own.verify(&text, print));
+            let is_right = blocking::check_password(namespace, client, move || own.verify(&text, print));
             let busy = |_| AccessDenial::new(StatusCode::SERVICE_UNAVAILABLE, "too many logins are being checked");
             if is_right.await.map_err(busy)? {
                 return Ok(());
@@ -341,7 +342,9 @@ impl ExternalAuth {
             path: uri.path(),
             ..subject.variables.request
         };
-        let rule = subject.table?.find(subject.variables.origin.host, input)?;
+        let rule = subject
+            .table?
+            .find(subject.variables.origin.host, input, &MatchBudget::default())?;
         let action = &rule.action;
         // Without a rule of its own, the path reaches the protected application, whose 200 would admit everyone.
         let is_protected = action
@@ -600,7 +603,11 @@ mod tests {
             let coded = base64::engine::general_purpose::STANDARD.encode(text);
             let value = HeaderValue::from_str(&format!("Basic {coded}")).unwrap();
             passwords
-                .check("shop", &[(header::AUTHORIZATION, value)].into_iter().collect())
+                .check(
+                    "shop",
+                    [192, 0, 2, 1].into(),
+                    &[(header::AUTHORIZATION, value)].into_iter().collect(),
+                )
                 .await
         };
         for (text, expected) in [("anna:password", true), ("anna:password", true), ("anna:other", false)] {

@@ -6,7 +6,7 @@ use crate::access_control::AccessControl;
 use crate::actions::WeightedBackend;
 use crate::ingress::HostHandshake;
 use crate::plan::{HostHandler, ListenerHandler, PortConfig, RoutingPlan};
-use crate::rules::{MatchInput, PathMatcher, RoutingRule};
+use crate::rules::{MatchError, MatchInput, PathMatcher, RoutingRule};
 
 /// The admin endpoint, queried with `?url=https://shop.example.com/path`.
 pub(crate) const EXPLAIN_PATH: &str = "/debug/request";
@@ -99,10 +99,18 @@ fn explain_port(port_config: &PortConfig, host: &str, url: &Uri, is_secure: bool
     if crate::paths::is_unsafe(url.path()) {
         return format!("  {who}\n  returns 400: the path contains ., .. or %00\n");
     }
-    let Ok(rule) = port_config.rule(whose, host, ask) else {
-        return format!(
-            "  {who}\n  returns 400: the path is ambiguous, because its %2F, ; or backslash affects which rule matches\n"
-        );
+    let rule = match port_config.rule(whose, host, ask) {
+        Ok(rule) => rule,
+        Err(MatchError::TooExpensive) => {
+            return format!(
+                "  {who}\n  returns 503: matching takes too long; use fewer or smaller regular expressions\n"
+            );
+        }
+        Err(MatchError::AmbiguousPath) => {
+            return format!(
+                "  {who}\n  returns 400: the path is ambiguous, because its %2F, ; or backslash affects which rule matches\n"
+            );
+        }
     };
     let Some(rule) = rule else {
         return format!(

@@ -67,6 +67,18 @@ impl HostPattern {
     }
 }
 
+/// The [keys](HostPattern::key) of the patterns that cover a host or another key, most specific first.
+pub(crate) fn covering_keys(host: &str) -> impl Iterator<Item = &str> {
+    /// A client can send a much longer host, and hashing each of its suffixes would take quadratic time.
+    const MAX_HOSTNAME_LENGTH: usize = 253;
+    let dots = host.match_indices('.').map(|(at, _)| at);
+    let starts = dots.chain([host.len()]).filter(|at| *at > 0);
+    std::iter::once(0)
+        .chain(starts)
+        .map(|at| &host[at..])
+        .filter(|key| key.len() <= MAX_HOSTNAME_LENGTH)
+}
+
 /// Patterns by their reversed key, so that those under one wildcard are adjacent.
 #[derive(Debug, Default)]
 pub(crate) struct HostSet(BTreeMap<Vec<u8>, HostPattern>);

@@ -8,6 +8,7 @@
 mod access_control;
 mod access_log;
 mod actions;
+mod blocked_routes;
 mod blocking;
 mod body;
 mod buffering;
@@ -28,6 +29,7 @@ mod headers;
 mod hosts;
 mod htpasswd;
 pub mod ingress;
+mod match_budget;
 pub mod metrics;
 mod object_watches;
 pub mod ownership;

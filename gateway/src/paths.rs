@@ -9,7 +9,7 @@ use std::sync::{Arc, LazyLock};
 
 use regex::{Captures, Regex};
 
-use crate::rules::RoutingRule;
+use crate::rules::{MatchError, RoutingRule};
 
 /// When a backend strips `;parameters` from segments.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -182,10 +182,6 @@ pub(crate) fn is_unsafe(raw: &str) -> bool {
     }
 }
 
-/// A backend could interpret the path as belonging to a rule other than the one it matches.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct AmbiguousPath;
-
 /// The rule for a raw path. `find` returns the rule for a decoded path.
 ///
 /// # Errors
@@ -194,7 +190,7 @@ pub(crate) struct AmbiguousPath;
 pub(crate) fn select_rule<'r>(
     raw: &str,
     find: impl Fn(&str) -> Option<&'r RoutingRule>,
-) -> Result<Option<&'r RoutingRule>, AmbiguousPath> {
+) -> Result<Option<&'r RoutingRule>, MatchError> {
     if is_plain(raw) {
         return Ok(find(raw));
     }
@@ -223,7 +219,7 @@ pub(crate) fn select_rule<'r>(
         _ => !Arc::ptr_eq(&other.action, &chosen.action) && !other.action.forwards_like(&chosen.action),
     };
     match rules.any(|(_, rule)| is_bypassed(rule)) {
-        true => Err(AmbiguousPath),
+        true => Err(MatchError::AmbiguousPath),
         false => Ok(Some(chosen)),
     }
 }

@@ -1,18 +1,20 @@
 //! The routing plan: the ports to listen on and how each is served, compiled from all Ingresses and Gateways. It is
 //! rebuilt on every change and swapped atomically.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use hostnames::HostOwners;
 use rustls::ServerConfig;
 
 use crate::actions::{RouteAction, RouteOwner, WeightedBackend};
+use crate::blocked_routes::{BlockedRoute, BlockedRoutes};
 use crate::challenges::AcmeChallenges;
-use crate::hosts::HostPattern;
+use crate::hosts::{HostPattern, covering_keys};
 use crate::ingress::IngressTable;
-use crate::paths::{self, AmbiguousPath};
-use crate::rules::{ListenerRules, MatchInput, RoutingRule};
+use crate::match_budget::MatchBudget;
+use crate::paths;
+use crate::rules::{ListenerRules, MatchError, MatchInput, RoutingRule};
 
 /// A port and its protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -50,6 +52,8 @@ pub struct PortConfig {
     pub port: u16,
     /// Most specific hosts first.
     pub listeners: Vec<PlanListener>,
+    /// The listeners above their namespace's limit, by host key. Their hosts do not fall through to a wider listener.
+    pub rejected_listeners: HashMap<String, Vec<PlanListener>>,
     /// The Ingress rules and, on a TLS port, their TLS configuration.
     pub ingress: Option<(Arc<IngressTable>, Option<Arc<ServerConfig>>)>,
     /// The socket on which this port is also served over HTTP/3.
@@ -119,6 +123,7 @@ pub struct PlanListener {
     /// The hosts that it matches.
     pub hosts: HostPattern,
     pub serves: ListenerHandler,
+    pub(crate) blocked: Arc<BlockedRoutes>,
     /// Whether it validates client certificates.
     pub is_guarded: bool,
     /// The namespace of its Gateway or ListenerSet.
@@ -150,8 +155,10 @@ pub enum ListenerHandler {
 /// A TLS, TCP or UDP route on a listener.
 #[derive(Clone, Debug)]
 pub struct StreamRoute {
-    /// They count only as far as the listener matches them.
-    pub hosts: Arc<[HostPattern]>,
+    /// Narrowed to those of the listener.
+    pub hosts: HostPattern,
+    /// Its position among all routes, by age.
+    pub position: usize,
     pub backends: Arc<StreamBackends>,
 }
 
@@ -185,24 +192,30 @@ impl PlanListener {
     }
 
     /// Whether the hostname policy lets a route's namespace use a host.
-    pub(crate) fn allows(&self, route: &RouteOwner, host: &str) -> bool {
-        let namespace = &route.key.namespace;
+    pub(crate) fn allows(&self, namespace: &str, host: &str) -> bool {
         // A Gateway's own routes, such as an HTTPS redirect, apply to all hosts delegated to it.
         let is_delegate = || self.owners.owner(host).is_some() && self.owners.may_serve(namespace, host);
         self.owners.policy().allows(namespace, host) || is_delegate()
     }
 
+    fn blocked_routes(&self, key: &str, host: &str) -> Vec<&BlockedRoute> {
+        self.blocked
+            .find(key, &self.hosts, |namespace| self.allows(namespace, host))
+    }
+
     /// The backends of the route with the most specific hostname. The earlier route wins a tie.
     pub(crate) fn tls_backends<'a>(&self, routes: &'a [StreamRoute], host: &str) -> Option<&'a Arc<StreamBackends>> {
-        let candidates = routes.iter().filter_map(|route| {
-            let matching = route.hosts.iter().filter(|pattern| pattern.matches(host));
-            let common = matching.filter_map(|pattern| pattern.intersection(&self.hosts));
-            Some((common.map(HostPattern::specificity).max()?, &route.backends))
-        });
-        candidates
-            .filter(|(_, backends)| self.allows(&backends.owner, host))
-            .min_by_key(|(specificity, _)| std::cmp::Reverse(*specificity))
-            .map(|(_, backends)| backends)
+        let best = routes
+            .iter()
+            .filter(|route| route.hosts.matches(host) && self.allows(&route.backends.owner.key.namespace, host))
+            .min_by_key(|route| std::cmp::Reverse(route.hosts.specificity()))?;
+        let mut narrower = covering_keys(host).take_while(|key| *key != best.hosts.key());
+        let is_blocked = narrower.any(|key| !self.blocked_routes(key, host).is_empty())
+            || self
+                .blocked_routes(best.hosts.key(), host)
+                .iter()
+                .any(|route| route.position < best.position);
+        (!is_blocked).then_some(&best.backends)
     }
 
     fn quic_tls_config(&self) -> Option<&Arc<ServerConfig>> {
@@ -224,24 +237,39 @@ impl PortConfig {
         let listener = self.listeners.iter().position(|listener| listener.matches_host(host));
         match (listener, &self.ingress) {
             (_, Some(_)) if named => HostHandler::Ingress,
+            _ if self.is_rejected(host, listener) => HostHandler::Nobody,
             (Some(number), _) => HostHandler::Listener(number),
             (None, Some(_)) => HostHandler::Ingress,
             (None, None) => HostHandler::Nobody,
         }
     }
 
+    /// Whether a rejected listener matches a host more specifically than the accepted one with this index.
+    fn is_rejected(&self, host: &str, accepted: Option<usize>) -> bool {
+        if self.rejected_listeners.is_empty() {
+            return false;
+        }
+        let accepted = accepted.map_or("", |index| self.listeners[index].hosts.key());
+        covering_keys(host)
+            .take_while(|key| *key != accepted)
+            .filter_map(|key| self.rejected_listeners.get(key))
+            .flatten()
+            .any(|listener| listener.matches_host(host))
+    }
+
     /// The rule for a request with a raw path. `handler_for` is the result of [`PortConfig::handler_for`] for the host.
     ///
     /// # Errors
     ///
-    /// If a backend could interpret the path as belonging to another rule.
+    /// If a backend could interpret the path as belonging to another rule, or matching takes too long.
     pub(crate) fn rule(
         &self,
         whose: HostHandler,
         host: &str,
         ask: MatchInput<'_>,
-    ) -> Result<Option<&RoutingRule>, AmbiguousPath> {
-        paths::select_rule(ask.path, |path| {
+    ) -> Result<Option<&RoutingRule>, MatchError> {
+        let budget = MatchBudget::default();
+        let selected = paths::select_rule(ask.path, |path| {
             let ask = MatchInput { path, ..ask };
             match whose {
                 HostHandler::Listener(number) => {
@@ -249,12 +277,22 @@ impl PortConfig {
                     let (ListenerHandler::Http(site) | ListenerHandler::Https(site, _)) = &listener.serves else {
                         return None;
                     };
-                    site.find(host, ask, |rule| listener.allows(&rule.action.owner, host))
+                    site.find(
+                        host,
+                        ask,
+                        &budget,
+                        |key| listener.blocked_routes(key, host),
+                        |namespace| listener.allows(namespace, host),
+                    )
                 }
-                HostHandler::Ingress => self.ingress.as_ref()?.0.find(host, ask),
+                HostHandler::Ingress => self.ingress.as_ref()?.0.find(host, ask, &budget),
                 HostHandler::Nobody => None,
             }
-        })
+        });
+        if budget.is_exceeded() {
+            return Err(MatchError::TooExpensive);
+        }
+        selected
     }
 
     /// The TLS configuration for a host over QUIC, if it is served that way.

@@ -4,7 +4,8 @@ use std::cmp::Reverse;
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use crate::rules::RoutingRule;
+use crate::match_budget::MatchBudget;
+use crate::rules::{MatchInput, PathMatcher, RoutingRule};
 
 /// Lower for rules that are tried first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,6 +34,11 @@ impl RuleGroup {
         Self(rules.into())
     }
 
+    /// A default backend is alone in its group.
+    pub(crate) fn is_default_backend(&self) -> bool {
+        self.iter().all(|rule| matches!(rule.terms.paths, PathMatcher::Rest))
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.0.len()
     }
@@ -43,17 +49,32 @@ impl RuleGroup {
 }
 
 /// The matching rule with the lowest rank. The earlier group wins a tie.
+///
+/// `is_allowed` gets the namespace of a group before its rules are tried, so that it cannot spend the budget of a host
+/// that it may not serve.
 pub(crate) fn best_match<'a>(
     groups: impl IntoIterator<Item = &'a RuleGroup>,
-    matches: impl Fn(&RoutingRule) -> bool,
+    input: MatchInput<'_>,
+    budget: &MatchBudget,
+    is_allowed: impl Fn(&str) -> bool,
 ) -> Option<&'a RoutingRule> {
     let mut best: Option<&(Rank, RoutingRule)> = None;
     for group in groups {
+        if group
+            .iter()
+            .next()
+            .is_none_or(|rule| !is_allowed(&rule.action.owner.key.namespace))
+        {
+            continue;
+        }
         let mut better = group
             .0
             .iter()
             .take_while(|(rank, _)| best.is_none_or(|(best, _)| rank < best));
-        best = better.find(|(_, rule)| matches(rule)).or(best);
+        best = better.find(|(_, rule)| rule.terms.matches(input, budget)).or(best);
+        if budget.is_exceeded() {
+            return None;
+        }
     }
     best.map(|(_, rule)| rule)
 }

@@ -9,9 +9,14 @@ use http::{HeaderMap, HeaderName, Method};
 use nginx::pattern::Pattern;
 
 use crate::actions::RouteAction;
-use crate::hosts::HostPattern;
+use crate::blocked_routes::BlockedRoute;
+use crate::hosts::{HostPattern, covering_keys};
+use crate::match_budget::MatchBudget;
 use crate::paths::normalize;
 use crate::rule_groups::{HostRules, Rank, RuleGroup, best_match};
+
+/// The cost of comparing a method and a literal path.
+const RULE_STEPS: usize = 20;
 
 /// The parts of a request that rules match on.
 #[derive(Clone, Copy, Debug)]
@@ -22,6 +27,15 @@ pub(crate) struct MatchInput<'a> {
     /// Without the question mark.
     pub query: &'a str,
     pub headers: &'a HeaderMap,
+}
+
+/// Why the rule for a request is unknown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum MatchError {
+    /// A backend could interpret the path as belonging to a rule other than the one it matches.
+    AmbiguousPath,
+    /// See [`MatchBudget`].
+    TooExpensive,
 }
 
 /// A path match.
@@ -103,10 +117,10 @@ impl PathMatcher {
 }
 
 impl ValueMatcher {
-    fn matches(&self, value: &str) -> bool {
+    fn matches(&self, value: &str, budget: &MatchBudget) -> bool {
         match self {
             Self::One(one) => one == value,
-            Self::Like(pattern) => pattern.is_match(value),
+            Self::Like(pattern) => budget.is_match(pattern, value),
             Self::Any => true,
         }
     }
@@ -133,26 +147,37 @@ impl RequestMatcher {
         }
     }
 
-    pub(crate) fn matches(&self, ask: MatchInput<'_>) -> bool {
+    pub(crate) fn matches(&self, ask: MatchInput<'_>, budget: &MatchBudget) -> bool {
         let is_method = self.method.as_ref().is_none_or(|method| method == ask.method);
-        is_method
-            && self.paths.matches(ask.path)
+        let is_path = || match &self.paths {
+            PathMatcher::Like(pattern) => budget.is_match(pattern, ask.path),
+            paths => paths.matches(ask.path),
+        };
+        budget.allows(RULE_STEPS)
+            && is_method
+            && is_path()
             && self.headers.iter().all(|(name, values)| {
+                if !budget.allows(ask.headers.get_all(name).iter().map(|value| 1 + value.len()).sum()) {
+                    return false;
+                }
                 let mut all = ask.headers.get_all(name).iter().map(|value| value.to_str());
                 match (all.next(), all.next()) {
-                    (Some(Ok(one)), None) => values.matches(one),
+                    (Some(Ok(one)), None) => values.matches(one, budget),
                     // Repeated headers are joined into one value, as the backend sees them.
                     (Some(Ok(_)), Some(_)) => {
                         let all = ask.headers.get_all(name).iter();
                         let all: Vec<&str> = all.filter_map(|value| value.to_str().ok()).collect();
-                        values.matches(&all.join(","))
+                        values.matches(&all.join(","), budget)
                     }
                     _ => false,
                 }
             })
             && self.query.iter().all(|(name, values)| {
+                if !budget.allows(ask.query.len()) {
+                    return false;
+                }
                 let first = query_parameters(ask.query).find(|(own, _)| own == name);
-                first.is_some_and(|(_, value)| values.matches(&value))
+                first.is_some_and(|(_, value)| values.matches(&value, budget))
             })
     }
 
@@ -208,63 +233,33 @@ pub struct RoutingRule {
     pub action: Arc<RouteAction>,
 }
 
-/// A rejected route. All its listeners share it, because an entry for each listener and host may be what it could not afford.
-#[derive(Debug)]
-pub(crate) struct BlockedRoute {
-    pub hosts: Arc<[HostPattern]>,
-    pub rules: RuleGroup,
-}
-
 /// The rules of a listener.
 #[derive(Debug, Default)]
 pub struct ListenerRules {
-    /// The listener's own hosts.
-    scope: HostPattern,
     by_host: HashMap<String, HostRules>,
-    blocked: Vec<Arc<BlockedRoute>>,
 }
 
 impl ListenerRules {
-    pub(crate) fn new(scope: HostPattern) -> Self {
-        Self {
-            scope,
-            ..Self::default()
-        }
-    }
-
     /// Adds a route's rules.
     pub(crate) fn add(&mut self, host: &RoutableHost, rules: RuleGroup) {
         let key = HostPattern::parse(host.as_str()).key().to_owned();
         self.by_host.entry(key).or_default().push(rules);
     }
 
-    pub(crate) fn block(&mut self, route: Arc<BlockedRoute>) {
-        self.blocked.push(route);
-    }
-
-    /// The matching rule with the most specific host, then the most specific conditions.
-    pub(crate) fn find(
-        &self,
+    /// The matching rule with the most specific host, then the most specific conditions. `blocked` returns the rejected
+    /// routes for a host key.
+    pub(crate) fn find<'a>(
+        &'a self,
         host: &str,
         ask: MatchInput<'_>,
-        is_allowed: impl Fn(&RoutingRule) -> bool,
-    ) -> Option<&RoutingRule> {
-        let below = host.match_indices('.').map(|(at, _)| &host[at..]);
-        let mut names = std::iter::once(host).chain(below).chain([""]);
-        names.find_map(|name| {
-            let has_name = |hosts: &HostPattern| {
-                hosts
-                    .intersection(&self.scope)
-                    .is_some_and(|common| common.key() == name)
-            };
-            let blocked = self.blocked.iter().filter(|route| route.hosts.iter().any(has_name));
-            let groups = self
-                .by_host
-                .get(name)
-                .into_iter()
-                .flatten()
-                .chain(blocked.map(|route| &route.rules));
-            best_match(groups, |rule| rule.terms.matches(ask) && is_allowed(rule))
+        budget: &MatchBudget,
+        blocked: impl Fn(&str) -> Vec<&'a BlockedRoute>,
+        is_allowed: impl Fn(&str) -> bool,
+    ) -> Option<&'a RoutingRule> {
+        covering_keys(host).find_map(|key| {
+            let accepted = self.by_host.get(key).into_iter().flatten();
+            let rejected = blocked(key).into_iter().map(|route| &route.rules);
+            best_match(accepted.chain(rejected), ask, budget, &is_allowed)
         })
     }
 
@@ -274,10 +269,7 @@ impl ListenerRules {
 
     /// All rules, possibly with duplicates.
     pub(crate) fn groups(&self) -> impl Iterator<Item = &RuleGroup> {
-        self.by_host
-            .values()
-            .flatten()
-            .chain(self.blocked.iter().map(|route| &route.rules))
+        self.by_host.values().flatten()
     }
 }
 
@@ -321,7 +313,7 @@ mod tests {
             query,
             headers: &headers,
         };
-        site.find(host, ask, |_| true)
+        site.find(host, ask, &MatchBudget::default(), |_| Vec::new(), |_| true)
             .map(|rule| rule.action.owner.key.name.parse().unwrap())
     }
 

@@ -14,6 +14,7 @@ use super::grants::{self, ReferenceSource, ReferenceTarget};
 use super::namespaces::NamespaceFilter;
 use super::objects::{GROUP, GatewaySpec, Listener as Spec, ListenerSetSpec, Reference};
 use super::{ClusterLookups, GatewayApiObject, GatewayApiObjects, Translation, TranslationCaches};
+use crate::blocked_routes::BlockedRoutes;
 use crate::certificates::CertificateCache;
 use crate::hosts::{HostPattern, HostSet};
 use crate::plan::{ListenerHandler, PlanListener, SocketKey, StreamRoute};
@@ -63,6 +64,7 @@ pub(crate) struct ListenerState {
     pub namespaces: NamespaceFilter,
     /// Its HTTP rules.
     pub site: ListenerRules,
+    pub blocked: BlockedRoutes,
     /// Its stream routes, oldest first.
     pub streams: Vec<StreamRoute>,
     accepted: DesiredCondition,
@@ -366,6 +368,41 @@ impl ManagedGateway {
         }
     }
 
+    /// The listeners of rejected objects that name a host, each with a local socket that it would have used.
+    pub(crate) fn rejected_listeners(&self, around: &ClusterLookups<'_>) -> Vec<(SocketKey, PlanListener)> {
+        let own = self
+            .admitted
+            .is_err()
+            .then_some((&self.key, &self.gateway.spec.listeners));
+        let sets = self.sets.iter().filter(|set| set.admitted.is_err());
+        let mut rejected = Vec::new();
+        for (owner, specs) in own
+            .into_iter()
+            .chain(sets.map(|set| (&set.key, &set.object.spec.listeners)))
+        {
+            let exposure = (around.place)(&self.key);
+            let (advertised, additional) = exposure.access_paths(false);
+            let no_routes = Arc::new(BlockedRoutes::default());
+            for path in additional.into_iter().chain([advertised]) {
+                rejected.extend(specs.iter().filter_map(|spec| {
+                    let listener = PlanListener {
+                        name: format!("{}/{}", self.key, spec.name),
+                        hosts: HostPattern::parse(spec.hostname.as_deref()?),
+                        serves: ListenerHandler::Nothing,
+                        blocked: no_routes.clone(),
+                        is_guarded: false,
+                        namespace: owner.namespace.clone(),
+                        gateway_namespace: self.key.namespace.clone(),
+                        owners: around.sharing.owners.clone(),
+                        is_shared: matches!(path, AccessPath::Nodes(_)),
+                    };
+                    Some((path.local_socket(SocketKey::tcp(spec.port))?, listener))
+                }));
+            }
+        }
+        rejected
+    }
+
     /// Adds its listeners to the ports and computes its statuses.
     pub(crate) fn finish(mut self, made: &mut Translation, around: &ClusterLookups<'_>) {
         let place = (around.place)(&self.key);
@@ -611,12 +648,13 @@ impl ListenerState {
         Self {
             set,
             spec: spec.clone(),
-            hosts: hosts.clone(),
+            hosts,
             namespaces: NamespaceFilter::new(namespaces, NamespaceFilter::Same),
             kinds,
             routes: HashSet::new(),
             taken: BTreeMap::new(),
-            site: ListenerRules::new(hosts),
+            site: ListenerRules::default(),
+            blocked: BlockedRoutes::default(),
             streams: Vec::new(),
             accepted,
             resolved,
@@ -676,6 +714,7 @@ impl ListenerState {
             } else {
                 ListenerHandler::Nothing
             },
+            blocked: Arc::new(std::mem::take(&mut self.blocked)),
             is_guarded: self.is_guarded,
             namespace: namespace.to_owned(),
             gateway_namespace: gateway.namespace.clone(),

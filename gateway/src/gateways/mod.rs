@@ -88,6 +88,24 @@ pub struct Translation {
     pub statuses: Vec<StatusReport>,
 }
 
+impl Translation {
+    /// It opens no port that would otherwise be closed.
+    fn add_rejected_listener(&mut self, socket: SocketKey, listener: PlanListener, sharing: &SharedAddressPolicy) {
+        let has_ingresses = sharing.ingress_ports.contains(&socket.port) && !sharing.ingress_namespaces.is_empty();
+        if !has_ingresses && !self.port_configs.contains_key(&socket) {
+            return;
+        }
+        let by_host = &mut self.port_configs.entry(socket).or_default().rejected_listeners;
+        let known = by_host.entry(listener.hosts.key().to_owned()).or_default();
+        let is_equivalent = |other: &PlanListener| {
+            other.namespace == listener.namespace && other.gateway_namespace == listener.gateway_namespace
+        };
+        if !known.iter().any(is_equivalent) {
+            known.push(listener);
+        }
+    }
+}
+
 /// Sorts by age, then name; the first object wins a conflict.
 fn precedence<S>(object: &CustomObject<S>) -> (Option<jiff::Timestamp>, ObjectKey) {
     let created = object.metadata.creation_timestamp.as_ref().map(|time| time.0);
@@ -166,7 +184,9 @@ pub fn translate(
     let statuses = routes::attach(&objects, around, kept, &policies, &mut used, &mut fronts, &budgets);
     made.statuses.extend(statuses);
     made.statuses.extend(policies.statuses(&used));
+    let mut rejected = Vec::new();
     for front in fronts {
+        rejected.extend(front.rejected_listeners(around));
         front.finish(&mut made, around);
     }
     let is_open = |listener: &PlanListener| !matches!(listener.serves, ListenerHandler::Nothing);
@@ -177,6 +197,9 @@ pub fn translate(
         port_config
             .listeners
             .sort_by_key(|listener| std::cmp::Reverse(listener.hosts.specificity()));
+    }
+    for (socket, listener) in rejected {
+        made.add_rejected_listener(socket, listener, around.sharing);
     }
     made
 }

@@ -19,11 +19,12 @@ use super::objects::{GROUP, GrpcRouteSpec, HttpRouteSpec, Reference, StreamRoute
 use super::policies::{BackendTlsPolicies, GatewaysByService};
 use super::{ClusterLookups, GatewayApiObject, GatewayApiObjects, TranslationCaches, precedence};
 use crate::actions::{RouteAction, RouteFilters, RouteOwner, WeightedBackend};
+use crate::blocked_routes::{BlockedRoute, BlockedRouteIndex};
 use crate::costs;
 use crate::hosts::HostPattern;
 use crate::plan::{StreamBackends, StreamRoute};
 use crate::rule_groups::RuleGroup;
-use crate::rules::{BlockedRoute, RoutingRule};
+use crate::rules::RoutingRule;
 
 enum AnyRoute {
     Http(GatewayApiObject<HttpRouteSpec>),
@@ -34,7 +35,8 @@ enum AnyRoute {
 /// A route as translated for the Gateways with one client certificate.
 enum TranslatedRoute {
     Rules(RuleGroup),
-    Streams(Arc<StreamBackends>),
+    /// With its position among all routes.
+    Streams(Arc<StreamBackends>, usize),
 }
 
 impl AnyRoute {
@@ -115,7 +117,7 @@ impl AnyRoute {
         let parsed = match self {
             Self::Http(route) => http::parse_http_route(&route.spec, owner, finder),
             Self::Grpc(route) => http::parse_grpc_route(&route.spec, owner, finder),
-            Self::Stream(kind, route) => return translate_stream_route(&route.spec, kind, owner, finder),
+            Self::Stream(kind, route) => return translate_stream_route(&route.spec, kind, owner, position, finder),
         };
         let ParsedRoute {
             rules,
@@ -174,7 +176,7 @@ impl AnyRoute {
             action: action.clone(),
         });
         BlockedRoute {
-            hosts: self.hosts().into(),
+            position,
             rules: ranked(rules, position),
         }
     }
@@ -193,6 +195,7 @@ fn translate_stream_route(
     spec: &StreamRouteSpec,
     kind: &str,
     owner: RouteOwner,
+    position: usize,
     finder: &mut BackendResolver<'_>,
 ) -> (TranslatedRoute, Vec<DesiredCondition>) {
     let speaks = if kind == "UDPRoute" {
@@ -222,7 +225,7 @@ fn translate_stream_route(
         owner: Arc::new(owner),
         choices,
     };
-    (TranslatedRoute::Streams(Arc::new(streams)), vec![resolved])
+    (TranslatedRoute::Streams(Arc::new(streams), position), vec![resolved])
 }
 
 /// Attaches routes to listeners and returns each route's status.
@@ -267,6 +270,7 @@ pub(crate) fn attach(
         used,
         fronts,
         tls_configs: HashMap::new(),
+        blocked: BlockedRouteIndex::default(),
     };
     let mut statuses = Vec::with_capacity(routes.len());
     for (position, route) in routes.iter().enumerate() {
@@ -308,6 +312,10 @@ pub(crate) fn attach(
             DesiredStatus::Route(parents),
         ));
     }
+    let index = Arc::new(attacher.blocked);
+    for listener in fronts.iter_mut().flat_map(|front| &mut front.entries) {
+        listener.blocked.index = index.clone();
+    }
     statuses
 }
 
@@ -326,6 +334,7 @@ struct RouteAttacher<'a> {
     used: &'a mut GatewaysByService,
     fronts: &'a mut [ManagedGateway],
     tls_configs: BackendTlsConfigs,
+    blocked: BlockedRouteIndex,
 }
 
 impl RouteAttacher<'_> {
@@ -399,11 +408,14 @@ impl RouteAttacher<'_> {
         parents: &[Parent<'_>],
         owners: &HostOwners,
     ) {
-        let Ok(blocked) = isolation::contain_panic(|| Arc::new(route.blocked(key, position))) else {
+        let Ok(blocked) = isolation::contain_panic(|| route.blocked(key, position)) else {
             return;
         };
+        let hosts = route.hosts();
+        self.blocked.insert(&key.namespace, &hosts, &blocked);
         let closed = StreamRoute {
-            hosts: blocked.hosts.clone(),
+            hosts: HostPattern::All,
+            position,
             backends: Arc::new(StreamBackends {
                 owner: Arc::new(RouteOwner {
                     kind: route.kind(),
@@ -414,7 +426,7 @@ impl RouteAttacher<'_> {
             }),
         };
         // The rest of the hostname policy is checked for each request.
-        let needs_host = blocked.hosts.contains(&HostPattern::All) && owners.grant_route(&key.namespace, "").is_err();
+        let needs_host = hosts.contains(&HostPattern::All) && owners.grant_route(&key.namespace, "").is_err();
         for parent in parents {
             for index in parent.listeners.iter().flatten() {
                 let listener = &mut self.fronts[parent.gateway].entries[*index];
@@ -422,8 +434,8 @@ impl RouteAttacher<'_> {
                     continue;
                 }
                 match route {
-                    AnyRoute::Stream(..) => listener.streams.push(closed.clone()),
-                    AnyRoute::Http(_) | AnyRoute::Grpc(_) => listener.site.block(blocked.clone()),
+                    AnyRoute::Stream("TCPRoute" | "UDPRoute", _) => listener.streams.push(closed.clone()),
+                    _ => listener.blocked.attach(&key.namespace, position),
                 }
             }
         }
@@ -528,8 +540,9 @@ fn attach_to_listeners(
                     entry.site.add(granted, rules.clone());
                     entry.taken.entry(route.kind()).or_default().insert(hosts);
                 }
-                TranslatedRoute::Streams(streams) => entry.streams.push(StreamRoute {
-                    hosts: [hosts.clone()].into(),
+                TranslatedRoute::Streams(streams, position) => entry.streams.push(StreamRoute {
+                    hosts: hosts.clone(),
+                    position: *position,
                     backends: streams.clone(),
                 }),
             }

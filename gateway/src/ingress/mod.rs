@@ -17,9 +17,10 @@ use hostnames::{HostOwners, wildcard};
 use nginx::settings::ControllerSettings;
 
 use crate::client_auth::ClientAuth;
+use crate::match_budget::MatchBudget;
 use crate::plan::StreamBackends;
 use crate::rule_groups::{HostRules, RuleGroup, best_match};
-use crate::rules::{MatchInput, PathMatcher, RoutingRule};
+use crate::rules::{MatchInput, RoutingRule};
 pub use builder::build_table;
 pub use problems::{IngressProblem, IngressProblems};
 
@@ -105,18 +106,15 @@ impl IngressTable {
 
     /// The rule for a request with a decoded path. Only one host's rules apply: the exact host's, else its wildcard's,
     /// else those without a host.
-    pub(crate) fn find(&self, host: &str, ask: MatchInput<'_>) -> Option<&RoutingRule> {
-        let fits = |rule: &RoutingRule| rule.terms.matches(ask) && self.may_serve(rule, host);
+    pub(crate) fn find(&self, host: &str, ask: MatchInput<'_>, budget: &MatchBudget) -> Option<&RoutingRule> {
+        let is_allowed = |namespace: &str| self.owners.may_serve(namespace, host);
         let others = self.hosts.get("").into_iter().flatten();
         let Some(own) = self.rules_for_host(host) else {
-            return best_match(others, fits);
+            return best_match(others, ask, budget, is_allowed);
         };
         // Of the rules without a host, only the default backend applies.
-        best_match(own, fits).or_else(|| {
-            best_match(others, |rule| {
-                matches!(rule.terms.paths, PathMatcher::Rest) && fits(rule)
-            })
-        })
+        let defaults = others.filter(|group| group.is_default_backend());
+        best_match(own, ask, budget, is_allowed).or_else(|| best_match(defaults, ask, budget, is_allowed))
     }
 
     /// Wildcards and rules without a host also match other namespaces' hosts.
@@ -224,7 +222,7 @@ mod tests {
             query: "",
             headers: &http::HeaderMap::new(),
         };
-        table.find(host, ask)
+        table.find(host, ask, &MatchBudget::default())
     }
 
     fn matched_service<'a>(table: &'a IngressTable, host: &str, path: &str) -> &'a str {

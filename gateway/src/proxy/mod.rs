@@ -35,7 +35,7 @@ use crate::metrics::Metrics;
 use crate::paths;
 use crate::plan::{HostHandler, PortConfig, RoutingPlan, SocketKey};
 use crate::pool::{FreshConnection, PooledResponseBody, SendFailure};
-use crate::rules::{MatchInput, RoutingRule};
+use crate::rules::{MatchError, MatchInput, RoutingRule};
 use crate::services::BackendHandle;
 use crate::variables::RequestVariables;
 use nginx_features::ResponseEdits;
@@ -285,8 +285,15 @@ impl HttpProxy {
             }
         }
         let rule = port_config.rule(whose, &host, match_input(&request));
-        let rule =
-            rule.map_err(|_| bad("the path is ambiguous: its %2F, ; or backslash affects which rule matches"))?;
+        let rule = rule.map_err(|error| match error {
+            MatchError::AmbiguousPath => {
+                bad("the path is ambiguous: its %2F, ; or backslash affects which rule matches")
+            }
+            MatchError::TooExpensive => ProxyError(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "matching this request against the host's rules takes too long",
+            ),
+        })?;
         let rule = rule.ok_or_else(nothing)?;
         known.route = Some(&rule.action.owner);
         let (peer, trusted) = (visit.peer.address, self.trusted(Some(port_config)));

@@ -324,3 +324,59 @@ fn rejected_tcp_route_keeps_its_listener() {
     assert!(reaches_backend("TCP", &[accepted, rejected], "a.test"));
     assert!(!reaches_backend("TCP", &[rejected, accepted], "a.test"));
 }
+
+#[test]
+fn listener_above_the_limit_does_not_fall_through() {
+    let port = testing::ReservedPort::reserve();
+    let mut world = routes(port.number(), json!([]));
+    world.add_values((0..79).map(|number| {
+        let host = |index| match (number, index) {
+            (78, 0) => "b.test".to_owned(),
+            _ => format!("{index}.{number}.example"),
+        };
+        let listeners = (0..64).map(
+            |index| json!({"name": format!("l{index}"), "port": port.number(), "protocol": "HTTP", "hostname": host(index)}),
+        );
+        json!({"kind": "Gateway", "metadata": {"name": format!("g{number}")},
+            "spec": {"gatewayClassName": "keelson", "listeners": Vec::from_iter(listeners)}})
+    }));
+    let _gateway = world.serve();
+    expect(port.number(), &[("a.test", "/", "200"), ("b.test", "/", "404")]);
+}
+
+/// Irregular, so that a lazy DFA cannot reuse its states.
+fn binary_path(length: usize) -> String {
+    let digits = (0_u32..).flat_map(|number| format!("{number:b}").into_bytes());
+    "/".chars().chain(digits.take(length).map(char::from)).collect()
+}
+
+#[test]
+fn request_that_is_too_expensive_to_match_fails_closed() {
+    // One search above its limit, and many below it.
+    for (patterns, length) in [(1, 30_000), (100, 5000)] {
+        let port = testing::ReservedPort::reserve();
+        let matches = vec![json!({"path": {"type": "RegularExpression", "value": "/[01]*1[01]{900}[x-z]"}}); patterns];
+        let _gateway = routes(port.number(), json!([{"matches": matches}])).serve();
+        let status = |host, path: &str| head(&send_raw(port.number(), &get(host, path, ""))).0.to_owned();
+        let path = binary_path(length);
+        assert_eq!(
+            [
+                status("a.test", &path),
+                status("a.test", "/01"),
+                status("b.test", &path)
+            ],
+            ["503", "200", "200"]
+        );
+    }
+}
+
+#[test]
+fn long_path_passes_many_ordinary_patterns() {
+    let mut world = world(&[], &["web"]);
+    world.add_values([numbered_ingress("a", 500, "(/|$)(.*)", ("use-regex", "true"))]);
+    let gateway = world.serve();
+    expect(
+        gateway.port.number(),
+        &[("a.test", &format!("/9{}", binary_path(30_000)), "200")],
+    );
+}

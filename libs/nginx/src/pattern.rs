@@ -7,6 +7,7 @@ use std::ops::Range;
 
 use regex_automata::meta::Regex;
 use regex_syntax::ast::{self, Ast, ClassPerlKind, ClassSetBinaryOp, ClassSetItem};
+use regex_syntax::hir::{Hir, HirKind};
 
 const MAX_LENGTH: usize = 16 << 10;
 const MAX_GROUPS: usize = 100;
@@ -18,12 +19,15 @@ const MAX_ACCELERATOR_SIZE: usize = 64 << 10;
 const WORD_CLASS_COST: usize = 16 << 10;
 /// Ignoring case visits each of up to 1.1 million code points of a class.
 const WIDE_CLASS_COST: usize = 256 << 10;
+/// A search cannot be interrupted, so its worst case must be short.
+const MAX_SEARCH_STEPS: usize = 8_000_000;
 const TOO_LARGE: &str = "it is too large";
 
 #[derive(Debug)]
 pub struct Pattern {
     text: String,
     regex: Regex,
+    steps_per_byte: usize,
 }
 
 impl Pattern {
@@ -37,15 +41,18 @@ impl Pattern {
             .onepass_size_limit(Some(MAX_ACCELERATOR_SIZE))
             .hybrid_cache_capacity(MAX_ACCELERATOR_SIZE)
             .backtrack(false);
+        let tree = regex_syntax::parse(text).map_err(|error| match error {
+            regex_syntax::Error::Translate(error) => error.kind().to_string(),
+            _ => TOO_LARGE.to_owned(),
+        })?;
         let regex = Regex::builder()
             .configure(config)
-            .build(text)
-            .map_err(|error| match error.syntax_error() {
-                Some(regex_syntax::Error::Translate(error)) => error.kind().to_string(),
-                _ => TOO_LARGE.to_owned(),
-            })?;
+            .build_from_hir(&tree)
+            .map_err(|_| TOO_LARGE)?;
         let pattern = Self {
             text: text.to_owned(),
+            // Each step of a search for groups copies their offsets.
+            steps_per_byte: states(&tree).saturating_mul(1 + regex.captures_len() / 16),
             regex,
         };
         // The whole match counts as a group.
@@ -64,14 +71,24 @@ impl Pattern {
         &self.text
     }
 
+    /// The most steps that a search can take, or `None` if the text is too long for this pattern.
+    pub fn search_steps(&self, text: &str) -> Option<usize> {
+        self.steps_per_byte
+            .checked_mul(text.len())
+            .filter(|steps| *steps <= MAX_SEARCH_STEPS)
+    }
+
+    /// False for a text that is too long. Where that would grant access, check [`Self::search_steps`] first.
     pub fn is_match(&self, text: &str) -> bool {
-        self.regex.is_match(text)
+        self.search_steps(text).is_some() && self.regex.is_match(text)
     }
 
     /// Searches a text, and returns a lookup of groups by number or name.
     pub fn captures(&self, text: &str) -> impl Fn(&str) -> Option<Range<usize>> + use<> {
         let mut captures = self.regex.create_captures();
-        self.regex.captures(text, &mut captures);
+        if self.search_steps(text).is_some() {
+            self.regex.captures(text, &mut captures);
+        }
         move |group| {
             let span = match group.parse() {
                 Ok(number) => captures.get_group(number),
@@ -79,6 +96,22 @@ impl Pattern {
             };
             span.map(|span| span.range())
         }
+    }
+}
+
+/// About how many states a search can be in at once. The parser limits the depth of the tree.
+fn states(tree: &Hir) -> usize {
+    match tree.kind() {
+        HirKind::Empty | HirKind::Look(_) | HirKind::Class(_) => 1,
+        HirKind::Literal(literal) => literal.0.len(),
+        HirKind::Capture(group) => states(&group.sub).saturating_add(2),
+        HirKind::Repetition(repetition) => {
+            let copies = repetition.max.unwrap_or(repetition.min).max(1);
+            states(&repetition.sub)
+                .saturating_mul(copies as usize)
+                .saturating_add(1)
+        }
+        HirKind::Concat(parts) | HirKind::Alternation(parts) => parts.iter().map(states).fold(0, usize::saturating_add),
     }
 }
 
