@@ -112,7 +112,7 @@ SKIPPABLE: dict[str, str] = {
     "ansible": "test(=clients_work_unchanged)",
     "arm64-toolchain": f"{PLATFORMS} & test(arm64)",
     "containerd": "binary(=containerd) | binary(=local) | binary(=cluster) | binary(=clients) | binary(=chaos)",
-    "containerd-2": f"{PLATFORMS} & test(containerd_2)",
+    "containerd-2": f"({PLATFORMS} & test(containerd_2)) | test(/^containerd_registries::/)",
     "coredns": "test(/^(applications|node_network)::dns_/)",
     "debian-13-host": f"{PLATFORMS} & test(/debian_13|rpms|selinux/)",
     "debian-arm64-vm": f"{PLATFORMS} & test(arm64)",
@@ -142,9 +142,9 @@ SKIPPABLE: dict[str, str] = {
     "release-65358c8": "test(release_65358c8_)",
     "release-d361a4c": UPGRADE,
     "release-f2230b6": "test(release_f2230b6_)",
-    "s3-server": "binary(=systemd) & test(/^s3::/)",
+    "s3-server": "binary(=systemd) & test(/^(s3|cluster_services)::/)",
     "systemd-resolved": "test(/^node_network::dns_/)",
-    "tinyproxy": "test(/^acme::orders::.*proxy/)",
+    "tinyproxy": "test(/^acme::orders::.*proxy|^cluster_services::/)",
 }
 
 

@@ -89,9 +89,6 @@ impl ClusterConfig {
             "podsPerCore",
             "tlsCurvePreferences",
         ];
-        if self.proxy.is_some() || self.has_sealed_keys() {
-            return 1;
-        }
         let groups = self.node_groups.iter().map(|group| &group.kubelet);
         let sections = groups
             .chain(self.hosts.iter().map(|host| &host.kubelet))
@@ -99,7 +96,15 @@ impl ClusterConfig {
         let has_new_key = sections
             .flat_map(Map::keys)
             .any(|key| NEW_KUBELET_KEYS.contains(&key.as_str()));
-        u32::from(has_new_key || self.scheduler.is_some() || !self.extra_args.is_empty())
+        u32::from(
+            has_new_key
+                || self.scheduler.is_some()
+                || !self.extra_args.is_empty()
+                || self.proxy.is_some()
+                || self.has_sealed_keys()
+                || self.network.mtu.is_some()
+                || self.acme.as_ref().is_some_and(|acme| acme.profile.is_some()),
+        )
     }
 
     pub fn has_sealed_keys(&self) -> bool {

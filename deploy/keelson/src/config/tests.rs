@@ -459,6 +459,19 @@ fn secrets_stay_out_of_diffs_and_public_files() {
 }
 
 #[test]
+fn keys_that_older_nodes_reject_raise_the_schema_level() {
+    assert_eq!(config("acme: {}").schema_level(), 0);
+    for body in [
+        "acme: {profile: shortlived}",
+        "network: {mtu: 1400}",
+        "backup: {}",
+        "proxy: {url: 'http://a:1'}",
+    ] {
+        assert_eq!(config(body).schema_level(), 1, "{body}");
+    }
+}
+
+#[test]
 fn unusable_backup_settings_are_refused() {
     for (body, expected) in [
         ("folder: /tmp/b", "backup.folder: expected an absolute path outside"),
