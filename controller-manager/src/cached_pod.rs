@@ -21,6 +21,8 @@ pub struct CachedPod {
     pub node: String,
     /// `status.phase`, or empty.
     pub phase: String,
+    /// Whether its kubelet rejected it for a size that no node accepts.
+    pub is_too_large: bool,
     /// Condition `Ready`.
     pub ready: Option<PodCondition>,
     /// Condition `DisruptionTarget`.
@@ -81,6 +83,7 @@ impl CachedPod {
         }
         CachedPod {
             phase: status.phase.clone().unwrap_or_default(),
+            is_too_large: status.reason.as_deref() == Some("PodTooLarge"),
             ready: condition("Ready"),
             disruption: condition("DisruptionTarget").map(Box::new),
             ips: ips.into(),

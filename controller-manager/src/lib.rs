@@ -18,6 +18,7 @@ mod pod_control;
 mod pods;
 mod refused_deletions;
 mod replacement_backoff;
+mod selecting;
 mod semantic;
 pub mod setup;
 

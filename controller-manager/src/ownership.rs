@@ -6,13 +6,13 @@
 
 use std::sync::Arc;
 
-use api::labels::Selector;
 use api::meta::OwnerReference;
 use api::{Object, ObjectKey};
 use client::{Api, Client, Event, Patch};
 use controller::Error;
 use serde_json::{Value, json};
 
+use crate::selecting::Selecting;
 use crate::setup::{LazyCache, NAMESPACE};
 
 /// Objects classified by owner reference and selector.
@@ -75,10 +75,9 @@ pub(crate) async fn apply<O: Object, K: Object>(
 
 /// Calls `wake` with the keys affected by an event: the object's old and new controller and, for an orphan, every owner
 /// that may adopt it.
-pub(crate) fn wake_owners<P: Object, K: Object>(
+pub(crate) fn wake_owners<P: Object, K: Object + Selecting>(
     event: &Event<P>,
     owners: &LazyCache<K>,
-    selector: impl Fn(&K) -> Option<Selector>,
     wake: impl Fn(ObjectKey),
 ) {
     let object = event.object();
@@ -91,9 +90,7 @@ pub(crate) fn wake_owners<P: Object, K: Object>(
     }
     if object.controller().is_none() && !object.is_deleting() && !matches!(event, Event::Deleted(_)) {
         let candidates = owners.by_index(NAMESPACE, object.namespace());
-        let adopters = candidates
-            .iter()
-            .filter(|it| selector(it).is_some_and(|it| it.matches(object.labels())));
+        let adopters = candidates.iter().filter(|it| it.may_select(object.labels()));
         adopters.for_each(|owner| wake(owner.key()));
     }
 }
@@ -173,7 +170,7 @@ mod tests {
     fn claims_by_owner_reference_before_labels() {
         let mut owner = ReplicaSet::default();
         owner.metadata.uid = Some("ours".into());
-        let selector = Selector::parse("app=web").unwrap();
+        let selector = api::labels::Selector::parse("app=web").unwrap();
         let other_label = |mut object: api::core::v1::Pod| {
             object.metadata.labels = Some([("app".to_owned(), "db".to_owned())].into());
             object

@@ -66,6 +66,9 @@ impl ReplacementBackoff {
         missing: usize,
         now: Now,
     ) -> CreationAllowance {
+        // A replacement would fail too, and the failed pods would pile up in every cache.
+        let too_large = pods.iter().filter(|pod| pod.is_too_large && has_failed(pod));
+        let missing = missing.saturating_sub(too_large.count());
         let mut allowance = CreationAllowance {
             count: missing,
             ..CreationAllowance::default()
@@ -122,11 +125,13 @@ impl OwnerBackoff {
     }
 }
 
+fn has_failed(pod: &CachedPod) -> bool {
+    pods::is_terminated(pod) && !pod.is_deleting()
+}
+
 fn has_failed_early(pod: &CachedPod, now: Timestamp) -> bool {
     let created = pod.metadata.creation_timestamp.as_ref();
-    pods::is_terminated(pod)
-        && !pod.is_deleting()
-        && created.is_some_and(|at| pods::elapsed(at.0, now) < EARLY_FAILURE_WINDOW)
+    has_failed(pod) && created.is_some_and(|at| pods::elapsed(at.0, now) < EARLY_FAILURE_WINDOW)
 }
 
 #[cfg(test)]
@@ -187,6 +192,17 @@ mod tests {
                     .count,
                 1
             );
+        }
+    }
+
+    #[test]
+    fn pod_that_is_too_large_is_not_replaced() {
+        for (reason, expected) in [("PodTooLarge", 1), ("Evicted", 2)] {
+            let mut failed = pod("web", "Failed");
+            failed.status.as_mut().unwrap().reason = Some(reason.into());
+            let allowance =
+                ReplacementBackoff::default().allow(&ReplicaSet::default(), &[cached(&failed)], 2, Now::read());
+            assert_eq!(allowance.count, expected, "{reason}");
         }
     }
 }

@@ -4,7 +4,6 @@
 //! controllers have registered, one per kind, however many controllers use it.
 
 use std::future::Future;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, OnceLock};
 
 use anyhow::Context;
@@ -27,7 +26,7 @@ use api::storage::v1::{CSIDriver, StorageClass, VolumeAttachment};
 use api::storagemigration::v1::StorageVersionMigration;
 use api::{Object, ObjectKey};
 use client::{Cache, Client, Event, EventRecorder, Informer, ListParams};
-use controller::{Action, Error, Queue, WorkqueueMetrics};
+use controller::{Action, Error, Queue, QueueKey, WorkqueueMetrics};
 use daemon::Shutdown;
 use futures_util::future::BoxFuture;
 use tokio::task::JoinSet;
@@ -127,7 +126,7 @@ impl<K> From<Informer<K>> for SharedInformer<K> {
 impl<K: Send + Sync + 'static> SharedInformer<K> {
     /// Registers `handler`, which is called for each change, in order, after the cache is updated.
     pub(crate) fn on_event(&mut self, handler: impl Fn(&Event<K>) + Send + Sync + 'static) {
-        self.handlers.push(isolated(handler));
+        self.handlers.push(Box::new(handler));
     }
 
     pub(crate) fn lazy_cache(&self) -> LazyCache<K> {
@@ -146,23 +145,6 @@ impl<K: Send + Sync + 'static> SharedInformer<K> {
         let _ = self.late.set(cache.clone());
         cache
     }
-}
-
-/// A panic in an informer ends the process, and the same object would end the next one. A handler mostly enqueues
-/// keys, so its panic loses only that event for its controller.
-fn isolated<K>(handler: impl Fn(&Event<K>) + Send + Sync + 'static) -> Box<dyn Fn(&Event<K>) + Send + Sync> {
-    Box::new(move |event| {
-        if catch_unwind(AssertUnwindSafe(|| handler(event))).is_err() {
-            log_handler_panic(std::any::type_name::<K>());
-        }
-    })
-}
-
-fn log_handler_panic(kind: &str) {
-    tracing::error!(
-        kind,
-        "an event handler panicked and skipped one object; report this as a bug"
-    );
 }
 
 macro_rules! informers {
@@ -336,7 +318,7 @@ impl ControllerSetup {
     }
 
     /// A queue whose metrics are labelled with `name`.
-    pub(crate) fn queue<Q: Clone + Eq + std::hash::Hash + Ord + Send + Sync + 'static>(&self, name: &str) -> Queue<Q> {
+    pub(crate) fn queue<Q: QueueKey>(&self, name: &str) -> Queue<Q> {
         Queue::with_events(name, &self.metrics, self.budget_events.clone())
     }
 
@@ -353,7 +335,7 @@ impl ControllerSetup {
         workers: usize,
         make: impl FnOnce(Caches) -> F + Send + 'static,
     ) where
-        Q: Clone + std::fmt::Display + Eq + std::hash::Hash + Ord + Send + Sync + 'static,
+        Q: QueueKey,
         F: Fn(Q) -> R + Send + Sync + 'static,
         R: Future<Output = Result<Action, Error>> + Send + 'static,
     {
@@ -425,20 +407,5 @@ pub(crate) fn enqueue_owner<K: Object, O: Object>(
         if let Some(owner) = object.controller().filter(|owner| owner.kind == O::KIND) {
             queue.add(ObjectKey::new(object.namespace(), &*owner.name));
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn handler_that_panics_on_one_object_still_gets_the_others() {
-        let (sender, received) = std::sync::mpsc::channel();
-        let handler = isolated(move |event: &Event<u32>| sender.send(6 / **event.object()).unwrap());
-        for object in [2, 0, 3] {
-            handler(&Event::Added(Arc::new(object)));
-        }
-        assert_eq!(received.try_iter().collect::<Vec<_>>(), [3, 2]);
     }
 }

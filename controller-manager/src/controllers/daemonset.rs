@@ -375,7 +375,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     setup
         .informers
         .pods
-        .on_event(move |event| wake_owners(event, &owners, selector, |key| waking.add(key)));
+        .on_event(move |event| wake_owners(event, &owners, |key| waking.add(key)));
     let (waking, pods) = (queue.clone(), setup.informers.pods.lazy_cache());
     setup.informers.nodes.on_event(move |event| {
         let node = event.object();
@@ -403,7 +403,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     setup
         .informers
         .revisions
-        .on_event(move |event| wake_owners(event, &owners, selector, |key| waking.add(key)));
+        .on_event(move |event| wake_owners(event, &owners, |key| waking.add(key)));
     let (client, events) = (setup.client.clone(), setup.events("daemonset-controller"));
     let workers = setup.config.concurrent_daemonset_syncs;
     setup.run("daemonset", queue, workers, move |caches| {

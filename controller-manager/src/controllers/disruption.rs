@@ -20,6 +20,7 @@ use crate::cached_pod::CachedPod;
 use crate::intstr::{Rounding, scaled};
 use crate::label_index::select_pods;
 use crate::pods::{self, elapsed};
+use crate::selecting::Selecting;
 use crate::semantic;
 use crate::setup::{Caches, ControllerSetup, LazyCache, NAMESPACE, SharedInformer, enqueue};
 
@@ -211,8 +212,7 @@ fn selector(budget: &PodDisruptionBudget) -> Option<Selector> {
 fn enqueue_for_pod(event: &Event<CachedPod>, budgets: &LazyCache<PodDisruptionBudget>, queue: &Queue<ObjectKey>) {
     let pod = event.object();
     for budget in budgets.by_index(NAMESPACE, pod.namespace()) {
-        let Some(selector) = selector(&budget) else { continue };
-        if selector.matches(pod.labels()) || event.previous().is_some_and(|pod| selector.matches(pod.labels())) {
+        if budget.may_select(pod.labels()) || event.previous().is_some_and(|pod| budget.may_select(pod.labels())) {
             queue.add_urgent(budget.key());
         }
     }

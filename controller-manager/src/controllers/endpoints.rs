@@ -2,18 +2,19 @@
 //!
 //! Covers only the Service's first IP family, only pods that are not terminating, and at most 1000 addresses.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use api::core::v1::{EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Service};
 use api::meta::ObjectMeta;
 use api::{Object, ObjectKey};
-use client::{Cache, Client, DeleteParams, Event};
+use client::{Cache, Client, DeleteParams, Event, EventRecorder};
 use controller::{Action, Error};
 use parking_lot::Mutex;
 
 use super::admitted_labels::AdmittedLabels;
-use super::service_pods::{self, HEADLESS, TRIGGER_TIME};
+use super::endpoint_budget::{self, NamespaceUsage};
+use super::service_pods::{self, HEADLESS, NamedTargets, TRIGGER_TIME};
 use crate::cached_pod::CachedPod;
 use crate::setup::ControllerSetup;
 use crate::{pods, semantic};
@@ -119,7 +120,8 @@ fn subsets(service: &Service, pods: &[Arc<CachedPod>]) -> (Vec<EndpointSubset>, 
         .next()
         .is_some_and(|family| family == "IPv6");
     let early = service_pods::publishes_not_ready(service);
-    let mut groups: BTreeMap<BTreeSet<SubsetPort>, Vec<(EndpointAddress, bool)>> = BTreeMap::new();
+    let targets = NamedTargets::new(service);
+    let mut groups = HashMap::new();
     for pod in pods {
         if pods::is_terminated(pod) || (pod.is_deleting() && !early) {
             continue;
@@ -135,7 +137,9 @@ fn subsets(service: &Service, pods: &[Arc<CachedPod>]) -> (Vec<EndpointSubset>, 
                 app_protocol: port.app_protocol.clone(),
             })
         });
-        let ports: BTreeSet<_> = ports.collect();
+        let (ports, addresses) = groups
+            .entry(targets.of_pod(pod))
+            .or_insert_with(|| (BTreeSet::from_iter(ports), Vec::new()));
         if ports.is_empty() && !(service_pods::is_headless(service) && spec.ports.iter().flatten().next().is_none()) {
             continue;
         }
@@ -145,11 +149,12 @@ fn subsets(service: &Service, pods: &[Arc<CachedPod>]) -> (Vec<EndpointSubset>, 
             node_name: Some(pods::node(pod).to_owned()).filter(|node| !node.is_empty()),
             target_ref: Some(service_pods::reference(pod)),
         };
-        groups
-            .entry(ports)
-            .or_default()
-            .push((address, early || pods::is_ready(pod)));
+        addresses.push((address, early || pods::is_ready(pod)));
     }
+    let groups: BTreeMap<_, _> = groups
+        .into_values()
+        .filter(|(_, addresses)| !addresses.is_empty())
+        .collect();
     let total: usize = groups.values().map(Vec::len).sum();
     let mut room = MAX_ADDRESSES;
     let subset = |(ports, mut addresses): (BTreeSet<SubsetPort>, Vec<(EndpointAddress, bool)>)| {
@@ -198,6 +203,8 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
         };
     });
     service_pods::register_handlers(&mut setup.informers, &queue);
+    let usage = NamespaceUsage::tracking(&mut setup.informers.endpoints, endpoint_budget::endpoints_cost);
+    let events = setup.events("endpoint-controller");
     let client = setup.client.clone();
     let workers = setup.config.concurrent_endpoint_syncs;
     setup.run("endpoint", queue, workers, move |caches| {
@@ -208,6 +215,8 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             endpoints: caches.endpoints,
             deleted,
             admitted,
+            usage,
+            events,
         });
         move |key| {
             let controller = controller.clone();
@@ -224,16 +233,22 @@ struct EndpointsController {
     /// Deleted Services whose Endpoints may still exist.
     deleted: Arc<Mutex<HashSet<ObjectKey>>>,
     admitted: AdmittedLabels,
+    usage: Arc<NamespaceUsage<Endpoints>>,
+    events: EventRecorder,
 }
 
 impl EndpointsController {
     async fn reconcile(&self, key: ObjectKey) -> Result<Action, Error> {
         let service = self.services.get(&key);
-        let pods = service
+        let mut pods = service
             .as_ref()
             .map(|service| service_pods::selected(&self.pods, service))
             .unwrap_or_default();
         let endpoints = self.endpoints.get(&key);
+        let action = service.as_deref().map_or(Action::Done, |service| {
+            let allowance = self.usage.allowance(&key.namespace, endpoints.as_slice());
+            endpoint_budget::report(&self.events, service, allowance.truncate(service, &mut pods))
+        });
         let observed = EndpointsState {
             service: service.as_deref(),
             deleted: self.deleted.lock().contains(&key),
@@ -244,7 +259,7 @@ impl EndpointsController {
         let outcome = match plan(&observed) {
             None => {
                 self.deleted.lock().remove(&key);
-                return Ok(Action::Done);
+                return Ok(action);
             }
             Some(EndpointsChange::Create(object)) => api
                 .create(&object)
@@ -255,7 +270,7 @@ impl EndpointsController {
                     .as_deref()
                     .is_some_and(|current| self.admitted.is_futile(current, &object))
                 {
-                    return Ok(Action::Done);
+                    return Ok(action);
                 }
                 api.update(&object)
                     .await
@@ -268,10 +283,10 @@ impl EndpointsController {
             }
         };
         match outcome {
-            Ok(()) => Ok(Action::Done),
+            Ok(()) => Ok(action),
             // A create repeated because of a stale cache ends here; the cache's event requeues the key.
             Err(error) if error.is_already_exists() || error.is_not_found() || error.is_namespace_terminating() => {
-                Ok(Action::Done)
+                Ok(action)
             }
             Err(error) => Err(Error::client(format!("write Endpoints {key}"))(error)),
         }

@@ -10,17 +10,18 @@ use api::core::v1::{Node, Service};
 use api::discovery::v1::{Endpoint, EndpointConditions, EndpointHints, EndpointPort, EndpointSlice, ForNode, ForZone};
 use api::meta::ObjectMeta;
 use api::{Object, ObjectKey};
-use client::{Cache, Client, DeleteParams, Event};
+use client::{Cache, Client, DeleteParams, Event, EventRecorder};
 use controller::{Action, Error, Expectations};
 
 use super::admitted_labels::AdmittedLabels;
-use super::service_pods::{self, HEADLESS, TRIGGER_TIME};
+use super::endpoint_budget::{self, NamespaceUsage};
+use super::service_pods::{self, HEADLESS, NamedTargets, TRIGGER_TIME};
 use super::topology_hints::{self, ZoneCpus};
 use crate::cached_pod::CachedPod;
 use crate::setup::{ControllerSetup, NODE, OWNER};
 use crate::{pods, semantic};
 
-const MAX_ENDPOINTS: usize = 100;
+pub(super) const MAX_ENDPOINTS: usize = 100;
 /// The label that ties a slice to its service.
 pub(crate) const SERVICE_NAME: &str = "kubernetes.io/service-name";
 const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
@@ -71,45 +72,49 @@ pub(crate) fn plan(observed: &EndpointSliceState<'_>) -> Vec<SliceChange> {
 
 type Ports = Vec<EndpointPort>;
 
+/// A port list as a map key.
+pub(super) type PortsKey = Vec<(Option<i32>, [Option<String>; 3])>;
+
+pub(super) fn ports_key(ports: &[EndpointPort]) -> PortsKey {
+    let key = |port: EndpointPort| (port.port, [port.name, port.protocol, port.app_protocol]);
+    ports.iter().cloned().map(key).collect()
+}
+
 fn plan_family(observed: &EndpointSliceState<'_>, family: &str) -> Vec<SliceChange> {
     let mut groups = desired(observed, family);
     let slices = observed
         .slices
         .iter()
         .filter(|slice| slice.address_type == family && !slice.is_deleting());
-    let mut existing: Vec<(Ports, Vec<Arc<EndpointSlice>>)> = Vec::new();
+    let mut existing: BTreeMap<PortsKey, Vec<Arc<EndpointSlice>>> = BTreeMap::new();
     for slice in slices {
-        let ports = slice.ports.clone().unwrap_or_default();
-        match existing.iter_mut().find(|(other, _)| *other == ports) {
-            Some((_, slices)) => slices.push(slice.clone()),
-            None => existing.push((ports, vec![slice.clone()])),
-        }
+        let key = ports_key(slice.ports.as_deref().unwrap_or_default());
+        existing.entry(key).or_default().push(slice.clone());
     }
     if groups.is_empty() {
         // One empty slice shows that the Service was processed and has no endpoints.
-        let kept = existing.first().map_or_else(Ports::new, |(ports, _)| ports.clone());
+        let kept = existing
+            .values()
+            .next()
+            .and_then(|slices| slices[0].ports.clone())
+            .unwrap_or_default();
         groups.push((kept, BTreeMap::new()));
     }
     let meta = SliceMetadata::new(observed);
     let mut changes = Vec::new();
-    for (ports, slices) in &existing {
-        if !groups.iter().any(|(wanted, _)| wanted == ports) {
-            changes.extend(slices.iter().cloned().map(SliceChange::Delete));
-        }
-    }
     for (ports, endpoints) in groups {
-        let slices = existing
-            .iter()
-            .find(|(other, _)| *other == ports)
-            .map_or(&[][..], |(_, slices)| slices);
-        changes.extend(plan_group(&meta, family, &ports, endpoints, slices));
+        let slices = existing.remove(&ports_key(&ports)).unwrap_or_default();
+        changes.extend(plan_group(&meta, family, &ports, endpoints, &slices));
     }
-    changes
+    let unwanted = existing.into_values().flatten();
+    unwanted.map(SliceChange::Delete).chain(changes).collect()
 }
 
 /// The desired endpoints, by port list and then by address. Pods whose named ports differ are in separate groups.
 fn desired(observed: &EndpointSliceState<'_>, family: &str) -> Vec<(Ports, BTreeMap<Vec<String>, Endpoint>)> {
     let mut groups: Vec<(Ports, BTreeMap<Vec<String>, Endpoint>)> = Vec::new();
+    let targets = NamedTargets::new(observed.service);
+    let mut positions = HashMap::new();
     for pod in observed.pods.iter().filter(|pod| !pods::is_terminated(pod)) {
         let addresses = service_pods::addresses(pod, family == "IPv6");
         let Some(node) = observed.nodes.get(pods::node(pod)) else {
@@ -118,12 +123,12 @@ fn desired(observed: &EndpointSliceState<'_>, family: &str) -> Vec<(Ports, BTree
         if addresses.is_empty() {
             continue;
         }
-        let ports = ports(observed.service, pod);
         let endpoint = endpoint(observed.service, pod, node, addresses.clone());
-        match groups.iter_mut().find(|(other, _)| *other == ports) {
-            Some((_, endpoints)) => drop(endpoints.insert(addresses, endpoint)),
-            None => groups.push((ports, BTreeMap::from([(addresses, endpoint)]))),
-        }
+        let position = *positions.entry(targets.of_pod(pod)).or_insert_with(|| {
+            groups.push((ports(observed.service, pod), BTreeMap::new()));
+            groups.len() - 1
+        });
+        groups[position].1.insert(addresses, endpoint);
     }
     let endpoints = groups.iter_mut().flat_map(|(_, endpoints)| endpoints.values_mut());
     topology_hints::assign(&observed.zones, endpoints.collect());
@@ -330,6 +335,8 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
         }
     });
     let admitted = AdmittedLabels::tracking(&mut setup.informers.endpoint_slices);
+    let usage = NamespaceUsage::tracking(&mut setup.informers.endpoint_slices, endpoint_budget::slice_cost);
+    let events = setup.events("endpoint-slice-controller");
     let client = setup.client.clone();
     let workers = setup.config.concurrent_service_endpoint_syncs;
     setup.run("endpoint_slice", queue, workers, move |caches| {
@@ -341,6 +348,8 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             slices: caches.endpoint_slices,
             writes: Expectations::new(),
             admitted,
+            usage,
+            events,
         });
         move |key| {
             let slices = slices.clone();
@@ -362,6 +371,8 @@ struct EndpointSliceController {
     /// Slice names are generated, so a repeated create would not conflict.
     writes: Expectations<ObjectKey>,
     admitted: AdmittedLabels,
+    usage: Arc<NamespaceUsage<EndpointSlice>>,
+    events: EventRecorder,
 }
 
 impl EndpointSliceController {
@@ -383,7 +394,11 @@ impl EndpointSliceController {
         {
             return Ok(Action::Done);
         }
-        let pods = service_pods::selected(&self.pods, &service);
+        let mut pods = service_pods::selected(&self.pods, &service);
+        let is_truncated = self
+            .usage
+            .allowance(&key.namespace, &slices)
+            .truncate(&service, &mut pods);
         let names: std::collections::BTreeSet<&str> = pods.iter().map(|pod| pods::node(pod)).collect();
         let node = |name: &str| Some((name.to_owned(), self.nodes.get(&ObjectKey::new("", name))?));
         let nodes: HashMap<_, _> = names.into_iter().filter_map(node).collect();
@@ -401,7 +416,7 @@ impl EndpointSliceController {
         for change in changes {
             self.apply(&key, change).await?;
         }
-        Ok(Action::Done)
+        Ok(endpoint_budget::report(&self.events, &*service, is_truncated))
     }
 
     async fn apply(&self, key: &ObjectKey, change: SliceChange) -> Result<(), Error> {

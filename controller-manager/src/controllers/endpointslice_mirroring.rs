@@ -14,7 +14,8 @@ use api::{Object, ObjectKey};
 use client::{Cache, Client, DeleteParams, EventRecorder, EventType};
 use controller::{Action, Error, Expectations};
 
-use super::endpointslice::SERVICE_NAME;
+use super::endpoint_budget::{self, Allowance, NamespaceUsage};
+use super::endpointslice::{SERVICE_NAME, ports_key};
 use super::service_pods::TRIGGER_TIME;
 use crate::semantic;
 use crate::setup::{ControllerSetup, OWNER, enqueue};
@@ -45,27 +46,42 @@ pub(crate) struct MirrorPlan {
     pub invalid: usize,
     /// Number of addresses over the limit.
     pub surplus: usize,
+    /// Whether slices were left out for their size.
+    pub is_truncated: bool,
 }
 
 /// The minimal writes that make `slices` mirror the Endpoints. `service` is the Service with the same name.
-pub(crate) fn plan(endpoints: &Endpoints, service: Option<&Service>, slices: &[Arc<EndpointSlice>]) -> MirrorPlan {
+pub(crate) fn plan(
+    endpoints: &Endpoints,
+    service: Option<&Service>,
+    slices: &[Arc<EndpointSlice>],
+    mut allowance: Allowance,
+) -> MirrorPlan {
     let mut plan = MirrorPlan::default();
     let groups = match is_mirrored(endpoints, service) {
         true => groups(endpoints.subsets.as_deref().unwrap_or_default(), &mut plan),
         false => Vec::new(),
     };
-    let mut left: Vec<_> = slices.iter().filter(|slice| !slice.is_deleting()).cloned().collect();
+    let mut left: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for slice in slices.iter().filter(|slice| !slice.is_deleting()) {
+        let ports = ports_key(slice.ports.as_deref().unwrap_or_default());
+        left.entry((slice.address_type.as_str(), ports))
+            .or_default()
+            .push(slice.clone());
+    }
     for AddressGroup {
         family,
         ports,
         addresses,
     } in groups
     {
-        let same = |slice: &Arc<EndpointSlice>| {
-            slice.address_type == family && slice.ports.as_deref().unwrap_or_default() == ports
-        };
-        let before = left.iter().position(same).map(|place| left.swap_remove(place));
+        let key = (family, ports_key(&ports));
         let mut after = new_slice(endpoints, family, ports, addresses);
+        if !allowance.take_slice(endpoint_budget::metadata_cost(&after.metadata)) {
+            plan.is_truncated = true;
+            break;
+        }
+        let before = left.get_mut(&key).and_then(Vec::pop);
         match before {
             None => plan.changes.push(MirrorChange::Create(Box::new(after))),
             Some(before) => {
@@ -83,7 +99,8 @@ pub(crate) fn plan(endpoints: &Endpoints, service: Option<&Service>, slices: &[A
             }
         }
     }
-    plan.changes.extend(left.into_iter().map(MirrorChange::Delete));
+    plan.changes
+        .extend(left.into_values().flatten().map(MirrorChange::Delete));
     plan
 }
 
@@ -100,17 +117,19 @@ fn is_mirrored(endpoints: &Endpoints, service: Option<&Service>) -> bool {
 }
 
 /// Addresses that share a slice.
-struct AddressGroup {
+struct AddressGroup<'a> {
     family: &'static str,
     ports: Vec<EndpointPort>,
-    /// Keyed by address, to drop duplicates.
-    addresses: BTreeMap<String, Endpoint>,
+    /// Keyed by address, to drop duplicates, and with whether each is ready.
+    addresses: BTreeMap<&'a str, (&'a EndpointAddress, bool)>,
 }
 
-fn groups(subsets: &[EndpointSubset], plan: &mut MirrorPlan) -> Vec<AddressGroup> {
+fn groups<'a>(subsets: &'a [EndpointSubset], plan: &mut MirrorPlan) -> Vec<AddressGroup<'a>> {
     let mut groups: Vec<AddressGroup> = Vec::new();
+    let mut positions: BTreeMap<_, [Option<usize>; 2]> = BTreeMap::new();
     for subset in subsets {
         let ports = ports(subset);
+        let by_family = positions.entry(ports_key(&ports)).or_default();
         let ready = subset.addresses.iter().flatten().map(|address| (address, true));
         let not_ready = subset
             .not_ready_addresses
@@ -129,10 +148,7 @@ fn groups(subsets: &[EndpointSubset], plan: &mut MirrorPlan) -> Vec<AddressGroup
             }
             mirrored += 1;
             let family = if ip.is_ipv6() { "IPv6" } else { "IPv4" };
-            let place = groups
-                .iter()
-                .position(|group| group.family == family && group.ports == ports);
-            let place = place.unwrap_or_else(|| {
+            let place = *by_family[usize::from(ip.is_ipv6())].get_or_insert_with(|| {
                 groups.push(AddressGroup {
                     family,
                     ports: ports.clone(),
@@ -140,8 +156,10 @@ fn groups(subsets: &[EndpointSubset], plan: &mut MirrorPlan) -> Vec<AddressGroup
                 });
                 groups.len() - 1
             });
-            let endpoint = endpoint(address, is_ready);
-            groups[place].addresses.entry(address.ip.clone()).or_insert(endpoint);
+            groups[place]
+                .addresses
+                .entry(&address.ip)
+                .or_insert((address, is_ready));
         }
     }
     groups
@@ -175,13 +193,20 @@ fn new_slice(
     endpoints: &Endpoints,
     family: &str,
     ports: Vec<EndpointPort>,
-    addresses: BTreeMap<String, Endpoint>,
+    addresses: BTreeMap<&str, (&EndpointAddress, bool)>,
 ) -> EndpointSlice {
     let mut labels = endpoints.labels().clone();
     labels.insert(SERVICE_NAME.into(), endpoints.name().to_owned());
     labels.insert(MANAGED_BY.into(), MANAGER.into());
     let mut annotations = endpoints.annotations().clone();
     annotations.retain(|key, _| key != TRIGGER_TIME && key != LAST_APPLIED);
+    // Collecting would reserve room for at least four.
+    let mut mirrored = Vec::with_capacity(addresses.len());
+    mirrored.extend(
+        addresses
+            .into_values()
+            .map(|(address, is_ready)| endpoint(address, is_ready)),
+    );
     EndpointSlice {
         metadata: ObjectMeta {
             generate_name: Some(format!("{}-", endpoints.name())),
@@ -192,7 +217,7 @@ fn new_slice(
             ..Default::default()
         },
         address_type: family.to_owned(),
-        endpoints: Some(addresses.into_values().collect()),
+        endpoints: Some(mirrored),
         ports: Some(ports),
     }
 }
@@ -216,6 +241,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
         setup.client.clone(),
         setup.events("endpoint-slice-mirroring-controller"),
     );
+    let usage = NamespaceUsage::tracking(&mut setup.informers.endpoint_slices, endpoint_budget::slice_cost);
     let workers = setup.config.concurrent_service_endpoint_syncs;
     setup.run("endpoint_slice_mirroring", queue, workers, move |caches| {
         let mirror = Arc::new(MirroringController {
@@ -225,6 +251,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             endpoints: caches.endpoints,
             slices: caches.endpoint_slices,
             writes: Expectations::new(),
+            usage,
         });
         move |key| {
             let mirror = mirror.clone();
@@ -245,6 +272,7 @@ struct MirroringController {
     slices: Cache<EndpointSlice>,
     /// Slice names are generated, so a repeated create would not conflict.
     writes: Expectations<ObjectKey>,
+    usage: Arc<NamespaceUsage<EndpointSlice>>,
 }
 
 impl MirroringController {
@@ -260,9 +288,11 @@ impl MirroringController {
         if !self.writes.visible(&key, revision, shown) {
             return Ok(Action::Done);
         }
-        let plan = plan(&endpoints, self.services.get(&key).as_deref(), &slices);
+        let allowance = self.usage.allowance(&key.namespace, &slices);
+        let plan = plan(&endpoints, self.services.get(&key).as_deref(), &slices, allowance);
+        let action = endpoint_budget::report(&self.events, &*endpoints, plan.is_truncated);
         if plan.changes.is_empty() {
-            return Ok(Action::Done);
+            return Ok(action);
         }
         for change in plan.changes {
             self.apply(&key, change).await?;
@@ -283,7 +313,7 @@ impl MirroringController {
             self.events
                 .event(&*endpoints, EventType::Warning, "TooManyAddressesToMirror", message);
         }
-        Ok(Action::Done)
+        Ok(action)
     }
 
     async fn apply(&self, key: &ObjectKey, change: MirrorChange) -> Result<(), Error> {
@@ -314,6 +344,10 @@ mod tests {
 
     use super::super::service_pods::testing::service;
     use super::*;
+
+    fn plan(endpoints: &Endpoints, service: Option<&Service>, slices: &[Arc<EndpointSlice>]) -> MirrorPlan {
+        super::plan(endpoints, service, slices, Allowance::FULL)
+    }
 
     fn without_selector() -> Service {
         let mut service = service();
@@ -428,5 +462,25 @@ mod tests {
         let plan = plan(&endpoints(&many, &["nonsense"]), Some(&without_selector()), &[]);
         assert_eq!((plan.invalid, plan.surplus), (1, 1));
         assert_eq!(applied(&plan)[0].endpoints.iter().flatten().count(), MAX_ADDRESSES);
+    }
+
+    #[test]
+    fn annotations_are_not_repeated_without_limit() {
+        let subset = |port| serde_json::json!({"addresses": [{"ip": "10.0.0.1"}], "ports": [{"port": port}]});
+        let endpoints = serde_json::json!({"metadata": {"annotations": {"a": "x".repeat(250_000)}},
+            "subsets": Vec::from_iter((1..=1000).map(subset))});
+        let endpoints = Endpoints::from_value(endpoints).unwrap();
+        let (plan, cost) = growth::measure(|| plan(&endpoints, Some(&without_selector()), &[]));
+        assert!(cost.peak_bytes < growth::MAX_PEAK_BYTES, "{cost:?}");
+        assert_eq!((plan.changes.len(), plan.is_truncated), (67, true));
+    }
+
+    #[test]
+    fn endpoints_growth_is_bounded() {
+        let seed = serde_json::json!({"apiVersion": "v1", "kind": "Endpoints",
+            "subsets": [{"addresses": [{"ip": "10.0.0.1"}], "ports": [{"name": "a", "port": 1}]}]});
+        growth::Growth::new(seed)
+            .draws(2)
+            .check(|endpoints: &Endpoints| plan(endpoints, Some(&without_selector()), &[]));
     }
 }

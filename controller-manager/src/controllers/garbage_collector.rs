@@ -14,6 +14,7 @@
 
 use std::collections::HashMap;
 use std::fmt;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -27,8 +28,9 @@ use client::{
     Cache, Client, DeleteParams, DynamicApi, Event, EventRecorder, EventType, Informer, ListParams, PartialObject,
     Patch, Propagation,
 };
-use controller::{Action, Error, Queue};
+use controller::{Action, Error, Queue, QueueKey};
 use daemon::Shutdown;
+use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use parking_lot::{Mutex, RwLock};
 use serde_json::json;
@@ -54,6 +56,12 @@ pub(crate) struct ObjectId {
     group: ResourceStr,
     resource: ResourceStr,
     key: ObjectKey,
+}
+
+impl QueueKey for ObjectId {
+    fn namespace(&self) -> &str {
+        &self.key.namespace
+    }
 }
 
 impl fmt::Display for ObjectId {
@@ -415,8 +423,13 @@ impl GarbageCollector {
             for resource in resources {
                 // A failed list is retried in the next round.
                 for object in resource.list(&client, "").await.unwrap_or_default() {
-                    if let Err(error) = self.collect_one(&client, &resource, &object).await {
-                        tracing::debug!(%resource, name = object.name, %error, "not collected yet");
+                    match AssertUnwindSafe(self.collect_one(&client, &resource, &object))
+                        .catch_unwind()
+                        .await
+                    {
+                        Ok(Ok(())) => {}
+                        Ok(Err(error)) => tracing::debug!(%resource, name = object.name, %error, "not collected yet"),
+                        Err(_) => tracing::error!(%resource, name = object.name, "garbage collection panicked"),
                     }
                 }
             }

@@ -12,7 +12,7 @@ use api::Object;
 use api::ObjectKey;
 use api::core::v1::{ConfigMap, Pod, Secret, ServiceAccount};
 use client::{Cache, Client, DeleteParams, ListParams, Patch};
-use controller::Error;
+use controller::{Action, Error};
 use jiff::civil::Date;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp, ToSpan};
@@ -117,6 +117,8 @@ fn collect_secret_names(value: &Value, names: &mut HashSet<String>) {
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let (client, shutdown) = (setup.client.clone(), setup.shutdown.clone());
     let period = setup.config.legacy_token_clean_up_period;
+    let queue = setup.queue("legacy_token_cleaner");
+    queue.add(ObjectKey::new("", "sweep"));
     setup.task(move |caches| async move {
         let cleaner = LegacyTokenCleaner {
             client,
@@ -124,15 +126,14 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             accounts: caches.service_accounts,
             period,
         };
-        loop {
+        let sweep = |_| async {
             if let Err(error) = cleaner.clean(Timestamp::now()).await {
                 let error = &error as &dyn std::error::Error;
                 tracing::warn!(error, "cannot clean up legacy tokens, retrying in the next round");
             }
-            if shutdown.run_until(tokio::time::sleep(CLEANUP_INTERVAL)).await.is_none() {
-                return;
-            }
-        }
+            Ok(Action::RequeueAfter(CLEANUP_INTERVAL))
+        };
+        controller::run("legacy_token_cleaner", queue, 1, sweep, shutdown.token()).await;
     });
 }
 

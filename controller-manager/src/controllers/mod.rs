@@ -18,6 +18,7 @@ mod daemonset_backoff;
 pub(crate) mod deployment;
 pub(crate) mod device_taint_eviction;
 pub(crate) mod disruption;
+mod endpoint_budget;
 pub(crate) mod endpoints;
 pub(crate) mod endpointslice;
 pub(crate) mod endpointslice_mirroring;

@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use api::core::v1::Node;
 use api::{Object, ObjectKey};
 use client::{Cache, Client, DeleteParams};
-use controller::Error;
+use controller::{Action, Error, Queue};
+use parking_lot::Mutex;
 
 use super::node_lifecycle;
 use crate::cached_pod::CachedPod;
@@ -95,17 +96,20 @@ pub(crate) fn has_out_of_service_taint(node: &Node) -> bool {
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let (client, shutdown) = (setup.client.clone(), setup.shutdown.clone());
     let threshold = setup.config.terminated_pod_gc_threshold;
+    let queue = setup.queue("pod_gc");
     setup.task(move |caches| async move {
-        let mut collector = PodGcController {
+        let collector = PodGcController {
             client,
             pods: caches.pods,
             nodes: caches.nodes,
             threshold,
-            missing: MissingNodes::default(),
+            missing: Mutex::default(),
+            planned: Mutex::default(),
+            queue: queue.clone(),
         };
-        while shutdown.run_until(tokio::time::sleep(GC_INTERVAL)).await.is_some() {
-            collector.collect(Now::read()).await;
-        }
+        shutdown.run_until(tokio::time::sleep(GC_INTERVAL)).await;
+        queue.add(ObjectKey::new("", "sweep"));
+        controller::run("pod_gc", queue, 2, |key| collector.reconcile(key), shutdown.token()).await;
     });
 }
 
@@ -114,7 +118,11 @@ struct PodGcController {
     pods: Cache<CachedPod>,
     nodes: Cache<Node>,
     threshold: usize,
-    missing: MissingNodes,
+    missing: Mutex<MissingNodes>,
+    /// The deletions of the last sweep that have not been tried yet.
+    planned: Mutex<HashMap<ObjectKey, PodDeletion>>,
+    /// The pods to delete, and a key without a namespace for the sweep.
+    queue: Queue<ObjectKey>,
 }
 
 /// Nodes that pods reference but the cache lacks, and since when.
@@ -134,7 +142,19 @@ impl MissingNodes {
 }
 
 impl PodGcController {
-    async fn collect(&mut self, now: Now) {
+    async fn reconcile(&self, key: ObjectKey) -> Result<Action, Error> {
+        if key.namespace.is_empty() {
+            self.sweep(Now::read()).await;
+            return Ok(Action::RequeueAfter(GC_INTERVAL));
+        }
+        let deletion = self.planned.lock().remove(&key);
+        if let Some(deletion) = deletion {
+            self.remove(&deletion).await?;
+        }
+        Ok(Action::Done)
+    }
+
+    async fn sweep(&self, now: Now) {
         let pods = self.pods.list();
         let nodes: HashMap<_, _> = self
             .nodes
@@ -143,24 +163,23 @@ impl PodGcController {
             .map(|node| (node.name().to_owned(), node))
             .collect();
         let missing = self.confirmed_missing_nodes(&pods, now).await;
-        for change in plan(&pods, &nodes, &missing, self.threshold) {
-            if let Err(error) = self.remove(&change).await {
-                tracing::warn!(
-                    error = &error as &dyn std::error::Error,
-                    "cannot delete pod, retrying in the next round"
-                );
-            }
+        let mut planned = self.planned.lock();
+        *planned = HashMap::new();
+        for deletion in plan(&pods, &nodes, &missing, self.threshold) {
+            self.queue.add(deletion.pod.key());
+            planned.insert(deletion.pod.key(), deletion);
         }
     }
 
     /// The nodes that have been missing long enough, confirmed with the API server.
-    async fn confirmed_missing_nodes(&mut self, pods: &[Arc<CachedPod>], now: Now) -> HashSet<String> {
+    async fn confirmed_missing_nodes(&self, pods: &[Arc<CachedPod>], now: Now) -> HashSet<String> {
         let named = pods.iter().map(|pod| pods::node(pod)).filter(|node| !node.is_empty());
         let absent: HashSet<&str> = named
             .filter(|node| self.nodes.get(&ObjectKey::new("", *node)).is_none())
             .collect();
         let mut confirmed = HashSet::new();
-        for node in self.missing.update(absent, now) {
+        let expired = self.missing.lock().update(absent, now);
+        for node in expired {
             if matches!(disrupt::get_live_node(&self.client, node).await, Ok(None)) {
                 confirmed.insert(node.to_owned());
             }

@@ -18,11 +18,12 @@ use super::replicas::{ReplicaChange, ReplicaFailure, ReplicaSetView, ReplicaStat
 use crate::cached_pod::CachedPod;
 use crate::ownership::wake_owners;
 use crate::pod_control::{self, PodControl, into_reconcile_result};
+use crate::selecting::Selecting;
 use crate::setup::{Caches, ControllerSetup, Informers, NAMESPACE, OWNER, SharedInformer, enqueue};
 use crate::{pods, semantic};
 
 /// A kind that maintains a number of pods.
-pub(crate) trait Replicated: Object {
+pub(crate) trait Replicated: Selecting + Object {
     const QUEUE: &'static str;
     /// The source component of its events.
     const COMPONENT: &'static str;
@@ -174,7 +175,7 @@ pub(crate) fn start<K: Replicated>(setup: &mut ControllerSetup, workers: usize) 
     setup
         .informers
         .pods
-        .on_event(move |event| wake_owners(event, &owners, K::selector, |key| waking.add(key)));
+        .on_event(move |event| wake_owners(event, &owners, |key| waking.add(key)));
     requeue_failed_on_policy_change::<K>(&mut setup.informers, &queue);
     let (client, events) = (setup.client.clone(), setup.events(K::COMPONENT));
     setup.run(K::QUEUE, queue, workers, move |caches| {

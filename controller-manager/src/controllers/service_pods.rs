@@ -1,5 +1,6 @@
 //! Logic shared by Endpoints and EndpointSlices: which pods back a Service, and on which ports.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -13,6 +14,7 @@ use controller::Queue;
 use crate::cached_pod::CachedPod;
 use crate::label_index::{self, LABEL};
 use crate::pods;
+use crate::selecting::Selecting;
 use crate::setup::{Informers, LazyCache, is_new_spec};
 
 /// The time of the newest change that an Endpoints or EndpointSlice object reflects, for measuring propagation latency.
@@ -70,6 +72,33 @@ pub(crate) fn target_port(pod: &CachedPod, port: &ServicePort) -> Option<i32> {
                 .filter(|it| it.name == *name && it.protocol == protocol);
             found.map(|found| found.number)
         }
+    }
+}
+
+/// The names and protocols of a Service's named target ports.
+pub(crate) struct NamedTargets<'a>(BTreeSet<(&'a str, &'a str)>);
+
+impl<'a> NamedTargets<'a> {
+    pub(crate) fn new(service: &'a Service) -> Self {
+        let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
+        let named = ports.filter_map(|port| match &port.target_port {
+            Some(IntOrString::String(name)) if !name.is_empty() => {
+                Some((name.as_str(), port.protocol.as_deref().unwrap_or("TCP")))
+            }
+            _ => None,
+        });
+        Self(named.collect())
+    }
+
+    /// Equal for pods that get the same port list, which can be much longer than this.
+    pub(crate) fn of_pod<'pod>(&self, pod: &'pod CachedPod) -> Vec<((&'pod str, &'pod str), i32)> {
+        let ports = pod
+            .ports
+            .iter()
+            .map(|port| ((port.name.as_str(), port.protocol.as_str()), port.number));
+        let mut targets: Vec<_> = ports.filter(|(target, _)| self.0.contains(target)).collect();
+        targets.dedup_by_key(|(target, _)| *target);
+        targets
     }
 }
 
@@ -143,8 +172,7 @@ fn enqueue_for_pod(event: &Event<CachedPod>, services: &LazyCache<Service>, queu
         labels.extend(label_index::of_pod(previous));
     }
     for service in labels.iter().flat_map(|label| services.by_index(LABEL, label)) {
-        let Some(selector) = selector(&service) else { continue };
-        if selector.matches(pod.labels()) || previous.is_some_and(|pod| selector.matches(pod.labels())) {
+        if service.may_select(pod.labels()) || previous.is_some_and(|pod| service.may_select(pod.labels())) {
             queue.add_urgent(service.key());
         }
     }

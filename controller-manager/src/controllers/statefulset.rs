@@ -316,12 +316,12 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     setup
         .informers
         .revisions
-        .on_event(move |event| wake_owners(event, &sets, selector, |key| waking.add(key)));
+        .on_event(move |event| wake_owners(event, &sets, |key| waking.add(key)));
     let (waking, sets) = (queue.clone(), setup.informers.stateful_sets.lazy_cache());
     setup
         .informers
         .pods
-        .on_event(move |event| wake_owners(event, &sets, selector, |key| waking.add(key)));
+        .on_event(move |event| wake_owners(event, &sets, |key| waking.add(key)));
     let (client, events) = (setup.client.clone(), setup.events("statefulset-controller"));
     let workers = setup.config.concurrent_statefulset_syncs;
     setup.run("statefulset", queue, workers, move |caches| {

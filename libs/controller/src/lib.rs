@@ -16,7 +16,7 @@ mod throttle;
 mod writes;
 
 pub use metrics::WorkqueueMetrics;
-pub use queue::Queue;
+pub use queue::{Queue, QueueKey};
 pub use report::WRITE_BUDGET_EXHAUSTED;
 pub use runner::{Action, Error, run};
 pub use slow_start::slow_start;

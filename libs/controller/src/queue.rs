@@ -1,4 +1,4 @@
-//! A deduplicating work queue.
+//! A deduplicating work queue that is fair among namespaces.
 //!
 //! A key is *dirty* from `add` until a worker takes it, and *running* from then until `done`. A key that becomes dirty
 //! while running waits for `done`, so two workers never hold the same key. The queue also tracks delayed keys, each
@@ -7,7 +7,7 @@
 //! A key that has used up its write budget is *paused*: `add` then only sets a timer for the end of the pause.
 
 use std::cmp::Reverse;
-use std::collections::{BinaryHeap, HashMap, HashSet, VecDeque};
+use std::collections::{BinaryHeap, HashMap, HashSet};
 use std::fmt::Display;
 use std::hash::{BuildHasher, Hash};
 use std::sync::Arc;
@@ -16,6 +16,7 @@ use std::time::Duration;
 use client::write_log::LoggedWrite;
 use client::{EventRecorder, EventType};
 use daemon::backoff::BackoffSchedule;
+use isolation::FairQueue;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -30,6 +31,18 @@ const BACK_OFF_BASE: Duration = Duration::from_millis(5);
 const BACK_OFF_LIMIT: Duration = Duration::from_secs(1000);
 /// How often the budgets of keys that no longer write are dropped.
 const PRUNE_PERIOD: Duration = Duration::from_secs(60);
+
+/// Names the object to reconcile.
+pub trait QueueKey: Clone + Display + Eq + Hash + Ord + Send + Sync + 'static {
+    /// The namespace whose share of the workers the key uses. Empty for a cluster-scoped object.
+    fn namespace(&self) -> &str;
+}
+
+impl QueueKey for api::ObjectKey {
+    fn namespace(&self) -> &str {
+        &self.namespace
+    }
+}
 
 /// A handle on the queue; clones share it.
 pub struct Queue<K>(Arc<QueueShared<K>>);
@@ -47,7 +60,7 @@ struct QueueShared<K> {
     events: Option<EventRecorder>,
 }
 
-impl<K: Clone + Eq + Hash + Ord + Send + Sync + 'static> Queue<K> {
+impl<K: QueueKey> Queue<K> {
     /// An empty queue whose metrics carry `name`.
     #[cfg(test)]
     pub(crate) fn new(name: &str, metrics: &WorkqueueMetrics) -> Queue<K> {
@@ -137,10 +150,7 @@ impl<K: Clone + Eq + Hash + Ord + Send + Sync + 'static> Queue<K> {
     }
 
     /// Accounts for the writes of a running key's reconcile, and pauses the key if that uses up its budget.
-    pub(crate) fn charge(&self, controller: &str, key: &K, writes: &[LoggedWrite])
-    where
-        K: Display,
-    {
+    pub(crate) fn charge(&self, controller: &str, key: &K, writes: &[LoggedWrite]) {
         if writes.is_empty() {
             return;
         }
@@ -169,6 +179,10 @@ impl<K: Clone + Eq + Hash + Ord + Send + Sync + 'static> Queue<K> {
     /// Resets a key's failure count and back-off.
     pub(crate) fn forget(&self, key: &K) {
         self.0.state.lock().failures.remove(key);
+    }
+
+    pub(crate) fn set_workers_per_namespace(&self, workers: usize) {
+        self.0.state.lock().workers_per_namespace = workers;
     }
 
     /// Takes the next key. The caller must call `done` for it.
@@ -234,7 +248,9 @@ impl<K: Send + Sync + Eq + Hash> Unfinished for QueueShared<K> {
 
 /// The queue's rules, without a clock or waiting.
 struct QueueState<K> {
-    ready: VecDeque<K>,
+    ready: FairQueue<K>,
+    last_ticket: u64,
+    workers_per_namespace: usize,
     dirty: HashMap<K, Instant>,
     running: HashMap<K, Instant>,
     timers: BinaryHeap<Reverse<(Instant, K)>>,
@@ -253,7 +269,9 @@ struct QueueState<K> {
 impl<K: Ord> Default for QueueState<K> {
     fn default() -> Self {
         QueueState {
-            ready: VecDeque::new(),
+            ready: FairQueue::default(),
+            last_ticket: 0,
+            workers_per_namespace: usize::MAX,
             dirty: HashMap::new(),
             running: HashMap::new(),
             timers: BinaryHeap::new(),
@@ -268,7 +286,7 @@ impl<K: Ord> Default for QueueState<K> {
     }
 }
 
-impl<K: Clone + Eq + Hash + Ord> QueueState<K> {
+impl<K: QueueKey> QueueState<K> {
     /// Returns whether the key became dirty by this call.
     fn add(&mut self, key: K, now: Instant) -> bool {
         if self.dirty.contains_key(&key) {
@@ -283,9 +301,14 @@ impl<K: Clone + Eq + Hash + Ord> QueueState<K> {
         }
         self.dirty.insert(key.clone(), now);
         if !self.running.contains_key(&key) {
-            self.ready.push_back(key);
+            self.push_ready(&key);
         }
         true
+    }
+
+    fn push_ready(&mut self, key: &K) {
+        self.last_ticket += 1;
+        self.ready.push(key.namespace(), self.last_ticket, key.clone());
     }
 
     fn add_at(&mut self, key: K, at: Instant) {
@@ -330,7 +353,6 @@ impl<K: Clone + Eq + Hash + Ord> QueueState<K> {
         self.paused.retain(|_, until| *until > now);
         self.throttles.shrink_to_fit();
         self.dirty.shrink_to_fit();
-        self.ready.shrink_to_fit();
         self.prune_at = (!self.throttles.is_empty()).then(|| now + PRUNE_PERIOD);
     }
 
@@ -357,7 +379,7 @@ impl<K: Clone + Eq + Hash + Ord> QueueState<K> {
     }
 
     fn take(&mut self, now: Instant) -> Option<(K, Duration)> {
-        let key = self.ready.pop_front()?;
+        let key = self.ready.start(self.workers_per_namespace)?;
         let since = self.dirty.remove(&key).unwrap_or(now);
         self.running.insert(key.clone(), now);
         self.running_urgently.extend(self.urgent.take(&key));
@@ -370,10 +392,12 @@ impl<K: Clone + Eq + Hash + Ord> QueueState<K> {
             .running
             .remove(key)
             .map_or(Duration::ZERO, |since| now.saturating_duration_since(since));
+        self.ready.charge(key.namespace(), ran);
+        self.ready.finish(key.namespace());
         self.running_urgently.remove(key);
         let again = self.dirty.contains_key(key);
         if again {
-            self.ready.push_back(key.clone());
+            self.push_ready(key);
         }
         (ran, again)
     }
@@ -387,6 +411,12 @@ impl<K: Clone + Eq + Hash + Ord> QueueState<K> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    impl QueueKey for &'static str {
+        fn namespace(&self) -> &str {
+            self.split_once('/').map_or("", |(namespace, _)| namespace)
+        }
+    }
 
     fn taken(state: &mut QueueState<&'static str>, now: Instant) -> Option<&'static str> {
         state.take(now).map(|(key, _)| key)
@@ -486,7 +516,7 @@ mod tests {
             request: Default::default(),
             response: Ok(Default::default()),
         }];
-        (0..1000).for_each(|key| queue.charge("test", &key, &writes));
+        (0..1000).for_each(|key| queue.charge("test", &api::ObjectKey::new("", key.to_string()), &writes));
         tokio::time::timeout(PRUNE_PERIOD * 2, queue.get()).await.unwrap_err();
         assert_eq!(queue.0.state.lock().throttles.len(), 1000);
         tokio::time::timeout(PRUNE_PERIOD * 6, queue.get()).await.unwrap_err();

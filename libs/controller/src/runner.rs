@@ -1,8 +1,6 @@
 //! Takes keys off a queue and reconciles them with a fixed number of workers.
 
-use std::fmt::Display;
 use std::future::Future;
-use std::hash::Hash;
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
@@ -12,8 +10,8 @@ use futures_util::future::{BoxFuture, join_all};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
-use crate::Queue;
 use crate::progress::is_refused;
+use crate::{Queue, QueueKey};
 
 /// The result of a successful reconcile.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,9 +57,12 @@ type ReconcileFuture<'a> = BoxFuture<'a, Result<Action, Error>>;
 ///
 /// If `reconcile` fails or panics, the error is logged and that key is retried with back-off; other keys are
 /// unaffected.
+///
+/// A namespace can use all `workers`, so there is a spare one for the others. A single worker gets no spare, because
+/// its controller may rely on reconciling one key at a time.
 pub async fn run<'a, K, F, R>(name: &str, queue: Queue<K>, workers: usize, reconcile: F, shutdown: CancellationToken)
 where
-    K: Clone + Display + Eq + Hash + Ord + Send + Sync + 'static,
+    K: QueueKey,
     F: Fn(K) -> R + Send + Sync,
     R: Future<Output = Result<Action, Error>> + Send + 'a,
 {
@@ -77,7 +78,7 @@ async fn work<'a, K>(
     reconcile: &(dyn Fn(K) -> ReconcileFuture<'a> + Send + Sync),
     shutdown: CancellationToken,
 ) where
-    K: Clone + Display + Eq + Hash + Ord + Send + Sync + 'static,
+    K: QueueKey,
 {
     let worker = async || {
         loop {
@@ -97,15 +98,19 @@ async fn work<'a, K>(
             .instrument(span)
             .await;
             queue.done(&key);
+            // The workers share a task, and a reconcile that writes nothing never waits.
+            tokio::task::yield_now().await;
         }
     };
-    join_all((0..workers.max(1)).map(|_| worker())).await;
+    queue.set_workers_per_namespace(workers.max(1));
+    let with_spare = if workers > 1 { workers + 1 } else { 1 };
+    join_all((0..with_spare).map(|_| worker())).await;
 }
 
 /// Requeues or forgets a reconciled key. `None` means that the function panicked.
 fn handle_outcome<K>(queue: &Queue<K>, key: &K, outcome: Option<Result<Action, Error>>, refused: usize)
 where
-    K: Clone + Eq + Hash + Ord + Send + Sync + 'static,
+    K: QueueKey,
 {
     match outcome {
         Some(Ok(action)) => {
@@ -196,5 +201,30 @@ mod tests {
     async fn key_can_request_a_requeue() {
         let order = calls(&["a"], 3, |_, _| Ok(Action::RequeueAfter(Duration::from_secs(60)))).await;
         assert_eq!(order, ["a", "a", "a"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn hung_namespace_leaves_a_worker_for_the_others() {
+        let queue = Queue::new("test", &WorkqueueMetrics::new());
+        for key in ["hung/1", "hung/2", "hung/3", "hung/4"] {
+            queue.add(key);
+        }
+        queue.add_after("shop/1", Duration::from_secs(1));
+        queue.add_after("shop/2", Duration::from_secs(2));
+        let started = Mutex::new(Vec::new());
+        let reconcile = |key: &'static str| {
+            started.lock().push(key);
+            async move {
+                if key.namespace() == "hung" {
+                    std::future::pending::<()>().await;
+                }
+                Ok(Action::Done)
+            }
+        };
+        let running = run("test", queue, 2, reconcile, CancellationToken::new());
+        tokio::time::timeout(Duration::from_secs(60), running)
+            .await
+            .unwrap_err();
+        assert_eq!(*started.lock(), ["hung/1", "hung/2", "shop/1", "shop/2"]);
     }
 }

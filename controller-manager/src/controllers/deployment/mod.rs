@@ -38,7 +38,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     setup
         .informers
         .replica_sets
-        .on_event(move |event| wake_owners(event, &deployments, selector, |key| waking.add(key)));
+        .on_event(move |event| wake_owners(event, &deployments, |key| waking.add(key)));
     let (waking, sets) = (queue.clone(), setup.informers.replica_sets.lazy_cache());
     setup
         .informers

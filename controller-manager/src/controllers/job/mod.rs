@@ -493,7 +493,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     setup
         .informers
         .pods
-        .on_event(move |event| wake_owners(event, &jobs, selector, |key| waking.add(key)));
+        .on_event(move |event| wake_owners(event, &jobs, |key| waking.add(key)));
     let (client, events) = (setup.client.clone(), setup.events("job-controller"));
     let workers = setup.config.concurrent_job_syncs;
     setup.run("job", queue, workers, move |caches| {
