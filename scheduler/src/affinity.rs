@@ -55,6 +55,16 @@ impl PodAffinity {
         if let Some(anti) = &affinity.pod_anti_affinity {
             all.forbidden = terms(&anti.required_during_scheduling_ignored_during_execution);
         }
+        // A node chooses the terms of its mirror pods, and could otherwise keep all pods off all other nodes.
+        let is_bound = spec.node_name.as_ref().is_some_and(|node| !node.is_empty());
+        if is_bound
+            && pod
+                .controller()
+                .is_some_and(|owner| owner.kind == "Node" && owner.api_version == "v1")
+        {
+            all.forbidden
+                .retain(|term| term.topology_key == crate::spread::HOSTNAME);
+        }
         all.company = match all.required.as_slice() {
             [] => None,
             [only] => Some(only.pods.clone()),

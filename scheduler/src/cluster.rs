@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use api::core::v1::Node;
 use api::{Object, ObjectKey};
+use isolation::contain_panic;
 
 use crate::counts::{Id, PodQueries, TopologyCounts};
 use crate::devices::DeviceCache;
@@ -40,6 +41,44 @@ struct PlacedPod {
 }
 
 impl ClusterCache {
+    /// Recomputes all totals and indexes from the nodes and the placed pods, except `without`. A node or pod that
+    /// causes a panic is left out until it changes.
+    pub(crate) fn rebuild(&mut self, without: Option<&ObjectKey>) {
+        let known = self.nodes.iter().filter(|info| self.index.contains_key(info.name()));
+        let mut nodes: Vec<Arc<Node>> = known.map(|info| info.node.clone()).collect();
+        let mut pods: Vec<PlacedPod> = std::mem::take(&mut self.placed).into_values().collect();
+        pods.retain(|placed| Some(&placed.pod.key) != without);
+        loop {
+            self.clear_nodes_and_pods();
+            if let Some(at) = nodes
+                .iter()
+                .position(|node| contain_panic(|| self.add_node(node.clone())).is_err())
+            {
+                nodes.remove(at);
+                continue;
+            }
+            let panics = |placed: &PlacedPod| contain_panic(|| self.place(placed.pod.clone(), &placed.node)).is_err();
+            let Some(at) = pods.iter().position(panics) else { return };
+            pods.swap_remove(at);
+        }
+    }
+
+    fn clear_nodes_and_pods(&mut self) {
+        let old = std::mem::take(self);
+        self.counts = old.counts.cleared();
+        self.devices = old.devices;
+        self.volumes = old.volumes;
+        self.volumes.clear_pods();
+    }
+
+    /// Why a pending pod is not tried on any node.
+    pub(crate) fn refusal(&self, pod: &PodInfo) -> Option<String> {
+        match &pod.refusal {
+            Some(why) => Some(why.to_string()),
+            None => self.counts.term_budget.check(pod).err(),
+        }
+    }
+
     /// All nodes, in a stable order.
     pub(crate) fn nodes(&self) -> &[NodeInfo] {
         &self.nodes
@@ -104,8 +143,9 @@ impl ClusterCache {
         &self.counts
     }
 
-    /// Registers the counts that the pod's constraints need.
+    /// Begins a pass over the nodes for a pod, and registers the counts that its constraints need.
     pub(crate) fn register_queries(&mut self, pod: &Arc<PodInfo>) -> PodQueries {
+        self.devices.start_deadline();
         self.counts.register_queries(pod)
     }
 

@@ -32,6 +32,8 @@ const BIND_QUEUE_CAPACITY: usize = 4096;
 const API_REMEDY: &str = "check that kube-apiserver is running and that the scheduler has write permissions";
 /// Cycles to run before handling new input.
 const CYCLES_PER_BATCH: usize = 64;
+/// A batch of slow cycles ends early, so that the pods of other namespaces reach the queue.
+const MAX_BATCH_TIME: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]
 pub(crate) struct InputChannels {
@@ -142,11 +144,14 @@ impl SchedulerLoop {
                 answer(&mut self.scheduler, question);
             }
             let mut cycles = 0;
-            while cycles < CYCLES_PER_BATCH && self.orders.capacity() > 0 && self.cycle() {
+            let started = Instant::now();
+            let mut is_batch_full = false;
+            while !is_batch_full && self.orders.capacity() > 0 && self.cycle() {
                 cycles += 1;
+                is_batch_full = cycles == CYCLES_PER_BATCH || started.elapsed() >= MAX_BATCH_TIME;
             }
             self.metrics.depth(self.scheduler.depth());
-            if cycles == CYCLES_PER_BATCH {
+            if is_batch_full {
                 tokio::task::yield_now().await;
                 if shutdown.is_requested() {
                     return;
@@ -178,7 +183,9 @@ impl SchedulerLoop {
         let Some(decision) = self.scheduler.schedule_one(begun) else {
             return false;
         };
-        self.metrics.attempt(begun.elapsed());
+        let elapsed = begun.elapsed();
+        self.metrics.attempt(elapsed);
+        self.scheduler.charge(&decision, elapsed);
         match decision {
             SchedulingDecision::Bind { queued, node, reserved } => {
                 // Capacity was checked; this fails only if the binder stopped at shutdown.

@@ -1,16 +1,14 @@
 //! Confines a panic to the pod that caused it. The pod outlives a restart, so exiting would be a crash loop.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
-
 use api::ObjectKey;
 
-/// Runs `work` for a pod. It must not change the cluster cache, which a panic would leave inconsistent.
+/// Runs `work` for a pod. If it changes the cluster cache, the caller must rebuild that after a panic.
 ///
 /// # Errors
 ///
 /// The message for the pod's condition, if `work` panics.
 pub(crate) fn isolate<T>(pod: &ObjectKey, work: impl FnOnce() -> T) -> Result<T, String> {
-    catch_unwind(AssertUnwindSafe(work)).map_err(|_| {
+    isolation::contain_panic(work).map_err(|_| {
         tracing::error!(%pod, "the scheduler panicked on this pod and continues with the others; report this as a bug");
         "the scheduler had an internal error with this pod; see the log of kube-scheduler".to_owned()
     })

@@ -12,7 +12,7 @@ use api::schema::Message;
 use api::{Metadata, Object, ObjectKey, Resource, codec};
 use predicates::claim::{self, PodClaimRef};
 pub use predicates::ports::HostPort;
-use predicates::requests::{self, ContainerRequests};
+use predicates::requests::{self, ContainerRequests, ResizeStatus};
 
 use crate::affinity::PodAffinity;
 use crate::counts::{controller_hash, label_hash};
@@ -104,7 +104,8 @@ impl PodInfo {
         let status = pod.status.as_ref();
         let phase = status.and_then(|status| status.phase.as_deref());
         let requests = requests::of_pod(spec, status);
-        let scored = requests::of_containers(spec, &|container| scored(&ContainerRequests::new(container, status)));
+        let resize = ResizeStatus::new(status);
+        let scored = requests::of_containers(spec, &|container| scored(&ContainerRequests::new(container, &resize)));
         let node = spec.node_name.clone().filter(|node| !node.is_empty());
         let refusal = check_topology_terms(spec).err();
         let has_topology = refusal.is_none();
@@ -162,6 +163,17 @@ impl PodInfo {
             refusal: Some(why.into()),
             ..Self::new(&Pod { spec, ..pod })
         }
+    }
+
+    /// A copy that is never scheduled, and whose affinity does not affect other pods.
+    pub(crate) fn refused(&self, why: String) -> Self {
+        let mut pod = self.clone();
+        pod.affinity = None;
+        pod.refusal = Some(why.into());
+        if let Some(wishes) = &mut pod.wishes {
+            Arc::make_mut(wishes).spread = PodSpread::default();
+        }
+        pod
     }
 
     fn clamp_requests(&mut self) {

@@ -1,5 +1,5 @@
-//! The scheduling queue: active pods by priority and age, pods in backoff, and unschedulable pods waiting for a cluster
-//! event.
+//! The scheduling queue: active pods by priority, namespace and age, pods in backoff, and unschedulable pods waiting
+//! for a cluster event.
 //!
 //! It reads no clock: callers pass the time.
 
@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use api::ObjectKey;
 use daemon::backoff::BackoffSchedule;
+use isolation::FairQueue;
 use tokio::time::Instant;
 
 use crate::hints::{QueueingHint, RejectingPlugins};
@@ -66,14 +67,50 @@ struct QueueEntry {
     state: QueueState,
 }
 
+/// Pods by priority. Within a priority, namespaces get equal shares of the scheduler's time.
+#[derive(Debug, Default)]
+struct ReadyPods(BTreeMap<Reverse<i32>, FairQueue<ObjectKey>>);
+
+impl ReadyPods {
+    fn insert(&mut self, pod: &PodInfo, ticket: u64) {
+        let level = self.0.entry(Reverse(pod.priority)).or_default();
+        level.push(&pod.key.namespace, ticket, pod.key.clone());
+    }
+
+    fn remove(&mut self, pod: &PodInfo, ticket: u64) {
+        let Some(level) = self.0.get_mut(&Reverse(pod.priority)) else {
+            return;
+        };
+        level.remove(&pod.key.namespace, ticket);
+        if level.is_empty() {
+            self.0.remove(&Reverse(pod.priority));
+        }
+    }
+
+    fn peek(&self) -> Option<&ObjectKey> {
+        self.0.values().find_map(FairQueue::peek)
+    }
+
+    fn pop(&mut self) -> Option<ObjectKey> {
+        self.0.values_mut().find_map(|level| {
+            let key = level.start(1)?;
+            level.finish(&key.namespace);
+            Some(key)
+        })
+    }
+
+    fn len(&self) -> usize {
+        self.0.values().map(FairQueue::len).sum()
+    }
+}
+
 #[derive(Debug)]
 pub struct SchedulingQueue {
     backoff: BackoffSchedule,
     pods: HashMap<ObjectKey, QueueEntry>,
-    /// By priority, then age.
-    active: BTreeMap<(Reverse<i32>, u64), ObjectKey>,
-    /// Deferred pods, in the same order.
-    aside: BTreeMap<(Reverse<i32>, u64), ObjectKey>,
+    active: ReadyPods,
+    /// Pods that wait for their turn at the extenders.
+    aside: ReadyPods,
     tickets: u64,
     /// Expiry times of backoff and unschedulable pods.
     timers: BTreeSet<(Instant, ObjectKey)>,
@@ -94,8 +131,8 @@ impl SchedulingQueue {
         Self {
             backoff,
             pods: HashMap::new(),
-            active: BTreeMap::new(),
-            aside: BTreeMap::new(),
+            active: ReadyPods::default(),
+            aside: ReadyPods::default(),
             tickets: 0,
             timers: BTreeSet::new(),
             rejected: HashMap::new(),
@@ -142,10 +179,9 @@ impl SchedulingQueue {
     fn insert(&mut self, queued: QueuedPod, state: QueueState) {
         let key = queued.pod.key.clone();
         self.take(&key);
-        let rank = |ticket| (Reverse(queued.pod.priority), ticket);
         match state {
-            QueueState::Active(ticket) => drop(self.active.insert(rank(ticket), key.clone())),
-            QueueState::Aside(ticket) => drop(self.aside.insert(rank(ticket), key.clone())),
+            QueueState::Active(ticket) => self.active.insert(&queued.pod, ticket),
+            QueueState::Aside(ticket) => self.aside.insert(&queued.pod, ticket),
             _ => {}
         }
         if let Some(due) = state.due() {
@@ -160,10 +196,9 @@ impl SchedulingQueue {
     /// Removes a pod from all indexes.
     fn take(&mut self, key: &ObjectKey) -> Option<QueueEntry> {
         let (key, waiting) = self.pods.remove_entry(key)?;
-        let rank = |ticket| (Reverse(waiting.queued.pod.priority), ticket);
         match waiting.state {
-            QueueState::Active(ticket) => drop(self.active.remove(&rank(ticket))),
-            QueueState::Aside(ticket) => drop(self.aside.remove(&rank(ticket))),
+            QueueState::Active(ticket) => self.active.remove(&waiting.queued.pod, ticket),
+            QueueState::Aside(ticket) => self.aside.remove(&waiting.queued.pod, ticket),
             _ => {}
         }
         if let QueueState::Rejected { by, .. } = &waiting.state
@@ -190,16 +225,23 @@ impl SchedulingQueue {
 
     pub(crate) fn pop(&mut self, now: Instant) -> Option<QueuedPod> {
         self.wake_due(now);
-        let (_, key) = self.active.first_key_value()?;
-        let mut queued = self.take(&key.clone())?.queued;
+        let key = self.active.pop()?;
+        let mut queued = self.take(&key)?.queued;
         queued.attempts += 1;
         Some(queued)
+    }
+
+    /// Counts the time of a scheduling attempt toward the share of the pod's namespace.
+    pub(crate) fn charge(&mut self, pod: &PodInfo, time: Duration) {
+        if let Some(level) = self.active.0.get_mut(&Reverse(pod.priority)) {
+            level.charge(&pod.key.namespace, time);
+        }
     }
 
     /// Defers pods from the head of the queue while `must_wait` holds.
     pub(crate) fn set_aside(&mut self, must_wait: impl Fn(&PodInfo) -> bool, now: Instant) {
         self.wake_due(now);
-        while let Some((_, key)) = self.active.first_key_value()
+        while let Some(key) = self.active.peek()
             && self.get(key).is_some_and(|queued| must_wait(&queued.pod))
             && let Some(QueueEntry { queued, state }) = self.take(&key.clone())
         {
@@ -213,8 +255,8 @@ impl SchedulingQueue {
 
     /// Reactivates the first deferred pod.
     pub(crate) fn resume(&mut self) {
-        if let Some((_, key)) = self.aside.first_key_value()
-            && let Some(QueueEntry { queued, state }) = self.take(&key.clone())
+        if let Some(key) = self.aside.pop()
+            && let Some(QueueEntry { queued, state }) = self.take(&key)
         {
             let state = match state {
                 QueueState::Aside(ticket) => QueueState::Active(ticket),

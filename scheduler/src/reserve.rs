@@ -61,6 +61,8 @@ fn reserve_volumes(cluster: &mut ClusterCache, pod: &PodInfo, node: &str) -> Vec
 }
 
 fn reserve_devices(cluster: &mut ClusterCache, pod: &PodInfo, node: &str) -> Vec<devices::ClaimBinding> {
+    // This repeats a search that has succeeded in time, and must not fail now.
+    cluster.devices_mut().clear_deadline();
     let devices = cluster.devices();
     let steps = match (devices.pod_claims(pod), cluster.node(node)) {
         (Ok(Some(needs)), Some(node)) => devices.plan_bindings(&needs, node).unwrap_or_default(),

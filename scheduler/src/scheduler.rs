@@ -2,9 +2,11 @@
 //! there are no locks.
 
 mod extender_call;
+mod recovery;
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim};
 use api::policy::v1::PodDisruptionBudget;
@@ -147,7 +149,7 @@ impl Scheduler {
         self
     }
 
-    pub fn handle_input(&mut self, input: SchedulerInput, now: Instant) {
+    fn apply_input(&mut self, input: SchedulerInput, now: Instant) {
         self.cluster.prune_counts(COUNT_PRUNE_THRESHOLD);
         match input {
             SchedulerInput::Pod(event) => self.on_pod_event(&event, now),
@@ -406,7 +408,9 @@ impl Scheduler {
 
     /// Runs one scheduling cycle for the next active pod, if any.
     pub fn schedule_one(&mut self, now: Instant) -> Option<SchedulingDecision> {
-        if let Some(decision) = self.finish_extender_call(now) {
+        if let Some(queued) = self.consultation.as_ref().map(|call| call.queued.clone())
+            && let Some(decision) = self.attempt(queued, now, |this| this.finish_extender_call(now))
+        {
             return Some(decision);
         }
         match self.consultation {
@@ -422,7 +426,21 @@ impl Scheduler {
             }
         }
         let queued = self.queue.pop(now)?;
-        Some(match self.search(&queued.pod) {
+        self.attempt(queued.clone(), now, |this| Some(this.decide(queued, now)))
+    }
+
+    /// Counts the time that a decision took toward the share of the pod's namespace.
+    pub(crate) fn charge(&mut self, decision: &SchedulingDecision, time: Duration) {
+        let pod = match decision {
+            SchedulingDecision::Bind { queued, .. } | SchedulingDecision::Explain { queued, .. } => &queued.pod,
+            SchedulingDecision::Consult { pod, .. } => pod,
+        };
+        self.queue.charge(pod, time);
+    }
+
+    fn decide(&mut self, queued: QueuedPod, now: Instant) -> SchedulingDecision {
+        self.cluster.prune_counts(COUNT_PRUNE_THRESHOLD);
+        match self.search(&queued.pod) {
             Ok((_, feasible)) if self.extenders.iter().any(|it| it.filters_or_scores(&queued.pod)) => {
                 let nodes = feasible.nodes(&self.cluster).map(|node| node.node.clone()).collect();
                 let others = feasible.into_fit_error(&self.cluster);
@@ -430,13 +448,13 @@ impl Scheduler {
             }
             Ok((asked, feasible)) => self.bind(queued, &asked, &feasible, |_| 0, now),
             Err(why) => self.handle_unschedulable(queued, why, false, now),
-        })
+        }
     }
 
     /// Finds nodes on which the pod fits both with and without the nominated pods.
     fn search(&mut self, pod: &Arc<PodInfo>) -> Result<(PodQueries, FeasibleNodes), FitError> {
-        if let Some(why) = &pod.refusal {
-            return Err(FitError::refused(&self.cluster, why.to_string()));
+        if let Some(why) = self.cluster.refusal(pod) {
+            return Err(FitError::refused(&self.cluster, why));
         }
         self.nominees.apply_for(pod, &mut self.cluster);
         let asked = self.cluster.register_queries(pod);
@@ -591,8 +609,7 @@ impl Scheduler {
         Some(found)
     }
 
-    /// Explains why a pod is pending; `None` for an unknown pod.
-    pub(crate) fn explain(&mut self, key: &ObjectKey, now: Instant) -> Option<String> {
+    fn describe(&mut self, key: &ObjectKey, now: Instant) -> Option<String> {
         if let Some(queued) = self.queue.get(key).cloned() {
             let gates = queued.pod.gates();
             if !gates.is_empty() {

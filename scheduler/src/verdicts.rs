@@ -33,8 +33,8 @@ pub(crate) fn explain(pod: &Arc<PodInfo>, profile: &SchedulingProfile, cluster: 
         cluster,
         asked: &asked,
     };
-    let explanation = match &pod.refusal {
-        Some(why) => Err(why.to_string()),
+    let explanation = match cluster.refusal(pod) {
+        Some(why) => Err(why),
         None => isolate(&pod.key, || explain_filters(cycle, profile)),
     };
     explanation.unwrap_or_else(|why| format!("{} cannot run on any node: {why}\n", pod.key))

@@ -119,6 +119,10 @@ struct UnboundClaim<'a> {
 }
 
 impl VolumeCache {
+    pub(crate) fn clear_pods(&mut self) {
+        self.users.clear();
+    }
+
     pub(crate) fn on_claim_event(&mut self, event: &Event<PersistentVolumeClaim>) {
         let claim = event.object();
         match event {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use api::core::v1::{Container, PodSpec, PodStatus};
+use api::core::v1::{Container, ContainerStatus, PodSpec, PodStatus};
 use api::meta::Quantity;
 use api::requests::{ContainerLifetime, aggregate, effective_during_resize, is_pod_level_resource};
 
@@ -20,9 +20,29 @@ pub struct ContainerRequests<'a> {
     is_infeasible: bool,
 }
 
+/// The parts of a pod's status that show a resize of its containers.
+#[derive(Debug)]
+pub struct ResizeStatus<'a> {
+    containers: BTreeMap<&'a str, &'a ContainerStatus>,
+    is_infeasible: bool,
+}
+
+impl<'a> ResizeStatus<'a> {
+    pub fn new(status: Option<&'a PodStatus>) -> Self {
+        let lists = status.map(|status| [&status.container_statuses, &status.init_container_statuses]);
+        let containers = lists.into_iter().flatten().flatten().flatten();
+        Self {
+            containers: containers
+                .map(|container| (container.name.as_str(), container))
+                .collect(),
+            is_infeasible: status.is_some_and(is_infeasible),
+        }
+    }
+}
+
 impl<'a> ContainerRequests<'a> {
     /// From the container's spec and any resize in the pod's status.
-    pub fn new(container: &'a Container, status: Option<&'a PodStatus>) -> Self {
+    pub fn new(container: &'a Container, resize: &ResizeStatus<'a>) -> Self {
         let resources = container.resources.as_ref();
         let mut asked = Self {
             wanted: resources.and_then(|it| it.requests.as_ref()),
@@ -30,12 +50,10 @@ impl<'a> ContainerRequests<'a> {
             held: [None, None],
             is_infeasible: false,
         };
-        let statuses = status.map(|status| [&status.container_statuses, &status.init_container_statuses]);
-        let mut statuses = statuses.into_iter().flatten().flatten().flatten();
-        let seen = statuses.find(|seen| seen.name == container.name);
+        let seen = resize.containers.get(container.name.as_str());
         if let Some((seen, has)) = seen.and_then(|seen| Some((seen, seen.resources.as_ref()?))) {
             asked.held = [seen.allocated_resources.as_ref(), has.requests.as_ref()];
-            asked.is_infeasible = status.is_some_and(is_infeasible);
+            asked.is_infeasible = resize.is_infeasible;
         }
         asked
     }
@@ -67,8 +85,9 @@ fn is_infeasible(status: &PodStatus) -> bool {
 
 /// A pod's requests. Without a status, those of its spec.
 pub fn of_pod(spec: &PodSpec, status: Option<&PodStatus>) -> ResourceAmounts {
+    let resize = ResizeStatus::new(status);
     total(spec, status, &|container| {
-        ContainerRequests::new(container, status).amounts()
+        ContainerRequests::new(container, &resize).amounts()
     })
 }
 

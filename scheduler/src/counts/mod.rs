@@ -8,6 +8,7 @@
 mod selection;
 mod table;
 mod tally;
+mod term_budget;
 #[cfg(test)]
 mod tests;
 mod topology;
@@ -27,6 +28,7 @@ pub use selection::{PodMatcher, PodPattern, PodSelection, controller_hash, label
 pub use table::Id;
 use table::{CountsById, IdHasher, InternTable, add};
 use tally::DomainTally;
+use term_budget::TermBudget;
 pub use topology::NodeInclusionPolicy;
 use topology::{EligibleNodes, EligibleNodesKey, Topology, TopologyKey};
 
@@ -128,6 +130,7 @@ impl PodQueries {
 
 #[derive(Debug, Default)]
 pub(crate) struct TopologyCounts {
+    pub term_budget: TermBudget,
     nodes: Vec<Option<Arc<Node>>>,
     namespaces: Namespaces,
     topologies: InternTable<TopologyKey, Topology>,
@@ -146,6 +149,14 @@ pub(crate) struct TopologyCounts {
 }
 
 impl TopologyCounts {
+    /// Keeps only the labels of namespaces.
+    pub(crate) fn cleared(self) -> Self {
+        Self {
+            namespaces: self.namespaces,
+            ..Self::default()
+        }
+    }
+
     /// Sets a node's labels and taints. No pod may be counted on it.
     pub(crate) fn set_node(&mut self, slot: Id, node: Option<&Arc<Node>>) {
         let at = slot as usize;
@@ -205,7 +216,9 @@ impl TopologyCounts {
     pub(crate) fn add(&mut self, pod: &Arc<PodInfo>, slot: Id) {
         let cohort = self.cohort(pod);
         self.adjust_count(cohort, slot, 1);
-        if let Some(affinity) = &pod.affinity {
+        if let Some(affinity) = &pod.affinity
+            && self.term_budget.add(pod)
+        {
             self.index_terms(affinity, slot, 1);
         }
     }
@@ -218,7 +231,9 @@ impl TopologyCounts {
         if self.cohorts[cohort].places.is_empty() {
             self.remove_cohort(cohort);
         }
-        if let Some(affinity) = &pod.affinity {
+        if let Some(affinity) = &pod.affinity
+            && self.term_budget.remove(pod)
+        {
             self.index_terms(affinity, slot, -1);
         }
     }
@@ -537,21 +552,17 @@ impl TopologyCounts {
             .selections
             .iter()
             .filter(|(_, _, known)| known.questions.is_empty() && known.terms.is_empty());
-        let idle: Vec<Id> = idle.map(|(id, ..)| id).collect();
-        for id in idle {
-            let Some((selection, SelectionEntry { cohorts, .. })) = self.selections.remove(id) else {
-                continue;
-            };
-            for cohort in cohorts {
-                self.cohorts[cohort].selections.retain(|other| *other != id);
-            }
-            if let Some(others) = self.marked_selections.get_mut(&selection.index_hash()) {
-                others.retain(|other| *other != id);
-                if others.is_empty() {
-                    self.marked_selections.remove(&selection.index_hash());
-                }
-            }
+        let idle: Ids = idle.map(|(id, ..)| id).collect();
+        for id in &idle {
+            self.selections.remove(*id);
         }
+        for (_, _, cohort) in self.cohorts.iter_mut() {
+            cohort.selections.retain(|id| !idle.contains(id));
+        }
+        self.marked_selections.retain(|_, selections| {
+            selections.retain(|id| !idle.contains(id));
+            !selections.is_empty()
+        });
         let extents: Ids = self.tallies.iter().map(|(_, (_, extent), _)| *extent).collect();
         let idle: Vec<Id> = self
             .extents

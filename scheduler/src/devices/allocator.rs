@@ -12,6 +12,7 @@ use api::resource::v1::{
 };
 use cel::device;
 use predicates::device::{rule_selects, tolerates};
+use tokio::time::Instant;
 
 use super::capacity::{self, Capacities, is_shareable};
 use super::pools::{AvailableDevice, AvailableDevices, Counters, DeviceId, ResourcePool, consumed_counters};
@@ -22,6 +23,9 @@ use super::usage::DeviceUsage;
 const MAX_DEVICES_PER_CLAIM: usize = 32;
 /// Bounds the search for one pod and node, which can be exponential for conflicting claims.
 const MAX_ATTEMPTS: usize = 50_000;
+/// The search recurses for each claim and device of a pod, and a stack overflow cannot be caught.
+const MAX_DEPTH: usize = 512;
+const TIMED_OUT: &str = "timed out trying to allocate devices";
 
 #[derive(Clone, Copy)]
 pub(crate) struct AllocationInput<'a> {
@@ -32,6 +36,16 @@ pub(crate) struct AllocationInput<'a> {
     pub node: &'a str,
     pub usage: &'a DeviceUsage,
     pub taint_rules: &'a BTreeMap<String, Arc<DeviceTaintRule>>,
+    pub deadline: Option<Instant>,
+}
+
+impl AllocationInput<'_> {
+    fn check_deadline(&self) -> Result<(), String> {
+        if self.deadline.is_some_and(|deadline| Instant::now() > deadline) {
+            return Err(TIMED_OUT.into());
+        }
+        Ok(())
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -79,6 +93,10 @@ pub(crate) fn allocate(search: AllocationInput<'_>) -> Result<Option<Vec<Allocat
 impl<'a> DeviceAllocator<'a> {
     /// Tries to satisfy a request of a ResourceClaim and all subsequent requests.
     fn allocate_request(&mut self, claim: usize, request: usize) -> Result<bool, String> {
+        self.search.check_deadline()?;
+        if claim.max(self.picks.len()) > MAX_DEPTH {
+            return Err(format!("the pod needs more than {MAX_DEPTH} ResourceClaims or devices"));
+        }
         let Some(wishes) = self.search.claims.get(claim) else {
             return Ok(true);
         };
@@ -116,7 +134,7 @@ impl<'a> DeviceAllocator<'a> {
         for offer in from..devices {
             self.tries += 1;
             if self.tries > MAX_ATTEMPTS {
-                return Err("timed out trying to allocate devices".into());
+                return Err(TIMED_OUT.into());
             }
             if self.is_free(claim, choice, offer)
                 && self.accepts(claim, choice, offer)?
@@ -254,6 +272,7 @@ impl<'a> DeviceAllocator<'a> {
         let consumed = capacity::consumption(&choice.capacity, &id.driver, device);
         let mut accepts = consumed.is_some() && self.is_tolerated(choice, offer);
         for (whose, (number, selector)) in of_class.chain(of_claim) {
+            self.search.check_deadline()?;
             let program = selector
                 .as_ref()
                 .map_err(|why| format!("{whose}: selector #{number}: {why}"))?;

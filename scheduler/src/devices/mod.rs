@@ -14,6 +14,7 @@ pub(crate) use self::extended::{extended_claim_owner, extended_requests};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::time::Duration;
 
 use api::core::v1::ContainerExtendedResourceRequest;
 use api::features::Feature;
@@ -24,6 +25,7 @@ use client::Event;
 use predicates::claim::{self, PodClaimRef};
 use predicates::device::{allocated, results};
 use predicates::node::{NodeLabelsRef, any_matches};
+use tokio::time::Instant;
 
 use self::allocator::AllocationInput;
 use self::pools::ResourcePools;
@@ -37,6 +39,8 @@ use crate::pod::PodInfo;
 const MAX_ALTERNATIVES: i64 = 8;
 /// Maximum number of pods that can share a ResourceClaim (the API's limit).
 const MAX_CONSUMERS: usize = 256;
+/// For one pod on all nodes. Each selector has a cost limit, but there can be thousands for each device.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The ResourceClaim updates required before a pod can be bound.
 #[derive(Clone, Debug, PartialEq)]
@@ -83,6 +87,7 @@ pub(crate) struct DeviceCache {
     usage: DeviceUsage,
     /// In-flight allocations, by claim.
     promised: HashMap<ObjectKey, AllocationResult>,
+    deadline: Option<Instant>,
 }
 
 /// The requirements that a pod's ResourceClaims place on its node.
@@ -104,6 +109,15 @@ impl PodResourceClaims<'_> {
 }
 
 impl DeviceCache {
+    /// Limits the time of the following calls of [`Self::plan_bindings`] together.
+    pub(crate) fn start_deadline(&mut self) {
+        self.deadline = Some(Instant::now() + SEARCH_TIMEOUT);
+    }
+
+    pub(crate) fn clear_deadline(&mut self) {
+        self.deadline = None;
+    }
+
     /// Events older than the cached claim are dropped, because the scheduler caches its own writes before the watch
     /// delivers them.
     pub(crate) fn on_claim_event(&mut self, event: &Event<ResourceClaim>) {
@@ -239,7 +253,7 @@ impl DeviceCache {
                 return Err(allocator::missing_class(choice));
             }
             // A pod may name one claim twice.
-            if !needs.open.iter().any(|open| open.claim.key() == key) {
+            if !needs.open.iter().any(|open| std::ptr::eq(*open, known)) {
                 needs.open.push(known);
             }
         }
@@ -289,6 +303,7 @@ impl DeviceCache {
             node: site.name,
             usage: &self.usage,
             taint_rules: &self.taint_rules,
+            deadline: self.deadline,
         };
         let allocations = allocator::allocate(search)?.ok_or("cannot allocate all claims")?;
         steps.extend(open.iter().zip(allocations).map(|(known, allocation)| ClaimBinding {

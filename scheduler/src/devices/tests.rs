@@ -461,3 +461,37 @@ fn extended_resource_gets_a_claim_on_nodes_without_a_device_plugin() {
     );
     assert_eq!(devices.claim_to_deallocate(&pod).as_ref(), Some(&steps[0].claim));
 }
+
+#[tokio::test(start_paused = true)]
+async fn search_has_one_deadline_for_all_nodes() {
+    let mut devices = devices();
+    devices.on_claim_event(&claim("c", json!({"requests": [exactly("r", "gpu", 1)]})));
+    devices.start_deadline();
+    assert!(placed(&devices, &["c"], "a").is_ok());
+    tokio::time::advance(Duration::from_secs(6)).await;
+    assert_eq!(
+        placed(&devices, &["c"], "b").unwrap_err(),
+        "timed out trying to allocate devices"
+    );
+    devices.clear_deadline();
+    assert!(placed(&devices, &["c"], "b").is_ok());
+}
+
+#[test]
+fn many_claims_do_not_overflow_the_stack() {
+    let mut devices = devices();
+    let spec = json!({"driver": "gpu.example.com", "nodeName": "c", "pool": {"name": "c", "generation": 1, "resourceSliceCount": 1},
+        "devices": [{"name": "shared", "allowMultipleAllocations": true}]});
+    devices.on_slice_event(&read(json!({"metadata": {"name": "c"}, "spec": spec})));
+    let requests = Vec::from_iter((0..32).map(|index| exactly(&format!("r{index}"), "gpu", 1)));
+    let names = Vec::from_iter((0..200).map(|index| format!("c{index}")));
+    for name in &names {
+        devices.on_claim_event(&claim(name, json!({"requests": requests})));
+    }
+    let names = Vec::from_iter(names.iter().map(String::as_str));
+    assert_eq!(placed(&devices, &names[..16], "c").unwrap().len(), 16);
+    assert_eq!(
+        placed(&devices, &names, "c").unwrap_err(),
+        "the pod needs more than 512 ResourceClaims or devices"
+    );
+}

@@ -174,3 +174,131 @@ fn panic_in_a_plugin_fails_only_its_pod() {
         "b"
     );
 }
+
+/// A pod whose weights overflow in the cache, after its anti-affinity to `db` has been indexed.
+fn overflowing(pod: crate::testing::PodBuilder) -> Arc<PodInfo> {
+    let mut pod = pod.away_from("db", "zone").info();
+    let affinity = Arc::make_mut(Arc::make_mut(&mut pod).affinity.as_mut().unwrap());
+    affinity.preferred = vec![(affinity.forbidden[0].clone(), i64::MAX); 2];
+    pod
+}
+
+#[test]
+fn pending_pod_that_panics_in_the_cache_leaves_it_unchanged() {
+    let (mut scheduler, now) = scheduler();
+    add_node(&mut scheduler, "a", now);
+    assert_eq!(schedule(&mut scheduler, pod("assumed").cpu("1").info(), now), "a");
+    assert!(schedule(&mut scheduler, overflowing(pod("faulty")), now).contains("internal error"));
+    assert!(schedule(&mut scheduler, pod("large").cpu("2").info(), now).contains("Insufficient cpu"));
+    assert_eq!(
+        schedule(&mut scheduler, pod("small").label("app", "db").cpu("1").info(), now),
+        "a"
+    );
+}
+
+#[test]
+fn bound_pod_that_panics_in_the_cache_still_counts_toward_its_node() {
+    let (mut scheduler, now) = scheduler();
+    add_node(&mut scheduler, "a", now);
+    let faulty = overflowing(pod("faulty").cpu("2").on("a"));
+    schedule(&mut scheduler, faulty.clone(), now);
+    assert!(schedule(&mut scheduler, pod("early").cpu("1").info(), now).contains("Insufficient cpu"));
+    scheduler.handle_input(SchedulerInput::Pod(Event::Deleted(faulty)), now);
+    assert_eq!(
+        schedule(&mut scheduler, pod("db").label("app", "db").cpu("2").info(), now),
+        "a"
+    );
+}
+
+#[test]
+fn backlog_of_one_namespace_does_not_delay_another() {
+    let (mut scheduler, now) = scheduler();
+    for (namespace, name) in [
+        ("busy", "a"),
+        ("busy", "b"),
+        ("busy", "c"),
+        ("shop", "X"),
+        ("shop", "Y"),
+    ] {
+        scheduler.handle_input(
+            SchedulerInput::Pod(Event::Added(pod(name).namespace(namespace).info())),
+            now,
+        );
+    }
+    let order = std::iter::from_fn(|| Some(scheduler.queue.pop(now)?.pod.key.name.clone()));
+    assert_eq!(order.collect::<String>(), "aXbYc");
+}
+
+#[test]
+fn distinct_terms_are_limited_per_namespace() {
+    let (mut scheduler, now) = scheduler();
+    add_node(&mut scheduler, "a", now);
+    let mut bound = Vec::new();
+    for index in 0..11 {
+        let named = pod(&format!("bound-{index}")).on("a");
+        bound.push(
+            (0..1000)
+                .fold(named, |pod, term| pod.away_from(&format!("{index}-{term}"), "zone"))
+                .info(),
+        );
+        schedule(&mut scheduler, bound[index].clone(), now);
+    }
+    for (pod, expected) in [
+        (
+            pod("new").away_from("db", "zone"),
+            "more than 10000 different pod affinity terms.",
+        ),
+        (pod("replica").away_from("1-1", "zone"), "a"),
+        (pod("elsewhere").namespace("shop").away_from("db", "zone"), "a"),
+        (pod("ignored").label("app", "10-1"), "a"),
+    ] {
+        let outcome = schedule(&mut scheduler, pod.info(), now);
+        assert!(outcome.ends_with(expected), "{outcome}");
+    }
+    scheduler.handle_input(SchedulerInput::Pod(Event::Deleted(bound[0].clone())), now);
+    assert_eq!(
+        schedule(&mut scheduler, pod("later").away_from("db", "zone").info(), now),
+        "a"
+    );
+}
+
+#[test]
+fn mirror_pod_keeps_pods_only_off_its_own_node() {
+    let (mut scheduler, now) = scheduler();
+    for name in ["a", "b"] {
+        scheduler.handle_input(
+            SchedulerInput::Node(Event::Added(node(name).label("os", "linux").build())),
+            now,
+        );
+    }
+    let mut mirror = pod("mirror-a")
+        .on("a")
+        .away_from("web", "os")
+        .away_from("web", crate::spread::HOSTNAME)
+        .build();
+    mirror.metadata.owner_references = Some(vec![node("a").build().owner_reference(true)]);
+    schedule(
+        &mut scheduler,
+        Arc::new(PodInfo::decode(&mirror.encode()).unwrap()),
+        now,
+    );
+    for name in ["one", "two", "three"] {
+        assert_eq!(schedule(&mut scheduler, pod(name).label("app", "web").info(), now), "b");
+    }
+}
+
+#[test]
+fn sum_of_container_requests_is_linear() {
+    let steps = |count: usize| {
+        let containers = Vec::from_iter((0..count).map(|index| {
+            json!({"name": format!("c{index:06}"), "restartPolicy": (index % 2 == 0).then_some("Always"),
+                "resources": {"requests": {format!("a.example/r{index:06}"): "1"}}})
+        }));
+        let value = json!({"spec": {"initContainers": containers}, "status": {"initContainerStatuses": containers}});
+        let pod = Pod::from_value(value.clone()).unwrap();
+        let (_, cost) = growth::measure(|| (PodInfo::new(&pod), api::quota::pod_totals(&value, "requests")));
+        cost.steps
+    };
+    let [small, large] = [200, 2000].map(steps);
+    assert!(large < small * 25, "{small} and {large} steps");
+}
