@@ -12,7 +12,7 @@ use crate::pods::status_writer::PodStatusWriter;
 use crate::runtime::cgroups::CgroupManager;
 use crate::volumes::copy::jobs::CopyJobs;
 use crate::volumes::copy::reserve::DiskThresholds;
-use crate::volumes::{NodeVolumes, provisioned};
+use crate::volumes::{NodeVolumes, reconciler};
 use api::Object as _;
 use api::core::v1::{Node, Pod, Service};
 use client::{Cache, Client, Event, Informer, ListParams};
@@ -81,7 +81,7 @@ impl ApiPodSource {
             self.disk_thresholds,
             &self.shutdown,
         );
-        let looking_after = provisioned::run_reconciler(
+        let looking_after = reconciler::run(
             self.client.clone(),
             self.node,
             self.volumes,

@@ -210,7 +210,9 @@ impl PodManager {
             let updates = updates.clone();
             let failure = failure.clone();
             async move {
+                let namespace = updates.borrow().pod.namespace().to_owned();
                 let run: BoxFuture<'static, ()> = worker.run().boxed();
+                let run = crate::isolation::in_namespace(namespace, run);
                 let outcome = pods
                     .stop
                     .run_until_cancelled(AssertUnwindSafe(run).catch_unwind())

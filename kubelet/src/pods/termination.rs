@@ -1,6 +1,6 @@
 //! The termination message of an exited container: its termination log, or the end of its log.
 
-use crate::isolation::on_own_thread;
+use crate::isolation::on_path;
 use crate::runtime::model::ObservedContainer;
 use std::io::Read as _;
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -34,7 +34,7 @@ pub(crate) async fn read_message(container: &mut ObservedContainer) {
 /// A pod can mount a volume at the path, so the file may be a FIFO, or on a server that does not respond.
 async fn read_file(path: &str) -> String {
     let owned = path.to_owned();
-    match tokio::time::timeout(READ_TIMEOUT, on_own_thread(move || read_blocking(&owned))).await {
+    match tokio::time::timeout(READ_TIMEOUT, on_path(path.into(), move |_| read_blocking(&owned))).await {
         Ok(Ok(text)) => text,
         _ => format!("Error on reading termination log {path}: no response"),
     }

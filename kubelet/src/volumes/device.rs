@@ -6,7 +6,7 @@ use super::local::{create_dir, io_error};
 use std::io::Read as _;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Output};
 
 const DEFAULT_FS_TYPE: &str = "ext4";
 /// blkid's exit code if it recognizes nothing, and also if it cannot read the device.
@@ -114,7 +114,7 @@ pub(super) fn run(command: &mut Command) -> Result<(), VolumeError> {
 }
 
 fn output(command: &mut Command) -> Result<Output, VolumeError> {
-    let output = command.stdin(Stdio::null()).output();
+    let output = super::command::output(command);
     output.map_err(io_error("run", Path::new(command.get_program())))
 }
 

@@ -16,6 +16,7 @@ use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
+use tokio_util::sync::CancellationToken;
 
 /// Full group access, plus setgid so that new files inherit the group.
 const DIR_MODE_BITS: u32 = 0o2770;
@@ -49,12 +50,15 @@ pub(super) async fn apply_once(pod: &Pod, directory: &Path, name: &str, place: &
     let Some(group) = pod_fs_group(pod) else { return Ok(()) };
     let (mark, place) = (directory.join(MARKERS_DIR).join(name), place.to_owned());
     let is_on_mismatch_only = is_on_mismatch_only(pod);
+    // The walk for a deleted pod would keep the volume busy, and undo the changes for the next pod.
+    let abandoned = CancellationToken::new();
+    let _guard = abandoned.clone().drop_guard();
     blocking(move || {
         if is_marked(&mark)? {
             return Ok(());
         }
         if !is_on_mismatch_only || !root_matches(&place, group)? {
-            apply_recursive(&place, group)?;
+            apply_recursive(&place, group, || abandoned.is_cancelled())?;
         }
         write_mark(&mark)
     })
@@ -99,7 +103,7 @@ pub(super) fn move_old_marks(directory: &Path) -> Result<(), VolumeError> {
 /// completion.
 ///
 /// File servers may refuse ownership changes. That is only logged, since the pod may be able to use the files anyway.
-pub(super) fn apply_recursive(place: &Path, group: u32) -> Result<(), VolumeError> {
+pub(super) fn apply_recursive(place: &Path, group: u32, is_cancelled: impl Fn() -> bool) -> Result<(), VolumeError> {
     let mut refused = None;
     let mut give = |directory: &OwnedFd, name: &OsStr| match apply_to_entry(directory, name, group) {
         Err(error) if is_permission_error(&error) => {
@@ -110,6 +114,9 @@ pub(super) fn apply_recursive(place: &Path, group: u32) -> Result<(), VolumeErro
     };
     let given = walk::open_root(place).and_then(|top| {
         walk::visit_all(top.try_clone()?, MountHandling::Enter, &mut |found| {
+            if is_cancelled() {
+                return Err(Errno::ECANCELED.into());
+            }
             give(found.directory, found.name)
         })?;
         give(&top, OsStr::new("."))
@@ -179,7 +186,10 @@ mod tests {
         std::os::unix::fs::symlink(&outside, volume.join("link"))?;
         // Only root can change the group; otherwise only the mode is checked.
         let own = nix::unistd::getgid().as_raw();
-        apply_recursive(&volume, own)?;
+        assert!(apply_recursive(&volume, own, || true).is_err());
+        assert_eq!(mode(&volume.join("in/f"))?, 0o600, "a cancelled walk stops");
+        assert!(!root_matches(&volume, own)?);
+        apply_recursive(&volume, own, || false)?;
         assert_eq!([mode(&volume.join("in/f"))?, mode(&outside)?], [0o660, 0o600]);
         assert_eq!(mode(&volume.join("in"))? & DIR_MODE_BITS, DIR_MODE_BITS);
         assert!(root_matches(&volume, own)? && !root_matches(&volume, own + 1)?);

@@ -120,7 +120,7 @@ fn devices(directory: &Path, file: &Path) -> Vec<PathBuf> {
 }
 
 fn losetup(arguments: &[&str], path: &Path) -> io::Result<String> {
-    let output = Command::new("losetup").args(arguments).arg(path).output()?;
+    let output = super::command::output(Command::new("losetup").args(arguments).arg(path))?;
     match output.status.success() {
         true => Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned()),
         false => Err(io::Error::other(

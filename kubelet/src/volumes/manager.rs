@@ -6,6 +6,7 @@ use super::set_up::ReadyVolume;
 use super::{NodeVolumes, VolumeSetUpError, used_volumes};
 use crate::cluster::EventKind;
 use crate::env::field::PodRuntimeInfo;
+use crate::isolation::in_namespace;
 use crate::runtime::sandbox::format_pod;
 use api::core::v1::Pod;
 use daemon::failure_log::FailureLog;
@@ -48,6 +49,7 @@ impl VolumeManager {
     pub(crate) fn new(volumes: &Arc<NodeVolumes>, pod: Arc<Pod>, facts: PodRuntimeInfo, changed: Arc<Notify>) -> Self {
         let stop = CancellationToken::new();
         let about = format_pod(&pod);
+        let namespace = pod.metadata.namespace.clone().unwrap_or_default();
         let (pod, pods) = watch::channel(pod);
         let (teller, news) = watch::channel(());
         let (shared, facts, ends) = (volumes.clone(), Arc::new(facts), stop.clone());
@@ -64,7 +66,7 @@ impl VolumeManager {
                 refreshing: requests.clone(),
                 changed: changed.clone(),
             };
-            work.run(ends.clone())
+            in_namespace(namespace.clone(), work.run(ends.clone()))
         });
         Self {
             volumes: volumes.clone(),

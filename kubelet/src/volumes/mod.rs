@@ -5,6 +5,7 @@
 
 pub(crate) mod atomic;
 mod bind;
+mod command;
 pub mod copy;
 pub mod creation;
 pub mod csi;
@@ -28,6 +29,7 @@ mod payload_budget;
 mod pod_certificates;
 pub mod provisioned;
 mod quota;
+pub(crate) mod reconciler;
 mod san;
 mod schedule;
 mod set_up;
@@ -39,7 +41,7 @@ mod trust_bundles;
 mod usage;
 
 use crate::cluster::ClusterApi;
-use crate::isolation::{KeyedSemaphore, on_own_thread};
+use crate::isolation::{KeyedSemaphore, on_own_thread, on_path};
 use crate::metrics::Metrics;
 
 use crate::runtime::{CriClient, resources};
@@ -188,7 +190,10 @@ impl NodeVolumes {
             .join(&mount.name)
             .join(container)
             .join(index.to_string());
-        blocking(move || subpath::bind(&volume, &sub_path, place)).await
+        access(&volume.join(&sub_path), move |_| {
+            subpath::bind(&volume, &sub_path, place)
+        })
+        .await
     }
 
     /// Unmounts the subPaths of a container that is about to be recreated.
@@ -315,7 +320,7 @@ pub(crate) async fn create_nested_mount_points(mounts: Vec<nested::ContainerMoun
 
 /// Reads a text file without following symlinks out of the volume; `None` if it does not exist.
 pub(crate) async fn read_file(volume: PathBuf, path: String) -> Result<Option<String>, VolumeError> {
-    blocking(move || subpath::read(&volume, &path)).await
+    access(&volume.join(&path), move |_| subpath::read(&volume, &path)).await
 }
 
 fn unmount_below(directory: &Path) -> Result<(), VolumeError> {
@@ -324,6 +329,14 @@ fn unmount_below(directory: &Path) -> Result<(), VolumeError> {
             .map_err(|errno| io_error("unmount", point)(errno.into()))?;
     }
     Ok(())
+}
+
+/// See [`on_path`].
+async fn access<T: Send + 'static>(
+    path: &Path,
+    work: impl FnOnce(&Path) -> Result<T, VolumeError> + Send + 'static,
+) -> Result<T, VolumeError> {
+    on_path(path.to_owned(), work).await.map_err(io_error("access", path))?
 }
 
 async fn blocking<T: Send + 'static>(

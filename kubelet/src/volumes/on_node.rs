@@ -4,7 +4,9 @@ use super::local::{self, io_error};
 use super::provisioned::ProvisionedVolume;
 use super::set_up::VolumeValidity;
 use super::source::{PodVolumeSource, mount_options};
-use super::{NodeVolumes, VolumeError, bind, blocking, creation, device, fs_group, loop_devices, path_checkpoint};
+use super::{
+    NodeVolumes, VolumeError, access, bind, blocking, creation, device, fs_group, loop_devices, path_checkpoint,
+};
 use crate::cluster::EventKind;
 use crate::runtime::resources::units;
 use api::Object as _;
@@ -26,8 +28,12 @@ impl NodeVolumes {
         let target = self.volume_directory(pod.uid(), "local-volume", volume.name());
         if let Some(own) = ProvisionedVolume::from_volume(volume) {
             // A running pod keeps its mount, even if the path has changed since.
-            let (mounted, source) = (target.clone(), own.path.clone());
-            if !blocking(move || Ok(bind::is_mounted(&mounted)? && !source.exists())).await? {
+            let mounted = target.clone();
+            if !access(&own.path, move |source| {
+                Ok(bind::is_mounted(&mounted)? && !source.exists())
+            })
+            .await?
+            {
                 self.create_if_new(pod, claim, volume, &own).await?;
             }
             if own.is_device {
@@ -35,8 +41,10 @@ impl NodeVolumes {
                 return blocking(move || loop_devices::attach(&pod_dir, &own.path)).await;
             }
         }
-        let local_path = spec.local.as_ref().map(|source| PathBuf::from(&source.path));
-        let is_device = blocking(move || Ok(local_path.is_some_and(|path| device::is_block_device(&path)))).await?;
+        let is_device = match &spec.local {
+            Some(source) => access(Path::new(&source.path), |path| Ok(device::is_block_device(path))).await?,
+            None => false,
+        };
         let (path, kind) = match (spec.host_path, spec.local) {
             (Some(source), _) => (PathBuf::from(source.path), source.type_.unwrap_or_default()),
             (None, Some(source)) if spec.volume_mode.as_deref() == Some("Block") => {
@@ -63,8 +71,7 @@ impl NodeVolumes {
                 ));
             }
         };
-        let checked = path.clone();
-        blocking(move || local::host_path(&checked, &kind)).await?;
+        access(&path, move |path| local::host_path(path, &kind)).await?;
         self.given.lock().insert((pod.uid().to_owned(), path.clone()));
         Ok(path)
     }
@@ -176,7 +183,7 @@ impl NodeVolumes {
         read_only: bool,
     ) -> Result<(), VolumeError> {
         let path = Path::new(&source.path);
-        let device = path.canonicalize().map_err(io_error("resolve", path))?;
+        let device = access(path, |path| path.canonicalize().map_err(io_error("resolve", path))).await?;
         let is_writable = !read_only && !bind::BindMountOptions::parse(&options).is_read_only();
         let (turn, place) = (self.directory_locks.acquire(device.clone()).await, target.to_owned());
         // The lock moves into the task, which finishes even if the pod is deleted while its volume is formatted.

@@ -9,8 +9,8 @@ use std::collections::HashMap;
 
 const MAX_POD_BYTES: usize = 48 << 20;
 const MAX_NAMESPACE_BYTES: usize = 256 << 20;
-/// Available to each pod even if its namespace is at the limit.
-const GUARANTEED_POD_BYTES: usize = 1 << 20;
+/// Available to each pod even if its namespace is at the limit, and not counted toward that.
+const GUARANTEED_POD_BYTES: usize = 4 << 20;
 /// Available to a pod's volumes with tokens or certificates, which would expire if other volumes could take their room.
 const GUARANTEED_CREDENTIAL_BYTES: usize = 1 << 20;
 
@@ -47,7 +47,7 @@ impl PayloadBudget {
         let of_namespace: usize = pods
             .values()
             .filter(|other| other.namespace == pod.namespace())
-            .map(|other| other.total)
+            .map(|other| excess(other.total))
             .sum();
         let own = pods.entry(pod.uid().to_owned()).or_default();
         pod.namespace().clone_into(&mut own.namespace);
@@ -68,7 +68,7 @@ impl PayloadBudget {
                 limit: MAX_POD_BYTES,
             });
         }
-        if !is_guaranteed && of_namespace - own.total + total > MAX_NAMESPACE_BYTES {
+        if !is_guaranteed && of_namespace - excess(own.total) + excess(total) > MAX_NAMESPACE_BYTES {
             return Err(VolumeError::TooLarge {
                 owner: "this namespace's pods on the node",
                 limit: MAX_NAMESPACE_BYTES,
@@ -83,6 +83,10 @@ impl PayloadBudget {
     pub(super) fn forget(&self, uid: &str) {
         self.0.lock().remove(uid);
     }
+}
+
+fn excess(pod_bytes: usize) -> usize {
+    pod_bytes.saturating_sub(GUARANTEED_POD_BYTES)
 }
 
 fn has_credentials(pod: &Pod, name: &str) -> bool {
@@ -111,7 +115,7 @@ mod tests {
         for uid in ["1", "2", "3", "4", "5"] {
             assert!(fits(uid, "config", 48 << 20));
         }
-        assert!(fits("6", "config", 16 << 20));
+        assert!(fits("6", "config", 40 << 20));
         assert!(fits("6", "token", 16 << 10), "the namespace is full");
         assert!(fits("1", "token", 16 << 10), "the pod is full");
         assert!(fits("1", "config", 48 << 20), "a volume keeps its size");
@@ -130,11 +134,15 @@ mod tests {
             assert!(fits("a", uid, "v", 48));
         }
         assert!(!fits("a", "5", "w", 1), "the pod is full");
-        assert!(fits("a", "6", "v", 16));
-        assert!(!fits("a", "7", "v", 2), "the namespace is full");
-        assert!(fits("a", "7", "v", 1), "a small pod always fits");
-        assert!(fits("a", "6", "v", 16), "a volume keeps its size");
+        assert!(fits("a", "6", "v", 40));
+        assert!(!fits("a", "7", "v", 5), "the namespace is full");
+        assert!(fits("a", "7", "v", 4), "a small pod always fits");
+        assert!(fits("a", "6", "v", 40), "a volume keeps its size");
         assert!(fits("b", "8", "v", 48));
+        assert!(
+            (0..110).all(|index| fits("c", &format!("c{index}"), "v", 6)),
+            "a full node of ordinary pods"
+        );
         budget.forget("1");
         assert!(fits("a", "7", "v", 48));
     }

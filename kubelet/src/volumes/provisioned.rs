@@ -5,31 +5,21 @@
 //! The provisioner in kube-controller-manager labels these volumes with the node's name. The data is removed before the
 //! PersistentVolume, so that none is left without an object.
 
-use std::collections::HashMap;
 use std::io;
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::{Duration, Instant};
 
+use api::Object;
 use api::core::v1::PersistentVolume;
-use api::{Object, ObjectKey};
-use client::{Cache, Client, DeleteParams, Event, Informer, ListParams};
-use daemon::Shutdown;
-use daemon::backoff::Backoff;
+use client::Event;
 
-use super::copy::jobs::CopyJobs;
-use super::{NodeVolumes, copy, loop_devices, quota};
+use super::{copy, loop_devices, quota};
 use crate::walk;
-use daemon::failure_log::FailureLog;
 
 /// The annotation that marks these volumes.
 const PROVISIONER_ANNOTATION: (&str, &str) = ("pv.kubernetes.io/provisioned-by", "keelson.dev/node-folder");
-const NODE_LABEL: &str = "keelson.dev/node";
 /// The Node annotation with the directory of its volumes.
 const VOLUMES_DIR_ANNOTATION: &str = "keelson.dev/volumes";
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
-const MAX_REMOVAL_BACKOFF: Duration = Duration::from_secs(30);
 /// Device sizes are rounded up to this.
 const PAGE_SIZE: u64 = 4096;
 
@@ -79,7 +69,7 @@ impl ProvisionedVolume {
     pub fn create(&self) -> io::Result<()> {
         if self.path.exists() {
             // An interrupted creation may have left the file without its size. A directory that an administrator
-            // created gets its quota here; errors are reported by `run_reconciler`.
+            // created gets its quota here; errors are reported by the reconciler.
             let fitted = self.apply_size();
             return if self.is_device { fitted } else { Ok(()) };
         }
@@ -147,14 +137,14 @@ fn is_deletable(volume: &PersistentVolume) -> bool {
     spec.and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref()) == Some("Delete")
 }
 
-fn should_reclaim(volume: &PersistentVolume) -> bool {
+pub(super) fn should_reclaim(volume: &PersistentVolume) -> bool {
     let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref());
     phase == Some("Released") && is_deletable(volume)
 }
 
 /// The data left by an explicitly deleted volume. One that vanished otherwise, as after restoring an old backup, keeps
 /// its data.
-fn leftover_data(event: &Event<PersistentVolume>) -> Option<ProvisionedVolume> {
+pub(super) fn leftover_data(event: &Event<PersistentVolume>) -> Option<ProvisionedVolume> {
     match event {
         Event::Deleted(volume) if volume.is_deleting() && is_deletable(volume) => {
             ProvisionedVolume::from_volume(volume)
@@ -163,131 +153,10 @@ fn leftover_data(event: &Event<PersistentVolume>) -> Option<ProvisionedVolume> {
     }
 }
 
-/// Applies volume sizes, starts copies and removes released volumes, until shutdown.
-pub(crate) async fn run_reconciler(
-    client: Client,
-    node: String,
-    mounted: Arc<NodeVolumes>,
-    mut copies: CopyJobs,
-    shutdown: Shutdown,
-) {
-    let of_node = ListParams::default().labels(&format!("{NODE_LABEL}={node}"));
-    let (gone, mut left) = tokio::sync::mpsc::unbounded_channel();
-    let volumes = Informer::<PersistentVolume>::new(&client, &of_node)
-        .on_event(move |event| {
-            // The receiver is gone at shutdown.
-            leftover_data(event).into_iter().for_each(|own| drop(gone.send(own)));
-        })
-        .start(&shutdown);
-    let mut ticks = tokio::time::interval(POLL_INTERVAL);
-    let mut waiting = Vec::new();
-    let mut sizes = AppliedVolumeSizes::new();
-    // A finalizer or webhook can delay the deletion.
-    let mut removals: HashMap<String, (Backoff, Instant)> = HashMap::new();
-    while shutdown.run_until(ticks.tick()).await.is_some() {
-        while let Ok(own) = left.try_recv() {
-            waiting.push(own);
-        }
-        let listed = volumes.list();
-        copies.sync(&listed, &volumes);
-        let is_used = |own: &ProvisionedVolume| copies.uses(&own.path) || mounted.is_used(&own.path);
-        // A pod may have started using the PVC while it was being deleted.
-        let (used, unused) = waiting.into_iter().partition(is_used);
-        waiting = used;
-        for own in unused {
-            if remove_data(&own).await {
-                tracing::info!(path = %own.path.display(), "removed the data of a deleted volume");
-            }
-        }
-        for volume in listed {
-            let Some(own) = ProvisionedVolume::from_volume(&volume) else {
-                continue;
-            };
-            if !should_reclaim(&volume) {
-                sizes.apply(own).await;
-            } else if !is_used(&own) {
-                let first = || (Backoff::new(POLL_INTERVAL, MAX_REMOVAL_BACKOFF), Instant::now());
-                let (backoff, due) = removals.entry(volume.name().to_owned()).or_insert_with(first);
-                if *due <= Instant::now() {
-                    remove(&client, &of_node, &volumes, &volume, own).await;
-                    *due = Instant::now() + backoff.next_delay();
-                }
-            }
-        }
-        removals.retain(|name, _| volumes.get(&ObjectKey::new("", name.as_str())).is_some());
-        let has_volume = |name: &std::ffi::OsStr| volumes.get(&ObjectKey::new("", &*name.to_string_lossy())).is_some();
-        sizes.given.retain(|path, _| path.file_name().is_some_and(has_volume));
-    }
-}
-
-/// The sizes applied since the kubelet started.
-struct AppliedVolumeSizes {
-    given: HashMap<PathBuf, u64>,
-    trouble: FailureLog,
-}
-
-impl AppliedVolumeSizes {
-    fn new() -> Self {
-        Self {
-            given: HashMap::new(),
-            trouble: FailureLog::new("apply a volume's size", "check the volume's file system"),
-        }
-    }
-
-    /// Applies a volume's size if it changed. A volume that was never mounted does not exist yet.
-    async fn apply(&mut self, own: ProvisionedVolume) {
-        if self.given.get(&own.path) == Some(&own.size) || !own.path.exists() {
-            return;
-        }
-        let (path, size) = (own.path.clone(), own.size);
-        let fitted = tokio::task::spawn_blocking(move || own.apply_size()).await;
-        match fitted.unwrap_or_else(|error| Err(io::Error::other(error))) {
-            Ok(()) => {
-                self.trouble.succeeded();
-                self.given.insert(path, size);
-            }
-            Err(error) => self.trouble.failed(&format!("{}: {error}", path.display())),
-        }
-    }
-}
-
-/// Returns whether the data is gone.
-async fn remove_data(own: &ProvisionedVolume) -> bool {
-    let removing = own.clone();
-    let removed = tokio::task::spawn_blocking(move || removing.remove()).await;
-    let removed = removed.unwrap_or_else(|error| Err(io::Error::other(error)));
-    if let Err(error) = &removed {
-        tracing::warn!(path = %own.path.display(), %error, "cannot remove the data of a released volume");
-    }
-    removed.is_ok()
-}
-
-async fn remove(
-    client: &Client,
-    of_node: &ListParams,
-    volumes: &Cache<PersistentVolume>,
-    volume: &PersistentVolume,
-    own: ProvisionedVolume,
-) {
-    let name = volume.name().to_owned();
-    if !remove_data(&own).await {
-        return;
-    }
-    let only = of_node.clone().fields(&format!("metadata.name={name}"));
-    let api = client.api::<PersistentVolume>();
-    match api.delete_collection(&only, &DeleteParams::default()).await {
-        Ok(()) => {
-            tracing::info!(volume = name, path = %own.path.display(), "removed a released volume and its data")
-        }
-        Err(error) if volumes.get(&volume.key()).is_some() => {
-            tracing::warn!(volume = name, %error, "removed the data of a released volume, but cannot delete the PersistentVolume yet");
-        }
-        Err(_) => {}
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use api::core::v1::{LocalVolumeSource, PersistentVolumeSpec, PersistentVolumeStatus};
 
     use super::*;

@@ -5,11 +5,12 @@
 
 use libc::{Q_GETQUOTA, Q_SETQUOTA, QCMD, QIF_BLIMITS, SYS_quotactl_fd, dqblk};
 use parking_lot::Mutex;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd as _;
 use std::path::Path;
+use std::sync::Arc;
 
 /// Operators and other programs use small IDs.
 const PROJECT_ID_RANGE: std::ops::Range<u32> = 1 << 30..1 << 31;
@@ -23,8 +24,8 @@ const FS_IOC_FSSETXATTR: libc::Ioctl = 0x401c_5820;
 /// New files inherit the directory's project.
 const FS_XFLAG_PROJINHERIT: u32 = 0x200;
 
-/// Prevents concurrent allocations from picking the same project ID.
-static ALLOCATION_LOCK: Mutex<()> = Mutex::new(());
+/// Prevents concurrent allocations from picking the same project ID. Keyed by file system, because one may hang.
+static ALLOCATION_LOCKS: Mutex<BTreeMap<u64, Arc<Mutex<()>>>> = Mutex::new(BTreeMap::new());
 
 /// `struct fsxattr`.
 #[repr(C)]
@@ -45,7 +46,9 @@ struct FsXattr {
 ///
 /// On I/O errors other than missing quota support.
 pub(super) fn apply(directory: &Path, bytes: u64) -> io::Result<bool> {
-    let _turn = ALLOCATION_LOCK.lock();
+    let device = nix::sys::stat::stat(directory)?.st_dev;
+    let lock = ALLOCATION_LOCKS.lock().entry(device).or_default().clone();
+    let _turn = lock.lock();
     ignore_unsupported(|| {
         let open = File::open(directory)?;
         let mut attributes = attributes(&open)?;

@@ -3,7 +3,7 @@
 use super::local::EmptyDirMedium;
 use super::source::{FileVolumeSource, PodVolumeSource};
 use super::{
-    NodeVolumes, VolumeError, VolumeSetUpError, atomic, blocking, fs_group, local, medium, nfs, payload,
+    NodeVolumes, VolumeError, VolumeSetUpError, access, atomic, blocking, fs_group, local, medium, nfs, payload,
     supplemental_groups,
 };
 use crate::env::field::PodRuntimeInfo;
@@ -112,8 +112,7 @@ impl NodeVolumes {
             }
             PodVolumeSource::HostPath(source) => {
                 let (path, kind) = (PathBuf::from(&source.path), source.type_.clone().unwrap_or_default());
-                let checked = path.clone();
-                blocking(move || local::host_path(&checked, &kind)).await?;
+                access(&path, move |path| local::host_path(path, &kind)).await?;
                 Ok(permanent(path))
             }
             PodVolumeSource::Claim { name, read_only } => self.set_up_pvc(pod, &volume.name, &name, read_only).await,
@@ -191,7 +190,7 @@ impl NodeVolumes {
         blocking(move || {
             let is_new = local::empty_dir(&place, medium)?;
             match group.filter(|_| is_new) {
-                Some(group) => fs_group::apply_recursive(&place, group),
+                Some(group) => fs_group::apply_recursive(&place, group, || false),
                 None => Ok(()),
             }
         })

@@ -73,8 +73,14 @@ impl CopyJobs {
         }
     }
 
-    /// Starts the missing jobs for `listed`, and cancels those that are no longer wanted.
-    pub(crate) fn sync(&mut self, listed: &[Arc<PersistentVolume>], cache: &Cache<PersistentVolume>) {
+    /// Starts the missing jobs for `listed`, and cancels those that are no longer wanted. A job waits while
+    /// its source `is_busy`, because it would copy what is left of a volume that is being removed.
+    pub(crate) fn sync(
+        &mut self,
+        listed: &[Arc<PersistentVolume>],
+        cache: &Cache<PersistentVolume>,
+        is_busy: impl Fn(&str) -> bool,
+    ) {
         let pending = listed
             .iter()
             .filter_map(|it| Some((it.uid(), (it, pending_source(it)?))));
@@ -86,6 +92,9 @@ impl CopyJobs {
             !(job.cancel.is_cancelled() && job.task.is_finished())
         });
         for (uid, (volume, source)) in pending {
+            if is_busy(source) {
+                continue;
+            }
             self.jobs.entry(uid.to_owned()).or_insert_with(|| {
                 let cancel = self.stop.child_token();
                 CopyJob {
