@@ -19,6 +19,8 @@ const KUBELET_SIGNERS: [&str; 2] = [
     "kubernetes.io/kube-apiserver-client-kubelet",
 ];
 const KUBE_PROXY_USER: &str = "system:kube-proxy";
+/// The gateways wait this long for a silent leader, also after a stolen node has lost its access.
+const MAX_GATEWAY_LEASE_SECONDS: i64 = 300;
 const API_SERVER_LABEL: &str = "/metadata/labels/apiserver.kubernetes.io~1identity";
 /// The fields of its own Node that a kubelet cannot set.
 const PROTECTED_NODE_FIELDS: [(&str, &str); 3] = [
@@ -178,6 +180,10 @@ async fn mirror_pod(cx: &PluginContext, node: &str, pod: &Value) -> Result<Resul
     let (is, said) = (text(&stored, "/metadata/uid"), text(owner, "/uid"));
     if is != said {
         return Ok(Err(format!("node {node} UID mismatch: expected {said} got {is}")));
+    }
+    // Every kubelet names them so. With any name, a node could keep a StatefulSet from creating its pods.
+    if !text(pod, "/metadata/name").ends_with(&format!("-{}", node.to_lowercase())) {
+        return refuse("node {} can only create pods whose name ends with its own");
     }
     Ok(match mirrors::reference(pod) {
         Ok(None) => Ok(()),
@@ -396,6 +402,13 @@ fn lease(node: &str, request: &AdmissionRequest<'_>, object: &Value) -> Result<(
 
 /// The authorizer cannot see the name on create, and the namespace also holds leader election and API server Leases.
 fn gateways_lease(request: &AdmissionRequest<'_>, object: &Value) -> Result<(), Error> {
+    let seconds = object["spec"]["leaseDurationSeconds"].as_i64().unwrap_or(0);
+    if seconds > MAX_GATEWAY_LEASE_SECONDS {
+        return Err(forbidden(
+            request,
+            format!("a gateway cannot set leaseDurationSeconds above {MAX_GATEWAY_LEASE_SECONDS}"),
+        ));
+    }
     let is_new = request.attributes.resource == "leases" && request.operation == AdmissionOperation::Create;
     match is_new && !gateway::is_lease(text(object, "/metadata/name")) {
         true => Err(forbidden(request, "a gateway can only create leases of gateways")),
@@ -523,7 +536,7 @@ mod tests {
             )
             .await;
         let mirror = |patch: Value| {
-            let mut pod = serde_json::json!({"metadata": {"annotations": {"kubernetes.io/config.mirror": "h"}, "ownerReferences":
+            let mut pod = serde_json::json!({"metadata": {"name": "p-n1", "annotations": {"kubernetes.io/config.mirror": "h"}, "ownerReferences":
                 [{"apiVersion": "v1", "kind": "Node", "name": "n1", "uid": "u1", "controller": true}]}, "spec": {"nodeName": "n1"}});
             api::patch::merge_patch(&mut pod, &patch);
             pod

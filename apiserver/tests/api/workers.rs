@@ -1,5 +1,7 @@
 //! What the three identities on a worker cannot write.
 
+use std::time::Duration;
+
 use ::http::{Method, StatusCode};
 use serde_json::{Value, json};
 
@@ -156,5 +158,62 @@ async fn kube_proxy_cannot_delete_other_leases_with_their_collection() {
         .call(Method::DELETE, leases, "", Value::Null)
         .await;
     assert_eq!(admin.get(&format!("{leases}/operator")).await.0, 200);
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn gateway_cannot_hold_a_lease_indefinitely() {
+    let (server, _) = TestApiServer::start().await;
+    let gateway = client(&server, GATEWAY);
+    let leases = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
+    let lease = |seconds| json!({"metadata": {"name": "keelson-gateway"}, "spec": {"leaseDurationSeconds": seconds}});
+    let codes = [
+        gateway.create(leases, lease(301)).await.0,
+        gateway.create(leases, lease(300)).await.0,
+        patch(&gateway, &format!("{leases}/keelson-gateway"), lease(i32::MAX)).await,
+    ];
+    assert_eq!(codes, [403, 201, 403]);
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn documented_policy_confines_mirror_pods() {
+    let (server, admin) = TestApiServer::start().await;
+    let kubelet = client(&server, KUBELET);
+    let (_, node) = kubelet
+        .create("/api/v1/nodes", json!({"metadata": {"name": "one"}}))
+        .await;
+    let pod = json!({"metadata": {"name": "web-one", "annotations": {"kubernetes.io/config.mirror": "h"},
+        "ownerReferences": [{"apiVersion": "v1", "kind": "Node", "name": "one", "uid": node["metadata"]["uid"], "controller": true}]},
+        "spec": {"nodeName": "one", "containers": [{"name": "c", "image": "i"}]}});
+    let create_in = async |namespace: &str| {
+        let path = format!("/api/v1/namespaces/{namespace}/pods?dryRun=All");
+        kubelet.create(&path, pod.clone()).await.0
+    };
+    assert_eq!(create_in("default").await, 201);
+
+    let (_, example) = include_str!("../../../docs/security/model.md")
+        .split_once("```yaml\n")
+        .unwrap();
+    let documents = example.split_once("```").unwrap().0.split("---\n");
+    for (document, resource) in documents.zip(["validatingadmissionpolicies", "validatingadmissionpolicybindings"]) {
+        let path = format!("/apis/admissionregistration.k8s.io/v1/{resource}");
+        assert_eq!(
+            admin
+                .create(&path, api::codec::parse_yaml(document.as_bytes()).unwrap())
+                .await
+                .0,
+            201
+        );
+    }
+    let enforced = async {
+        while create_in("default").await != 422 {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), enforced)
+        .await
+        .expect("the policy is enforced");
+    assert_eq!(create_in("kube-system").await, 201);
     server.stop().await;
 }

@@ -87,7 +87,7 @@
   object: {metadata: {name: NODE}}
   changes: &lease
     metadata:labels:apiserver.kubernetes.io/identity: kube-apiserver
-    spec: {holderIdentity: a, leaseDurationSeconds: 1000}
+    spec: {holderIdentity: a, leaseDurationSeconds: 40}
 - path: /apis/coordination.k8s.io/v1/namespaces/kube-public/leases
   object: {metadata: {name: NODE}}
   changes: *lease

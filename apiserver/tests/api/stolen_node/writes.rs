@@ -55,9 +55,11 @@ async fn possible_actions(caller: &mut Caller, admin: &TestClient, entry: &Value
     let token = json!({"spec": {"boundObjectRef": {"apiVersion": "v1", "kind": "Pod", "name": name, "uid": pod["metadata"]["uid"]}}});
     let eviction = json!({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}});
     let (_, node) = admin.get(&format!("/api/v1/nodes/{name}")).await;
-    let mirror = json!({"metadata": {"name": "mirror", "labels": {"app": "any"}, "annotations": {"kubernetes.io/config.mirror": "h"},
+    let mirror = json!({"metadata": {"name": format!("mirror-{name}"), "labels": {"app": "any"}, "annotations": {"kubernetes.io/config.mirror": "h"},
         "ownerReferences": [{"apiVersion": "v1", "kind": "Node", "name": name, "uid": node["metadata"]["uid"], "controller": true}]},
         "apiVersion": "v1", "kind": "Pod", "spec": {"nodeName": name, "containers": [{"name": "c", "image": "i"}]}});
+    let mut renamed = mirror.clone();
+    renamed["metadata"]["name"] = "database-0".into();
     let mut actions = Vec::new();
     for (action, method, suffix, body) in [
         ("create", Method::POST, String::new(), &entry["object"]),
@@ -66,6 +68,12 @@ async fn possible_actions(caller: &mut Caller, admin: &TestClient, entry: &Value
             Method::POST,
             String::new(),
             &mirror,
+        ),
+        (
+            "create a mirror pod with any name",
+            Method::POST,
+            String::new(),
+            &renamed,
         ),
         ("delete", Method::DELETE, format!("/{name}"), &Value::Null),
         ("evict", Method::POST, format!("/{name}/eviction"), &eviction),
@@ -77,7 +85,7 @@ async fn possible_actions(caller: &mut Caller, admin: &TestClient, entry: &Value
             &json!({}),
         ),
     ] {
-        let is_for_pods = [&mirror, &eviction].contains(&body);
+        let is_for_pods = [&mirror, &renamed, &eviction].contains(&body);
         if (is_for_pods && !collection.ends_with("/pods"))
             || (suffix.ends_with("/token") && !collection.ends_with("/serviceaccounts"))
         {
