@@ -72,6 +72,22 @@ cd /sys/fs/cgroup/kubepods.slice/*/*/cri-containerd-${container#containerd://}.s
 (($(cat memory.low) == 48 << 20 && $(cat memory.high) == 56 << 20 && $(cat memory.swap.max) >> 20 == 16))
 "#;
 
+fn assert_daemons_are_protected(machine: &mut VirtualMachine) {
+    for (unit, weight, mebibytes) in [
+        (".", 100, 512),
+        ("kube-apiserver.service", 1000, 256),
+        ("kube-controller-manager.service", 1000, 64),
+        ("kube-scheduler.service", 1000, 32),
+        ("kubelet.service", 1000, 64),
+        ("kube-proxy.service", 1000, 32),
+    ] {
+        let values = machine.run(&format!(
+            "cd /sys/fs/cgroup/system.slice/{unit} && echo $(cat cpu.weight memory.low)"
+        ));
+        assert_eq!(values, format!("{weight} {}", mebibytes << 20), "{unit}");
+    }
+}
+
 /// A one-node cluster with swap and the sample image.
 fn boot_cluster() -> VirtualMachine {
     let directory = tempfile::tempdir().expect("temporary folder");
@@ -116,6 +132,8 @@ fn a_node_on_cgroup_v2_has_systemd_hold_pods_to_their_limits() {
         .run("grep -h -e cgroupDriver -e SystemdCgroup /etc/kubernetes/kubelet.yaml /etc/containerd/config.toml");
     assert!(driver.contains("\"systemd\"") && driver.contains("= true"), "{driver}");
 
+    assert_daemons_are_protected(&mut machine);
+
     eprintln!("--- one that takes too much memory ends as a whole, and its status says why");
     machine.run(&format!("kubectl apply --validate=false -f - <<'END'\n{PODS}\nEND"));
     let reason = "jsonpath={.status.phase} {.status.containerStatuses[0].state.terminated.reason}";
@@ -142,6 +160,7 @@ fn a_node_on_cgroup_v2_has_systemd_hold_pods_to_their_limits() {
     machine.run("grep /swap /proc/swaps");
     machine.until("all to be well", "keelson status");
     let kept = machine.until("its data", "kubectl exec web -- cat /data/file");
+    assert_daemons_are_protected(&mut machine);
     assert_eq!(kept, "kept");
 
     eprintln!("--- memory QoS and the swap limit follow a resize");
