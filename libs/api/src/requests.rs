@@ -5,6 +5,11 @@
 pub trait SummableAmounts: Default {
     fn add(&mut self, other: &Self);
 
+    /// Like `add`, but may skip the resources that `self` lacks, so that its cost does not depend on `other`.
+    fn add_to_existing(&mut self, other: &Self) {
+        self.add(other);
+    }
+
     /// Sets each amount to the maximum of itself and the amount in `other`.
     fn raise_to(&mut self, other: &Self);
 }
@@ -46,12 +51,10 @@ pub fn aggregate<A: SummableAmounts>(containers: impl IntoIterator<Item = (Conta
     for (runs, mut own) in containers {
         match runs {
             ContainerLifetime::Always => running.add(&own),
-            ContainerLifetime::FromItsTurn => {
-                sidecars.add(&own);
-                most.raise_to(&sidecars);
-            }
+            ContainerLifetime::FromItsTurn => sidecars.add(&own),
             ContainerLifetime::InItsTurn => {
-                own.add(&sidecars);
+                // The sidecars' other resources peak at the end, when all of them run.
+                own.add_to_existing(&sidecars);
                 most.raise_to(&own);
             }
         }

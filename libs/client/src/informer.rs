@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::dynamic::{DynamicApi, PartialObject};
-use crate::store::{Cache, CacheState, Event, IndexFn};
+use crate::store::{Cache, CacheState, Event, IndexFn, run_callback};
 use crate::typed::{ListParams, resource_of};
 use crate::watch::{ListWatch, MAX_BACKOFF, RawList, WatchStream, backoff, list_once};
 use crate::{Client, Error, Result};
@@ -42,10 +42,9 @@ fn revision_of_message(message: &[u8]) -> std::result::Result<String, codec::Err
 impl<T> ObjectDecoder<T> {
     fn read(&self, bytes: &[u8]) -> std::result::Result<T, codec::Error> {
         let object = (self.decode)(bytes)?;
-        Ok(match self.keep {
-            Some(keep) => keep(object),
-            None => object,
-        })
+        let Some(keep) = self.keep else { return Ok(object) };
+        // A transform only saves memory, whereas a missing object would look deleted.
+        run_callback("transform", || keep(object)).map_or_else(|| (self.decode)(bytes), Ok)
     }
 }
 
@@ -384,7 +383,7 @@ impl<T> InformerStore<T> {
     fn notify(&self, events: &[Event<T>]) {
         for event in events {
             for handler in &self.handlers {
-                handler(event);
+                run_callback("event handler", || handler(event));
             }
         }
     }

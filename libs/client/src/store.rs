@@ -1,6 +1,7 @@
 //! The state behind an informer: a synchronous, indexed map that turns lists and watch events into changes.
 
 use std::collections::{HashMap, HashSet};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use api::ObjectKey;
@@ -36,6 +37,16 @@ impl<T> Event<T> {
     }
 }
 
+/// Runs a daemon's callback for one object. If a panic ended the process, the same object would end the next one.
+pub(crate) fn run_callback<R>(callback: &str, run: impl FnOnce() -> R) -> Option<R> {
+    let outcome = catch_unwind(AssertUnwindSafe(run));
+    outcome.inspect_err(|_| log_panic(callback)).ok()
+}
+
+fn log_panic(callback: &str) {
+    tracing::error!("an informer's {callback} panicked and skipped one object; report this as a bug");
+}
+
 /// Computes an object's index values.
 pub(crate) type IndexFn<T> = Box<dyn Fn(&T) -> Vec<String> + Send + Sync>;
 
@@ -46,6 +57,10 @@ struct CacheIndex<T> {
 }
 
 impl<T> CacheIndex<T> {
+    fn values_of(&self, object: &T) -> Vec<String> {
+        run_callback("index", || (self.values)(object)).unwrap_or_default()
+    }
+
     fn insert(&mut self, key: &Arc<ObjectKey>, values: Vec<String>) {
         for value in values {
             self.keys.entry(value).or_default().insert(key.clone());
@@ -102,10 +117,8 @@ impl<T> CacheState<T> {
         let key = known.unwrap_or_else(|| Arc::new(key));
         let old = self.objects.insert(key.clone(), new.clone());
         for index in &mut self.indexes {
-            let (before, now) = (
-                old.as_deref().map(&index.values).unwrap_or_default(),
-                (index.values)(&new),
-            );
+            let before = old.as_deref().map(|old| index.values_of(old)).unwrap_or_default();
+            let now = index.values_of(&new);
             if before != now {
                 index.remove(&key, before);
                 index.insert(&key, now);
@@ -124,7 +137,7 @@ impl<T> CacheState<T> {
             self.objects.shrink_to(self.objects.len() * 2);
         }
         for index in &mut self.indexes {
-            index.remove(key, (index.values)(&old));
+            index.remove(key, index.values_of(&old));
         }
         Some(Event::Deleted(old))
     }

@@ -97,6 +97,19 @@ impl SummableAmounts for ResourceAmounts {
         Self::add(self, other);
     }
 
+    fn add_to_existing(&mut self, other: &Self) {
+        Self::add(
+            self,
+            &Self {
+                extended: BTreeMap::new(),
+                ..*other
+            },
+        );
+        for (name, amount) in &mut self.extended {
+            *amount = amount.saturating_add(other.get(name));
+        }
+    }
+
     fn raise_to(&mut self, other: &Self) {
         Self::raise_to(self, other);
     }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use api::quantity::Quantity;
+use api::requests::SummableAmounts as _;
 use api::{At, FieldError, FieldErrorKind, names};
 use serde_json::Value;
 use types::field::{ErrorList, FieldCursor, list};
@@ -292,11 +293,10 @@ pub(crate) fn aggregate(spec: &Value, which: &str) -> Amounts {
         if is_sidecar(c) {
             add(&mut running, &at_once);
             add(&mut sidecars, &at_once);
-            at_once = sidecars.clone();
         } else {
-            add(&mut at_once, &sidecars);
+            at_once.add_to_existing(&sidecars);
+            raise(&mut starting, &at_once);
         }
-        raise(&mut starting, &at_once);
     }
     raise(&mut running, &starting);
     running

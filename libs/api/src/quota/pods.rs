@@ -105,13 +105,20 @@ fn quota_names(requests: &ResourceList, limits: &ResourceList) -> ResourceList {
 /// The pod's total `requests` or `limits`: the larger of the concurrent containers and the init phase, overridden by
 /// pod-level resources, plus overhead.
 pub fn pod_totals(pod: &Value, field: &str) -> ResourceList {
+    let statuses = ["/status/initContainerStatuses", "/status/containerStatuses"]
+        .into_iter()
+        .flat_map(|path| list(pod, path));
+    let statuses: BTreeMap<&str, &Value> = statuses.map(|status| (text(status, "/name"), status)).collect();
+    let is_infeasible = list(pod, "/status/conditions")
+        .iter()
+        .any(|condition| text(condition, "/type") == "PodResizePending" && text(condition, "/reason") == "Infeasible");
     let initial = list(pod, "/spec/initContainers").iter().map(|container| {
         let policy = container.get("restartPolicy").and_then(Value::as_str);
-        let own = container_resources(pod, container, "/status/initContainerStatuses", field);
+        let own = container_resources(container, &statuses, is_infeasible, field);
         (ContainerLifetime::for_init_container(policy), own)
     });
     let proper = list(pod, "/spec/containers").iter().map(|container| {
-        let own = container_resources(pod, container, "/status/containerStatuses", field);
+        let own = container_resources(container, &statuses, is_infeasible, field);
         (ContainerLifetime::Always, own)
     });
     let mut total = requests::aggregate(initial.chain(proper));
@@ -129,10 +136,15 @@ pub fn pod_totals(pod: &Value, field: &str) -> ResourceList {
 }
 
 /// A container's effective requests or limits, accounting for a resize in progress.
-fn container_resources(pod: &Value, container: &Value, statuses: &str, field: &str) -> ResourceList {
+fn container_resources(
+    container: &Value,
+    statuses: &BTreeMap<&str, &Value>,
+    is_infeasible: bool,
+    field: &str,
+) -> ResourceList {
     let wanted = amounts(container.at("/resources").and_then(|r| r.get(field)));
     let name = text(container, "/name");
-    let status = list(pod, statuses).iter().find(|status| text(status, "/name") == name);
+    let status = statuses.get(name);
     let Some((status, has)) = status.and_then(|status| Some((status, status.get("resources")?))) else {
         return wanted;
     };
@@ -142,15 +154,20 @@ fn container_resources(pod: &Value, container: &Value, statuses: &str, field: &s
         held.filter(|(name, _)| wanted.contains_key(name))
             .collect::<ResourceList>()
     });
-    let pending = list(pod, "/status/conditions").iter();
-    let mut pending = pending.filter(|condition| text(condition, "/type") == "PodResizePending");
-    let is_infeasible = pending.any(|condition| text(condition, "/reason") == "Infeasible");
     requests::effective_during_resize(wanted, held, is_infeasible)
 }
 
 impl requests::SummableAmounts for ResourceList {
     fn add(&mut self, other: &Self) {
         add(self, other);
+    }
+
+    fn add_to_existing(&mut self, other: &Self) {
+        for (name, amount) in self {
+            if let Some(more) = other.get(name) {
+                *amount += *more;
+            }
+        }
     }
 
     fn raise_to(&mut self, other: &Self) {

@@ -107,6 +107,19 @@ fn transform_is_applied_before_caching() {
 }
 
 #[test]
+fn panicking_callbacks_do_not_stop_the_informer() {
+    let (mut mirror, events) = mirror();
+    mirror.reading.keep = Some(|_| panic!("a bug"));
+    mirror.handlers.insert(0, Box::new(|_| panic!("a bug")));
+    *mirror.state.write() = CacheState::new(vec![("faulty", Box::new(|_| panic!("a bug")))]);
+    mirror.replace(&list("3", &[("a", "1"), ("b", "2")])).unwrap();
+    mirror
+        .apply(&event(pb::EventType::Deleted, config_map("a", "4")))
+        .unwrap();
+    assert_eq!(take_events(&events), ["added a", "added b", "deleted a"]);
+}
+
+#[test]
 fn relist_delivers_missed_changes() {
     let (mut mirror, told) = mirror();
     mirror
