@@ -4,10 +4,11 @@
 use std::path::Path;
 
 use crate::cluster_apply::{boot, two_hosts_file};
-use crate::cluster_config::{APPLY, assert_fails, examples, run, start_pod, wait_for};
+use crate::cluster_config::{APPLY, HEADER, assert_fails, examples, run, start_pod, wait_for};
 use crate::containerd_registries::start_registry;
 use crate::machine::Machine;
 use crate::packages::MarkedBuilds;
+use crate::{ADDRESS, machine_with_kubectl};
 
 const THIRD_HOST_AND_MIRROR: &str = "- {name: three, address: 10.0.0.3, role: control-plane}
 registries: {mirrors: {images.test: {endpoint: ['http://mirror.test:5000']}}}
@@ -155,6 +156,7 @@ fn secrets_are_sealed(host: &Machine) {
 fn mistakes_change_nothing(host: &Machine) {
     run(host, "keelson config get >good.yaml");
     for (edit, complaint) in [
+        ("s,/var/backups,/proc,", "backup.folder: cannot write"),
         ("s/s3-password/typo/", "check secretAccessKey"),
         ("s/kind: ConfigMap//", "manifests: tool.yaml: object 1: kind is missing"),
         (
@@ -194,6 +196,7 @@ fn removing_the_keys_undoes_them(host: &Machine) {
         "kubectl delete node one three; kubectl -n kube-system delete secrets -l keelson.dev/config-part",
     );
     assert_fails(host, "keelson manifests prune --yes", "was changed or deleted");
+    assert_fails(host, "keelson config get >/dev/null", "is missing from this output");
     assert_fails(host, "keelson backup", "was changed or deleted");
     run(
         host,
@@ -207,4 +210,51 @@ fn removing_the_keys_undoes_them(host: &Machine) {
         "! grep -q PROXY /proc/$(systemctl show --value -p MainPID containerd)/environ",
     );
     assert!(run(host, "keelson status || true").contains("backups: not enabled"));
+}
+
+#[test]
+fn release_d361a4c_cannot_lose_the_settings_that_moved_to_the_configuration() {
+    let (directory, host) = machine_with_kubectl("moved");
+    std::fs::copy(
+        testing::tool("release-d361a4c").join("keelson"),
+        directory.path().join("old-keelson"),
+    )
+    .expect("a copy");
+    run(&host, &format!("keelson init --name one --address {ADDRESS}"));
+    run(
+        &host,
+        "echo open sesame >words; keelson backup enable --passphrase-file words; sleep 1; mkdir addons",
+    );
+    for file in [OWN_FILE, "addons/own.yaml"] {
+        host.write(file, &config_map("own", "same"));
+    }
+    let write = |keys: &str| host.write("cluster.yaml", (HEADER.to_owned() + keys).as_bytes());
+    let count = "keelson backup list | wc -l";
+
+    write("backup: {}");
+    assert_fails(&host, APPLY, "the present backups use --passphrase-file");
+    write("backup: {keep: 1, passphraseFile: words}\nmanifests: addons");
+    assert!(!run(&host, APPLY).contains("warning"));
+    assert_eq!(run(&host, count), "2\n");
+    run(&host, "sleep 1; systemctl start keelson-backup");
+    assert_eq!(run(&host, count), "1\n");
+    wait_for(&host, "kubectl describe configmap own", "ClusterConfiguration,one");
+
+    assert_fails(&host, "old-keelson config get", "from a newer release");
+    run(
+        &host,
+        "install -D /keelson/old-keelson /var/lib/keelson/upgrade/keelson",
+    );
+    assert_fails(&host, "keelson upgrade --back", "the previous release lacks keys");
+    write("");
+    run(&host, APPLY);
+    wait_for(
+        &host,
+        "keelson config get",
+        "keelson backup enable --passphrase-file /root/words",
+    );
+    run(
+        &host,
+        "keelson upgrade --back; keelson config get; keelson manifests apply; kubectl get configmap own",
+    );
 }

@@ -26,7 +26,7 @@ const RBAC_GROUP: &str = "rbac.authorization.k8s.io";
 const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
 const ROLE: &str = "keelson:config";
 
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 pub struct Revision {
     /// Random, so that neither a restore nor a second attempt reuses one.
     pub id: String,
@@ -35,7 +35,24 @@ pub struct Revision {
     #[serde(default)]
     pub sealed: SealedKeys,
     /// It describes the nodes as they already were.
+    #[serde(default)]
     pub adopted: bool,
+}
+
+impl Serialize for Revision {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Self {
+            id,
+            config,
+            sealed,
+            adopted,
+        } = self;
+        if *sealed == SealedKeys::default() {
+            return json!({"id": id, "config": config, "adopted": adopted}).serialize(serializer);
+        }
+        // Release 0.2.0 would ignore `sealed`, and drop it with its next change. It rejects a revision without `adopted`.
+        json!({"id": id, "config": config, "sealed": sealed}).serialize(serializer)
+    }
 }
 
 impl Revision {

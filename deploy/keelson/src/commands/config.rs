@@ -155,12 +155,20 @@ fn print_changes(changes: &[String]) {
 struct Cluster {
     api: ApiClient,
     stored: StoredConfig,
-    /// False if `stored` had to be made from this node's files, or a part of it is lost.
+    /// False if `stored` had to be made from this node's files.
     is_stored: bool,
     /// The stored configuration with its sealed keys, unless they are lost.
     current: ClusterConfig,
+    lost: BTreeMap<&'static str, LostPart>,
     /// The same with the ConfigMaps' present contents.
     live: ClusterConfig,
+}
+
+fn unless_lost<T: Default>(key: &'static str, loaded: Result<T>, lost: &mut BTreeMap<&str, LostPart>) -> Result<T> {
+    loaded.or_else(|error| {
+        lost.insert(key, error.downcast()?);
+        Ok(T::default())
+    })
 }
 
 fn node_list() -> Result<NodeList> {
@@ -199,23 +207,17 @@ impl Cluster {
                 }
                 stored => stored?,
             };
-            let mut is_stored = stored.is_some();
+            let is_stored = stored.is_some();
             let stored = match stored {
                 Some(stored) => stored,
                 None => StoredConfig::new(local_revision()?, config_store::approved_digests(&api).await?),
             };
-            let current = match stored
-                .current
-                .sealed
-                .load_into(&api, stored.current.config.clone())
-                .await
-            {
-                Err(error) if error.is::<LostPart>() => {
-                    eprintln!("warning: leaving out `backup` and `manifests`: {error}");
-                    is_stored = false;
-                    stored.current.config.clone()
-                }
-                current => current?,
+            let mut lost = BTreeMap::new();
+            let sealed = &stored.current.sealed;
+            let current = ClusterConfig {
+                backup: unless_lost("backup", sealed.backup.load(&api).await, &mut lost)?,
+                manifests: unless_lost("manifests", sealed.manifests.load(&api).await, &mut lost)?,
+                ..stored.current.config.clone()
             };
             let live = config_objects::with_config_maps(&api, &current).await?;
             Ok(Self {
@@ -223,6 +225,7 @@ impl Cluster {
                 stored,
                 is_stored,
                 current,
+                lost,
                 live,
             })
         })?
@@ -245,6 +248,7 @@ impl Cluster {
             );
         }
         let mut changes = diff::lines(&managed, &new);
+        changes.splice(0..0, self.lost.keys().map(|key| format!("- {key}: (lost)")));
         if changes.is_empty() && (!self.is_stored || !diff::lines(old, &new).is_empty()) {
             changes.push("store the present settings as the cluster configuration".into());
         }
@@ -279,7 +283,7 @@ impl Cluster {
         let mut overrides = BTreeMap::from_iter(reports.map(|(name, report)| (format!("on {name}"), report.overrides)));
         if let Some(node) = crate::node::this_node() {
             let mut lines = files::overrides(&node, &local_revision()?.config)?;
-            lines.extend(backup::has_own_settings().then(|| "backup: set by `keelson backup enable`".to_owned()));
+            lines.extend(backup::own_settings().map(|flags| format!("backup: set by `keelson backup enable{flags}`")));
             lines.extend(manifests::has_own_files().then(|| format!("manifests: added by {}", manifests::FOLDER)));
             overrides.insert(format!("on {}", node.name), lines);
         }
@@ -297,6 +301,9 @@ impl Cluster {
                     line.replace(|c: char| !c.is_ascii_graphic(), " ")
                 ));
             }
+        }
+        if let Some((key, error)) = self.lost.first_key_value() {
+            bail!("the key `{key}` is missing from this output: {error}");
         }
         Ok(())
     }
@@ -333,10 +340,9 @@ impl Cluster {
             Some(number) => history.find(|entry| entry.number == number),
             None if self.stored.next.is_some() => {
                 if let [.., previous, current] = &self.stored.history[..]
-                    && block_on(previous.load(&self.api))?
-                        .ok()
-                        .map(|config| config.without_sealed_keys())
-                        == self.stored.next.clone().map(|next| next.config)
+                    && let Some(next) = &self.stored.next
+                    && let Ok(wanted) = block_on(next.sealed.load_into(&self.api, next.config.clone()))?
+                    && block_on(previous.load(&self.api))?.is_ok_and(|config| config == wanted)
                 {
                     bail!(
                         "a return to revision {} is unfinished; give that number to resume it, or {} to undo it",
@@ -361,9 +367,7 @@ impl Cluster {
         let has_new_backup = new.backup.is_some() && new.backup != self.current.backup;
         let ends_backups = new.backup.is_none() && self.stored.current.sealed.backup.is_set();
         let has_new_manifests = new.manifests != self.current.manifests;
-        if has_new_backup || new.proxy != self.current.proxy {
-            backup::configured::check_bucket(&new)?;
-        }
+        backup::configured::check_change(&self.current, &new)?;
         agent::enable()?;
         let has_new_address = new.api.virtual_address != self.stored.current.config.api.virtual_address;
         block_on(async {

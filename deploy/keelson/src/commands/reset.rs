@@ -33,7 +33,10 @@ const RESET_MARKER: &str = "/var/lib/keelson/reset";
 const DAEMON_USERS: [&str; 3] = ["kube-apiserver", "kube-scheduler", "kube-controller-manager"];
 
 /// Files and directories that are removed entirely.
-const OWNED_PATHS: [&str; 28] = [
+const OWNED_PATHS: [&str; 30] = [
+    // After a restore, it would make systemd catch up on a backup at once.
+    "/var/lib/systemd/timers/stamp-keelson-backup.timer",
+    "/etc/containerd/config.toml.before-registries",
     crate::node::library_updates::NEEDRESTART_FILE,
     super::manifests::PAUSED_FILE,
     files::LAST_REVISION_FILE,
@@ -104,7 +107,7 @@ pub fn reset(arguments: &ResetArguments) -> Result<()> {
             "{error:#}; the other control plane nodes may lose quorum without this one: start them first, or use --force"
         );
     }
-    let took_backups = super::backup::has_own_settings();
+    let took_backups = super::backup::own_settings().is_some();
     output::line("stopping the daemons");
     stop_units()?;
     // Ignore errors: a full disk must not prevent the cleanup.

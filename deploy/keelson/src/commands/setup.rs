@@ -126,7 +126,7 @@ fn duration(text: &str) -> Result<Duration, String> {
 pub fn init(arguments: &InitArguments) -> Result<()> {
     preflight::check(true)?;
     let (revision, wanted) = arguments.config.revision()?;
-    configured::check_bucket(&wanted)?;
+    configured::check_destination(&wanted)?;
     let (name, address) = init_config::identity(arguments.name.clone(), arguments.address, &wanted)?;
     preflight::check_address(address)?;
     overlap::check(&wanted, Some(address))?;

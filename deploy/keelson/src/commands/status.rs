@@ -12,7 +12,7 @@ use super::backup::record;
 use super::member::{self, MembershipClient};
 use crate::cluster::config_store::StoredConfig;
 use crate::cluster::nodes::{self, ClusterNode};
-use crate::cluster::reboot_mark::RebootRun;
+use crate::cluster::reboot_mark::{RebootMark, RebootRun};
 use crate::node::bundle::NodeDescription;
 use crate::node::containerd_registries::{self, RegistryProblem};
 use crate::node::gateway::{self, GATEWAY};
@@ -250,6 +250,17 @@ async fn report_unfinished_work(nodes: &NodeList) -> Result<()> {
             "the reboot of {}; unless it is running, repeat `keelson node reboot` or give it --cancel",
             current.node
         ));
+    } else {
+        for node in api.list("/api/v1/nodes", "").await? {
+            if let Some(name) = node["metadata"]["name"].as_str()
+                && node["spec"]["unschedulable"] == true
+                && RebootMark::of(&node).is_some()
+            {
+                warn(format!(
+                    "{name} is still cordoned for a reboot; run `keelson node reboot {name}` or `kubectl uncordon {name}`"
+                ));
+            }
+        }
     }
     if StoredConfig::read(&api)
         .await?
@@ -361,6 +372,9 @@ async fn report_backups(register: &NodeList) -> usize {
         Ok(Some(record)) => record.with_unit_state().describe(Timestamp::now()),
         Ok(None) if super::backup::configured::is_set() => {
             ("none has been taken yet; run `keelson backup enable`".to_owned(), true)
+        }
+        Ok(None) if super::backup::own_settings().is_some() => {
+            ("enabled on this node, with no run on record".to_owned(), false)
         }
         Ok(None) => (
             "not enabled; set `backup` in the cluster configuration, or run `keelson backup enable`".to_owned(),

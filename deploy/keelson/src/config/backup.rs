@@ -12,15 +12,20 @@ use super::schema::yaml_file;
 use super::{ClusterConfig, HttpProxy};
 
 pub const DEFAULT_BACKUP_DIR: &str = "/var/backups/keelson";
-/// For keelson-backup.service, these are read-only or deleted after each run. Backups contain the last one.
-const UNUSABLE_DIRS: [&str; 7] = [
+/// These are read-only for keelson-backup.service, or emptied by its end, a reboot, a restore or a reset.
+const UNUSABLE_DIRS: [&str; 12] = [
     "/boot",
     "/dev",
     "/etc",
-    "/usr",
+    "/run",
     "/tmp",
+    "/usr",
+    "/var/lib/keelson",
+    "/var/lib/kube-apiserver",
+    "/var/lib/kube-proxy",
+    "/var/lib/kubelet",
+    "/var/run",
     "/var/tmp",
-    "/var/lib/keelson/cluster",
 ];
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -69,6 +74,7 @@ impl BackupSettings {
 #[schemars(deny_unknown_fields)]
 pub struct S3Settings {
     /// URL of the server.
+    #[schemars(extend("format" = "endpoint"))]
     pub endpoint: String,
     /// The bucket's region.
     #[serde(default = "default_region")]
@@ -98,7 +104,9 @@ pub(super) fn check(config: &ClusterConfig, problems: &mut Problems) {
     let Some(backup) = &config.backup else { return };
     let folder = Path::new(&backup.folder);
     problems.require(
-        folder.is_absolute() && !UNUSABLE_DIRS.iter().any(|directory| folder.starts_with(directory)),
+        folder.is_absolute()
+            && folder.iter().all(|name| name != "..")
+            && !UNUSABLE_DIRS.iter().any(|directory| folder.starts_with(directory)),
         "backup.folder",
         format!("expected an absolute path outside {}", UNUSABLE_DIRS.join(", ")),
     );

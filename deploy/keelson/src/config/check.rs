@@ -95,6 +95,10 @@ impl Checker<'_> {
             if let Some(known) = schema["properties"].get(name) {
                 if !value.is_null() {
                     self.check(&key, value, known);
+                } else if key.starts_with("backup") || key == "manifests" {
+                    // An unset variable in a template must not turn off backups or their encryption.
+                    self.problems
+                        .push(Problem::new(key, "has no value; give it one, or delete the key"));
                 }
             } else if others.is_object() {
                 if let Some(names) = schema.get("propertyNames") {

@@ -478,6 +478,9 @@ fn unusable_backup_settings_are_refused() {
         ("s3: 's3://b'", "expected both s3 and s3Config"),
         ("passphraseFile: /dev/null", "exactly one non-empty line"),
         ("passphraseFile: /dev/null, passphrase: a", "give either"),
+        ("folder: /srv/../tmp", "backup.folder"),
+        ("folder: /var/lib/kube-apiserver/b", "backup.folder"),
+        ("passphraseFile: ", "has no value"),
         ("passphraseFile: /typo", "cannot read /typo"),
     ] {
         let error = load(&format!("{HEADER}backup: {{{body}}}"), None).unwrap_err();

@@ -17,6 +17,7 @@ use crate::system::host::{self, RuntimeSupport};
 use crate::system::{output, runtime, selinux};
 
 const SOCKET: &str = "/run/containerd/containerd.sock";
+const UPDATE_MARKER: &str = "/run/keelson-containerd-update";
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// The first line of a drop-in that a reset restores.
 const DROP_IN_MARKER: &str = "# Updated by keelson; `keelson reset` restores the previous file.\n";
@@ -50,15 +51,43 @@ fn choose_driver(containerd: &str, kubelet: &str, has_systemd: bool) -> CgroupDr
 
 /// Adds Keelson's settings to containerd's configuration, unless they are already there.
 pub async fn update(cgroups: CgroupDriver, registries: &Registries) -> Result<()> {
-    let has_changed = configure(cgroups)?;
-    let repaired = containerd_registries::repair(registries);
-    if has_changed || matches!(repaired, Ok(true)) {
-        host::run("systemctl", &["restart", "containerd"])?;
+    let was_interrupted = is_update_unfinished();
+    fs::write(UPDATE_MARKER, "").context(UPDATE_MARKER)?;
+    let has_changed = configure(cgroups)? || was_interrupted;
+    let main = PathBuf::from(CONFIG_FILE);
+    let mut paths = containerd_config::drop_ins(&daemon::text::read(&main)?.parse()?, &main);
+    paths.push(main);
+    let saved = paths
+        .iter()
+        .map(|path| daemon::text::read(path))
+        .collect::<Result<Vec<_>, _>>()?;
+    let outcome = async { start(containerd_registries::repair(registries)? || has_changed).await }.await;
+    if outcome.is_err() {
+        paths
+            .iter()
+            .zip(&saved)
+            .try_for_each(|(path, text)| rewrite(path, text))?;
+        start(true).await?;
     }
-    if let Err(error) = repaired {
+    fs::remove_file(UPDATE_MARKER).context(UPDATE_MARKER)?;
+    if let Err(error) = outcome {
         // Settings that cannot be converted still work with most versions.
         ensure!(*registries == Registries::default(), error);
-        output::line(format_args!("warning: {error:#}"));
+        output::line(format_args!(
+            "warning: kept containerd's own registry settings: {error:#}"
+        ));
+    }
+    Ok(())
+}
+
+/// Whether containerd may still run with an earlier version of its files.
+pub fn is_update_unfinished() -> bool {
+    Path::new(UPDATE_MARKER).exists()
+}
+
+async fn start(has_changed: bool) -> Result<()> {
+    if has_changed {
+        host::run("systemctl", &["restart", "containerd"])?;
     }
     host::run("systemctl", &["enable", "--quiet", "--now", "containerd"])?;
     retry(START_TIMEOUT, async || {

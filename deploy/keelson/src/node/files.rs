@@ -198,10 +198,11 @@ pub fn change(machine: &NodeDescription, revision: &Revision) -> Result<()> {
     let registries = &revision.config.registries;
     // Not in the journal, because it suits the old settings too.
     if old.registries != *registries
-        && matches!(
-            containerd_registries::problem(registries)?,
-            Some(RegistryProblem::Ignored)
-        )
+        && (containerd::is_update_unfinished()
+            || matches!(
+                containerd_registries::problem(registries)?,
+                Some(RegistryProblem::Ignored)
+            ))
     {
         block_on(containerd::update(host_environment().cgroup_driver, registries))??;
     }

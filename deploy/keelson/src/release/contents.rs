@@ -219,7 +219,7 @@ fn package_name(file: &Path) -> Option<&str> {
 }
 
 impl ReleaseBinary {
-    fn read(component: UpgradeComponent, file: &Path, unpacked: &Path) -> Result<Self> {
+    pub fn read(component: UpgradeComponent, file: &Path, unpacked: &Path) -> Result<Self> {
         let Some(PackageFileName { format, .. }) = PackageFileName::parse(file) else {
             return Ok(Self {
                 file: file.to_owned(),

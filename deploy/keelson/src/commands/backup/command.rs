@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
@@ -104,7 +104,7 @@ fn choose_job(arguments: TakeArguments) -> Result<Option<BackupJob>> {
         let is_obsolete = is_service && configured::has_enabled_timer();
         return (!is_obsolete).then(|| arguments.into_job()).transpose();
     };
-    if !is_service {
+    if !is_service || configured::is_first_run()? {
         return Ok(Some(BackupJob { keep: None, ..job }));
     }
     if let Some(peer) = configured::responsible_peer()? {
@@ -117,12 +117,17 @@ fn choose_job(arguments: TakeArguments) -> Result<Option<BackupJob>> {
 fn list(arguments: &S3Arguments) -> Result<()> {
     let mut remote = arguments.open()?;
     let mut folder = schedule::setting("--folder").unwrap_or_else(|| DEFAULT_BACKUP_DIR.to_owned());
-    if remote.is_none()
-        && configured::is_set()
-        && let Some(job) = configured::job().context("cannot read the backup settings; give --s3 and --s3-config")?
-    {
-        remote = job.remote?;
-        folder = job.folder.display().to_string();
+    if remote.is_none() && configured::is_set() {
+        match configured::job() {
+            Ok(Some(job)) => {
+                remote = job.remote?;
+                folder = job.folder.display().to_string();
+            }
+            Ok(None) => (),
+            Err(error) => output::line(format_args!(
+                "warning: cannot read the backup settings ({error:#}); listing {folder}. For a bucket, give --s3 and --s3-config"
+            )),
+        }
     }
     let (location, backups) = match remote {
         Some(remote) => (remote.url.to_string(), remote.list()?),

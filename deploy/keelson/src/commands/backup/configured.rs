@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use jiff::Timestamp;
 
 use super::passphrase::Passphrase;
@@ -12,7 +12,7 @@ use super::schedule;
 use super::take::{self, BackupJob};
 use crate::cluster::nodes;
 use crate::config::ClusterConfig;
-use crate::config::backup::BackupSettings;
+use crate::config::backup::{BackupSettings, S3Settings};
 use crate::node::services;
 use crate::system::{block_on, output};
 
@@ -52,12 +52,69 @@ pub(super) fn has_enabled_timer() -> bool {
 }
 
 /// Keeps a typo from replacing settings that work.
-pub fn check_bucket(config: &ClusterConfig) -> Result<()> {
+pub fn check_destination(config: &ClusterConfig) -> Result<()> {
     let Some(settings) = config.backup.clone() else {
         return Ok(());
     };
-    let remote = job_for(settings, config).remote.context("backup.s3Config")?;
-    remote.map_or(Ok(()), |remote| remote.list().map(drop).context("backup.s3"))
+    let BackupJob { folder, remote, .. } = job_for(settings, config);
+    let closest = folder
+        .ancestors()
+        .find(|directory| directory.exists())
+        .unwrap_or(&folder);
+    tempfile::tempfile_in(closest).with_context(|| format!("backup.folder: cannot write to {}", closest.display()))?;
+    remote
+        .context("backup.s3Config")?
+        .map_or(Ok(()), |remote| remote.list().map(drop).context("backup.s3"))
+}
+
+/// Also protects the backups that `keelson backup enable` has set up.
+pub fn check_change(old: &ClusterConfig, new: &ClusterConfig) -> Result<()> {
+    if (&old.backup, &old.proxy) == (&new.backup, &new.proxy) {
+        return Ok(());
+    }
+    let own = |flag| schedule::own_settings().and(schedule::setting(flag));
+    match &new.backup {
+        Some(settings) if old.backup.is_none() && !is_set() => {
+            let record = schedule::read_record()?.unwrap_or_default();
+            let (list, name) = take::load_local_control_plane()?;
+            let has_peer = block_on(nodes::list(&list.api()?))??
+                .iter()
+                .any(|node| node.name == record.machine && node.name != name && node.is_ready);
+            ensure!(
+                !has_peer || (settings.s3.is_some() && settings.passphrase.is_some()),
+                "backup: {} has settings from `keelson backup enable`; apply the file there to have them compared, or first run `keelson backup disable` there",
+                record.machine
+            );
+            for (flag, key, is_kept) in [
+                ("--s3", "s3", settings.s3.is_some()),
+                ("--passphrase-file", "passphraseFile", settings.passphrase.is_some()),
+            ] {
+                ensure!(
+                    is_kept || own(flag).is_none(),
+                    "backup.{key}: missing, but the present backups use {flag}; add it, or first run `keelson backup disable`"
+                );
+            }
+        }
+        Some(_) => (),
+        None => {
+            if let (Some(url), Some(file)) = (own("--s3"), own("--s3-config")) {
+                let remote = S3Folder::new(
+                    url.parse().map_err(anyhow::Error::msg)?,
+                    S3Settings::read(file.as_ref())?,
+                    new.effective_proxy(),
+                )?;
+                remote
+                    .list()
+                    .context("proxy: the daily backups would fail; check proxy.noProxy")?;
+            }
+        }
+    }
+    check_destination(new)
+}
+
+/// The run that [`start`] triggers deletes nothing, which leaves a day to notice a wrong `keep`.
+pub(super) fn is_first_run() -> Result<bool> {
+    Ok(schedule::read_record()?.is_some_and(|record| record.directory.is_empty() && record.problem.is_none()))
 }
 
 /// The other node that takes the backups, if it still does.
@@ -80,13 +137,21 @@ pub fn start() -> Result<()> {
     services::reconcile(&block_on(services::current_revision(&nodes.api()?, true))??.sealed)?;
     schedule::write_record(&BackupRecord {
         machine,
+        directory: String::new(),
+        problem: None,
         ..schedule::read_record()?.unwrap_or_default()
     })?;
     output::note("taking a backup");
     schedule::run_service()?;
     let directory = schedule::read_record()?.unwrap_or_default().directory;
     output::line(format_args!("backup written to {directory}; daily backups are enabled"));
-    if job()?.is_some_and(|job| job.passphrase.is_none()) {
+    let job = job()?.context("the key `backup` has just been removed")?;
+    if let Some(keep) = job.keep {
+        output::line(format_args!(
+            "from the next daily run on, all but the newest {keep} backups are deleted"
+        ));
+    }
+    if job.passphrase.is_none() {
         output::line(
             "warning: the backups contain the cluster's private keys and are not encrypted; set backup.passphraseFile",
         );

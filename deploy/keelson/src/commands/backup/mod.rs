@@ -20,4 +20,4 @@ mod take;
 
 pub use command::{BackupArguments, run};
 pub use restore::{RestoreArguments, restore};
-pub use schedule::has_own_settings;
+pub use schedule::own_settings;

@@ -79,9 +79,12 @@ impl EnableArguments {
     }
 }
 
-/// Whether this node takes daily backups by `keelson backup enable`.
-pub fn has_own_settings() -> bool {
-    BACKUP_TIMER.is_enabled() && !configured::is_set()
+/// The flags, if this node takes daily backups by `keelson backup enable`.
+pub fn own_settings() -> Option<String> {
+    let flags = ["--folder", "--keep", "--passphrase-file", "--s3", "--s3-config"]
+        .into_iter()
+        .filter_map(|flag| Some(format!(" {flag} {}", setting(flag)?)));
+    (BACKUP_TIMER.is_enabled() && !configured::is_set() && !configured::has_enabled_timer()).then(|| flags.collect())
 }
 
 /// The value of a flag of the daily backups.
@@ -232,9 +235,10 @@ pub(super) fn record_run(outcome: &Result<String>) {
 
 fn record_failure(error: &anyhow::Error) -> Result<()> {
     let (_, name) = take::load_local_control_plane()?;
-    let Some(mut record) = read_record()?.filter(|record| record.machine == name || configured::is_set()) else {
+    let mut record = read_record()?.unwrap_or_default();
+    if !record.machine.is_empty() && record.machine != name && !configured::is_set() {
         return Ok(());
-    };
+    }
     record.machine = name;
     record.problem = Some(format!(
         "the last run failed: {error:#}; fix that, then run `keelson backup enable` there"

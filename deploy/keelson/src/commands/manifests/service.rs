@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use daemon::backoff::Backoff;
 
-use super::FOLDER;
 use super::state::{ManifestState, STATE_FILE};
 use super::sync::{self, PassOptions, PassOutcome};
+use super::{FOLDER, sources};
 use crate::config::manifest_folder as folder;
 use crate::node::services;
 use crate::system::{host, output};
@@ -24,7 +24,8 @@ const COUNTDOWN_INTERVAL: Duration = Duration::from_secs(60);
 
 pub fn enable() -> Result<()> {
     // If the folder is lost, an empty one would hide that.
-    if !Path::new(STATE_FILE).exists() {
+    if ManifestState::load().is_ok_and(|state| state.objects.iter().all(|object| sources::is_configured(&object.file)))
+    {
         // Whoever can write here controls the cluster.
         let created = DirBuilder::new().recursive(true).mode(0o700).create(FOLDER);
         created.with_context(|| format!("cannot create {FOLDER}"))?;

@@ -130,7 +130,7 @@ impl SyncPass<'_> {
                 .into_iter()
                 .map(|(name, text)| (sources::configured_file(&name), Ok(text.into_bytes()))),
         );
-        // A restore does not bring back an empty folder.
+        // A node that was set up by release 0.1.0 has no folder.
         if directory.exists() || directory != Path::new(FOLDER) || has_objects(false) {
             for path in folder::list(directory)? {
                 files.push((path.strip_prefix(directory)?.display().to_string(), folder::read(&path)));
@@ -261,6 +261,10 @@ impl SyncPass<'_> {
                 files.join(" and ")
             )
         })?;
+        // Such a copy exists while an add-on moves between the folder and the configuration.
+        if configured.is_some() && !sources::is_configured(&manifest.file) && chosen.object == manifest.object {
+            return Ok(());
+        }
         ensure!(std::ptr::eq(chosen, manifest), "already defined in {}", chosen.file);
         if self
             .truncated
@@ -269,10 +273,11 @@ impl SyncPass<'_> {
         {
             return Ok(());
         }
-        self.apply(manifest, resource).await
+        let is_in_folder = definitions.iter().any(|other| !sources::is_configured(&other.file));
+        self.apply(manifest, resource, is_in_folder).await
     }
 
-    async fn apply(&mut self, manifest: &Manifest, resource: &ServedResource) -> Result<()> {
+    async fn apply(&mut self, manifest: &Manifest, resource: &ServedResource, is_in_folder: bool) -> Result<()> {
         let id = &manifest.id;
         let mut object = manifest.object.clone();
         let path = resource.path(id);
@@ -300,6 +305,7 @@ impl SyncPass<'_> {
             object["metadata"]["annotations"][DIGESTS_ANNOTATION] = versions.annotation.into();
         }
         nodes.insert(source);
+        nodes.extend(is_in_folder.then_some(self.node.as_str()));
         object["metadata"]["annotations"][NODES_ANNOTATION] = Vec::from_iter(nodes).join(",").into();
         if let Some(metadata) = object["metadata"].as_object_mut() {
             // The path has the namespace. The others are left over from `kubectl get -o yaml`.

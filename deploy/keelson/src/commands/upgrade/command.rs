@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use jiff::Timestamp;
@@ -168,7 +169,7 @@ fn upgrade_this_node(
     }
     let kept = RollbackStore::open();
     let is_last_pass = waiting.is_empty() && !arguments.first_pass;
-    let saved = read_file(BASELINE_FILE)?.and_then(|text| serde_json::from_str::<Baseline>(&text).ok());
+    let saved = saved_baseline();
     if steps.is_empty() && saved.is_none() {
         if is_last_pass && !kept.components().is_empty() {
             kept.finish()?;
@@ -235,6 +236,19 @@ fn upgrade_this_node(
     Ok(())
 }
 
+/// That of an interrupted upgrade. After a day, it says little about the node's present pods.
+fn saved_baseline() -> Option<Baseline> {
+    let age = fs::metadata(BASELINE_FILE)
+        .ok()?
+        .modified()
+        .ok()?
+        .elapsed()
+        .unwrap_or_default();
+    serde_json::from_str(&read_file(BASELINE_FILE).ok()??)
+        .ok()
+        .filter(|_| age < Duration::from_secs(24 * 3600))
+}
+
 fn roll_back(
     node: &NodeDescription,
     installed: BTreeMap<UpgradeComponent, InstalledComponent>,
@@ -248,6 +262,9 @@ fn roll_back(
         "nothing to roll back: no saved binaries in {}",
         rollback::directory().display()
     );
+    if components.contains(&UpgradeComponent::Keelson) {
+        kept.check_configuration(WORK_DIR.as_ref())?;
+    }
     let is_all = components == kept.components();
     let mut this = LocalUpgradeTarget {
         node,

@@ -7,7 +7,13 @@ use anyhow::{Context, Result, ensure};
 
 use super::files;
 use super::installed::InstalledComponent;
+use crate::cluster::config_sealed::SealedKeys;
+use crate::cluster::config_store::Revision;
+use crate::config::backup::BackupSettings;
+use crate::config::file;
+use crate::node;
 use crate::release::component::{COMPONENTS, UpgradeComponent};
+use crate::release::contents::{ReleaseBinary, unpack_directory};
 use crate::release::package::PackageFormat;
 use crate::system::host;
 
@@ -95,6 +101,32 @@ impl RollbackStore {
             host::replace_file(&self.unit(component), &files::unit_path(component))?;
         }
         host::replace_file(&program, &installed.program)
+    }
+
+    /// Fails if the saved `keelson` does not know all keys of this node's configuration. It would, for example, take the
+    /// daily backups without their passphrase.
+    pub fn check_configuration(&self, work: &Path) -> Result<()> {
+        let Ok(Some(Revision { mut config, sealed, .. })) = node::files::applied() else {
+            return Ok(());
+        };
+        if config.schema_level() == 0 && sealed == SealedKeys::default() {
+            return Ok(());
+        }
+        config.backup = sealed.backup.is_set().then(BackupSettings::default);
+        let text = file::to_yaml(&config)?
+            + if sealed.manifests.is_set() {
+                "manifests: {}\n"
+            } else {
+                ""
+            };
+        let component = UpgradeComponent::Keelson;
+        let saved = self
+            .saved_format(component)
+            .map_or_else(|| self.program(component), |format| self.package(component, format));
+        let work = unpack_directory(work)?;
+        let program = ReleaseBinary::read(component, &saved, work.path())?.file;
+        host::run_with_input(&program.to_string_lossy(), &["config", "validate", "-f", "-"], &text).map(drop)
+.context("the previous release lacks keys of the cluster configuration; remove them with `keelson config apply`, or roll back only daemons with --component")
     }
 
     fn saved_format(&self, component: UpgradeComponent) -> Option<PackageFormat> {

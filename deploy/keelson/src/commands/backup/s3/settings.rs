@@ -9,7 +9,7 @@ use rusty_s3::{Bucket, UrlStyle};
 use crate::config::backup::S3Settings;
 
 impl S3Settings {
-    pub(super) fn read(path: &Path) -> Result<Self> {
+    pub fn read(path: &Path) -> Result<Self> {
         let mut settings: Self = daemon::config::deserialize_strict(daemon::config::load_value(path)?)
             .map_err(|error| anyhow!("{}: {error}", path.display()))?;
         if let Some(ca) = settings.ca_file.as_mut().filter(|ca| !ca.contains('\n')) {
