@@ -7,12 +7,9 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use daemon::http_client::{system_roots, tls_config_with_roots};
+use daemon::http_client::{PooledHttpClient, ResponseLimits, system_roots, tls_config_with_roots};
 use http::{Request, StatusCode, header};
-use http_body_util::{BodyExt as _, Full, Limited};
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::Client;
-use hyper_util::rt::{TokioExecutor, TokioTimer};
+use http_body_util::{BodyExt as _, Full};
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient, Problem};
 use jiff::{SignedDuration, Timestamp};
 use webproxy::ProxyConnector;
@@ -26,8 +23,7 @@ const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
 #[derive(Clone)]
 pub(crate) struct AcmeHttpClient {
-    pool: Client<HttpsConnector<ProxyConnector>, Full<Bytes>>,
-    proxy: ProxyConnector,
+    pool: PooledHttpClient,
 }
 
 impl AcmeHttpClient {
@@ -43,31 +39,23 @@ impl AcmeHttpClient {
             }
         }
         let tls = tls_config_with_roots(roots).map_err(|error| error.to_string())?;
-        let connector = HttpsConnectorBuilder::new()
-            .with_tls_config(tls)
-            .https_or_http()
-            .enable_http1()
-            .wrap_connector(proxy.clone());
-        let pool = Client::builder(TokioExecutor::new())
-            .pool_timer(TokioTimer::new())
-            .build(connector);
-        Ok(Self { pool, proxy })
+        let limits = ResponseLimits {
+            time: TIMEOUT,
+            size: MAX_RESPONSE_BYTES,
+        };
+        Ok(Self {
+            pool: PooledHttpClient::with_proxy(tls, proxy, limits),
+        })
     }
 
-    async fn send(&self, mut request: Request<BodyWrapper<Bytes>>) -> Result<http::Response<Bytes>, Error> {
-        self.proxy.authorize(&mut request);
+    async fn send(&self, request: Request<BodyWrapper<Bytes>>) -> Result<http::Response<Bytes>, Error> {
         let (head, body) = request.into_parts();
         let Ok(body) = body.collect().await;
         let request = Request::from_parts(head, Full::new(body.to_bytes()));
-        let exchange = async {
-            let (head, body) = self.pool.request(request).await?.into_parts();
-            let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await?;
-            Ok(http::Response::from_parts(head, body.to_bytes()))
-        };
-        let result = tokio::time::timeout(TIMEOUT, exchange).await;
-        result
-            .unwrap_or_else(|_| Err(format!("no response within {TIMEOUT:?}").into()))
-            .map_err(Error::Other)
+        self.pool
+            .send(request)
+            .await
+            .map_err(|error| Error::Other(error.into()))
     }
 
     /// Sends an unauthenticated GET.
