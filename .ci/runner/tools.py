@@ -246,8 +246,9 @@ TOOLS: dict[str, Tool] = {
     "pods-client": go_program("podsclient"),
     # A version whose nftables rules ignore the destination address.
     "portmap": Tool(
-        f'CGO_ENABLED=0 GOBIN=$PWD go install -trimpath -gcflags="{GO_COMPILER_FLAGS}" '
-        "github.com/containernetworking/plugins/plugins/meta/portmap@v1.7.1",
+        'CGO_ENABLED=0 go build -C "$REPOSITORY/integration-tests/portmap" -trimpath -o "$PWD/portmap" '
+        f'-gcflags="{GO_COMPILER_FLAGS}" github.com/containernetworking/plugins/plugins/meta/portmap',
+        sources="integration-tests/portmap/go.*",
         needs_go=True,
     ),
     "prometheus": debian("prometheus"),
