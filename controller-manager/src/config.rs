@@ -153,6 +153,10 @@ pub struct Flags {
     /// How long a node may miss heartbeats before it is marked unreachable [default: 50s].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     pub node_monitor_grace_period: Option<Duration>,
+    /// Evict pods with default tolerations as soon as both the API and the other nodes have lost their node
+    /// [default: false].
+    #[arg(long, num_args = 0..=1, default_missing_value = "true", require_equals = true, value_name = "BOOL")]
+    pub fast_failover: Option<bool>,
     /// Unhealthy nodes per second from which pods are evicted, in each zone [default: 0.1].
     #[arg(long, value_parser = parse_rate, value_name = "RATE")]
     pub node_eviction_rate: Option<f64>,
@@ -372,6 +376,7 @@ pub struct Config {
     /// Pools from which node pod CIDRs are allocated; empty if allocation is off.
     pub pools: Vec<NodeCidrPool>,
     pub node_monitor_grace_period: Duration,
+    pub fast_failover: bool,
     /// Rate limits for evicting pods from unhealthy nodes.
     pub eviction_pace: EvictionRates,
     /// Number of terminated pods to keep; 0 keeps all.
@@ -500,6 +505,7 @@ impl Config {
             controllers: select_controllers(&wanted)?,
             pools: pools(allocate, clusters, masks)?,
             node_monitor_grace_period: grace.unwrap_or(Duration::from_secs(50)),
+            fast_failover: flags.fast_failover.unwrap_or(false),
             eviction_pace: EvictionRates {
                 rate: flags
                     .node_eviction_rate

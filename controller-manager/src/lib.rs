@@ -36,6 +36,8 @@ use daemon::tls::{ClientAuth, ServerTls, TlsFiles};
 use prometheus::{IntGaugeVec, Opts, Registry};
 
 use config::{Config, LeaderElectionConfig};
+use controllers::fast_failover::StandbyHeartbeats;
+use controllers::node_heartbeats::NodeHeartbeats;
 use setup::ControllerSetup;
 
 const NAME: &str = "kube-controller-manager";
@@ -62,7 +64,11 @@ async fn serve_until(config: Config, listener: TcpListener, shutdown: Shutdown) 
     let config = Arc::new(config);
     let outcome = match config.leader_election {
         Some(election) => run_with_leader_election(client, config, election, metrics, &registry, &shutdown).await,
-        None => controllers(client, config, metrics, shutdown.clone()).start().await,
+        None => {
+            controllers(client, config, metrics, Arc::default(), shutdown.clone())
+                .start()
+                .await
+        }
     };
     if outcome.is_ok() {
         admin.await.context("serve health and metrics")??;
@@ -90,10 +96,12 @@ fn controllers(
     client: Client,
     config: Arc<Config>,
     metrics: controller::WorkqueueMetrics,
+    heartbeats: Arc<NodeHeartbeats>,
     shutdown: Shutdown,
 ) -> ControllerSetup {
     let names = config.controllers.clone();
     let mut setup = ControllerSetup::new(client, config, metrics, shutdown);
+    setup.heartbeats = heartbeats;
     controllers::start(&mut setup, &names);
     setup
 }
@@ -124,13 +132,17 @@ async fn run_with_leader_election(
         ..LeaderConfig::new(&config.lease.namespace, &config.lease.name, &identity())
     };
     let mut leadership: Leadership = leader::run(&client, periods, resigning.clone());
+    let standby = config.fast_failover.then(|| StandbyHeartbeats::watch(&client));
     let acquired = shutdown.run_until(leadership.acquired()).await == Some(true);
+    let heartbeats = standby.map(|standby| standby.take_over(config.node_monitor_grace_period));
     let (mut lost, mut worked) = (false, Ok(()));
     if acquired {
         status.set(1);
         tracing::info!("leading");
         let work = async {
-            worked = controllers(client, config, metrics, term.clone()).start().await;
+            worked = controllers(client, config, metrics, heartbeats.unwrap_or_default(), term.clone())
+                .start()
+                .await;
             term.request();
         };
         let end = async {

@@ -35,6 +35,7 @@ use crate::cached_pod::CachedPod;
 use crate::config::Config;
 use crate::controllers::device_taint_eviction::{POOL_INDEX, pool_name};
 use crate::controllers::ingress_informers::IngressInformers;
+use crate::controllers::node_heartbeats::NodeHeartbeats;
 use crate::controllers::{attach_detach, trust_bundle_publisher};
 use crate::label_index::{self, LABEL};
 use crate::{custom_resources, ownership, pods};
@@ -300,6 +301,7 @@ pub struct ControllerSetup {
     /// The informers for ingress resources.
     pub entrances: IngressInformers,
     pub shutdown: Shutdown,
+    pub(crate) heartbeats: Arc<NodeHeartbeats>,
     metrics: WorkqueueMetrics,
     /// Reports exhausted write budgets. A separate recorder, because a stuck object has exhausted its event rate limit
     /// with its controller.
@@ -316,6 +318,7 @@ impl ControllerSetup {
             client,
             config,
             shutdown,
+            heartbeats: Arc::default(),
             metrics,
             tasks: Vec::new(),
         }

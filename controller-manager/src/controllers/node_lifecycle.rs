@@ -3,14 +3,14 @@
 //! A node's Lease or status must change within the grace period. Otherwise its conditions become Unknown, its pods are
 //! marked not ready, and taints keep new pods away and let [`super::taint_eviction`] evict the existing ones.
 //! Heartbeats are timed with this process's monotonic clock, so that no wrong or stepped clock makes a node look dead.
+//! With [`super::fast_failover`], the grace period ends early for a node that its peers have lost too.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use api::coordination::v1::Lease;
 use api::core::v1::{Node, NodeCondition, Pod, PodCondition, Taint};
-use api::meta::{MicroTime, Time};
+use api::meta::Time;
 use api::{Object, ObjectKey};
 use client::{Cache, Client, Event, EventRecorder, EventType, Patch};
 use controller::{Action, Error, Queue};
@@ -18,14 +18,16 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde_json::json;
 
+use super::fast_failover::{self, LOST};
+use super::node_heartbeats::{NodeHeartbeats, suspect_after};
 use super::node_zones::{ClusterHealth, EvictionRates, ZoneEvictionLimiter};
 use crate::cached_pod::CachedPod;
 use crate::clock::Now;
 use crate::pods;
 use crate::setup::{ControllerSetup, NODE};
 
-const NOT_READY: &str = "node.kubernetes.io/not-ready";
-const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
+pub(super) const NOT_READY: &str = "node.kubernetes.io/not-ready";
+pub(super) const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 const NO_SCHEDULE: &str = "NoSchedule";
 const NO_EXECUTE: &str = "NoExecute";
@@ -53,6 +55,8 @@ pub(crate) struct NodeHealthState<'a> {
     /// Whether eviction is deferred: either no node is ready, which suggests a control plane problem, or other nodes
     /// are evicted first.
     pub spared: bool,
+    /// Whether both the API and the node's peers have lost it.
+    pub is_lost: bool,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -70,11 +74,11 @@ pub(crate) enum NodeChange {
 pub(crate) fn plan(observed: NodeHealthState<'_>, now: Timestamp) -> Vec<NodeChange> {
     let mut changes = Vec::new();
     let silence = observed.silence;
-    let shown = (silence >= observed.grace)
+    let shown = (silence >= observed.grace || observed.is_lost)
         .then(|| with_unknown_conditions(observed.node, now))
         .flatten();
     let node = shown.as_ref().unwrap_or(observed.node);
-    let taints = desired_taints(node, observed.spared, now);
+    let taints = desired_taints(node, observed.spared, observed.is_lost, now);
     let current = node
         .spec
         .as_ref()
@@ -156,7 +160,7 @@ fn with_unknown_conditions(node: &Node, now: Timestamp) -> Option<Node> {
 }
 
 /// The desired taints: this controller's, derived from the conditions, plus all others unchanged.
-fn desired_taints(node: &Node, spared: bool, now: Timestamp) -> Vec<Taint> {
+fn desired_taints(node: &Node, spared: bool, is_lost: bool, now: Timestamp) -> Vec<Taint> {
     let spec = node.spec.clone().unwrap_or_default();
     let mut wanted: Vec<(&str, &str)> = Vec::new();
     let unready = match condition(node, "Ready").map(|ready| ready.status.as_str()) {
@@ -169,6 +173,10 @@ fn desired_taints(node: &Node, spared: bool, now: Timestamp) -> Vec<Taint> {
     wanted.extend(unready.map(|key| (key, NO_SCHEDULE)));
     if condition(node, "Ready").is_some() && !spared {
         wanted.extend(unready.map(|key| (key, NO_EXECUTE)));
+        // Only together with the eviction, so that the zone's rate limit also applies to what follows from this taint.
+        if is_lost {
+            wanted.push((LOST, NO_SCHEDULE));
+        }
     }
     for (kind, key) in PRESSURES {
         if condition(node, kind).is_some_and(|condition| condition.status == "True") {
@@ -200,7 +208,7 @@ fn is_managed_taint(taint: &Taint) -> bool {
     match taint.effect.as_str() {
         NO_EXECUTE => [NOT_READY, UNREACHABLE].contains(&taint.key.as_str()),
         NO_SCHEDULE => {
-            [NOT_READY, UNREACHABLE, UNSCHEDULABLE].contains(&taint.key.as_str())
+            [NOT_READY, UNREACHABLE, UNSCHEDULABLE, LOST].contains(&taint.key.as_str())
                 || PRESSURES.iter().any(|(_, key)| *key == taint.key)
         }
         _ => false,
@@ -225,77 +233,13 @@ fn same_taints(left: &[Taint], right: &[Taint]) -> bool {
     names(left) == names(right)
 }
 
-/// After this long without a heartbeat, a node counts as unhealthy when judging other nodes. Nodes that fail together
-/// sent their last heartbeats seconds apart, and the first to time out must not be evicted as if it failed alone.
-fn suspect_after(grace: Duration) -> Duration {
-    grace * 2 / 3
-}
-
-/// When each node's last heartbeat was observed, by this process's clock.
-#[derive(Default)]
-pub(super) struct NodeHeartbeats(Mutex<HashMap<String, NodeHeartbeat>>);
-
-struct NodeHeartbeat {
-    lease: Option<Timestamp>,
-    status: Option<Timestamp>,
-    seen: Instant,
-}
-
-impl NodeHeartbeats {
-    pub(super) fn observe_lease(&self, lease: &Lease, now: Instant) {
-        let renewed = lease
-            .spec
-            .as_ref()
-            .and_then(|spec| spec.renew_time.as_ref())
-            .map(|MicroTime(time)| *time);
-        self.observe(lease.name(), now, |beat| {
-            std::mem::replace(&mut beat.lease, renewed) != renewed
-        });
-    }
-
-    /// Conditions written by this process do not change the heartbeat time.
-    fn observe_status(&self, node: &Node, now: Instant) {
-        let reported = condition(node, "Ready")
-            .and_then(|ready| ready.last_heartbeat_time.as_ref())
-            .map(|time| time.0);
-        self.observe(node.name(), now, |beat| {
-            std::mem::replace(&mut beat.status, reported) != reported
-        });
-    }
-
-    fn observe(&self, node: &str, now: Instant, changes: impl FnOnce(&mut NodeHeartbeat) -> bool) {
-        let mut beats = self.0.lock();
-        let beat = beats.entry(node.to_owned()).or_insert_with(|| NodeHeartbeat {
-            lease: None,
-            status: None,
-            seen: now,
-        });
-        if changes(beat) {
-            beat.seen = now;
-        }
-    }
-
-    /// The time since the last heartbeat; zero for a node that has not been observed yet.
-    pub(super) fn silence(&self, node: &str, now: Instant) -> Duration {
-        self.0
-            .lock()
-            .get(node)
-            .map_or(Duration::ZERO, |beat| now.duration_since(beat.seen))
-    }
-
-    /// Whether a node is suspected of having failed.
-    fn is_late(&self, node: &str, grace: Duration, now: Instant) -> bool {
-        self.silence(node, now) >= suspect_after(grace)
-    }
-
-    pub(super) fn forget(&self, node: &str) {
-        self.0.lock().remove(node);
-    }
-}
-
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue("node_lifecycle_controller");
-    let heartbeats: Arc<NodeHeartbeats> = Arc::default();
+    let heartbeats = setup.heartbeats.clone();
+    let has_fast_failover = setup.config.fast_failover;
+    if has_fast_failover {
+        fast_failover::start(setup, queue.clone());
+    }
     let beats = heartbeats.clone();
     setup.informers.leases.on_event(move |event| {
         // Lease events enqueue nothing; each node's own timer checks them. 5000 nodes renew 500 times per second.
@@ -323,6 +267,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             nodes,
             pods,
             heartbeats,
+            has_fast_failover,
             grace,
             unready: Mutex::default(),
             pace,
@@ -368,6 +313,7 @@ struct NodeLifecycleController {
     nodes: Cache<Node>,
     pods: Cache<CachedPod>,
     heartbeats: Arc<NodeHeartbeats>,
+    has_fast_failover: bool,
     grace: Duration,
     /// Nodes whose pods have been marked since they became not ready.
     unready: Mutex<HashSet<String>>,
@@ -382,8 +328,9 @@ impl NodeLifecycleController {
             return Ok(Action::Done);
         };
         let now = Timestamp::now();
-        let silence = self.heartbeats.silence(&key.name, Now::read().monotonic);
-        let alive = silence < self.grace;
+        let liveness = self.heartbeats.liveness(&key.name, Now::read().monotonic);
+        let silence = liveness.silence;
+        let alive = silence < self.grace && !liveness.is_lost();
         let is_well = alive && is_ready(&node);
         let (spared, next) = match is_well {
             true => (false, None),
@@ -394,6 +341,7 @@ impl NodeLifecycleController {
             silence,
             grace: self.grace,
             spared,
+            is_lost: liveness.is_lost(),
         };
         if is_well {
             self.unready.lock().remove(&key.name);
@@ -425,7 +373,10 @@ impl NodeLifecycleController {
 
     /// Whether eviction from an unhealthy node is deferred, and when to check again.
     fn should_defer_eviction(&self, node: &Node, now: Instant) -> (bool, Option<Duration>) {
-        let is_healthy = |other: &Node| is_ready(other) && !self.heartbeats.is_late(other.name(), self.grace, now);
+        let is_healthy = |other: &Node| {
+            let is_overdue = self.has_fast_failover && self.heartbeats.liveness(other.name(), now).is_overdue();
+            is_ready(other) && !is_overdue && !self.heartbeats.is_late(other.name(), self.grace, now)
+        };
         let count = || ClusterHealth::count(&self.nodes.list(), is_healthy);
         let period = MONITOR_PERIOD.min(self.grace - suspect_after(self.grace));
         let mut zones = self.zones.lock();
@@ -440,11 +391,17 @@ impl NodeLifecycleController {
 
     /// Writes the taints, conditional on this resource version.
     async fn write_taints(&self, node: &Node, version: &str, taints: Vec<Taint>) -> Result<(), Error> {
+        // Taints cannot be selected, so the fencing loop watches for this label.
+        let label = taints.iter().any(|taint| taint.key == LOST).then_some("true");
         let taints: Vec<_> = taints
             .iter()
             .map(|taint| json!({"key": taint.key, "value": taint.value, "effect": taint.effect, "timeAdded": taint.time_added.as_ref().map(|time| format!("{:.0}", time.0))}))
             .collect();
-        let patch = Patch::Merge(json!({"metadata": {"resourceVersion": version}, "spec": {"taints": taints}}));
+        let mut patch = json!({"metadata": {"resourceVersion": version}, "spec": {"taints": taints}});
+        if label.is_some() || node.labels().contains_key(LOST) {
+            patch["metadata"]["labels"] = json!({LOST: label});
+        }
+        let patch = Patch::Merge(patch);
         let doing = format!("taint node {}", node.name());
         let patched = self.client.api::<Node>().patch("", node.name(), "", &patch).await;
         patched.map(drop).map_err(Error::client(doing))
@@ -483,7 +440,9 @@ impl NodeLifecycleController {
 
 #[cfg(test)]
 mod tests {
+    use api::coordination::v1::Lease;
     use api::core::v1::{NodeSpec, NodeStatus};
+    use api::meta::MicroTime;
 
     use super::*;
     use crate::pods::testing::{ago, cached, now, pod, with_ready};
@@ -522,8 +481,44 @@ mod tests {
             silence: Duration::from_secs(silence),
             grace: Duration::from_secs(40),
             spared,
+            is_lost: false,
         };
         plan(observed, now())
+    }
+
+    #[test]
+    fn lost_node_is_tainted_before_the_grace_period_ends_unless_it_is_spared() {
+        let healthy = node("True");
+        let taints = |spared| {
+            let observed = NodeHealthState {
+                node: &healthy,
+                silence: Duration::from_secs(21),
+                grace: Duration::from_secs(50),
+                spared,
+                is_lost: true,
+            };
+            written_taints(&plan(observed, now())).unwrap()
+        };
+        assert_eq!(
+            taints(false),
+            [
+                "unreachable:NoSchedule",
+                "unreachable:NoExecute",
+                "node.keelson.dev/lost:NoSchedule"
+            ]
+        );
+        assert_eq!(taints(true), ["unreachable:NoSchedule"]);
+
+        let marks = [
+            (UNREACHABLE, NO_SCHEDULE),
+            (UNREACHABLE, NO_EXECUTE),
+            (LOST, NO_SCHEDULE),
+        ];
+        let reachable_again = tainted(node("Unknown"), &marks);
+        assert_eq!(
+            written_taints(&planned(&reachable_again, 30, false)).unwrap(),
+            ["unreachable:NoSchedule", "unreachable:NoExecute"]
+        );
     }
 
     /// `key:effect` of the taints that a change writes.

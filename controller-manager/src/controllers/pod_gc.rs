@@ -97,6 +97,22 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     let (client, shutdown) = (setup.client.clone(), setup.shutdown.clone());
     let threshold = setup.config.terminated_pod_gc_threshold;
     let queue = setup.queue("pod_gc");
+    // A StatefulSet's replacement waits for these deletions, so they do not wait for the next sweep.
+    let sweeps = queue.clone();
+    setup.informers.nodes.on_event(move |event| {
+        if is_out_of_service(event.object()) && event.previous().is_some_and(|old| !is_out_of_service(old)) {
+            sweeps.add(sweep_key());
+        }
+    });
+    let (sweeps, nodes) = (queue.clone(), setup.informers.nodes.lazy_cache());
+    setup.informers.pods.on_event(move |event| {
+        let pod = event.object();
+        let node = || nodes.get(&ObjectKey::new("", pods::node(pod)));
+        let is_newly_deleting = pod.is_deleting() && event.previous().is_some_and(|old| !old.is_deleting());
+        if is_newly_deleting && node().is_some_and(|node| is_out_of_service(&node)) {
+            sweeps.add(sweep_key());
+        }
+    });
     setup.task(move |caches| async move {
         let collector = PodGcController {
             client,
@@ -108,9 +124,13 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             queue: queue.clone(),
         };
         shutdown.run_until(tokio::time::sleep(GC_INTERVAL)).await;
-        queue.add(ObjectKey::new("", "sweep"));
+        queue.add(sweep_key());
         controller::run("pod_gc", queue, 2, |key| collector.reconcile(key), shutdown.token()).await;
     });
+}
+
+fn sweep_key() -> ObjectKey {
+    ObjectKey::new("", "sweep")
 }
 
 struct PodGcController {

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::core::v1::{Node, Taint};
+use api::core::v1::{Node, Pod, Taint};
 use api::{Object, ObjectKey};
 use client::{Cache, Client, DeleteParams, Event, EventRecorder, EventType};
 use controller::{Action, Error};
@@ -12,6 +12,8 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 use predicates::node::tolerates;
 
+use super::fast_failover::LOST;
+use super::fast_failover::tolerations::{self, PodTemplates};
 use crate::cached_pod::CachedPod;
 use crate::clock::{AnchoredClock, Now};
 use crate::disrupt::{self, Disruption};
@@ -32,12 +34,11 @@ pub(crate) enum EvictionDecision {
 /// manually added taint has no timestamp, so it counts from `seen`. A pod scheduled onto an already tainted node gets
 /// its full time. `now_for` gives the current time to compare a start time with.
 pub(crate) fn plan(
-    pod: &CachedPod,
+    pod: Pod,
     taints: &[Taint],
     seen: Timestamp,
     mut now_for: impl FnMut(Timestamp) -> Timestamp,
 ) -> EvictionDecision {
-    let pod = pod.to_pod();
     let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
     let scheduled = conditions.find(|condition| condition.type_ == "PodScheduled");
     let came = scheduled.and_then(|condition| condition.last_transition_time.as_ref());
@@ -86,8 +87,9 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     let (waking, pods) = (queue.clone(), setup.informers.pods.lazy_cache());
     setup.informers.nodes.on_event(move |event| {
         let node = event.object();
-        let before = event.previous().map(|node| no_execute_taints(node)).unwrap_or_default();
-        if !matches!(event, Event::Deleted(_)) && before != no_execute_taints(node) {
+        let state = |node: &Node| (no_execute_taints(node), is_lost(node));
+        let before = event.previous().map(|node| state(node)).unwrap_or_default();
+        if !matches!(event, Event::Deleted(_)) && before != state(node) {
             pods.by_index(NODE, node.name())
                 .iter()
                 .for_each(|pod| waking.add(pod.key()));
@@ -98,6 +100,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
         let evictor = Arc::new(TaintEvictionController {
             client,
             events,
+            templates: PodTemplates::new(&caches),
             pods: caches.pods,
             nodes: caches.nodes,
             seen: Mutex::default(),
@@ -114,9 +117,15 @@ fn no_execute_taints(node: &Node) -> Vec<Taint> {
     taints.filter(|taint| taint.effect == "NoExecute").cloned().collect()
 }
 
+fn is_lost(node: &Node) -> bool {
+    let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
+    taints.any(|taint| taint.key == LOST)
+}
+
 struct TaintEvictionController {
     client: Client,
     events: EventRecorder,
+    templates: PodTemplates,
     pods: Cache<CachedPod>,
     nodes: Cache<Node>,
     /// The pods under a taint that they tolerate for a limited time.
@@ -140,15 +149,32 @@ impl TaintEvictionController {
             first_seen: now.wall,
             clock: AnchoredClock::default(),
         });
-        let verdict = plan(pod, &no_execute_taints(node), state.first_seen, |since| {
-            state.clock.now_for(since, now)
-        });
+        let verdict = plan(
+            self.effective_pod(pod, node),
+            &no_execute_taints(node),
+            state.first_seen,
+            |since| state.clock.now_for(since, now),
+        );
         // `Stay` needs an existing entry to report the cancellation, and `Evict` so that a failed attempt is retried
         // immediately.
         if was_known || matches!(verdict, EvictionDecision::After(_)) {
             seen.insert(key.clone(), state);
         }
         verdict
+    }
+
+    /// The default toleration waits for a node that may still be running, which a lost one is not.
+    fn effective_pod(&self, pod: &CachedPod, node: &Node) -> Pod {
+        let mut pod = pod.to_pod();
+        if is_lost(node) {
+            let author = self.templates.author(&pod);
+            if let Some(list) = pod.spec.as_mut().and_then(|spec| spec.tolerations.as_mut())
+                && let Some(position) = tolerations::default_position(list, &author)
+            {
+                list.remove(position);
+            }
+        }
+        pod
     }
 
     fn record_event(&self, pod: &CachedPod, message: String) {
@@ -197,7 +223,7 @@ mod tests {
     use api::core::v1::{PodCondition, Toleration};
 
     use super::*;
-    use crate::pods::testing::{ago, cached, now, pod};
+    use crate::pods::testing::{ago, now, pod};
 
     fn taint(effect: &str, seconds: i64) -> Taint {
         Taint {
@@ -281,7 +307,7 @@ mod tests {
         for (case, tolerations, taints, expected) in cases {
             let mut pod = pod("a", "Running");
             pod.spec.as_mut().unwrap().tolerations = Some(tolerations);
-            assert_eq!(plan(&cached(&pod), &taints, now(), |_| now()), expected, "{case}");
+            assert_eq!(plan(pod.clone(), &taints, now(), |_| now()), expected, "{case}");
         }
     }
 
@@ -295,15 +321,15 @@ mod tests {
         };
         let after = |seconds| EvictionDecision::After(Duration::from_secs(seconds));
         assert_eq!(
-            plan(&cached(&pod), std::slice::from_ref(&by_hand), now(), |_| now()),
+            plan(pod.clone(), std::slice::from_ref(&by_hand), now(), |_| now()),
             after(300)
         );
         assert_eq!(
-            plan(&cached(&pod), std::slice::from_ref(&by_hand), ago(100).0, |_| now()),
+            plan(pod.clone(), std::slice::from_ref(&by_hand), ago(100).0, |_| now()),
             after(200)
         );
         assert_eq!(
-            plan(&cached(&pod), &[by_hand], ago(300).0, |_| now()),
+            plan(pod.clone(), &[by_hand], ago(300).0, |_| now()),
             EvictionDecision::Evict
         );
 
@@ -315,7 +341,7 @@ mod tests {
         }]);
         let old = [taint("NoExecute", 999)];
         assert_eq!(
-            plan(&cached(&pod), &old, now(), |_| now()),
+            plan(pod.clone(), &old, now(), |_| now()),
             after(290),
             "it came under an old taint"
         );

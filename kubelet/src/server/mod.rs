@@ -12,6 +12,7 @@ mod endpoints;
 pub(crate) mod health;
 mod log_query;
 pub(crate) mod node_logs;
+mod reachability;
 mod service;
 
 use crate::config::{KubeletAuthentication, KubeletAuthorization, KubeletAuthorizationMode};

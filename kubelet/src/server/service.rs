@@ -2,7 +2,7 @@
 //! port-forward are in `streams`.
 
 use super::node_logs::NodeLogs;
-use super::{attributes, container_logs, debugging, endpoints};
+use super::{attributes, container_logs, debugging, endpoints, reachability};
 use crate::metrics::Metrics;
 use crate::node::machine_info::{FsSpace, system_info};
 use crate::stats::{StatsDetail, StatsProvider, StatsSnapshot};
@@ -115,7 +115,15 @@ impl NodeService {
 
     /// Lists what stays available, so that a new endpoint is disabled by default.
     pub(super) fn is_disabled(&self, path: &str) -> bool {
-        const ALWAYS_SERVED: [&str; 6] = ["/healthz", "/livez", "/readyz", "/metrics", "/pods", "/stats"];
+        const ALWAYS_SERVED: [&str; 7] = [
+            "/healthz",
+            "/livez",
+            "/readyz",
+            "/metrics",
+            "/pods",
+            "/stats",
+            reachability::PATH,
+        ];
         !self.has_debugging_handlers && !ALWAYS_SERVED.iter().any(|root| attributes::is_below(path, root))
     }
 
@@ -197,6 +205,12 @@ impl NodeService {
                 };
                 let (status, kind, body) = logs.render(&path["/logs".len()..], query).await;
                 return Ok((status, kind.to_owned(), body));
+            }
+            reachability::PATH => {
+                return Ok(match reachability::probe(query).await {
+                    Ok(reply) => (200, json(), reply.to_string().into_bytes()),
+                    Err(message) => (400, plain(), message.into_bytes()),
+                });
             }
             "/configz" => {
                 let shown = serde_json::json!({"kubeletconfig": self.config});

@@ -38,10 +38,12 @@ impl ResourcePath<'_> {
             self.namespace,
             self.resource,
             self.name,
-            self.subresource,
         ];
-        let mut uri = "/apis".to_owned();
-        for part in parts.into_iter().filter(|part| !part.is_empty()) {
+        let is_core = self.group.is_empty() && self.version == "v1";
+        // The core group's `proxy` is followed by a path. Elsewhere the subresource can be a user's metric name.
+        let subresource = self.subresource.split(|character| is_core && character == '/');
+        let mut uri = if is_core { "/api" } else { "/apis" }.to_owned();
+        for part in parts.into_iter().chain(subresource).filter(|part| !part.is_empty()) {
             uri.push('/');
             escape(part, &mut uri);
         }

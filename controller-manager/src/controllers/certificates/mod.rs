@@ -17,7 +17,7 @@ use controller::{Action, Error};
 use jiff::{SignedDuration, Timestamp};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::node_lifecycle::NodeHeartbeats;
+use super::node_heartbeats::NodeHeartbeats;
 use crate::clock::Now;
 use crate::pods::elapsed;
 use crate::setup::{Caches, ControllerSetup, enqueue};
