@@ -387,6 +387,7 @@ async fn serve_until(
         }),
     };
     server::serve(listener, service, shutdown).await?;
+    crate::node::host_shutdown::announce(&client, &settings.node_name).await;
     writer.await.context("cannot write the final pod statuses")
 }
 

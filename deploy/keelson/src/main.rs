@@ -52,6 +52,9 @@ enum Command {
     /// Add, reboot and remove nodes. Run on a control plane node.
     #[command(subcommand)]
     Node(setup::NodeCommand),
+    /// Test the settings for powering off lost nodes. Run on each control plane node.
+    #[command(subcommand)]
+    Fencing(commands::fencing::FencingCommand),
     /// Join this host to a cluster, with a join token or a bundle from `keelson node add`.
     Join(setup::JoinArguments),
     /// Back up the running cluster to a single file. Run on a control plane node.
@@ -105,6 +108,7 @@ fn main() -> ExitCode {
         Command::Config(command) => commands::config::run(&command),
         Command::Apply(arguments) => apply::apply(&arguments),
         Command::Node(command) => setup::node(&command),
+        Command::Fencing(command) => commands::fencing::run(&command),
         Command::Backup(arguments) => backup::run(arguments),
         Command::Restore(arguments) => backup::restore(&arguments),
         Command::Member(arguments) => member::run(&arguments),

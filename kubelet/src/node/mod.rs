@@ -3,6 +3,7 @@
 pub(crate) mod address;
 pub(crate) mod conditions;
 pub(crate) mod csi_node;
+pub(crate) mod host_shutdown;
 pub(crate) mod kernel_tunables;
 pub(crate) mod lease;
 pub mod machine_info;

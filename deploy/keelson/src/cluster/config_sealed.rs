@@ -33,6 +33,8 @@ pub struct LostPart(String);
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct SealedKeys {
     pub backup: SealedValue,
+    #[serde(default)]
+    pub fencing: SealedValue,
     pub manifests: SealedValue,
 }
 
@@ -41,6 +43,7 @@ impl SealedKeys {
     pub async fn load_into(&self, api: &ApiClient, config: ClusterConfig) -> Result<ClusterConfig> {
         Ok(ClusterConfig {
             backup: self.backup.load(api).await?,
+            fencing: self.fencing.load(api).await?,
             manifests: self.manifests.load(api).await?,
             ..config
         })
@@ -50,6 +53,7 @@ impl SealedKeys {
     pub async fn updated(&self, api: &ApiClient, config: &ClusterConfig) -> Result<Self> {
         Ok(Self {
             backup: self.backup.updated(api, &config.backup).await?,
+            fencing: self.fencing.updated(api, &config.fencing).await?,
             manifests: self.manifests.updated(api, &config.manifests).await?,
         })
     }
@@ -119,7 +123,9 @@ pub async fn collect_garbage(api: &ApiClient, stored: &StoredConfig) -> Result<(
         .chain([&stored.current])
         .map(|revision| &revision.sealed);
     let all = revisions.chain(stored.history.iter().map(|entry| &entry.sealed));
-    let digests = all.flat_map(|keys| keys.backup.0.iter().chain(&keys.manifests.0));
+    let digests = all
+        .flat_map(|keys| [&keys.backup, &keys.fencing, &keys.manifests])
+        .flat_map(|value| &value.0);
     let used = BTreeSet::from_iter(digests.map(|digest| secret_name(digest)));
     for secret in api.list(SECRETS, PART_LABEL).await? {
         if let Some(name) = secret["metadata"]["name"].as_str().filter(|name| !used.contains(*name)) {

@@ -7,6 +7,7 @@ pub mod config_objects;
 pub mod config_sealed;
 pub mod config_store;
 pub mod drain;
+pub mod fencing;
 pub mod kubeconfig;
 pub mod lease;
 pub mod load_balancing;

@@ -216,6 +216,7 @@ impl Cluster {
             let sealed = &stored.current.sealed;
             let current = ClusterConfig {
                 backup: unless_lost("backup", sealed.backup.load(&api).await, &mut lost)?,
+                fencing: unless_lost("fencing", sealed.fencing.load(&api).await, &mut lost)?,
                 manifests: unless_lost("manifests", sealed.manifests.load(&api).await, &mut lost)?,
                 ..stored.current.config.clone()
             };

@@ -112,7 +112,9 @@ impl ConfigFlags {
             let running = config::local_revision()?.config;
             let given = self.load(Some(&running), true)?;
             if given.has_sealed_keys() {
-                output::line("the cluster keeps its `backup` and `manifests`; change them with `keelson config apply`");
+                output::line(
+                    "the cluster keeps its `backup`, `fencing` and `manifests`; change them with `keelson config apply`",
+                );
             }
             let changes = diff::lines(&running, &given.without_sealed_keys());
             ensure!(

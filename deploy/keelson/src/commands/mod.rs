@@ -4,6 +4,7 @@ pub mod apply;
 pub mod backup;
 pub mod config;
 pub mod console;
+pub mod fencing;
 pub mod image;
 pub mod ingress;
 pub mod init_config;

@@ -260,7 +260,7 @@ pub fn join(arguments: JoinArguments) -> Result<()> {
 }
 
 /// Fails on a host that is not a control plane node.
-fn load_node_list() -> Result<NodeList> {
+pub(super) fn load_node_list() -> Result<NodeList> {
     let list = NodeList::load(Path::new(CLUSTER_DIR))?;
     ensure!(
         !list.is_empty(),

@@ -193,11 +193,14 @@ async fn report_cluster(register: &mut NodeList) -> usize {
     output::line("\nnodes");
     match neighbours {
         Ok(neighbours) => {
-            let problems = troubles
+            let mut problems = troubles
                 + report_nodes(register, &neighbours).await
                 + report_clock_skew(register, &neighbours).await
                 + report_store_usage(register).await
                 + report_backups(register).await;
+            if let Ok(api) = register.api() {
+                problems += super::fencing::report_status(&api).await;
+            }
             report_dra_authorization(register).await;
             // An unreachable API is reported above.
             let _ = report_unfinished_work(register).await;

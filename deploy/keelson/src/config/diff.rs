@@ -6,6 +6,7 @@ use serde_json::Value;
 
 use super::check::child_key;
 use super::{ClusterConfig, file, http_proxy};
+use crate::system::fence_agent;
 
 /// One line for each key that is added, removed or changed. Secrets are masked.
 pub fn lines(old: &ClusterConfig, new: &ClusterConfig) -> Vec<String> {
@@ -41,11 +42,17 @@ fn flatten(key: String, value: Value, leaves: &mut BTreeMap<String, Value>) {
     }
 }
 
+fn is_fencing_secret(key: &str) -> bool {
+    let option = key.strip_prefix("fencing.").and_then(|key| key.rsplit_once("options."));
+    option.is_some_and(|(_, name)| fence_agent::is_secret(name))
+}
+
 fn show(key: &str, value: &Value) -> String {
     const SECRETS: [&str; 4] = [".auth.password", ".auth.auth", ".passphrase", ".secretAccessKey"];
     match value.as_str() {
         Some(text) if key.starts_with("manifests.") => format!("({} bytes)", text.len()),
         _ if SECRETS.iter().any(|suffix| key.ends_with(suffix)) => "(secret)".into(),
+        _ if is_fencing_secret(key) => "(secret)".into(),
         Some(url) if key.ends_with("proxy.url") && url.contains('@') => {
             format!("http://(secret)@{}", http_proxy::address(url).unwrap_or_default())
         }

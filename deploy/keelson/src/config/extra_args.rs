@@ -19,6 +19,7 @@ const FLAGS_WITH_KEYS: &[(&str, &str)] = &[
     ("--cluster-dns", "dns.address"),
     ("--cluster-domain", "network.domain"),
     ("--enable-console", "components"),
+    ("--fast-failover", "fastFailover"),
     ("--feature-gates", "featureGates"),
     ("--node-cidr-mask-size", "network.nodeMaskSizeIPv4"),
     ("--node-cidr-mask-size-ipv4", "network.nodeMaskSizeIPv4"),

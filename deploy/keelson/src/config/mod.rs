@@ -10,6 +10,7 @@ pub mod daemons;
 pub mod diff;
 pub mod edit;
 mod extra_args;
+pub mod fencing;
 pub mod file;
 mod flag_value;
 mod formats;

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::backup::BackupSettings;
+use super::fencing::FencingSettings;
 use super::http_proxy::HttpProxy;
 use super::kubelet_keys::KubeletKeys;
 use super::schema::{Labels, items, keys, yaml_file};
@@ -34,6 +35,13 @@ pub struct ClusterConfig {
     pub feature_gates: BTreeMap<String, bool>,
     /// Control-plane nodes.
     pub control_plane: ControlPlane,
+    /// Replace the pods of a node within 30 seconds once both the API and the other nodes have lost it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schemars(extend("default" = false))]
+    pub fast_failover: bool,
+    /// Power off lost nodes, so that their StatefulSet pods and volumes can move.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fencing: Option<FencingSettings>,
     /// KubeletConfiguration keys for all nodes, except those for credentials, ports, cgroups, registration and cluster
     /// DNS.
     #[schemars(with = "KubeletKeys")]
@@ -98,6 +106,7 @@ impl ClusterConfig {
             .any(|key| NEW_KUBELET_KEYS.contains(&key.as_str()));
         u32::from(
             has_new_key
+                || self.fast_failover
                 || self.scheduler.is_some()
                 || !self.extra_args.is_empty()
                 || self.proxy.is_some()
@@ -108,13 +117,14 @@ impl ClusterConfig {
     }
 
     pub fn has_sealed_keys(&self) -> bool {
-        self.backup.is_some() || !self.manifests.is_empty()
+        self.backup.is_some() || self.fencing.is_some() || !self.manifests.is_empty()
     }
 
     /// The part that workers may read. The other keys would give them control of the cluster.
     pub fn without_sealed_keys(&self) -> Self {
         Self {
             backup: None,
+            fencing: None,
             manifests: BTreeMap::new(),
             ..self.clone()
         }

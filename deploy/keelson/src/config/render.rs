@@ -300,6 +300,9 @@ impl NodeFiles {
                 network.node_mask_size_ipv6,
             );
         }
+        if config.fast_failover {
+            self.flag(CONTROLLER_MANAGER, "--fast-failover", true);
+        }
         let controllers = [
             ("-service-lb-controller", on.load_balancer),
             ("-gateway-addresses-controller", on.gateway),

@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use serde_json::{Value, json};
 
 use super::check::Problem;
-use super::{ClusterConfig, WireGuard, backup, extra_args, formats, registries};
+use super::{ClusterConfig, WireGuard, backup, extra_args, fencing, formats, registries};
 
 #[derive(Default)]
 pub(super) struct Problems(Vec<Problem>);
@@ -32,6 +32,7 @@ pub fn check(config: &ClusterConfig) -> Vec<Problem> {
         registries::check,
         backup::check,
         extra_args::check,
+        fencing::check,
     ] {
         rule(config, &mut problems);
     }

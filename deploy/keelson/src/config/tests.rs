@@ -434,6 +434,8 @@ proptest! {
 
 const SEALED_KEYS: &str = "proxy: {url: 'http://me:hush@proxy:3128', noProxy: [.corp.example]}
 manifests: {a.yaml: 'hush'}
+fastFailover: true
+fencing: {options: {password: hush}, nodes: {a.options.example: {options: {snmp_priv_passwd: hush}}}}
 backup: {passphrase: hush, s3: 's3://b', s3Config: {endpoint: 'https://s3', accessKeyId: a, secretAccessKey: hush}}";
 
 #[test]
@@ -465,9 +467,35 @@ fn keys_that_older_nodes_reject_raise_the_schema_level() {
         "acme: {profile: shortlived}",
         "network: {mtu: 1400}",
         "backup: {}",
+        "fastFailover: true",
         "proxy: {url: 'http://a:1'}",
     ] {
         assert_eq!(config(body).schema_level(), 1, "{body}");
+    }
+}
+
+#[test]
+fn unusable_fencing_settings_are_refused() {
+    for (body, expected) in [
+        ("fencing: {nodes: {a: {}}}", "needs `fastFailover: true`"),
+        ("fencing: {agent: fence_redfish}", "list the nodes"),
+        (
+            "fencing: {agent: 'sh -c off'}",
+            "fencing.agent: expected the name of a program",
+        ),
+        (
+            "fencing: {options: {ip: x}, nodes: {a: {}, b: {}}}",
+            "has the same options as a",
+        ),
+        ("fencing: {options: {action: reboot}}", "sets this option itself"),
+        ("fencing: {options: {ip: \"x\\naction=off\"}}", "expected a single line"),
+        (
+            "fencing: {nodes: {b: {}}}\nhosts: [{name: a, address: 10.0.0.1}]",
+            "no node with this name",
+        ),
+    ] {
+        let error = load(&format!("{HEADER}{body}"), None).unwrap_err();
+        assert!(error.contains(expected), "{error}");
     }
 }
 

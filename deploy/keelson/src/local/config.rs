@@ -26,6 +26,7 @@ pub fn differences(file: &ClusterConfig) -> impl Iterator<Item = &'static str> {
         (!file.hosts.is_empty(), "hosts: the nodes get local addresses"),
         (file.proxy.is_some(), "proxy: not used"),
         (file.backup.is_some(), "backup: not used"),
+        (file.fencing.is_some(), "fencing: not used"),
         (
             !file.manifests.is_empty(),
             "manifests: not applied; use `kubectl apply --server-side -R -f DIR`",

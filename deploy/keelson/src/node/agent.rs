@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::bundle::NodeDescription;
 use super::watches::Watches;
-use super::{CLUSTER_DIR, NodeList, api_servers, files, http_proxy, library_updates, services, this_node};
+use super::{CLUSTER_DIR, NodeList, api_servers, fencing, files, http_proxy, library_updates, services, this_node};
 use crate::cluster::api::is_not_found;
 use crate::cluster::config_objects;
 use crate::cluster::config_store::{self, Revision, StoredConfig};
@@ -75,6 +75,7 @@ pub fn run() -> Result<()> {
         watches: Watches::new(),
         has_granted_watches: false,
         is_watching_nodes: false,
+        is_fencing: false,
         reported_at: None,
     };
     agent.watches.add("kubelet", config_store::watch_path());
@@ -125,6 +126,7 @@ struct Agent {
     watches: Watches,
     has_granted_watches: bool,
     is_watching_nodes: bool,
+    is_fencing: bool,
 }
 
 impl Agent {
@@ -172,6 +174,10 @@ impl Agent {
             }
         }
         if let Some(stored) = self.stored.as_ref().filter(|_| self.machine.raft_id.is_some()) {
+            if stored.current.sealed.fencing.is_set() && !self.is_fencing {
+                fencing::start(self.machine.name.clone());
+                self.is_fencing = true;
+            }
             services::reconcile(&stored.current.sealed)?;
         }
         self.administer()

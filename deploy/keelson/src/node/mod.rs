@@ -12,6 +12,8 @@ pub mod containerd;
 pub mod containerd_registries;
 pub mod credentials;
 pub mod csr;
+pub mod fence_devices;
+pub mod fencing;
 pub mod files;
 pub mod gateway;
 pub mod host_state;

@@ -1,6 +1,7 @@
 //! This host's programs and containerd, and the terminal. Nothing here knows about clusters.
 
 pub mod containerd_config;
+pub mod fence_agent;
 pub mod host;
 pub mod output;
 pub mod report;

@@ -1,0 +1,84 @@
+//! `keelson fencing`, and the section of `keelson status` about lost and fenced nodes.
+
+use anyhow::{Result, ensure};
+
+use super::setup::load_node_list;
+use crate::cluster::api::ApiClient;
+use crate::cluster::fencing::FencingState;
+use crate::cluster::fencing::plan::Step;
+use crate::cluster::nodes;
+use crate::node::{fence_devices, fencing, services};
+use crate::system::fence_agent::Power;
+use crate::system::{block_on, output, report};
+
+#[derive(clap::Subcommand)]
+pub enum FencingCommand {
+    /// Read each node's power status through its fence agent. Powers nothing off.
+    Check,
+}
+
+pub fn run(command: &FencingCommand) -> Result<()> {
+    let FencingCommand::Check = command;
+    let api = load_node_list()?.api()?;
+    let settings = block_on(fencing::settings(&api))??;
+    ensure!(
+        !settings.nodes.is_empty(),
+        "the cluster configuration has no key `fencing`; add it with `keelson config apply`"
+    );
+    let nodes = block_on(nodes::list(&api))??;
+    let failures = fence_devices::check(&settings, &nodes, |name, result| {
+        let text = match result {
+            Ok(Power::On) => "power is on".to_owned(),
+            Ok(Power::Off) => "power is off".to_owned(),
+            Err(error) => format!("failed: {error:#}"),
+        };
+        output::line(format_args!("{name:<20} {text}"));
+    })?;
+    for node in nodes.iter().filter(|node| !settings.nodes.contains_key(&node.name)) {
+        output::line(format_args!(
+            "{:<20} not in fencing.nodes, so it is never fenced",
+            node.name
+        ));
+    }
+    ensure!(failures == 0, "{failures} node(s) cannot be fenced from this host");
+    Ok(())
+}
+
+/// Prints what needs attention, and returns the number of problems.
+pub async fn report_status(api: &ApiClient) -> usize {
+    let mut problems = describe_nodes(api)
+        .await
+        .unwrap_or_else(|error| vec![format!("unknown: {error:#}")]);
+    let devices = fence_devices::problems().into_iter();
+    problems.extend(devices.map(|problem| format!("{problem}; test again with `keelson fencing check`")));
+    if !problems.is_empty() {
+        output::line("\nfencing");
+    }
+    for problem in &problems {
+        output::line(format_args!("  {problem}"));
+        report::push("warnings", format!("fencing: {problem}"));
+    }
+    problems.len()
+}
+
+async fn describe_nodes(api: &ApiClient) -> Result<Vec<String>> {
+    let state = FencingState::read(api).await?;
+    if state.nodes.is_empty() || (state.records.is_empty() && !services::known_keys().fencing.is_set()) {
+        return Ok(Vec::new());
+    }
+    let settings = fencing::settings(api).await?;
+    let mut lines = Vec::new();
+    for name in state.nodes.keys() {
+        let text = match state.next_step(api, name, &settings).await? {
+            Step::PowerOff => "lost, and being powered off".to_owned(),
+            Step::PowerOn => "fenced, and being powered on".to_owned(),
+            Step::Release => "has rebooted, and its out-of-service taint can be removed".to_owned(),
+            Step::Wait(reason) => reason.to_string(),
+            Step::Forget => continue,
+        };
+        let error = state.records.get(name).and_then(|record| record.error.as_deref());
+        let error = error.map(|error| format!("; the last attempt failed: {}", error.escape_debug()));
+        lines.push(format!("{name}: {text}{}", error.unwrap_or_default()));
+    }
+    Ok(lines)
+}

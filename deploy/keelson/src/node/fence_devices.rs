@@ -1,0 +1,79 @@
+//! Tests the fence devices from this node without changing their power. Otherwise an expired BMC password would be
+//! noticed only when a node fails.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, bail};
+
+use super::{CLUSTER_DIR, NodeList, files, services};
+use crate::cluster::config_sealed::SealedValue;
+use crate::cluster::nodes::{self, ClusterNode};
+use crate::config::fencing::FencingSettings;
+use crate::system::block_on;
+use crate::system::fence_agent::Power;
+
+/// The failures of the agent's last test, one per line, for `keelson status`.
+const PROBLEM_FILE: &str = "/run/keelson-config/fencing";
+const CHECK_INTERVAL: Duration = Duration::from_secs(6 * 3600);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(900);
+/// How often to look for new settings, which are tested at once.
+const SETTINGS_INTERVAL: Duration = Duration::from_secs(10);
+
+fn check_device(settings: &FencingSettings, name: &str, nodes: &[ClusterNode]) -> Result<Power> {
+    let (Some(device), Some(node)) = (settings.device(name), nodes.iter().find(|node| node.name == name)) else {
+        bail!("the cluster has no such node; correct its name in fencing.nodes");
+    };
+    let power = device.check()?;
+    if power == Power::Off && node.is_ready {
+        bail!("the device reports that the power is off, but the node is Ready; it belongs to another host");
+    }
+    Ok(power)
+}
+
+/// Tests every device, passes on each result, and saves the failures. Returns their number.
+pub fn check(
+    settings: &FencingSettings,
+    nodes: &[ClusterNode],
+    mut on_result: impl FnMut(&str, &Result<Power>),
+) -> Result<usize> {
+    let mut problems = Vec::new();
+    for name in settings.nodes.keys() {
+        let result = check_device(settings, name, nodes);
+        on_result(name, &result);
+        problems.extend(result.err().map(|error| format!("{name}: {error:#}")));
+    }
+    files::write_file(PROBLEM_FILE, Some(&problems.join("\n")), true)?;
+    Ok(problems.len())
+}
+
+pub fn problems() -> Vec<String> {
+    let text = files::read_file(PROBLEM_FILE).ok().flatten().unwrap_or_default();
+    text.lines().map(String::from).collect()
+}
+
+pub(super) fn check_regularly() {
+    let check_all = |sealed: &SealedValue| -> Result<usize> {
+        let api = NodeList::load(Path::new(CLUSTER_DIR))?.api()?;
+        let settings: Option<FencingSettings> = block_on(sealed.load(&api))??;
+        check(&settings.unwrap_or_default(), &block_on(nodes::list(&api))??, |_, _| ())
+    };
+    let mut checked = None;
+    let mut next = Instant::now();
+    loop {
+        let known = services::known_keys().fencing;
+        if checked.as_ref() != Some(&known) || Instant::now() >= next {
+            // `keelson status` reports an unreachable API server by itself.
+            if let Ok(failures) = check_all(&known) {
+                next = Instant::now()
+                    + if failures == 0 {
+                        CHECK_INTERVAL
+                    } else {
+                        RECHECK_INTERVAL
+                    };
+                checked = Some(known);
+            }
+        }
+        std::thread::sleep(SETTINGS_INTERVAL);
+    }
+}

@@ -1,0 +1,43 @@
+//! Records on the Node that its host is shutting down in order, so that it is not fenced while it reboots.
+
+use std::path::Path;
+use std::time::Duration;
+
+use api::core::v1::Node;
+use client::{Client, Patch};
+use serde_json::json;
+use tokio::process::Command;
+
+use super::machine_info::system_info;
+
+/// The value is the ID of the boot that ended, so the next boot needs no cleanup.
+const ANNOTATION: &str = "node.keelson.dev/shutdown";
+/// The API may stay down, as when a whole cluster is switched off.
+const TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+async fn is_host_stopping() -> bool {
+    if !Path::new("/run/systemd/system").exists() {
+        return false;
+    }
+    let mut systemctl = Command::new("systemctl");
+    let state = systemctl.arg("is-system-running").kill_on_drop(true).output().await;
+    state.is_ok_and(|state| state.stdout.trim_ascii() == b"stopping")
+}
+
+/// Call when the kubelet stops.
+pub(crate) async fn announce(client: &Client, node: &str) {
+    let work = async {
+        if !is_host_stopping().await {
+            return;
+        }
+        let patch = Patch::Merge(json!({"metadata": {"annotations": {ANNOTATION: system_info("", "").boot_id}}}));
+        let nodes = client.api::<Node>();
+        while nodes.patch("", node, "", &patch).await.is_err() {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    };
+    if tokio::time::timeout(TIMEOUT, work).await.is_err() {
+        tracing::info!("cannot report the host's shutdown to the API server");
+    }
+}
