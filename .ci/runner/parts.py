@@ -55,6 +55,7 @@ FULL: dict[str, Part] = {
         (
             "debian-host",
             "debian-host-with-docker",
+            "debian-host-with-fence-agents",
             "old-kubectl",
             "libfaketime",
             "coredns",
@@ -118,6 +119,7 @@ SKIPPABLE: dict[str, str] = {
     "debian-arm64-vm": f"{PLATFORMS} & test(arm64)",
     "debian-host": "binary(=systemd)",
     "debian-host-with-docker": "binary(=systemd) & test(/docker|firewalld/)",
+    "debian-host-with-fence-agents": "binary(=systemd) & test(/^fencing::/)",
     "debian-selinux-vm": f"{PLATFORMS} & test(selinux)",
     "debian-vm": KERNEL,
     "django": "binary(=clients) & test(django)",

@@ -65,6 +65,12 @@ impl Machine {
         Self::new(label, root(), directories, Some(tempfile::tempdir().expect("a folder")))
     }
 
+    /// Like [`Self::with_disk`], with fence agents and a BMC simulator installed.
+    pub fn with_fence_agents(label: &str, directories: &[(&Path, &str)]) -> Self {
+        let system = testing::tool("debian-host-with-fence-agents").join("root");
+        Self::new(label, system, directories, Some(tempfile::tempdir().expect("a folder")))
+    }
+
     fn new(label: &str, system: PathBuf, directories: &[(&Path, &str)], disk: Option<TempDir>) -> Self {
         testing::require_root();
         testing::require_programs(&["systemd-nspawn", "nsenter", "ip"]);
@@ -122,7 +128,7 @@ impl Machine {
         matches!(self.nspawn.try_wait(), Ok(Some(_)))
     }
 
-    fn switch_off(&mut self) {
+    pub fn switch_off(&mut self) {
         // nspawn exits with its init process.
         let victim = if self.init == 0 {
             self.nspawn.id().to_string()

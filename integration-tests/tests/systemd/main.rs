@@ -8,6 +8,7 @@ mod cluster_upgrade;
 mod coexistence;
 mod containerd_registries;
 mod faults;
+mod fencing;
 mod firewalls;
 mod gateway;
 mod grown_cluster;

@@ -102,6 +102,7 @@ fn commands() -> Vec<manual::Line> {
         ![
             crate::cluster_config::PAGE,
             crate::cluster_apply::PAGE,
+            crate::fencing::PAGE,
             crate::reboot::PAGE,
         ]
         .iter()

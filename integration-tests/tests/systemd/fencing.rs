@@ -1,0 +1,231 @@
+//! Fast failover and fencing on five hosts, with Debian's fence_ipmilan and simulated BMCs.
+
+use std::fs;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use crate::cluster_apply::{self, boot_with};
+use crate::cluster_config::{assert_fails, examples, run, wait_for};
+use crate::machine::{Machine, poll};
+use crate::packages::MarkedBuilds;
+use crate::traffic;
+
+pub const PAGE: &str = "docs/operate/node-failure.md";
+const APPLY: &str = "keelson apply -f cluster.yaml --write-kubeconfig $KUBECONFIG";
+const PASSWORD: &str = "bmc-password";
+/// The hosts' disks are directories on the real one, which may be nearly full.
+const SETTINGS: &str = "kubelet: {evictionHard: {nodefs.available: 1Gi}, imageGCHighThresholdPercent: 100}\n";
+/// `MARK` makes the StatefulSet's process recognizable from outside the hosts.
+const WORKLOADS: &str = "apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: db}
+spec:
+  selector: {matchLabels: {app: db}}
+  template:
+    metadata: {labels: {app: db}}
+    spec:
+      terminationGracePeriodSeconds: 1
+      containers: [{name: db, image: 'keelson.dev/web:1', command: [sleep, 'MARK']}]
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: web}
+spec:
+  selector: {matchLabels: {app: web}}
+  template:
+    metadata: {labels: {app: web}}
+    spec:
+      containers: [{name: web, image: 'keelson.dev/web:1'}]
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: patient}
+spec:
+  selector: {matchLabels: {app: patient}}
+  template:
+    metadata: {labels: {app: patient}}
+    spec:
+      tolerations: [{key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 300}]
+      containers: [{name: web, image: 'keelson.dev/web:1'}]
+";
+const EVENTS: &str = "kubectl get events --field-selector=involvedObject.kind=Node";
+
+/// The address of the BMC of the host with this index, as in the manual.
+fn bmc(index: usize) -> String {
+    format!("10.0.0.{}", 101 + index)
+}
+
+fn start_bmc(switch: &Machine, index: usize) {
+    let address = bmc(index);
+    run(
+        switch,
+        &format!(
+            "ip address add {address}/24 dev host0; echo on | tee {address}.power >{address}.wanted
+            systemd-run --quiet --unit=bmc{index} python3 /root/bmc.py {address} keelson {PASSWORD}"
+        ),
+    );
+}
+
+/// Waits for a command to the BMC, carries it out, and only then lets the BMC report it.
+fn obey(switch: &Machine, index: usize, command: &str, action: impl FnOnce()) {
+    wait_for(switch, &format!("cat {}.wanted", bmc(index)), command);
+    action();
+    run(switch, &format!("echo {command} >power; mv power {}.power", bmc(index)));
+}
+
+fn wait_for_pod(workstation: &Machine, app: &str, node: &str) {
+    let pods = format!("kubectl get pods -l app={app} --field-selector=spec.nodeName={node}");
+    wait_for(workstation, &pods, "1/1");
+}
+
+/// The most processes with this command line that existed at once, on all hosts.
+fn most_copies(command_line: &str, stop: &AtomicBool) -> usize {
+    let mut most = 0;
+    while !stop.load(Ordering::Relaxed) {
+        let processes = fs::read_dir("/proc").expect("processes").flatten();
+        let lines = processes.filter_map(|process| fs::read_to_string(process.path().join("cmdline")).ok());
+        most = most.max(lines.filter(|line| line == command_line).count());
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    most
+}
+
+/// Stops a thread also when the test fails.
+struct StopOnDrop<'a>(&'a AtomicBool);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+#[test]
+fn stateful_pod_moves_off_a_fenced_host_and_never_runs_twice() {
+    let builds = MarkedBuilds::with_binaries(&["old"]);
+    traffic::copy_sample(builds.directory.path());
+    let (workstation, mut hosts) = boot_with(Machine::with_fence_agents, "fencing", &builds, 5);
+    workstation.write("bmc.py", include_bytes!("bmc.py"));
+    start_bmc(&workstation, 3);
+    start_bmc(&workstation, 4);
+    let (files, commands) = examples(PAGE);
+    let file = examples(cluster_apply::PAGE).0.remove(0) + SETTINGS + &files[0] + &files[1];
+    workstation.write("cluster.yaml", file.replace("lanplus", "lanplsu").as_bytes());
+    run(&workstation, APPLY);
+
+    eprintln!("--- a mistake in the settings is found before a node fails");
+    assert_fails(&hosts[0], &commands[0], "has no option `lanplsu`");
+    wait_for(&hosts[1], "! keelson status", "has no option `lanplsu`");
+    workstation.write("cluster.yaml", file.as_bytes());
+    assert!(!run(&workstation, APPLY).contains(PASSWORD));
+    assert_eq!(run(&hosts[0], &commands[0]).matches("power is on").count(), 2);
+    wait_for(&hosts[1], "keelson status", "worker-2");
+    let readable =
+        "kubectl --kubeconfig=/etc/kubernetes/pki/kubelet.kubeconfig get secret keelson-config -n kube-system";
+    let everything = format!("{readable} -o jsonpath='{{.data.*}}' | base64 -d; grep -rh '' /etc/kubernetes");
+    let everything = run(&hosts[3], &everything);
+    assert!(everything.contains("fastFailover") && !everything.contains(PASSWORD));
+
+    for worker in &hosts[3..] {
+        run(worker, "keelson image load /keelson/web.tar");
+    }
+    let mark = format!("9{}", std::process::id());
+    workstation.write("workloads.yaml", WORKLOADS.replace("MARK", &mark).as_bytes());
+    run(
+        &workstation,
+        "kubectl cordon worker-2; kubectl create --validate=false -f workloads.yaml",
+    );
+    for app in ["db", "web", "patient"] {
+        wait_for_pod(&workstation, app, "worker-1");
+    }
+    run(&workstation, "kubectl uncordon worker-2");
+
+    let stop = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let copies = scope.spawn(|| most_copies(&format!("sleep\0{mark}\0"), &stop));
+        let guard = StopOnDrop(&stop);
+        node_that_its_peers_reach_is_left_alone(&workstation, &hosts[3]);
+        unplugged_node_is_fenced_and_returns(&workstation, &mut hosts);
+        drop(guard);
+        assert_eq!(copies.join().expect("no panic"), 1);
+    });
+
+    eprintln!("--- a host that shuts down in order is not fenced");
+    hosts[4].try_run(["systemctl", "poweroff"]);
+    poll(Instant::now() + Duration::from_secs(180), "the shutdown", || {
+        hosts[4].has_shut_down()
+    });
+    wait_for(
+        &hosts[0],
+        "! keelson status",
+        "worker-2: not fenced, because it was shut down",
+    );
+    wait_for_pod(&workstation, "web", "worker-1");
+    assert_eq!(run(&workstation, &format!("cat {}.wanted", bmc(4))).trim(), "on");
+}
+
+fn node_that_its_peers_reach_is_left_alone(workstation: &Machine, worker: &Machine) {
+    eprintln!("--- a stopped kubelet is no reason to evict, even with packet loss");
+    let loss =
+        "table inet loss { chain input { type filter hook input priority 0; numgen random mod 100 < 5 drop; }; }";
+    run(worker, &format!("echo '{loss}' | nft -f -; systemctl stop kubelet"));
+    wait_for(workstation, EVENTS, "NodeReachable");
+    run(worker, "systemctl start kubelet; nft delete table inet loss");
+    assert!(!run(workstation, EVENTS).contains("NodeLost"));
+    assert_eq!(
+        run(workstation, "kubectl get pods --no-headers | grep -c Running").trim(),
+        "3"
+    );
+}
+
+fn unplugged_node_is_fenced_and_returns(workstation: &Machine, hosts: &mut [Machine]) {
+    eprintln!("--- without a confirmed power-off, only the Deployment's pod moves");
+    // The kubelet that was just started must have renewed its Lease.
+    let renewed = "kubectl get lease worker-1 -n kube-node-lease -o jsonpath={.spec.renewTime}";
+    let before = run(workstation, renewed);
+    wait_for(
+        workstation,
+        &format!("test $({renewed}) != {before}; echo renewed"),
+        "renewed",
+    );
+    run(
+        workstation,
+        &format!("echo broken >{}.power; ip link set port3 down", bmc(3)),
+    );
+    let unplugged = Instant::now();
+    wait_for_pod(workstation, "web", "worker-2");
+    eprintln!("the Deployment's pod moved after {:.1?}", unplugged.elapsed());
+    wait_for(
+        &hosts[0],
+        "! keelson status",
+        "worker-1: lost, and being powered off; the last attempt failed",
+    );
+    let patient = run(workstation, "kubectl get pods -l app=patient");
+    assert!(
+        patient.contains("Running") && !patient.contains("Terminating"),
+        "{patient}"
+    );
+    assert!(!run(workstation, "kubectl get node worker-1 -o yaml").contains("out-of-service"));
+
+    eprintln!("--- with it, all pods move");
+    run(workstation, &format!("echo on >{}.power", bmc(3)));
+    let repaired = Instant::now();
+    obey(workstation, 3, "off", || hosts[3].switch_off());
+    wait_for_pod(workstation, "db", "worker-2");
+    eprintln!(
+        "the StatefulSet's pod moved {:.1?} after the BMC was repaired",
+        repaired.elapsed()
+    );
+    wait_for_pod(workstation, "patient", "worker-2");
+
+    eprintln!("--- the host is powered on, and returns to service");
+    obey(workstation, 3, "on", || hosts[3].power_on());
+    workstation.connect_port(3, &hosts[3], "10.0.0.4");
+    hosts[3].wait_for_boot();
+    wait_for(workstation, "kubectl describe node worker-1", "NodeUnfenced");
+    wait_for(
+        workstation,
+        "kubectl get node worker-1 -o jsonpath='taints={.spec.taints}.'",
+        "taints=.",
+    );
+    wait_for(&hosts[0], "keelson status", "worker-1");
+}
