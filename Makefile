@@ -146,6 +146,6 @@ fix:
 bench: export KEELSON_BENCH_RIVALS ?= $(TOOLS_DIR)/nginx-mainline/env
 bench: python
 	deploy/install-packages run
-	@$(RUNNER) install kubernetes-optimized kwok nginx-mainline
+	@$(RUNNER) install kubernetes-optimized kwok nginx-mainline $(if $(filter failover,$(ONLY)),kubernetes)
 	cargo build --profile dist --locked --workspace
 	$(TARGET)/dist/bench $(ONLY)

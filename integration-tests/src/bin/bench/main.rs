@@ -10,6 +10,7 @@ mod connection;
 mod control;
 mod daemons;
 mod extensions;
+mod failover;
 mod gateway;
 mod heartbeats;
 mod idle;
@@ -95,6 +96,10 @@ fn main() -> ExitCode {
         }
         if wants("pods") {
             pods::measure(&runtime)?;
+        }
+        // Only on request, because upstream takes six minutes for each failure.
+        if chosen.iter().any(|name| name == "failover") {
+            failover::measure()?;
         }
         for figure in gateway::BENCHMARKS.into_iter().filter(|figure| wants(figure)) {
             isolated::measure(figure)?;
