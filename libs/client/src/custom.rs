@@ -14,6 +14,7 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 use tonic::body::Body;
 
+use crate::identity::ObjectIdentity;
 use crate::informer::{Informer, ObjectDecoder};
 use crate::lanes::WatchSlot;
 use crate::rest::{JSON, ResourcePath};
@@ -120,10 +121,7 @@ impl<S: DeserializeOwned + Default + Send + Sync + 'static> Informer<CustomObjec
         let reading = ObjectDecoder {
             decode: CustomObject::read,
             meta: |object| &object.metadata,
-            revision: |json| {
-                let parts: RawCustomObject<'_> = serde_json::from_slice(json).map_err(json_error)?;
-                Ok(parts.metadata.resource_version.unwrap_or_default())
-            },
+            identify: ObjectIdentity::from_json,
             keep: None,
         };
         Self::from_source(ListWatch::new(client, resource, params).json(), reading)

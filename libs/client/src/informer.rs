@@ -2,7 +2,11 @@
 //!
 //! A broken watch resumes from the last revision seen; the informer relists when that revision is compacted, or when
 //! watches from it keep failing.
+//!
+//! An object that cannot be decoded is reported and skipped. Its last decoded state stays in the cache, because a
+//! missing object would look deleted.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use api::codec;
@@ -10,12 +14,14 @@ use api::meta::ObjectMeta;
 use api::{Object, ObjectKey};
 use daemon::Shutdown;
 use daemon::backoff::Backoff;
+use daemon::failure_log::FailureLog;
 use parking_lot::RwLock;
 use proto::cluster as pb;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::dynamic::{DynamicApi, PartialObject};
+use crate::identity::ObjectIdentity;
 use crate::store::{Cache, CacheState, Event, IndexFn, run_callback};
 use crate::typed::{ListParams, resource_of};
 use crate::watch::{ListWatch, MAX_BACKOFF, RawList, WatchStream, backoff, list_once};
@@ -30,21 +36,20 @@ type Handler<T> = Box<dyn Fn(&Event<T>) + Send + Sync>;
 pub(crate) struct ObjectDecoder<T> {
     pub(crate) decode: fn(&[u8]) -> std::result::Result<T, codec::Error>,
     pub(crate) meta: fn(&T) -> &ObjectMeta,
-    /// Extracts the resourceVersion from a bookmark's object.
-    pub(crate) revision: fn(&[u8]) -> std::result::Result<String, codec::Error>,
+    pub(crate) identify: fn(&[u8]) -> std::result::Result<ObjectIdentity, codec::Error>,
     pub(crate) keep: Option<fn(T) -> T>,
 }
 
-fn revision_of_message(message: &[u8]) -> std::result::Result<String, codec::Error> {
-    Ok(codec::object_meta(message)?.resource_version.unwrap_or_default())
-}
-
 impl<T> ObjectDecoder<T> {
-    fn read(&self, bytes: &[u8]) -> std::result::Result<T, codec::Error> {
-        let object = (self.decode)(bytes)?;
+    fn read(&self, bytes: &[u8]) -> std::result::Result<T, String> {
+        let decode = || match run_callback("decoder", || (self.decode)(bytes)) {
+            Some(decoded) => decoded.map_err(|error| error.to_string()),
+            None => Err("the decoder panicked".to_owned()),
+        };
+        let object = decode()?;
         let Some(keep) = self.keep else { return Ok(object) };
-        // A transform only saves memory, whereas a missing object would look deleted.
-        run_callback("transform", || keep(object)).map_or_else(|| (self.decode)(bytes), Ok)
+        // A transform only saves memory, so the object is still usable without it.
+        run_callback("transform", || keep(object)).map_or_else(decode, Ok)
     }
 }
 
@@ -67,7 +72,7 @@ impl<K: Object> Informer<K> {
                 Ok(object)
             },
             meta: |object| object.metadata(),
-            revision: revision_of_message,
+            identify: ObjectIdentity::from_message,
             keep: None,
         };
         Self::from_source(ListWatch::new(client, resource_of::<K>(), params), reading)
@@ -81,7 +86,7 @@ impl<T: AsRef<ObjectMeta> + Send + Sync + 'static> Informer<T> {
         let reading = ObjectDecoder {
             decode: |bytes| K::decode(bytes).map(Into::into),
             meta: T::as_ref,
-            revision: revision_of_message,
+            identify: ObjectIdentity::from_message,
             keep: None,
         };
         Self::from_source(ListWatch::new(client, resource_of::<K>(), params), reading)
@@ -94,7 +99,7 @@ impl Informer<PartialObject> {
         let reading = ObjectDecoder {
             decode: |bytes| codec::meta_without_managed_fields(bytes).map(|metadata| PartialObject { metadata }),
             meta: |object: &PartialObject| &object.metadata,
-            revision: revision_of_message,
+            identify: ObjectIdentity::from_message,
             keep: None,
         };
         Self::from_source(dynamic.source(params), reading)
@@ -142,12 +147,14 @@ impl<T: Send + Sync + 'static> Informer<T> {
         let state = Arc::new(RwLock::new(CacheState::new(self.indexes)));
         let (synced, receiver) = watch::channel(false);
         let mirror = InformerStore {
+            resource: self.source.name(),
             reading: self.reading,
             handlers: self.handlers,
             state: state.clone(),
             synced,
             revision: String::new(),
             is_doubtful: false,
+            undecodable: HashMap::new(),
         };
         let follower = Reflector {
             source: self.source,
@@ -303,6 +310,8 @@ fn recovery_action(error: &Error) -> RecoveryAction {
 
 /// The cache and its handlers, independent of any connection.
 struct InformerStore<T> {
+    /// For logs.
+    resource: String,
     reading: ObjectDecoder<T>,
     handlers: Vec<Handler<T>>,
     state: Arc<RwLock<CacheState<T>>>,
@@ -311,6 +320,8 @@ struct InformerStore<T> {
     revision: String,
     /// Whether revisions may have been reused, so that equal ones prove nothing.
     is_doubtful: bool,
+    /// The objects whose current version was skipped. `keelson status` shows each until it is dropped.
+    undecodable: HashMap<ObjectKey, FailureLog>,
 }
 
 impl<T: Send + Sync + 'static> ReflectorStore for InformerStore<T> {
@@ -326,9 +337,19 @@ impl<T: Send + Sync + 'static> ReflectorStore for InformerStore<T> {
     /// Replaces the cache with a complete list.
     fn replace(&mut self, listed: &RawList) -> Result<()> {
         let mut objects = Vec::with_capacity(listed.objects.len());
+        let mut retained = Vec::new();
+        self.undecodable.clear();
         for bytes in &listed.objects {
-            let object = self.reading.read(bytes)?;
-            objects.push((self.key(&object), object));
+            match self.reading.read(bytes) {
+                Ok(object) => objects.push((self.key(&object), object)),
+                Err(error) => {
+                    let identity = (self.reading.identify)(bytes)?;
+                    self.report_undecodable(&identity.key, &error);
+                    if self.has_state_of(&identity) {
+                        retained.push(identity.key);
+                    }
+                }
+            }
         }
         let meta = self.reading.meta;
         let same = |a: &T, b: &T| {
@@ -339,7 +360,7 @@ impl<T: Send + Sync + 'static> ReflectorStore for InformerStore<T> {
         let events = {
             let mut state = self.state.write();
             state.revision = parse_revision(&self.revision);
-            state.replace(objects, same)
+            state.replace(objects, &retained, same)
         };
         self.is_doubtful = false;
         self.notify(&events);
@@ -349,24 +370,18 @@ impl<T: Send + Sync + 'static> ReflectorStore for InformerStore<T> {
 
     fn apply(&mut self, event: &pb::WatchEvent) -> Result<()> {
         let change = match event.r#type() {
-            pb::EventType::Added | pb::EventType::Modified => {
-                let object = self.reading.read(&event.object)?;
-                self.revision = self.revision_of(&object);
-                let key = self.key(&object);
-                let mut state = self.state.write();
-                state.revision = parse_revision(&self.revision);
-                Some(state.put(key, object))
-            }
-            pb::EventType::Deleted => {
-                let object = self.reading.read(&event.object)?;
-                self.revision = self.revision_of(&object);
-                let mut state = self.state.write();
-                state.revision = parse_revision(&self.revision);
-                state.remove(&self.key(&object))
-            }
+            pb::EventType::Added | pb::EventType::Modified => match self.reading.read(&event.object) {
+                Ok(object) => Some(self.put(object)),
+                Err(error) => {
+                    let identity = (self.reading.identify)(&event.object)?;
+                    self.report_undecodable(&identity.key, &error);
+                    self.advance_to(identity.resource_version);
+                    None
+                }
+            },
+            pb::EventType::Deleted => self.remove((self.reading.identify)(&event.object)?),
             pb::EventType::Bookmark => {
-                self.revision = (self.reading.revision)(&event.object)?;
-                self.state.write().revision = parse_revision(&self.revision);
+                self.advance_to((self.reading.identify)(&event.object)?.resource_version);
                 None
             }
             pb::EventType::Error => return Err(Error::Api(api::Error::decode(&event.object)?)),
@@ -380,6 +395,45 @@ impl<T: Send + Sync + 'static> ReflectorStore for InformerStore<T> {
 }
 
 impl<T> InformerStore<T> {
+    fn put(&mut self, object: T) -> Event<T> {
+        let key = self.key(&object);
+        self.undecodable.remove(&key);
+        self.revision = self.revision_of(&object);
+        let mut state = self.state.write();
+        state.revision = parse_revision(&self.revision);
+        state.put(key, object)
+    }
+
+    fn remove(&mut self, identity: ObjectIdentity) -> Option<Event<T>> {
+        self.undecodable.remove(&identity.key);
+        self.revision = identity.resource_version;
+        let mut state = self.state.write();
+        state.revision = parse_revision(&self.revision);
+        state.remove(&identity.key)
+    }
+
+    fn advance_to(&mut self, revision: String) {
+        self.state.write().revision = parse_revision(&revision);
+        self.revision = revision;
+    }
+
+    fn report_undecodable(&mut self, key: &ObjectKey, error: &str) {
+        let log = self.undecodable.entry(key.clone()).or_insert_with(|| {
+            FailureLog::new(
+                "decode a watched object",
+                "this daemon ignores the object until you change or delete it; report this bug",
+            )
+        });
+        log.failed(&format_args!("{} {key}: {error}", self.resource));
+    }
+
+    /// Whether the cache has a state of this object, and not of an earlier one with the same name.
+    fn has_state_of(&self, identity: &ObjectIdentity) -> bool {
+        let state = self.state.read();
+        let cached = state.get(&identity.key);
+        cached.is_some_and(|cached| (self.reading.meta)(cached).uid.as_deref() == Some(identity.uid.as_str()))
+    }
+
     fn notify(&self, events: &[Event<T>]) {
         for event in events {
             for handler in &self.handlers {

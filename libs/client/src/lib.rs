@@ -9,6 +9,7 @@ mod dynamic;
 mod error;
 pub mod events;
 mod failover;
+mod identity;
 mod informer;
 pub mod kubeconfig;
 mod lanes;

@@ -110,6 +110,10 @@ impl<T> CacheState<T> {
         index?.keys.get(value)
     }
 
+    pub(crate) fn get(&self, key: &ObjectKey) -> Option<&T> {
+        self.objects.get(key).map(Arc::as_ref)
+    }
+
     /// Adds or updates an object.
     pub(crate) fn put(&mut self, key: ObjectKey, object: T) -> Event<T> {
         let new = Arc::new(object);
@@ -142,9 +146,15 @@ impl<T> CacheState<T> {
         Some(Event::Deleted(old))
     }
 
-    /// Replaces the contents with a list and returns the changes. Objects for which `same` holds are kept.
-    pub(crate) fn replace(&mut self, list: Vec<(ObjectKey, T)>, same: impl Fn(&T, &T) -> bool) -> Vec<Event<T>> {
-        let listed: HashSet<&ObjectKey> = list.iter().map(|(key, _)| key).collect();
+    /// Replaces the contents with a list and returns the changes. Objects for which `same` holds are kept, and
+    /// so are those in `retained`.
+    pub(crate) fn replace(
+        &mut self,
+        list: Vec<(ObjectKey, T)>,
+        retained: &[ObjectKey],
+        same: impl Fn(&T, &T) -> bool,
+    ) -> Vec<Event<T>> {
+        let listed: HashSet<&ObjectKey> = list.iter().map(|(key, _)| key).chain(retained).collect();
         let gone: Vec<Arc<ObjectKey>> = self
             .objects
             .keys()
@@ -278,7 +288,7 @@ mod tests {
             (key("new"), (1, "red")),
         ];
         let mut told: Vec<_> = state
-            .replace(list, |a, b| a == b)
+            .replace(list, &[], |a, b| a == b)
             .iter()
             .map(|event| match event {
                 Event::Added(_) => "added",

@@ -49,10 +49,11 @@ fn mirror() -> (InformerStore<ConfigMap>, EventLog) {
         log.lock().push(format!("{verb} {name}"));
     });
     let mirror = InformerStore {
+        resource: "configmaps".into(),
         reading: ObjectDecoder {
             decode: |bytes| ConfigMap::decode(bytes),
             meta: |object| &object.metadata,
-            revision: revision_of_message,
+            identify: ObjectIdentity::from_message,
             keep: None,
         },
         handlers: vec![handler],
@@ -60,6 +61,7 @@ fn mirror() -> (InformerStore<ConfigMap>, EventLog) {
         synced: watch::channel(false).0,
         revision: String::new(),
         is_doubtful: false,
+        undecodable: HashMap::new(),
     };
     (mirror, told)
 }
@@ -140,7 +142,54 @@ fn relist_delivers_missed_changes() {
 }
 
 #[test]
-fn undecodable_object_changes_nothing() {
+fn undecodable_object_fails_only_itself() {
+    use pb::EventType::{Deleted, Modified};
+    let (mut mirror, events) = mirror();
+    mirror.reading.decode = |bytes| {
+        let object = ConfigMap::decode(bytes)?;
+        match object.resource_version() {
+            "2" | "5" => panic!("a bug"),
+            "3" | "7" => Err(codec::Error::Json("invalid".into())),
+            _ => Ok(object),
+        }
+    };
+    mirror
+        .replace(&list("3", &[("a", "1"), ("b", "2"), ("c", "3")]))
+        .unwrap();
+    assert!(*mirror.synced.borrow());
+    assert_eq!(take_events(&events), ["added a"]);
+    assert_eq!(mirror.undecodable.len(), 2);
+
+    mirror.apply(&event(Modified, config_map("b", "4"))).unwrap();
+    mirror.apply(&event(Modified, config_map("a", "5"))).unwrap();
+    assert_eq!(take_events(&events), ["added b"]);
+    assert_eq!(mirror.revision, "5");
+
+    mirror.replace(&list("6", &[("a", "5"), ("b", "4")])).unwrap();
+    assert!(take_events(&events).is_empty(), "the last decoded state stays");
+
+    mirror.apply(&event(Deleted, config_map("a", "7"))).unwrap();
+    assert_eq!(take_events(&events), ["deleted a"]);
+    assert!(mirror.undecodable.is_empty());
+}
+
+#[test]
+fn undecodable_object_removes_its_predecessor() {
+    let (mut mirror, events) = mirror();
+    mirror.replace(&list("1", &[("a", "1")])).unwrap();
+    mirror.reading.decode = |_| panic!("a bug");
+    let mut recreated = ConfigMap::decode(&config_map("a", "3")).unwrap();
+    recreated.metadata.uid = Some("another".into());
+    let listed = RawList {
+        objects: vec![Object::encode(&recreated).into()],
+        resource_version: "3".into(),
+    };
+    mirror.replace(&listed).unwrap();
+    assert_eq!(take_events(&events), ["added a", "deleted a"]);
+}
+
+#[test]
+fn malformed_message_changes_nothing() {
     let (mut mirror, told) = mirror();
     mirror.replace(&list("3", &[("a", "1")])).unwrap();
     take_events(&told);
