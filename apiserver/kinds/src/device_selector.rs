@@ -1,11 +1,31 @@
 //! Validates device selector expressions in DeviceClasses and ResourceClaims by compiling them and estimating their
 //! cost. The scheduler evaluates them.
 
-use cel::{Type, device};
+use cel::{Program, Type, device};
 use types::field::{ErrorList, FieldCursor};
 
-pub(crate) fn check(expression: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let program = match device::compile(expression.str()) {
+/// Compiling a regular expression takes time in proportion to its compiled size, and an object can have thousands.
+const MAX_COMPILED_BYTES: usize = 64 << 20;
+/// What an invalid expression counts as. It may have had patterns compiled before its error.
+const FAILURE_BYTES: usize = 1 << 20;
+
+/// The compiled size of one object's selectors so far.
+#[derive(Debug, Default)]
+pub(crate) struct CompileBudget {
+    used: usize,
+}
+
+pub(crate) fn check(expression: &FieldCursor<'_>, budget: &mut CompileBudget, errors: &mut ErrorList) {
+    if budget.used > MAX_COMPILED_BYTES {
+        return;
+    }
+    let compiled = device::compile(expression.str());
+    budget.used += compiled.as_ref().map_or(FAILURE_BYTES, Program::memory_usage);
+    if budget.used > MAX_COMPILED_BYTES {
+        let detail = "the selectors of this object are too large once compiled; use fewer or simpler ones";
+        return expression.forbidden(errors, detail);
+    }
+    let program = match compiled {
         Ok(program) => program,
         Err(error) => return expression.invalid_as(errors, expression.str(), format!("compilation failed: {error}")),
     };
@@ -54,11 +74,27 @@ mod tests {
         ] {
             let value = json!(text);
             let mut errors = ErrorList::new();
-            check(&FieldCursor::root("e", &value), &mut errors);
+            check(
+                &FieldCursor::root("e", &value),
+                &mut CompileBudget::default(),
+                &mut errors,
+            );
             let told = errors
                 .first()
                 .map(|error| error.detail.lines().next().unwrap_or("").to_owned());
             assert_eq!(told.as_deref(), expected, "{text}");
         }
+    }
+
+    #[test]
+    fn selectors_of_an_object_share_a_compile_budget() {
+        let expression = json!(r"device.driver.matches('\\pL{12}')");
+        let mut budget = CompileBudget::default();
+        let mut errors = ErrorList::new();
+        for count in 1..=300 {
+            check(&FieldCursor::root("e", &expression), &mut budget, &mut errors);
+            assert!(count > 32 || errors.is_empty(), "{errors:?}");
+        }
+        assert_eq!(errors.len(), 1);
     }
 }

@@ -12,7 +12,7 @@ use types::strategy::remove;
 use types::table::{self, TableColumn};
 
 use super::common::conditions;
-use super::device_selector;
+use super::device_selector::{self, CompileBudget};
 use super::resource_names::is_extended;
 use super::volume_source::driver_name;
 
@@ -70,7 +70,7 @@ pub(crate) static DEVICE_CLASS: SimpleStrategy = SimpleStrategy {
     generation: true,
     validate: |root, errors| {
         let spec = root.get("spec");
-        selectors(&spec.get("selectors"), errors);
+        selectors(&spec.get("selectors"), &mut CompileBudget::default(), errors);
         let configs = spec.get("config");
         if check_max_items(&configs, MAX_ITEMS, errors) {
             configs.items().for_each(|one| configuration(&one, errors));
@@ -152,7 +152,8 @@ fn claim(devices: &FieldCursor<'_>, errors: &mut ErrorList) {
     let known = requests(devices.value);
     let all = devices.get("requests");
     if check_max_items(&all, MAX_ITEMS, errors) {
-        all.items().for_each(|one| request(&one, errors));
+        let mut budget = CompileBudget::default();
+        all.items().for_each(|one| request(&one, &mut budget, errors));
         unique(&all, errors);
     }
     let constraints = devices.get("constraints");
@@ -191,32 +192,32 @@ pub(crate) fn unique(list: &FieldCursor<'_>, errors: &mut ErrorList) {
     }
 }
 
-fn request(request: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn request(request: &FieldCursor<'_>, budget: &mut CompileBudget, errors: &mut ErrorList) {
     const ONE: &str = "exactly one of `exactly` or `firstAvailable` is required";
     request.get("name").check(errors, names::dns1123_label);
     let (exactly, alternatives) = (request.get("exactly"), request.get("firstAvailable"));
     match (exactly.exists(), !alternatives.is_empty()) {
         (false, false) => request.required(errors, ONE),
         (true, true) => request.invalid_as(errors, Value::Null, format!("{ONE}, but multiple fields are set")),
-        (true, false) => exact_request(&exactly, errors),
+        (true, false) => exact_request(&exactly, budget, errors),
         (false, true) => {
             if !check_max_items(&alternatives, MAX_ALTERNATIVES, errors) {
                 return;
             }
             for one in alternatives.items() {
                 one.get("name").check(errors, names::dns1123_label);
-                exact_request(&one, errors);
+                exact_request(&one, budget, errors);
             }
             unique(&alternatives, errors);
         }
     }
 }
 
-fn exact_request(request: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn exact_request(request: &FieldCursor<'_>, budget: &mut CompileBudget, errors: &mut ErrorList) {
     request
         .get("deviceClassName")
         .required_check(errors, names::dns1123_subdomain);
-    selectors(&request.get("selectors"), errors);
+    selectors(&request.get("selectors"), budget, errors);
     let (mode, count) = (request.get("allocationMode"), request.get("count"));
     match mode.str() {
         "All" if count.number() != 0 => {
@@ -234,7 +235,7 @@ fn exact_request(request: &FieldCursor<'_>, errors: &mut ErrorList) {
     }
 }
 
-fn selectors(selectors: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn selectors(selectors: &FieldCursor<'_>, budget: &mut CompileBudget, errors: &mut ErrorList) {
     if !check_max_items(selectors, MAX_ITEMS, errors) {
         return;
     }
@@ -245,7 +246,7 @@ fn selectors(selectors: &FieldCursor<'_>, errors: &mut ErrorList) {
         } else if cel.get("expression").str().len() > EXPRESSION {
             cel.get("expression").too_long(errors, EXPRESSION);
         } else {
-            device_selector::check(&cel.get("expression"), errors);
+            device_selector::check(&cel.get("expression"), budget, errors);
         }
     }
 }

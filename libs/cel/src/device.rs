@@ -19,17 +19,24 @@ use crate::value::{CelString, Entries, Key, Opaque, Value};
 pub const COST_LIMIT: u64 = 1_000_000;
 /// Maximum number of attributes or capacities per device.
 const MAX_PROPERTIES: u64 = 32;
+// The lengths that the validation of ResourceSlices allows.
+const MAX_DOMAIN_LENGTH: u64 = 63;
+const MAX_NAME_LENGTH: u64 = 32;
+const MAX_ATTRIBUTE_LENGTH: u64 = 64;
 const TYPE: &str = "kubernetes.DRADevice";
 
 /// `device`, with its driver, and its attributes and capacities by domain and name.
 static ENVIRONMENT: LazyLock<Env> = LazyLock::new(|| {
-    let by_name = |value: Type| Type::Map(Arc::new(Type::STRING), Arc::new(value), MAX_PROPERTIES);
+    let map = |key_length, value| Type::Map(Arc::new(Type::String(key_length)), Arc::new(value), MAX_PROPERTIES);
+    let properties = |value| map(MAX_DOMAIN_LENGTH, map(MAX_NAME_LENGTH, value));
     let device = ObjectType::new(TYPE, [])
-        .with("driver", Type::STRING)
+        .with("driver", Type::String(MAX_DOMAIN_LENGTH))
         .with("allowMultipleAllocations", Type::Bool)
-        .with("attributes", by_name(by_name(Type::Dyn)))
-        .with("capacity", by_name(by_name(Type::Opaque("kubernetes.Quantity"))));
-    Env::new().with("device", Type::object(device))
+        .with("attributes", properties(Type::Dyn))
+        .with("capacity", properties(Type::Opaque("kubernetes.Quantity")));
+    Env::new()
+        .with("device", Type::object(device))
+        .with_max_dyn_size(MAX_ATTRIBUTE_LENGTH)
 });
 
 /// Compiles an expression over `device`.
@@ -163,6 +170,19 @@ mod tests {
             let program = compile(expression).unwrap();
             let answer = selects(&program, "gpu.example.com", &device).map_err(|error| error.to_string());
             assert_eq!(answer, expected.map_err(str::to_owned), "{expression}");
+        }
+    }
+
+    #[test]
+    fn searches_in_a_device_fit_the_cost_limit() {
+        for expression in [
+            "device.driver.matches('^gpu[.]')",
+            "device.attributes['gpu.example.com'].model.matches('^(a100|h100|h200|l40s)-[0-9]+gb$')",
+            "device.attributes.exists(domain, domain.contains('example'))",
+            "device.capacity['gpu.example.com'].exists(name, name.matches('^mem'))",
+        ] {
+            let cost = compile(expression).unwrap().estimate();
+            assert!(cost.max <= COST_LIMIT, "{expression}: {cost:?}");
         }
     }
 }

@@ -85,7 +85,7 @@ impl Estimator<'_> {
             Node::Literal(Literal::Bytes(bytes)) => exactly(bytes.len() as u64),
             Node::List { items, .. } => exactly(items.len() as u64),
             Node::Map(entries) => exactly(entries.len() as u64),
-            _ => type_size(self.ty(id)),
+            _ => self.type_size(self.ty(id)),
         }
     }
 
@@ -219,7 +219,7 @@ impl Estimator<'_> {
             Cost::Items => match args.first().map(|id| self.ty(*id)) {
                 Some(Type::List(item, ..)) => {
                     let each = match &**item {
-                        Type::String(_) | Type::Bytes(_) => exactly(1).add(type_size(item).tenth()),
+                        Type::String(_) | Type::Bytes(_) => exactly(1).add(self.type_size(item).tenth()),
                         _ => exactly(1),
                     };
                     size(0).times(each)
@@ -274,7 +274,7 @@ impl Estimator<'_> {
             }
             "join" => {
                 let item = match args.first().map(|id| self.ty(*id)) {
-                    Some(Type::List(item, ..)) => type_size(item),
+                    Some(Type::List(item, ..)) => self.type_size(item),
                     _ => UNKNOWN,
                 };
                 let count = size(0);
@@ -291,16 +291,16 @@ impl Estimator<'_> {
             _ => return None,
         })
     }
-}
 
-fn type_size(ty: &Type) -> CostEstimate {
-    let up_to = |max| CostEstimate { min: 0, max };
-    match ty {
-        Type::String(max) | Type::Bytes(max) | Type::List(_, max, _) | Type::Map(_, _, max) => up_to(*max),
-        // A message has no size of its own; a dynamic value is bounded by the request size.
-        Type::Object(_) => exactly(0),
-        Type::Dyn => up_to(MAX_REQUEST_SIZE),
-        Type::Param(_) | Type::Optional(_) => UNKNOWN,
-        _ => exactly(1),
+    fn type_size(&self, ty: &Type) -> CostEstimate {
+        let up_to = |max| CostEstimate { min: 0, max };
+        match ty {
+            Type::String(max) | Type::Bytes(max) | Type::List(_, max, _) | Type::Map(_, _, max) => up_to(*max),
+            // A message has no size of its own.
+            Type::Object(_) => exactly(0),
+            Type::Dyn => up_to(self.program.max_dyn_size.unwrap_or(MAX_REQUEST_SIZE)),
+            Type::Param(_) | Type::Optional(_) => UNKNOWN,
+            _ => exactly(1),
+        }
     }
 }

@@ -9,17 +9,20 @@ use crate::folded::{self, Folded};
 use crate::fuel::Fuel;
 use crate::functions::PatternCache;
 use crate::parser;
-use crate::types::Type;
+use crate::types::{Size, Type};
 use crate::value::Value;
 
 /// Maximum nesting of declared types. Deeper levels are checked at runtime.
 const MAX_DECLARED_DEPTH: usize = 64;
+/// A syntax node with its name, type and folded value.
+const BYTES_PER_NODE: usize = 256;
 
 /// The variables and functions that an expression may use.
 #[derive(Debug, Clone, Default)]
 pub struct Env {
     variables: Vec<(String, Type)>,
     patches: bool,
+    max_dyn_size: Option<Size>,
 }
 
 /// A message type that literals can construct.
@@ -61,6 +64,12 @@ impl Env {
         self
     }
 
+    /// Declares the largest size of a dynamically typed value, for cost estimates. The default is that of a request.
+    pub(crate) fn with_max_dyn_size(mut self, size: Size) -> Self {
+        self.max_dyn_size = Some(size);
+        self
+    }
+
     pub(crate) fn variable(&self, name: &str) -> Option<(usize, &Type)> {
         let at = self.variables.iter().position(|(known, _)| known == name)?;
         Some((at, &self.variables[at].1))
@@ -96,6 +105,7 @@ impl Env {
             ast,
             types: checked.types,
             patterns: checked.patterns,
+            max_dyn_size: self.max_dyn_size,
         })
     }
 }
@@ -118,6 +128,7 @@ pub struct Program {
     pub(crate) types: Vec<Type>,
     pub(crate) patterns: PatternCache,
     pub(crate) folded: Vec<Folded>,
+    pub(crate) max_dyn_size: Option<Size>,
 }
 
 impl Program {
@@ -128,6 +139,11 @@ impl Program {
     /// Estimates the minimum and maximum cost from the declared sizes.
     pub fn estimate(&self) -> CostEstimate {
         estimate::estimate(self)
+    }
+
+    /// Estimates the bytes that the program holds.
+    pub fn memory_usage(&self) -> usize {
+        self.ast.len() * BYTES_PER_NODE + self.patterns.memory_usage()
     }
 
     /// The evaluation depth; callers that nest programs must bound the sum.

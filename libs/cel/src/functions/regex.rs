@@ -23,6 +23,8 @@ type Result<'a> = std::result::Result<Value<'a>, Error>;
 const MAX_PATTERN_SIZE: usize = 1 << 20;
 /// Maximum total size of an expression's cached patterns, in bytes.
 const MAX_CACHED_SIZE: usize = 8 << 20;
+/// Approximate bytes of a pattern besides its automata, including its search caches.
+const PATTERN_OVERHEAD: usize = 16 << 10;
 /// Compiled pattern bytes per step of work charged for compilation.
 const COMPILED_PER_STEP: usize = 2;
 /// Approximate size of one NFA state, in bytes.
@@ -169,6 +171,10 @@ impl PatternCache {
                 false
             }
         }
+    }
+
+    pub(crate) fn memory_usage(&self) -> usize {
+        self.used + self.compiled.len() * PATTERN_OVERHEAD
     }
 
     pub(crate) fn get(&self, pattern: &str) -> Option<&CompiledPattern> {
