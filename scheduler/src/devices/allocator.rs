@@ -7,8 +7,8 @@ use std::sync::Arc;
 use api::Object;
 use api::core::v1::{NodeSelector, NodeSelectorRequirement, NodeSelectorTerm};
 use api::resource::v1::{
-    AllocationResult, DeviceAllocationConfiguration, DeviceAllocationResult, DeviceAttribute, DeviceConstraint,
-    DeviceRequestAllocationResult, DeviceTaintRule,
+    AllocationResult, DeviceAllocationConfiguration, DeviceAllocationResult, DeviceAttribute, DeviceClass,
+    DeviceConstraint, DeviceRequestAllocationResult, DeviceTaintRule,
 };
 use cel::device;
 use predicates::device::{rule_selects, tolerates};
@@ -16,7 +16,8 @@ use tokio::time::Instant;
 
 use super::capacity::{self, Capacities, is_shareable};
 use super::pools::{AvailableDevice, AvailableDevices, Counters, DeviceId, ResourcePool, consumed_counters};
-use super::requests::{CompiledClaim, CompiledDeviceClass, RequestAlternative};
+use super::requests::{CompiledClaim, RequestAlternative};
+use super::selectors::SelectorCache;
 use super::usage::DeviceUsage;
 
 /// Maximum number of devices per ResourceClaim (the API's limit).
@@ -30,7 +31,8 @@ const TIMED_OUT: &str = "timed out trying to allocate devices";
 #[derive(Clone, Copy)]
 pub(crate) struct AllocationInput<'a> {
     pub claims: &'a [&'a CompiledClaim],
-    pub classes: &'a HashMap<String, CompiledDeviceClass>,
+    pub classes: &'a HashMap<String, Arc<DeviceClass>>,
+    pub selectors: &'a SelectorCache,
     /// The devices available to the node.
     pub offers: &'a AvailableDevices<'a>,
     pub node: &'a str,
@@ -260,8 +262,9 @@ impl<'a> DeviceAllocator<'a> {
         let AvailableDevice { id, device, .. } = &self.search.offers.devices[offer];
         let claim = self.search.claims[claim].claim.key();
         let of_class = class
-            .selectors
+            .spec
             .iter()
+            .flat_map(|spec| spec.selectors.iter().flatten())
             .enumerate()
             .map(|one| (format!("class {}", choice.class), one));
         let of_claim = choice
@@ -273,11 +276,13 @@ impl<'a> DeviceAllocator<'a> {
         let mut accepts = consumed.is_some() && self.is_tolerated(choice, offer);
         for (whose, (number, selector)) in of_class.chain(of_claim) {
             self.search.check_deadline()?;
-            let program = selector
-                .as_ref()
+            let program = self
+                .search
+                .selectors
+                .get(selector)
                 .map_err(|why| format!("{whose}: selector #{number}: {why}"))?;
             accepts = accepts
-                && device::selects(program, &id.driver, device)
+                && device::selects(&program, &id.driver, device)
                     .map_err(|why| format!("{whose}: selector #{number} on device {id}: CEL runtime error: {why}"))?;
             if !accepts {
                 break;
@@ -396,7 +401,7 @@ fn configuration(
         let requests: Vec<String> = requests.map(|other| other.name.clone()).collect();
         for config in class
             .iter()
-            .flat_map(|class| &class.object.spec)
+            .flat_map(|class| &class.spec)
             .flat_map(|spec| spec.config.iter().flatten())
         {
             all.push(DeviceAllocationConfiguration {

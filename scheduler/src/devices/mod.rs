@@ -6,6 +6,7 @@ mod capacity;
 mod extended;
 mod pools;
 mod requests;
+mod selectors;
 mod usage;
 
 pub use self::extended::ExtendedRequest;
@@ -29,7 +30,8 @@ use tokio::time::Instant;
 
 use self::allocator::AllocationInput;
 use self::pools::ResourcePools;
-use self::requests::{CompiledClaim, CompiledDeviceClass};
+use self::requests::CompiledClaim;
+use self::selectors::SelectorCache;
 use self::usage::DeviceUsage;
 use crate::binding_conditions;
 use crate::node::NodeInfo;
@@ -78,7 +80,8 @@ impl ClaimBinding {
 #[derive(Debug, Default)]
 pub(crate) struct DeviceCache {
     claims: HashMap<ObjectKey, CompiledClaim>,
-    classes: HashMap<String, CompiledDeviceClass>,
+    classes: HashMap<String, Arc<DeviceClass>>,
+    selectors: SelectorCache,
     pools: ResourcePools,
     /// The name of the DeviceClass that provides each explicitly named extended resource.
     extended_resources: HashMap<String, String>,
@@ -144,12 +147,10 @@ impl DeviceCache {
         let class = event.object();
         match event {
             Event::Deleted(_) => self.classes.remove(class.name()),
-            _ => self
-                .classes
-                .insert(class.name().to_owned(), CompiledDeviceClass::new(class.clone())),
+            _ => self.classes.insert(class.name().to_owned(), class.clone()),
         };
         // Of several classes for one resource the newest wins, and then the first by name.
-        let mut classes: Vec<&DeviceClass> = self.classes.values().map(|class| &*class.object).collect();
+        let mut classes: Vec<&DeviceClass> = self.classes.values().map(Arc::as_ref).collect();
         classes.sort_by_key(|class| (&class.metadata.creation_timestamp, Reverse(class.name())));
         let named = classes.iter().filter_map(|class| {
             Some((
@@ -299,6 +300,7 @@ impl DeviceCache {
         let search = AllocationInput {
             claims: &open,
             classes: &self.classes,
+            selectors: &self.selectors,
             offers: &self.pools.available_on(site),
             node: site.name,
             usage: &self.usage,

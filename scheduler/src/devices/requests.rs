@@ -1,27 +1,10 @@
-//! ResourceClaims and DeviceClasses with compiled CEL selectors.
+//! The requests of a ResourceClaim, in the form that the allocator uses.
 
 use std::sync::Arc;
 
-use api::resource::v1::{CapacityRequirements, DeviceClass, DeviceSelector, DeviceToleration, ResourceClaim};
-use cel::{Program, device};
+use api::resource::v1::{CapacityRequirements, DeviceSelector, DeviceToleration, ResourceClaim};
 
 use super::capacity::{Capacities, amount};
-
-/// A compiled expression, or its compile error.
-type CompiledSelector = Result<Program, String>;
-
-#[derive(Debug)]
-pub(crate) struct CompiledDeviceClass {
-    pub object: Arc<DeviceClass>,
-    pub selectors: Vec<CompiledSelector>,
-}
-
-impl CompiledDeviceClass {
-    pub(crate) fn new(object: Arc<DeviceClass>) -> Self {
-        let selectors = compile(object.spec.as_ref().and_then(|spec| spec.selectors.as_deref()));
-        Self { object, selectors }
-    }
-}
 
 /// A request, or one of its `firstAvailable` alternatives.
 #[derive(Debug)]
@@ -30,7 +13,7 @@ pub(crate) struct RequestAlternative {
     pub name: String,
     pub class: String,
     /// Selectors in addition to those of the class.
-    pub selectors: Vec<CompiledSelector>,
+    pub selectors: Vec<DeviceSelector>,
     /// `None` means all matching devices.
     pub count: Option<usize>,
     /// Admin access: the devices stay available to others.
@@ -59,7 +42,7 @@ impl CompiledClaim {
                 return vec![RequestAlternative {
                     name: request.name.clone(),
                     class: exactly.device_class_name.clone(),
-                    selectors: compile(exactly.selectors.as_deref()),
+                    selectors: exactly.selectors.clone().unwrap_or_default(),
                     count: count(exactly.allocation_mode.as_deref(), exactly.count),
                     is_admin: exactly.admin_access == Some(true),
                     tolerations: exactly.tolerations.clone(),
@@ -70,7 +53,7 @@ impl CompiledClaim {
             let choices = choices.map(|choice| RequestAlternative {
                 name: format!("{}/{}", request.name, choice.name),
                 class: choice.device_class_name.clone(),
-                selectors: compile(choice.selectors.as_deref()),
+                selectors: choice.selectors.clone().unwrap_or_default(),
                 count: count(choice.allocation_mode.as_deref(), choice.count),
                 is_admin: false,
                 tolerations: choice.tolerations.clone(),
@@ -81,18 +64,6 @@ impl CompiledClaim {
         let requests = requests.collect();
         Self { claim, requests }
     }
-}
-
-fn compile(selectors: Option<&[DeviceSelector]>) -> Vec<CompiledSelector> {
-    let expressions = selectors
-        .unwrap_or_default()
-        .iter()
-        .map(|selector| selector.cel.as_ref());
-    let compiled = expressions.map(|cel| match cel {
-        Some(cel) => device::compile(&cel.expression).map_err(|error| format!("CEL compile error: {error}")),
-        None => Err("CEL expression empty (unsupported selector type?)".to_owned()),
-    });
-    compiled.collect()
 }
 
 fn capacity(wanted: Option<&CapacityRequirements>) -> Capacities {

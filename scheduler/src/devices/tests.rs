@@ -495,3 +495,18 @@ fn many_claims_do_not_overflow_the_stack() {
         "the pod needs more than 512 ResourceClaims or devices"
     );
 }
+
+#[test]
+fn compiled_selectors_of_a_claim_fit_in_memory() {
+    let selector = |index| json!({"cel": {"expression": format!(r"!device.driver.matches('\\pL{{12}}{index}')")}});
+    let mut request = exactly("r", "gpu", 1);
+    request["exactly"]["selectors"] = (0..200).map(selector).collect();
+    let event = claim("large", json!({"requests": [request]}));
+    let mut devices = devices();
+    let (result, cost) = growth::measure(|| {
+        devices.on_claim_event(&event);
+        format_result(placed(&devices, &["large"], "b"))
+    });
+    assert_eq!(result.as_deref(), Ok("r=b0"));
+    assert!(cost.peak_bytes < growth::MAX_PEAK_BYTES, "{cost:?}");
+}
