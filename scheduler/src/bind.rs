@@ -1,4 +1,4 @@
-//! Writes bindings in batches: all pending bindings go in one call, and so in one Raft log entry.
+//! Writes bindings in batches: a namespace's pending bindings go in one call, and so in one Raft log entry.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +9,8 @@ use api::resource::v1::ResourceClaim;
 use client::{Binding, Cache, Client, EventRecorder, EventType};
 use daemon::Shutdown;
 use daemon::failure_log::FailureLog;
-use tokio::sync::{Semaphore, mpsc};
+use isolation::KeyedSemaphore;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::Instant;
 
 use crate::extender::ExtenderClient;
@@ -18,10 +19,15 @@ use crate::metrics::Metrics;
 use crate::queue::QueuedPod;
 use crate::reserve::PodReservation;
 use crate::scheduler::{BindError, SchedulerInput};
+use crate::write_queue::{self, QueuedWrite, WriteLimits};
 use crate::{binding_conditions, device_binding, volume_binding};
 
-const MAX_BATCH_SIZE: usize = 512;
-const MAX_CALLS_IN_FLIGHT: usize = 4;
+const LIMITS: WriteLimits = WriteLimits {
+    calls: 32,
+    calls_per_namespace: 2,
+    writes_per_call: 512,
+    waiting_per_namespace: 20_000,
+};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -33,13 +39,24 @@ pub(crate) struct BindRequest {
     pub reserved: PodReservation,
 }
 
-/// Writes bindings until the channel closes or shutdown, and reports each outcome to the scheduler.
+impl QueuedWrite for BindRequest {
+    fn namespace(&self) -> &str {
+        &self.queued.pod.key.namespace
+    }
+}
+
+/// Writes bindings, and reports each outcome to the scheduler.
 #[derive(Debug)]
 pub(crate) struct Binder {
     pub client: Client,
     pub events: EventRecorder,
     /// Writes condition `PodScheduled` of pods that could not be bound.
-    pub explanations: mpsc::Sender<SchedulingFailure>,
+    pub explanations: mpsc::UnboundedSender<SchedulingFailure>,
+    /// The queue of [`Self::run`].
+    pub ready: mpsc::UnboundedSender<BindRequest>,
+    /// Limits the writes to claims, by namespace.
+    pub claim_writes: KeyedSemaphore<String>,
+    pub shutdown: Shutdown,
     pub outcomes: mpsc::UnboundedSender<SchedulerInput>,
     pub metrics: Metrics,
     pub claims: Cache<PersistentVolumeClaim>,
@@ -50,39 +67,37 @@ pub(crate) struct Binder {
 }
 
 impl Binder {
-    pub(crate) async fn run(self, mut orders: mpsc::Receiver<BindRequest>, shutdown: Shutdown) {
-        let this = Arc::new(self);
-        let slots = Arc::new(Semaphore::new(MAX_CALLS_IN_FLIGHT));
-        loop {
-            let Ok(slot) = slots.clone().acquire_owned().await else {
-                return;
-            };
-            let mut batch = Vec::new();
-            match shutdown.run_until(orders.recv_many(&mut batch, MAX_BATCH_SIZE)).await {
-                None | Some(0) => break,
-                Some(_) => {}
-            }
-            let is_quick = |order: &BindRequest| order.reserved.is_ready() && !this.extenders.binds(&order.queued.pod);
-            let (batch, slow): (Vec<_>, Vec<_>) = batch.into_iter().partition(is_quick);
-            for order in slow {
-                // Provisioning may take minutes and must not block other bindings.
-                let (this, shutdown) = (this.clone(), shutdown.clone());
-                daemon::spawn(async move { shutdown.run_until(this.bind_alone(order, &shutdown)).await });
-            }
-            if batch.is_empty() {
-                continue;
-            }
-            let (this, shutdown) = (this.clone(), shutdown.clone());
-            daemon::spawn(async move {
-                this.write(batch, &shutdown).await;
-                drop(slot);
-            });
-        }
-        // Finish in-flight writes before exiting.
-        let _ = slots.acquire_many(MAX_CALLS_IN_FLIGHT as u32).await;
+    /// Writes the queued bindings until shutdown, and finishes the calls in flight.
+    pub(crate) async fn run(self: Arc<Self>, ready: mpsc::UnboundedReceiver<BindRequest>) {
+        let write = |batch| {
+            let this = self.clone();
+            async move { this.write(batch).await }
+        };
+        let overflow = |order: BindRequest| {
+            self.report_failure(
+                &order,
+                "too many pods of this namespace are waiting to be bound".to_owned(),
+            );
+            self.send_outcome(&order, Err(BindError::Failed));
+        };
+        write_queue::run(ready, LIMITS, self.shutdown.clone(), write, overflow).await;
     }
 
-    async fn bind_alone(&self, order: BindRequest, shutdown: &Shutdown) {
+    pub(crate) fn submit(self: &Arc<Self>, order: BindRequest) {
+        if order.reserved.is_ready() && !self.extenders.binds(&order.queued.pod) {
+            return self.enqueue(order);
+        }
+        // Provisioning may take minutes and must not block other bindings.
+        let this = self.clone();
+        daemon::spawn(async move { this.shutdown.run_until(this.prepare_and_bind(order)).await });
+    }
+
+    fn enqueue(&self, order: BindRequest) {
+        // Fails only at shutdown.
+        let _ = self.ready.send(order);
+    }
+
+    async fn prepare_and_bind(&self, order: BindRequest) {
         let pod = &*order.queued.pod;
         if let Err(why) = self.pre_bind(&order).await {
             tracing::info!(pod = %pod.key, node = %order.node, why, "pod is not ready to be bound");
@@ -90,7 +105,7 @@ impl Binder {
             return self.send_outcome(&order, Err(BindError::Failed));
         }
         match self.extenders.bind(pod, &order.node).await {
-            None => self.write(vec![order], shutdown).await,
+            None => self.enqueue(order),
             Some(outcome) => {
                 let refused = |why| api::Error::internal(why);
                 self.record_outcome(&order, outcome.map_err(refused));
@@ -106,11 +121,17 @@ impl Binder {
             devices,
             ..
         } = &order.reserved;
-        let volumes = volume_binding::prepare(&self.client, &self.claims, volumes, &order.node, *volume_bind_timeout);
+        let volumes = async {
+            let permit = self.claim_write_permit(order).await;
+            volume_binding::write(&self.client, &self.claims, volumes, &order.node).await?;
+            drop(permit);
+            volume_binding::wait(&self.claims, volumes, &order.node, *volume_bind_timeout).await
+        };
         let failed = |why| format!("running PreBind plugin \"VolumeBinding\": {why}");
         let mut outcome = volumes.await.map_err(failed);
         let failed = |why| format!("running PreBind plugin \"DynamicResources\": {why}");
         let mut claims = Vec::new();
+        let permit = self.claim_write_permit(order).await;
         for step in devices {
             let written = match &outcome {
                 Ok(()) => device_binding::write(&self.client, &order.queued.pod, step).await,
@@ -132,7 +153,14 @@ impl Binder {
                 .await
                 .map_err(failed)?;
         }
+        drop(permit);
         self.await_devices(order, claims).await.map_err(failed)
+    }
+
+    async fn claim_write_permit(&self, order: &BindRequest) -> Option<OwnedSemaphorePermit> {
+        let semaphore = self.claim_writes.get(order.namespace().to_owned());
+        // It is never closed.
+        semaphore.acquire_owned().await.ok()
     }
 
     /// Waits for the binding conditions of the pod's claims. A claim that fails is released, so that the next attempt
@@ -156,7 +184,7 @@ impl Binder {
 
     /// Retries until there is a response: an unanswered write may have been applied, so the pod must not be
     /// rescheduled.
-    async fn write(&self, mut batch: Vec<BindRequest>, shutdown: &Shutdown) {
+    async fn write(&self, mut batch: Vec<BindRequest>) {
         loop {
             match self.client.bind(batch.iter().map(binding).collect()).await {
                 Ok(outcomes) => {
@@ -179,7 +207,13 @@ impl Binder {
                     }
                 }
             }
-            if batch.is_empty() || shutdown.run_until(tokio::time::sleep(RETRY_INTERVAL)).await.is_none() {
+            if batch.is_empty()
+                || self
+                    .shutdown
+                    .run_until(tokio::time::sleep(RETRY_INTERVAL))
+                    .await
+                    .is_none()
+            {
                 return;
             }
         }
@@ -224,8 +258,8 @@ impl Binder {
         let pod = order.queued.pod.clone();
         self.events
             .event(&*pod, EventType::Warning, "FailedScheduling", why.clone());
-        // If the channel is full, the pod's next attempt sets the condition.
-        let _ = self.explanations.try_send(SchedulingFailure {
+        // Fails only if the scheduler has stopped.
+        let _ = self.explanations.send(SchedulingFailure {
             pod,
             why,
             is_promised: true,

@@ -7,6 +7,7 @@ use api::Object;
 use client::{Client, EventRecorder};
 use daemon::Shutdown;
 use daemon::failure_log::FailureLog;
+use isolation::KeyedSemaphore;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -25,10 +26,9 @@ use crate::profile::SchedulingProfile;
 use crate::queue::SchedulingQueue;
 use crate::scheduler::{Scheduler, SchedulerInput, SchedulingDecision};
 
-/// Failure reports beyond this are dropped, and repeated at the pod's next attempt.
-const FAILURE_QUEUE_CAPACITY: usize = 1024;
-/// When this many bindings are queued, scheduling pauses until the API server catches up.
-const BIND_QUEUE_CAPACITY: usize = 4096;
+/// Concurrent preemptions of a namespace, and separately pods that write to their claims. Calls that hang in a webhook
+/// would otherwise use up the streams of the connection to the API server.
+const MAX_WRITERS_PER_NAMESPACE: usize = 8;
 const API_REMEDY: &str = "check that kube-apiserver is running and that the scheduler has write permissions";
 /// Cycles to run before handling new input.
 const CYCLES_PER_BATCH: usize = 64;
@@ -46,9 +46,9 @@ pub(crate) struct SchedulerLoop {
     client: Client,
     scheduler: Scheduler,
     metrics: Metrics,
-    orders: mpsc::Sender<BindRequest>,
-    explanations: mpsc::Sender<SchedulingFailure>,
-    binder: tokio::task::JoinHandle<()>,
+    binder: Arc<Binder>,
+    explanations: mpsc::UnboundedSender<SchedulingFailure>,
+    binder_task: tokio::task::JoinHandle<()>,
     preemptor: Arc<Preemptor>,
     extenders: Arc<ExtenderClient>,
     inputs: mpsc::UnboundedSender<SchedulerInput>,
@@ -78,9 +78,12 @@ impl SchedulerLoop {
         let component = config.scheduler_names().first().copied().unwrap_or("default-scheduler");
         let events = EventRecorder::new(client, component, "");
         let extenders = Arc::new(ExtenderClient::new(client.clone(), &config.extenders)?);
-        let (orders, ordered) = mpsc::channel(BIND_QUEUE_CAPACITY);
-        let (explanations, explained) = mpsc::channel(FAILURE_QUEUE_CAPACITY);
-        let binder = Binder {
+        let (ready, bindings) = mpsc::unbounded_channel();
+        let (explanations, explained) = mpsc::unbounded_channel();
+        let binder = Arc::new(Binder {
+            ready,
+            claim_writes: KeyedSemaphore::new(MAX_WRITERS_PER_NAMESPACE),
+            shutdown: shutdown.child(),
             explanations: explanations.clone(),
             client: client.clone(),
             events: events.clone(),
@@ -90,8 +93,8 @@ impl SchedulerLoop {
             device_claims: caches.device_claims.clone(),
             extenders: extenders.clone(),
             trouble: FailureLog::new("bind pods to their nodes", API_REMEDY),
-        };
-        let binder = daemon::tasks::spawn_critical("binder", binder.run(ordered, shutdown.clone()));
+        });
+        let binder_task = daemon::tasks::spawn_critical("binder", binder.clone().run(bindings));
         daemon::tasks::spawn_critical(
             "explainer",
             FailureReporter {
@@ -99,9 +102,10 @@ impl SchedulerLoop {
                 events: events.clone(),
                 trouble: FailureLog::new("write the PodScheduled condition", API_REMEDY),
             }
-            .run(explained),
+            .run(explained, shutdown.clone()),
         );
         let preemptor = Preemptor {
+            slots: KeyedSemaphore::new(MAX_WRITERS_PER_NAMESPACE),
             client: client.clone(),
             events,
             outcomes: inputs.clone(),
@@ -113,7 +117,7 @@ impl SchedulerLoop {
             client: client.clone(),
             scheduler,
             metrics,
-            orders,
+            binder_task,
             explanations,
             binder,
             preemptor: Arc::new(preemptor),
@@ -146,7 +150,7 @@ impl SchedulerLoop {
             let mut cycles = 0;
             let started = Instant::now();
             let mut is_batch_full = false;
-            while !is_batch_full && self.orders.capacity() > 0 && self.cycle() {
+            while !is_batch_full && self.cycle() {
                 cycles += 1;
                 is_batch_full = cycles == CYCLES_PER_BATCH || started.elapsed() >= MAX_BATCH_TIME;
             }
@@ -162,12 +166,9 @@ impl SchedulerLoop {
                 .scheduler
                 .next_due()
                 .unwrap_or_else(|| Instant::now() + Duration::from_secs(60));
-            let is_behind = self.orders.capacity() == 0;
             tokio::select! {
                 () = shutdown.cancelled() => return,
-                // Waits for queue capacity without consuming it.
-                _ = self.orders.reserve(), if is_behind => {}
-                () = tokio::time::sleep_until(due), if !is_behind => {}
+                () = tokio::time::sleep_until(due) => {}
                 Some(question) = heard.questions.recv() => answer(&mut self.scheduler, question),
                 input = heard.inputs.recv() => match input {
                     Some(input) => self.scheduler.handle_input(input, Instant::now()),
@@ -188,8 +189,7 @@ impl SchedulerLoop {
         self.scheduler.charge(&decision, elapsed);
         match decision {
             SchedulingDecision::Bind { queued, node, reserved } => {
-                // Capacity was checked; this fails only if the binder stopped at shutdown.
-                let _ = self.orders.try_send(BindRequest { queued, node, reserved });
+                self.binder.submit(BindRequest { queued, node, reserved });
             }
             SchedulingDecision::Consult { pod, question, number } => {
                 let (extenders, inputs) = (self.extenders.clone(), self.inputs.clone());
@@ -218,7 +218,7 @@ impl SchedulerLoop {
                 }
                 self.metrics.unschedulable();
                 tracing::debug!(pod = %queued.pod.key, %why, "pod is unschedulable");
-                let _ = self.explanations.try_send(SchedulingFailure {
+                let _ = self.explanations.send(SchedulingFailure {
                     pod: queued.pod,
                     why: why.to_string(),
                     is_promised,
@@ -231,8 +231,8 @@ impl SchedulerLoop {
 
     /// Waits for in-flight bindings to be written.
     pub(crate) async fn finish(self) {
-        drop(self.orders);
-        if let Err(error) = self.binder.await {
+        self.binder.shutdown.request();
+        if let Err(error) = self.binder_task.await {
             tracing::error!(%error, "binder failed");
         }
     }

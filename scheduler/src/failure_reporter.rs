@@ -4,11 +4,21 @@ use std::sync::Arc;
 
 use api::core::v1::PodCondition;
 use client::{Client, EventRecorder, EventType};
+use daemon::Shutdown;
 use daemon::failure_log::FailureLog;
 use tokio::sync::mpsc;
 
 use crate::pending_status;
 use crate::pod::PodInfo;
+use crate::write_queue::{self, QueuedWrite, WriteLimits};
+
+/// One call per namespace keeps the reports of a pod in order.
+const LIMITS: WriteLimits = WriteLimits {
+    calls: 16,
+    calls_per_namespace: 1,
+    writes_per_call: 1,
+    waiting_per_namespace: 1024,
+};
 
 #[derive(Debug)]
 pub(crate) struct SchedulingFailure {
@@ -18,6 +28,12 @@ pub(crate) struct SchedulingFailure {
     pub is_promised: bool,
     /// Whether the pod fit on a node but binding failed. The binder records the event for that.
     pub is_error: bool,
+}
+
+impl QueuedWrite for SchedulingFailure {
+    fn namespace(&self) -> &str {
+        &self.pod.key.namespace
+    }
 }
 
 /// Writes the `PodScheduled` condition and records an event. An unchanged reason is written once.
@@ -30,8 +46,18 @@ pub(crate) struct FailureReporter {
 }
 
 impl FailureReporter {
-    pub(crate) async fn run(self, mut explanations: mpsc::Receiver<SchedulingFailure>) {
-        while let Some(explanation) = explanations.recv().await {
+    pub(crate) async fn run(self, failures: mpsc::UnboundedReceiver<SchedulingFailure>, shutdown: Shutdown) {
+        let this = Arc::new(self);
+        let report = |batch| {
+            let this = this.clone();
+            async move { this.report(batch).await }
+        };
+        // A dropped report is repeated at the pod's next attempt.
+        write_queue::run(failures, LIMITS, shutdown, report, drop).await;
+    }
+
+    async fn report(&self, explanations: Vec<SchedulingFailure>) {
+        for explanation in explanations {
             let pod = &explanation.pod;
             let written = match unschedulable_status_patch(&explanation, jiff::Timestamp::now()) {
                 Some(status) => pending_status::patch_if_pending(&self.client, pod, &status).await,

@@ -40,6 +40,7 @@ mod testing;
 mod verdicts;
 mod volume_binding;
 mod volumes;
+mod write_queue;
 
 pub use predicates::resources;
 

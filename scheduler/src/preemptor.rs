@@ -5,6 +5,7 @@ use std::sync::Arc;
 use api::core::v1::Pod;
 use client::{Client, DeleteParams, EventRecorder, EventType, Patch};
 use daemon::failure_log::FailureLog;
+use isolation::KeyedSemaphore;
 use serde_json::json;
 use tokio::sync::mpsc;
 
@@ -16,6 +17,8 @@ use crate::scheduler::SchedulerInput;
 #[derive(Debug)]
 pub(crate) struct Preemptor {
     pub client: Client,
+    /// Limits concurrent preemptions, by the namespace of the pending pod.
+    pub slots: KeyedSemaphore<String>,
     pub events: EventRecorder,
     pub outcomes: mpsc::UnboundedSender<SchedulerInput>,
     /// Suppresses repeated logging of failures.
@@ -25,6 +28,7 @@ pub(crate) struct Preemptor {
 impl Preemptor {
     /// Reports a failure to the scheduler, which retries the pod.
     pub(crate) async fn preempt(&self, pod: &PodInfo, preemption: &Preemption) {
+        let _slot = self.slots.get(pod.key.namespace.clone()).acquire_owned().await;
         let Err(error) = self.nominate_and_evict(pod, preemption).await else {
             return self.trouble.succeeded();
         };

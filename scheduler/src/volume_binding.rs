@@ -12,17 +12,16 @@ use crate::volumes::{SELECTED_NODE, VolumeBindingStep};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Waits up to `timeout` for all claims to be bound.
+/// Writes the chosen volume or node of each claim.
 ///
 /// # Errors
 ///
-/// Why they are not; the pod must be rescheduled.
-pub(crate) async fn prepare(
+/// Why a write failed; the pod must be rescheduled.
+pub(crate) async fn write(
     client: &Client,
     claims: &Cache<PersistentVolumeClaim>,
     steps: &[VolumeBindingStep],
     node: &str,
-    timeout: Duration,
 ) -> Result<(), String> {
     for step in steps {
         match step {
@@ -30,6 +29,20 @@ pub(crate) async fn prepare(
             VolumeBindingStep::Provision { claim } => choose_node(client, claim, node).await?,
         }
     }
+    Ok(())
+}
+
+/// Waits up to `timeout` for all claims to be bound.
+///
+/// # Errors
+///
+/// Why they are not; the pod must be rescheduled.
+pub(crate) async fn wait(
+    claims: &Cache<PersistentVolumeClaim>,
+    steps: &[VolumeBindingStep],
+    node: &str,
+    timeout: Duration,
+) -> Result<(), String> {
     let all_bound = async {
         for step in steps {
             let mut shown = false;

@@ -66,6 +66,11 @@ impl<T> FairQueue<T> {
         self.len == 0
     }
 
+    /// The number of a namespace's waiting items.
+    pub fn len_of(&self, namespace: &str) -> usize {
+        self.shares.get(namespace).map_or(0, |share| share.waiting.len())
+    }
+
     /// `ticket` must be unique in the whole queue.
     pub fn push(&mut self, namespace: &str, ticket: u64, item: T) {
         if !self.shares.contains_key(namespace) {
@@ -111,6 +116,11 @@ impl<T> FairQueue<T> {
             share.used += MIN_COST;
             share.waiting.pop_first().map(|(_, item)| item)
         })?
+    }
+
+    /// Takes a namespace's next item, to be served together with one that has started.
+    pub fn take(&mut self, namespace: &str) -> Option<T> {
+        self.update(namespace, |share| share.waiting.pop_first().map(|(_, item)| item))?
     }
 
     pub fn finish(&mut self, namespace: &str) {
