@@ -40,6 +40,8 @@ pub struct CachedPod {
     pub most_restarts: i32,
     /// The sum of all containers' restart counts.
     pub all_restarts: i32,
+    /// `status.startTime`.
+    pub started: Option<Timestamp>,
     /// When the last container terminated, if all have.
     pub finished: Option<Timestamp>,
     /// The message without its metadata.
@@ -97,6 +99,7 @@ impl CachedPod {
                 .chain(containers)
                 .map(restarts)
                 .fold(0, i32::saturating_add),
+            started: status.start_time.as_ref().map(|time| time.0),
             finished: finished_at(containers),
             node: spec.node_name.unwrap_or_default(),
             hostname: spec.hostname,

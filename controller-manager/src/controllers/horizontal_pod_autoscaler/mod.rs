@@ -9,6 +9,7 @@ mod plan;
 mod pod_groups;
 mod proposal;
 mod replicas;
+mod requests;
 mod samples;
 mod selection;
 mod sources;
@@ -26,7 +27,6 @@ use api::labels::Selector;
 use api::{Object, ObjectKey};
 use client::{Client, DynamicApi, Event, EventRecorder, EventType};
 use controller::{Action, Error};
-use futures_util::future::join_all;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 
@@ -184,9 +184,8 @@ impl HorizontalController {
                 .filter(|(other, _)| other.namespace == key.namespace);
             selection::check_unambiguous(text, &pods, neighbours)?;
         }
-        let metrics = spec(autoscaler).metrics.iter().flatten();
-        let answers = metrics.map(|metric| self.sources.fetch(metric, &key.namespace, &selector));
-        let answers = join_all(answers).await;
+        let metrics = spec(autoscaler).metrics.as_deref().unwrap_or_default();
+        let answers = self.sources.fetch_all(metrics, &key.namespace, &selector).await;
         Ok(Measurement { pods, answers })
     }
 

@@ -15,6 +15,7 @@ use super::limits::{ReplicaBounds, ScalingHistory, ScalingLimit};
 use super::pod_groups::StartupPeriods;
 use super::proposal::{MetricError, MetricResult, ReplicaProposal, propose};
 use super::replicas::{ScaleTarget, Tolerances};
+use super::requests::{self, PodRequests};
 use super::selection::SelectorError;
 use super::status::{HpaConditionType, StatusBuilder};
 use crate::cached_pod::CachedPod;
@@ -162,15 +163,16 @@ fn best_proposal(
         }
     };
     let (spec, current) = (spec(seen.autoscaler), current_replicas(seen.scale));
+    let specs = spec.metrics.as_deref().unwrap_or_default();
     let target = ScaleTarget {
         pods: &measurement.pods,
+        requests: PodRequests::new(&measurement.pods, specs.iter().filter_map(requests::needed_by)),
         wanted: current,
         present: seen.scale.status.as_ref().map_or(0, |status| status.replicas),
         tolerances: tolerances(spec, settings.tolerance),
         youth: settings.youth,
         now,
     };
-    let specs = spec.metrics.as_deref().unwrap_or_default();
     let (mut best, mut faults, mut statuses) = (None::<ReplicaProposal>, Vec::<MetricError>::new(), Vec::new());
     for (metric, answer) in specs.iter().zip(&measurement.answers) {
         match propose(metric, answer, &target, seen.autoscaler.namespace()) {

@@ -387,3 +387,45 @@ fn manual_scale_up_clears_scaled_to_zero() {
     let conditions = outcome.report.status.conditions.unwrap();
     assert!(conditions.iter().all(|it| it.observed_generation == Some(3)));
 }
+
+#[test]
+fn pods_are_decoded_once_for_all_metrics() {
+    let mut pod = pods(1)[0].to_pod();
+    pod.spec.as_mut().unwrap().containers[0].args = Some(vec!["a".into(); 20_000]);
+    let allocations = |metrics: usize| {
+        let autoscaler = autoscaler(&vec![cpu(50); metrics], json!({}));
+        let measurement = Measurement {
+            pods: vec![cached(&pod)],
+            answers: vec![uniform_samples(1, 800); metrics],
+        };
+        let (outcome, cost) = growth::measure(|| run(&autoscaler, 2, Ok(measurement), &mut ScalingHistory::default()));
+        assert_eq!(outcome.condition("ScalingActive"), "True ValidMetricFound");
+        cost.allocations
+    };
+    let [one, many] = [1, 50].map(allocations);
+    assert!(many < 2 * one, "{one} and {many} allocations");
+}
+
+#[test]
+fn autoscaler_growth_is_bounded() {
+    let mut external = queue(json!({"type": "Value", "value": "1"}));
+    external["external"]["metric"]["selector"] = json!({"matchLabels": {"a": "b"}});
+    let rules =
+        json!({"stabilizationWindowSeconds": 1, "policies": [{"type": "Percent", "value": 1, "periodSeconds": 1}]});
+    let seed = autoscaler(&[cpu(50), external], json!({"behavior": {"scaleUp": rules}}));
+    let pods = pods(3);
+    growth::Growth::new(seed.to_value())
+        .draws(4)
+        .check(|autoscaler: &HorizontalPodAutoscaler| {
+            let metrics = spec(autoscaler).metrics.as_deref().unwrap_or_default();
+            let answer = |metric: &api::autoscaling::v2::MetricSpec| match metric.external {
+                Some(_) => Ok(MetricReading::Total(1000)),
+                None => uniform_samples(3, 800),
+            };
+            let measurement = selection::check_metric_count(metrics.len()).map(|()| Measurement {
+                pods: pods.clone(),
+                answers: metrics.iter().map(answer).collect(),
+            });
+            run(autoscaler, 3, measurement, &mut ScalingHistory::default())
+        });
+}

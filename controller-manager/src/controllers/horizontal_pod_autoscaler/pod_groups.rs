@@ -1,12 +1,9 @@
-//! Groups a target's pods by readiness and computes their requests.
+//! Groups a target's pods by readiness.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use api::Object;
-use api::core::v1::Container;
-use api::quantity::Quantity;
 use jiff::Timestamp;
 
 use super::samples::PodSamples;
@@ -66,18 +63,17 @@ impl<'a> PodGroups<'a> {
 }
 
 fn is_unready(pod: &CachedPod, measured: Timestamp, window: Duration, youth: StartupPeriods, now: Timestamp) -> bool {
-    let started = pod.to_pod().status.and_then(|status| status.start_time);
-    let (Some(ready), Some(started)) = (&pod.ready, started) else {
+    let (Some(ready), Some(started)) = (&pod.ready, pod.started) else {
         return true;
     };
     let (is_false, since) = (
         ready.status == "False",
         ready.last_transition_time.as_ref().map(|time| time.0),
     );
-    if elapsed(started.0, now) < youth.cpu_initialization_period {
+    if elapsed(started, now) < youth.cpu_initialization_period {
         is_false || since.is_some_and(|since| measured < since || elapsed(since, measured) < window)
     } else {
-        is_false && since.is_none_or(|since| elapsed(started.0, since) < youth.initial_readiness_delay)
+        is_false && since.is_none_or(|since| elapsed(started, since) < youth.initial_readiness_delay)
     }
 }
 
@@ -92,61 +88,9 @@ pub(crate) fn ready_pod_count(pods: &[Arc<CachedPod>]) -> Result<usize, String> 
     Ok(pods.iter().filter(serves).count())
 }
 
-/// Each pod's request in milli-units: that of one container, the pod-level request, or the sum of its containers and
-/// sidecars.
-pub(crate) fn requests<'a>(
-    pods: &'a [Arc<CachedPod>],
-    resource: &str,
-    container: Option<&str>,
-) -> Result<BTreeMap<&'a str, i64>, String> {
-    pods.iter()
-        .map(|pod| Ok((pod.name(), request(pod, resource, container)?)))
-        .collect()
-}
-
-fn request(pod: &CachedPod, resource: &str, wanted: Option<&str>) -> Result<i64, String> {
-    let spec = pod.to_pod().spec;
-    let spec = spec.as_ref();
-    let whole = spec.and_then(|spec| spec.resources.as_ref()?.requests.as_ref());
-    let counts = |name: &String| matches!(name.as_str(), "cpu" | "memory") || name.starts_with("hugepages-");
-    if wanted.is_none() && whole.is_some_and(|requests| requests.keys().any(counts)) {
-        return api::quota::pod_totals(&pod.to_value(), "requests")
-            .get(resource)
-            .map(Quantity::as_milli)
-            .ok_or_else(|| format!("missing pod-level request for {resource} in Pod {}", pod.name()));
-    }
-    let stays = |container: &&Container| container.restart_policy.as_deref() == Some("Always");
-    let initial = spec
-        .and_then(|spec| spec.init_containers.as_ref())
-        .into_iter()
-        .flatten();
-    let containers = spec.into_iter().flat_map(|spec| &spec.containers);
-    let mut asked = containers
-        .chain(initial.filter(stays))
-        .filter(|container| wanted.is_none_or(|wanted| container.name == wanted))
-        .peekable();
-    if let (Some(wanted), None) = (wanted, asked.peek()) {
-        return Err(format!("container {wanted} not found in Pod {}", pod.name()));
-    }
-    asked
-        .map(|container| {
-            let requests = container.resources.as_ref().and_then(|r| r.requests.as_ref());
-            let amount = requests.and_then(|requests| Quantity::try_from(requests.get(resource)?).ok());
-            amount.map(|amount| amount.as_milli()).ok_or_else(|| {
-                format!(
-                    "missing request for {resource} in container {} of Pod {}",
-                    container.name,
-                    pod.name()
-                )
-            })
-        })
-        .sum()
-}
-
 #[cfg(test)]
 mod tests {
     use api::core::v1::Pod;
-    use serde_json::{Value, json};
 
     use super::*;
     use crate::controllers::horizontal_pod_autoscaler::samples::PodSample;
@@ -236,33 +180,6 @@ mod tests {
                 };
                 assert_eq!(found, expected, "{what}, CPU: {is_cpu}");
             }
-        }
-    }
-
-    #[test]
-    fn pod_requests_are_computed() {
-        let asks = |name: &str, cpu: &str| json!({"name": name, "resources": {"requests": {"cpu": cpu}}});
-        let mut sidecar = asks("s", "50m");
-        sidecar["restartPolicy"] = "Always".into();
-        let plain =
-            json!({"containers": [asks("c", "100m"), asks("d", "1")], "initContainers": [asks("i", "7"), sidecar]});
-        let whole = json!({"resources": {"requests": {"cpu": "2"}}, "containers": [{"name": "c"}, asks("d", "300m")]});
-        let memory = json!({"resources": {"requests": {"memory": "1Gi"}}, "containers": [{"name": "c"}]});
-        let silent = json!({"containers": [asks("c", "100m"), {"name": "d"}]});
-        let cases: [(&Value, Option<&str>, Result<i64, &str>); 8] = [
-            (&plain, None, Ok(1150)),
-            (&plain, Some("d"), Ok(1000)),
-            (&plain, Some("s"), Ok(50)),
-            (&plain, Some("i"), Err("container i not found in Pod a")),
-            (&whole, None, Ok(2000)),
-            (&whole, Some("d"), Ok(300)),
-            (&memory, None, Err("missing pod-level request for cpu in Pod a")),
-            (&silent, None, Err("missing request for cpu in container d of Pod a")),
-        ];
-        for (spec, container, expected) in cases {
-            let pod = Pod::from_value(json!({"metadata": {"name": "a"}, "spec": spec})).unwrap();
-            let found = requests(&[cached(&pod)], "cpu", container).map(|requests| requests["a"]);
-            assert_eq!(found, expected.map_err(str::to_owned), "{spec} {container:?}");
         }
     }
 }

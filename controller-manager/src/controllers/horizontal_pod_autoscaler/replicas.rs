@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 
-use super::pod_groups::{PodGroups, StartupPeriods, ready_pod_count, requests};
+use super::pod_groups::{PodGroups, StartupPeriods, ready_pod_count};
+use super::requests::PodRequests;
 use super::samples::PodSamples;
 use crate::cached_pod::CachedPod;
 
@@ -28,10 +29,11 @@ impl Tolerances {
 }
 
 /// The current state of the scale target.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 pub(crate) struct ScaleTarget<'a> {
     /// The pods that the target selects.
     pub pods: &'a [Arc<CachedPod>],
+    pub requests: PodRequests<'a>,
     /// The target's `spec.replicas`.
     pub wanted: i32,
     /// The target's `status.replicas`.
@@ -60,7 +62,7 @@ pub(crate) struct UsageResult {
 }
 
 /// Milli-units by pod name.
-type PodValues<'a> = BTreeMap<&'a str, i64>;
+pub(crate) type PodValues<'a> = BTreeMap<&'a str, i64>;
 
 impl<'a> ScaleTarget<'a> {
     /// For a utilization target, in percent of the requests.
@@ -72,14 +74,14 @@ impl<'a> ScaleTarget<'a> {
         wanted: i32,
     ) -> Result<UtilizationResult, String> {
         let (census, figures) = self.usable_samples(samples, resource == "cpu")?;
-        let requests = requests(self.pods, resource, container)?;
-        let (ratio, percent, average) = utilization(&figures, &requests, wanted)?;
+        let requests = self.requests.get(resource, container)?;
+        let (ratio, percent, average) = utilization(&figures, requests, wanted)?;
         // Assume that it uses its full request, or the target if that is higher.
         let full = |pod: &str| {
             let request = requests.get(pod).copied().unwrap_or_default();
             request.saturating_mul(i64::from(wanted.max(100))) / 100
         };
-        let again = |figures: &PodValues<'_>| Ok(utilization(figures, &requests, wanted)?.0);
+        let again = |figures: &PodValues<'_>| Ok(utilization(figures, requests, wanted)?.0);
         let replicas = self.replicas_for_ratio(ratio, &census, figures, full, again)?;
         Ok(UtilizationResult {
             replicas,

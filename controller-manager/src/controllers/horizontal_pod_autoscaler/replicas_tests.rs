@@ -52,6 +52,7 @@ fn samples(values: &[i64]) -> PodSamples {
 fn target(pods: &[Arc<CachedPod>], replicas: i32) -> ScaleTarget<'_> {
     ScaleTarget {
         pods,
+        requests: PodRequests::new(pods, [("cpu", None)]),
         wanted: replicas,
         present: replicas,
         tolerances: Tolerances { up: 0.1, down: 0.1 },

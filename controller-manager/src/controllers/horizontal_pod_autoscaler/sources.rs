@@ -8,9 +8,11 @@ use api::apiextensions::v1::CustomResourceDefinition;
 use api::autoscaling::v2::{CrossVersionObjectReference, MetricIdentifier, MetricSpec};
 use api::labels::Selector;
 use client::{Cache, Client, ResourcePath};
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use tokio::sync::OnceCell;
 
 use super::kinds;
 use super::proposal::MetricResult;
@@ -21,6 +23,8 @@ const CUSTOM: &str = "custom.metrics.k8s.io";
 const EXTERNAL: &str = "external.metrics.k8s.io";
 /// The supported versions of the custom metrics API.
 const CUSTOM_VERSIONS: [&str; 2] = ["v1beta2", "v1beta1"];
+/// Per autoscaler. Requests to a metrics API that hangs hold streams of the connection that all controllers share.
+const MAX_CONCURRENT_REQUESTS: usize = 8;
 
 pub(crate) struct MetricsClient {
     client: Client,
@@ -52,13 +56,37 @@ impl MetricsClient {
         }
     }
 
-    /// Fetches a metric for the pods that `selector` matches in a namespace.
-    pub(crate) async fn fetch(&self, metric: &MetricSpec, namespace: &str, selector: &Selector) -> MetricResult {
+    /// Fetches the metrics for the pods that `selector` matches in a namespace, in order.
+    pub(crate) async fn fetch_all(
+        &self,
+        metrics: &[MetricSpec],
+        namespace: &str,
+        selector: &Selector,
+    ) -> Vec<MetricResult> {
+        let usage = OnceCell::new();
+        let mut results = Vec::new();
+        for chunk in metrics.chunks(MAX_CONCURRENT_REQUESTS) {
+            let requests = chunk
+                .iter()
+                .map(|metric| self.fetch(metric, namespace, selector, &usage));
+            results.extend(join_all(requests).await);
+        }
+        results
+    }
+
+    /// `usage` is the response that all resource metrics share.
+    async fn fetch(
+        &self,
+        metric: &MetricSpec,
+        namespace: &str,
+        selector: &Selector,
+        usage: &OnceCell<Result<PodMetricsList, String>>,
+    ) -> MetricResult {
+        let usage = || usage.get_or_init(|| self.usage(namespace, selector));
         if let Some(source) = &metric.resource {
-            self.resource(namespace, selector, &source.name, None).await
+            usage().await.as_ref()?.samples(&source.name, None)
         } else if let Some(source) = &metric.container_resource {
-            let container = Some(&*source.container);
-            self.resource(namespace, selector, &source.name, container).await
+            usage().await.as_ref()?.samples(&source.name, Some(&source.container))
         } else if let Some(source) = &metric.pods {
             self.pods(namespace, selector, &source.metric).await
         } else if let Some(source) = &metric.object {
@@ -70,13 +98,7 @@ impl MetricsClient {
         }
     }
 
-    async fn resource(
-        &self,
-        namespace: &str,
-        selector: &Selector,
-        name: &str,
-        container: Option<&str>,
-    ) -> MetricResult {
+    async fn usage(&self, namespace: &str, selector: &Selector) -> Result<PodMetricsList, String> {
         let path = ResourcePath {
             group: RESOURCE,
             version: "v1beta1",
@@ -85,16 +107,14 @@ impl MetricsClient {
             ..ResourcePath::default()
         };
         let selector = selector.to_string();
-        let list: PodMetricsList = self
-            .read(RESOURCE, &path, &[("labelSelector", &selector)])
+        self.read(RESOURCE, &path, &[("labelSelector", &selector)])
             .await
             .map_err(|error| {
                 format!(
                     "unable to fetch metrics from resource metrics API: {}",
                     error_message(&error)
                 )
-            })?;
-        list.samples(name, container)
+            })
     }
 
     async fn pods(&self, namespace: &str, selector: &Selector, metric: &MetricIdentifier) -> MetricResult {
