@@ -10,16 +10,17 @@ use std::time::Duration;
 use api::Object;
 use api::core::v1::{Endpoints, Service};
 use api::discovery::v1::EndpointSlice;
-use api::meta::ObjectMeta;
-use client::{Event, EventRecorder, EventType};
-use controller::Action;
+use api::meta::{Condition, ObjectMeta, Time};
+use client::{Client, Event, EventRecorder, EventType};
+use controller::{Action, Error};
+use jiff::Timestamp;
 use parking_lot::Mutex;
 
 use super::endpointslice::MAX_ENDPOINTS;
 use super::service_pods::NamedTargets;
 use crate::cached_pod::CachedPod;
-use crate::pods;
 use crate::setup::SharedInformer;
+use crate::{conditions, pods};
 
 const MAX_NAMESPACE_BYTES: usize = 256 << 20;
 /// For what the slices of one Service repeat.
@@ -32,6 +33,9 @@ const SLICE_BYTES: usize = 2048;
 const ENTRY_BYTES: usize = 160;
 /// No event requeues a Service when others make room.
 const RETRY_INTERVAL: Duration = Duration::from_secs(300);
+
+const REASON: &str = "LimitExceeded";
+const MESSAGE: &str = "Only some addresses are published, because the endpoints of this Service or its namespace are too large: use fewer ports, labels or Services";
 
 pub(super) fn metadata_cost(metadata: &ObjectMeta) -> usize {
     let entries = metadata.labels.iter().chain(&metadata.annotations).flatten();
@@ -185,9 +189,52 @@ pub(super) fn report(events: &EventRecorder, object: &impl Object, is_truncated:
     if !is_truncated {
         return Action::Done;
     }
-    let message = "Only some addresses are published, because the endpoints of this Service or its namespace are too large: use fewer ports, labels or Services";
-    events.event(object, EventType::Warning, "LimitExceeded", message.to_owned());
+    events.event(object, EventType::Warning, REASON, MESSAGE);
     Action::RequeueAfter(RETRY_INTERVAL)
+}
+
+/// The Service with the condition set or removed; `None` if it is up to date. Each controller has its own condition type.
+fn plan_condition(service: &Service, type_: &str, is_truncated: bool, now: Timestamp) -> Option<Service> {
+    let current = service.status.as_ref().and_then(|status| status.conditions.as_deref());
+    if conditions::find(current.unwrap_or_default(), type_).is_some() == is_truncated {
+        return None;
+    }
+    let mut service = service.clone();
+    let list = service
+        .status
+        .get_or_insert_default()
+        .conditions
+        .get_or_insert_default();
+    list.retain(|condition| condition.type_ != type_);
+    list.extend(is_truncated.then(|| Condition {
+        type_: type_.to_owned(),
+        status: conditions::status(true),
+        reason: REASON.to_owned(),
+        message: MESSAGE.to_owned(),
+        last_transition_time: Time(now),
+        observed_generation: None,
+    }));
+    Some(service)
+}
+
+/// Gives the Service, if it exists, a condition for as long as addresses are left out.
+pub(super) async fn write_condition(
+    client: &Client,
+    service: Option<&Service>,
+    type_: &str,
+    is_truncated: bool,
+) -> Result<(), Error> {
+    let Some(service) = service.and_then(|service| plan_condition(service, type_, is_truncated, Timestamp::now()))
+    else {
+        return Ok(());
+    };
+    match client.api::<Service>().update_status(&service).await {
+        // After a conflict, the Service's own event requeues it.
+        Err(error) if !error.is_conflict() && !error.is_not_found() => {
+            Err(Error::client(format!("update the status of Service {}", service.key()))(error))
+        }
+        _ => Ok(()),
+    }
 }
 
 #[cfg(test)]
@@ -239,5 +286,17 @@ mod tests {
         assert_eq!(published("shop", &[]), 50);
         usage.record(&Event::Deleted(large));
         assert_eq!(published("default", &[]), 50);
+    }
+
+    #[test]
+    fn condition_is_written_once_and_others_are_kept() {
+        let plan = |service: &Service, type_, is_truncated| {
+            plan_condition(service, type_, is_truncated, Timestamp::UNIX_EPOCH)
+        };
+        assert_eq!(plan(&service(), "A", false), None);
+        let one = plan(&service(), "A", true).unwrap();
+        assert_eq!(plan(&one, "A", true), None);
+        let both = plan(&one, "B", true).unwrap();
+        assert_eq!(plan(&both, "B", false), Some(one));
     }
 }

@@ -21,6 +21,7 @@ use crate::{pods, semantic};
 
 const MAX_ADDRESSES: usize = 1000;
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
+const TRUNCATED_CONDITION: &str = "EndpointsTruncated";
 /// Marks an object that this controller created and may delete with its Service.
 pub(crate) const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 /// The value of [`MANAGED_BY`].
@@ -245,32 +246,42 @@ impl EndpointsController {
             .map(|service| service_pods::selected(&self.pods, service))
             .unwrap_or_default();
         let endpoints = self.endpoints.get(&key);
-        let action = service.as_deref().map_or(Action::Done, |service| {
-            let allowance = self.usage.allowance(&key.namespace, endpoints.as_slice());
-            endpoint_budget::report(&self.events, service, allowance.truncate(service, &mut pods))
-        });
+        let allowance = self.usage.allowance(&key.namespace, endpoints.as_slice());
+        let is_truncated = service
+            .as_deref()
+            .is_some_and(|service| allowance.truncate(service, &mut pods));
         let observed = EndpointsState {
             service: service.as_deref(),
             deleted: self.deleted.lock().contains(&key),
             pods: &pods,
             endpoints: endpoints.as_deref(),
         };
+        self.apply(&key, plan(&observed), endpoints.as_deref()).await?;
+        endpoint_budget::write_condition(&self.client, service.as_deref(), TRUNCATED_CONDITION, is_truncated).await?;
+        Ok(service.map_or(Action::Done, |service| {
+            endpoint_budget::report(&self.events, &*service, is_truncated)
+        }))
+    }
+
+    async fn apply(
+        &self,
+        key: &ObjectKey,
+        change: Option<EndpointsChange>,
+        endpoints: Option<&Endpoints>,
+    ) -> Result<(), Error> {
         let api = self.client.api::<Endpoints>();
-        let outcome = match plan(&observed) {
+        let outcome = match change {
             None => {
-                self.deleted.lock().remove(&key);
-                return Ok(action);
+                self.deleted.lock().remove(key);
+                return Ok(());
             }
             Some(EndpointsChange::Create(object)) => api
                 .create(&object)
                 .await
                 .map(|stored| self.admitted.record(&*object, &stored)),
             Some(EndpointsChange::Update(object)) => {
-                if endpoints
-                    .as_deref()
-                    .is_some_and(|current| self.admitted.is_futile(current, &object))
-                {
-                    return Ok(action);
+                if endpoints.is_some_and(|current| self.admitted.is_futile(current, &object)) {
+                    return Ok(());
                 }
                 api.update(&object)
                     .await
@@ -278,15 +289,15 @@ impl EndpointsController {
             }
             Some(EndpointsChange::Delete) => {
                 // It may have been rewritten for a new Service with this name.
-                let how = endpoints.as_deref().map(DeleteParams::unchanged).unwrap_or_default();
+                let how = endpoints.map(DeleteParams::unchanged).unwrap_or_default();
                 api.delete(&key.namespace, &key.name, &how).await
             }
         };
         match outcome {
-            Ok(()) => Ok(action),
+            Ok(()) => Ok(()),
             // A create repeated because of a stale cache ends here; the cache's event requeues the key.
             Err(error) if error.is_already_exists() || error.is_not_found() || error.is_namespace_terminating() => {
-                Ok(action)
+                Ok(())
             }
             Err(error) => Err(Error::client(format!("write Endpoints {key}"))(error)),
         }

@@ -26,6 +26,7 @@ pub(super) const MAX_ENDPOINTS: usize = 100;
 pub(crate) const SERVICE_NAME: &str = "kubernetes.io/service-name";
 const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 const MANAGER: &str = "endpointslice-controller.k8s.io";
+const TRUNCATED_CONDITION: &str = "EndpointSlicesTruncated";
 pub(super) const ZONE: &str = "topology.kubernetes.io/zone";
 
 pub(crate) struct EndpointSliceState<'a> {
@@ -377,14 +378,15 @@ struct EndpointSliceController {
 
 impl EndpointSliceController {
     async fn reconcile(&self, key: ObjectKey) -> Result<Action, Error> {
-        let service = self
-            .services
-            .get(&key)
-            .filter(|service| service_pods::selector(service).is_some());
-        let Some(service) = service.filter(|service| !service.is_deleting()) else {
+        let Some(service) = self.services.get(&key).filter(|service| !service.is_deleting()) else {
             self.writes.forget(&key);
             return Ok(Action::Done);
         };
+        if service_pods::selector(&service).is_none() {
+            self.writes.forget(&key);
+            endpoint_budget::write_condition(&self.client, Some(&service), TRUNCATED_CONDITION, false).await?;
+            return Ok(Action::Done);
+        }
         let revision = self.slices.revision();
         let mut slices = self.slices.by_index(OWNER, service.uid());
         slices.retain(|slice| is_managed(slice));
@@ -416,6 +418,7 @@ impl EndpointSliceController {
         for change in changes {
             self.apply(&key, change).await?;
         }
+        endpoint_budget::write_condition(&self.client, Some(&service), TRUNCATED_CONDITION, is_truncated).await?;
         Ok(endpoint_budget::report(&self.events, &*service, is_truncated))
     }
 

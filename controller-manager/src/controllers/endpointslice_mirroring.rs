@@ -22,6 +22,7 @@ use crate::setup::{ControllerSetup, OWNER, enqueue};
 
 const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
+const TRUNCATED_CONDITION: &str = "MirroredEndpointsTruncated";
 /// Endpoints with this label set to `true` are not mirrored.
 const SKIP_MIRROR_LABEL: &str = "endpointslice.kubernetes.io/skip-mirror";
 /// Endpoints with this annotation are a leader election lock.
@@ -277,8 +278,10 @@ struct MirroringController {
 
 impl MirroringController {
     async fn reconcile(&self, key: ObjectKey) -> Result<Action, Error> {
+        let service = self.services.get(&key);
         let Some(endpoints) = self.endpoints.get(&key) else {
             self.writes.forget(&key);
+            endpoint_budget::write_condition(&self.client, service.as_deref(), TRUNCATED_CONDITION, false).await?;
             return Ok(Action::Done);
         };
         let revision = self.slices.revision();
@@ -289,15 +292,15 @@ impl MirroringController {
             return Ok(Action::Done);
         }
         let allowance = self.usage.allowance(&key.namespace, &slices);
-        let plan = plan(&endpoints, self.services.get(&key).as_deref(), &slices, allowance);
+        let plan = plan(&endpoints, service.as_deref(), &slices, allowance);
         let action = endpoint_budget::report(&self.events, &*endpoints, plan.is_truncated);
-        if plan.changes.is_empty() {
-            return Ok(action);
-        }
+        let has_changes = !plan.changes.is_empty();
         for change in plan.changes {
             self.apply(&key, change).await?;
         }
-        if plan.invalid > 0 {
+        endpoint_budget::write_condition(&self.client, service.as_deref(), TRUNCATED_CONDITION, plan.is_truncated)
+            .await?;
+        if has_changes && plan.invalid > 0 {
             let message = format!(
                 "Skipped {} invalid IP addresses when mirroring to EndpointSlices",
                 plan.invalid

@@ -1,5 +1,7 @@
 //! Controllers stay within their limits, and release what they no longer need.
 
+use std::net::TcpListener;
+
 use integration_tests::{ControlPlane, eventually};
 use serde_json::{Value, json};
 
@@ -88,4 +90,97 @@ fn autoscaler_with_too_many_metrics_is_inactive() {
     kubectl.run_with("create --validate=false -f -", &autoscaler.to_string());
     let reason = r#"{.status.conditions[?(@.type=="ScalingActive")].reason}"#;
     wait_for_field(&kubectl, "hpa/web", reason, "TooManyMetrics");
+}
+
+fn list(items: impl IntoIterator<Item = Value>) -> String {
+    json!({"apiVersion": "v1", "kind": "List", "items": Vec::from_iter(items)}).to_string()
+}
+
+#[test]
+fn hung_webhook_delays_the_scheduling_of_only_its_namespace() {
+    let mut plane = ControlPlane::start(&["--controllers=serviceaccount"]);
+    let kubectl = plane.kubectl();
+    kubectl.run("create namespace hung");
+    for namespace in ["hung", "default"] {
+        wait_for_field(
+            &kubectl,
+            &format!("-n {namespace} sa/default"),
+            "{.metadata.name}",
+            "default",
+        );
+    }
+    // The kernel accepts connections, and nothing reads them.
+    let listener = TcpListener::bind("127.0.0.1:0").expect("listen");
+    listener.set_nonblocking(true).expect("set an option");
+    let rule = json!({"operations": ["*"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["pods/binding", "pods/status"]});
+    let webhook = json!({"name": "hung.example.com", "admissionReviewVersions": ["v1"], "sideEffects": "None",
+        "timeoutSeconds": 30, "failurePolicy": "Ignore", "rules": [rule],
+        "namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "hung"}},
+        "clientConfig": {"url": format!("https://{}", listener.local_addr().expect("an address"))}});
+    let configuration = json!({"apiVersion": "admissionregistration.k8s.io/v1", "kind": "ValidatingWebhookConfiguration",
+        "metadata": {"name": "hung"}, "webhooks": [webhook]});
+    let node =
+        json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "a"}, "status": {"capacity": {"pods": "99"}}});
+    let pod = |namespace: &str, name: &str, selector: Value| {
+        json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"namespace": namespace, "name": name}, "spec": {
+            "containers": [{"name": "c", "image": "i"}], "tolerations": [{"operator": "Exists"}], "nodeSelector": selector}})
+    };
+    let create_pods = |namespace: &str, count: usize| {
+        let pods = (0..count).flat_map(|index| {
+            [
+                pod(namespace, &format!("fits-{index}"), json!({})),
+                pod(namespace, &format!("pending-{index}"), json!({"no": "node"})),
+            ]
+        });
+        kubectl.run_with("create --validate=false -f -", &list(pods));
+    };
+    plane.start_scheduler("{apiVersion: kubescheduler.config.k8s.io/v1, kind: KubeSchedulerConfiguration}");
+    kubectl.run_with("create --validate=false -f -", &list([configuration, node]));
+    create_pods("hung", 20);
+    let connections = std::cell::RefCell::new(Vec::new());
+    eventually("the webhook is called", || {
+        connections.borrow_mut().extend(listener.accept());
+        !connections.borrow().is_empty()
+    });
+
+    create_pods("default", 1);
+    wait_for_field(&kubectl, "pod/fits-0", "{.spec.nodeName}", "a");
+    wait_for_field(
+        &kubectl,
+        "pod/pending-0",
+        "{.status.conditions[*].reason}",
+        "Unschedulable",
+    );
+    let last = kubectl.run("get -n hung pod/fits-19 pod/pending-19 -o 'jsonpath={.items[*].status.conditions}'");
+    assert_eq!(last.trim(), "", "the earlier pods still wait for their webhook");
+}
+
+#[test]
+fn service_with_truncated_endpoints_has_conditions() {
+    let plane = ControlPlane::start(&["--controllers=endpoint,endpointslice,serviceaccount"]);
+    let kubectl = plane.kubectl();
+    wait_for_field(&kubectl, "sa/default", "{.metadata.name}", "default");
+    // Each pod needs a slice of its own, which repeats the Service's labels.
+    let pod = |port| {
+        let container = json!({"name": "c", "image": "i", "ports": [{"name": "http", "containerPort": port}]});
+        json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": format!("p{port}"), "labels": {"app": "web"}},
+            "spec": {"containers": [container]}})
+    };
+    kubectl.run_with("create --validate=false -f -", &list((1..=8).map(pod)));
+    for port in 1..=8 {
+        let status = json!({"status": {"podIP": format!("10.244.0.{port}")}});
+        kubectl.run(&format!(
+            "patch pod p{port} --subresource=status --type=merge -p '{status}'"
+        ));
+    }
+    let labels: serde_json::Map<_, _> = (0..20_000).map(|index| (format!("l{index}"), "".into())).collect();
+    let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "web", "labels": labels},
+        "spec": {"selector": {"app": "web"}, "ports": [{"port": 80, "targetPort": "http"}]}});
+    kubectl.run_with("create --validate=false -f -", &service.to_string());
+    for condition in ["EndpointsTruncated", "EndpointSlicesTruncated"] {
+        let reason = format!(r#"{{.status.conditions[?(@.type=="{condition}")].reason}}"#);
+        wait_for_field(&kubectl, "service/web", &reason, "LimitExceeded");
+    }
+    kubectl.run("delete pod p1 p2 p3 p4 p5 p6");
+    wait_for_field(&kubectl, "service/web", "{.metadata.name}{.status.conditions}", "web");
 }
