@@ -88,6 +88,14 @@ fn addresses(service: &Service) -> Vec<IpAddr> {
         .collect()
 }
 
+/// A Service's load balancer addresses and external IPs.
+fn used_addresses(service: &Service) -> impl Iterator<Item = IpAddr> {
+    let external = service.spec.iter().flat_map(|spec| spec.external_ips.iter().flatten());
+    addresses(service)
+        .into_iter()
+        .chain(external.filter_map(|ip| ip.parse().ok()))
+}
+
 /// The addresses that this Service cannot get, each with whether it must give the address up if it already has it.
 fn unavailable_addresses(
     service: &Service,
@@ -103,9 +111,7 @@ fn unavailable_addresses(
     };
     let mut taken = BTreeMap::new();
     for other in services.iter().filter(|other| other.key() != service.key()) {
-        let external = other.spec.iter().flat_map(|spec| spec.external_ips.iter().flatten());
-        let external = external.filter_map(|ip| ip.parse().ok());
-        for address in addresses(other).into_iter().chain(external) {
+        for address in used_addresses(other) {
             *taken.entry(address).or_default() |= age(other) < age(service);
         }
     }
@@ -239,17 +245,37 @@ fn released(service: &Service) -> Service {
     service
 }
 
+/// Whether a Service has stopped using an address of the pool.
+fn frees_pool_address(event: &Event<Service>, settings: impl FnOnce() -> LoadBalancerSettings) -> bool {
+    let mut freed: BTreeSet<IpAddr> = event
+        .previous()
+        .into_iter()
+        .flat_map(|old| used_addresses(old))
+        .collect();
+    if let Event::Updated { new, .. } = event {
+        for address in used_addresses(new) {
+            freed.remove(&address);
+        }
+    }
+    !freed.is_empty()
+        && matches!(settings().pool, Some(Ok(pool)) if freed.iter().any(|address| pool.contains(*address)))
+}
+
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue::<ObjectKey>("service-lb");
     let (changed, late) = (queue.clone(), setup.informers.services.lazy_cache());
+    let config_maps = setup.informers.load_balancing.lazy_cache();
     setup.informers.services.on_event(move |event| {
         let service = event.object();
         if wants_load_balancer(service) || has_pool_address(service) {
             enqueue_service(event, &changed);
         }
-        // A released address may go to a waiting Service.
-        let had = event.previous().map(|before| addresses(before)).unwrap_or_default();
-        if !had.is_empty() && (matches!(event, Event::Deleted(_)) || addresses(service) != had) {
+        // A released address may go to a waiting Service. Each attempt that fails records an event.
+        let settings = || {
+            let (namespace, name) = SETTINGS_CONFIG_MAP;
+            LoadBalancerSettings::read(config_maps.get(&ObjectKey::new(namespace, name)).as_deref())
+        };
+        if frees_pool_address(event, settings) {
             let waits = |other: &Arc<Service>| wants_load_balancer(other) && addresses(other).is_empty();
             late.list()
                 .into_iter()

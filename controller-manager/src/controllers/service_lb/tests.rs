@@ -157,3 +157,26 @@ fn invalid_pool_is_reported() {
         "{why}"
     );
 }
+
+#[test]
+fn only_a_freed_pool_address_wakes_waiting_services() {
+    let with = |address: &str| Arc::new(assigned(&service("a", json!({})), &[address.parse().unwrap()]));
+    let changed = |old, new| Event::Updated {
+        old: with(old),
+        new: with(new),
+    };
+    let external = Arc::new(service("a", json!({"externalIPs": ["10.0.0.2"]})));
+    for (event, expected) in [
+        (changed("192.0.2.1", "192.0.2.2"), false),
+        (changed("192.0.2.1", "10.0.0.2"), false),
+        (changed("10.0.0.2", "10.0.0.2"), false),
+        (changed("10.0.0.2", "192.0.2.1"), true),
+        (Event::Added(with("10.0.0.2")), false),
+        (Event::Deleted(with("192.0.2.1")), false),
+        (Event::Deleted(with("10.0.0.2")), true),
+        (Event::Deleted(external), true),
+    ] {
+        let wakes = frees_pool_address(&event, || settings("10.0.0.1-10.0.0.3"));
+        assert_eq!(wakes, expected, "{event:?}");
+    }
+}
