@@ -1,8 +1,11 @@
 //! Node IPAM controller: allocates a pod CIDR to every node from the cluster CIDR.
 //!
 //! A node keeps its CIDR until it is deleted. The only stored state is the nodes' `spec.podCIDR(s)`.
+//!
+//! A deleted node may register again with its pods still running. It then gets its old CIDR back, which other nodes get
+//! only when no other is free. A restart forgets this, and the kubelet gives such pods new addresses.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -64,8 +67,13 @@ impl NodeCidrPool {
         IpNet::new(address, self.node_bits).ok()
     }
 
-    /// The first range that overlaps none of `taken`.
-    fn first_free_range(&self, taken: &[IpNet]) -> Option<IpNet> {
+    fn has_range(&self, range: &IpNet) -> bool {
+        range.prefix_len() == self.node_bits && self.cluster.contains(range)
+    }
+
+    /// A range that overlaps none of `taken`: the node's previous one, or else the first that was never used, or else
+    /// the first.
+    fn free_range(&self, node: &str, taken: &[IpNet], owners: &LastOwners) -> Option<IpNet> {
         let exact: BTreeSet<&IpNet> = taken.iter().collect();
         // Ranges of another size are rare; they come from an operator or an older configuration.
         let odd: Vec<&&IpNet> = exact
@@ -73,17 +81,30 @@ impl NodeCidrPool {
             .filter(|range| range.prefix_len() != self.node_bits)
             .collect();
         let overlaps = |left: &IpNet, right: &IpNet| left.contains(right) || right.contains(left);
-        let mut ranges = (0..self.capacity()).filter_map(|index| self.range(index));
-        ranges.find(|range| !exact.contains(range) && !odd.iter().any(|other| overlaps(range, other)))
+        let ranges = || (0..self.capacity()).filter_map(|index| self.range(index));
+        let previous = owners
+            .iter()
+            .filter(|(range, owner)| *owner == node && self.has_range(range));
+        let unused = ranges().filter(|range| !owners.contains_key(range));
+        let mut candidates = previous.map(|(range, _)| *range).chain(unused).chain(ranges());
+        candidates.find(|range| !exact.contains(range) && !odd.iter().any(|other| overlaps(range, other)))
     }
 }
 
+/// The name of the node that has, or last had, each range of the pools.
+type LastOwners = BTreeMap<IpNet, String>;
+
 /// One free range from each pool, or the pool that is exhausted. `taken` has every node's ranges.
-pub(crate) fn plan(pools: &[NodeCidrPool], taken: &HashMap<String, Vec<IpNet>>) -> Result<Vec<IpNet>, NodeCidrPool> {
+pub(crate) fn plan(
+    pools: &[NodeCidrPool],
+    node: &str,
+    taken: &HashMap<String, Vec<IpNet>>,
+    owners: &LastOwners,
+) -> Result<Vec<IpNet>, NodeCidrPool> {
     let taken: Vec<IpNet> = taken.values().flatten().copied().collect();
     pools
         .iter()
-        .map(|pool| pool.first_free_range(&taken).ok_or_else(|| pool.clone()))
+        .map(|pool| pool.free_range(node, &taken, owners).ok_or_else(|| pool.clone()))
         .collect()
 }
 
@@ -99,6 +120,22 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
         return;
     }
     let queue = setup.queue("node_ipam");
+    let owners = Arc::new(Mutex::new(LastOwners::new()));
+    let (recorded, pools) = (owners.clone(), setup.config.pools.clone());
+    setup.informers.nodes.on_event(move |event| {
+        let node = event.object();
+        if event
+            .previous()
+            .is_some_and(|old| old.spec == node.spec && old.uid() == node.uid())
+        {
+            return;
+        }
+        for range in pod_cidrs(node) {
+            if pools.iter().any(|pool| pool.has_range(&range)) {
+                recorded.lock().insert(range.trunc(), node.name().to_owned());
+            }
+        }
+    });
     setup.informers.nodes.on_event(enqueue(&queue));
     let (client, events) = (setup.client.clone(), setup.events("cidrAllocator"));
     let pools = setup.config.pools.clone();
@@ -110,6 +147,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             pools,
             nodes: caches.nodes,
             given: Mutex::default(),
+            owners,
         });
         move |key| {
             let allocator = allocator.clone();
@@ -125,6 +163,7 @@ struct NodeCidrAllocator {
     nodes: Cache<Node>,
     /// Allocations that may not be in the cache yet, by node.
     given: Mutex<HashMap<String, Vec<IpNet>>>,
+    owners: Arc<Mutex<LastOwners>>,
 }
 
 impl NodeCidrAllocator {
@@ -148,7 +187,8 @@ impl NodeCidrAllocator {
         if taken.contains_key(&key.name) {
             return Ok(Action::Done);
         }
-        let given = plan(&self.pools, &taken).map_err(|pool| {
+        let planned = plan(&self.pools, &key.name, &taken, &self.owners.lock());
+        let given = planned.map_err(|pool| {
             let message = format!("Node {key} status is now: CIDRNotAvailable");
             self.events
                 .event(&*node, EventType::Normal, "CIDRNotAvailable", message);
@@ -189,6 +229,10 @@ mod tests {
             .iter()
             .map(|range| ((*range).to_owned(), vec![range.parse().unwrap()]))
             .collect()
+    }
+
+    fn plan(pools: &[NodeCidrPool], taken: &HashMap<String, Vec<IpNet>>) -> Result<Vec<IpNet>, NodeCidrPool> {
+        super::plan(pools, "new", taken, &LastOwners::new())
     }
 
     fn text(ranges: Vec<IpNet>) -> Vec<String> {
@@ -234,6 +278,25 @@ mod tests {
                 NodeCidrPool::new(cluster.parse().unwrap(), bits).is_err(),
                 "{cluster} /{bits}"
             );
+        }
+    }
+
+    #[test]
+    fn range_of_a_deleted_node_is_kept_for_it_while_others_are_free() {
+        let pools = [pool("10.244.0.0/22", 24)];
+        let owners = [("10.244.0.0/24", "a"), ("10.244.1.0/24", "b"), ("10.244.2.0/24", "c")];
+        let owners = owners
+            .map(|(range, node)| (range.parse().unwrap(), node.to_owned()))
+            .into();
+        let cases: [(&str, &[&str], &str); 4] = [
+            ("c", &["10.244.0.0/24"], "10.244.2.0/24"),
+            ("new", &["10.244.0.0/24"], "10.244.3.0/24"),
+            ("new", &["10.244.0.0/24", "10.244.3.0/24"], "10.244.1.0/24"),
+            ("c", &["10.244.2.0/24"], "10.244.3.0/24"),
+        ];
+        for (node, used, expected) in cases {
+            let given = super::plan(&pools, node, &taken(used), &owners).unwrap();
+            assert_eq!(text(given), [expected], "{node} {used:?}");
         }
     }
 }
