@@ -26,7 +26,7 @@ mod fake_cluster;
 pub mod gc;
 mod isolation;
 mod lazy_cache;
-mod logs;
+pub mod logs;
 pub mod manifests;
 pub mod metrics;
 mod mount_table;

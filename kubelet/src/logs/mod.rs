@@ -4,6 +4,6 @@
 pub(crate) mod line;
 pub(crate) mod links;
 pub(crate) mod read;
-pub(crate) mod rotate;
+pub mod rotate;
 
-pub use read::tail_text;
+pub(crate) use read::tail_text;

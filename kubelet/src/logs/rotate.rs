@@ -1,5 +1,5 @@
 //! Rotates the logs of running containers: an oversized file is renamed with a timestamp, the runtime reopens the log,
-//! and the oldest files are removed.
+//! and the oldest files are removed. A log that was deleted is reopened too, which frees its disk space.
 
 use crate::isolation::KeyedSemaphore;
 use crate::runtime::{CriClient, model::ObservedContainerState};
@@ -15,7 +15,7 @@ const MONITOR_INTERVAL: Duration = Duration::from_secs(10);
 const ROTATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct LogRotatePolicy {
+pub struct LogRotatePolicy {
     /// Bytes.
     pub max_size: u64,
     /// Per container, including the current file.
@@ -23,7 +23,7 @@ pub(crate) struct LogRotatePolicy {
 }
 
 /// Rotates until `stop`.
-pub(crate) async fn run(runtime: CriClient, policy: LogRotatePolicy, stop: CancellationToken) {
+pub async fn run(runtime: CriClient, policy: LogRotatePolicy, stop: CancellationToken) {
     let trouble = FailureLog::new(
         "rotate logs",
         "check that the container runtime is running and the disk has free space",
@@ -65,8 +65,15 @@ pub(crate) async fn run(runtime: CriClient, policy: LogRotatePolicy, stop: Cance
 async fn rotate_one(runtime: &CriClient, id: &str, policy: LogRotatePolicy) -> anyhow::Result<()> {
     let status = runtime.container_status(id).await?;
     let path = PathBuf::from(&status.log_path);
-    let Ok(meta) = tokio::fs::metadata(&path).await else {
+    let Some(directory) = path.parent() else {
+        // The container has no log.
         return Ok(());
+    };
+    let meta = match tokio::fs::metadata(&path).await {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+            return reopen_deleted(runtime, id, directory).await;
+        }
+        meta => meta?,
     };
     if meta.len() < policy.max_size {
         return Ok(());
@@ -80,6 +87,16 @@ async fn rotate_one(runtime: &CriClient, id: &str, policy: LogRotatePolicy) -> a
     }
     for old in excess_files(&path, policy.max_files) {
         tokio::fs::remove_file(&old).await?;
+    }
+    Ok(())
+}
+
+async fn reopen_deleted(runtime: &CriClient, id: &str, directory: &Path) -> anyhow::Result<()> {
+    // The container may have been removed with its log since it was listed.
+    let status = runtime.container_status(id).await?;
+    if ObservedContainerState::from_cri(status.state) == ObservedContainerState::Running {
+        tokio::fs::create_dir_all(directory).await?;
+        runtime.reopen_log(id).await?;
     }
     Ok(())
 }

@@ -10,6 +10,7 @@ mod grpc_go;
 mod image_volumes;
 mod isolation;
 mod local_volumes;
+mod logs;
 mod pod_features;
 mod pods_api;
 mod pressure;
