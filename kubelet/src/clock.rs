@@ -45,6 +45,14 @@ impl ClockJumpDetector {
 }
 
 #[cfg(test)]
+impl ClockJumpDetector {
+    /// Acts as if the system clock had been stepped since the last call.
+    pub(crate) fn simulate_step(&mut self, step: SignedDuration) {
+        self.last.1 -= step;
+    }
+}
+
+#[cfg(test)]
 mod tests {
     use super::*;
     use std::time::Duration;

@@ -391,4 +391,17 @@ mod tests {
         assert_eq!(containers, [("main", Some(8000))]);
         Ok(())
     }
+
+    #[test]
+    fn cpu_rate_is_updated_after_the_clock_was_set_back() {
+        let rates = rates::CpuRateTracker::default();
+        let earlier = crate::clock::monotonic_now() - jiff::SignedDuration::from_secs(10);
+        rates.record(Path::new("/"), 0, earlier);
+        let mut snapshot = StatsSnapshot {
+            at: earlier - jiff::SignedDuration::from_hours(1),
+            ..Default::default()
+        };
+        snapshot.record_rates(&rates);
+        assert_eq!(snapshot.machine_rate, Some(0));
+    }
 }

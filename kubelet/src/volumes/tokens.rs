@@ -165,4 +165,21 @@ mod tests {
         }
         assert_eq!(renew_after(Duration::from_secs(1 << 30)), MAX_TOKEN_AGE);
     }
+
+    #[tokio::test]
+    async fn token_is_renewed_after_a_clock_step() {
+        let cluster = crate::fake_cluster::FakeCluster::default();
+        let pod = Pod::default();
+        let source = ServiceAccountTokenProjection::default();
+        for (step, expected) in [(0, "cached"), (7200, "token-of-default"), (-7200, "token-of-default")] {
+            let tokens = TokenManager::default();
+            tokens.get(&cluster, &pod, &source).await.unwrap();
+            for token in tokens.0.lock().values_mut() {
+                token.grant.text = "cached".into();
+                token.clock.simulate_step(SignedDuration::from_secs(step));
+            }
+            let token = tokens.get(&cluster, &pod, &source).await.unwrap();
+            assert_eq!(token.text, expected, "{step}");
+        }
+    }
 }
