@@ -24,6 +24,7 @@ use crate::rotation::CertificateRotator;
 use crate::runtime::cgroups::{CgroupManager, CgroupVersion, CpuQuotas};
 use crate::runtime::features::RuntimeFeatures;
 use crate::runtime::images::ImagePuller;
+use crate::runtime::pod_subnets::PodSubnets;
 use crate::runtime::relist::Relister;
 use crate::runtime::security::SeccompConfig;
 use crate::runtime::{CriClient, driver, events, node_limit, thermal};
@@ -224,6 +225,7 @@ async fn serve_until(
         metrics: metrics.clone(),
         node: node.clone(),
         network_ready,
+        subnets: PodSubnets::new(runtime.clone()),
         admission: PodAdmitter {
             deferred: Default::default(),
             admitted: admitted.clone(),
@@ -304,6 +306,7 @@ async fn serve_until(
         max_size: settings.log_max_size()?,
         max_files: settings.file.container_log_max_files as usize,
     };
+    tasks::spawn_critical("pod subnets", pods.clone().follow_subnets());
     tasks::spawn_critical("log rotation", rotate::run(runtime.clone(), policy, stop.clone()));
     tasks::spawn_critical("images", collector.clone().run_image_gc(stop.clone()));
     let manager = eviction::EvictionManager {

@@ -82,6 +82,8 @@ pub(crate) struct ProbeHealth {
 pub(crate) struct PodSyncInputs<'a> {
     pub pod: &'a Pod,
     pub observed: &'a ObservedPod,
+    /// The sandbox has an address that is no longer routed to this node.
+    pub has_stale_address: bool,
     pub health: &'a ProbeHealth,
     /// Back-offs by container name.
     pub backoffs: &'a BTreeMap<String, RestartBackoff>,
@@ -95,7 +97,7 @@ pub(crate) fn compute_pod_actions(situation: &PodSyncInputs<'_>) -> PodActions {
     let Some(spec) = situation.pod.spec.as_ref() else {
         return plan;
     };
-    let Some(sandbox) = usable_sandbox(spec, situation.observed) else {
+    let Some(sandbox) = usable_sandbox(spec, situation.observed).filter(|_| !situation.has_stale_address) else {
         if wants_sandbox(spec, situation.observed) {
             plan.stop_all = !situation.observed.sandboxes.is_empty() || situation.observed.running().next().is_some();
             plan.create_sandbox = Some(situation.observed.sandboxes.first().map_or(0, |last| last.attempt + 1));

@@ -81,6 +81,7 @@ fn plan_with(
     compute_pod_actions(&PodSyncInputs {
         pod,
         observed,
+        has_stale_address: false,
         health,
         backoffs,
         retry_at: &BTreeMap::new(),

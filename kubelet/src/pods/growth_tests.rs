@@ -12,6 +12,7 @@ use crate::runtime::{container, sandbox};
 use crate::{env, pod_files, volumes};
 use api::Object as _;
 use api::core::v1::{ConfigMap, Pod, Secret, Service};
+use api::resource::v1::ResourceClaim;
 use futures_util::FutureExt as _;
 use growth::Growth;
 use proto::cri;
@@ -59,6 +60,7 @@ fn sync(pod: &Pod) -> impl Sized + use<> {
     let actions = compute_pod_actions(&PodSyncInputs {
         pod,
         observed,
+        has_stale_address: false,
         health: &Default::default(),
         backoffs: &Default::default(),
         retry_at: &Default::default(),
@@ -207,4 +209,28 @@ fn pull_secret_growth_is_bounded() {
         .dimension("registries", entries(r#"{"auth":"YTpi"}"#))
         .dimension("nested objects", entries(r#"{"":{"":{"":{"":0}}}}"#))
         .check(|secret: &Secret| credentials::for_image("example.com/a", &secret.data.as_ref().unwrap()["file"].0));
+}
+
+#[test]
+fn resource_claim_growth_is_bounded() {
+    let directory = tempfile::tempdir().unwrap();
+    let manager = crate::dra::DraManager::new(directory.path());
+    let entries =
+        Vec::from_iter((0..20).map(|index| json!({"name": format!("c{index}"), "resourceClaimName": "seed"})));
+    let pod = Pod::from_value(json!({"metadata": {"uid": "u"}, "spec": {"resourceClaims": entries}})).unwrap();
+    let mut seed = growth::seeds::resource_claim();
+    seed["status"] = json!({"allocation": {}, "reservedFor": [{"resource": "pods", "name": "p", "uid": "u"}]});
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
+    let with_claim = |claim| {
+        let cluster = FakeCluster::default();
+        let claim = ResourceClaim::from_value(claim).unwrap();
+        cluster.resource_claims.lock().insert("seed".into(), claim);
+        cluster
+    };
+    Growth::new(seed).draws(2).check_with(with_claim, |cluster| {
+        runtime.block_on(manager.prepare(&cluster, &pod)).unwrap()
+    });
 }

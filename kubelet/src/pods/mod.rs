@@ -62,6 +62,7 @@ use crate::pods_api::PodsApi;
 use crate::runtime::CriClient;
 use crate::runtime::cgroups::CgroupManager;
 use crate::runtime::images::ImagePuller;
+use crate::runtime::pod_subnets::PodSubnets;
 use crate::runtime::resources::ResourceList;
 use crate::runtime::sandbox::format_pod;
 use crate::runtime::security::SeccompConfig;
@@ -145,6 +146,7 @@ pub struct PodWorkerDeps {
     pub node: Arc<StaticNodeInfo>,
     /// Whether the runtime's network is up.
     pub network_ready: watch::Receiver<bool>,
+    pub subnets: PodSubnets,
     pub admission: PodAdmitter,
 }
 
@@ -237,6 +239,12 @@ impl PodManager {
                 pods.pod_workers.remove(&uid);
             }
         });
+    }
+
+    /// Makes every worker check its pod's addresses when the pod network's subnets change.
+    pub async fn follow_subnets(self: Arc<Self>) {
+        let wake_all = || self.uids().iter().for_each(|uid| self.pod_workers.wake(uid));
+        self.deps.subnets.watch(wake_all, self.stop.clone()).await;
     }
 
     /// Records that all of the node's pods have been passed to [`Self::update`].

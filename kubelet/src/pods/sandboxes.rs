@@ -27,6 +27,16 @@ pub(super) fn check_supported(
 }
 
 impl PodWorker {
+    /// Whether the sandbox's address is from an earlier pod CIDR of the node.
+    pub(super) async fn has_stale_address(&self) -> bool {
+        let (Some(spec), Some(sandbox)) = (&self.pod.spec, self.observed.sandbox()) else {
+            return false;
+        };
+        // A runtime handler can have a CNI configuration of its own.
+        let uses_pod_network = spec.host_network != Some(true) && spec.runtime_class_name.is_none();
+        uses_pod_network && self.deps.subnets.excludes(&sandbox.ips).await
+    }
+
     pub(super) async fn create_sandbox(&mut self, attempt: u32) {
         match self.try_create_sandbox(attempt).await {
             Ok(()) => {

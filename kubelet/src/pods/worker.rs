@@ -340,7 +340,8 @@ impl PodWorker {
         }
         let has_cpusets = self.reconcile_cpusets().await;
         self.probes.reconcile(&self.pod, &self.observed, false);
-        let plan = self.decide(now);
+        let has_stale_address = self.has_stale_address().await;
+        let plan = self.decide(has_stale_address, now);
         self.record_crash_loops(&plan);
         let held = interactive::held_until(&self.pod, &self.observed, now);
         let phase = match held {
@@ -373,6 +374,10 @@ impl PodWorker {
         }
         if plan.create_sandbox.is_some() && !self.volumes_ready().await {
             return SyncOutcome::Wait(wake);
+        }
+        if has_stale_address {
+            let message = "The pod's IP address is outside the node's pod CIDR, so its sandbox will be stopped.";
+            self.record_warning("SandboxChanged", message);
         }
         self.apply_unless_terminated(plan).await;
         SyncOutcome::Again
@@ -435,11 +440,12 @@ impl PodWorker {
         started.checked_add(SignedDuration::from_secs(seconds)).ok()
     }
 
-    fn decide(&self, now: Timestamp) -> PodActions {
+    fn decide(&self, has_stale_address: bool, now: Timestamp) -> PodActions {
         let health = self.probes.health();
         decide::compute_pod_actions(&PodSyncInputs {
             pod: &self.pod,
             observed: &self.observed,
+            has_stale_address,
             health: &health,
             backoffs: &self.backoffs,
             retry_at: &self.retry_at,

@@ -13,6 +13,7 @@ mod listing;
 pub(crate) mod memory_qos;
 pub mod model;
 pub(crate) mod node_limit;
+pub mod pod_subnets;
 mod pull_queue;
 pub mod pull_records;
 pub mod relist;
@@ -181,21 +182,21 @@ impl CriClient {
         {
             return Some(driver::from_runtime_config(&linux));
         }
-        driver::from_containerd_config(&self.containerd_config().await?)
+        driver::from_containerd_config(&self.verbose_status("config").await?)
     }
 
-    /// The configuration of containerd's CRI plugin, as JSON.
-    async fn containerd_config(&self) -> Option<String> {
+    /// An entry of containerd's verbose status, as JSON.
+    async fn verbose_status(&self, key: &str) -> Option<String> {
         let request = cri::StatusRequest { verbose: true };
         let answer = self
             .call("status", REQUEST_TIMEOUT, self.runtime.clone().status(request))
             .await;
-        answer.ok()?.info.remove("config")
+        answer.ok()?.info.remove(key)
     }
 
     /// This is the default of containerd 1.7.
     pub(crate) async fn has_cdi_disabled(&self) -> bool {
-        let config = self.containerd_config().await.unwrap_or_default();
+        let config = self.verbose_status("config").await.unwrap_or_default();
         serde_json::from_str::<serde_json::Value>(&config).is_ok_and(|config| config["enableCDI"] == false)
     }
 

@@ -1,6 +1,6 @@
-//! Sandboxes that exited on their own release their addresses.
+//! Sandboxes that exited on their own release their addresses, and those outside the pod CIDR are replaced.
 
-use super::support::TestContainerd;
+use super::support::{TestContainerd, free_network};
 use super::{kubelet, phase, pod, ready};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -53,4 +53,30 @@ async fn dead_sandboxes_release_their_addresses() -> anyhow::Result<()> {
         .await?;
     node.delete("uid-again", 1).await?;
     node.delete("uid-once", 1).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pod_gets_an_address_from_the_new_pod_cidr() -> anyhow::Result<()> {
+    let (containerd, node) = kubelet().await?;
+    let spec = json!({"terminationGracePeriodSeconds": 1, "containers": [{"name": "c", "command": ["sleep", "1000"]}]});
+    node.apply(pod("web", spec)?);
+    node.until("uid-web", "readiness", ready).await?;
+
+    let (octet, _reservation) = free_network()?;
+    let directory = containerd.directory.path();
+    let ranges = json!([[{"subnet": format!("10.213.{octet}.0/24")}]]);
+    let ipam = json!({"type": "host-local", "ranges": ranges, "dataDir": directory.join("ipam")});
+    let list = json!({"cniVersion": "0.4.0", "name": "keelson", "plugins": [{"type": "ptp", "ipam": ipam}]});
+    std::fs::write(directory.join("net.d/10-test.conflist"), list.to_string())?;
+    tokio::spawn(node.pods.clone().follow_subnets());
+
+    let has_moved = |pod: &api::core::v1::Pod| {
+        let ip = pod.status.as_ref().and_then(|status| status.pod_ip.as_ref());
+        ready(pod) && ip.is_some_and(|ip| ip.starts_with(&format!("10.213.{octet}.")))
+    };
+    node.until("uid-web", "new address", has_moved).await?;
+    assert!(node.event_message("web", "SandboxChanged").is_some());
+    let observed = node.deps.runtime.observe("uid-web", &Default::default()).await?;
+    assert_eq!(observed.sandboxes[0].attempt, 1);
+    node.delete("uid-web", 1).await
 }

@@ -14,6 +14,7 @@ use kubelet::pods::{
 use kubelet::runtime::cgroups::{CgroupManager, CpuQuotas};
 use kubelet::runtime::features::RuntimeFeatures;
 use kubelet::runtime::images::ImagePuller;
+use kubelet::runtime::pod_subnets::PodSubnets;
 use kubelet::runtime::security::SeccompConfig;
 use kubelet::runtime::{CriClient, events, relist::Relister};
 use kubelet::stats::{StatsProvider, disk::DiskUsageCache};
@@ -35,7 +36,7 @@ pub struct TestContainerd {
 
 /// Reserves an unused `10.213.<number>.0/24` with a lock: tests run in parallel, and a killed one leaves addresses
 /// behind.
-fn free_network() -> anyhow::Result<(u32, std::fs::File)> {
+pub fn free_network() -> anyhow::Result<(u32, std::fs::File)> {
     let locks = std::env::temp_dir().join("keelson-test-networks");
     std::fs::create_dir_all(&locks)?;
     for octet in 0..250 {
@@ -313,6 +314,7 @@ impl TestKubelet {
             metrics: metrics.clone(),
             node: node.clone(),
             network_ready,
+            subnets: PodSubnets::new(runtime.clone()),
             runtime: runtime.clone(),
             admission: PodAdmitter {
                 deferred: Default::default(),
