@@ -18,6 +18,8 @@ mod event_rate_limit;
 mod extended_resources;
 mod external_ips;
 #[cfg(test)]
+mod growth_coverage_tests;
+#[cfg(test)]
 mod growth_tests;
 mod image_policy;
 mod limit_ranger;

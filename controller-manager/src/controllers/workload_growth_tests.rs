@@ -4,24 +4,26 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use api::Object;
-use api::apps::v1::{DaemonSet, Deployment, StatefulSet};
+use api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet};
 use api::batch::v1::{CronJob, Job};
-use api::core::v1::{ContainerPort, Node, Pod, Service};
+use api::core::v1::{ContainerPort, Node, Pod, ReplicationController, ResourceQuota, Service};
 use api::policy::v1::PodDisruptionBudget;
+use api::quota::{self, QuotaEvaluator};
 use api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
+use api::{At, Object};
 use growth::{Growth, seeds};
 use serde_json::{Value, json};
 
 use super::deployment::plan::{DeploymentChange, DeploymentState};
+use super::replicaset::Replicated;
 use super::service_pods::testing::backend;
 use super::{
-    cronjob, daemonset, deployment, disruption, endpoints, endpointslice, ephemeral_volume, job, resource_claim,
-    statefulset, taint_eviction,
+    cronjob, daemonset, deployment, disruption, endpoints, endpointslice, ephemeral_volume, job, replicas,
+    resource_claim, resource_quota, statefulset, taint_eviction,
 };
 use crate::cached_pod::CachedPod;
 use crate::pods::testing::{cached, now};
-use crate::{history, pod_control};
+use crate::{history, pod_control, pods};
 
 fn growth(seed: Value) -> Growth {
     Growth::new(seed).draws(4)
@@ -208,4 +210,85 @@ fn disruption_budget_growth_is_bounded() {
     let pods = [cached(&backend("a", "10.244.0.2", true))];
     growth(json!({"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "spec": {"maxUnavailable": 1}}))
         .check(|budget: &PodDisruptionBudget| disruption::plan(budget, &pods, || Ok(i32::MAX), now()));
+}
+
+fn plan_replicas<K: Replicated>(object: &K) -> impl Sized + use<K> {
+    let template = object.template().unwrap();
+    let pod = pods::from_template(
+        template,
+        object.namespace(),
+        object.name(),
+        object.owner_reference(true),
+    );
+    let owned = [Arc::new(CachedPod::from(pod.clone()))];
+    let is_selected = object.selector().is_some_and(|selector| selector.matches(pod.labels()));
+    let changes = replicas::plan(&object.view(), &owned, &owned, now());
+    let created = pod_control::batch(std::iter::repeat_n(pod, replicas::BURST));
+    (is_selected, changes, created, object.with_status(Default::default()))
+}
+
+#[test]
+fn replica_set_growth_is_bounded() {
+    let mut seed = seeds::workload("ReplicaSet", json!({"replicas": 2, "minReadySeconds": 1}));
+    seed["spec"]["selector"]["matchExpressions"] = json!([{"key": "tier", "operator": "NotIn", "values": ["a"]}]);
+    growth(seed).check(plan_replicas::<ReplicaSet>);
+}
+
+#[test]
+fn replication_controller_growth_is_bounded() {
+    let mut seed = seeds::workload("ReplicationController", json!({"replicas": 2}));
+    seed["apiVersion"] = "v1".into();
+    seed["spec"]["selector"] = json!({"app": "web"});
+    growth(seed).check(plan_replicas::<ReplicationController>);
+}
+
+#[test]
+fn resource_claim_growth_is_bounded() {
+    let spec = json!({"nodeName": "n1", "resourceClaims": [{"name": "a", "resourceClaimName": "seed"}]});
+    let pod = cached(&Pod::from_value(seeds::pod(spec)).unwrap());
+    let mut seed = seeds::resource_claim();
+    seed["status"] = json!({"allocation": {}, "reservedFor": [{"resource": "pods", "name": "old", "uid": "old"}]});
+    let evaluator = QuotaEvaluator {
+        group: "resource.k8s.io",
+        resource: "resourceclaims",
+    };
+    growth(seed).check(|claim: &ResourceClaim| {
+        (
+            resource_claim::plan_pod(&pod, &[], |_| Some(Arc::new(claim.clone())), |_| None),
+            resource_claim::plan_claim(claim, |_| resource_claim::ConsumerState::Done, None),
+            evaluator.usage(&claim.to_value(), now()),
+        )
+    });
+}
+
+#[test]
+fn resource_claim_template_growth_is_bounded() {
+    let entry = |index| json!({"name": format!("c{index}"), "resourceClaimTemplateName": "seed"});
+    let spec = json!({"resourceClaims": Vec::from_iter((0..100).map(entry))});
+    let pod = cached(&Pod::from_value(seeds::pod(spec)).unwrap());
+    let metadata = json!({"labels": {"a": "b"}, "annotations": {"a": "b"}});
+    let spec = json!({"metadata": metadata, "spec": seeds::resource_claim()["spec"]});
+    growth(json!({"apiVersion": "resource.k8s.io/v1", "kind": "ResourceClaimTemplate", "spec": spec})).check_with(
+        |object| Arc::new(ResourceClaimTemplate::from_value(object).unwrap()),
+        |template| resource_claim::plan_pod(&pod, &[], |_| None, |_| Some(template.clone())).unwrap(),
+    );
+}
+
+#[test]
+fn resource_quota_growth_is_bounded() {
+    let scope = json!({"scopeName": "PriorityClass", "operator": "NotIn", "values": ["a"]});
+    let spec = json!({"hard": {"pods": "1", "requests.a.example/r": "1"}, "scopes": ["NotTerminating"],
+        "scopeSelector": {"matchExpressions": [scope]}});
+    let pod = seeds::pod(json!({"priorityClassName": "b"}));
+    let evaluator = QuotaEvaluator {
+        group: "",
+        resource: "pods",
+    };
+    growth(json!({"apiVersion": "v1", "kind": "ResourceQuota", "spec": spec})).check(|object: &ResourceQuota| {
+        let value = object.to_value();
+        let hard = quota::amounts(value.at("/spec/hard"));
+        let is_covered = evaluator.is_covered(&pod, &hard, &quota::scopes(&value));
+        let used = evaluator.usage(&pod, now());
+        (is_covered, resource_quota::plan(object, &used, &Default::default()))
+    });
 }

@@ -48,3 +48,32 @@ pub fn ingress() -> Value {
         "rules": [{"host": "a.example", "http": {"paths": [{"path": "/a", "pathType": "Prefix", "backend": backend}]}}],
     }})
 }
+
+/// A PersistentVolumeClaim of the class `fast`, with a selector for [`persistent_volume`].
+pub fn persistent_volume_claim() -> Value {
+    let expression = json!({"key": "tier", "operator": "NotIn", "values": ["slow"]});
+    json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"annotations": {"a": "b"}}, "spec": {
+        "storageClassName": "fast", "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1"}},
+        "selector": {"matchLabels": {"app": "web"}, "matchExpressions": [expression]},
+    }})
+}
+
+/// An available volume of the class `fast`.
+pub fn persistent_volume(name: &str) -> Value {
+    json!({"metadata": {"name": name, "labels": {"app": "web"}}, "status": {"phase": "Available"}, "spec": {
+        "storageClassName": "fast", "accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1"},
+        "volumeMode": "Filesystem", "hostPath": {"path": "/v"},
+    }})
+}
+
+/// A ResourceClaim for one device of the class `gpu`, whose driver is `gpu.example.com`.
+pub fn resource_claim() -> Value {
+    let request = json!({"name": "r", "exactly": {
+        "deviceClassName": "gpu", "count": 1, "tolerations": [{"key": "k", "operator": "Exists"}],
+        "selectors": [{"cel": {"expression": "device.driver != ''"}}],
+    }});
+    let config = json!({"opaque": {"driver": "gpu.example.com", "parameters": {"a": "b"}}});
+    json!({"apiVersion": "resource.k8s.io/v1", "kind": "ResourceClaim", "spec": {"devices": {
+        "requests": [request], "config": [config], "constraints": [{"matchAttribute": "gpu.example.com/model"}],
+    }}})
+}

@@ -99,6 +99,63 @@ fn claim_growth_is_bounded() {
     }));
 }
 
+fn added<K: Object>(object: Value) -> Event<K> {
+    Event::Added(Arc::new(K::from_value(object).unwrap()))
+}
+
+/// Schedules a pod with the fields of `spec` after `inputs`. The seed must fit, or its growth would go unmeasured.
+fn check_referenced_growth(growth: Growth, spec: &Value, inputs: impl Fn(Value) -> Vec<SchedulerInput>) {
+    let mut pod = Pod::from_value(seeds::pod(spec.clone())).unwrap();
+    pod.metadata.namespace = Some("default".into());
+    pod.metadata.name = Some("p".into());
+    let pod = Arc::new(PodInfo::new(&pod));
+    let mut is_seed = true;
+    growth.draws(4).check_with(inputs, |inputs| {
+        let (mut scheduler, now) = scheduler();
+        add_node(&mut scheduler, "a", now);
+        for input in inputs {
+            scheduler.handle_input(input, now);
+        }
+        let outcome = schedule(&mut scheduler, pod.clone(), now);
+        assert!(!std::mem::take(&mut is_seed) || outcome == "a", "{outcome}");
+    });
+}
+
+#[test]
+fn persistent_volume_claim_growth_is_bounded() {
+    let growth = Growth::new(seeds::persistent_volume_claim()).keep("storageClassName");
+    let spec = json!({"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "seed"}}]});
+    check_referenced_growth(growth, &spec, |claim| {
+        let class = json!({"metadata": {"name": "fast"}, "provisioner": "a.example", "volumeBindingMode": "WaitForFirstConsumer"});
+        let mut inputs = vec![SchedulerInput::Class(added(class)), SchedulerInput::Claim(added(claim))];
+        inputs.extend(["v1", "v2"].map(|name| SchedulerInput::Volume(added(seeds::persistent_volume(name)))));
+        inputs
+    });
+}
+
+#[test]
+fn resource_claim_growth_is_bounded() {
+    let growth = Growth::new(seeds::resource_claim()).keep("deviceClassName").dimension(
+        "terms of a selector",
+        |claim, terms| {
+            let selector = &mut claim["spec"]["devices"]["requests"][0]["exactly"]["selectors"][0];
+            selector["cel"]["expression"] =
+                growth::join(terms, "&&", |index| format!("device.driver!='{index}'")).into();
+        },
+    );
+    let spec = json!({"resourceClaims": [{"name": "d", "resourceClaimName": "seed"}]});
+    check_referenced_growth(growth, &spec, |claim| {
+        let device = |index| json!({"name": format!("d{index:02}"), "attributes": {"model": {"string": "a"}}});
+        let slice = json!({"metadata": {"name": "a"}, "spec": {"driver": "gpu.example.com", "nodeName": "a",
+            "pool": {"name": "a", "generation": 1, "resourceSliceCount": 1}, "devices": Vec::from_iter((0..32).map(device))}});
+        vec![
+            SchedulerInput::DeviceClass(added(json!({"metadata": {"name": "gpu"}, "spec": {}}))),
+            SchedulerInput::DeviceSlice(added(slice)),
+            SchedulerInput::DeviceClaim(added(claim)),
+        ]
+    });
+}
+
 #[test]
 fn pod_with_too_many_terms_is_unschedulable() {
     let refusal = "0/1 nodes are available: the pod has 1001 topology spread constraints and pod affinity terms, and the limit is 1000.";

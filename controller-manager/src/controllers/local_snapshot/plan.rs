@@ -436,4 +436,41 @@ mod tests {
             assert!(action.contains(expected), "{first} {second}: {action}");
         }
     }
+
+    #[test]
+    fn snapshot_growth_is_bounded() {
+        // Add-ons install the real definition. This one has the fields that the controller reads.
+        let string = json!({"type": "string"});
+        let object = |properties| json!({"type": "object", "properties": properties});
+        let source_schema = object(json!({"persistentVolumeClaimName": string, "volumeSnapshotContentName": string}));
+        let schema =
+            object(json!({"spec": object(json!({"volumeSnapshotClassName": string, "source": source_schema}))}));
+        let names = json!({"kind": "VolumeSnapshot", "listKind": "VolumeSnapshotList", "plural": objects::SNAPSHOTS, "singular": "volumesnapshot"});
+        let version = json!({"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": schema}});
+        let definition = json!({"metadata": {"name": "volumesnapshots.snapshot.storage.k8s.io"}, "status": {"acceptedNames": names},
+            "spec": {"group": objects::GROUP, "scope": "Namespaced", "names": names, "versions": [version]}});
+
+        let world = world("{}");
+        let mut seed = world["snapshot"].clone();
+        seed["apiVersion"] = API_VERSION.into();
+        seed["kind"] = "VolumeSnapshot".into();
+        seed["metadata"]["finalizers"] = json!(["a.example/f"]);
+        let volume = source();
+        let plan = |object: Value| {
+            [None, Some(&world["content"])].map(|content| {
+                let state = SnapshotState {
+                    snapshot: &object,
+                    content,
+                    source: Some(&volume),
+                    classes: std::slice::from_ref(&world["class"]),
+                    is_restoring: false,
+                };
+                snapshot(state, Timestamp::UNIX_EPOCH)
+            })
+        };
+        growth::Growth::new(seed)
+            .definition(definition)
+            .draws(4)
+            .check_with(|object| object, plan);
+    }
 }

@@ -349,4 +349,30 @@ mod tests {
             assert_eq!(summarize(&step), expected, "{annotations:?} {volumes:?}");
         }
     }
+
+    #[test]
+    fn claim_growth_is_bounded() {
+        let volume = |name| Arc::new(PersistentVolume::from_value(growth::seeds::persistent_volume(name)).unwrap());
+        let volumes = ["v1", "v2"].map(volume);
+        let class = class(local_provisioner::PROVISIONER, false);
+        let mut seed = growth::seeds::persistent_volume_claim();
+        seed["status"] = serde_json::json!({"phase": "Bound"});
+        growth::Growth::new(seed)
+            .keep("storageClassName")
+            .draws(4)
+            .check(|claim: &PersistentVolumeClaim| {
+                let state = ClaimState {
+                    claim,
+                    volumes: &volumes,
+                    class: Some(&class),
+                    default_class: None,
+                    waiting: &[],
+                };
+                (
+                    plan(&state),
+                    local_provisioner::volume(claim, &class, &Default::default()),
+                    crate::controllers::volume_expander::plan(claim, Some(&volumes[0])),
+                )
+            });
+    }
 }
