@@ -78,14 +78,15 @@ pub fn left_empty_directory(file: &Path) -> bool {
 
 /// Changes whenever a manifest is added, changed or removed.
 pub fn fingerprint(directory: &Path) -> impl PartialEq + use<> {
-    let stamp = |path: PathBuf| {
-        let metadata = fs::metadata(&path).ok();
-        (
-            path,
-            metadata.map(|file| (file.ino(), file.len(), file.ctime(), file.ctime_nsec())),
-        )
-    };
     list(directory)
         .ok()
-        .map(|files| Vec::from_iter(files.into_iter().map(stamp)))
+        .map(|files| Vec::from_iter(files.into_iter().map(|path| (stamp(&path), path))))
+}
+
+/// A file's inode, size and change time, or `None` if it is missing.
+pub type FileStamp = Option<(u64, u64, i64, i64)>;
+
+pub fn stamp(path: &Path) -> FileStamp {
+    let file = fs::metadata(path).ok()?;
+    Some((file.ino(), file.len(), file.ctime(), file.ctime_nsec()))
 }

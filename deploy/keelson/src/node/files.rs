@@ -30,7 +30,7 @@ use crate::system::{block_on, host, output};
 /// Holds secrets. It is a subdirectory of the daemons' configuration, so it is in backups but not in support bundles.
 pub const STATE_DIR: &str = "/etc/kubernetes/applied";
 /// The revision that this host's files reflect.
-const REVISION_FILE: &str = "/etc/kubernetes/applied/revision.json";
+pub const REVISION_FILE: &str = "/etc/kubernetes/applied/revision.json";
 /// A copy outside backups. After another cluster's backup is restored here, it tells which files to remove.
 pub const LAST_REVISION_FILE: &str = "/var/lib/keelson/last-revision.json";
 /// The edits of a change that has not passed its health check yet.

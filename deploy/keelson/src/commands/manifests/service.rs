@@ -12,7 +12,7 @@ use super::state::{ManifestState, STATE_FILE};
 use super::sync::{self, PassOptions, PassOutcome};
 use super::{FOLDER, sources};
 use crate::config::manifest_folder as folder;
-use crate::node::services;
+use crate::node::{files, services};
 use crate::system::{host, output};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -39,9 +39,31 @@ pub(super) fn is_active() -> bool {
 
 /// The path unit's condition, or the agent's.
 pub(super) fn has_work() -> bool {
-    Path::new(STATE_FILE).exists()
-        || fs::read_dir(FOLDER).is_ok_and(|mut entries| entries.next().is_some())
-        || services::known_keys().manifests.is_set()
+    has_files() || services::known_keys().manifests.is_set()
+}
+
+fn has_files() -> bool {
+    Path::new(STATE_FILE).exists() || fs::read_dir(FOLDER).is_ok_and(|mut entries| entries.next().is_some())
+}
+
+/// A value from a file that is too large to parse at every poll.
+#[derive(Default)]
+struct ParsedFile<T> {
+    stamp: folder::FileStamp,
+    value: T,
+}
+
+impl<T> ParsedFile<T> {
+    /// After an error, the value stays and the next call tries again.
+    fn refresh(&mut self, path: &Path, parse: impl FnOnce() -> Result<T>) -> &T {
+        let stamp = folder::stamp(path);
+        if stamp != self.stamp
+            && let Ok(value) = parse()
+        {
+            *self = Self { stamp, value };
+        }
+        &self.value
+    }
 }
 
 /// Returns when nothing is left to watch, or when an upgrade has replaced this program. The path unit then starts the
@@ -51,8 +73,15 @@ pub(super) fn watch() {
     let (mut seen, mut due, mut logged) = (None, Instant::now(), Vec::new());
     let mut last_pass = Instant::now();
     let program = std::env::current_exe().ok();
-    while has_work() && std::env::current_exe().ok() == program {
-        let found = Some((folder::fingerprint(Path::new(FOLDER)), services::known_keys().manifests));
+    let mut revision = ParsedFile::default();
+    while std::env::current_exe().ok() == program {
+        let configured = revision.refresh(Path::new(files::REVISION_FILE), || {
+            Ok(files::applied()?.unwrap_or_default().sealed.manifests)
+        });
+        if !has_files() && !configured.is_set() {
+            return;
+        }
+        let found = Some((folder::fingerprint(Path::new(FOLDER)), configured.clone()));
         if found != seen {
             // Applied after one quiet interval, so that a copy in progress can finish.
             (seen, due) = (found, Instant::now());
@@ -83,5 +112,25 @@ pub(super) fn watch() {
             logged = lines;
         }
         std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_is_parsed_again_only_after_a_change_or_an_error() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("revision.json");
+        let mut file = ParsedFile::default();
+        fs::write(&path, "a").unwrap();
+        assert_eq!(*file.refresh(&path, || Ok(1)), 1);
+        assert_eq!(*file.refresh(&path, || Ok(2)), 1);
+        fs::write(&path, "ab").unwrap();
+        assert_eq!(*file.refresh(&path, || anyhow::bail!("unreadable")), 1);
+        assert_eq!(*file.refresh(&path, || Ok(3)), 3);
+        fs::remove_file(&path).unwrap();
+        assert_eq!(*file.refresh(&path, || Ok(0)), 0);
     }
 }
