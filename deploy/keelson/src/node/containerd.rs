@@ -271,6 +271,7 @@ pub fn restore(root: &Path) -> Result<bool> {
         return Ok(false);
     }
     restore_drop_ins(&path)?;
+    containerd_registries::remove_converted(root)?;
     cni_links::remove(&root.join(cni_links::SHARED_DIR.trim_start_matches('/'))).context(cni_links::SHARED_DIR)?;
     let kept = backup_paths(&path).take_while(|name| name.exists()).last();
     let restored = match kept {

@@ -1,5 +1,6 @@
 //! Keeps containerd's own registry settings from hiding the key `registries`.
 
+use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
@@ -14,6 +15,9 @@ use crate::config::render::NodeFiles;
 use crate::system::containerd_config::registries::{HOSTS_DIR, add_hosts_dir, reads_hosts_dir, take_inline};
 use crate::system::containerd_config::{self, CONFIG_FILE, edit};
 use crate::system::output;
+
+/// Starts the first line of a `hosts.toml` that has settings from containerd's own configuration.
+const CONVERTED_MARKER: &str = "# Converted from";
 
 fn hosts_files(registries: &Registries) -> NodeFiles {
     let mut rendered = NodeFiles::default();
@@ -86,7 +90,7 @@ fn write_converted(inline: &Registries) -> Result<()> {
     let generated = applied_files()?.files;
     for (mut path, file) in hosts_files(inline).files {
         let (_comment, body) = file.text.split_once('\n').unwrap_or_default();
-        let text = format!("# Converted from {CONFIG_FILE}.\n{body}");
+        let text = format!("{CONVERTED_MARKER} {CONFIG_FILE}.\n{body}");
         // It takes effect when the configuration no longer has this registry.
         if generated.contains_key(&path) {
             path += SAVED_SUFFIX;
@@ -98,4 +102,55 @@ fn write_converted(inline: &Registries) -> Result<()> {
         output::line(format_args!("moved registry settings from {CONFIG_FILE} to {path}"));
     }
     Ok(())
+}
+
+/// Undoes [`write_converted`] on the host under `root`. The files may hold registry passwords.
+pub(super) fn remove_converted(root: &Path) -> Result<()> {
+    let marker = format!("{CONVERTED_MARKER} {CONFIG_FILE}");
+    let is_converted = |path: &Path| daemon::text::read(path).is_ok_and(|text| text.starts_with(&marker));
+    let registries = fs::read_dir(root.join(HOSTS_DIR.trim_start_matches('/')));
+    for registry in registries.into_iter().flatten().flatten() {
+        let path = registry.path().join("hosts.toml");
+        if !is_converted(&path) {
+            continue;
+        }
+        let replaced = path.with_extension("toml.unused");
+        if replaced.exists() {
+            fs::rename(&replaced, &path).with_context(|| format!("cannot restore {}", path.display()))?;
+        }
+        // After a second conversion, the replaced file is the result of the first.
+        if is_converted(&path) {
+            fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
+            // An empty directory would hide the settings for all registries. This fails if it is not empty.
+            let _ = fs::remove_dir(registry.path());
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_converted_files_are_removed() {
+        let root = tempfile::tempdir().unwrap();
+        let hosts = root.path().join("etc/containerd/certs.d");
+        let converted = "# Converted from /etc/containerd/config.toml.\n[host]\n";
+        for (name, text) in [
+            ("new/hosts.toml", converted),
+            ("twice/hosts.toml", converted),
+            ("twice/hosts.toml.unused", converted),
+            ("replaced/hosts.toml", converted),
+            ("replaced/hosts.toml.unused", "own"),
+            ("handwritten/hosts.toml", "own"),
+        ] {
+            crate::node::install::write(&hosts.join(name), text).unwrap();
+        }
+        remove_converted(root.path()).unwrap();
+        assert_eq!(fs::read_dir(&hosts).unwrap().count(), 2);
+        for name in ["replaced", "handwritten"] {
+            assert_eq!(fs::read_to_string(hosts.join(name).join("hosts.toml")).unwrap(), "own");
+        }
+    }
 }
