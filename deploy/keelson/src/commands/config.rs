@@ -248,6 +248,9 @@ impl Cluster {
             );
         }
         let mut changes = diff::lines(&managed, &new);
+        let mut losses = diff::losses(&managed, &new);
+        losses.extend(manifests::losses(&old.manifests, &new.manifests));
+        changes.extend(losses.iter().map(|loss| format!("warning: {loss}")));
         changes.splice(0..0, self.lost.keys().map(|key| format!("- {key}: (lost)")));
         if changes.is_empty() && (!self.is_stored || !diff::lines(old, &new).is_empty()) {
             changes.push("store the present settings as the cluster configuration".into());

@@ -24,6 +24,60 @@ pub fn lines(old: &ClusterConfig, new: &ClusterConfig) -> Vec<String> {
     keys.into_iter().filter_map(line).collect()
 }
 
+/// What a change deletes or ends. A key is easily dropped by accident, as with an outdated copy of the file.
+pub fn losses(old: &ClusterConfig, new: &ClusterConfig) -> Vec<String> {
+    let (was, is) = (&old.components, &new.components);
+    let loses_virtual_address = old.api.virtual_address.is_some() && old.api.virtual_address != new.api.virtual_address;
+    let mut cases = vec![
+        (
+            was.dns && !is.dns,
+            "the Service kube-dns is deleted, and pods cannot resolve names until you install another DNS server",
+        ),
+        (
+            was.gateway && !is.gateway,
+            "the IngressClass and GatewayClass keelson are deleted, and their routes are no longer served",
+        ),
+        (
+            was.default_storage_class && !is.default_storage_class,
+            "the StorageClass standard is deleted; its volumes stay",
+        ),
+        (
+            old.acme.is_some() && new.acme.is_none(),
+            "the ConfigMap kube-system/acme is deleted, and certificates are no longer renewed",
+        ),
+        (
+            !old.load_balancer.pools.is_empty() && new.load_balancer.pools.is_empty(),
+            "LoadBalancer Services lose their addresses from the pools",
+        ),
+        (
+            loses_virtual_address,
+            "kubeconfigs with the API's present virtual IP stop working",
+        ),
+        (
+            old.backup.is_some() && new.backup.is_none(),
+            "the daily backups of the key `backup` end",
+        ),
+    ];
+    if let (Some(old), Some(new)) = (&old.backup, &new.backup) {
+        cases.extend([
+            (
+                new.keep < old.keep,
+                "the next daily run deletes the backups beyond the lower backup.keep",
+            ),
+            (
+                old.s3.is_some() && new.s3.is_none(),
+                "backups are no longer uploaded to S3",
+            ),
+            (
+                old.passphrase.is_some() && new.passphrase.is_none(),
+                "backups are no longer encrypted",
+            ),
+        ]);
+    }
+    cases.retain(|(applies, _)| *applies);
+    cases.into_iter().map(|(_, text)| text.to_owned()).collect()
+}
+
 fn flatten(key: String, value: Value, leaves: &mut BTreeMap<String, Value>) {
     match value {
         Value::Object(fields) if !fields.is_empty() => {

@@ -437,6 +437,25 @@ manifests: {a.yaml: 'hush'}
 backup: {passphrase: hush, s3: 's3://b', s3Config: {endpoint: 'https://s3', accessKeyId: a, secretAccessKey: hush}}";
 
 #[test]
+fn changes_that_delete_something_are_named() {
+    for (old, new, expected) in [
+        ("", "components: {dns: false}", "kube-dns is deleted"),
+        ("", "components: {gateway: false}", "GatewayClass keelson"),
+        ("", "components: {defaultStorageClass: false}", "StorageClass standard"),
+        ("acme: {}", "", "no longer renewed"),
+        ("loadBalancer: {pools: [10.0.0.200]}", "", "lose their addresses"),
+        ("api: {virtualAddress: 10.0.0.100}", "", "stop working"),
+        ("backup: {}", "", "daily backups"),
+        ("backup: {keep: 30}", "backup: {}", "deletes the backups"),
+        ("backup: {passphrase: hush}", "backup: {}", "no longer encrypted"),
+    ] {
+        let losses = diff::losses(&config(old), &config(new));
+        assert!(matches!(&losses[..], [loss] if loss.contains(expected)), "{losses:?}");
+        assert!(diff::losses(&config(new), &config(old)).is_empty(), "{old}");
+    }
+}
+
+#[test]
 fn secrets_stay_out_of_diffs_and_public_files() {
     let config = config(SEALED_KEYS);
     let changes = diff::lines(&ClusterConfig::default(), &config).join("\n");

@@ -13,7 +13,7 @@ mod sources;
 mod state;
 mod sync;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -99,6 +99,32 @@ pub fn check(files: &BTreeMap<String, String>) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// A line for each object that leaves the key `manifests`, unless its kind or annotation keeps it.
+pub fn losses(old: &BTreeMap<String, String>, new: &BTreeMap<String, String>) -> Vec<String> {
+    if old == new {
+        return Vec::new();
+    }
+    let objects = |files: &BTreeMap<String, String>| {
+        let parsed = files.iter().flat_map(|(file, text)| plan::parse(file, text.as_bytes()));
+        let mut manifests = Vec::from_iter(parsed.flatten());
+        for manifest in &mut manifests {
+            manifest.id.namespace.take_if(|namespace| namespace == "default");
+        }
+        manifests
+    };
+    let remaining = BTreeSet::from_iter(objects(new).into_iter().map(|manifest| manifest.id));
+    objects(old)
+        .iter()
+        .filter(|manifest| !remaining.contains(&manifest.id) && plan::may_delete(&manifest.id.kind, &manifest.object))
+        .map(|manifest| {
+            format!(
+                "{} leaves the manifests, and will be deleted unless a node's folder has it",
+                manifest.id
+            )
+        })
+        .collect()
 }
 
 /// Failures are only warnings, because an object may have to wait for the webhook of its operator.
@@ -213,4 +239,33 @@ pub fn report_status() -> usize {
         output::line(format_args!("  {line}"));
     }
     state.problems.len()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_objects_that_would_be_pruned_are_losses() {
+        let file = |name: &str, objects: &[(&str, &str)]| {
+            let documents = objects
+                .iter()
+                .map(|(kind, metadata)| format!("---\napiVersion: v1\nkind: {kind}\nmetadata: {{{metadata}}}\n"));
+            BTreeMap::from([(name.to_owned(), String::from_iter(documents))])
+        };
+        let old = file(
+            "old.yaml",
+            &[
+                ("Secret", "name: moved"),
+                ("Secret", "name: dropped, namespace: shop"),
+                ("Secret", "name: marked, annotations: {keelson.dev/prune: 'false'}"),
+                ("Namespace", "name: shop"),
+            ],
+        );
+        let new = file("new.yaml", &[("Secret", "name: moved, namespace: default")]);
+        assert_eq!(
+            losses(&old, &new),
+            ["Secret shop/dropped leaves the manifests, and will be deleted unless a node's folder has it"]
+        );
+    }
 }
