@@ -125,7 +125,7 @@ impl ConfigFlags {
     }
 }
 
-fn is_new_cluster() -> bool {
+pub fn is_new_cluster() -> bool {
     let has_keys = Path::new("/etc/kubernetes/pki/ca.crt").exists();
     !(has_keys || host_state::has_data(Path::new("/"))) || Path::new(UNFINISHED_FILE).exists()
 }

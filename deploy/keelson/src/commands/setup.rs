@@ -17,7 +17,9 @@ use crate::node::host_state::{HostState, InitMode};
 use crate::node::node_list::NodeList;
 use crate::node::node_list::{sync_node_list, sync_node_list_or_warn};
 use crate::node::token_join::JoiningNode;
-use crate::node::{CLUSTER_DIR, agent, files, gateway, install, node_volumes, overlap, preflight, renewal, units};
+use crate::node::{
+    CLUSTER_DIR, agent, bootstrap, files, gateway, install, node_volumes, overlap, preflight, renewal, units,
+};
 use crate::pki::node_name;
 use crate::system::block_on;
 use crate::system::output;
@@ -41,6 +43,9 @@ pub struct InitArguments {
     /// Do not run the gateway (Ingress and Gateway API) on this node.
     #[arg(long)]
     without_gateway: bool,
+    /// If this node's cluster has lost all its data, create an empty one with the same keys.
+    #[arg(long)]
+    allow_empty: bool,
     /// Create no join tokens. Used by `keelson apply`.
     #[arg(long, hide = true)]
     without_tokens: bool,
@@ -169,6 +174,12 @@ pub fn init(arguments: &InitArguments) -> Result<()> {
     }
     // On a repeated init the API server may be down, and other nodes may have joined since.
     let _ = sync_node_list(&mut register)?;
+    // An unmounted disk looks like lost data, and workers that reach an empty cluster stop their pods.
+    let may_create = arguments.allow_empty || init_config::is_new_cluster() || !bootstrap::is_data_missing();
+    ensure!(
+        may_create || register.count_control_planes() > 1,
+        "this node's cluster has no data in /var/lib/kube-apiserver; mount its disk, or run `keelson restore`; to continue with an empty cluster, add --allow-empty"
+    );
     let has_moved = register.local_node().is_some_and(|own| own.address != address);
     if virtual_address.is_some() {
         register.set_virtual_address(virtual_address)?;
@@ -179,7 +190,13 @@ pub fn init(arguments: &InitArguments) -> Result<()> {
         revision,
         ..register.add(&name, address, true)?
     };
-    crate::node::bootstrap::permit_during(|| install_bundle(&bundle, arguments.without_gateway))?;
+    let start = || install_bundle(&bundle, arguments.without_gateway);
+    if may_create {
+        bootstrap::permit_during(start)?;
+    } else {
+        output::line("/var/lib/kube-apiserver has no data; waiting to copy it from the other control plane nodes");
+        start()?;
+    }
     if let Some(revision) = &bundle.revision {
         block_on(init_config::finish(&register.api()?, revision, &wanted))??;
     }
