@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use crate::cluster_config::{assert_fails, run};
+use crate::cluster_config::{HEADER, assert_fails, run, wait_for};
 use crate::machine::{Machine, poll};
 use crate::{ADDRESS, TIMEOUT, copy_binaries, copy_kubectl, keelson, kubectl, machine_with_kubectl};
 
@@ -189,4 +189,60 @@ fn daily_backups_continue_after_a_restore_on_an_empty_host() {
         &format!("keelson reset --yes; keelson init --name one --address {ADDRESS}; keelson backup --keep 1"),
     );
     assert_eq!(count(), 2);
+}
+
+#[test]
+fn outage_and_unmounted_disk_lose_neither_a_backup_nor_the_cluster() {
+    let (_programs, one) = machine_with_kubectl("outage");
+    let init = format!("keelson init --name one --address {ADDRESS}");
+    one.write("cluster.yaml", format!("{HEADER}backup: {{keep: 30}}").as_bytes());
+    run(
+        &one,
+        &format!("{init} --config cluster.yaml; kubectl create namespace kept"),
+    );
+    one.write("cluster.yaml", HEADER.as_bytes());
+    let preview = run(&one, "keelson config diff -f cluster.yaml");
+    assert!(preview.contains("warning: the daily backups"), "{preview}");
+
+    eprintln!("--- a repeated init does not take a missing disk for a new cluster");
+    run(
+        &one,
+        "systemctl stop kube-apiserver; mv /var/lib/kube-apiserver /var/lib/disk; rm /var/backups/keelson/*",
+    );
+    assert_fails(&one, &init, "mount its disk");
+
+    eprintln!("--- the daily backup waits for the API");
+    let wait_for_retry = || {
+        run(&one, "systemctl start --no-block keelson-backup");
+        wait_for(
+            &one,
+            "journalctl _SYSTEMD_INVOCATION_ID=$(systemctl show --value -p InvocationID keelson-backup)",
+            "trying again",
+        );
+    };
+    wait_for_retry();
+    run(
+        &one,
+        "mv -T /var/lib/disk /var/lib/kube-apiserver; systemctl start kube-apiserver",
+    );
+    run(&one, "systemctl start keelson-backup; kubectl get namespace kept");
+    assert_eq!(run(&one, "ls /var/backups/keelson").lines().count(), 1);
+
+    eprintln!("--- a restore ends a waiting backup");
+    let lose_data = "systemctl stop kube-apiserver; rm -r /var/lib/kube-apiserver";
+    run(&one, lose_data);
+    wait_for_retry();
+    run(
+        &one,
+        "keelson restore /var/backups/keelson/*; kubectl get namespace kept",
+    );
+    assert_eq!(one.property("keelson-backup", "MainPID"), "0");
+
+    eprintln!("--- an empty cluster has to be asked for");
+    run(&one, &format!("{lose_data}; {init} --allow-empty"));
+    assert_fails(&one, "kubectl get namespace kept", "not found");
+    run(&one, "systemctl stop kube-apiserver");
+    wait_for_retry();
+    run(&one, "keelson reset --yes");
+    assert_eq!(one.property("keelson-backup", "MainPID"), "0");
 }

@@ -226,7 +226,8 @@ fn stop_units() -> Result<()> {
     let timers = ["backup", "renew"].map(|name| format!("keelson-{name}.timer"));
     // The agent goes first, because it restarts daemons.
     let daemons = [agent::UNIT.to_owned()].into_iter().chain(daemons);
-    for unit in daemons.chain(timers).chain(["keelson-manifests.path".to_owned()]) {
+    let others = [super::backup::SERVICE, "keelson-manifests.path"].map(String::from);
+    for unit in daemons.chain(timers).chain(others) {
         if host::run("systemctl", &["cat", &unit]).is_ok() {
             host::run("systemctl", &["disable", "--quiet", "--now", &unit])?;
         }

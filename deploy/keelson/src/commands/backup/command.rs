@@ -75,10 +75,10 @@ impl BackupSource {
 pub fn run(arguments: BackupArguments) -> Result<()> {
     match arguments.command {
         None => {
-            let Some(job) = choose_job(arguments.take).transpose() else {
+            let attempt = || choose_job(arguments.take.clone())?.map(take_backup).transpose();
+            let Some(outcome) = schedule::retry_while_api_is_down(attempt).transpose() else {
                 return Ok(());
             };
-            let outcome = job.and_then(take_backup);
             schedule::record_run(&outcome);
             outcome.map(drop)
         }

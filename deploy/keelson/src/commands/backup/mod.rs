@@ -20,4 +20,4 @@ mod take;
 
 pub use command::{BackupArguments, run};
 pub use restore::{RestoreArguments, restore};
-pub use schedule::own_settings;
+pub use schedule::{SERVICE, own_settings};

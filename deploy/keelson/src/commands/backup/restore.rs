@@ -32,8 +32,13 @@ const STORE_DIR: &str = "var/lib/kube-apiserver";
 /// The snapshot that kube-apiserver loads at startup, and its name while it is being written.
 const SNAPSHOT_FILE: &str = "restore";
 const PARTIAL_SNAPSHOT_FILE: &str = "restore.part";
-/// The control plane daemons, in stop order.
-const CONTROL_PLANE_DAEMONS: [&str; 3] = ["kube-controller-manager", "kube-scheduler", "kube-apiserver"];
+/// In stop order. A backup that waits for the API would displace an older one before the restore has been verified.
+const CONTROL_PLANE_UNITS: [&str; 4] = [
+    schedule::SERVICE,
+    "kube-controller-manager",
+    "kube-scheduler",
+    "kube-apiserver",
+];
 
 /// Restore a cluster from a backup, on a new host or on its first node.
 #[derive(clap::Args)]
@@ -338,7 +343,7 @@ fn write_snapshot(store: &Path, backup: &Path, arguments: &RestoreArguments, con
 /// Stops the control plane daemons, if installed.
 fn stop_control_plane() -> Result<()> {
     let has_unit = |unit: &&str| host::run("systemctl", &["cat", unit]).is_ok();
-    let units: Vec<_> = CONTROL_PLANE_DAEMONS.into_iter().filter(has_unit).collect();
+    let units: Vec<_> = CONTROL_PLANE_UNITS.into_iter().filter(has_unit).collect();
     if units.is_empty() {
         return Ok(());
     }

@@ -16,7 +16,9 @@ use crate::node::services::{BACKUP_TIMER, BACKUP_TIMER_MARK};
 use crate::system::{block_on, host, output};
 use crate::{node, pki};
 
-const SERVICE: &str = "keelson-backup.service";
+pub const SERVICE: &str = "keelson-backup.service";
+/// About half of the unit's time limit in all.
+const RETRY_DELAY_SECONDS: [u64; 8] = [5, 15, 30, 60, 120, 300, 600, 600];
 /// Environment file with extra flags for the service.
 const ENV_FILE: &str = "/etc/kubernetes/keelson-backup.env";
 const ARGS_VARIABLE: &str = "KEELSON_BACKUP_ARGS";
@@ -217,6 +219,31 @@ pub(super) fn resume(taken: Timestamp) -> Result<String> {
 /// Whether this process is the daily service. A flag would be missing from the units that older releases installed.
 pub(super) fn is_service() -> bool {
     fs::read_to_string("/proc/self/cgroup").is_ok_and(|cgroups| cgroups.contains(SERVICE))
+}
+
+/// Lets the service outlast an API outage, such as when the timer catches up on a backup at boot.
+///
+/// `Restart=` would also repeat a backup whose upload failed, and each repetition would displace an older one. With
+/// systemd 252, it would also block `systemctl start` until the next restart.
+pub(super) fn retry_while_api_is_down<T>(attempt: impl Fn() -> Result<T>) -> Result<T> {
+    for seconds in RETRY_DELAY_SECONDS {
+        match attempt() {
+            Err(error) if is_service() && is_outage(&error) => {
+                output::line(format_args!("{error:#}; trying again in {seconds} s"));
+                std::thread::sleep(std::time::Duration::from_secs(seconds));
+            }
+            outcome => return outcome,
+        }
+    }
+    attempt()
+}
+
+fn is_outage(error: &anyhow::Error) -> bool {
+    // The API may be back already after an election or a restart has ended the snapshot's stream.
+    let is_interrupted = error
+        .downcast_ref::<client::Error>()
+        .is_some_and(client::Error::is_transient);
+    is_interrupted || (take::load_local_control_plane().is_ok() && read_record().is_err())
 }
 
 /// Records a run of the service in the cluster. A manual backup does not count, or it would hide that they fail.

@@ -29,7 +29,7 @@ pub(super) const UNENCRYPTED_WARNING: &str =
 const PARTIAL_FILE: &str = ".keelson-backup.part";
 
 /// Destination and contents of a backup.
-#[derive(clap::Args, Default, PartialEq)]
+#[derive(clap::Args, Clone, Default, PartialEq)]
 #[command(args_override_self = true)]
 pub struct TakeArguments {
     /// File to write the backup to.

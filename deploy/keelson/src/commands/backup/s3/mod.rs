@@ -20,7 +20,7 @@ const DOWNLOAD_CHUNK_BYTES: u64 = 8 << 20;
 /// `/tmp` is often in memory.
 const DOWNLOAD_DIR: &str = "/var/tmp";
 
-#[derive(clap::Args, Default, PartialEq)]
+#[derive(clap::Args, Clone, Default, PartialEq)]
 pub(super) struct S3Arguments {
     /// Bucket and prefix for backups in S3-compatible storage, as s3://BUCKET/PREFIX.
     #[arg(long, value_name = "URL", requires = "s3_config")]
