@@ -52,9 +52,10 @@ pub fn names<'a>(text: &'a str, variable: &str) -> Vec<&'a str> {
         .collect()
 }
 
-/// The range of a variable's value, including continuation lines.
+/// The range of a variable's value, including continuation lines. systemd uses the last assignment.
 fn find_value(text: &str, variable: &str) -> Option<Range<usize>> {
     let mut start = 0;
+    let mut last = None;
     for line in text.split_inclusive('\n') {
         let indent = line.len() - line.trim_start().len();
         let rest = line[indent..].strip_prefix(variable).map(|rest| rest.starts_with('='));
@@ -68,11 +69,11 @@ fn find_value(text: &str, variable: &str) -> Option<Range<usize>> {
                 }
             }
             let value = text[from..from + length].trim_end_matches('\n');
-            return Some(from..from + value.len());
+            last = Some(from..from + value.len());
         }
         start += line.len();
     }
-    None
+    last
 }
 
 fn is_separator(c: char) -> bool {
@@ -145,6 +146,7 @@ mod tests {
                 "A=--v=4 \\\n  --x=1 --node-ip=10.0.0.2\nB=1",
             ),
             ("A=--node-ips=1\r\n", "A=--node-ips=1 --node-ip=10.0.0.2 --x=1\n"),
+            ("A=--x=2\nA=--v=4\n", "A=--x=2\nA=--v=4 --node-ip=10.0.0.2 --x=1\n"),
             ("AA=1", "AA=1\nA=--node-ip=10.0.0.2 --x=1\n"),
             ("A=\"\"\n", "A=\"--node-ip=10.0.0.2 --x=1\"\n"),
         ] {
