@@ -69,11 +69,11 @@ impl PodTemplates {
         let tolerations = match (&*owner.api_version, &*owner.kind) {
             ("apps/v1", "ReplicaSet") => {
                 let set = self.replica_sets.get(&key);
-                set.and_then(|set| written(set.spec.as_ref()?.template.as_ref()?))
+                set.and_then(|set| written(set.spec.template.as_ref()?))
             }
             ("apps/v1", "StatefulSet") => {
                 let set = self.stateful_sets.get(&key);
-                set.and_then(|set| written(&set.spec.as_ref()?.template))
+                set.and_then(|set| written(&set.spec.template))
             }
             ("batch/v1", "Job") => self
                 .jobs

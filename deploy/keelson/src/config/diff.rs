@@ -55,6 +55,10 @@ pub fn losses(old: &ClusterConfig, new: &ClusterConfig) -> Vec<String> {
             "kubeconfigs with the API's present virtual IP stop working",
         ),
         (
+            old.fencing.is_some() && new.fencing.is_none(),
+            "lost nodes are no longer fenced",
+        ),
+        (
             old.backup.is_some() && new.backup.is_none(),
             "the daily backups of the key `backup` end",
         ),
