@@ -14,7 +14,9 @@ use crate::gc::{GarbageCollector, GcTargets};
 use crate::logs::rotate;
 use crate::manifests::{StaticPodSource, mirrors::MirrorPodManager};
 use crate::metrics::Metrics;
-use crate::node::{csi_node, kernel_tunables, lease, machine_info::MachineCapacity, report::NodeStatusReporter};
+use crate::node::{
+    csi_node, host_shutdown, kernel_tunables, lease, machine_info::MachineCapacity, report::NodeStatusReporter,
+};
 use crate::pinning::PinningManager;
 use crate::pod_files::{DnsSettings, ResolvConf};
 use crate::pods::admit::sysctls;
@@ -390,7 +392,7 @@ async fn serve_until(
         }),
     };
     server::serve(listener, service, shutdown).await?;
-    crate::node::host_shutdown::announce(&client, &settings.node_name).await;
+    host_shutdown::announce(&client, &settings.node_name).await;
     writer.await.context("cannot write the final pod statuses")
 }
 
@@ -438,6 +440,7 @@ async fn register_and_report(client: Client, reporter: NodeStatusReporter, stop:
     let life = reporter.settings.file.node_lease_duration_seconds;
     tokio::join!(
         stop.run_until_cancelled(csi_node::ensure(client.clone(), node.clone())),
+        stop.run_until_cancelled(host_shutdown::withdraw(client.clone(), node.clone())),
         lease::run(client, node.clone(), life, stop.clone()),
         reporter.run(node, stop.clone())
     );

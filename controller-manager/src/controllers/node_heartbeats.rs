@@ -22,11 +22,11 @@ pub(super) fn suspect_after(grace: Duration) -> Duration {
 }
 
 /// Whether other nodes can reach a node.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Reachability {
-    Reachable,
+    /// From the node with this name.
+    Reachable(String),
     Unreachable,
-    #[default]
     Unknown,
 }
 
@@ -39,16 +39,20 @@ struct NodeHeartbeat {
     has_seen_status: bool,
     seen: Instant,
     renew_interval: Duration,
-    peers: Reachability,
+    peers: Option<Reachability>,
+    reached_by: Option<String>,
 }
 
 /// What is known about a node since its last heartbeat.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Liveness {
     pub silence: Duration,
     /// The `renewTime` of its Lease.
     pub lease: Option<Timestamp>,
-    pub peers: Reachability,
+    /// The last node that reached it.
+    pub reached_by: Option<String>,
+    /// The result of the last probe.
+    peers: Option<Reachability>,
     renew_interval: Duration,
 }
 
@@ -60,12 +64,12 @@ impl Liveness {
 
     /// Whether it has missed a renewal and no peer has reached it since, so that it may have failed.
     pub(super) fn is_overdue(&self) -> bool {
-        self.silence >= self.renew_interval * 11 / 10 && self.peers != Reachability::Reachable
+        self.silence >= self.renew_interval * 11 / 10 && !matches!(self.peers, Some(Reachability::Reachable(_)))
     }
 
     /// Whether both the API and its peers have lost it.
     pub(super) fn is_lost(&self) -> bool {
-        self.silence >= self.probe_after() && self.peers == Reachability::Unreachable
+        self.silence >= self.probe_after() && self.peers == Some(Reachability::Unreachable)
     }
 }
 
@@ -105,22 +109,27 @@ impl NodeHeartbeats {
             has_seen_status: false,
             seen: now,
             renew_interval: DEFAULT_RENEW_INTERVAL,
-            peers: Reachability::Unknown,
+            peers: None,
+            reached_by: None,
         });
         if changes(beat) {
             beat.seen = now;
-            beat.peers = Reachability::Unknown;
+            beat.peers = None;
+            beat.reached_by = None;
         }
     }
 
     /// Records the result of a probe that began at `started`, unless a heartbeat has arrived since. Returns whether
     /// that changed anything.
-    pub(super) fn observe_peers(&self, node: &str, peers: Reachability, started: Instant) -> bool {
+    pub(super) fn observe_peers(&self, node: &str, peers: &Reachability, started: Instant) -> bool {
         let mut beats = self.0.lock();
-        match beats.get_mut(node) {
-            Some(beat) if beat.seen < started => std::mem::replace(&mut beat.peers, peers) != peers,
-            _ => false,
+        let Some(beat) = beats.get_mut(node).filter(|beat| beat.seen < started) else {
+            return false;
+        };
+        if let Reachability::Reachable(witness) = peers {
+            beat.reached_by = Some(witness.clone());
         }
+        beat.peers.replace(peers.clone()).as_ref() != Some(peers)
     }
 
     /// A node that has not been observed yet has no silence.
@@ -130,7 +139,8 @@ impl NodeHeartbeats {
         Liveness {
             silence: beat.map_or(Duration::ZERO, |beat| now.duration_since(beat.seen)),
             lease: beat.and_then(|beat| beat.lease),
-            peers: beat.map(|beat| beat.peers).unwrap_or_default(),
+            reached_by: beat.and_then(|beat| beat.reached_by.clone()),
+            peers: beat.and_then(|beat| beat.peers.clone()),
             renew_interval: beat.map_or(DEFAULT_RENEW_INTERVAL, |beat| beat.renew_interval),
         }
     }

@@ -240,11 +240,19 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     if has_fast_failover {
         fast_failover::start(setup, queue.clone());
     }
-    let beats = heartbeats.clone();
+    let (waking, beats) = (queue.clone(), heartbeats.clone());
     setup.informers.leases.on_event(move |event| {
-        // Lease events enqueue nothing; each node's own timer checks them. 5000 nodes renew 500 times per second.
-        if !matches!(event, Event::Deleted(_)) {
-            beats.observe_lease(event.object(), Now::read().monotonic);
+        if matches!(event, Event::Deleted(_)) {
+            return;
+        }
+        let lease = event.object();
+        let now = Now::read().monotonic;
+        let was_lost = beats.liveness(lease.name(), now).is_lost();
+        beats.observe_lease(lease, now);
+        // Other nodes have their own timers, because 5000 nodes renew 500 times per second. This one must lose its
+        // taint before it is fenced.
+        if was_lost {
+            waking.add(ObjectKey::new("", lease.name()));
         }
     });
     let (waking, beats) = (queue.clone(), heartbeats.clone());

@@ -87,7 +87,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     let (waking, pods) = (queue.clone(), setup.informers.pods.lazy_cache());
     setup.informers.nodes.on_event(move |event| {
         let node = event.object();
-        let state = |node: &Node| (no_execute_taints(node), is_lost(node));
+        let state = |node: &Node| (no_execute_taints(node), lost_since(node));
         let before = event.previous().map(|node| state(node)).unwrap_or_default();
         if !matches!(event, Event::Deleted(_)) && before != state(node) {
             pods.by_index(NODE, node.name())
@@ -117,9 +117,9 @@ fn no_execute_taints(node: &Node) -> Vec<Taint> {
     taints.filter(|taint| taint.effect == "NoExecute").cloned().collect()
 }
 
-fn is_lost(node: &Node) -> bool {
+fn lost_since(node: &Node) -> Option<Timestamp> {
     let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
-    taints.any(|taint| taint.key == LOST)
+    Some(taints.find(|taint| taint.key == LOST)?.time_added.as_ref()?.0)
 }
 
 struct TaintEvictionController {
@@ -166,7 +166,9 @@ impl TaintEvictionController {
     /// The default toleration waits for a node that may still be running, which a lost one is not.
     fn effective_pod(&self, pod: &CachedPod, node: &Node) -> Pod {
         let mut pod = pod.to_pod();
-        if is_lost(node) {
+        // A replacement that names the same node keeps its toleration, or it would be evicted and replaced in a loop.
+        let created = pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
+        if lost_since(node).is_some_and(|since| created < Some(since)) {
             let author = self.templates.author(&pod);
             if let Some(list) = pod.spec.as_mut().and_then(|spec| spec.tolerations.as_mut())
                 && let Some(position) = tolerations::default_position(list, &author)

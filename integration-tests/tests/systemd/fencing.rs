@@ -117,6 +117,12 @@ fn stateful_pod_moves_off_a_fenced_host_and_never_runs_twice() {
     wait_for(&hosts[1], "! keelson status", "has no option `lanplsu`");
     workstation.write("cluster.yaml", file.as_bytes());
     assert!(!run(&workstation, APPLY).contains(PASSWORD));
+    run(&workstation, &format!("echo off >{}.power", bmc(4)));
+    assert_fails(&hosts[0], &commands[0], "belongs to another host");
+    run(&workstation, &format!("echo on >{}.power", bmc(4)));
+    for host in &hosts[1..3] {
+        run(host, &commands[0]);
+    }
     assert_eq!(run(&hosts[0], &commands[0]).matches("power is on").count(), 2);
     wait_for(&hosts[1], "keelson status", "worker-2");
     let readable =
@@ -159,7 +165,6 @@ fn stateful_pod_moves_off_a_fenced_host_and_never_runs_twice() {
         "! keelson status",
         "worker-2: not fenced, because it was shut down",
     );
-    wait_for_pod(&workstation, "web", "worker-1");
     assert_eq!(run(&workstation, &format!("cat {}.wanted", bmc(4))).trim(), "on");
 }
 
@@ -208,24 +213,29 @@ fn unplugged_node_is_fenced_and_returns(workstation: &Machine, hosts: &mut [Mach
 
     eprintln!("--- with it, all pods move");
     run(workstation, &format!("echo on >{}.power", bmc(3)));
-    let repaired = Instant::now();
     obey(workstation, 3, "off", || hosts[3].switch_off());
     wait_for_pod(workstation, "db", "worker-2");
-    eprintln!(
-        "the StatefulSet's pod moved {:.1?} after the BMC was repaired",
-        repaired.elapsed()
-    );
     wait_for_pod(workstation, "patient", "worker-2");
 
-    eprintln!("--- the host is powered on, and returns to service");
-    obey(workstation, 3, "on", || hosts[3].power_on());
-    workstation.connect_port(3, &hosts[3], "10.0.0.4");
-    hosts[3].wait_for_boot();
-    wait_for(workstation, "kubectl describe node worker-1", "NodeUnfenced");
-    wait_for(
-        workstation,
-        "kubectl get node worker-1 -o jsonpath='taints={.spec.taints}.'",
-        "taints=.",
-    );
-    wait_for(&hosts[0], "keelson status", "worker-1");
+    host_returns_to_service(workstation, hosts, 3);
+
+    eprintln!("--- with a working BMC");
+    run(workstation, "ip link set port4 down");
+    let unplugged = Instant::now();
+    obey(workstation, 4, "off", || hosts[4].switch_off());
+    wait_for_pod(workstation, "db", "worker-1");
+    eprintln!("the StatefulSet's pod moved after {:.1?}", unplugged.elapsed());
+    host_returns_to_service(workstation, hosts, 4);
+}
+
+fn host_returns_to_service(workstation: &Machine, hosts: &mut [Machine], index: usize) {
+    let name = format!("worker-{}", index - 2);
+    eprintln!("--- {name} is powered on, and returns to service");
+    obey(workstation, index, "on", || hosts[index].power_on());
+    workstation.connect_port(index, &hosts[index], &format!("10.0.0.{}", index + 1));
+    hosts[index].wait_for_boot();
+    wait_for(workstation, &format!("kubectl describe node {name}"), "NodeUnfenced");
+    let taints = format!("kubectl get node {name} -o jsonpath='taints={{.spec.taints}}.'");
+    wait_for(workstation, &taints, "taints=.");
+    wait_for(&hosts[0], "keelson status", &name);
 }

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use api::Object as _;
 use api::core::v1::Node;
 use client::{Client, Patch};
 use serde_json::json;
@@ -10,11 +11,12 @@ use tokio::process::Command;
 
 use super::machine_info::system_info;
 
-/// The value is the ID of the boot that ended, so the next boot needs no cleanup.
+/// The value is the ID of the boot that ended, so it has no effect in a later one, whatever kubelet runs then.
 const ANNOTATION: &str = "node.keelson.dev/shutdown";
 /// The API may stay down, as when a whole cluster is switched off.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+const WITHDRAW_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 async fn is_host_stopping() -> bool {
     if !Path::new("/run/systemd/system").exists() {
@@ -25,16 +27,26 @@ async fn is_host_stopping() -> bool {
     state.is_ok_and(|state| state.stdout.trim_ascii() == b"stopping")
 }
 
+async fn write(client: &Client, node: &str, boot_id: Option<String>, retry_interval: Duration) {
+    let patch = Patch::Merge(json!({"metadata": {"annotations": {ANNOTATION: boot_id}}}));
+    let nodes = client.api::<Node>();
+    while nodes.patch("", node, "", &patch).await.is_err() {
+        tokio::time::sleep(retry_interval).await;
+    }
+}
+
+/// Call when the kubelet starts, because `systemctl soft-reboot` keeps the boot ID.
+pub(crate) async fn withdraw(client: Client, node: Node) {
+    if node.annotations().contains_key(ANNOTATION) {
+        write(&client, node.name(), None, WITHDRAW_RETRY_INTERVAL).await;
+    }
+}
+
 /// Call when the kubelet stops.
 pub(crate) async fn announce(client: &Client, node: &str) {
     let work = async {
-        if !is_host_stopping().await {
-            return;
-        }
-        let patch = Patch::Merge(json!({"metadata": {"annotations": {ANNOTATION: system_info("", "").boot_id}}}));
-        let nodes = client.api::<Node>();
-        while nodes.patch("", node, "", &patch).await.is_err() {
-            tokio::time::sleep(RETRY_INTERVAL).await;
+        if is_host_stopping().await {
+            write(client, node, Some(system_info("", "").boot_id), RETRY_INTERVAL).await;
         }
     };
     if tokio::time::timeout(TIMEOUT, work).await.is_err() {

@@ -109,14 +109,20 @@ impl PeerProber {
         }
         let nodes = self.nodes.list();
         let is_overdue = |name: &str| self.heartbeats.liveness(name, started).is_overdue();
-        let requests = witnesses::choose(&node, &nodes, is_overdue, rand::random());
+        let requests = witnesses::choose(
+            &node,
+            liveness.reached_by.as_deref(),
+            &nodes,
+            is_overdue,
+            rand::random(),
+        );
         let replies = join_all(requests.iter().map(|request| self.ask(request))).await;
-        let mut peers = witnesses::combine(&replies, nodes.len());
+        let mut peers = witnesses::combine(&requests, &replies, nodes.len());
         if peers == Reachability::Unreachable && !self.lease_is_unchanged(&key.name, liveness.lease).await {
             peers = Reachability::Unknown;
         }
-        if self.heartbeats.observe_peers(&key.name, peers, started) {
-            self.report(&node, peers, &requests);
+        if self.heartbeats.observe_peers(&key.name, &peers, started) {
+            self.report(&node, &peers, &requests);
             self.lifecycle.add(key);
         }
         Ok(Action::RequeueAfter(witnesses::next_probe(&liveness)))
@@ -144,11 +150,11 @@ impl PeerProber {
         matches!(lease, Ok(Ok(lease)) if renew_time(&lease) == known)
     }
 
-    fn report(&self, node: &Node, peers: Reachability, requests: &[ProbeRequest]) {
+    fn report(&self, node: &Node, peers: &Reachability, requests: &[ProbeRequest]) {
         let asked = Vec::from_iter(requests.iter().map(|request| &*request.witness)).join(", ");
         let (reason, finding) = match peers {
             Reachability::Unreachable => ("NodeLost", "other nodes cannot reach it"),
-            Reachability::Reachable => ("NodeReachable", "other nodes reach it, so the usual timers apply"),
+            Reachability::Reachable(_) => ("NodeReachable", "other nodes reach it, so the usual timers apply"),
             Reachability::Unknown => (
                 "NodeProbeFailed",
                 "too few nodes could probe it, so the usual timers apply",

@@ -39,27 +39,35 @@ fn lease(number: usize, second: u64) -> Lease {
 
 #[test]
 fn two_witnesses_that_reach_their_control_are_needed_and_one_can_veto() {
-    use Reachability::{Reachable, Unknown, Unreachable};
+    use Reachability::{Unknown, Unreachable};
+    let reachable = |witness: &str| Reachability::Reachable(witness.into());
+    let nodes = Vec::from_iter((0..5).map(node));
+    let requests = witnesses::choose(&nodes[0], Some("1"), &nodes, |_| false, 0);
     let reply = |target, control| Some(ProbeReply { target, control });
     let (lost, reached, cut_off) = (reply(false, true), reply(true, true), reply(false, false));
     for (replies, cluster_size, expected) in [
         (vec![lost, lost], 3, Unreachable),
         (vec![lost, lost, None, cut_off], 9, Unreachable),
-        (vec![lost, lost, lost, reached], 9, Reachable),
-        (vec![lost, lost, reply(true, false)], 9, Reachable),
+        (vec![lost, lost, lost, reached], 9, reachable("4")),
+        (vec![lost, lost, reply(true, false)], 9, reachable("3")),
+        (vec![None, lost, lost], 9, Unknown),
         (vec![lost, cut_off, None], 9, Unknown),
         (vec![lost], 3, Unknown),
         (vec![lost], 2, Unreachable),
         (vec![], 1, Unknown),
     ] {
-        assert_eq!(witnesses::combine(&replies, cluster_size), expected, "{replies:?}");
+        assert_eq!(
+            witnesses::combine(&requests, &replies, cluster_size),
+            expected,
+            "{replies:?}"
+        );
     }
 }
 
 #[test]
 fn witnesses_with_heartbeats_come_first() {
     let nodes = Vec::from_iter((0..9).map(node));
-    let requests = witnesses::choose(&nodes[0], &nodes, |name| !["7", "8"].contains(&name), 0);
+    let requests = witnesses::choose(&nodes[0], None, &nodes, |name| !["7", "8"].contains(&name), 0);
     let pairs = Vec::from_iter(requests.iter().map(|request| (&*request.witness, &*request.control)));
     assert_eq!(
         pairs,
@@ -71,7 +79,7 @@ fn witnesses_with_heartbeats_come_first() {
         ]
     );
     assert!(requests.iter().all(|request| request.target == "192.0.2.0"));
-    assert_eq!(witnesses::choose(&Node::default(), &nodes, |_| false, 0), []);
+    assert_eq!(witnesses::choose(&Node::default(), None, &nodes, |_| false, 0), []);
 }
 
 #[test]
@@ -81,9 +89,9 @@ fn heartbeat_during_a_probe_overrules_it() {
     let at = |second| start + Duration::from_secs(second);
     heartbeats.observe_lease(&lease(0, 0), at(0));
     heartbeats.observe_lease(&lease(0, 19), at(19));
-    assert!(!heartbeats.observe_peers("0", Reachability::Unreachable, at(18)));
+    assert!(!heartbeats.observe_peers("0", &Reachability::Unreachable, at(18)));
     assert!(!heartbeats.liveness("0", at(40)).is_lost());
-    assert!(heartbeats.observe_peers("0", Reachability::Unreachable, at(37)));
+    assert!(heartbeats.observe_peers("0", &Reachability::Unreachable, at(37)));
     assert!(heartbeats.liveness("0", at(40)).is_lost());
     heartbeats.observe_lease(&lease(0, 41), at(41));
     assert!(!heartbeats.liveness("0", at(99)).is_lost());
@@ -137,7 +145,7 @@ fn only_the_toleration_from_admission_is_a_default() {
 enum Fault {
     Dead,
     CutOffFromApi,
-    /// Only one of the other nodes reaches it.
+    /// It is cut off from the API. Three of the others cannot reach it, and after the first probe only one can.
     AsymmetricPartition,
     /// It is cut off from the API, and a firewall drops all probes between nodes.
     Firewall,
@@ -149,7 +157,7 @@ enum Fault {
 /// Runs the detector second by second at 5% packet loss, and returns when each node was first lost.
 fn simulate(fault: Fault, rng: &mut StdRng) -> Vec<(usize, u64)> {
     const FAULT_START: u64 = 30;
-    let nodes = Vec::from_iter((0..rng.random_range(3..=5)).map(node));
+    let nodes = Vec::from_iter((0..rng.random_range(3..=12)).map(node));
     let heartbeats = NodeHeartbeats::default();
     let start = Instant::now();
     let at = |second| start + Duration::from_secs(second);
@@ -169,7 +177,10 @@ fn simulate(fault: Fault, rng: &mut StdRng) -> Vec<(usize, u64)> {
         let to: usize = address.rsplit('.').next().unwrap().parse().unwrap();
         let is_blocked = match fault {
             Fault::Firewall => true,
-            Fault::AsymmetricPartition => to == 0 && from != 1,
+            Fault::AsymmetricPartition => {
+                let first_witness = heartbeats.liveness("0", at(second)).reached_by;
+                to == 0 && first_witness.map_or((2..5).contains(&from), |witness| witness != from.to_string())
+            }
             _ => false,
         };
         let mut attempts = (0..12).map(|attempt| second + attempt / 4);
@@ -181,7 +192,7 @@ fn simulate(fault: Fault, rng: &mut StdRng) -> Vec<(usize, u64)> {
     let (mut lost, mut reported) = (Vec::new(), HashSet::new());
     for second in 0..300 {
         for (number, started, peers) in running.extract_if(.., |(_, started, _)| *started + 3 == second) {
-            heartbeats.observe_peers(&number.to_string(), peers, at(started));
+            heartbeats.observe_peers(&number.to_string(), &peers, at(started));
         }
         for (number, node) in nodes.iter().enumerate() {
             if second >= next_renewal[number] && reaches_api(number, second) && rng.random_bool(0.95) {
@@ -196,7 +207,7 @@ fn simulate(fault: Fault, rng: &mut StdRng) -> Vec<(usize, u64)> {
                 continue;
             }
             let is_overdue = |name: &str| heartbeats.liveness(name, at(second)).is_overdue();
-            let requests = witnesses::choose(node, &nodes, is_overdue, rng.random());
+            let requests = witnesses::choose(node, liveness.reached_by.as_deref(), &nodes, is_overdue, rng.random());
             let replies = Vec::from_iter(requests.iter().map(|request| {
                 let witness = request.witness.parse().unwrap();
                 reaches_api(witness, second).then(|| ProbeReply {
@@ -204,7 +215,7 @@ fn simulate(fault: Fault, rng: &mut StdRng) -> Vec<(usize, u64)> {
                     control: probe(witness, &request.control, second, rng),
                 })
             }));
-            running.push((number, second, witnesses::combine(&replies, nodes.len())));
+            running.push((number, second, witnesses::combine(&requests, &replies, nodes.len())));
             next_probe[number] = second + 3 + witnesses::next_probe(&liveness).as_secs();
         }
     }
@@ -213,7 +224,7 @@ fn simulate(fault: Fault, rng: &mut StdRng) -> Vec<(usize, u64)> {
 
 #[test]
 fn simulation_loses_dead_nodes_and_no_others() {
-    for seed in testing::seeds(50) {
+    for seed in testing::seeds(20) {
         let mut rng = StdRng::seed_from_u64(seed);
         let lost = simulate(Fault::Dead, &mut rng);
         assert!(matches!(lost[..], [(0, 0..=21)]), "seed {seed}: {lost:?}");

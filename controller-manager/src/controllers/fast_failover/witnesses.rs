@@ -27,6 +27,8 @@ pub(super) struct ProbeRequest {
     pub target: String,
     /// The addresses of a healthy node. A witness that cannot reach them either is behind a firewall or a partition.
     pub control: String,
+    /// It has reached the silent node before, so others cannot overrule it.
+    pub is_required: bool,
 }
 
 #[derive(Clone, Copy, Debug, Deserialize)]
@@ -43,9 +45,11 @@ fn addresses(node: &Node) -> Option<String> {
     (!texts.is_empty()).then(|| texts.join(","))
 }
 
-/// Chooses witnesses among the Ready nodes, starting at a `random` position so that another attempt asks others.
+/// Chooses witnesses among the Ready nodes, starting at a `random` position so that another attempt asks others. The
+/// node that last reached the silent one is always asked.
 pub(super) fn choose(
     silent: &Node,
+    reached_by: Option<&str>,
     nodes: &[Arc<Node>],
     is_overdue: impl Fn(&str) -> bool,
     random: u32,
@@ -58,7 +62,7 @@ pub(super) fn choose(
     let start = random as usize % candidates.len().max(1);
     candidates.rotate_left(start);
     // An overdue node may only be connected to the API server that failed, so it is a last resort.
-    candidates.sort_by_cached_key(|node| is_overdue(node.name()));
+    candidates.sort_by_cached_key(|node| (Some(node.name()) != reached_by, is_overdue(node.name())));
     let with_address = candidates
         .into_iter()
         .filter_map(|node| Some((node.name(), addresses(node)?)));
@@ -70,15 +74,20 @@ pub(super) fn choose(
             witness: (*witness).to_owned(),
             target: target.clone(),
             control: chosen[control].1.clone(),
+            is_required: Some(*witness) == reached_by,
         }
     };
     chosen.iter().enumerate().map(request).collect()
 }
 
 /// `cluster_size` includes the silent node.
-pub(super) fn combine(replies: &[Option<ProbeReply>], cluster_size: usize) -> Reachability {
-    if replies.iter().flatten().any(|reply| reply.target) {
-        return Reachability::Reachable;
+pub(super) fn combine(requests: &[ProbeRequest], replies: &[Option<ProbeReply>], cluster_size: usize) -> Reachability {
+    let pairs = || requests.iter().zip(replies);
+    if let Some((request, _)) = pairs().find(|(_, reply)| reply.is_some_and(|reply| reply.target)) {
+        return Reachability::Reachable(request.witness.clone());
+    }
+    if pairs().any(|(request, reply)| request.is_required && reply.is_none()) {
+        return Reachability::Unknown;
     }
     let required = cluster_size.saturating_sub(1).clamp(1, REQUIRED_WITNESSES);
     if replies.iter().flatten().filter(|reply| reply.control).count() >= required {

@@ -15,6 +15,8 @@ use crate::system::fence_agent::Power;
 
 /// The failures of the agent's last test, one per line, for `keelson status`.
 const PROBLEM_FILE: &str = "/run/keelson-config/fencing";
+const WRONG_DEVICE: &str =
+    "its device reported that the power is off while the node was Ready, so it belongs to another host";
 const CHECK_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 const RECHECK_INTERVAL: Duration = Duration::from_secs(900);
 /// How often to look for new settings, which are tested at once.
@@ -25,8 +27,9 @@ fn check_device(settings: &FencingSettings, name: &str, nodes: &[ClusterNode]) -
         bail!("the cluster has no such node; correct its name in fencing.nodes");
     };
     let power = device.check()?;
-    if power == Power::Off && node.is_ready {
-        bail!("the device reports that the power is off, but the node is Ready; it belongs to another host");
+    // The finding must outlast the failure of the node, because that is when it matters.
+    if power == Power::Off && (node.is_ready || is_wrong_device(name)) {
+        bail!(WRONG_DEVICE);
     }
     Ok(power)
 }
@@ -45,6 +48,11 @@ pub fn check(
     }
     files::write_file(PROBLEM_FILE, Some(&problems.join("\n")), true)?;
     Ok(problems.len())
+}
+
+/// Such a device would confirm any power-off.
+pub(super) fn is_wrong_device(name: &str) -> bool {
+    problems().contains(&format!("{name}: {WRONG_DEVICE}"))
 }
 
 pub fn problems() -> Vec<String> {

@@ -165,6 +165,10 @@ fn power_off(api: &ApiClient, name: &str, device: &FenceDevice, observed: Observ
     if plan::decide(&latest) != Step::PowerOff {
         return Ok(());
     }
+    ensure!(
+        !fence_devices::is_wrong_device(name),
+        "its device belongs to another host"
+    );
     device.switch(Power::Off)?;
     // Read before the confirmation: if this process stalls afterwards and the node returns, the write conflicts.
     let node = block_on(fencing::read_node(api, name))??;

@@ -68,7 +68,9 @@ pub async fn read_node(api: &ApiClient, name: &str) -> Result<Value> {
 /// Adds or removes the taint. Fails with 409 if the Node has changed since it was read.
 pub async fn set_fenced(api: &ApiClient, name: &str, node: &Value, is_fenced: bool) -> Result<()> {
     let others = items(&node["spec"]["taints"]).filter(|taint| taint["key"] != OUT_OF_SERVICE);
-    let own = is_fenced.then(|| json!({"key": OUT_OF_SERVICE, "value": taint_value(node), "effect": "NoExecute"}));
+    let now = format!("{:.0}", jiff::Timestamp::now());
+    let own = json!({"key": OUT_OF_SERVICE, "value": taint_value(node), "effect": "NoExecute", "timeAdded": now});
+    let own = is_fenced.then_some(own);
     let patch = json!({
         "metadata": {
             "resourceVersion": node["metadata"]["resourceVersion"],
@@ -93,11 +95,16 @@ fn is_leftover(pod: &Value) -> bool {
     !(has_ended || is_static || stays)
 }
 
-async fn has_leftovers(api: &ApiClient, name: &str) -> Result<bool> {
+async fn has_leftovers(api: &ApiClient, name: &str, node: &Value) -> Result<bool> {
     let pods = api
         .list(&format!("/api/v1/pods?fieldSelector=spec.nodeName={name}"), "")
         .await?;
-    if pods.iter().any(is_leftover) {
+    // Newer pods have never run, and a controller whose template names the node keeps creating them.
+    let taint = items(&node["spec"]["taints"]).find(|taint| taint["key"] == OUT_OF_SERVICE);
+    let fenced_at = taint.and_then(|taint| taint["timeAdded"].as_str());
+    let is_older =
+        |pod: &&Value| fenced_at.is_none_or(|time| pod["metadata"]["creationTimestamp"].as_str() < Some(time));
+    if pods.iter().filter(is_older).any(is_leftover) {
         return Ok(true);
     }
     // The volumes of a pod that tolerates the taint stay attached.
@@ -166,7 +173,7 @@ impl FencingState {
     pub async fn next_step(&self, api: &ApiClient, name: &str, settings: &FencingSettings) -> Result<Step> {
         let mut observed = self.observe(name, settings);
         if matches!(plan::decide(&observed), Step::PowerOn | Step::Release) {
-            observed.has_leftovers = has_leftovers(api, name).await?;
+            observed.has_leftovers = has_leftovers(api, name, &self.nodes[name]).await?;
         }
         Ok(plan::decide(&observed))
     }
