@@ -197,7 +197,7 @@ fn pod_growth_is_bounded() {
         |message| {
             let pod = CachedPod::decode(&message).unwrap();
             (
-                taint_eviction::plan(&pod, &taints, now(), |_| now()),
+                taint_eviction::plan(pod.to_pod(), &taints, now(), |_| now()),
                 ephemeral_volume::plan(&pod, |_| None),
                 resource_claim::plan_pod(&pod, &[], |_| Some(claim.clone()), |_| Some(template.clone())),
             )
