@@ -106,6 +106,8 @@ fn state(object: &Value) -> String {
 /// Limit for requests, constraints, selectors and similar lists.
 const MAX_ITEMS: usize = 32;
 const MAX_ALTERNATIVES: usize = 8;
+/// The API reference allows 16. The scheduler copies them into the result for each device.
+const MAX_TOLERATIONS: usize = 64;
 const MAX_CONSUMERS: usize = 256;
 pub(crate) const MAX_CONDITIONS: usize = 8;
 const POOL_NAME: usize = 253;
@@ -230,8 +232,9 @@ fn exact_request(request: &FieldCursor<'_>, budget: &mut CompileBudget, errors: 
         "ExactCount" => {}
         _ => mode.not_supported(errors, &["All", "ExactCount"]),
     }
-    for toleration in request.get("tolerations").items() {
-        device_toleration(&toleration, errors);
+    let tolerations = request.get("tolerations");
+    if check_max_items(&tolerations, MAX_TOLERATIONS, errors) {
+        tolerations.items().for_each(|one| device_toleration(&one, errors));
     }
 }
 

@@ -24,6 +24,8 @@ const MAX_PREFIX_LEN: usize = 57;
 
 /// The claims to write in one reconcile, each of which can be large.
 const MAX_WRITES_PER_SYNC: usize = 8;
+/// A batch also ends at this encoded size. Decoded, it takes up to ten times as much.
+const MAX_BYTES_PER_SYNC: usize = 1 << 20;
 
 /// The work remaining for a pod.
 #[derive(Debug, Default, PartialEq)]
@@ -56,8 +58,9 @@ pub(crate) fn plan_pod(
         .rev()
         .filter_map(|claim| Some((claim.annotations().get(POD_CLAIM_NAME_ANNOTATION)?, claim)))
         .collect();
+    let mut planned_bytes = 0;
     for (entry, named) in claim::resolved(&whole) {
-        if plan.missing.len() + plan.unreserved.len() == MAX_WRITES_PER_SYNC {
+        if plan.missing.len() + plan.unreserved.len() == MAX_WRITES_PER_SYNC || planned_bytes >= MAX_BYTES_PER_SYNC {
             break;
         }
         let known = named.name().and_then(&claim);
@@ -72,6 +75,7 @@ pub(crate) fn plan_pod(
                     && !claim::is_reserved_for(&known, pod.uid())
                     && !plan.unreserved.iter().any(|planned| planned.name() == known.name())
                 {
+                    planned_bytes += known.encode().len();
                     plan.unreserved.push(with_reservation(&known, pod));
                 }
             }
@@ -89,6 +93,7 @@ pub(crate) fn plan_pod(
                             )
                         };
                         let template = template(name).ok_or_else(missing)?;
+                        planned_bytes += template.encode().len();
                         plan.missing
                             .push((entry.name.clone(), claim_from_template(pod, entry, &template)));
                     }

@@ -450,7 +450,7 @@ mod tests {
         let definition = json!({"metadata": {"name": "volumesnapshots.snapshot.storage.k8s.io"}, "status": {"acceptedNames": names},
             "spec": {"group": objects::GROUP, "scope": "Namespaced", "names": names, "versions": [version]}});
 
-        let world = world("{}");
+        let world = world("");
         let mut seed = world["snapshot"].clone();
         seed["apiVersion"] = API_VERSION.into();
         seed["kind"] = "VolumeSnapshot".into();
