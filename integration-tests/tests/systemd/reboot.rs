@@ -6,7 +6,7 @@ use crate::cluster_apply::{self, boot_with};
 use crate::cluster_config::{assert_fails, examples, run, wait_for};
 use crate::machine::Machine;
 use crate::packages::MarkedBuilds;
-use crate::traffic;
+use crate::{ADDRESS, machine_with_kubectl, traffic};
 
 pub const PAGE: &str = "docs/operate/maintenance.md";
 
@@ -98,4 +98,15 @@ fn five_hosts_reboot_without_a_failed_request() {
     wait_for(&workstation, "kubectl get pod alone", "Running");
     eprintln!("requests: {}", run(&workstation, "grep -c Hello served"));
     assert_eq!(run(&workstation, "cat failed"), "");
+}
+
+#[test]
+fn own_reboot_is_planned_without_ssh() {
+    let (_programs, host) = machine_with_kubectl("nossh");
+    run(&host, &format!("keelson init --name one --address {ADDRESS}"));
+    wait_for(&host, "kubectl get node one", " Ready ");
+    assert_fails(&host, "ssh -V", "not found");
+    let plan = "keelson node reboot one --dry-run";
+    assert_fails(&host, plan, "add --allow-downtime");
+    assert!(run(&host, &format!("{plan} --allow-downtime")).contains("one: drain and reboot"));
 }

@@ -58,24 +58,23 @@ impl Remote {
 
     /// Like [`Self::for_node`], also on a workstation.
     pub fn with_config(node: &ClusterNode, user: Option<&str>, config: &ClusterConfig) -> Result<Self> {
+        let remote = |target| Self {
+            name: node.name.clone(),
+            control_plane: node.control_plane,
+            target,
+        };
+        // First, because this host may have no ssh.
+        if node::this_node().is_some_and(|own| own.name == node.name && own.address == node.address) {
+            return Ok(remote(None));
+        }
         let with_user = |settings: &SshSettings| SshSettings {
             user: user.map(String::from).or(config.ssh.user.clone()),
             ..settings.clone()
         };
         let configured = SshTarget::new(node.address, config.host(&node.name), &with_user(&config.ssh))?;
         let direct = SshTarget::new(node.address, None, &with_user(&SshSettings::default()))?;
-        let target = if node::this_node().is_some_and(|own| own.name == node.name && own.address == node.address) {
-            None
-        } else if configured != direct && !configured.is_reachable() && direct.is_reachable() {
-            Some(direct)
-        } else {
-            Some(configured)
-        };
-        Ok(Self {
-            name: node.name.clone(),
-            control_plane: node.control_plane,
-            target,
-        })
+        let is_direct = configured != direct && !configured.is_reachable() && direct.is_reachable();
+        Ok(remote(Some(if is_direct { direct } else { configured })))
     }
 
     fn spawn(&self, script: &str, stdout: Stdio) -> Result<Child> {
