@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use hyper::http::uri::Authority;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
@@ -65,8 +66,8 @@ struct AddArguments {
     #[arg(long, default_value = "90d", value_name = "DURATION", value_parser = super::token::parse_ttl)]
     ttl: Duration,
     /// Address at which the user reaches the API [default: that in your kubeconfig].
-    #[arg(long, value_name = "HOST:PORT")]
-    server: Option<hyper::http::uri::Authority>,
+    #[arg(long, value_name = "HOST:PORT", value_parser = server_address)]
+    server: Option<Authority>,
     /// File to write the kubeconfig to [default: NAME.kubeconfig].
     #[arg(long, value_name = "FILE")]
     write_kubeconfig: Option<PathBuf>,
@@ -79,6 +80,16 @@ fn user_name(text: &str) -> Result<String> {
     );
     ensure!(text != "default", "this name is reserved");
     Ok(text.to_owned())
+}
+
+/// Without a port, the kubeconfig would mean 443, and only its recipient would see it fail.
+fn server_address(text: &str) -> Result<Authority> {
+    let address = text.trim_start_matches("https://").trim_end_matches('/');
+    address
+        .parse::<Authority>()
+        .ok()
+        .filter(|address| address.port().is_some())
+        .context("expected a host and a port, such as api.example.com:6443")
 }
 
 pub fn run(arguments: &UserArguments) -> Result<()> {
@@ -254,4 +265,19 @@ fn roles_of(name: &str, bindings: &[Value]) -> Vec<String> {
         .filter(|binding| binding["subjects"].as_array().into_iter().flatten().any(is_user))
         .map(describe)
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn server_needs_a_port() {
+        for text in ["api.example:6443", "https://api.example:6443/"] {
+            assert_eq!(server_address(text).unwrap().as_str(), "api.example:6443");
+        }
+        for text in ["api.example", "[fd00::1]", "http://api.example:6443"] {
+            assert!(server_address(text).is_err(), "{text}");
+        }
+    }
 }
