@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use super::fixture::{Releases, SERVER, assert_refused, shell};
+use crate::cluster_config::HEADER;
 use crate::machine::Machine;
 use crate::packages::{VERSION, check_daemons};
 use crate::traffic::ClientTraffic;
@@ -63,6 +64,26 @@ fn init_with_added_runtime<'a>(machine: &'a Machine, containerd: &str, version: 
         kubectl(machine, "-n kube-public describe pods")
     );
     traffic
+}
+
+/// A host with dnf, containerd 2 and crun.
+fn boot_rpm_host(releases: &Releases, label: &str) -> Machine {
+    releases.shell(&format!(
+        r#"echo '{BASE_SPEC}' > base.spec; rpmbuild -bb --nodeps --define "_topdir $PWD/base" base.spec
+        "$scripts/download" trixie amd64 debs containerd containernetworking-plugins nftables openssh-server
+        cp -r '{}/bin' containerd-2; cd debs; apt-ftparchive packages . > Packages"#,
+        testing::tool("containerd-2").display()
+    ));
+    let machine = releases.boot("debian-13-host", label);
+    shell(
+        &machine,
+        "echo 'deb [trusted=yes] file:/keelson/debs ./' > /etc/apt/sources.list
+        apt-get update; apt-get install --yes containerd containernetworking-plugins nftables
+        install /keelson/containerd-2/c* /usr/bin; rm -f /usr/{s,}bin/runc
+        mkdir -p /etc/rpm /etc/dnf/vars; echo '%_dbpath /var/lib/rpm' > /etc/rpm/macros; echo 9 > /etc/dnf/vars/releasever
+        rpm --install /keelson/base/RPMS/*/*.rpm",
+    );
+    machine
 }
 
 fn reset(machine: &Machine) {
@@ -183,21 +204,11 @@ fn debian_13_installs_from_the_air_gap_bundle() {
 fn rpms_are_upgraded_under_load_on_containerd_2_with_crun() {
     let releases = Releases::new(&["old", "new"]);
     releases.publish(1, "", "release old-programs");
-    releases.shell(&format!(
-        r#"echo '{BASE_SPEC}' > base.spec; rpmbuild -bb --nodeps --define "_topdir $PWD/base" base.spec
-        "$scripts/download" trixie amd64 debs containerd containernetworking-plugins nftables
-        cp -r '{}/bin' containerd-2; cd debs; apt-ftparchive packages . > Packages"#,
-        testing::tool("containerd-2").display()
-    ));
-    let machine = releases.boot("debian-13-host", "rpm");
-    shell(&machine, &format!(
-        "echo 'deb [trusted=yes] file:/keelson/debs ./' > /etc/apt/sources.list
-        apt-get update; apt-get install --yes containerd containernetworking-plugins nftables
-        install /keelson/containerd-2/c* /usr/bin; rm -f /usr/{{s,}}bin/runc
-        mkdir -p /etc/rpm /etc/dnf/vars; echo '%_dbpath /var/lib/rpm' > /etc/rpm/macros; echo 9 > /etc/dnf/vars/releasever
-        rpm --install /keelson/base/RPMS/*/*.rpm
-        sh /keelson/release/install.sh --method dnf {SERVER}/release"
-    ));
+    let machine = boot_rpm_host(&releases, "rpm");
+    shell(
+        &machine,
+        &format!("sh /keelson/release/install.sh --method dnf {SERVER}/release"),
+    );
     assert_eq!(machine.property("kubelet", "ActiveState"), "inactive");
     releases.publish(2, "", "release new-programs");
     let traffic = init_with_added_runtime(&machine, "2.", 3);
@@ -236,4 +247,45 @@ fn rpms_are_upgraded_under_load_on_containerd_2_with_crun() {
         ),
     );
     shell(&machine, "dnf remove --assumeyes keelson; test ! -e /usr/bin/kubelet");
+}
+
+#[test]
+#[ignore = "packs releases; make test-full PART=platforms"]
+fn rpms_are_installed_and_upgraded_with_apply() {
+    let releases = Releases::new(&["old", "new"]);
+    releases.publish(1, "", "first old-programs");
+    releases.publish(2, "", "second new-programs");
+    let machine = boot_rpm_host(&releases, "rpmssh");
+    // The host is its own workstation. With apt-get, it would be given .deb files.
+    shell(
+        &machine,
+        "apt-get install --yes --no-install-recommends openssh-server; rm /usr/bin/apt-get
+        echo 'UsePAM no' > /etc/ssh/sshd_config.d/test.conf; systemctl restart ssh
+        mkdir -p -m 700 .ssh; ssh-keygen -q -t ed25519 -N '' -f .ssh/id_ed25519; cp .ssh/*.pub .ssh/authorized_keys
+        echo StrictHostKeyChecking accept-new > .ssh/config",
+    );
+    let hosts = format!("hosts: [{{name: one, address: {ADDRESS}, role: control-plane}}]");
+    machine.write("/root/cluster.yaml", format!("{HEADER}{hosts}").as_bytes());
+    let apply = |release: &str| {
+        let flags = format!("--release /keelson/{release} --key /keelson/first/keelson.asc");
+        shell(
+            &machine,
+            &format!("/keelson/new-programs/keelson apply -f cluster.yaml {flags}"),
+        )
+    };
+    let check = |mark: &str, number: u8| {
+        check_daemons(&machine, &DAEMONS, mark, "/usr/bin");
+        shell(
+            &machine,
+            &format!("rpm --verify keelson{{,-kubelet}}-{VERSION}~rc.{number}"),
+        );
+    };
+    for (release, mark, number) in [("first", "old", 1), ("second", "new", 2)] {
+        eprint!("{}", apply(release));
+        check(mark, number);
+        assert!(apply(release).contains("nothing to do"));
+    }
+    // No repository has the earlier packages.
+    shell(&machine, "keelson upgrade --back");
+    check("old", 1);
 }
