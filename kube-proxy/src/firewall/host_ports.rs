@@ -1,21 +1,28 @@
 //! Restores host port rules. The CNI plugin `portmap` creates them only when a pod starts. If another firewall removes
-//! them or they are too wide, the plugin is invoked again with each pod's cached CNI result.
+//! or replaces them, or they are too wide, the plugin is invoked again with each pod's cached CNI result.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
+use ipnet::IpNet;
 use serde_json::{Value, json};
 
 use super::chains::ForeignChain;
+use super::host_port_drift::{HostPortDrift, find_drift};
 use super::portmap_backend::{LOCAL_DESTINATION, PortmapBackend, TABLE};
 use super::run::run_command;
 use crate::cni;
+use crate::rules::NftFamily;
 
 /// libcni's result cache, with one file per pod.
-const CNI_RESULTS_DIR: &str = "/var/lib/cni/results";
+pub(super) const CNI_RESULTS_DIR: &str = "/var/lib/cni/results";
 const PLUGIN: &str = "portmap";
 /// Directories in which distributions install the plugins.
 const PLUGIN_DIRS: [&str; 3] = ["/usr/lib/cni", "/usr/libexec/cni", "/opt/cni/bin"];
+/// The rules and the cache differ briefly whenever a pod starts or stops.
+const CONFIRMATION_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, PartialEq, Eq)]
 struct PortmapInvocation {
@@ -25,6 +32,55 @@ struct PortmapInvocation {
     /// The host end of the pod's veth pair.
     peer: String,
     configuration: Value,
+}
+
+impl PortmapInvocation {
+    /// Whether the plugin writes DNAT rules of this family for the pod.
+    fn has_ports_in(&self, family: NftFamily) -> bool {
+        let is_of_family = |ip: IpAddr| ip.is_ipv4() == (family == NftFamily::V4);
+        let addresses = self.configuration["prevResult"]["ips"].as_array();
+        let has_address = addresses.into_iter().flatten().any(|entry| {
+            let address = entry["address"].as_str().and_then(|text| text.parse::<IpNet>().ok());
+            address.is_some_and(|address| is_of_family(address.addr()))
+        });
+        let ports = self.configuration["runtimeConfig"]["portMappings"].as_array();
+        let has_port = ports.into_iter().flatten().any(|port| {
+            // containerd spells it `HostIP`.
+            let host = port["hostIP"].as_str().or_else(|| port["HostIP"].as_str());
+            host.and_then(|text| text.parse().ok()).is_none_or(is_of_family)
+        });
+        has_address && has_port
+    }
+}
+
+/// The pods in the runtime's cache of CNI results.
+struct CachedPods {
+    /// Of all pods on Keelson's network.
+    containers: BTreeSet<String>,
+    /// For the running pods that have host ports.
+    calls: Vec<PortmapInvocation>,
+}
+
+impl CachedPods {
+    fn read(directory: &Path, backend: PortmapBackend) -> Self {
+        let devices = std::fs::read_to_string("/proc/thread-self/net/dev").unwrap_or_default();
+        let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+        let results: Vec<Value> = entries
+            .filter_map(|entry| serde_json::from_slice(&std::fs::read(entry.path()).ok()?).ok())
+            .collect();
+        let containers = results
+            .iter()
+            .filter(|result| result["networkName"] == cni::NETWORK_NAME)
+            .filter_map(|result| result["containerId"].as_str().map(str::to_owned))
+            .collect();
+        let calls = results
+            .iter()
+            .filter_map(|result| invocation_from_cache(result, backend))
+            // Skip leftovers of deleted pods, and pods of other nodes on the same host, which share the directory.
+            .filter(|call| call.sandbox.exists() && has_device(&devices, &call.peer))
+            .collect();
+        Self { containers, calls }
+    }
 }
 
 /// Whether the plugin's rules exist, in iptables or nftables form.
@@ -49,22 +105,65 @@ pub(super) async fn rules_are_too_wide(chains: &BTreeSet<ForeignChain>) -> bool 
 
 /// Recreates the rules of all pods with host ports. Returns the number of pods.
 pub(super) async fn restore() -> Result<usize, String> {
-    let backend = PortmapBackend::detect().await;
-    let devices = std::fs::read_to_string("/proc/self/net/dev").unwrap_or_default();
-    let entries = std::fs::read_dir(CNI_RESULTS_DIR).into_iter().flatten().flatten();
-    let remembered = |path: PathBuf| serde_json::from_slice(&std::fs::read(path).ok()?).ok();
-    let calls: Vec<PortmapInvocation> = entries
-        .filter_map(|entry| invocation_from_cache(&remembered(entry.path())?, backend))
-        // Skip leftovers of deleted pods, and pods of other nodes on the same host, which share the directory.
-        .filter(|call| call.sandbox.exists() && has_device(&devices, &call.peer))
-        .collect();
+    let pods = CachedPods::read(Path::new(CNI_RESULTS_DIR), PortmapBackend::detect().await);
+    invoke_plugin(&pods.calls).await
+}
+
+/// Makes the plugin's iptables rules match the CNI results in `cache`. Returns whether they differed.
+///
+/// # Errors
+///
+/// If iptables or the plugin fails.
+pub async fn repair_iptables(cache: &Path) -> Result<bool, String> {
+    let mut has_changed = false;
+    for family in NftFamily::ALL {
+        let (suspected, _) = read_drift(cache, family).await?;
+        if suspected.is_empty() {
+            continue;
+        }
+        tokio::time::sleep(CONFIRMATION_DELAY).await;
+        let (mut drift, mut calls) = read_drift(cache, family).await?;
+        drift.retain_common(&suspected);
+        if let Some(script) = drift.removal_script() {
+            let restore = format!("{}-restore", iptables_program(family));
+            run_command(restore, &["-w", "10", "--noflush"], &[], &script).await?;
+        }
+        calls.retain(|call| drift.missing.contains(&call.container));
+        invoke_plugin(&calls).await?;
+        has_changed |= !drift.is_empty();
+    }
+    Ok(has_changed)
+}
+
+/// Also returns the pods that should have rules in this family.
+async fn read_drift(cache: &Path, family: NftFamily) -> Result<(HostPortDrift, Vec<PortmapInvocation>), String> {
+    let CachedPods { containers, mut calls } = CachedPods::read(cache, PortmapBackend::Iptables);
+    calls.retain(|call| call.has_ports_in(family));
+    // Without host ports, stale rules are in nobody's way, and iptables need not be installed.
+    if calls.is_empty() || PortmapBackend::detect().await != PortmapBackend::Iptables {
+        return Ok((HostPortDrift::default(), calls));
+    }
+    let rules = run_command(iptables_program(family), &["-w", "10", "-t", "nat", "-S"], &[], "").await?;
+    let expected = calls.iter().map(|call| call.container.as_str());
+    Ok((find_drift(&rules, expected, &containers), calls))
+}
+
+fn iptables_program(family: NftFamily) -> &'static str {
+    match family {
+        NftFamily::V4 => "iptables",
+        NftFamily::V6 => "ip6tables",
+    }
+}
+
+/// Returns the number of calls.
+async fn invoke_plugin(calls: &[PortmapInvocation]) -> Result<usize, String> {
     if calls.is_empty() {
         return Ok(0);
     }
     let directories = PLUGIN_DIRS.map(Path::new).into_iter();
     let directory = directories.clone().find(|directory| directory.join(PLUGIN).is_file());
     let directory = directory.ok_or("CNI plugin portmap not found")?;
-    for call in &calls {
+    for call in calls {
         let variables = [
             ("CNI_COMMAND", "ADD".as_ref()),
             ("CNI_CONTAINERID", call.container.as_ref()),

@@ -7,12 +7,14 @@
 
 mod chains;
 mod docker;
+mod host_port_drift;
 mod host_ports;
 mod portmap_backend;
 mod run;
 mod verdict;
 
 pub use docker::{allow_pods_script, cleanup_script};
+pub use host_ports::repair_iptables;
 pub use portmap_backend::PortmapBackend;
 pub use run::{check, cleanup, run};
 pub use verdict::{BlockingChain, blocking_chains};

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
+use std::path::Path;
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::Instant;
 
 use super::chains::{self, ForeignChain};
-use super::{BlockingChain, allow_pods_script, blocking_chains, cleanup_script, docker, host_ports};
+use super::{BlockingChain, PortmapBackend, allow_pods_script, blocking_chains, cleanup_script, docker, host_ports};
 use crate::cache::ProxyCaches;
 use crate::config::{Config, NetworkMode};
 use crate::rules::NftFamily;
@@ -53,6 +54,8 @@ struct FirewallMonitor {
     judged: Option<(BTreeSet<ForeignChain>, Vec<IpNet>)>,
     /// When iptables was last run.
     asked: Option<Instant>,
+    /// When the iptables rules of host ports were last compared with the pods.
+    compared: Option<Instant>,
     told: BTreeSet<String>,
     /// Each attempt to correct them adds rules, so one that has no effect is not repeated.
     has_wide_host_ports: bool,
@@ -86,10 +89,14 @@ impl FirewallMonitor {
                 Err(why) => self.warn_once(&format!("Docker's firewall drops pod traffic: {why}")),
             }
         }
+        if is_new || self.compared.is_none_or(|at| at.elapsed() >= POLL_INTERVAL) {
+            has_changed |= self.repair_host_ports().await;
+        }
         if !is_new {
             return;
         }
-        let are_missing = !host_ports::rules_exist(&now.0) && !has_legacy_iptables(NftFamily::V4);
+        let are_missing =
+            !host_ports::rules_exist(&now.0) && PortmapBackend::detect().await == PortmapBackend::Nftables;
         let were_too_wide = std::mem::replace(
             &mut self.has_wide_host_ports,
             host_ports::rules_are_too_wide(&now.0).await,
@@ -108,6 +115,22 @@ impl FirewallMonitor {
         // Do not cache the state from before a change: if the change were reverted at once, nothing would appear to
         // have changed.
         self.judged = (!has_changed).then_some(now);
+    }
+
+    /// Returns whether any rules have changed.
+    async fn repair_host_ports(&mut self) -> bool {
+        self.compared = Some(Instant::now());
+        match host_ports::repair_iptables(Path::new(host_ports::CNI_RESULTS_DIR)).await {
+            Ok(true) => {
+                tracing::warn!("host port rules were missing or out of date and have been restored");
+                true
+            }
+            Ok(false) => false,
+            Err(why) => {
+                self.warn_once(&format!("host ports may not work until their pods restart: {why}"));
+                false
+            }
+        }
     }
 
     /// Logs new findings. One that was fixed is logged again if it recurs.

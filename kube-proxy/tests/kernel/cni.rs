@@ -8,10 +8,11 @@ use std::sync::Arc;
 use api::core::v1::Service;
 use api::discovery::v1::EndpointSlice;
 use kube_proxy::cni;
-use kube_proxy::firewall::PortmapBackend;
+use kube_proxy::firewall::{PortmapBackend, repair_iptables};
 use kube_proxy::rules::{LocalNodeInfo, NftFamily, RuleApplier, plan_rules};
 use serde_json::{Value, json};
 
+use crate::network::with_kernel;
 use crate::support::NetnsHost;
 
 /// The CNI plugin directory: Debian's, or the standard one.
@@ -100,4 +101,47 @@ fn pods_of_one_node_reach_each_other_through_a_service() {
 
     attach(&node, &a, "a", data.path(), "DEL");
     assert!(a.ask(&format!("{ip_b}:8080")).is_err());
+}
+
+#[test]
+fn host_ports_recover_from_flushed_and_outdated_iptables_rules() {
+    testing::require_programs(&["iptables"]);
+    let [node, old, new, client] = [(); 4].map(|()| NetnsHost::new());
+    node.link("ext", &client, "eth0");
+    node.sh("ip addr add 192.0.2.1/24 dev ext");
+    client.sh("ip addr add 192.0.2.9/24 dev eth0");
+    let data = tempfile::tempdir().unwrap();
+    let cache = tempfile::tempdir().unwrap();
+    // Each pod replaces the previous one in the runtime's cache.
+    let start = |pod: &NetnsHost, id: &'static str| {
+        let result = attach(&node, pod, id, data.path(), "ADD");
+        pod.serve_tcp("0.0.0.0:8080", id);
+        let ports = json!([{"HostPort": 80, "ContainerPort": 8080, "Protocol": "tcp", "HostIP": ""}]);
+        let cached = json!({"containerId": id, "ifName": "eth0", "networkName": "keelson",
+            "capabilityArgs": {"portMappings": ports}, "result": result});
+        std::fs::write(cache.path().join("pod"), cached.to_string()).unwrap();
+    };
+    let repair = || {
+        let cache = cache.path().to_owned();
+        with_kernel(&node, |_| async move { repair_iptables(&cache).await.unwrap() })
+    };
+    let responder = || client.ask("192.0.2.1:80").map(|(name, _)| name);
+
+    start(&old, "old");
+    assert!(repair());
+    assert_eq!(responder().as_deref(), Ok("old"));
+    let saved = data.path().join("saved");
+    node.sh(&format!("iptables-save > {}", saved.display()));
+    start(&new, "new");
+    for damage in [
+        "iptables -t nat -F".to_owned(),
+        "iptables -t nat -F PREROUTING".to_owned(),
+        format!("iptables-restore < {}", saved.display()),
+    ] {
+        node.sh(&damage);
+        assert_ne!(responder().as_deref(), Ok("new"), "{damage}");
+        assert!(repair(), "{damage}");
+        assert_eq!(responder().as_deref(), Ok("new"), "{damage}");
+        assert!(!repair(), "{damage}");
+    }
 }
