@@ -11,7 +11,8 @@ use client::{Cache, Client, Event, Informer, ListParams};
 use daemon::Shutdown;
 use ipnet::IpNet;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use reachability::UnreachableNodes;
+use tokio::sync::{Notify, watch};
 
 use crate::config::Config;
 use crate::dns::ServiceLookup;
@@ -36,6 +37,10 @@ pub struct SyncSignals {
     pub triggers: Mutex<Vec<jiff::Timestamp>>,
     /// Like `nodes`, for the network policy loop.
     pub policies: Notify,
+    /// Nodes or endpoints have changed, and with them the probes.
+    pub peers: Notify,
+    /// The nodes that do not answer probes.
+    pub unreachable: watch::Sender<UnreachableNodes>,
     /// The snapshot is out of date.
     pub snapshot: Notify,
     /// The API VIP and, while it is ready, the local API server behind it.
@@ -93,6 +98,7 @@ impl ProxyCaches {
                     .triggers
                     .lock()
                     .extend(trigger_time(event).filter(|at| *at > started));
+                woken.peers.notify_one();
                 woken.rules.notify_one();
                 woken.snapshot.notify_one();
             })
@@ -105,6 +111,7 @@ impl ProxyCaches {
                 if before.as_ref() != Some(&node_network_info(event.object())) || matches!(event, Event::Deleted(_)) {
                     woken.nodes.notify_one();
                     woken.policies.notify_one();
+                    woken.peers.notify_one();
                     woken.rules.notify_one();
                     woken.snapshot.notify_one();
                 }
@@ -208,6 +215,7 @@ impl ProxyCaches {
 /// The fields of a Node that kube-proxy uses.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct NodeNetworkInfo {
+    pub name: String,
     /// Its InternalIP addresses.
     pub addresses: Vec<IpAddr>,
     pub pod_cidrs: Vec<IpNet>,
@@ -231,6 +239,7 @@ pub(crate) fn node_network_info(node: &Node) -> NodeNetworkInfo {
         .and_then(|s| s.pod_cidr.as_ref())
         .filter(|first| !cidrs.contains(first));
     NodeNetworkInfo {
+        name: node.name().to_owned(),
         addresses,
         pod_cidrs: first.into_iter().chain(cidrs).filter_map(|c| c.parse().ok()).collect(),
         wireguard_key: node

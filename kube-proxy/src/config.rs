@@ -129,6 +129,8 @@ pub struct NodeNetworkConfig {
     pub network_policy: bool,
     /// Announce the addresses of LoadBalancer Services.
     pub load_balancer: bool,
+    /// Probe the other nodes, and keep traffic away from those that do not answer.
+    pub avoid_unreachable_nodes: bool,
     /// Addresses to serve DNS on, added to `lo`. Empty disables DNS.
     pub dns_addresses: Vec<IpAddr>,
     pub cluster_domain: String,
@@ -149,6 +151,7 @@ impl Default for NodeNetworkConfig {
             service_proxy: true,
             network_policy: true,
             load_balancer: true,
+            avoid_unreachable_nodes: true,
             dns_addresses: vec![IpAddr::from([10, 96, 0, 10])],
             cluster_domain: "cluster.local".to_string(),
             resolv_conf: "/etc/resolv.conf".into(),

@@ -1,15 +1,16 @@
-//! Deletes conntrack entries of removed UDP endpoints.
+//! Deletes conntrack entries of removed endpoints.
 //!
 //! A UDP flow lives as long as packets arrive: a client that keeps sending from one port would be sent to a dead
-//! endpoint forever, or would miss an endpoint added since. TCP needs no cleanup, because the client sees its
-//! connection fail.
+//! endpoint forever, or would miss an endpoint added since. A TCP client sees its connection fail, except that a SYN to
+//! an unreachable node just gets no answer. Without its entry, the retransmitted SYN goes to another endpoint.
+//! Established connections are left alone, because they survive if the node returns.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use netlink_packet_netfilter::conntrack::Protocol as TrackedProtocol;
-use netlink_packet_netfilter::conntrack::{ConntrackAttribute, ConntrackMessage, IPTuple, ProtoTuple, Tuple};
+use netlink_packet_netfilter::conntrack::{ConntrackAttribute, ConntrackMessage, IPTuple, ProtoTuple, Status, Tuple};
 use netlink_packet_netfilter::{NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily};
 use rtnetlink::packet_core::{NLM_F_ACK, NetlinkPayload};
 use rtnetlink::sys::Socket;
@@ -44,7 +45,9 @@ pub(crate) fn changed_frontends(old: &AllowedUdpEndpoints, new: &AllowedUdpEndpo
 }
 
 #[derive(Debug)]
-struct UdpFlow {
+struct TrackedFlow {
+    is_udp: bool,
+    has_reply: bool,
     /// The original destination.
     destination: SocketAddr,
     /// The source of the replies.
@@ -53,43 +56,38 @@ struct UdpFlow {
     tuple: Vec<Tuple>,
 }
 
-/// Deletes flows to the frontends in `allowed_endpoints` whose endpoint is not allowed, and returns their number.
-/// Blocks.
-pub fn delete_stale_flows(expected: &AllowedUdpEndpoints) -> io::Result<usize> {
-    if expected.is_empty() {
-        return Ok(0);
+impl TrackedFlow {
+    fn is_stale(&self, expected: &AllowedUdpEndpoints, avoided: &BTreeSet<SocketAddr>) -> bool {
+        if self.is_udp {
+            let allowed = expected.get(&self.destination);
+            allowed.is_some_and(|allowed| !allowed.contains(&self.answers))
+        } else {
+            !self.has_reply && self.destination != self.answers && avoided.contains(&self.answers)
+        }
     }
+}
+
+/// Deletes the UDP flows to the frontends in `expected` whose endpoint is not allowed, and the unanswered connection
+/// attempts to the `avoided` endpoints. Returns their number. Blocks.
+pub fn delete_stale_flows(expected: &AllowedUdpEndpoints, avoided: &BTreeSet<SocketAddr>) -> io::Result<usize> {
     let mut removed = 0;
     for (family, ipv6) in [(NetfilterProtoFamily::IPv4, false), (NetfilterProtoFamily::IPv6, true)] {
-        if !expected.keys().any(|frontend| frontend.is_ipv6() == ipv6) {
+        if !expected.keys().chain(avoided).any(|address| address.is_ipv6() == ipv6) {
             continue;
         }
         let socket = netfilter::open()?;
-        let stale: Vec<UdpFlow> = dump(&socket, family)?
-            .into_iter()
-            .filter(|flow| {
-                expected
-                    .get(&flow.destination)
-                    .is_some_and(|allowed| !allowed.contains(&flow.answers))
-            })
-            .collect();
+        let request = ConntrackMessage::Get(Vec::new());
+        let stale = netfilter::dump(&socket, family, request, |message| match message.inner {
+            NetfilterMessageInner::Conntrack(ConntrackMessage::New(attributes)) => {
+                parse_flow(attributes).filter(|flow| flow.is_stale(expected, avoided))
+            }
+            _ => None,
+        })?;
         for flow in stale {
             removed += usize::from(delete(&socket, family, flow.tuple)?);
         }
     }
     Ok(removed)
-}
-
-fn dump(socket: &Socket, family: NetfilterProtoFamily) -> io::Result<Vec<UdpFlow>> {
-    netfilter::dump(
-        socket,
-        family,
-        ConntrackMessage::Get(Vec::new()),
-        |message| match message.inner {
-            NetfilterMessageInner::Conntrack(ConntrackMessage::New(attributes)) => udp_flow(attributes),
-            _ => None,
-        },
-    )
 }
 
 /// Returns false if the flow has already expired.
@@ -113,20 +111,20 @@ fn delete(socket: &Socket, family: NetfilterProtoFamily, tuple: Vec<Tuple>) -> i
     Ok(existed)
 }
 
-fn udp_flow(attributes: Vec<ConntrackAttribute>) -> Option<UdpFlow> {
+/// `None` for protocols without ports.
+fn parse_flow(attributes: Vec<ConntrackAttribute>) -> Option<TrackedFlow> {
+    let mut has_reply = true;
     let (mut original, mut reply) = (None, None);
     for attribute in attributes {
         match attribute {
             ConntrackAttribute::CtaTupleOrig(tuple) => original = Some(tuple),
             ConntrackAttribute::CtaTupleReply(tuple) => reply = Some(tuple),
+            ConntrackAttribute::CtaStatus(status) => has_reply = status.contains(Status::SeenReply),
             _ => (),
         }
     }
     let (original, reply) = (original?, reply?);
-    let is_udp = |p: &ProtoTuple| matches!(p, ProtoTuple::Protocol(TrackedProtocol::Udp));
-    if !protos(&original).any(is_udp) {
-        return None;
-    }
+    let is_udp = protos(&original).any(|p| matches!(p, ProtoTuple::Protocol(TrackedProtocol::Udp)));
     let ip = |tuple: &[Tuple], pick: fn(&IPTuple) -> Option<IpAddr>| {
         tuple.iter().find_map(|t| match t {
             Tuple::Ip(parts) => parts.iter().find_map(pick),
@@ -149,7 +147,9 @@ fn udp_flow(attributes: Vec<ConntrackAttribute>) -> Option<UdpFlow> {
         ProtoTuple::SourcePort(port) => Some(*port),
         _ => None,
     })?;
-    Some(UdpFlow {
+    Some(TrackedFlow {
+        is_udp,
+        has_reply,
         destination: SocketAddr::new(destination, destination_port),
         answers: SocketAddr::new(answers, answering_port),
         tuple: original,

@@ -3,7 +3,7 @@
 //! Entry point: [`run`]. It watches the cluster and reconciles the Service rules ([`sync`], [`rules`], [`conntrack`]),
 //! the pod network ([`pod_network`], [`cni`], [`network`]), NetworkPolicy ([`policy`]) and cluster DNS ([`dns`]). It
 //! keeps the host's other firewalls open for that traffic ([`tables`], [`firewall`]), and announces virtual IPs
-//! together with the other nodes ([`addresses`]).
+//! together with the other nodes ([`addresses`]). It probes those nodes, and avoids the unreachable ones ([`peers`]).
 //!
 //! It writes no API objects except events, the Leases of those IPs and its Node's WireGuard key, never reads back its nftables
 //! tables, and leaves everything in place when it stops.
@@ -24,6 +24,7 @@ mod netlink;
 mod netlink_monitor;
 pub mod network;
 mod node_health;
+pub mod peers;
 mod pod_network;
 pub mod policy;
 mod rejections;
@@ -75,6 +76,7 @@ async fn serve_until(config: Config, admin: TcpListener, shutdown: Shutdown) -> 
     let registry = daemon::metrics::registry();
     let metrics = metrics::ProxyMetrics::new(&registry).context("register metrics")?;
     let dns_metrics = dns::DnsMetrics::new(&registry).context("register metrics")?;
+    let peer_metrics = peers::PeerMetrics::new(&registry).context("register metrics")?;
     let status = RuleSyncStatus::default();
     let health = health(&status);
     let tls = ServerTls::load(config.tls.clone(), ClientAuth::Requested)
@@ -93,6 +95,7 @@ async fn serve_until(config: Config, admin: TcpListener, shutdown: Shutdown) -> 
             // Replaces what was planned from the snapshot.
             wakes.rules.notify_one();
             wakes.nodes.notify_one();
+            wakes.peers.notify_one();
             snapshot::run_writer(&caches, &wakes, state, &shutdown).await;
         }
     };
@@ -142,6 +145,14 @@ async fn serve_until(config: Config, admin: TcpListener, shutdown: Shutdown) -> 
         tables.clone(),
         shutdown.clone(),
     );
+    let probes = peers::run(
+        Arc::clone(&config),
+        caches.clone(),
+        Arc::clone(&wakes),
+        kernel.clone(),
+        peer_metrics,
+        shutdown.clone(),
+    );
     let firewalls = firewall::run(Arc::clone(&config), caches.clone(), tables.clone(), shutdown.clone());
     let names = serve_dns(
         Arc::clone(&config),
@@ -171,6 +182,7 @@ async fn serve_until(config: Config, admin: TcpListener, shutdown: Shutdown) -> 
         pods,
         service_tasks,
         policies,
+        probes,
         names,
         firewalls,
         kernel_news,

@@ -1,6 +1,7 @@
 //! Syncs the kernel's service rules on every change, one sync at a time and no more often than configured.
 
-use std::net::IpAddr;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -86,6 +87,8 @@ pub(crate) struct ServiceRuleSyncer {
     health_checks: HealthCheckServers,
     /// The allowed UDP endpoints as of the last sync; `None` before the first.
     udp: Option<AllowedUdpEndpoints>,
+    /// The endpoints on unreachable nodes as of the last sync.
+    avoided: BTreeSet<SocketAddr>,
 }
 
 impl ServiceRuleSyncer {
@@ -117,6 +120,7 @@ impl ServiceRuleSyncer {
             reloaded: Instant::now(),
             health_checks: HealthCheckServers::default(),
             udp: None,
+            avoided: BTreeSet::new(),
         }
     }
 
@@ -181,6 +185,7 @@ impl ServiceRuleSyncer {
             "combinations of ports, addresses, endpoints and source ranges",
         );
         let expected = conntrack::allowed_endpoints(&rules);
+        let avoided = rules.avoided.clone();
         let dropped = rules
             .refused
             .values()
@@ -202,7 +207,7 @@ impl ServiceRuleSyncer {
         triggers
             .into_iter()
             .for_each(|at| self.metrics.record_programming_latency(at));
-        self.clean_flows(expected).await;
+        self.clean_flows(expected, avoided).await;
         self.sync_health_checks().await;
         Ok(())
     }
@@ -283,21 +288,24 @@ impl ServiceRuleSyncer {
             cluster_cidrs,
             own_vips,
             masquerade_all: self.config.masquerade_all,
+            unreachable: self.wakes.unreachable.borrow().clone(),
         })
     }
 
     /// A failure is only logged: the rules are correct, but some UDP clients keep a dead endpoint until they go idle.
-    async fn clean_flows(&mut self, expected: AllowedUdpEndpoints) {
+    async fn clean_flows(&mut self, expected: AllowedUdpEndpoints, avoided: BTreeSet<SocketAddr>) {
         let stale = conntrack::changed_frontends(self.udp.as_ref().unwrap_or(&AllowedUdpEndpoints::new()), &expected);
         self.udp = Some(expected);
-        if stale.is_empty() {
+        let newly_avoided = &avoided - &self.avoided;
+        self.avoided = avoided;
+        if stale.is_empty() && newly_avoided.is_empty() {
             return;
         }
-        match tokio::task::spawn_blocking(move || conntrack::delete_stale_flows(&stale)).await {
+        match tokio::task::spawn_blocking(move || conntrack::delete_stale_flows(&stale, &newly_avoided)).await {
             Ok(Ok(0)) => (),
-            Ok(Ok(removed)) => tracing::debug!(removed, "deleted stale UDP flows"),
-            Ok(Err(error)) => tracing::warn!(%error, "cannot delete stale UDP flows"),
-            Err(error) => tracing::warn!(%error, "cannot delete stale UDP flows"),
+            Ok(Ok(removed)) => tracing::debug!(removed, "deleted stale flows"),
+            Ok(Err(error)) => tracing::warn!(%error, "cannot delete stale flows"),
+            Err(error) => tracing::warn!(%error, "cannot delete stale flows"),
         }
     }
 }

@@ -2,8 +2,11 @@
 //! the Leases, without I/O or a clock.
 //!
 //! A node that holds IPs also renews its own heartbeat Lease on every tick. Another node may take its IPs once that
-//! Lease has not changed for [`MAX_MISSED_HEARTBEATS`] ticks in which the API was readable, so IPs stay put during an
-//! API outage. One tick is enough if the holder does not answer on the link either.
+//! Lease has not changed for [`MAX_MISSED_HEARTBEATS`] ticks in which the API was readable, so an API outage
+//! changes no Lease. One tick is enough if the holder does not answer probes either.
+//!
+//! A node without an interface in the IP's subnet announces it on another network, where clients may not look. It says so
+//! in its heartbeat, and loses the IP to any node that has such an interface.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -21,6 +24,8 @@ pub(crate) struct LeaseSnapshot {
     pub holders: BTreeMap<IpAddr, String>,
     /// The revision of each node's heartbeat Lease.
     pub signs: BTreeMap<String, String>,
+    /// The IPs for which each holder has no interface in the subnet. Earlier versions do not report them.
+    pub off_link: BTreeMap<String, BTreeSet<IpAddr>>,
 }
 
 /// An action; they are applied in this order.
@@ -68,6 +73,8 @@ pub(crate) struct VipElection {
     ahead: Heartbeats,
     /// For how many ticks each IP has been available.
     open: BTreeMap<IpAddr, usize>,
+    /// The IPs for which this node has no interface in the subnet.
+    pub off_link: BTreeSet<IpAddr>,
 }
 
 impl VipElection {
@@ -77,6 +84,7 @@ impl VipElection {
             signs: Heartbeats::new(),
             ahead: Heartbeats::new(),
             open: BTreeMap::new(),
+            off_link: BTreeSet::new(),
         }
     }
 
@@ -129,7 +137,7 @@ impl VipElection {
             let holder = leases.holders.get(address);
             let timeout = match holder {
                 Some(holder) if *holder == self.own => None,
-                holder => self.takeover_delay(places, holder),
+                _ => self.takeover_delay(*address, places, leases),
             };
             let Some(timeout) = timeout else {
                 self.open.remove(address);
@@ -161,7 +169,8 @@ impl VipElection {
     }
 
     /// The ticks that this node waits before taking an IP, or `None` if it must not take it.
-    fn takeover_delay(&self, places: &[VipCandidate], holder: Option<&String>) -> Option<usize> {
+    fn takeover_delay(&self, address: IpAddr, places: &[VipCandidate], leases: &LeaseSnapshot) -> Option<usize> {
+        let holder = leases.holders.get(&address);
         let own = self.own_candidate(places)?;
         let others = places.iter().filter(|place| Some(&place.node) != holder);
         let rank = others
@@ -173,7 +182,11 @@ impl VipElection {
                 let place = places.iter().find(|place| place.node == *holder);
                 // A live but ineligible holder releases the IP itself. If it does not, its view or ours is stale, so
                 // wait.
-                let is_worse = place.is_none_or(|place| place.is_spare && !own.is_spare);
+                let is_off_link = self.off_link.contains(&address);
+                let reported = leases.off_link.get(holder);
+                let is_holder_off_link = reported.map_or(is_off_link, |addresses| addresses.contains(&address));
+                let is_worse =
+                    place.is_none_or(|place| (is_holder_off_link, place.is_spare) > (is_off_link, own.is_spare));
                 is_worse.then_some(rank + 1)
             }
             _ => Some(rank),
@@ -182,7 +195,7 @@ impl VipElection {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::sync::Arc;
 
     use api::Object;
@@ -192,10 +205,10 @@ mod tests {
     use super::super::candidates::for_api;
     use super::*;
 
-    const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 200));
+    pub const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 200));
 
     /// The nodes a, b and so on, with those in `cordoned` marked so.
-    fn places(nodes: &str, cordoned: &str) -> VipCandidates {
+    pub fn places(nodes: &str, cordoned: &str) -> VipCandidates {
         let node = |name: char| {
             let node = json!({"metadata": {"name": name.to_string()}, "spec": {"unschedulable": cordoned.contains(name)},
                 "status": {"addresses": [{"type": "InternalIP", "address": "10.0.0.1"}],
@@ -235,10 +248,16 @@ mod tests {
             {
                 for step in contest.decide(places, &self.leases).steps {
                     match step {
-                        LeaseAction::Sign => _ = self.leases.signs.insert(name.clone(), self.beats.to_string()),
+                        LeaseAction::Sign => {
+                            self.leases.signs.insert(name.clone(), self.beats.to_string());
+                            self.leases.off_link.insert(name.clone(), contest.off_link.clone());
+                        }
                         LeaseAction::Take(address) => _ = self.leases.holders.insert(address, name.clone()),
                         LeaseAction::Leave(address) => _ = self.leases.holders.remove(&address),
-                        LeaseAction::Rest => _ = self.leases.signs.remove(name),
+                        LeaseAction::Rest => {
+                            self.leases.signs.remove(name);
+                            self.leases.off_link.remove(name);
+                        }
                     }
                 }
             }
@@ -295,6 +314,19 @@ mod tests {
         let second = cluster.beat("ab", &all).unwrap().to_owned();
         for _ in 0..10 {
             assert_eq!(cluster.beat("ab", &all), Some(second.as_str()));
+        }
+    }
+
+    #[test]
+    fn node_in_the_subnet_takes_over_and_keeps_the_address_even_if_cordoned() {
+        let mut cluster = FakeCluster::new("ab");
+        let first = cluster.beat("ab", &places("ab", "")).unwrap().to_owned();
+        let other = "ab".replace(&first, "");
+        cluster.contests.get_mut(&first).unwrap().off_link.insert(ADDRESS);
+        let took = cluster.beats_until("ab", &places("ab", ""), |holder| holder == Some(&other));
+        assert!(took <= 3, "{took}");
+        for _ in 0..10 {
+            assert_eq!(cluster.beat("ab", &places("ab", &other)), Some(other.as_str()));
         }
     }
 

@@ -1,6 +1,7 @@
 //! Polls the Leases once a second, applies the decisions of [`super::election`], and answers ARP and NDP for the
 //! addresses that this node holds.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -14,13 +15,16 @@ use client::{Api, Cache, Client, DeleteParams, EventRecorder, EventType, Informe
 use daemon::Shutdown;
 use daemon::failure_log::FailureLog;
 use jiff::Timestamp;
+use reachability::UnreachableNodes;
 use tokio::net::TcpStream;
+use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, timeout};
 
 use super::candidates::{self, VipCandidates};
 use super::election::{LeaseAction, LeaseSnapshot, VipElection};
 use super::frames::Mac;
 use super::link::{AnnounceDevice, L2Announcer};
+use super::stand_in::StandIns;
 use crate::cache::{ProxyCaches, SyncSignals, node_network_info};
 use crate::config::Config;
 use crate::dns::ServiceLookup;
@@ -30,6 +34,8 @@ use crate::network::{self, NetlinkClient, NetworkError};
 const NAMESPACE: &str = "kube-public";
 const ADDRESS_LEASE_PREFIX: &str = "address-";
 const NODE_LEASE_PREFIX: &str = "node-";
+/// On a heartbeat Lease: the node's addresses for which it has no interface in the subnet, separated by commas.
+const OFF_LINK_ANNOTATION: &str = "keelson.dev/off-link-addresses";
 /// Namespace and name of the ConfigMap with the cluster's virtual IPs.
 const SETTINGS_CONFIG_MAP: (&str, &str) = ("kube-system", "load-balancing");
 const API_ADDRESS_KEY: &str = "api";
@@ -66,7 +72,11 @@ pub async fn run(
     if shutdown.run_until(known).await.is_none() {
         return;
     }
+    let mut unreachable = wakes.unreachable.subscribe();
     let mut announcer = VipAnnouncer {
+        stand_ins: StandIns::default(),
+        unplugged: BTreeSet::new(),
+        claimed_off_link: Vec::new(),
         contest: VipElection::new(&node),
         events: EventRecorder::new(&client, "kube-proxy", &node),
         // The failed host may be the one running the API server that this node is connected to.
@@ -105,24 +115,40 @@ pub async fn run(
     let mut is_whole = false;
     loop {
         let link = announcer.link.clone();
-        let events = async {
-            tokio::select! {
-                _ = halves.tick() => true,
-                () = wait_for_conflict(link.as_deref()) => false,
+        let holders = announcer.stand_ins.holders();
+        let mut holder_lost = std::pin::pin!(wait_for_loss(&mut unreachable, &holders));
+        let is_lost = tokio::select! {
+            () = shutdown.cancelled() => break,
+            () = &mut holder_lost => true,
+            () = wait_for_conflict(link.as_deref()) => {
+                announcer.resolve_conflicts().await;
+                false
             }
-        };
-        match shutdown.run_until(events).await {
-            Some(true) => {
+            _ = halves.tick() => {
                 is_whole = !is_whole;
-                if is_whole || announcer.has_lost_holder().await {
-                    announcer.tick().await;
+                // The tick may be waiting for an API server that has failed with the holder.
+                tokio::select! {
+                    () = &mut holder_lost => true,
+                    () = announcer.half_tick(is_whole) => false,
                 }
             }
-            Some(false) => announcer.resolve_conflicts().await,
-            None => break,
+        };
+        if is_lost {
+            // The next tick reports a lasting failure.
+            _ = announcer.hold_without_leases().await;
         }
     }
     announcer.send_final_heartbeat().await;
+}
+
+/// Completes when the unreachable nodes change and include one of `holders`.
+async fn wait_for_loss(unreachable: &mut watch::Receiver<UnreachableNodes>, holders: &BTreeSet<String>) {
+    while unreachable.changed().await.is_ok() {
+        if !unreachable.borrow_and_update().names.is_disjoint(holders) {
+            return;
+        }
+    }
+    std::future::pending().await
 }
 
 /// Completes when another host claims one of the addresses.
@@ -146,6 +172,11 @@ struct VipAnnouncer {
     settings: Cache<ConfigMap>,
     server: LocalApiServerProbe,
     contest: VipElection,
+    stand_ins: StandIns,
+    /// The addresses whose network this node has lost its link to.
+    unplugged: BTreeSet<IpAddr>,
+    /// For [`OFF_LINK_ANNOTATION`].
+    claimed_off_link: Vec<IpAddr>,
     /// `None` until there is an address to announce.
     link: Option<Arc<L2Announcer>>,
     /// The addresses that this node holds, and for how many ticks it has held each.
@@ -171,8 +202,18 @@ struct VipAnnouncer {
 type LeasesByName = BTreeMap<String, Lease>;
 
 impl VipAnnouncer {
+    async fn half_tick(&mut self, is_whole: bool) {
+        if is_whole || self.has_lost_holder().await {
+            self.tick().await;
+        }
+    }
+
     async fn tick(&mut self) {
-        let places = Arc::new(self.candidates().await);
+        let mut places = self.candidates().await;
+        if let Err(error) = self.check_links(&mut places).await {
+            tracing::debug!(%error, "cannot read the state of the node's links");
+        }
+        let places = Arc::new(places);
         self.places = places.clone();
         if places.is_empty() && self.is_idle {
             return;
@@ -199,22 +240,20 @@ impl VipAnnouncer {
         let seen = match self.list().await {
             Ok(seen) => seen,
             Err(error) => {
-                let may = |address: &IpAddr| {
-                    places
-                        .get(address)
-                        .is_some_and(|p| p.iter().any(|p| p.node == self.node))
-                };
-                let kept = self.held.keys().copied().filter(may).collect();
-                self.set_held_addresses(kept).await?;
+                self.hold_without_leases().await?;
                 return Err(error);
             }
         };
         let leases = parse_leases(&seen);
+        self.stand_ins.record_holders(&leases.holders);
         if !self.has_buried {
             self.mark_dead_holders(places, &leases).await;
         }
         let decision = self.contest.decide(places, &leases);
         let mut held = decision.held;
+        let is_claimed =
+            |address: &IpAddr| held.contains(address) || decision.steps.contains(&LeaseAction::Take(*address));
+        self.claimed_off_link = self.contest.off_link.iter().copied().filter(is_claimed).collect();
         self.is_idle = places.is_empty() && decision.steps.is_empty();
         let mut outcome = Ok(());
         let owners = self.probe_conflicts(&decision.steps, &seen).await?;
@@ -241,6 +280,68 @@ impl VipAnnouncer {
         outcome
     }
 
+    /// Keeps the addresses that this node holds, and adds those of unreachable nodes that nobody else answers for.
+    async fn hold_without_leases(&mut self) -> Result<(), String> {
+        let is_eligible = |address: &IpAddr| {
+            let places = self.places.get(address);
+            places.is_some_and(|places| places.iter().any(|place| place.node == self.node))
+        };
+        let mut held: BTreeSet<IpAddr> = self.held.keys().copied().filter(is_eligible).collect();
+        let unreachable = self.wakes.unreachable.borrow().names.clone();
+        let vacant = &self.stand_ins.decide(&self.node, &self.places, &unreachable) - &held;
+        if let Some(link) = self.link.as_ref().filter(|_| !vacant.is_empty()) {
+            let ports = self.ports(&vacant).await.map_err(|error| crate::error_chain(&error))?;
+            let owners = link.owners(&ports).await;
+            for address in vacant {
+                if owners.contains_key(&address) {
+                    self.stand_ins.decline(address);
+                } else {
+                    tracing::info!(%address, "announcing a virtual IP that no node answers for, until its Lease can be read");
+                    held.insert(address);
+                }
+            }
+        }
+        self.set_held_addresses(held).await
+    }
+
+    /// Withdraws this node from the addresses whose network it has no link to. Its Leases would not show that, because
+    /// they may be renewed over another interface.
+    async fn check_links(&mut self, places: &mut VipCandidates) -> Result<(), NetworkError> {
+        if places.is_empty() {
+            return Ok(());
+        }
+        let links = self.kernel.links().await?;
+        let own = self.own_addresses();
+        let mut carriers = BTreeMap::new();
+        let mut unplugged = BTreeSet::new();
+        for address in places.keys() {
+            let devices = announce_devices(*address, &links, &own);
+            for device in &devices {
+                if let Entry::Vacant(entry) = carriers.entry(*device) {
+                    entry.insert(self.kernel.has_carrier(*device).await?);
+                }
+            }
+            if !devices.is_empty() && devices.iter().all(|device| !carriers[device]) {
+                unplugged.insert(*address);
+            }
+        }
+        for address in unplugged.difference(&self.unplugged) {
+            tracing::warn!(%address, "cannot announce the virtual IP, because the interface to its network has no link");
+        }
+        for (_, candidates) in places.iter_mut().filter(|(address, _)| unplugged.contains(address)) {
+            candidates.retain(|place| place.node != self.node);
+        }
+        self.unplugged = unplugged;
+        let is_off_link = |address: &IpAddr| announce_devices(*address, &links, &[]).is_empty();
+        self.contest.off_link = places.keys().copied().filter(is_off_link).collect();
+        Ok(())
+    }
+
+    fn own_addresses(&self) -> Vec<IpAddr> {
+        let node = self.caches.node(&self.node);
+        node.map(|node| node_network_info(&node).addresses).unwrap_or_default()
+    }
+
     /// Checks between ticks for a dead holder whose addresses this node would take over. Speeds up failover by half a
     /// second.
     async fn has_lost_holder(&mut self) -> bool {
@@ -256,7 +357,8 @@ impl VipAnnouncer {
     async fn mark_dead_holders(&mut self, places: &VipCandidates, leases: &LeaseSnapshot) -> bool {
         let mut has_buried = false;
         for suspect in self.contest.suspects(places, leases) {
-            if self.is_node_dead(suspect).await == Some(true) {
+            let is_unreachable = self.wakes.unreachable.borrow().names.contains(suspect);
+            if is_unreachable || self.is_node_dead(suspect).await == Some(true) {
                 self.contest.mark_dead(suspect);
                 has_buried = true;
             }
@@ -347,6 +449,7 @@ impl VipAnnouncer {
         for (address, mac) in link.claims() {
             if holders.get(&address) != Some(&self.node) {
                 held.remove(&address);
+                self.stand_ins.decline(address);
                 continue;
             }
             if self.report_conflict(address, mac) {
@@ -473,10 +576,10 @@ impl VipAnnouncer {
         };
         let call = async {
             match (seen.get(&name), is_kept) {
-                (Some(lease), true) => self.leases.update(&self.renewed(lease.clone())).await.map(drop),
+                (Some(lease), true) => self.leases.update(&self.renewed(lease.clone(), step)).await.map(drop),
                 (None, true) => self
                     .leases
-                    .create(&self.renewed(self.new_lease(&name, step)))
+                    .create(&self.renewed(self.new_lease(&name, step), step))
                     .await
                     .map(drop),
                 (Some(lease), false) => {
@@ -522,7 +625,12 @@ impl VipAnnouncer {
     }
 
     /// The Lease with this node as its holder.
-    fn renewed(&self, mut lease: Lease) -> Lease {
+    fn renewed(&self, mut lease: Lease, step: &LeaseAction) -> Lease {
+        if *step == LeaseAction::Sign {
+            let addresses = Vec::from_iter(self.claimed_off_link.iter().map(IpAddr::to_string));
+            let annotations = lease.metadata.annotations.get_or_insert_default();
+            annotations.insert(OFF_LINK_ANNOTATION.to_owned(), addresses.join(","));
+        }
         let now = Some(MicroTime(Timestamp::now()));
         let before = lease.spec.take().unwrap_or_default();
         let is_kept = before.holder_identity.as_ref() == Some(&self.node);
@@ -570,11 +678,7 @@ impl VipAnnouncer {
             return Ok(BTreeMap::new());
         }
         let links = self.kernel.links().await?;
-        let own = self
-            .caches
-            .node(&self.node)
-            .map(|node| node_network_info(&node).addresses)
-            .unwrap_or_default();
+        let own = self.own_addresses();
         let mut ports = BTreeMap::new();
         for address in addresses {
             let mut found = Vec::new();
@@ -647,6 +751,10 @@ fn parse_leases(seen: &LeasesByName) -> LeaseSnapshot {
             leases
                 .signs
                 .insert(node.to_owned(), lease.resource_version().to_owned());
+            if let Some(text) = lease.annotations().get(OFF_LINK_ANNOTATION) {
+                let addresses = text.split(',').filter_map(|address| address.parse().ok());
+                leases.off_link.insert(node.to_owned(), addresses.collect());
+            }
         }
     }
     leases

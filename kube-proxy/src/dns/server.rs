@@ -139,7 +139,7 @@ impl DnsServer {
         for listener in bound.tcp {
             tasks.spawn(Arc::clone(&server).serve_tcp(TcpListener::from_std(listener)?));
         }
-        // Dropping the tasks closes the sockets; clients retry after a restart.
+        // Dropping the tasks closes the sockets; the rules keep the kernel from refusing queries, so clients retry.
         tokio::select! {
             () = shutdown.cancelled() => Ok(()),
             Some(ended) = tasks.join_next() => {

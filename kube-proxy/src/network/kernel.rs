@@ -41,6 +41,7 @@ pub(crate) struct DeviceInfo {
     mac: Option<Vec<u8>>,
     mtu: Option<u32>,
     is_up: bool,
+    has_carrier: bool,
 }
 
 fn netlink_error(what: impl Into<String>) -> impl FnOnce(rtnetlink::Error) -> NetworkError {
@@ -351,6 +352,7 @@ impl NetlinkClient {
         let mut found = DeviceInfo::default();
         if let Some(link) = link.map_err(netlink_error("cannot read a network device"))? {
             found.is_up = link.header.flags.contains(LinkFlags::Up);
+            found.has_carrier = link.header.flags.contains(LinkFlags::LowerUp);
             found.is_loopback = link.header.flags.contains(LinkFlags::Loopback);
             for attribute in link.attributes {
                 match attribute {
@@ -367,6 +369,11 @@ impl NetlinkClient {
     /// The device's MAC address, if it is an Ethernet device.
     pub async fn hardware_address(&self, device: u32) -> Result<Option<[u8; 6]>, NetworkError> {
         Ok(self.device_info(device).await?.mac.and_then(|mac| mac.try_into().ok()))
+    }
+
+    /// Whether the device is up and has a link.
+    pub(crate) async fn has_carrier(&self, device: u32) -> Result<bool, NetworkError> {
+        Ok(self.device_info(device).await?.has_carrier)
     }
 
     /// The devices that have one of these addresses, except loopback.

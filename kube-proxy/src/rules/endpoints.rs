@@ -21,6 +21,8 @@ pub(super) struct EndpointSelection {
     pub(super) on_node: Vec<IpAddr>,
     /// Every serving endpoint, whether or not it gets new connections.
     pub(super) serving: BTreeSet<SocketAddr>,
+    /// Endpoints that are in none of the above because their node is unreachable.
+    pub(super) avoided: Vec<SocketAddr>,
 }
 
 struct EndpointCandidate<'a> {
@@ -105,7 +107,13 @@ pub(super) fn select(
     policies: TrafficPolicies,
     node: &LocalNodeInfo,
 ) -> EndpointSelection {
-    let candidates = candidates(slices, ipv6, node);
+    let mut candidates = candidates(slices, ipv6, node);
+    // Before the hints, so that a zone without reachable endpoints uses the other zones.
+    let avoided = reachability::remove_unreachable(
+        &mut candidates,
+        |c| node.unreachable.hosts(c.endpoint.node_name.as_deref(), c.address.ip()),
+        |c| c.ready || c.draining,
+    );
     let hints = TopologyHints::usable(&candidates, node);
     let cluster = pick(&candidates, |c| hints.admits(c.endpoint, node));
     let local = pick(&candidates, |c| c.local);
@@ -123,6 +131,7 @@ pub(super) fn select(
             .map(|c| c.address.ip())
             .collect(),
         serving: candidates.iter().filter(|c| c.serving).map(|c| c.address).collect(),
+        avoided: avoided.iter().map(|c| c.address).collect(),
     }
 }
 

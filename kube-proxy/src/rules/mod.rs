@@ -21,6 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
+use reachability::UnreachableNodes;
 
 use crate::rejections::RejectedObjects;
 
@@ -120,6 +121,8 @@ pub struct ServiceRuleSet {
     pub sticky_endpoints: BTreeMap<AffinityKey, SocketAddr>,
     /// For each UDP frontend, the serving endpoints, which keep their flows. Not written to the tables.
     pub serving: BTreeMap<ServiceFrontend, BTreeSet<SocketAddr>>,
+    /// Endpoints that were left out because their node is unreachable. Not written to the tables.
+    pub avoided: BTreeSet<SocketAddr>,
     /// Frontends without endpoints.
     pub refused: BTreeMap<ServiceFrontend, NoEndpointsAction>,
     /// Frontends whose connections are always masqueraded, so that replies return through this node.
@@ -138,6 +141,8 @@ pub struct ServiceRuleSet {
     pub local_pods: BTreeMap<IpNet, ()>,
     /// Pod CIDRs whose traffic may pass only through WireGuard.
     pub encrypted: BTreeMap<IpNet, ()>,
+    /// The addresses on which kube-proxy serves DNS, and which must not refuse queries while it restarts.
+    pub dns_addresses: BTreeMap<IpAddr, ()>,
     /// Services that have no frontends, because they exceed a limit. Not written to the tables.
     pub rejected: RejectedObjects,
 }
@@ -178,6 +183,7 @@ pub struct LocalNodeInfo {
     /// Addresses that the node serves itself (DNS), which must never be translated.
     pub own_vips: Vec<IpAddr>,
     pub masquerade_all: bool,
+    pub unreachable: UnreachableNodes,
 }
 
 #[cfg(test)]

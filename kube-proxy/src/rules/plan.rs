@@ -52,6 +52,7 @@ pub fn plan_rules<S: AsRef<Service>, E: AsRef<EndpointSlice>>(
     let mut rules = ServiceRuleSet {
         pod_network: node.cluster_cidrs.iter().map(|c| (c.trunc(), ())).collect(),
         local_pods: node.pod_cidrs.iter().map(|c| (c.trunc(), ())).collect(),
+        dns_addresses: node.own_vips.iter().map(|ip| (*ip, ())).collect(),
         ..ServiceRuleSet::default()
     };
     let budgets = NamespaceBudgets::new(LIMITS);
@@ -182,6 +183,7 @@ impl<'a> ServicePlan<'a> {
                 }
                 let selection = select(self.slices.get(port, protocol, ipv6), ipv6, self.policies, self.node);
                 rules.hairpin.extend(selection.on_node.iter().map(|ip| (*ip, ())));
+                rules.avoided.extend(&selection.avoided);
                 let frontend = |ip: &IpAddr| ServiceFrontend {
                     ip: *ip,
                     protocol,

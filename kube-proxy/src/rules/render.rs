@@ -100,6 +100,7 @@ pub fn update(old: &ServiceRuleSet, new: &ServiceRuleSet, families: &[NftFamily]
         elements.difference("pod-network", &old.pod_network, &new.pod_network);
         elements.difference("local-pods", &old.local_pods, &new.local_pods);
         elements.difference("encrypted", &old.encrypted, &new.encrypted);
+        elements.difference("dns-addresses", &old.dns_addresses, &new.dns_addresses);
         text.push_str(&elements.deleted);
         text.push_str(&elements.added);
         let ip = family.name();
@@ -180,6 +181,7 @@ const SETS: &[(&str, &str, &str)] = &[
     ("set", "pod-network", "type ADDR; flags interval;"),
     ("set", "encrypted", "type ADDR; flags interval;"),
     ("set", "local-pods", "type ADDR; flags interval;"),
+    ("set", "dns-addresses", "type ADDR;"),
 ];
 
 /// The family that a session affinity map is for. nft 1.0.6 aborts if a rule writes a key longer than 16 bytes, so IPv6
@@ -287,7 +289,7 @@ const BASE_CHAINS: &[(&str, &str, &[&str])] = &[
 ];
 
 /// (chain, rule), appended to the base chains.
-const POD_NETWORK_RULES: [(&str, &str); 3] = [
+const POD_NETWORK_RULES: [(&str, &str); 5] = [
     (
         "nat-postrouting",
         "IP saddr @local-pods IP daddr != @pod-network fib daddr type != local masquerade fully-random",
@@ -300,6 +302,16 @@ const POD_NETWORK_RULES: [(&str, &str); 3] = [
     (
         "restrict-postrouting",
         r#"IP daddr @encrypted oifname != "WIREGUARD" drop"#,
+    ),
+    // While kube-proxy restarts, nothing listens for DNS. Resolvers repeat a lost query, but give up on a refused one.
+    (
+        "refuse-output",
+        "IP saddr @dns-addresses ICMP type destination-unreachable ICMP code port-unreachable drop",
+    ),
+    // Only the reset that refuses a connection has the sequence number 0.
+    (
+        "refuse-output",
+        "IP saddr @dns-addresses tcp sport 53 tcp flags & rst == rst tcp sequence 0 drop",
     ),
 ];
 
@@ -324,6 +336,7 @@ fn base_chains(text: &mut String, family: NftFamily, mark: Option<u32>) {
         let rule = rule
             .replace("FRONTEND", &key)
             .replace("IP ", &format!("{ip} "))
+            .replace("ICMP", if family == NftFamily::V4 { "icmp" } else { "icmpv6" })
             .replace("MARK", &mark)
             .replace("WIREGUARD", crate::wireguard::DEVICE);
         _ = writeln!(text, "add rule {ip} {TABLE} {chain} {rule}");

@@ -16,7 +16,7 @@ fn node() -> LocalNodeInfo {
         pod_cidrs: vec!["10.244.1.0/24".parse().unwrap()],
         cluster_cidrs: vec!["10.244.0.0/16".parse().unwrap()],
         own_vips: vec!["10.96.0.10".parse().unwrap()],
-        masquerade_all: false,
+        ..LocalNodeInfo::default()
     }
 }
 
@@ -325,4 +325,36 @@ fn update_writes_only_changed_elements() {
          flush chain ip keelson-proxy lb-2\n\
          delete chain ip keelson-proxy lb-2\n"
     );
+}
+
+#[test]
+fn endpoints_on_unreachable_nodes_are_avoided_unless_they_are_the_last() {
+    let mut node = node();
+    node.unreachable.names.insert("n2".to_owned());
+    node.unreachable.addresses.insert([192, 0, 2, 2].into());
+    let dead = ("10.244.2.2", "n2", "ready");
+    let hinted = |ip, node, zone| json!({"addresses": [ip], "nodeName": node, "hints": {"forZones": [{"name": zone}]}});
+    for (endpoints, expected) in [
+        (slice(&[dead, ("10.244.3.2", "n3", "ready")]), "10.244.3.2:8080"),
+        (
+            slice(&[dead, ("10.244.3.2", "n3", "serving terminating")]),
+            "10.244.3.2:8080",
+        ),
+        (slice(&[dead, ("10.244.3.2", "n3", "")]), "10.244.2.2:8080"),
+        (slice(&[dead]), "10.244.2.2:8080"),
+        (
+            slice_of(json!([{"addresses": ["192.0.2.2"]}, {"addresses": ["192.0.2.3"]}])),
+            "192.0.2.3:8080",
+        ),
+        (
+            slice_of(json!([
+                hinted("10.244.2.2", "n2", "z1"),
+                hinted("10.244.3.2", "n3", "z2")
+            ])),
+            "10.244.3.2:8080",
+        ),
+    ] {
+        let rules = plan_rules(&[service(json!({}))], &[endpoints], &node);
+        assert_eq!(served_endpoints(&rules, "10.96.0.7", 80), [expected]);
+    }
 }

@@ -5,6 +5,7 @@ mod cni;
 mod dns;
 mod ipv6;
 mod network;
+mod peers;
 mod policy;
 mod rules;
 mod support;

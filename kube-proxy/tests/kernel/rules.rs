@@ -1,9 +1,10 @@
 //! The rules in a real kernel: a node, two pods and a client outside, each in a network namespace of its own.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::io::ErrorKind;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use crate::support::{NetnsHost, echoes};
 use api::core::v1::Service;
@@ -420,7 +421,8 @@ fn udp_client_with_fixed_port_follows_endpoint_changes() {
         let rules = plan_rules(&[web(json!({}))], &[endpoints(ips)], &this_node());
         let expected = conntrack::allowed_endpoints(&rules);
         net.apply_rules(rules);
-        net.node.run(move || conntrack::delete_stale_flows(&expected).unwrap())
+        net.node
+            .run(move || conntrack::delete_stale_flows(&expected, &BTreeSet::new()).unwrap())
     };
     assert_eq!(sync(&["10.244.1.2"]), 0);
     let mut client = net.client.udp_client("10.96.0.7:53");
@@ -473,4 +475,68 @@ fn service_above_the_limit_gets_no_frontends() {
         rules.services,
         plan_rules(&[web(json!({}))], &[endpoints(&BOTH[..1])], &this_node()).services
     );
+}
+
+#[test]
+fn pending_connections_and_udp_flows_leave_an_unreachable_node_and_established_ones_stay() {
+    let net = RulesTestNetwork::new();
+    let remote = |ips: &[&str]| {
+        let mut slice = EndpointSlice::clone(&endpoints(ips));
+        slice.endpoints.as_mut().unwrap()[0].node_name = Some("n2".to_owned());
+        Arc::new(slice)
+    };
+    net.apply(&[web(json!({}))], &[remote(&BOTH[..1])]);
+    let mut established = net.client.connect("10.96.0.7:80");
+    let mut flow = net.client.udp_client("10.96.0.7:53");
+    assert_eq!(flow.ask(), "a");
+    net.pods[0].sh("nft 'table ip t { chain c { type filter hook input priority 0; tcp flags syn counter drop; }; }'");
+    let connecting = net.client.run(|| {
+        std::thread::spawn(|| TcpStream::connect_timeout(&"10.96.0.7:80".parse().unwrap(), Duration::from_secs(20)))
+    });
+    while net.pods[0].sh("nft list table ip t").contains("packets 0 ") {}
+
+    let mut node = this_node();
+    node.unreachable.names.insert("n2".to_owned());
+    let rules = plan_rules(&[web(json!({}))], &[remote(BOTH)], &node);
+    let expected = conntrack::allowed_endpoints(&rules);
+    let avoided = rules.avoided.clone();
+    net.apply_rules(rules);
+    let deleted = net.node.run(move || conntrack::delete_stale_flows(&expected, &avoided));
+    assert_eq!(deleted.unwrap(), 2);
+    assert!(connecting.join().unwrap().is_ok());
+    assert_eq!(flow.ask(), "b");
+    assert!(echoes(&mut established));
+}
+
+#[test]
+fn dns_queries_are_not_refused_while_nothing_listens() {
+    let net = RulesTestNetwork::new();
+    net.node
+        .sh("ip addr add 10.96.0.10/32 dev lo; ip addr add fd00:96::a/128 dev lo nodad");
+    let node = LocalNodeInfo {
+        own_vips: vec![ip("10.96.0.10"), ip("fd00:96::a")],
+        ..this_node()
+    };
+    net.apply_rules(plan_rules::<Arc<Service>, Arc<EndpointSlice>>(&[], &[], &node));
+    for (client, any, server) in [
+        (&net.pods[0], "0.0.0.0:0", "10.96.0.10:53"),
+        (&net.node, "0.0.0.0:0", "10.96.0.10:53"),
+        (&net.node, "[::]:0", "[fd00:96::a]:53"),
+    ] {
+        let server: SocketAddr = server.parse().unwrap();
+        let timeout = Duration::from_millis(300);
+        let errors = client.run(move || {
+            let socket = UdpSocket::bind(any).unwrap();
+            socket.set_read_timeout(Some(timeout)).unwrap();
+            socket.connect(server).unwrap();
+            socket.send(b"?").unwrap();
+            let udp = socket.recv(&mut [0; 8]).unwrap_err();
+            let tcp = TcpStream::connect_timeout(&server, timeout).unwrap_err();
+            [udp.kind(), tcp.kind()]
+        });
+        assert_eq!(errors, [ErrorKind::WouldBlock, ErrorKind::TimedOut], "{server}");
+    }
+    let _listener = net.node.run(|| TcpListener::bind("10.96.0.10:53").unwrap());
+    assert!(net.pods[0].run(|| TcpStream::connect("10.96.0.10:53").is_ok()));
+    assert_eq!(net.pods[0].ask("10.244.1.1:53"), Err(ErrorKind::ConnectionRefused));
 }

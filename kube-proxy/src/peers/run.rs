@@ -1,0 +1,174 @@
+//! Runs the detector, and publishes its verdicts to the rest of kube-proxy and to the gateway.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use daemon::Shutdown;
+use daemon::failure_log::FailureLog;
+use prometheus::{IntCounter, IntGauge, Registry};
+use reachability::UnreachableNodes;
+use tokio::sync::watch;
+use tokio::time::MissedTickBehavior;
+
+use super::detector::TICK;
+use super::plan::plan_peers;
+use super::{NodeDetector, Peer, Prober};
+use crate::cache::{ProxyCaches, SyncSignals, node_network_info};
+use crate::config::Config;
+use crate::network::NetlinkClient;
+
+/// Planning reads every endpoint, and only the fallback probes depend on them.
+const MIN_PLAN_INTERVAL: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Debug)]
+pub(crate) struct PeerMetrics {
+    unreachable: IntGauge,
+    unknown: IntGauge,
+    failures: IntCounter,
+    probes: IntCounter,
+}
+
+impl PeerMetrics {
+    pub(crate) fn new(registry: &Registry) -> prometheus::Result<Self> {
+        let metrics = Self {
+            unreachable: IntGauge::new(
+                "kubeproxy_unreachable_nodes",
+                "Nodes that have stopped answering this node's probes.",
+            )?,
+            unknown: IntGauge::new(
+                "kubeproxy_unmonitored_nodes",
+                "Nodes that have never answered this node's probes.",
+            )?,
+            failures: IntCounter::new(
+                "kubeproxy_node_failures_total",
+                "Times that a node has become unreachable from this node.",
+            )?,
+            probes: IntCounter::new("kubeproxy_node_probes_total", "Probes sent to other nodes.")?,
+        };
+        registry.register(Box::new(metrics.unreachable.clone()))?;
+        registry.register(Box::new(metrics.unknown.clone()))?;
+        registry.register(Box::new(metrics.failures.clone()))?;
+        registry.register(Box::new(metrics.probes.clone()))?;
+        Ok(metrics)
+    }
+}
+
+/// Probes the other nodes until shutdown.
+pub(crate) async fn run(
+    config: Arc<Config>,
+    caches: ProxyCaches,
+    wakes: Arc<SyncSignals>,
+    kernel: NetlinkClient,
+    metrics: PeerMetrics,
+    shutdown: Shutdown,
+) {
+    if !config.network.avoid_unreachable_nodes {
+        return;
+    }
+    let (peers, planned) = watch::channel(Vec::new());
+    let probing = probe_peers(planned, Arc::clone(&wakes), metrics);
+    let stop = shutdown.clone();
+    // Its own task, so that the sync loops do not delay it.
+    daemon::tasks::spawn_critical("node probes", async move { stop.run_until(probing).await });
+    let planning = async {
+        caches.usable().await;
+        loop {
+            peers.send_replace(plan(&config, &caches, &kernel).await);
+            tokio::time::sleep(MIN_PLAN_INTERVAL).await;
+            wakes.peers.notified().await;
+        }
+    };
+    let work = async { tokio::join!(planning, serve_feed(&wakes)) };
+    shutdown.run_until(work).await;
+}
+
+async fn plan(config: &Arc<Config>, caches: &ProxyCaches, kernel: &NetlinkClient) -> Vec<Arc<Peer>> {
+    // The pod network reports a failure to list them.
+    let links = kernel.links().await.unwrap_or_default();
+    let config = Arc::clone(config);
+    let caches = caches.clone();
+    crate::plan_in_background(move || {
+        let own = caches.node(&config.node_name).map(|node| node_network_info(&node));
+        let (nodes, _) = caches.other_nodes(&config, &own.unwrap_or_default().pod_cidrs);
+        plan_peers(nodes, &caches.all_slices(), &links)
+    })
+    .await
+}
+
+async fn serve_feed(wakes: &SyncSignals) {
+    let trouble = FailureLog::new(
+        "tell the gateway about unreachable nodes",
+        "find the process that has the socket with `ss -xlp | grep keelson`",
+    );
+    let listener = open_with_retries(reachability::listen, &trouble).await;
+    reachability::publish(listener, wakes.unreachable.subscribe()).await;
+}
+
+async fn open_with_retries<T>(open: fn() -> std::io::Result<T>, trouble: &FailureLog) -> T {
+    loop {
+        match open() {
+            Ok(opened) => {
+                trouble.succeeded();
+                return opened;
+            }
+            Err(error) => trouble.failed(&error),
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+async fn probe_peers(mut peers: watch::Receiver<Vec<Arc<Peer>>>, wakes: Arc<SyncSignals>, metrics: PeerMetrics) {
+    let trouble = FailureLog::new("probe the other nodes", "kube-proxy needs CAP_NET_RAW");
+    let mut prober = open_with_retries(Prober::open, &trouble).await;
+    let mut detector = NodeDetector::default();
+    let mut ticks = tokio::time::interval(TICK);
+    // Catching up after a pause would leave no time for answers.
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut has_peers = false;
+    loop {
+        tokio::select! {
+            changed = peers.changed() => {
+                if changed.is_err() {
+                    return;
+                }
+                let planned = peers.borrow_and_update().clone();
+                has_peers = !planned.is_empty();
+                detector.set_peers(&planned);
+                publish(detector.unreachable(), &wakes, &metrics);
+            }
+            _ = ticks.tick(), if has_peers => {
+                let step = detector.tick(&prober.collect());
+                if step.has_changed {
+                    publish(detector.unreachable(), &wakes, &metrics);
+                }
+                metrics.probes.inc_by(step.probes.len() as u64);
+                for probe in step.probes {
+                    prober.send(probe);
+                }
+            }
+        }
+        metrics.unknown.set(gauge_value(detector.unknown_count()));
+    }
+}
+
+fn publish(nodes: UnreachableNodes, wakes: &SyncSignals, metrics: &PeerMetrics) {
+    let before = wakes.unreachable.borrow().clone();
+    if before == nodes {
+        return;
+    }
+    for node in nodes.names.difference(&before.names) {
+        metrics.failures.inc();
+        tracing::warn!(node, "node is unreachable; avoiding its endpoints");
+    }
+    for node in before.names.difference(&nodes.names) {
+        tracing::info!(node, "node is no longer avoided");
+    }
+    metrics.unreachable.set(gauge_value(nodes.names.len()));
+    wakes.unreachable.send_replace(nodes);
+    wakes.rules.notify_one();
+}
+
+fn gauge_value(count: usize) -> i64 {
+    i64::try_from(count).unwrap_or(i64::MAX)
+}
