@@ -11,6 +11,7 @@ use api::Object as _;
 use api::core::v1::{Service, ServicePort};
 use api::discovery::v1::EndpointSlice;
 use parking_lot::Mutex;
+use reachability::UnreachableNodes;
 use sha2::{Digest as _, Sha256};
 
 use crate::frontend::ProxyProtocolVersion;
@@ -47,13 +48,19 @@ pub struct ServiceEndpoints {
     pub told: Option<ProxyProtocolVersion>,
     /// Why the Service port cannot be used.
     pub error: Option<String>,
+    /// Endpoints that are left out because their node is unreachable.
+    pub(crate) avoided: Vec<SocketAddr>,
+    /// Kept so that the choice can be repeated without the cluster's objects.
+    candidates: Arc<[EndpointCandidate]>,
     next: AtomicUsize,
     /// Endpoints by affinity cookie value, built on first use.
     marks: OnceLock<HashMap<String, SocketAddr>>,
 }
 
+#[derive(Debug)]
 struct EndpointCandidate {
     address: SocketAddr,
+    node: Option<Box<str>>,
     is_ready: bool,
     is_serving: bool,
     /// Whether its topology hints match this node; `None` if it has none.
@@ -101,6 +108,7 @@ impl ServiceEndpoints {
                 let zones = hints.and_then(|hints| hints.for_zones.as_ref());
                 Some(EndpointCandidate {
                     address: SocketAddr::new(ip, number),
+                    node: endpoint.node_name.as_deref().map(Box::from),
                     is_ready,
                     is_serving: conditions.and_then(|all| all.serving).unwrap_or(is_ready),
                     is_near: match (nodes, zones) {
@@ -111,21 +119,11 @@ impl ServiceEndpoints {
                 })
             }));
         }
-        // If none is ready, fall back to terminating endpoints that are still serving.
-        let is_fit: fn(&EndpointCandidate) -> bool = match found.iter().any(|one| one.is_ready) {
-            true => |one| one.is_ready,
-            false => |one| one.is_serving,
-        };
-        found.retain(is_fit);
-        // Hints apply only if every endpoint has them and at least one matches.
-        if found.iter().all(|one| one.is_near.is_some()) && found.iter().any(|one| one.is_near == Some(true)) {
-            found.retain(|one| one.is_near == Some(true));
-        }
-        let mut all: Vec<SocketAddr> = found.into_iter().map(|one| one.address).collect();
-        all.sort_unstable();
-        all.dedup();
+        let (all, avoided) = select(&found, &UnreachableNodes::default());
         Ok(Self {
             all,
+            avoided,
+            candidates: found.into(),
             is_http2: wanted
                 .app_protocol
                 .as_deref()
@@ -137,6 +135,23 @@ impl ServiceEndpoints {
             next: AtomicUsize::new(rand::random_range(0..1 << 16)),
             error: None,
             marks: OnceLock::new(),
+        })
+    }
+
+    /// The same Service port, given these unreachable nodes. `None` if that changes nothing.
+    pub(crate) fn avoiding(&self, unreachable: &UnreachableNodes) -> Option<Self> {
+        if unreachable.names.is_empty() && self.avoided.is_empty() {
+            return None;
+        }
+        let (all, avoided) = select(&self.candidates, unreachable);
+        (avoided != self.avoided).then(|| Self {
+            all,
+            avoided,
+            candidates: Arc::clone(&self.candidates),
+            is_http2: self.is_http2,
+            told: self.told,
+            next: AtomicUsize::new(self.next.load(Ordering::Relaxed)),
+            ..Self::default()
         })
     }
 
@@ -177,6 +192,27 @@ impl ServiceEndpoints {
         let all = || self.all.iter().map(|one| (affinity_key(*one), *one)).collect();
         self.marks.get_or_init(all).get(mark).copied()
     }
+}
+
+/// The endpoints to use, sorted, and those that are left out because their node is unreachable.
+fn select(candidates: &[EndpointCandidate], unreachable: &UnreachableNodes) -> (Vec<SocketAddr>, Vec<SocketAddr>) {
+    let mut found: Vec<&EndpointCandidate> = candidates.iter().collect();
+    let avoided = reachability::remove_unreachable(
+        &mut found,
+        |one| unreachable.hosts(one.node.as_deref(), one.address.ip()),
+        |one| one.is_ready || one.is_serving,
+    );
+    // If none is ready, fall back to terminating endpoints that are still serving.
+    let has_ready = found.iter().any(|one| one.is_ready);
+    found.retain(|one| if has_ready { one.is_ready } else { one.is_serving });
+    // Hints apply only if every endpoint has them and at least one matches.
+    if found.iter().all(|one| one.is_near.is_some()) && found.iter().any(|one| one.is_near == Some(true)) {
+        found.retain(|one| one.is_near == Some(true));
+    }
+    let mut all: Vec<SocketAddr> = found.iter().map(|one| one.address).collect();
+    all.sort_unstable();
+    all.dedup();
+    (all, avoided.iter().map(|one| one.address).collect())
 }
 
 /// An endpoint's affinity cookie value: a hash, so that it does not reveal cluster addresses.

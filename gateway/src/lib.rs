@@ -198,8 +198,11 @@ async fn serve_until(config: Config, admin: Option<TcpListener>, shutdown: Shutd
         }
         served.request();
     };
+    let backends = follower.planner.services.clone();
+    let until_drained = until_served.clone();
+    let avoid = until_drained.run_until(reachability::follow(move |nodes| backends.avoid(nodes)));
     let follow = follower.run(PlanSubscribers { plans, statuses }, until_served);
-    let (told, ..) = tokio::join!(admin, port_configs, follow, reporter.run(shutdown.clone()));
+    let (told, ..) = tokio::join!(admin, port_configs, follow, avoid, reporter.run(shutdown.clone()));
     told
 }
 

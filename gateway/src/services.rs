@@ -3,12 +3,15 @@
 
 use std::collections::{HashMap, HashSet};
 use std::hash::{Hash, Hasher};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use api::ObjectKey;
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
+use reachability::UnreachableNodes;
+use tokio::sync::Notify;
 
 use crate::endpoints::ServiceEndpoints;
 use crate::pool::ConnectionPool;
@@ -95,6 +98,8 @@ pub struct BackendHandle {
     resolved: tokio::sync::Mutex<Option<Instant>>,
     /// Keeps a slow refresh from overwriting the result of a later one.
     refreshing: Mutex<()>,
+    /// Notified when `endpoints` is replaced and some are avoided.
+    avoiding: Notify,
 }
 
 impl BackendHandle {
@@ -109,6 +114,27 @@ impl BackendHandle {
             Box::pin(self.resolve(name, *port)).await;
         }
         self.endpoints.load_full()
+    }
+
+    /// Completes once the endpoint's node is unreachable and the Service has other endpoints.
+    pub(crate) async fn wait_until_avoided(&self, endpoint: SocketAddr) {
+        loop {
+            let changed = self.avoiding.notified();
+            if self.endpoints.load().avoided.contains(&endpoint) {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// The caller must hold `refreshing`.
+    fn set_endpoints(&self, endpoints: ServiceEndpoints) {
+        let has_avoided = !endpoints.avoided.is_empty();
+        self.pool.retain_endpoints(&endpoints.all);
+        self.endpoints.store(Arc::new(endpoints));
+        if has_avoided {
+            self.avoiding.notify_waiters();
+        }
     }
 
     async fn resolve(&self, name: &str, port: u16) {
@@ -134,12 +160,15 @@ impl BackendHandle {
 
 /// All backends in use. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct BackendRegistry(Arc<Mutex<HashMap<BackendTarget, Arc<BackendHandle>>>>);
+pub struct BackendRegistry {
+    handles: Arc<Mutex<HashMap<BackendTarget, Arc<BackendHandle>>>>,
+    unreachable: Arc<ArcSwap<UnreachableNodes>>,
+}
 
 impl BackendRegistry {
     /// The handle for a target. A new one has no endpoints until the next refresh.
     pub(crate) fn get(&self, target: &BackendTarget) -> Arc<BackendHandle> {
-        let mut all = self.0.lock();
+        let mut all = self.handles.lock();
         if let Some(slot) = all.get(target) {
             return slot.clone();
         }
@@ -148,6 +177,7 @@ impl BackendRegistry {
             endpoints: ArcSwap::default(),
             resolved: tokio::sync::Mutex::default(),
             refreshing: Mutex::default(),
+            avoiding: Notify::new(),
             pool: Arc::new(ConnectionPool::new(target.trust.clone())),
         });
         all.insert(target.clone(), slot.clone());
@@ -156,13 +186,13 @@ impl BackendRegistry {
 
     /// The Services in use.
     pub(crate) fn keys(&self) -> HashSet<ObjectKey> {
-        let all = self.0.lock();
+        let all = self.handles.lock();
         all.keys().map(|target| target.port.service.clone()).collect()
     }
 
     /// Drops the backends that no rule uses any more.
     pub(crate) fn prune(&self) {
-        self.0.lock().retain(|_, slot| Arc::strong_count(slot) > 1);
+        self.handles.lock().retain(|_, slot| Arc::strong_count(slot) > 1);
     }
 
     /// Updates the endpoints of the given Services, or of all. A backend that cannot be resolved gets none.
@@ -171,7 +201,7 @@ impl BackendRegistry {
         only: Option<&HashSet<ObjectKey>>,
         find: impl Fn(&ServicePortRef) -> Result<ServiceEndpoints, String>,
     ) {
-        let all: Vec<Arc<BackendHandle>> = self.0.lock().values().cloned().collect();
+        let all: Vec<Arc<BackendHandle>> = self.handles.lock().values().cloned().collect();
         for slot in all {
             let port = &slot.target.port;
             if slot.target.external_name.is_none() && only.is_none_or(|only| only.contains(&port.service)) {
@@ -179,15 +209,26 @@ impl BackendRegistry {
                 let found =
                     isolation::contain_panic(|| find(port)).unwrap_or_else(|panic| Err(panic.describe("endpoints")));
                 let found = found.unwrap_or_else(ServiceEndpoints::unusable);
-                slot.pool.retain_endpoints(&found.all);
-                slot.endpoints.store(Arc::new(found));
+                slot.set_endpoints(found.avoiding(&self.unreachable.load()).unwrap_or(found));
+            }
+        }
+    }
+
+    /// Stops using the endpoints on these nodes, and resumes using all others.
+    pub(crate) fn avoid(&self, nodes: UnreachableNodes) {
+        self.unreachable.store(Arc::new(nodes));
+        let all: Vec<Arc<BackendHandle>> = self.handles.lock().values().cloned().collect();
+        for slot in all {
+            let _refreshing = slot.refreshing.lock();
+            if let Some(endpoints) = slot.endpoints.load().avoiding(&self.unreachable.load()) {
+                slot.set_endpoints(endpoints);
             }
         }
     }
 
     /// Closes expired idle connections.
     pub(crate) fn sweep(&self) {
-        let all: Vec<Arc<BackendHandle>> = self.0.lock().values().cloned().collect();
+        let all: Vec<Arc<BackendHandle>> = self.handles.lock().values().cloned().collect();
         all.iter().for_each(|slot| slot.pool.sweep());
     }
 }

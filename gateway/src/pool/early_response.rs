@@ -6,19 +6,20 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
+
+use super::dead_peer::DeadPeerStream;
 
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Discards writes for a while after the peer has closed. hyper would otherwise report the write error instead of the
 /// response that is waiting to be read.
 pub(super) struct EarlyResponseStream {
-    stream: TcpStream,
+    stream: DeadPeerStream,
     closed: Option<Instant>,
 }
 
 impl EarlyResponseStream {
-    pub(super) fn new(stream: TcpStream) -> Self {
+    pub(super) fn new(stream: DeadPeerStream) -> Self {
         Self { stream, closed: None }
     }
 
@@ -48,7 +49,7 @@ impl AsyncWrite for EarlyResponseStream {
         cx: &mut Context<'_>,
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let polled = crate::tcp_write::vectored(&mut self.stream, cx, bufs);
+        let polled = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
         polled.map(|written| written.or_else(|error| self.tolerate(error, bufs.iter().map(|buf| buf.len()).sum())))
     }
 

@@ -1,5 +1,6 @@
 //! Connections to a Service's endpoints: opened on demand, reused, and never assumed to be still alive.
 
+mod dead_peer;
 mod early_response;
 mod multiplexed;
 
@@ -24,6 +25,7 @@ use tokio_rustls::TlsConnector;
 use crate::body::{BackendBody, RetryableBody};
 use crate::services::BackendTlsConfig;
 use crate::workers;
+use dead_peer::DeadPeerStream;
 use early_response::EarlyResponseStream;
 use multiplexed::MultiplexedConnection;
 
@@ -40,7 +42,7 @@ pub(crate) struct SendFailure {
     pub error: Box<dyn std::error::Error + Send + Sync>,
     /// The request, if none of it was sent.
     pub unsent: Option<Box<Request<BackendBody>>>,
-    /// Whether connecting to the endpoint failed.
+    /// Whether connecting to the endpoint failed, or it has stopped responding at the TCP level.
     pub is_absent: bool,
     /// Whether the connection had been used before, so that the endpoint may just have closed it for being idle.
     pub is_reused: bool,
@@ -177,12 +179,7 @@ impl ConnectionPool {
                     // The idle connection was closed just before.
                     Some(unsent) if !is_fresh => request = unsent,
                     unsent => {
-                        return Err(SendFailure {
-                            unsent: unsent.map(Box::new),
-                            error: error.into_error().into(),
-                            is_absent: false,
-                            is_reused: !is_fresh,
-                        });
+                        return Err(self.send_failure(to, error.into_error(), unsent, !is_fresh));
                     }
                 },
             }
@@ -194,8 +191,11 @@ impl ConnectionPool {
         to: SocketAddr,
     ) -> Result<http1::SendRequest<BackendBody>, Box<dyn std::error::Error + Send + Sync>> {
         let stream = TokioIo::new(
-            self.secure(EarlyResponseStream::new(connect_tcp(to).await?), false)
-                .await?,
+            self.secure(
+                EarlyResponseStream::new(DeadPeerStream::new(connect_tcp(to).await?)),
+                false,
+            )
+            .await?,
         );
         let (sender, connection) = http1::Builder::new()
             .max_headers(crate::headers::MAX_FIELDS)
@@ -246,12 +246,7 @@ impl ConnectionPool {
                         request.extensions_mut().insert(FreshConnection);
                     }
                     unsent => {
-                        return Err(SendFailure {
-                            unsent: unsent.map(Box::new),
-                            error: error.into_error().into(),
-                            is_absent: false,
-                            is_reused: !is_fresh,
-                        });
+                        return Err(self.send_failure(to, error.into_error(), unsent, !is_fresh));
                     }
                 },
             }
@@ -262,13 +257,35 @@ impl ConnectionPool {
         &self,
         to: SocketAddr,
     ) -> Result<Arc<MultiplexedConnection>, Box<dyn std::error::Error + Send + Sync>> {
-        let connection = MultiplexedConnection::start(self.secure(connect_tcp(to).await?, true).await?, to).await?;
+        let stream = DeadPeerStream::new(connect_tcp(to).await?);
+        let connection = MultiplexedConnection::start(self.secure(stream, true).await?, to).await?;
         self.shared
             .lock()
             .entry((to, workers::current_index()))
             .or_default()
             .push(connection.clone());
         Ok(connection)
+    }
+
+    /// If the endpoint is dead, also closes its other connections, in which further requests would hang.
+    fn send_failure(
+        &self,
+        to: SocketAddr,
+        error: hyper::Error,
+        unsent: Option<Request<BackendBody>>,
+        is_reused: bool,
+    ) -> SendFailure {
+        let is_absent = dead_peer::is_cause_of(&error);
+        if is_absent {
+            self.own.lock().remove(&to);
+            self.shared.lock().retain(|(endpoint, _), _| *endpoint != to);
+        }
+        SendFailure {
+            error: error.into(),
+            unsent: unsent.map(Box::new),
+            is_absent,
+            is_reused,
+        }
     }
 
     /// Takes the most recently used connection, so that the others expire. A worker without connections borrows

@@ -12,6 +12,7 @@ use api::ObjectKey;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use daemon::hop_headers;
+use futures_util::future::{Either, select};
 use http::header::{self, HeaderValue};
 use http::uri::PathAndQuery;
 use http::{HeaderMap, Method, Request, Response, StatusCode, Uri};
@@ -42,6 +43,8 @@ use nginx_features::ResponseEdits;
 
 /// The number of endpoints tried per request, without a retry policy.
 const DEFAULT_MAX_ATTEMPTS: usize = 3;
+/// A request that takes this long begins to watch for the failure of its endpoint's node.
+const SLOW_RESPONSE: Duration = Duration::from_millis(250);
 const SERVER_NAME: HeaderValue = HeaderValue::from_static("keelson");
 
 pub(crate) type ProxyResponse = Response<UnsyncBoxBody<Bytes, hyper::Error>>;
@@ -577,6 +580,11 @@ impl HttpProxy {
                 }
                 Box::pin(tokio::time::sleep(retry.pause)).await;
             }
+            let endpoint = if number > 0 {
+                self.unless_avoided(slot, endpoint)
+            } else {
+                endpoint
+            };
             known.endpoint = Some(endpoint);
             let kept = is_safe.then(|| headers.clone());
             let mut request = ready.request(headers, is_http2, BackendBody::Offered(ready.body.clone()));
@@ -586,7 +594,9 @@ impl HttpProxy {
             let timeout = action.attempt_timeout.unwrap_or(self.settings.timeout);
             let timeout = left().map_or(timeout, |left| left.min(timeout));
             let sending = slot.pool.send(endpoint, is_http2, request);
-            let outcome = await_response(sending, &ready.body, timeout, deadline.is_some()).await;
+            let may_retry = is_safe && number + 1 < tries;
+            let abandoned = || Box::pin(abandon_on_node_failure(slot, endpoint, may_retry, &ready.body));
+            let outcome = await_response(sending, abandoned, &ready.body, timeout, deadline.is_some()).await;
             let again = retry.filter(|_| number + 1 < tries && ready.body.is_empty());
             let unsent = match outcome {
                 Some(Ok(answer)) => {
@@ -629,6 +639,15 @@ impl HttpProxy {
         }
         let status = retry.map_or(StatusCode::BAD_GATEWAY, |_| StatusCode::SERVICE_UNAVAILABLE);
         Err(ProxyError(status, "the backend is unreachable"))
+    }
+
+    /// Replaces an endpoint whose node has become unreachable since the request's endpoints were chosen.
+    fn unless_avoided(&self, slot: &BackendHandle, endpoint: SocketAddr) -> SocketAddr {
+        let current = slot.endpoints.load();
+        if !current.avoided.contains(&endpoint) {
+            return endpoint;
+        }
+        current.choose(&self.resting, 1).pop().unwrap_or(endpoint)
     }
 
     /// Sends a copy to a mirror backend, without waiting for its response.
@@ -726,19 +745,45 @@ fn recover_headers(unsent: Request<BackendBody>) -> HeaderMap {
     headers
 }
 
-/// Waits for the response headers; `None` on timeout. The timeout is extended while the body is still uploading, unless
-/// `is_strict`.
-async fn await_response<T>(
+/// Completes when the endpoint's node is unreachable, if the request can be retried. Any other request keeps waiting,
+/// because the node may return.
+async fn abandon_on_node_failure<T>(
+    slot: &BackendHandle,
+    endpoint: SocketAddr,
+    may_retry: bool,
+    body: &RetryableBody,
+) -> Result<T, SendFailure> {
+    slot.wait_until_avoided(endpoint).await;
+    if !may_retry || !body.is_empty() {
+        return std::future::pending().await;
+    }
+    Err(SendFailure {
+        error: "its node is unreachable".into(),
+        unsent: None,
+        is_absent: true,
+        is_reused: false,
+    })
+}
+
+/// Waits for the response headers, or for `abandoned` if they are slow; `None` on timeout. The timeout is extended while
+/// the body is still uploading, unless `is_strict`.
+async fn await_response<T, F: Future<Output = T> + Unpin>(
     sending: impl Future<Output = T>,
+    abandoned: impl FnOnce() -> F,
     body: &RetryableBody,
     timeout: Duration,
     is_strict: bool,
 ) -> Option<T> {
     let mut sending = std::pin::pin!(sending);
+    if let Ok(answer) = tokio::time::timeout(timeout.min(SLOW_RESPONSE), &mut sending).await {
+        return Some(answer);
+    }
+    let mut outcome = select(sending, abandoned());
+    let mut remaining = timeout.saturating_sub(SLOW_RESPONSE);
     loop {
-        match tokio::time::timeout(timeout, &mut sending).await {
-            Ok(answer) => return Some(answer),
-            Err(_) if !is_strict && body.was_read_within(timeout) => {}
+        match tokio::time::timeout(remaining, &mut outcome).await {
+            Ok(Either::Left((answer, _)) | Either::Right((answer, _))) => return Some(answer),
+            Err(_) if !is_strict && body.was_read_within(timeout) => remaining = timeout,
             Err(_) => return None,
         }
     }

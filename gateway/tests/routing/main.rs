@@ -6,6 +6,7 @@ mod applications;
 mod backend;
 mod checkpoint;
 mod connections;
+mod dead_nodes;
 mod exposure;
 mod filters;
 mod fixture;

@@ -69,7 +69,7 @@ pub fn addresses(cluster: &Cluster) {
 }
 
 /// Waits until kubectl prints an IP address.
-fn address(kubectl: &Kubectl, line: &str) -> Ipv4Addr {
+pub fn address(kubectl: &Kubectl, line: &str) -> Ipv4Addr {
     poll("an address", || {
         let answer = kubectl.run(line);
         answer.parse().map_err(|_| answer)
@@ -93,11 +93,11 @@ fn page(address: Ipv4Addr) -> Result<(), String> {
 }
 
 /// Keeps a node's link down until dropped.
-struct LinkDown(String);
+pub struct LinkDown(String);
 
 impl LinkDown {
     /// `address` is any node's; it identifies the bridge that all nodes are attached to.
-    fn cut(address: Ipv4Addr, node: &str) -> Self {
+    pub fn cut(address: Ipv4Addr, node: &str) -> Self {
         let route = ip(&format!("route get {address}"));
         let mut words = route.split_whitespace().skip_while(|word| *word != "dev");
         let bridge = words.nth(1).expect("a device");

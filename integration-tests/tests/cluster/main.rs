@@ -5,6 +5,7 @@
 mod access;
 mod acme;
 mod configured;
+mod dead_nodes;
 mod gateway;
 mod inspect;
 mod load_balancing;
