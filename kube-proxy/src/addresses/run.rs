@@ -288,7 +288,11 @@ impl VipAnnouncer {
         };
         let mut held: BTreeSet<IpAddr> = self.held.keys().copied().filter(is_eligible).collect();
         let unreachable = self.wakes.unreachable.borrow().names.clone();
-        let vacant = &self.stand_ins.decide(&self.node, &self.places, &unreachable) - &held;
+        let node_count = self.caches.nodes.list().len();
+        let vacant = &self
+            .stand_ins
+            .decide(&self.node, node_count, &self.places, &unreachable)
+            - &held;
         if let Some(link) = self.link.as_ref().filter(|_| !vacant.is_empty()) {
             let ports = self.ports(&vacant).await.map_err(|error| crate::error_chain(&error))?;
             let owners = link.owners(&ports).await;
@@ -358,7 +362,8 @@ impl VipAnnouncer {
         let mut has_buried = false;
         for suspect in self.contest.suspects(places, leases) {
             let is_unreachable = self.wakes.unreachable.borrow().names.contains(suspect);
-            if is_unreachable || self.is_node_dead(suspect).await == Some(true) {
+            // An answer on the link outweighs the probes, which also fail between two healthy nodes.
+            if self.is_node_dead(suspect).await.unwrap_or(is_unreachable) {
                 self.contest.mark_dead(suspect);
                 has_buried = true;
             }
@@ -449,7 +454,7 @@ impl VipAnnouncer {
         for (address, mac) in link.claims() {
             if holders.get(&address) != Some(&self.node) {
                 held.remove(&address);
-                self.stand_ins.decline(address);
+                self.stand_ins.give_way(&self.node, address);
                 continue;
             }
             if self.report_conflict(address, mac) {

@@ -34,10 +34,19 @@ impl StandIns {
         self.declined.insert(address);
     }
 
-    /// The IPs that the node `own` should announce, unless another does.
+    /// Leaves an IP to another node that claims it, unless `own` is its holder. That node keeps asking, because the other
+    /// may have given way at the same moment.
+    pub(super) fn give_way(&mut self, own: &str, address: IpAddr) {
+        if self.holders.get(&address).is_none_or(|holder| holder != own) {
+            self.decline(address);
+        }
+    }
+
+    /// The IPs that the node `own` should announce, unless another does. The cluster has `node_count` nodes.
     pub(super) fn decide(
         &mut self,
         own: &str,
+        node_count: usize,
         places: &VipCandidates,
         unreachable: &BTreeSet<String>,
     ) -> BTreeSet<IpAddr> {
@@ -45,8 +54,11 @@ impl StandIns {
             self.unreachable.clone_from(unreachable);
             self.declined.clear();
         }
+        // A node that has lost most of the others is probably the one that is cut off. It would hear no answers, take every
+        // address, and compete with their holders when it returns.
+        let is_cut_off = unreachable.len() * 2 > node_count;
         let mut addresses = BTreeSet::new();
-        for (address, holder) in &self.holders {
+        for (address, holder) in self.holders.iter().filter(|(_, holder)| !is_cut_off || *holder == own) {
             let candidates = places.get(address).into_iter().flatten().map(|place| &place.node);
             let mut succession = std::iter::once(holder).chain(candidates.clone());
             let is_first = succession
@@ -74,7 +86,7 @@ mod tests {
         let announcers = |stand_ins: &mut StandIns, unreachable: &[&String]| {
             let unreachable = unreachable.iter().copied().cloned().collect();
             let mut nodes = vec![&first, &second, &holder];
-            nodes.retain(|node| !stand_ins.decide(node, &places, &unreachable).is_empty());
+            nodes.retain(|node| !stand_ins.decide(node, 5, &places, &unreachable).is_empty());
             nodes
         };
         assert_eq!(announcers(&mut stand_ins, &[&first]), [&holder]);
@@ -82,7 +94,21 @@ mod tests {
         stand_ins.decline(ADDRESS);
         assert!(announcers(&mut stand_ins, &[&holder]).is_empty());
         assert_eq!(announcers(&mut stand_ins, &[&holder, &first]), [&second]);
-        let ineligible = stand_ins.decide(&holder, &VipCandidates::new(), &BTreeSet::new());
+        let ineligible = stand_ins.decide(&holder, 5, &VipCandidates::new(), &BTreeSet::new());
         assert!(ineligible.is_empty());
+    }
+
+    #[test]
+    fn node_that_is_cut_off_stands_in_for_none_and_a_holder_keeps_asking() {
+        let places = places("abc", "");
+        let [first, second, holder] = [0, 1, 2].map(|rank| places[&ADDRESS][rank].node.clone());
+        let mut stand_ins = StandIns::default();
+        stand_ins.record_holders(&[(ADDRESS, holder.clone())].into());
+        let others = [second.clone(), holder.clone()].into();
+        assert!(stand_ins.decide(&first, 3, &places, &others).is_empty());
+        let others = [first, second].into();
+        assert_eq!(stand_ins.decide(&holder, 3, &places, &others), [ADDRESS].into());
+        stand_ins.give_way(&holder, ADDRESS);
+        assert_eq!(stand_ins.decide(&holder, 3, &places, &others), [ADDRESS].into());
     }
 }

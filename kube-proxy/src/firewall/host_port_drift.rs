@@ -58,6 +58,7 @@ pub(super) fn find_drift<'a>(
         missing: expected.map(str::to_owned).collect(),
         stale: BTreeMap::new(),
     };
+    let mut live_ports = BTreeSet::new();
     for rule in rules {
         let Some((DISPATCH_CHAIN, target)) = chain_and_target(rule) else {
             continue;
@@ -65,11 +66,24 @@ pub(super) fn find_drift<'a>(
         let Some(container) = container_of(rule) else { continue };
         if !existing.contains(container) {
             drift.stale.entry(target.to_owned()).or_default().push(rule.to_owned());
-        } else if has_shared_rules && jumps.contains(&(target, "DNAT")) {
+            continue;
+        }
+        live_ports.extend(ports_of(rule));
+        if has_shared_rules && jumps.contains(&(target, "DNAT")) {
             drift.missing.remove(container);
         }
     }
+    // A starting pod has rules before it is in the cache, so rules that are in no pod's way are left alone.
+    if drift.missing.is_empty() {
+        let shadows = |rule: &String| ports_of(rule).any(|port| live_ports.contains(port));
+        drift.stale.retain(|_, rules| rules.iter().any(shadows));
+    }
     drift
+}
+
+fn ports_of(rule: &str) -> impl Iterator<Item = &str> {
+    let list = rule.split(' ').skip_while(|word| *word != "--dports").nth(1);
+    list.into_iter().flat_map(|list| list.split(','))
 }
 
 fn chain_and_target(rule: &str) -> Option<(&str, &str)> {
@@ -82,4 +96,25 @@ fn chain_and_target(rule: &str) -> Option<(&str, &str)> {
 fn container_of(rule: &str) -> Option<&str> {
     let (_, rest) = rule.split_once(&format!(r#"dnat name: \"{}\" id: \""#, cni::NETWORK_NAME))?;
     rest.split('\\').next()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rules_of_an_unknown_container_are_removed_only_if_they_shadow_a_pod() {
+        let pod = |id: &str, ports: &str| {
+            let comment = format!(r#"-m comment --comment "dnat name: \"keelson\" id: \"{id}\"""#);
+            format!("-A {DISPATCH_CHAIN} -p tcp {comment} -m multiport --dports {ports} -j {id}\n-A {id} -j DNAT\n")
+        };
+        let shared = String::from_iter(SHARED_RULES.map(|(chain, target)| format!("-A {chain} -j {target}\n")));
+        let stale = |ports: &str| {
+            let listing = format!("{shared}{}{}", pod("unknown", ports), pod("live", "80,443"));
+            let drift = find_drift(&listing, ["live"].into_iter(), &["live".to_owned()].into());
+            Vec::from_iter(drift.stale.into_keys())
+        };
+        assert_eq!(stale("53,443"), ["unknown"]);
+        assert!(stale("8080").is_empty());
+    }
 }

@@ -180,6 +180,10 @@ impl PeerState {
     /// Returns whether the node has recovered.
     fn record_answer(&mut self, probe: Probe, period: u64, now: u64) -> bool {
         let silence = self.silence.take();
+        // If only endpoints answer, their tenants could make the node look dead with a NetworkPolicy.
+        if self.health == PeerHealth::Unknown && matches!(probe, Probe::Endpoint(_)) {
+            return false;
+        }
         let has_failed = silence.is_some_and(|ticks| ticks >= ESCALATIONS[0]);
         if has_failed || probe < self.preferred || self.health == PeerHealth::Unknown {
             self.preferred = probe;

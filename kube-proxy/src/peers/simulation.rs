@@ -187,7 +187,8 @@ fn partition_in_either_direction_is_detected_within_two_seconds_and_heals() {
 fn firewall_raises_no_alarm_and_hides_no_failure() {
     for seed in testing::seeds(40) {
         let mut simulation = Simulation::new(seed, 4, 0.02);
-        if seed.is_multiple_of(2) {
+        let is_added_later = seed.is_multiple_of(2);
+        if is_added_later {
             simulation.run(5 * SECOND);
         }
         for (path, firewall) in simulation.paths.iter_mut().zip(FIREWALLS) {
@@ -197,9 +198,11 @@ fn firewall_raises_no_alarm_and_hides_no_failure() {
         assert_eq!(simulation.transitions, 0);
         (0..4).for_each(|peer| simulation.cut(peer));
         simulation.run(2 * SECOND);
-        assert!(simulation.avoided.starts_with(&[0, 1, 2]));
+        // A node of which only endpoints have ever answered is not monitored.
+        let monitored: &[usize] = if is_added_later { &[0, 1, 2, 3] } else { &[0, 1, 3] };
+        assert!(simulation.avoided.starts_with(&monitored[..monitored.len() - 1]));
         simulation.run(2 * SECOND);
-        assert_eq!(simulation.avoided, [0, 1, 2, 3]);
+        assert_eq!(simulation.avoided, monitored);
         for peer in 0..4 {
             simulation.repair(peer);
             simulation.paths[peer].firewall = FIREWALLS[3 - peer];
@@ -221,6 +224,7 @@ fn node_that_never_answered_is_not_avoided() {
 #[test]
 fn removing_the_only_endpoint_that_answered_raises_no_alarm() {
     let mut simulation = Simulation::new(0, 1, 0.0);
+    simulation.run(5 * SECOND);
     simulation.paths[0].firewall = FIREWALLS[2];
     simulation.run(5 * SECOND);
     let mut drained = peer(0);
