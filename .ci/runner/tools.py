@@ -167,7 +167,10 @@ TOOLS: dict[str, Tool] = {
     "debian-arm64-vm": emulated_worker("arm64"),
     "debian-host": root_file_system(HOST_PACKAGES),
     "debian-host-with-docker": root_file_system(f"{HOST_PACKAGES},docker.io,firewalld,libpam-systemd"),
-    "debian-host-with-fence-agents": root_file_system(f"{HOST_PACKAGES},fence-agents,ipmitool,python3-pyghmi"),
+    # debootstrap does not resolve the virtual packages that python3-cffi-backend provides.
+    "debian-host-with-fence-agents": root_file_system(
+        f"{HOST_PACKAGES},fence-agents,ipmitool,python3-pyghmi,python3-cffi-backend"
+    ),
     "debian-selinux-vm": emulated_worker("selinux ../debian-13-host/root"),
     "debian-vm": Tool(
         'bash "$REPOSITORY/integration-tests/tests/systemd/virtual_machine.sh" ../debian-host/root "$PWD"',
