@@ -32,7 +32,13 @@ pub fn run(command: &FencingCommand) -> Result<()> {
             Ok(Power::Off) => "power is off".to_owned(),
             Err(error) => format!("failed: {error:#}"),
         };
-        output::line(format_args!("{name:<20} {text}"));
+        let is_known = nodes.iter().any(|node| node.name == name);
+        let note = if is_known {
+            ""
+        } else {
+            " (the cluster has no node with this name)"
+        };
+        output::line(format_args!("{name:<20} {text}{note}"));
     })?;
     for node in nodes.iter().filter(|node| !settings.nodes.contains_key(&node.name)) {
         output::line(format_args!(

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 
 use super::{CLUSTER_DIR, NodeList, files, services};
 use crate::cluster::config_sealed::SealedValue;
@@ -23,12 +23,12 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(900);
 const SETTINGS_INTERVAL: Duration = Duration::from_secs(10);
 
 fn check_device(settings: &FencingSettings, name: &str, nodes: &[ClusterNode]) -> Result<Power> {
-    let (Some(device), Some(node)) = (settings.device(name), nodes.iter().find(|node| node.name == name)) else {
-        bail!("the cluster has no such node; correct its name in fencing.nodes");
-    };
+    let device = settings.device(name).context("no fence device")?;
+    // The node may not have joined yet.
+    let is_ready = nodes.iter().any(|node| node.name == name && node.is_ready);
     let power = device.check()?;
     // The finding must outlast the failure of the node, because that is when it matters.
-    if power == Power::Off && (node.is_ready || is_wrong_device(name)) {
+    if power == Power::Off && (is_ready || is_wrong_device(name)) {
         bail!(WRONG_DEVICE);
     }
     Ok(power)

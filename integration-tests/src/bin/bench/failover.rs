@@ -222,6 +222,10 @@ fn fail_node(implementation: Implementation, victim: Victim) -> Result<Outage> {
     kubectl.run("rollout status deployment/web --timeout=120s");
     kubectl.run(&format!("uncordon {spare}"));
     let client = cluster.pid(spare, "kubelet");
+    // Otherwise a connection that reuses the port of an unanswered one follows its conntrack entry for two minutes.
+    within(client, || {
+        std::fs::write("/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_syn_sent", "3")
+    })?;
     eventually("the Service", || within(client, || request().unwrap_or(false)));
     std::thread::sleep(SETTLE_TIME);
     ensure!(
