@@ -13,7 +13,7 @@ use super::candidates::VipCandidates;
 pub(super) struct StandIns {
     /// As of the last list.
     holders: BTreeMap<IpAddr, String>,
-    /// The IPs that another node turned out to announce. Asking again and again would eventually meet packet loss.
+    /// The IPs that another node turned out to announce. Repeated probes would eventually meet packet loss.
     declined: BTreeSet<IpAddr>,
     /// The nodes that were unreachable at the last decision.
     unreachable: BTreeSet<String>,
