@@ -226,12 +226,22 @@ fn exited_daemon_is_reported_and_down_leaves_nothing() {
     assert!(!leftovers(&id, &fixture.dir()).is_empty());
 
     phase("a second attempt finds the first one's containerd");
-    let again = fixture.keelson("up", &[]);
-    assert!(
-        text(&again.stdout).contains("node-1: containerd is already running"),
-        "{}",
-        text(&again.stdout)
+    // The API server's exit ends the command, so it waits for the report.
+    let log = fixture.temporary.path().join("up.log");
+    let report = "node-1: containerd is already running";
+    fixture.script(
+        "kube-apiserver",
+        &format!(
+            "until grep -q '{report}' '{}'; do sleep 0.1; done; exit 3",
+            log.display()
+        ),
     );
+    let mut again = Command::new(fixture.bin("keelson"));
+    again.args(["local", "up", "--dir"]).arg(fixture.dir());
+    again.stdout(fs::File::create(&log).expect("create the log"));
+    assert_eq!(again.status().expect("run keelson").code(), Some(1));
+    let printed = fs::read_to_string(&log).expect("read the log");
+    assert!(printed.contains(report), "{printed}");
     assert!(
         fixture
             .on_node("1", &["ctr", "-n", "k8s.io", "task", "list"])
