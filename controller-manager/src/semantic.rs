@@ -9,6 +9,17 @@ use api::Object;
 use api::core::v1::{PodTemplate, PodTemplateSpec};
 use serde_json::Value;
 
+/// In these maps, a key with an empty value differs from an absent one.
+const STRING_MAPS: [&str; 7] = [
+    "annotations",
+    "labels",
+    "matchLabels",
+    "nodeSelector",
+    "options",
+    "userAnnotations",
+    "volumeAttributes",
+];
+
 pub(crate) fn equal<K: Object>(left: &K, right: &K) -> bool {
     left == right || pruned(left.to_value()) == pruned(right.to_value())
 }
@@ -28,6 +39,9 @@ fn pruned(value: Value) -> Value {
             let fields = fields.into_iter().map(|(key, value)| match value {
                 // An empty selector selects everything, an absent one nothing.
                 Value::Object(selector) if selector.is_empty() && key.ends_with("elector") => (key, selector.into()),
+                Value::Object(map) if !map.is_empty() && STRING_MAPS.contains(&key.as_str()) => (key, map.into()),
+                // An empty name means no class, an absent one the default class.
+                value if key == "storageClassName" => (key, value),
                 value => (key, pruned(value)),
             });
             let fields: serde_json::Map<_, _> = fields.filter(|(_, value)| !value.is_null()).collect();
@@ -86,6 +100,10 @@ mod tests {
         let plain = template(container(json!({})));
         for (spec, differs) in [
             (with(json!({"automountServiceAccountToken": false})), true),
+            (
+                with(json!({"nodeSelector": {"node-role.kubernetes.io/control-plane": ""}})),
+                true,
+            ),
             (with(json!({"hostUsers": false})), true),
             (with(json!({"securityContext": {"fsGroup": 0}})), true),
             (with(json!({"securityContext": {"runAsNonRoot": false}})), true),
