@@ -3,6 +3,7 @@
 //! `kubectl rollout history` and `undo` read it: the data of a revision is a strategic merge patch that restores its
 //! template.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 
 use api::apps::v1::{ControllerRevision, DaemonSet};
@@ -61,7 +62,9 @@ pub(crate) fn plan<K: Object>(
         .max()
         .unwrap_or(0);
     let mut changes = Vec::new();
-    let found = existing.iter().find(|revision| revision.data.0 == data);
+    let mut newest_first = Vec::from_iter(existing);
+    newest_first.sort_by_key(|revision| Reverse(revision.revision));
+    let found = newest_first.into_iter().find(|revision| has_data(revision, &data));
     let current = match found {
         Some(found) if found.revision == Some(highest) => (**found).clone(),
         Some(found) => {
@@ -99,6 +102,11 @@ pub(crate) fn template(revision: &ControllerRevision) -> Option<PodTemplateSpec>
     let mut template = data.get_mut("spec")?.get_mut("template")?.take();
     template.as_object_mut()?.remove("$patch");
     PodTemplate::from_value(json!({"template": template})).ok()?.template
+}
+
+/// Other versions encode the same template differently: up to 1.33, with `creationTimestamp: null`.
+fn has_data(revision: &ControllerRevision, data: &Value) -> bool {
+    revision.data.0 == *data || template(revision).is_some_and(|template| revision_data(&template) == *data)
 }
 
 fn revision_data(template: &PodTemplateSpec) -> Value {
@@ -224,6 +232,21 @@ mod tests {
         let back = planned("a", &[first.clone(), second], 10);
         assert_eq!((back.current.name(), back.current.revision), (first.name(), Some(3)));
         assert_eq!(back.changes, [RevisionChange::Update(Box::new(back.current))]);
+    }
+
+    #[test]
+    fn newest_revision_of_a_template_is_current_in_any_encoding() {
+        let own = planned("a", &[], 10).current;
+        let mut upstream = own.clone();
+        upstream.metadata.name = Some("agent-upstream".into());
+        upstream.revision = Some(2);
+        upstream.data.0["spec"]["template"]["metadata"]["creationTimestamp"] = Value::Null;
+        let revisions = [own, upstream].map(Arc::new);
+        for existing in [&revisions[1..], &revisions[..]] {
+            let plan = planned("a", existing, 10);
+            assert_eq!(plan.changes, []);
+            assert_eq!(plan.current.name(), "agent-upstream");
+        }
     }
 
     #[test]

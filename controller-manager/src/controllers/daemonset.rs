@@ -33,6 +33,7 @@ use crate::setup::{ControllerSetup, NODE};
 
 /// The annotation in which the API server counts template changes.
 const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
+const POD_TEMPLATE_GENERATION: &str = "pod-template-generation";
 
 /// Taints, with their effects, that every daemon pod tolerates.
 const DEFAULT_TOLERATIONS: [(&str, &str); 6] = [
@@ -145,7 +146,7 @@ pub(super) fn new_daemon_pod(set: &DaemonSet, node: &str, hash: &str) -> Pod {
     labels.insert(REVISION_HASH.into(), hash.to_owned());
     let annotations = set.metadata.annotations.as_ref();
     if let Some(count) = annotations.and_then(|all| all.get(TEMPLATE_GENERATION)) {
-        labels.insert("pod-template-generation".into(), count.clone());
+        labels.insert(POD_TEMPLATE_GENERATION.into(), count.clone());
     }
     let spec = pod.spec.get_or_insert_default();
     spec.tolerations = Some(tolerations(spec));
@@ -214,7 +215,7 @@ pub(crate) fn plan(observed: &DaemonSetState<'_>, now: Timestamp) -> DaemonSetPl
             }
         }
         let serves = |pod: &CachedPod| pods::availability(pod, minimum, now) == PodAvailability::Available;
-        let pair = SurgePair::from_pods(&live, observed.hash);
+        let pair = SurgePair::from_pods(&live, observed);
         plan.delete.extend(match surges {
             true => pair.surplus(&live, serves),
             false => live.iter().skip(1).map(|pod| (*pod).clone()).collect(),
@@ -232,7 +233,7 @@ pub(crate) fn plan(observed: &DaemonSetState<'_>, now: Timestamp) -> DaemonSetPl
         let availability = pods::availability(pod, minimum, now);
         ready += i32::from(availability != PodAvailability::Unready);
         available += i32::from(availability == PodAvailability::Available);
-        updated += i32::from(is_updated(pod, observed.hash));
+        updated += i32::from(is_updated(pod, observed));
         if let PodAvailability::After(left) = availability {
             plan.wait = Some(plan.wait.map_or(left, |wait| wait.min(left)));
         }
@@ -291,8 +292,8 @@ struct SurgePair<'a> {
 
 impl<'a> SurgePair<'a> {
     /// `live` must be sorted oldest first.
-    fn from_pods(live: &[&'a Arc<CachedPod>], hash: &str) -> SurgePair<'a> {
-        let first = |updated: bool| live.iter().find(|pod| is_updated(pod, hash) == updated).copied();
+    fn from_pods(live: &[&'a Arc<CachedPod>], observed: &DaemonSetState<'_>) -> SurgePair<'a> {
+        let first = |updated: bool| live.iter().find(|pod| is_updated(pod, observed) == updated).copied();
         SurgePair {
             new: first(true),
             old: first(false),
@@ -319,7 +320,13 @@ fn has_failed(pod: &CachedPod) -> bool {
     pods::phase(pod) == "Failed"
 }
 
-fn is_updated(pod: &CachedPod, hash: &str) -> bool {
+/// As upstream, the generation is enough: the hash of a template can differ between versions.
+fn is_updated(pod: &CachedPod, observed: &DaemonSetState<'_>) -> bool {
+    let generation = observed.set.annotations().get(TEMPLATE_GENERATION);
+    has_hash(pod, observed.hash) || (generation.is_some() && pod.labels().get(POD_TEMPLATE_GENERATION) == generation)
+}
+
+fn has_hash(pod: &CachedPod, hash: &str) -> bool {
     pod.labels().get(REVISION_HASH).is_some_and(|label| label == hash)
 }
 
@@ -342,7 +349,7 @@ fn outdated_pods_to_delete(
     let available = current.iter().filter(|(_, available)| *available).count();
     let mut room = most - (desired - i32::try_from(available).unwrap_or(desired));
     let mut going = Vec::new();
-    for (pod, available) in current.iter().filter(|(pod, _)| !is_updated(pod, observed.hash)) {
+    for (pod, available) in current.iter().filter(|(pod, _)| !is_updated(pod, observed)) {
         if !available {
             going.push((*pod).clone());
         } else if room > 0 {
@@ -450,7 +457,7 @@ impl DaemonSetController {
             return Ok(Action::Done);
         };
         let revisions = history::claim_revisions(&self.client, &self.revisions, &*set, &selector).await?;
-        let in_use = |revision: &ControllerRevision| pods.iter().any(|pod| is_updated(pod, history::hash(revision)));
+        let in_use = |revision: &ControllerRevision| pods.iter().any(|pod| has_hash(pod, history::hash(revision)));
         let limit = spec.revision_history_limit.unwrap_or(10);
         let history = history::plan(&*set, &spec.template, &revisions, in_use, limit);
         let hash = history::hash(&history.current).to_owned();
@@ -594,6 +601,18 @@ mod tests {
             (3, 1)
         );
         assert_eq!((plan.status.number_ready, plan.status.number_unavailable), (1, Some(2)));
+    }
+
+    #[test]
+    fn pod_of_the_current_generation_is_not_replaced_for_its_hash() {
+        let mut set = set();
+        set.metadata.annotations = Some([(TEMPLATE_GENERATION.into(), "3".into())].into());
+        for (generation, deletions) in [("3", 0), ("2", 1)] {
+            let mut pod = running("a", "n1", "other", true);
+            let labels = pod.metadata.labels.as_mut().unwrap();
+            labels.insert("pod-template-generation".into(), generation.into());
+            assert_eq!(planned(&set, &[node("n1", &[])], &[pod]).delete.len(), deletions);
+        }
     }
 
     #[test]
