@@ -68,17 +68,21 @@ pub(crate) fn plan(observed: &EndpointSliceState<'_>) -> Vec<SliceChange> {
     for family in &families {
         changes.extend(plan_family(observed, family));
     }
+    // Deletions come last, so that the Service is never without endpoints.
+    changes.sort_by_key(|change| matches!(change, SliceChange::Delete(_)));
     changes
 }
 
 type Ports = Vec<EndpointPort>;
 
-/// A port list as a map key.
+/// A port list as a map key. It is sorted, because upstream's controller orders ports differently.
 pub(super) type PortsKey = Vec<(Option<i32>, [Option<String>; 3])>;
 
 pub(super) fn ports_key(ports: &[EndpointPort]) -> PortsKey {
     let key = |port: EndpointPort| (port.port, [port.name, port.protocol, port.app_protocol]);
-    ports.iter().cloned().map(key).collect()
+    let mut keys: PortsKey = ports.iter().cloned().map(key).collect();
+    keys.sort();
+    keys
 }
 
 fn plan_family(observed: &EndpointSliceState<'_>, family: &str) -> Vec<SliceChange> {
@@ -525,6 +529,25 @@ mod tests {
             .iter()
             .map(|slice| slice.endpoints.iter().flatten().count())
             .collect()
+    }
+
+    #[test]
+    fn slices_survive_another_port_order_and_are_deleted_after_their_replacement() {
+        let with_ports = |numbers: [i32; 2]| {
+            let ports = numbers.map(|port| json!({"name": format!("p{port}"), "port": port, "targetPort": port}));
+            let mut service = service();
+            service.spec.as_mut().unwrap().ports = serde_json::from_value(json!(ports)).unwrap();
+            service
+        };
+        let pods = many(1);
+        let mut slices = Vec::new();
+        converge(&with_ports([53, 9153]), &pods, &mut slices);
+        assert_eq!(planned(&with_ports([9153, 53]), &pods, &slices), []);
+        let changes = planned(&with_ports([53, 80]), &pods, &slices);
+        assert!(
+            matches!(changes[..], [SliceChange::Create(_), SliceChange::Delete(_)]),
+            "{changes:?}"
+        );
     }
 
     #[test]
