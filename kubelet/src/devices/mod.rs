@@ -5,6 +5,7 @@ mod allocations;
 pub mod cdi;
 pub mod pod_resources;
 mod registration;
+mod upstream_checkpoint;
 pub mod wire;
 
 use crate::isolation::KeyedSemaphore;
@@ -83,8 +84,10 @@ impl DeviceManager {
     /// `root` is the kubelet's root directory.
     pub fn new(root: &Path) -> Self {
         let directory = root.join(PLUGIN_DIR);
+        let mut checkpoint = state_file::read(&directory.join(CHECKPOINT_FILE));
+        upstream_checkpoint::import(&directory, &mut checkpoint);
         Self {
-            given: Mutex::new(state_file::read(&directory.join(CHECKPOINT_FILE))),
+            given: Mutex::new(checkpoint),
             directory,
             plugins: Mutex::default(),
             resource_locks: KeyedSemaphore::default(),
