@@ -69,6 +69,10 @@ impl FakeCsiDriver {
                 (!asked.volume.is_empty(), "volume_id is required"),
                 (path.is_absolute() && path.is_dir(), "staging_target_path is a folder"),
                 (
+                    path.with_file_name("vol_data.json").exists(),
+                    "upstream's kubelet could unstage the volume",
+                ),
+                (
                     is_valid_capability(asked.capability.as_ref()),
                     "volume_capability is required",
                 ),

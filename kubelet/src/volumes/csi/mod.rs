@@ -119,7 +119,7 @@ impl CsiVolumes {
         });
         let names: Vec<&str> = volumes.map(|volume| volume.name.as_str()).collect();
         let context = selinux::mount_context(pod, &names, &wanted.modes, object)?;
-        others.extend(records::awaiting_unstage(&self.root));
+        others.extend(records::staged(&self.root));
         others.retain(|(_, other)| (&other.driver_name, &other.volume_handle) == (&wanted.driver, &wanted.handle));
         match others.iter().any(|(_, other)| other.selinux_context != context) {
             true => Err(format!(
@@ -169,7 +169,8 @@ impl CsiVolumes {
         };
         // Record it first, or it might never be undone.
         let noted = directory.clone();
-        blocking(move || records::write(&noted, &record)).await?;
+        let pod_record = record.clone();
+        blocking(move || records::write(&noted, &pod_record)).await?;
         let publish_context = match !wanted.is_ephemeral && attachment::is_attach_required(object.as_ref()) {
             true => self.publish_context(uid, wanted, object.as_ref()).await?,
             false => BTreeMap::new(),
@@ -184,7 +185,7 @@ impl CsiVolumes {
                 secrets: self.secrets(wanted.stage_secret.as_ref()).await?,
                 context: wanted.attributes.clone(),
             };
-            self.stage(&driver, request).await?;
+            self.stage(&driver, request, record).await?;
         }
         let mut request = NodePublishVolumeRequest {
             volume: wanted.handle.clone(),
@@ -275,6 +276,8 @@ impl CsiVolumes {
             if is_unstaged {
                 self.release_attachment(&record.driver_name, &record.volume_handle)
                     .await?;
+            } else if is_last {
+                self.unstage_deferred.notify_one();
             }
         }
         Ok(())

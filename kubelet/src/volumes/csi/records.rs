@@ -74,6 +74,14 @@ pub(super) fn all(root: &Path) -> Vec<(PathBuf, CsiVolumeRecord)> {
 
 /// The volumes that could not be unstaged with their last pod.
 pub(super) fn awaiting_unstage(root: &Path) -> Vec<(PathBuf, CsiVolumeRecord)> {
+    let used = all(root);
+    let mut unused = staged(root);
+    unused.retain(|(_, record)| !used.iter().any(|(_, other)| other.is_same_volume(record)));
+    unused
+}
+
+/// The volumes that may be staged.
+pub(super) fn staged(root: &Path) -> Vec<(PathBuf, CsiVolumeRecord)> {
     let drivers = std::fs::read_dir(root.join(STAGING_DIR))
         .into_iter()
         .flatten()
@@ -85,7 +93,7 @@ pub(super) fn awaiting_unstage(root: &Path) -> Vec<(PathBuf, CsiVolumeRecord)> {
 pub fn in_use(root: &Path) -> BTreeSet<String> {
     let records = all(root)
         .into_iter()
-        .chain(awaiting_unstage(root))
+        .chain(staged(root))
         .filter(|(_, record)| !record.is_ephemeral());
     let name =
         |(_, record): (PathBuf, CsiVolumeRecord)| attachment::volume_name(&record.driver_name, &record.volume_handle);

@@ -1,7 +1,8 @@
 //! Stages and unstages volumes.
 //!
-//! The parent of a staging path exists for as long as the volume may be staged. If unstaging fails, the last pod's
-//! record moves there: the pod can go, and the volume stays attached until a retry succeeds.
+//! The parent of a staging path exists for as long as the volume may be staged. It has a copy of the volume's record,
+//! without which upstream's kubelet would not unstage it. If unstaging fails, the last pod can go, and that record keeps
+//! the volume attached until a retry succeeds.
 
 use super::records::{self, CsiVolumeRecord};
 use super::wire::{Empty, NodeStageVolumeRequest, NodeTeardownRequest, capability, method};
@@ -22,11 +23,16 @@ impl CsiVolumes {
         &self,
         driver: &RegisteredCsiDriver,
         request: NodeStageVolumeRequest,
+        record: CsiVolumeRecord,
     ) -> Result<(), VolumeError> {
         let staging = PathBuf::from(&request.staging_path);
         let is_first_attempt = !may_be_staged(&staging).await?;
         let place = staging.clone();
-        blocking(move || local::create_dir(&place, 0o750)).await?;
+        blocking(move || {
+            local::create_dir(&place, 0o750)?;
+            records::write(&parent(&place), &record)
+        })
+        .await?;
         if let Err(status) = driver.socket.call::<_, Empty>(method::STAGE, request).await {
             if is_first_attempt && is_final(&status) {
                 remove_directories(staging).await?;
@@ -48,7 +54,6 @@ impl CsiVolumes {
             record.clone(),
         );
         blocking(move || records::write(&directory, &record)).await?;
-        self.unstage_deferred.notify_one();
         Ok(false)
     }
 
@@ -104,7 +109,7 @@ impl CsiVolumes {
             .acquire(self.staging_path(&record.driver_name, &record.volume_handle))
             .await;
         if self.is_used_by_other_pod(&directory, record).await? {
-            return blocking(move || records::remove(&directory)).await;
+            return Ok(());
         }
         self.unstage(record).await?;
         self.release_attachment(&record.driver_name, &record.volume_handle)
