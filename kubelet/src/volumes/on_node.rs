@@ -157,7 +157,8 @@ impl NodeVolumes {
         }
         let turn = self.directory_locks.acquire(resolved.clone()).await;
         // A pod that uses the PVC twice, once read-only, may already have the mount.
-        if !read_only && !options.is_read_only() {
+        let is_in_use = is_mounted && has_started(pod);
+        if !read_only && !options.is_read_only() && !is_in_use {
             let current = if is_mounted { target } else { &resolved };
             self.apply_group(pod, name, source, current).await?;
         }
@@ -187,17 +188,19 @@ impl NodeVolumes {
         let is_writable = !read_only && !bind::BindMountOptions::parse(&options).is_read_only();
         let (turn, place) = (self.directory_locks.acquire(device.clone()).await, target.to_owned());
         // The lock moves into the task, which finishes even if the pod is deleted while its volume is formatted.
-        let _turn = blocking(move || {
-            if !bind::is_mounted(&place)? {
+        let (_turn, was_mounted) = blocking(move || {
+            let was_mounted = bind::is_mounted(&place)?;
+            if !was_mounted {
                 device::mount(&device, &place, source.fs_type.as_deref(), &options, is_writable)?;
             }
-            Ok(turn)
+            Ok((turn, was_mounted))
         })
         .await?;
-        match is_writable {
-            true => self.apply_group(pod, name, target, target).await,
-            false => Ok(()),
+        let is_in_use = was_mounted && has_started(pod);
+        if is_writable && !is_in_use {
+            self.apply_group(pod, name, target, target).await?;
         }
+        Ok(())
     }
 
     /// Completes the expansion of a `local` volume whose capacity an administrator has raised, and returns when to check
@@ -263,6 +266,15 @@ impl NodeVolumes {
         }
         Ok(())
     }
+}
+
+/// Such a pod's mounted volumes have their `fsGroup`, even without a marker, which upstream's kubelet does not write.
+fn has_started(pod: &Pod) -> bool {
+    let Some(status) = &pod.status else { return false };
+    let lists = status.init_container_statuses.iter().chain(&status.container_statuses);
+    lists
+        .flatten()
+        .any(|container| container.container_id.as_ref().is_some_and(|id| !id.is_empty()))
 }
 
 /// Whether a container mounts the claim with `mountPropagation: Bidirectional`.

@@ -106,8 +106,14 @@ impl NodeVolumes {
             PodVolumeSource::EmptyDir(source) => {
                 let place = self.volume_directory(uid, "empty-dir", &volume.name);
                 let medium = medium::medium_of(source, pod, &facts.allocatable)?;
-                self.empty_dir(place.clone(), medium, fs_group::pod_fs_group(pod))
-                    .await?;
+                let state = self.pod_directory(uid).join("plugins/kubernetes.io~empty-dir");
+                Self::empty_dir(
+                    place.clone(),
+                    state.join(&volume.name),
+                    medium,
+                    fs_group::pod_fs_group(pod),
+                )
+                .await?;
                 Ok(permanent(place))
             }
             PodVolumeSource::HostPath(source) => {
@@ -186,13 +192,21 @@ impl NodeVolumes {
         Ok(ReadyVolume { place, lasts })
     }
 
-    async fn empty_dir(&self, place: PathBuf, medium: EmptyDirMedium, group: Option<u32>) -> Result<(), VolumeError> {
+    async fn empty_dir(
+        place: PathBuf,
+        state: PathBuf,
+        medium: EmptyDirMedium,
+        group: Option<u32>,
+    ) -> Result<(), VolumeError> {
         blocking(move || {
             let is_new = local::empty_dir(&place, medium)?;
-            match group.filter(|_| is_new) {
-                Some(group) => fs_group::apply_recursive(&place, group, || false),
-                None => Ok(()),
+            let Some(group) = group else { return Ok(()) };
+            if is_new {
+                fs_group::apply_recursive(&place, group, || false)?;
             }
+            // Without this file, upstream's kubelet would apply the group again when it adopts the pod.
+            local::create_dir(&state, 0o750)?;
+            std::fs::write(state.join("ready"), "").map_err(local::io_error("write to", &state))
         })
         .await
     }

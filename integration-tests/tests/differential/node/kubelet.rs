@@ -262,6 +262,56 @@ fn mask_back_off(message: &str) -> String {
 }
 
 /// Runs the comparison.
+/// A pod on node-2 with an `fsGroup`, and a file with mode 0600 in an `emptyDir` and in a local volume.
+fn start_pod_with_private_files(cluster: &Cluster, namespace: &str) {
+    let path = cluster.dir().join(format!("volume-{namespace}"));
+    std::fs::create_dir(&path).expect("create the volume");
+    let metadata = json!({"name": "private", "namespace": namespace});
+    let on_node =
+        json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": ["node-2"]}]});
+    let objects = json!({"apiVersion": "v1", "kind": "List", "items": [
+        {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": namespace}, "spec": {
+            "accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Mi"}, "local": {"path": path},
+            "nodeAffinity": {"required": {"nodeSelectorTerms": [on_node]}}}},
+        {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": {
+            "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}},
+            "storageClassName": "", "volumeName": namespace}},
+        {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": {
+            "nodeName": "node-2", "securityContext": {"fsGroup": 2000},
+            "containers": [{"name": "main", "image": IMAGE, "volumeMounts": [
+                {"name": "data", "mountPath": "/data"}, {"name": "scratch", "mountPath": "/scratch"},
+                {"name": "labels", "mountPath": "/labels"}]}],
+            "volumes": [
+                {"name": "data", "persistentVolumeClaim": {"claimName": "private"}},
+                {"name": "scratch", "emptyDir": {}},
+                {"name": "labels", "downwardAPI": {"items": [{"path": "all", "fieldRef": {"fieldPath": "metadata.labels"}}]}}]}},
+    ]});
+    let kubectl = cluster.kubectl();
+    kubectl.run_with("create -f -", &objects.to_string());
+    kubectl.run(&format!(
+        "wait pod/private -n {namespace} --for=condition=Ready --timeout=90s"
+    ));
+    for command in ["touch", "chmod 600"] {
+        kubectl.run(&format!(
+            "exec private -n {namespace} -- {command} /data/key /scratch/key"
+        ));
+    }
+}
+
+fn assert_files_stay_private(cluster: &Cluster, namespace: &str) {
+    let kubectl = cluster.kubectl();
+    let exec = format!("exec private -n {namespace} --");
+    // The second update of the volumes proves that the first is complete.
+    for value in ["first", "second"] {
+        kubectl.run(&format!("label --overwrite pod private -n {namespace} sync={value}"));
+        eventually("the new kubelet updates the pod's volumes", || {
+            kubectl.call(&format!("{exec} grep {value} /labels/all")).code == 0
+        });
+    }
+    let modes = kubectl.run(&format!("{exec} stat -c %a /data/key /scratch/key"));
+    assert_eq!(Vec::from_iter(modes.lines()), ["600", "600"], "{namespace}");
+}
+
 pub fn compare() {
     let programs = Upstream::find();
     let cluster = Cluster::start(2, 1);
@@ -279,6 +329,7 @@ pub fn compare() {
         ))
     };
     let of_ours = container(&before);
+    start_pod_with_private_files(&cluster, &before);
     let upstream_kubelet = UpstreamKubelet::replace(&cluster, "node-2", &programs);
     let written = pods()
         .into_iter()
@@ -362,8 +413,11 @@ pub fn compare() {
     }
 
     assert_eq!(container(&before), of_ours, "upstream's kubelet adopts our containers");
+    assert_files_stay_private(&cluster, &before);
+    start_pod_with_private_files(&cluster, "theirs");
     drop(upstream_kubelet);
     cluster.keelson(&["up"]);
+    assert_files_stay_private(&cluster, "theirs");
     // This change makes the kubelet sync the pod.
     kubectl.run(r#"patch pod plain -n theirs -p {"spec":{"activeDeadlineSeconds":9999}}"#);
     kubectl.run("wait pod/plain -n theirs --for=jsonpath={.status.observedGeneration}=2 --timeout=90s");
