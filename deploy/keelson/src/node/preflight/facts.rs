@@ -21,6 +21,7 @@ const REQUIRED_BINARIES: [(&str, &str); 4] = [
 ];
 /// A kubeadm file in a directory that Keelson also uses.
 const KUBEADM_KUBELET_CONF: &str = "/etc/kubernetes/kubelet.conf";
+pub const KUBEADM_DROP_IN: &str = "systemd/system/kubelet.service.d/10-kubeadm.conf";
 const CNI_CONFIG_DIR: &str = "/etc/cni/net.d";
 /// CNI plugins that provide a cluster-wide network.
 const NETWORK_PLUGINS: [&str; 6] = ["calico", "cilium-cni", "flannel", "weave-net", "kube-ovn", "antrea"];
@@ -40,6 +41,8 @@ pub struct HostFacts {
     pub running: Vec<&'static str>,
     /// A file of another Kubernetes installation.
     pub other_kubernetes: Option<PathBuf>,
+    /// kubeadm's drop-in, if it would replace the command of kubelet.service.
+    pub kubeadm_drop_in: Option<PathBuf>,
     /// The reason why nftables is unusable.
     pub nftables: Option<String>,
     pub listeners: Vec<ListeningSocket>,
@@ -95,6 +98,7 @@ impl HostFacts {
             missing_daemons: daemons().filter(|name| host::sibling_binary(name).is_err()).collect(),
             running: daemons().filter(is_running).collect(),
             other_kubernetes: Some(PathBuf::from(KUBEADM_KUBELET_CONF)).filter(|path| path.exists()),
+            kubeadm_drop_in: kubeadm_drop_in(Path::new("/")),
             nftables: nftables.map(|error| format!("{error:#}")),
             listeners: listeners::all(),
             is_clock_right: is_clock_synchronized(),
@@ -107,6 +111,16 @@ impl HostFacts {
             free_disk: free_disk(Path::new("/var/lib")),
         })
     }
+}
+
+/// systemd uses the first file of this name, so an empty one in `/etc` masks the package's.
+pub fn kubeadm_drop_in(root: &Path) -> Option<PathBuf> {
+    let candidates = ["etc", "run", "usr/lib", "lib"].map(|directory| root.join(directory).join(KUBEADM_DROP_IN));
+    let effective = candidates.into_iter().find(|path| path.exists())?;
+    let text = fs::read_to_string(&effective).ok()?;
+    text.lines()
+        .any(|line| line.starts_with("ExecStart="))
+        .then_some(effective)
 }
 
 /// Parses the version number from "systemd 252 (252.39-1~deb12u2)".

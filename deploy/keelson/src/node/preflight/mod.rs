@@ -149,6 +149,13 @@ fn evaluate(facts: &HostFacts, control_plane: bool) -> Vec<PreflightFinding> {
             file.display()
         )));
     }
+    if let Some(file) = &facts.kubeadm_drop_in {
+        findings.push(Stops(format!(
+            "{} would start kubeadm's kubelet instead of Keelson's: remove the package kubeadm, or mask the file with `install -D -m 644 /dev/null /etc/{}`",
+            file.display(),
+            facts::KUBEADM_DROP_IN
+        )));
+    }
     if let Some(error) = &facts.nftables {
         findings.push(Stops(format!(
             "the kernel does not support nftables, which Services require: {error}"
@@ -287,6 +294,24 @@ mod tests {
             systemd: Some(252),
             controllers: REQUIRED_CONTROLLERS.map(str::to_owned).into(),
             ..HostFacts::default()
+        }
+    }
+
+    #[test]
+    fn kubeadm_drop_in_is_an_error_unless_it_is_masked() {
+        let root = tempfile::tempdir().unwrap();
+        for (directory, text, is_error) in [("usr/lib", "[Service]\nExecStart=\n", true), ("etc", "", false)] {
+            let path = root.path().join(directory).join(facts::KUBEADM_DROP_IN);
+            crate::pki::write_private(&path, text.as_bytes()).unwrap();
+            let facts = HostFacts {
+                is_root: true,
+                has_systemd: true,
+                kubeadm_drop_in: facts::kubeadm_drop_in(root.path()),
+                ..HostFacts::default()
+            };
+            let names_it =
+                |finding: &PreflightFinding| matches!(finding, Stops(text) if text.contains("10-kubeadm.conf"));
+            assert_eq!(evaluate(&facts, false).iter().any(names_it), is_error);
         }
     }
 
