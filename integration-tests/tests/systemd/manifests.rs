@@ -220,6 +220,15 @@ const CREATE_CLAIM: &str = r#"owner() { kubectl get $1 -o go-template='ownerRefe
     create() { printf 'apiVersion: v1\nkind: %s\nmetadata: {name: db, %s}\n%s' "$@" | kubectl create --validate=false -f -; }
     create ConfigMap "$(owner sts/db)"
     create PersistentVolumeClaim "$(owner cm/db)" 'spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}'"#;
+const UNREADABLE_OWNER: &str = "apiVersion: apiregistration.k8s.io/v1
+kind: APIService
+metadata: {name: v1.down.test}
+spec: {group: down.test, version: v1, groupPriorityMinimum: 1, versionPriority: 1, service: {namespace: default, name: missing}}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: owned, ownerReferences: [{apiVersion: down.test/v1, kind: Database, name: db, uid: db}]}
+spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}";
 
 #[test]
 fn pruning_is_delayed_previewed_and_confirmed() {
@@ -260,6 +269,20 @@ fn pruning_is_delayed_previewed_and_confirmed() {
     assert_fails(&one, "keelson manifests prune </dev/null", "use --yes");
     run(&one, "kubectl get sts/db pvc/db; keelson manifests prune --yes");
     assert_fails(&one, "kubectl get sts/db", "NotFound");
+
+    eprintln!("--- so does any object while the owner of a claim cannot be read");
+    one.write("files/d.yaml", config_map("d").as_bytes());
+    one.write("unreadable.yaml", UNREADABLE_OWNER.as_bytes());
+    run(
+        &one,
+        "keelson manifests apply; kubectl create --validate=false -f unreadable.yaml",
+    );
+    wait_for(&one, "kubectl get apiservice v1.down.test", "ServiceNotFound");
+    run(&one, "rm files/d.yaml; keelson manifests apply || true");
+    set_waited_seconds(&one, 600);
+    assert_fails(&one, "keelson manifests apply", "cannot check whether it owns");
+    assert_eq!(run(&one, CONFIG_MAPS), "a b c d e");
+    run(&one, "kubectl delete -f unreadable.yaml; keelson manifests prune --yes");
 
     eprintln!("--- a file that only looks truncated is applied once confirmed");
     run(&one, "sed -i 5q files/abc.yaml; keelson manifests prune --yes");
