@@ -8,6 +8,7 @@ use anyhow::{Context, Result};
 use serde_json::json;
 
 use super::bundle::NodeDescription;
+use super::node_list::sync_node_list;
 use super::watches::Watches;
 use super::{CLUSTER_DIR, NodeList, api_servers, fencing, files, http_proxy, library_updates, services, this_node};
 use crate::cluster::api::is_not_found;
@@ -76,6 +77,7 @@ pub fn run() -> Result<()> {
         has_granted_watches: false,
         is_watching_nodes: false,
         is_fencing: false,
+        virtual_address_revision: String::new(),
         reported_at: None,
     };
     agent.watches.add("kubelet", config_store::watch_path());
@@ -127,6 +129,8 @@ struct Agent {
     has_granted_watches: bool,
     is_watching_nodes: bool,
     is_fencing: bool,
+    /// The last revision whose virtual IP this node has followed.
+    virtual_address_revision: String,
 }
 
 impl Agent {
@@ -185,7 +189,7 @@ impl Agent {
 
     /// The work that needs the administrator's credentials, on the nodes that have them.
     fn administer(&mut self) -> Result<()> {
-        let list = NodeList::load(Path::new(CLUSTER_DIR))?;
+        let mut list = NodeList::load(Path::new(CLUSTER_DIR))?;
         let Some(stored) = self
             .stored
             .as_ref()
@@ -198,6 +202,13 @@ impl Agent {
             self.has_granted_watches = true;
         }
         let config = &stored.current.config;
+        // Once per revision, because `keelson virtual-address` changes this node before the cluster.
+        if self.virtual_address_revision != stored.current.id {
+            if list.virtual_address() != config.api.virtual_address {
+                sync_node_list(&mut list)??;
+            }
+            self.virtual_address_revision.clone_from(&stored.current.id);
+        }
         if config.node_groups.iter().all(|group| group.labels.is_empty())
             && config.hosts.iter().all(|host| host.labels.is_empty())
         {

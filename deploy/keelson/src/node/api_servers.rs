@@ -4,7 +4,7 @@
 //! API server that has lost its data.
 
 use std::fs;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
@@ -19,6 +19,7 @@ use crate::pki::kubeconfig;
 use crate::system::{block_on, output, report};
 
 const PKI_DIR: &str = "/etc/kubernetes/pki";
+const ADMIN_KUBECONFIGS: [&str; 2] = ["admin.kubeconfig", "emergency.kubeconfig"];
 /// The kubelet is last: its file is compared with the membership, so an interrupted update is repeated.
 const DAEMONS: [&str; 5] = [
     "kube-scheduler",
@@ -83,7 +84,7 @@ fn update_kubeconfig(config: &mut Value, members: &[String], obsolete: &[String]
 /// The kubeconfigs that `keelson` may have written on this node.
 fn kubeconfig_paths(node: &str) -> Vec<PathBuf> {
     let issued = Path::new(CLUSTER_DIR).join("pki");
-    let mut paths = vec![issued.join("admin.kubeconfig"), issued.join("emergency.kubeconfig")];
+    let mut paths = Vec::from(ADMIN_KUBECONFIGS.map(|name| issued.join(name)));
     for directory in [issued.join(node), PKI_DIR.into()] {
         paths.extend(DAEMONS.map(|daemon| directory.join(format!("{daemon}.kubeconfig"))));
     }
@@ -116,23 +117,42 @@ fn update_files(machine: &NodeDescription) -> Result<()> {
         let peers = Vec::from_iter(members.iter().filter(|member| *member != own).cloned());
         files::write_edits(&edit::follow_membership(machine, Some(peers), &files::read_file)?)?;
     }
+    let paths = kubeconfig_paths(&machine.name);
+    if edit_kubeconfigs(&paths, |config| update_kubeconfig(config, &members, &obsolete))? {
+        output::line(format_args!("saved the list of API servers: {}", members.join(", ")));
+    }
+    Ok(())
+}
+
+/// Makes the new virtual IP the first server of the administrators' kubeconfigs in `pki`.
+pub fn replace_virtual_address(pki: &Path, old: Option<IpAddr>, new: Option<IpAddr>) -> Result<()> {
+    let url = |address| format!("https://{}", SocketAddr::new(address, 6443));
+    let replace = |urls: &mut Vec<String>| {
+        urls.retain(|present| !old.into_iter().chain(new).any(|address| url(address) == *present));
+        if let Some(address) = new {
+            urls.insert(0, url(address));
+        }
+    };
+    let paths = ADMIN_KUBECONFIGS.map(|name| pki.join(name));
+    edit_kubeconfigs(&paths, |config| kubeconfig::edit_servers(config, replace)).map(drop)
+}
+
+/// Returns whether any file changed.
+fn edit_kubeconfigs(paths: &[PathBuf], edit: impl Fn(&mut Value) -> bool) -> Result<bool> {
     // Some files embed a certificate, so a concurrent renewal must not be overwritten.
     let _lock = credentials::lock(Path::new(PKI_DIR));
     let mut has_changed = false;
-    for path in kubeconfig_paths(&machine.name) {
-        let text = fs::read(&path).unwrap_or_default();
+    for path in paths {
+        let text = fs::read(path).unwrap_or_default();
         // A file that is not JSON is the operator's own.
         if let Ok(mut config) = serde_json::from_slice(&text)
-            && update_kubeconfig(&mut config, &members, &obsolete)
+            && edit(&mut config)
         {
             files::write_file(&path.to_string_lossy(), Some(&format!("{config:#}\n")), true)?;
             has_changed = true;
         }
     }
-    if has_changed {
-        output::line(format_args!("saved the list of API servers: {}", members.join(", ")));
-    }
-    Ok(())
+    Ok(has_changed)
 }
 
 /// Prints whether this node reaches the cluster and knows all API servers. Returns the number of problems.

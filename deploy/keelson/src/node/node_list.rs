@@ -84,7 +84,7 @@ impl NodeList {
         self.virtual_address
     }
 
-    /// Sets the virtual IP that future API server certificates and the administrator's kubeconfig use.
+    /// Sets the virtual IP of the administrators' kubeconfigs and of future API server certificates.
     ///
     /// # Errors
     ///
@@ -98,6 +98,7 @@ impl NodeList {
         if let Some((address, name)) = all.find(|(own, _)| Some(**own) == address) {
             bail!("{address} is the address of node {name}; the virtual IP must not belong to any node");
         }
+        super::api_servers::replace_virtual_address(&self.pki(), self.virtual_address, address)?;
         let text = address.map(|address| format!("{address}\n")).unwrap_or_default();
         pki::write_private(&self.folder.join(VIRTUAL_ADDRESS_FILE), text.as_bytes())?;
         self.virtual_address = address;
