@@ -17,6 +17,7 @@ mod joining;
 mod kernel;
 mod kubelet_settings;
 mod machine;
+mod maintenance;
 mod manifests;
 mod manual;
 mod mixed_versions;

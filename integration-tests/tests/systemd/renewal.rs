@@ -12,7 +12,7 @@ const SECOND: &str = "192.0.2.2";
 const PKI: &str = "/etc/kubernetes/pki";
 
 /// Makes the kubelet certificate `file` on `machine` expire in `days` days. The CA keys are on `first`.
-fn set_expiry(days: u8, first: &Machine, machine: &Machine, node: &str, file: &str, directories: &[&str]) {
+pub fn set_expiry(days: u8, first: &Machine, machine: &Machine, node: &str, file: &str, directories: &[&str]) {
     let directory = tempfile::tempdir().expect("folder");
     let put = |name: &str, text: String| std::fs::write(directory.path().join(name), text).expect("written");
     put("ca.crt", first.run(["cat", &format!("{PKI}/ca.crt")]));

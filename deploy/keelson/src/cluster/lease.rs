@@ -1,11 +1,11 @@
-//! The Lease that keeps two rollouts, upgrades or reboots from taking nodes down at the same time.
+//! The Lease that keeps two rollouts, upgrades, certificate renewals or reboots from taking nodes down at the same time.
 
 use std::path::Path;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use super::api::{ApiClient, status_code};
@@ -17,6 +17,18 @@ const NAME: &str = "keelson-rollout";
 const PROCESS_ANNOTATION: &str = "keelson.dev/process";
 const RENEW_INTERVAL: Duration = Duration::from_secs(2);
 const DURATION: Duration = Duration::from_secs(30);
+/// Set for the commands that a holder runs on nodes. Unlike a flag, earlier releases ignore it.
+pub const HELD_VARIABLE: &str = "KEELSON_ROLLOUT_LEASE_HELD";
+
+/// Another command holds the Lease.
+#[derive(Debug, thiserror::Error)]
+#[error("{0} is changing the cluster; wait until it ends")]
+pub struct LeaseHeld(String);
+
+/// Makes a client for each use, because a CA rotation replaces the credentials while it holds the Lease.
+pub trait Connect: Fn() -> Result<ApiClient> + Send + 'static {}
+
+impl<F: Fn() -> Result<ApiClient> + Send + 'static> Connect for F {}
 
 /// Renewed until it is dropped.
 pub struct RolloutLease {
@@ -31,35 +43,50 @@ pub fn operator() -> String {
     format!("{}@{}", user.as_deref().unwrap_or("root"), host.display())
 }
 
+/// Whether this process is one node's step of a command that holds the Lease.
+pub fn is_held_by_caller() -> bool {
+    std::env::var_os(HELD_VARIABLE).is_some()
+}
+
 impl RolloutLease {
-    pub fn acquire(api: &ApiClient, command: &str) -> Result<Self> {
-        Self::acquire_for(api, &format!("`keelson {command}` of {}", operator()))
+    pub fn acquire(connect: impl Connect, command: &str) -> Result<Self> {
+        Self::acquire_within(connect, command, Duration::ZERO)
     }
 
-    pub fn acquire_for(api: &ApiClient, holder: &str) -> Result<Self> {
+    /// Waits up to `timeout` for a running command to end.
+    pub fn acquire_within(connect: impl Connect, command: &str, timeout: Duration) -> Result<Self> {
+        Self::acquire_for(connect, &format!("`keelson {command}` of {}", operator()), timeout)
+    }
+
+    pub fn acquire_for(connect: impl Connect, holder: &str, timeout: Duration) -> Result<Self> {
         let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").context("cannot read the boot ID")?;
-        let process = format!("{}{}", boot.replace('\n', "/"), std::process::id());
-        let previous = block_on(wait_until_free(api, &boot.replace('\n', "/")))??;
-        let lease = json!({
-            "metadata": {"name": NAME, "annotations": {PROCESS_ANNOTATION: process}},
-            "spec": {"holderIdentity": holder, "leaseDurationSeconds": DURATION.as_secs(), "acquireTime": now(), "renewTime": now()},
-        });
-        match block_on(write(api, &previous, lease))? {
-            Err(error) if status_code(&error) == Some(409) => {
-                bail!("another command has just started to change the cluster; wait until it ends")
+        let boot = boot.replace('\n', "/");
+        let process = format!("{boot}{}", std::process::id());
+        let deadline = Instant::now() + timeout;
+        loop {
+            let previous = block_on(wait_until_free(&connect, &boot, deadline))??;
+            let lease = json!({
+                "metadata": {"name": NAME, "annotations": {PROCESS_ANNOTATION: process}},
+                "spec": {"holderIdentity": holder, "leaseDurationSeconds": DURATION.as_secs(), "acquireTime": now(), "renewTime": now()},
+            });
+            match block_on(write(&connect()?, &previous, lease))? {
+                Ok(()) => break,
+                Err(error) if status_code(&error) == Some(409) => {
+                    ensure!(Instant::now() < deadline, LeaseHeld("another command".into()));
+                }
+                Err(error) => return Err(error.context(format!("cannot acquire the Lease kube-system/{NAME}"))),
             }
-            written => written.with_context(|| format!("cannot acquire the Lease kube-system/{NAME}"))?,
         }
         let (stop, stopped) = mpsc::channel();
-        let api = api.clone();
         let renewer = thread::spawn(move || {
+            let update = |spec| block_on(update_own(&connect()?, &process, spec))?;
             // Errors are expected while an API server restarts, and an unreleased Lease expires.
             while stopped.recv_timeout(RENEW_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                if let Ok(Ok(false)) = block_on(update_own(&api, &process, json!({"renewTime": now()}))) {
+                if let Ok(false) = update(json!({"renewTime": now()})) {
                     return;
                 }
             }
-            let _ = block_on(update_own(&api, &process, json!({"holderIdentity": null})));
+            let _ = update(json!({"holderIdentity": null}));
         });
         Ok(Self {
             stop,
@@ -111,30 +138,39 @@ async fn update_own(api: &ApiClient, process: &str, spec: Value) -> Result<bool>
 }
 
 /// Looks for a renewal instead of comparing timestamps, because the hosts' clocks may differ.
-async fn wait_until_free(api: &ApiClient, own_boot: &str) -> Result<Value> {
-    let first = read(api).await?;
-    let process = first["metadata"]["annotations"][PROCESS_ANNOTATION].as_str();
+async fn wait_until_free(connect: &impl Connect, own_boot: &str, deadline: Instant) -> Result<Value> {
+    let mut lease = read(&connect()?).await?;
+    let mut unchanged_since = Instant::now();
+    let mut announced = None;
+    while let Some(holder) = running_holder(&lease, own_boot) {
+        if unchanged_since.elapsed() > DURATION {
+            break;
+        }
+        if announced.as_ref() != Some(&holder) {
+            output::line(format_args!(
+                "waiting for the Lease kube-system/{NAME}, held by {holder}"
+            ));
+            announced = Some(holder.clone());
+        }
+        tokio::time::sleep(RENEW_INTERVAL).await;
+        // The holder may be restarting the only API server, and cannot renew meanwhile.
+        let current = async { read(&connect()?).await }.await.ok();
+        let is_unchanged = current.as_ref().is_some_and(|current| current["spec"] == lease["spec"]);
+        lease = current.unwrap_or(lease);
+        if !is_unchanged && running_holder(&lease, own_boot).is_some() {
+            ensure!(Instant::now() < deadline, LeaseHeld(holder));
+            unchanged_since = Instant::now();
+        }
+    }
+    Ok(lease)
+}
+
+/// `None` if the Lease is released, or its holder ran on this host and has ended.
+fn running_holder(lease: &Value, own_boot: &str) -> Option<String> {
+    let process = lease["metadata"]["annotations"][PROCESS_ANNOTATION].as_str();
     let has_ended = process
         .and_then(|process| process.strip_prefix(own_boot))
         .is_some_and(|pid| !Path::new("/proc").join(pid).exists());
-    let Some(holder) = first["spec"]["holderIdentity"].as_str().filter(|_| !has_ended) else {
-        return Ok(first);
-    };
-    let holder = holder.escape_debug();
-    output::line(format_args!(
-        "checking for up to {DURATION:?} whether {holder} is still running"
-    ));
-    let start = Instant::now();
-    loop {
-        tokio::time::sleep(RENEW_INTERVAL).await;
-        let lease = read(api).await?;
-        let is_released = lease["spec"]["holderIdentity"].is_null();
-        ensure!(
-            is_released || lease["spec"] == first["spec"],
-            "{holder} is changing the cluster; wait until it ends"
-        );
-        if is_released || start.elapsed() > DURATION {
-            return Ok(lease);
-        }
-    }
+    let holder = lease["spec"]["holderIdentity"].as_str().filter(|_| !has_ended)?;
+    Some(holder.escape_debug().to_string())
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
@@ -111,19 +112,19 @@ pub fn run(command: &ConfigCommand) -> Result<()> {
         }
         ConfigCommand::Apply { file, workloads } => {
             let file = ConfigFile::read(&file.file)?;
-            let lease = RolloutLease::acquire(&node_list()?.api()?, "config apply")?;
+            let lease = RolloutLease::acquire(|| node_list()?.api(), "config apply")?;
             Cluster::open()?.apply(file, workloads, &lease)?;
         }
         ConfigCommand::History { revision: None } => block_on(Cluster::open()?.print_history())?,
         ConfigCommand::History { revision } => print_file(&Cluster::open()?.earlier_file(*revision)?),
         ConfigCommand::Rollback { revision, workloads } => {
-            let lease = RolloutLease::acquire(&node_list()?.api()?, "config rollback")?;
+            let lease = RolloutLease::acquire(|| node_list()?.api(), "config rollback")?;
             let cluster = Cluster::open()?;
             let file = ConfigFile::parse("-".as_ref(), &cluster.earlier_file(*revision)?)?;
             cluster.apply(file, workloads, &lease)?;
         }
         ConfigCommand::Hold { holder } => {
-            let lease = RolloutLease::acquire_for(&node_list()?.api()?, holder)?;
+            let lease = RolloutLease::acquire_for(|| node_list()?.api(), holder, Duration::ZERO)?;
             crate::fleet::remote::stay_until_released(|| lease.check())?;
         }
         ConfigCommand::Summary(FileArgument { file }) => {
@@ -381,10 +382,8 @@ impl Cluster {
                 .await
         })??;
         if has_new_address {
-            // Updates the address in the admin kubeconfig.
-            let mut register = node_list()?;
-            sync_node_list(&mut register)??;
-            register.refresh()?;
+            // The agents do the same, but this node's admin kubeconfig should work when the command returns.
+            sync_node_list(&mut node_list()?)??;
         }
         if has_new_manifests {
             manifests::apply_configured()?;

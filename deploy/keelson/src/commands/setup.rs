@@ -14,6 +14,7 @@ use crate::cluster::token::JoinToken;
 use crate::cluster::{nodes, removal};
 use crate::node::bundle::{JoinBundle, NodeDescription};
 use crate::node::host_state::{HostState, InitMode};
+use crate::node::maintenance::{self, Urgency};
 use crate::node::node_list::NodeList;
 use crate::node::node_list::{sync_node_list, sync_node_list_or_warn};
 use crate::node::token_join::JoiningNode;
@@ -200,10 +201,11 @@ pub fn init(arguments: &InitArguments) -> Result<()> {
     if let Some(revision) = &bundle.revision {
         block_on(init_config::finish(&register.api()?, revision, &wanted))??;
     }
-    agent::enable()?;
+    // Before the agent starts, which follows the cluster's virtual IP.
     if let Some(address) = virtual_address {
         virtual_address::publish(&register, address)?;
     }
+    agent::enable()?;
     if wanted.backup.is_some()
         && let Err(error) = configured::start()
     {
@@ -389,6 +391,7 @@ pub fn renew(directory: Option<&Path>) -> Result<bool> {
     if register.is_empty() || directory.is_some_and(|directory| directory != cluster.join("pki")) {
         return Ok(false);
     }
+    let _lease = maintenance::begin("pki renew", Urgency::Requested)?;
     install::install_credentials(&register.renew(OffsetDateTime::now_utc())?)?;
     output::line("renewed all certificates; restarting the daemons that use them");
     units::restart_control_plane()?;

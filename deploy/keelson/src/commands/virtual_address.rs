@@ -8,6 +8,7 @@ use anyhow::{Context, Result, ensure};
 use tokio::time::Instant;
 
 use crate::cluster::load_balancing;
+use crate::node::maintenance::{self, Urgency};
 use crate::node::node_list::{NodeList, sync_node_list_or_warn};
 use crate::node::{CLUSTER_DIR, install, units};
 use crate::system::{block_on, output};
@@ -27,6 +28,7 @@ pub struct VirtualAddressArguments {
 pub fn virtual_address(arguments: &VirtualAddressArguments) -> Result<()> {
     let mut register = NodeList::load(Path::new(CLUSTER_DIR))?;
     ensure!(!register.is_empty(), "this host is not a control plane node");
+    let _lease = maintenance::begin("virtual-address", Urgency::Requested)?;
     sync_node_list_or_warn(&mut register)?;
     if let Some(address) = arguments.address {
         register.set_virtual_address(Some(address))?;

@@ -6,6 +6,7 @@ use anyhow::{Context, Result, ensure};
 
 use super::payload::Payload;
 use super::remote::{Remote, STAGE_DIR, resumable_step};
+use crate::cluster::lease::HELD_VARIABLE;
 use crate::cluster::workloads::WorkloadsFlag;
 use crate::release::component::UpgradeComponent;
 use crate::system::output;
@@ -59,7 +60,7 @@ pub fn upgrade(
         let (remote, payload) = hosts[*index];
         output::line(format_args!("--- {}", remote.name));
         let run_pass = || {
-            let mut command = format!("keelson upgrade {}", payload.stage_upgrade(remote)?);
+            let mut command = format!("{HELD_VARIABLE}=1 keelson upgrade {}", payload.stage_upgrade(remote)?);
             command += &remote.workload_arguments(&format!("PATH={STAGE_DIR}:$PATH keelson upgrade"), workloads)?;
             command.extend(components.iter().map(|component| format!(" --component {component}")));
             if order[position + 1..].iter().any(|(later, _)| later == index) {

@@ -20,6 +20,7 @@ pub mod host_state;
 pub mod http_proxy;
 pub mod install;
 pub mod library_updates;
+pub mod maintenance;
 pub mod node_list;
 pub mod node_volumes;
 pub mod overlap;
@@ -42,6 +43,11 @@ pub use crate::cluster::kubeconfig::ADMIN_KUBECONFIG;
 
 /// Where a control plane node stores the CA and the node list.
 pub const CLUSTER_DIR: &str = "/var/lib/keelson/cluster";
+
+/// A client with the administrator's current credentials, on a control plane node.
+pub fn administrator_client() -> Result<ApiClient> {
+    NodeList::load(CLUSTER_DIR.as_ref())?.api()
+}
 
 /// A client with the credentials of one of this node's daemons. They are renewed, so it must not be kept for long.
 pub fn client_as(daemon: &str) -> Result<ApiClient> {

@@ -10,6 +10,7 @@ use time::OffsetDateTime;
 use super::bundle::{JoinBundle, NodeDescription};
 use super::host_state::HostState;
 use super::install::{self, CONFIG_DIR};
+use super::maintenance::{self, Urgency};
 use super::node_list::{NodeList, sync_node_list};
 use super::{CLUSTER_DIR, api_servers, csr, gateway, units};
 use crate::cluster::api::{self, ApiClient};
@@ -26,9 +27,45 @@ pub const TIMER: SystemdTimer = SystemdTimer {
     timer: include_str!("../../../systemd/keelson-renew.timer"),
 };
 
+/// With less time left, a renewal is worth a short outage of the API.
+const OVERDUE: time::Duration = time::Duration::days(7);
+
 /// Renews this node's certificates if one expires soon or the cluster's CAs have changed.
 pub fn renew_due(now: OffsetDateTime) -> Result<()> {
     ensure!(nix::unistd::geteuid().is_root(), "this command must be run as root");
+    let _lease = match restart_urgency(now)? {
+        Some(urgency) => maintenance::begin("pki renew", urgency)
+            .context("the renewal is postponed until tomorrow (to renew now, run `keelson pki renew`)")?,
+        None => None,
+    };
+    renew_due_with_lease(now)
+}
+
+/// `None` if the renewal will not restart the control plane.
+fn restart_urgency(now: OffsetDateTime) -> Result<Option<Urgency>> {
+    let host = HostState::read(Path::new("/"));
+    let Some(machine) = host.machine.filter(|_| host.has_authority) else {
+        return Ok(None);
+    };
+    let pki = Path::new(CONFIG_DIR).join("pki");
+    install::recover_credentials()?;
+    let (_, left) = next_to_expire(&pki, now)?;
+    let shared = block_on(ca_rotation::pending_shared_keys(&pki))?.unwrap_or_default();
+    // If the files are newer than the daemons, the expiry of the certificates in use is unknown.
+    let urgency = if left <= OVERDUE || units::have_stale_credentials(&units::control_plane_units(), &pki) {
+        Urgency::Overdue
+    } else if left <= pki::RENEW_BEFORE || shared.is_some() {
+        Urgency::Deferrable
+    } else {
+        return Ok(None);
+    };
+    // Issues the credentials for the Lease on a node that joined with a bundle.
+    load_or_create_node_list(machine, &pki, now, shared.as_ref())?;
+    Ok(Some(urgency))
+}
+
+/// Reads the state afresh, because the Lease's previous holder may have advanced a CA rotation.
+pub fn renew_due_with_lease(now: OffsetDateTime) -> Result<()> {
     let found = HostState::read(Path::new("/"));
     let Some(machine) = found.machine else {
         output::line("this host is not part of a cluster");

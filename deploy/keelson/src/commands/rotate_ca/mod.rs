@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 use time::OffsetDateTime;
 
 use crate::cluster::api::{self, ApiClient};
+use crate::cluster::lease::{HELD_VARIABLE, RolloutLease};
 use crate::cluster::nodes::{self, ClusterNode};
 use crate::cluster::{ca_rotation, token_secrets};
 use crate::fleet::remote::Remote;
@@ -64,8 +65,11 @@ pub fn rotate(arguments: &RotateArguments) -> Result<()> {
     );
     crate::node::install::recover_credentials()?;
     let key = ca_rotation::sealing_key(&Path::new(CONFIG_DIR).join("pki"))?;
+    with_retries(connect_to_cluster)?;
+    let lease = RolloutLease::acquire(crate::node::administrator_client, "pki rotate-ca")?;
     let mut told = None;
     loop {
+        lease.check()?;
         let (api, neighbours) = with_retries(connect_to_cluster)?;
         let Some(mut change) = block_on(ca_rotation::read(&api, &key))?? else {
             let change = start_rotation(&api, &neighbours, arguments)?;
@@ -215,10 +219,10 @@ fn update_next_node(
         with_retries(|| block_on(publish_ca_bundle(api, change))?)?;
     }
     match &arguments.ssh {
-        _ if at == 0 => renewal::renew_due(OffsetDateTime::now_utc())?,
+        _ if at == 0 => renewal::renew_due_with_lease(OffsetDateTime::now_utc())?,
         Some(user) => {
             Remote::for_node(&neighbours[at], user)?
-                .show(RENEW_COMMAND, "")
+                .show(&format!("{HELD_VARIABLE}=1 {RENEW_COMMAND}"), "")
                 .context("cannot update a node; fix the problem, then run this command again")?;
         }
         None => {

@@ -20,6 +20,7 @@ use crate::fleet::remote::Remote;
 use crate::fleet::{SkipFlag, in_parallel, payload, rolling};
 use crate::node::bundle::NodeDescription;
 use crate::node::files::{read_file, write_file};
+use crate::node::maintenance::{self, Urgency};
 use crate::node::{self, CLUSTER_DIR, NodeList};
 use crate::release::component::UpgradeComponent;
 use crate::release::contents::{self, ReleaseBinary, UpgradeRelease};
@@ -80,12 +81,19 @@ pub fn upgrade(arguments: &UpgradeArguments) -> Result<()> {
         return upgrade_cluster(user, arguments);
     }
     ensure!(arguments.skip.names.is_empty(), "--skip needs --ssh");
+    // Before the node's own lock, which the Lease's holder may need. A rollback is a repair, and waits for nothing.
+    let _lease = if arguments.back {
+        None
+    } else {
+        maintenance::begin("upgrade", Urgency::Requested)?
+    };
     let _alone = lock()?;
     contents::remove_leftovers(Path::new(WORK_DIR));
     let installed = installed::read()?;
-    match arguments.back {
-        true => roll_back(&node, installed, &arguments.components),
-        false => upgrade_this_node(&node, installed, arguments),
+    if arguments.back {
+        roll_back(&node, installed, &arguments.components)
+    } else {
+        upgrade_this_node(&node, installed, arguments)
     }
 }
 
@@ -115,7 +123,7 @@ fn upgrade_cluster(user: &str, arguments: &UpgradeArguments) -> Result<()> {
         output::line("warning: this node has no administrator credentials, so it cannot lock out other rollouts");
         None
     } else {
-        Some(RolloutLease::acquire(&list.api()?, "upgrade")?)
+        Some(RolloutLease::acquire(node::administrator_client, "upgrade")?)
     };
     rolling::upgrade(&hosts, &arguments.components, &arguments.workloads, &|host| {
         lease.as_ref().map_or(Ok(()), RolloutLease::check)?;
