@@ -144,6 +144,19 @@ impl<K: QueueKey> Queue<K> {
         self.add_after(key, delay);
     }
 
+    /// Requeues a key after a conflict. Repeated conflicts mean that the cache lags, and every retry is a wasted write
+    /// until it has caught up, which usually wakes the key anyway.
+    pub(crate) fn retry_conflict(&self, key: K) {
+        let minimum = match self.failures(&key) {
+            0 => Duration::ZERO,
+            1 => Duration::from_millis(200),
+            _ => Duration::from_secs(1),
+        };
+        let delay = self.0.state.lock().fail(&key);
+        self.0.metrics.retries.inc();
+        self.add_after(key, delay.max(minimum));
+    }
+
     /// How many reconciles of a key have failed in a row.
     pub(crate) fn failures(&self, key: &K) -> u32 {
         self.0.state.lock().failures.get(key).copied().unwrap_or(0)

@@ -119,10 +119,12 @@ where
                 queue.add_after(key.clone(), delay);
             }
         }
+        Some(Err(error)) if error.is_lost_race() && refused == 0 => {
+            tracing::debug!(error = &error as &dyn std::error::Error, "retrying on fresh state");
+            queue.retry_conflict(key.clone());
+        }
         Some(Err(error)) => {
-            if error.is_lost_race() {
-                tracing::debug!(error = &error as &dyn std::error::Error, "retrying on fresh state");
-            } else if refused > 0 && !(queue.failures(key) + 1).is_power_of_two() {
+            if error.is_lost_race() || (refused > 0 && !(queue.failures(key) + 1).is_power_of_two()) {
                 // A rejection may be permanent, so it is logged at growing intervals.
                 tracing::debug!(error = &error as &dyn std::error::Error, "retrying later");
             } else {
@@ -175,6 +177,19 @@ mod tests {
         )
         .await;
         Arc::into_inner(seen).unwrap().into_inner()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lagging_cache_causes_few_conflicts() {
+        let start = tokio::time::Instant::now();
+        let mut attempts = Vec::new();
+        calls(&["stale"], 5, |key, _| {
+            attempts.push(start.elapsed().as_millis());
+            let conflict = api::Error::conflict(&api::GroupResource::new("", "pods"), key, "stale");
+            Err(Error::client("write")(conflict.into()))
+        })
+        .await;
+        assert_eq!(attempts, [0, 5, 205, 1205, 2205]);
     }
 
     #[tokio::test(start_paused = true)]
