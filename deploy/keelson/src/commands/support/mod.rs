@@ -55,7 +55,7 @@ fn write(path: &Path, directory: &str, items: impl IntoIterator<Item = BundleFil
     for item in items {
         let text = match item.text {
             Ok(text) => scrubber.scrub(&text),
-            Err(error) => format!("not available: {error:#}\n"),
+            Err(error) => scrubber.scrub(&format!("not available: {error:#}\n")),
         };
         let mut header = tar::Header::new_gnu();
         header.set_mode(0o600);

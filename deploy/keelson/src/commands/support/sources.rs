@@ -3,19 +3,22 @@
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
 use super::objects::{LIST_LIMIT, LISTS, redact};
 use crate::cluster::api::ApiClient;
 use crate::node::{self, ADMIN_KUBECONFIG, UNITS};
-use crate::system::{host, output};
+use crate::system::output;
 
 /// The timeout for each command; `df`, for example, hangs if a file server is down.
 const COMMAND_TIMEOUT_SECONDS: &str = "20";
 /// Larger files are not collected.
 const MAX_FILE_SIZE: u64 = 1 << 20;
 const PKI_DIR: &str = "/etc/kubernetes/pki";
+/// The units of the `keelson` command itself.
+const SERVICES: [&str; 4] = ["keelson-backup", "keelson-config", "keelson-manifests", "keelson-renew"];
 
 pub struct BundleFile {
     /// Its path in the bundle.
@@ -91,7 +94,8 @@ pub fn all() -> impl Iterator<Item = BundleFile> {
     ];
     let own_commands = own_commands.map(|(name, line)| (format!("keelson/{name}"), format!("{own} {line}")));
     let commands = COMMANDS.map(|(name, line)| (name.to_owned(), line.to_owned()));
-    let journals = UNITS.map(|(unit, _)| {
+    let units = UNITS.iter().map(|(unit, _)| *unit).chain(SERVICES);
+    let journals = units.map(|unit| {
         (
             format!("keelson/{unit}.log"),
             format!("journalctl --no-pager --unit={unit} --lines=5000"),
@@ -105,9 +109,18 @@ pub fn all() -> impl Iterator<Item = BundleFile> {
         .chain(std::iter::once_with(|| output::line("collecting metrics and cluster objects")).flat_map(|()| cluster()))
 }
 
+/// Also of a command that fails, as `keelson status` does whenever a bundle is needed.
 fn output(line: &str) -> Result<String> {
-    let words: Vec<&str> = [COMMAND_TIMEOUT_SECONDS].into_iter().chain(line.split(' ')).collect();
-    host::run("timeout", &words)
+    let mut command = Command::new("timeout");
+    command.arg(COMMAND_TIMEOUT_SECONDS).args(line.split(' '));
+    let output = command.output().context("cannot run timeout")?;
+    let mut text = String::from_utf8_lossy(&output.stdout).into_owned();
+    if !output.status.success() {
+        let error = format!("{}{line}: {}", String::from_utf8_lossy(&output.stderr), output.status);
+        ensure!(!text.is_empty(), error);
+        text += &error;
+    }
+    Ok(text)
 }
 
 fn read(path: &Path) -> Result<String> {
@@ -168,4 +181,14 @@ async fn metrics(port: u16) -> Result<String> {
     };
     let daemon = ApiClient::from_kubeconfig(&kubeconfig)?.at_daemon(SocketAddr::new(address, port));
     Ok(String::from_utf8_lossy(&daemon.read("/metrics").await?).into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn output_of_a_failed_command_is_kept() {
+        assert_eq!(output("expr 1 - 1").unwrap(), "0\nexpr 1 - 1: exit status: 1");
+    }
 }
