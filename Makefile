@@ -10,6 +10,8 @@ PROFILE ?= quick
 KEELSON := $(TARGET)/$(PROFILE)/keelson
 COMMIT = $(shell git rev-parse HEAD 2>/dev/null)
 RUNNER := PYTHONPATH=.ci python3 -B -m runner
+# The conformance and ecosystem suites install their tools with the runner.
+SUITE := PYTHONPATH=.ci:integration-tests:integration-tests/upstream python3 -B -m
 TOOLS_DIR := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/keelson/tools
 
 .PHONY: help up down status build packages release python test test-unit test-full test-tools conformance verify fix generate docs bench
@@ -119,15 +121,15 @@ test-kernel test-upgrade rivals judge beside chaos: python
 
 conformance: python
 	cargo build --profile $(PROFILE) --locked
-	@PYTHONPATH=.ci python3 -B -m runner.conformance --programs $(TARGET)/$(PROFILE) $(PART)
+	@$(SUITE) conformance --programs $(TARGET)/$(PROFILE) $(PART)
 
 conformance-gateway: python
 	cargo build --profile $(PROFILE) --locked
-	@PYTHONPATH=.ci python3 -B -m runner.gateway_conformance --programs $(TARGET)/$(PROFILE)
+	@$(SUITE) conformance.gateway --programs $(TARGET)/$(PROFILE)
 
 test-ecosystem: python
 	cargo build --profile $(PROFILE) --locked
-	@PYTHONPATH=.ci python3 -B -m runner.ecosystem --programs $(TARGET)/$(PROFILE) $(ONLY)
+	@$(SUITE) ecosystem --programs $(TARGET)/$(PROFILE) $(ONLY)
 
 # The schema table and the feature gate table, from the Kubernetes modules that integration-tests/upstream/go.mod pins.
 generate: python

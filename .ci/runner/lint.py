@@ -59,7 +59,10 @@ def linters() -> None:
         ],
         "tsc": [tools.install("typescript") / "node_modules/.bin/tsc", "-p", "apiserver/console/jsconfig.json"],
         "gofmt": ["sh", "-c", GOFMT_CHECK, "sh", *files("*.go")],
-        "runner tests": ["python3", "-B", "-m", "unittest", "discover", "-q", "-s", ".ci/runner/tests", "-t", ".ci"],
+        "runner tests": [
+            *("env", "PYTHONPATH=integration-tests:integration-tests/upstream"),
+            *("python3", "-B", "-m", "unittest", "discover", "-q", "-s", ".ci/runner/tests", "-t", ".ci"),
+        ],
     }
     for module in files("*go.mod"):
         # Some modules only pin programs.

@@ -1,9 +1,10 @@
 import re
 import unittest
 
-from runner.conformance import specs
-from runner.conformance.__main__ import EXCLUSIONS
-from runner.conformance.specs import Exclusion, Spec
+from conformance import specs
+from conformance.__main__ import EXCLUSIONS
+from conformance.specs import Exclusion, Spec
+
 from runner.paths import ROOT
 
 

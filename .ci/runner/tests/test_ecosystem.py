@@ -1,9 +1,10 @@
 import re
 import unittest
 
-from runner.ecosystem.checks import Failure, expect, wait_for
-from runner.ecosystem.cluster import split_reference
-from runner.ecosystem.scenario import discover
+from ecosystem.checks import Failure, expect, wait_for
+from ecosystem.cluster import split_reference
+from ecosystem.scenario import discover
+
 from runner.paths import ROOT
 
 

@@ -6,8 +6,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from ... import tools
-from ...paths import TOOLS_DIR
+from runner import tools
+from runner.paths import TOOLS_DIR
+
 from ..checks import TIMEOUT_SECONDS, error_of, expect, fetch, output, wait_for
 from ..cluster import Cluster
 from ..objects import Object, pod, resource, service, web_server

@@ -1,6 +1,7 @@
 """Upstream's DRA test driver in a DaemonSet: registration, allocation with CDI, and a kubelet restart."""
 
-from ...paths import TOOLS_DIR
+from runner.paths import TOOLS_DIR
+
 from ..checks import expect, wait_for
 from ..cluster import Cluster
 from ..objects import pod, resource, shell, workload

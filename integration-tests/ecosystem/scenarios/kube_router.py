@@ -1,6 +1,7 @@
 """kube-router in place of the built-in pod network and NetworkPolicy, with Keelson's Services and DNS."""
 
-from ...paths import TOOLS_DIR
+from runner.paths import TOOLS_DIR
+
 from ..checks import error_of, expect, fetch, wait_for
 from ..cluster import Cluster, layer
 from ..objects import Object, is_true, pod, resource, service, shell, web_server

@@ -1,6 +1,7 @@
 """Operator SDK's Helm operator with its sample chart: install, hooks, upgrade, drift correction and removal."""
 
-from ...paths import TOOLS_DIR
+from runner.paths import TOOLS_DIR
+
 from ..checks import expect, wait_for
 from ..cluster import Cluster, image_in, kustomize, layer
 from ..objects import resource

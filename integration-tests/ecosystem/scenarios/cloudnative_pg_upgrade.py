@@ -2,7 +2,8 @@
 
 from dataclasses import replace
 
-from ...tools import RELEASES, named
+from runner.tools import RELEASES, named
+
 from ..checks import expect
 from ..cluster import Cluster
 from . import cloudnative_pg as database

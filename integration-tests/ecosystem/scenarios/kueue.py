@@ -1,6 +1,7 @@
 """Kueue: quota admission and preemption of Jobs, and its aggregated API."""
 
-from ...paths import TOOLS_DIR
+from runner.paths import TOOLS_DIR
+
 from ..checks import expect, wait_for
 from ..cluster import Cluster, image_in, kustomize
 from ..objects import Object, pod, resource, shell

@@ -2,8 +2,9 @@
 
 import json
 
-from ...paths import TOOLS_DIR
-from ...tools import Tool
+from runner.paths import TOOLS_DIR
+from runner.tools import Tool
+
 from ..checks import expect, wait_for
 from ..cluster import Cluster, image_in, kustomize
 from ..objects import Object, resource

@@ -1,6 +1,7 @@
 """metrics-server takes over metrics.k8s.io, and the built-in metrics return when it is deleted."""
 
-from ...paths import TOOLS_DIR
+from runner.paths import TOOLS_DIR
+
 from ..checks import error_of, expect, wait_for
 from ..cluster import Cluster, image_in, kustomize
 from ..objects import shell, workload

@@ -1,8 +1,9 @@
 """Velero backs up a namespace with its volumes to MinIO, and restores it after it was deleted."""
 
-from ... import tools
-from ...conformance.images import SEARCH_PATH
-from ...paths import TOOLS_DIR
+from conformance.images import SEARCH_PATH
+from runner import tools
+from runner.paths import TOOLS_DIR
+
 from ..checks import expect, output, wait_for
 from ..cluster import Cluster, layer
 from ..objects import Object, resource

@@ -1,6 +1,7 @@
 """CloudNativePG: three instances keep every committed row through a failover and a node drain."""
 
-from ...paths import TOOLS_DIR
+from runner.paths import TOOLS_DIR
+
 from ..checks import wait_for
 from ..cluster import Cluster, image_in, layer
 from ..objects import Object, pod, resource, shell

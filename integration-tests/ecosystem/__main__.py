@@ -8,9 +8,10 @@ import time
 import traceback
 from pathlib import Path
 
-from .. import isolation, tools
-from ..conformance import registry
-from ..paths import ROOT, TOOLS_DIR
+from conformance import registry
+from runner import isolation, tools
+from runner.paths import ROOT, TOOLS_DIR
+
 from .cluster import KUBECTL, Cluster, layer
 from .objects import BUSYBOX
 from .scenario import Scenario, discover

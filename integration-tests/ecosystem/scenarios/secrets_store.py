@@ -3,7 +3,8 @@
 import json
 from dataclasses import replace
 
-from ...paths import TOOLS_DIR
+from runner.paths import TOOLS_DIR
+
 from ..checks import error_of, expect, wait_for
 from ..cluster import Cluster, image_in
 from ..csi import push_sidecars, sidecars

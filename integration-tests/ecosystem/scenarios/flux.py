@@ -2,7 +2,8 @@
 
 import json
 
-from ...paths import TOOLS_DIR
+from runner.paths import TOOLS_DIR
+
 from ..checks import expect, output, wait_for
 from ..cluster import Cluster, image_in, kustomize, layer
 from ..objects import Object, resource, service, web_server, workload

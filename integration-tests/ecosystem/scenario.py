@@ -5,7 +5,8 @@ import pkgutil
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from ..tools import GO_COMPILER_FLAGS, Tool, root_file_system
+from runner.tools import GO_COMPILER_FLAGS, Tool, root_file_system
+
 from . import scenarios
 from .cluster import Cluster
 

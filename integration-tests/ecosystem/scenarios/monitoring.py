@@ -6,8 +6,9 @@ import textwrap
 from collections import Counter
 from urllib.parse import quote
 
-from ...paths import ROOT, TOOLS_DIR
-from ...tools import conda
+from runner.paths import ROOT, TOOLS_DIR
+from runner.tools import conda
+
 from ..checks import expect, wait_for
 from ..cluster import Cluster, image_in, kustomize, layer
 from ..objects import Object, resource, service, shell, workload

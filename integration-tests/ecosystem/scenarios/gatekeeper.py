@@ -1,6 +1,7 @@
 """Gatekeeper: validation, mutation, audit, and the ValidatingAdmissionPolicies that it generates."""
 
-from ...paths import TOOLS_DIR
+from runner.paths import TOOLS_DIR
+
 from ..checks import error_of, expect, wait_for
 from ..cluster import Cluster, image_in
 from ..objects import Object, resource, shell, workload

@@ -9,11 +9,12 @@ import subprocess
 from collections import Counter
 from pathlib import Path
 
-from . import isolation, tools
-from .conformance import registry
-from .conformance.__main__ import REPORTS, cluster
-from .conformance.images import Image, Layer
-from .paths import ROOT, TOOLS_DIR
+from runner import isolation, tools
+from runner.paths import ROOT, TOOLS_DIR
+
+from . import registry
+from .__main__ import REPORTS, cluster
+from .images import Image, Layer
 
 PROGRAMS = TOOLS_DIR / "gateway-conformance"
 PROFILES = ",".join(f"GATEWAY-{name}" for name in ("HTTP", "GRPC", "TLS", "TCP", "UDP"))

@@ -3,7 +3,8 @@
 import re
 from ipaddress import ip_address
 
-from ...paths import TOOLS_DIR
+from runner.paths import TOOLS_DIR
+
 from ..checks import error_of, expect, fetch, output, wait_for
 from ..cluster import Cluster, image_in, layer
 from ..objects import Object, pod, resource, service, web_server

@@ -1,6 +1,7 @@
 """KEDA: a HorizontalPodAutoscaler on an external metric, from zero and back."""
 
-from ...paths import TOOLS_DIR
+from runner.paths import TOOLS_DIR
+
 from ..checks import error_of, expect, wait_for
 from ..cluster import Cluster, image_in, kustomize
 from ..objects import Object, pod, resource, service, shell, web_server, workload

@@ -1,7 +1,8 @@
 """Upstream's sample device plugin: registration, allocation with CDI, and a kubelet restart."""
 
-from ...paths import TOOLS_DIR
-from ...tools import named
+from runner.paths import TOOLS_DIR
+from runner.tools import named
+
 from ..checks import expect, wait_for
 from ..cluster import Cluster, image_in
 from ..objects import pod, shell

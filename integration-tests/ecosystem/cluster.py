@@ -12,10 +12,11 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from .. import isolation
-from ..conformance import registry
-from ..conformance.images import Image, Layer, busybox_layer
-from ..paths import TOOLS_DIR
+from conformance import registry
+from conformance.images import Image, Layer, busybox_layer
+from runner import isolation
+from runner.paths import TOOLS_DIR
+
 from .checks import TIMEOUT_SECONDS, Failure, output, wait_for
 from .objects import Object, is_true
 

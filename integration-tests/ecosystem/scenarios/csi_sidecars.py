@@ -2,9 +2,10 @@
 
 import subprocess
 
-from ... import tools
-from ...conformance import specs
-from ...paths import TOOLS_DIR
+from conformance import specs
+from runner import tools
+from runner.paths import TOOLS_DIR
+
 from ..checks import expect, output
 from ..cluster import KUBECTL, Cluster, image_in, layer
 from ..csi import push_sidecars, sidecars

@@ -9,8 +9,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from .. import isolation, tools
-from ..paths import ROOT, TOOLS_DIR
+from runner import isolation, tools
+from runner.paths import ROOT, TOOLS_DIR
+
 from . import images, registry, specs
 
 EXCLUSIONS = ROOT / tools.UPSTREAM_MODULE / "exclusions.toml"

@@ -1,7 +1,8 @@
 """The standard CSI sidecars."""
 
-from ..paths import TOOLS_DIR
-from ..tools import Tool
+from runner.paths import TOOLS_DIR
+from runner.tools import Tool
+
 from .cluster import Cluster, image_in
 from .scenario import go_programs
 
