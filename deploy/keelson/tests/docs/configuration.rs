@@ -41,10 +41,9 @@ fn supported_keys(source: &str) -> Vec<String> {
     keys
 }
 
-/// The keys in the constant that lists ignored keys: an array of strings, or a slice of pairs in the kubelet.
+/// The keys in `IGNORED_KEYS`, an array of strings, or in the kubelet's `UNSUPPORTED_KEYS`, a slice of pairs.
 fn ignored_keys(source: &str) -> Vec<String> {
-    let is_list =
-        |line: &&str| line.starts_with("const ") && (line.contains(": [&str; ") || line.contains(": &[(&str, &str)]"));
+    let is_list = |line: &&str| line.contains("const IGNORED_KEYS:") || line.contains("const UNSUPPORTED_KEYS:");
     let mut keys = Vec::new();
     for declaration in source.lines().filter(is_list).filter(|line| line.ends_with('[')) {
         let (_, rest) = source.split_once(declaration).expect("the declaration");
@@ -55,15 +54,57 @@ fn ignored_keys(source: &str) -> Vec<String> {
     keys
 }
 
+/// The part of a page under a daemon's heading.
+fn section(page: &str, daemon: &str) -> String {
+    let page = read(page);
+    let heading = format!("{daemon}\n");
+    let section = page.split("\n## ").find(|section| section.starts_with(&heading));
+    section.expect("a section per daemon").to_owned()
+}
+
+fn code_spans(text: &str) -> impl Iterator<Item = &str> {
+    text.split('`').skip(1).step_by(2)
+}
+
+/// The full paths of the keys in a daemon's table of supported keys.
+fn documented_paths(daemon: &str) -> Vec<String> {
+    let section = section("docs/reference/configuration.md", daemon);
+    let mut paths = Vec::new();
+    for row in section.lines().filter(|line| line.starts_with("| `")) {
+        let cells: Vec<&str> = row.split('|').collect();
+        for name in code_spans(cells[1]) {
+            if section.contains("| Section | Keys |") {
+                paths.extend(code_spans(cells[2]).map(|key| format!("{name}.{key}")));
+            } else {
+                paths.push(name.to_owned());
+            }
+        }
+    }
+    paths
+}
+
+#[test]
+fn no_key_is_both_supported_and_ignored() {
+    for (daemon, _) in DAEMONS {
+        let ignored = section("docs/reference/ignored-keys.md", daemon);
+        let mut paths = documented_paths(daemon);
+        assert!(paths.len() > 5, "{daemon}: only {paths:?} were found");
+        paths.retain(|path| code_spans(&ignored).any(|key| path == key || path.starts_with(&format!("{key}."))));
+        assert!(
+            paths.is_empty(),
+            "ignored-keys.md lists these supported keys of {daemon}: {paths:?}"
+        );
+    }
+}
+
 #[test]
 fn supported_keys_are_documented() {
-    let page = read("docs/reference/configuration.md");
     for (daemon, prefix) in DAEMONS {
-        let section = page
-            .split("\n## ")
-            .find(|section| section.starts_with(&format!("{daemon}\n")));
-        let code = section.expect("a section per daemon").split('`').skip(1).step_by(2);
-        let documented: BTreeSet<String> = code.flat_map(|path| path.split('.')).map(normalize).collect();
+        let section = section("docs/reference/configuration.md", daemon);
+        let documented: BTreeSet<String> = code_spans(&section)
+            .flat_map(|path| path.split('.'))
+            .map(normalize)
+            .collect();
         let sources = product_files(prefix);
         let mut keys: Vec<String> = sources.iter().flat_map(|(_, source)| supported_keys(source)).collect();
         assert!(keys.len() > 10, "{daemon}: only {keys:?} were found");
