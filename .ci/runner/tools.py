@@ -238,6 +238,10 @@ TOOLS: dict[str, Tool] = {
         needs_go=True,
     ),
     "libfaketime": debian("libfaketime"),
+    "manual-software": Tool(
+        'bash "$REPOSITORY/integration-tests/tests/systemd/manual/software.sh" ../debian-host/root',
+        sources="integration-tests/tests/systemd/manual/software.sh",
+    ),
     "mdbook": crate("mdbook", "0.5.2"),
     "nginx": debian("nginx"),
     "nginx-mainline": conda("nginx=1.31.1"),

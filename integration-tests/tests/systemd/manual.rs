@@ -1,4 +1,10 @@
-//! Runs the manual's commands on two hosts, page by page. With `--nocapture`, it prints each command's output.
+//! Runs the manual's commands on two hosts, page by page, and compares their output with the one shown.
+
+mod output;
+mod page;
+mod reader;
+mod tasks;
+mod tutorial;
 
 use std::path::Path;
 
@@ -6,6 +12,8 @@ use integration_tests::{manual, poll};
 
 use crate::cluster_upgrade::two_machines;
 use crate::machine::Machine;
+use page::{Example, Step};
+use reader::Reader;
 
 const PROGRAMS: [&str; 4] = ["keelson ", "kubectl ", "systemctl ", "rm "];
 /// Commands that are not run where the manual has them.
@@ -21,12 +29,13 @@ const SKIPPED: [&str; 5] = [
     "keelson reset",
 ];
 /// Commands that run on the second host.
-const ON_SECOND: [&str; 4] = [
+const ON_SECOND: [&str; 3] = [
     "keelson join ",
     "systemctl stop kube-apiserver",
-    "rm -r /var/lib/kube-apiserver",
     "systemctl start kube-apiserver",
 ];
+/// Commands that print join commands, which have another form outside a terminal.
+const IN_TERMINAL: [&str; 3] = ["keelson init ", "keelson token create", "keelson restore "];
 /// Every page that has commands to run, in order.
 const ORDER: [&str; 20] = [
     "docs/install/requirements.md",
@@ -54,8 +63,25 @@ const ORDER: [&str; 20] = [
     // This removes beta from the control plane.
     "docs/operate/disaster-recovery.md",
 ];
+/// Pages that create clusters of their own, and have their own tests.
+const TESTED_SEPARATELY: &[&str] = &[
+    crate::cluster_config::PAGE,
+    crate::cluster_apply::PAGE,
+    crate::fencing::PAGE,
+    crate::reboot::PAGE,
+    tasks::AUDIT,
+    tasks::ENCRYPTION,
+    tasks::RUNTIME_CLASS,
+    tutorial::PAGE,
+];
 /// Placeholders in the manual, and their values here.
-const PLACEHOLDERS: [(&str, &str); 4] = [
+const PLACEHOLDERS: [(&str, &str); 6] = [
+    // These two keep the cluster from trying to reach Docker Hub and Let's Encrypt.
+    ("--image=nginx", "--image=keelson.dev/pause:1"),
+    (
+        "=email=ops@example.com",
+        "=email=ops@example.com --from-literal=server=https://127.0.0.1:14000/dir",
+    ),
     ("remove NAME", "remove beta"),
     ("NAME", "alpha"),
     ("keelson_0.3.0_amd64.tar", "/keelson/new-programs"),
@@ -65,7 +91,21 @@ const PLACEHOLDERS: [(&str, &str); 4] = [
     ),
 ];
 /// Scripts that create what a page assumes the reader already has.
-const PREREQUISITES: [(&str, &str); 6] = [
+const PREREQUISITES: [(&str, &str); 11] = [
+    // The service could create the object before the page's command does.
+    (
+        "docs/operate/manifests.md",
+        "systemctl stop keelson-manifests.path keelson-manifests",
+    ),
+    (
+        "docs/install/local-cluster.md",
+        "kubectl create configmap load-balancing -n kube-system --from-literal=services=10.0.0.200-10.0.0.220",
+    ),
+    ("docs/install/quick-start.md", "kubectl delete deployment,service hello"),
+    (
+        "docs/networking/ingress.md",
+        "kubectl delete ingress old; kubectl create service clusterip web --tcp=80",
+    ),
     (
         "docs/operate/troubleshooting.md",
         r#"kubectl run report --image=keelson.dev/pause:1 --overrides='{"spec":{"containers":[{"name":"report","image":"keelson.dev/pause:1","resources":{"requests":{"cpu":"500"}}}]}}'"#,
@@ -87,33 +127,45 @@ const PREREQUISITES: [(&str, &str); 6] = [
         "cp /etc/kubernetes/pki/kubelet.crt shop.crt; cp /etc/kubernetes/pki/kubelet.key shop.key",
     ),
     ("docs/workloads/images.md", "kubelet --write-pause-image web.tar"),
+    // A CA rotation would list the join tokens that it revokes.
+    (
+        "docs/operate/certificates.md",
+        "kubectl delete secrets -n kube-system --field-selector type=bootstrap.kubernetes.io/token",
+    ),
 ];
 
-fn begins(line: &manual::Line, prefixes: &[&str]) -> bool {
-    prefixes.iter().any(|prefix| line.text.starts_with(prefix))
+fn begins(text: &str, prefixes: &[&str]) -> bool {
+    prefixes.iter().any(|prefix| text.starts_with(prefix))
 }
 
-/// The commands to run, in order.
-fn commands() -> Vec<manual::Line> {
+fn is_run(command: &str) -> bool {
+    begins(command, &PROGRAMS) && !begins(command, &SKIPPED)
+}
+
+/// The examples to run, in order.
+fn examples() -> Vec<Example> {
+    let mut examples = Vec::new();
+    for step in ORDER.iter().flat_map(|page| page::steps(page, &[])) {
+        let Step::Run(mut example) = step else { continue };
+        example.commands.retain(|command| is_run(command));
+        if !example.commands.is_empty() {
+            examples.push(example);
+        }
+    }
+    let with_output = examples.iter().filter(|example| example.output.is_some());
+    assert!(with_output.count() > 20, "{examples:?}");
+    examples
+}
+
+#[test]
+fn every_page_with_commands_is_tested() {
     let mut lines = manual::lines(Path::new(".."));
-    lines.retain(|line| line.is_whole && begins(line, &PROGRAMS) && !begins(line, &SKIPPED));
-    // These pages create clusters of their own, and have their own tests.
-    lines.retain(|line| {
-        ![
-            crate::cluster_config::PAGE,
-            crate::cluster_apply::PAGE,
-            crate::fencing::PAGE,
-            crate::reboot::PAGE,
-        ]
-        .iter()
-        .any(|page| line.place.starts_with(page))
-    });
-    lines.sort_by_key(|line| {
-        let rank = ORDER.iter().position(|page| line.place.starts_with(page));
-        rank.unwrap_or_else(|| panic!("{}: add the page to ORDER, or {:?} to SKIPPED", line.place, line.text))
-    });
-    assert!(lines.len() > 30, "{lines:?}");
-    lines
+    lines.retain(|line| line.is_whole && is_run(&line.text));
+    lines.retain(|line| !begins(&line.place, &ORDER) && !begins(&line.place, TESTED_SEPARATELY));
+    assert!(
+        lines.is_empty(),
+        "add the page to ORDER, or the command to SKIPPED: {lines:#?}"
+    );
 }
 
 /// Runs a command and returns its output.
@@ -136,12 +188,11 @@ fn joining(line: &str, printed: &str) -> String {
     };
     let own = printed.lines().find(is_alike).expect("init says how to join");
     let mut words: Vec<&str> = line.split_whitespace().collect();
-    // Without a terminal, `keelson init` prints the token as an argument.
-    for (flag, printed_flag) in [("<<<", "--token"), ("--ca", "--ca")] {
+    for flag in ["<<<", "--ca"] {
         let at = words.iter().position(|word| *word == flag).expect(flag);
         words[at + 1] = own
             .split_whitespace()
-            .skip_while(|word| *word != printed_flag)
+            .skip_while(|word| *word != flag)
             .nth(1)
             .expect(flag);
     }
@@ -150,44 +201,57 @@ fn joining(line: &str, printed: &str) -> String {
 
 #[test]
 fn the_manual_can_be_typed() {
-    let lines = commands();
+    let examples = examples();
     let (_versions, alpha, beta) = two_machines([("alpha", "10.0.0.1"), ("beta", "10.0.0.2")]);
     typed(&alpha, "mkdir -p deploy/samples").expect("a folder");
     for sample in ["deploy/samples/gateway.yaml", "deploy/samples/class-nginx.yaml"] {
         alpha.write(sample, &std::fs::read(Path::new("..").join(sample)).expect("a sample"));
     }
-    let (mut given, mut printed) = (PREREQUISITES.to_vec(), String::new());
-    for line in lines {
-        eprintln!("{}: {}", line.place, line.text);
-        for (_, script) in given.extract_if(.., |(page, _)| line.place.starts_with(*page)) {
+    let mut prerequisites = PREREQUISITES.to_vec();
+    let mut init_output = String::new();
+    let mut reader = Reader::default();
+    for example in examples {
+        for (_, script) in prerequisites.extract_if(.., |(page, _)| example.place.starts_with(*page)) {
             typed(&alpha, script).expect("what the page begins with");
         }
-        let mut text = PLACEHOLDERS
-            .iter()
-            .fold(line.text.clone(), |text, (place, own)| text.replace(place, own));
-        if text.starts_with("keelson join ") {
-            // A worker keeps only the binaries that it runs.
-            text = format!("/keelson/old-programs/{}", joining(&text, &printed));
-            // There is no third host, so beta is reused.
-            if text.contains("--control-plane") {
-                typed(&alpha, "keelson node remove beta --force").expect("it is taken out");
-                typed(&beta, "keelson reset --yes").expect("it is as new");
+        reader.check(&example, |command| {
+            let output = run_on_its_host(command, &alpha, &beta, &init_output);
+            if command.starts_with("keelson init ") {
+                init_output.clone_from(&output);
             }
-        }
-        let machine = if begins(&line, &ON_SECOND) { &beta } else { &alpha };
-        // With two members, losing one loses quorum, so the test can only check the refusal.
-        if text.starts_with("keelson member remove ") {
-            let refused = typed(machine, &text).expect_err("it still runs");
-            assert!(refused.contains("`keelson reset` on that node"), "{refused}");
-            typed(&beta, "keelson reset --yes").expect("it leaves in order");
-            assert!(!typed(machine, "keelson member list").expect("members").contains("beta"));
-            continue;
-        }
-        // Retried, because a reader leaves the cluster more time between commands.
-        let said = poll(&line.place, || typed(machine, &text));
-        eprintln!("```text\n{}\n```", said.trim_end());
-        if text.starts_with("keelson init ") {
-            printed = said;
+            Ok(output)
+        });
+    }
+}
+
+/// Fills in a command's placeholders, runs it on the host that the page means, and returns its output.
+fn run_on_its_host(command: &str, alpha: &Machine, beta: &Machine, init_output: &str) -> String {
+    let machine = if begins(command, &ON_SECOND) { beta } else { alpha };
+    let mut command = PLACEHOLDERS
+        .iter()
+        .fold(command.to_owned(), |text, (placeholder, value)| {
+            text.replace(placeholder, value)
+        });
+    if command.starts_with("keelson join ") {
+        // A worker keeps only the binaries that it runs.
+        command = format!("/keelson/old-programs/{}", joining(&command, init_output));
+        // There is no third host, so beta is reused.
+        if command.contains("--control-plane") {
+            typed(alpha, "keelson node remove beta --force").expect("beta is removed");
+            typed(beta, "keelson reset --yes").expect("beta is reset");
         }
     }
+    // With two members, losing one loses quorum, so the test can only check the refusal.
+    if command.starts_with("keelson member remove ") {
+        let refusal = typed(machine, &command).expect_err("beta still runs");
+        assert!(refusal.contains("`keelson reset` on that node"), "{refusal}");
+        typed(beta, "keelson reset --yes").expect("beta leaves the cluster");
+        assert!(!typed(machine, "keelson member list").expect("members").contains("beta"));
+        return refusal;
+    }
+    if begins(&command, &IN_TERMINAL) {
+        command = format!("script --quiet --return --command '{command}' /dev/null");
+    }
+    // Retried, because a reader leaves the cluster more time between commands.
+    poll(&command, || typed(machine, &format!("exec 2>&1; {command}")))
 }
