@@ -1,0 +1,154 @@
+"""Runs parts of the suite, each on a new cluster, in namespaces that have no route to any other host."""
+
+import argparse
+import os
+import shutil
+import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from runner import isolation, tools
+from runner.paths import ROOT, TOOLS_DIR
+
+from . import images, registry, specs
+
+EXCLUSIONS = ROOT / tools.UPSTREAM_MODULE / "exclusions.toml"
+REPORTS = ROOT / "target" / "conformance"
+SUITE = TOOLS_DIR / "e2e/bin"
+KUBERNETES = TOOLS_DIR / "kubernetes/bin"
+TIME_LIMIT = "45m"
+
+
+def fill_registry(directory: Path) -> set[str]:
+    """Returns the registry hosts that the suite names."""
+    built = images.build(TOOLS_DIR, directory)
+    hosts = {"docker.io"}
+    uploaded: dict[str, str] = {}
+    for name in subprocess.check_output([SUITE / "e2e.test", "--list-images"], text=True).split():
+        host, _, path = name.partition("/")
+        repository, _, tag = path.partition(":")
+        hosts.add(host)
+        if repository in built:
+            registry.push(repository, tag, built[repository], uploaded)
+    # A manifest of the suite has another tag than its list of images.
+    plugin = "e2e-test-images/sample-device-plugin"
+    registry.push(plugin, "1.8.0", built[plugin], uploaded)
+    return hosts
+
+
+def runtime_path(directory: Path, part: str) -> str:
+    """A PATH whose containerd first adds the runtime handler that RuntimeClass specs expect."""
+    path = os.environ["PATH"]
+    if part == "containerd-2":
+        path = f"{TOOLS_DIR / part / 'bin'}:{path}"
+    table = (
+        '[plugins."io.containerd.grpc.v1.cri".containerd.runtimes.test-handler]\nruntime_type = "io.containerd.runc.v2"'
+    )
+    wrapper = directory / "containerd"
+    wrapper.write_text(f"""#!/bin/sh
+[ "$1" != --config ] || echo '{table}' >> "$2"
+exec {shutil.which("containerd", path=path)} "$@"
+""")
+    wrapper.chmod(0o755)
+    return f"{directory}:{path}"
+
+
+def configure(kubeconfig: Path, part: str) -> None:
+    # A spec expects that no IngressClass is the default.
+    commands = ["annotate ingressclass keelson ingressclass.kubernetes.io/is-default-class-"]
+    if part == "three-zones":
+        for index in range(specs.node_count(part)):
+            commands.append(f"label node node-{index + 1} topology.kubernetes.io/zone=zone-{index % 3}")
+    for command in commands:
+        subprocess.check_output([KUBERNETES / "kubectl", f"--kubeconfig={kubeconfig}", *command.split()])
+
+
+@contextmanager
+def cluster(keelson: Path, part: str, directory: Path, hosts: set[str], logs: Path) -> Iterator[Path]:
+    """Yields the kubeconfig."""
+    nodes, path = f"--nodes={specs.node_count(part)}", runtime_path(directory.parent, part)
+    with isolation.cluster(keelson, directory, logs, nodes, path=path) as address:
+        registry.redirect(hosts, address)
+        kubeconfig = directory / "pki/admin.kubeconfig"
+        configure(kubeconfig, part)
+        yield kubeconfig
+
+
+def ginkgo(report: Path, kubeconfig: Path, nodes: int, options: list[str]) -> list[specs.Spec]:
+    """Prints a character per spec. The output of the specs is in the report."""
+    command: list[str | Path] = [
+        *(SUITE / "ginkgo", "--no-color", "--silence-skips", "--succinct", f"--json-report={report.name}"),
+        *(f"--output-dir={report.parent}", *options, str(SUITE / "e2e.test"), "--"),
+        *("--provider=skeleton", f"--num-nodes={nodes}", "--disable-log-dump", "--dump-logs-on-failure=false"),
+        *(f"--kubeconfig={kubeconfig}", f"--kubectl-path={KUBERNETES / 'kubectl'}"),
+    ]
+    with report.with_suffix(".log").open("w") as log:
+        process = subprocess.Popen(command, stdout=log, stderr=log)
+        while True:
+            try:
+                process.wait(60)
+                return specs.parse_report(report)
+            except subprocess.TimeoutExpired:
+                print(f"    {Path(log.name).read_text(errors='replace').count('•')} specs done", flush=True)
+
+
+def run_part(name: str, arguments: argparse.Namespace, scratch: Path, hosts: set[str]) -> specs.Tally:
+    reports = REPORTS / (f"{name}-focus" if arguments.focus and name in specs.PARTS else name)
+    shutil.rmtree(reports, ignore_errors=True)
+    reports.mkdir(parents=True)
+    exclusions = specs.parse_exclusions(EXCLUSIONS.read_text())
+    selection, nodes = specs.selection(name, arguments.focus), specs.node_count(name)
+    if arguments.focus:
+        exclusions = [exclusion for exclusion in exclusions if exclusion.cause == "outside" or exclusion.is_skip]
+    listed = ginkgo(reports / "selection.json", Path(os.devnull), nodes, [*selection, "--dry-run"])
+    selected = {spec.name for spec in listed if spec.state == "passed"}
+    if not selected:
+        raise ValueError(f"no spec of {name} matches FOCUS")
+    print(f"==> {name}: {len(selected)} specs; the log is {reports / 'report.log'}", flush=True)
+    options = [f"--procs={min(arguments.procs, len(selected))}", f"--timeout={TIME_LIMIT}", "--randomize-all"]
+    skips = [f"--skip={exclusion.pattern}" for exclusion in exclusions if not exclusion.is_skip]
+    with cluster(arguments.programs / "keelson", name, scratch / "cluster", hosts, reports) as kubeconfig:
+        results = ginkgo(reports / "report.json", kubeconfig, nodes, [*selection, *options, *skips])
+    return specs.tally(selected, results, exclusions)
+
+
+def run(arguments: argparse.Namespace, scratch: Path) -> bool:
+    summary, succeeded = [], True
+    with registry.running(scratch):
+        print("==> building the images", flush=True)
+        hosts = fill_registry(scratch)
+        for name in arguments.parts:
+            started = time.monotonic()
+            counts = run_part(name, arguments, scratch, hosts)
+            for spec in counts.failed:
+                print(f"FAILED {spec.name}\n    {' '.join(spec.message.split())[:300]}")
+            summary.append(f"{name}: {counts} in {(time.monotonic() - started) / 60:.0f} min")
+            print(summary[-1], flush=True)
+            # A cluster that makes a conformance spec skip itself does not conform.
+            succeeded &= not counts.failed and not (name in specs.CONFORMANCE and counts.skipped)
+    print("==> results", *summary, sep="\n")
+    return succeeded
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="conformance")
+    parser.add_argument("--programs", type=Path, required=True, help="directory of Keelson's binaries")
+    parser.add_argument("--focus", default=os.environ.get("KEELSON_FOCUS"), help="regular expression for spec names")
+    parser.add_argument("--procs", type=int, default=10, help="specs that run at once")
+    parser.add_argument("parts", nargs="*")
+    arguments = parser.parse_args()
+    arguments.parts = [name for word in arguments.parts for name in word.split(",")]
+    for name in arguments.parts:
+        if name not in specs.PARTS:
+            raise ValueError(f"unknown part {name!r}; choose from {', '.join(specs.PARTS)}")
+    arguments.parts = arguments.parts or (["focus"] if arguments.focus else specs.CONFORMANCE)
+    needed = tools.named("kubernetes", "e2e", "e2e-root", "socket-relay", "coredns")
+    if "containerd-2" in arguments.parts:
+        needed |= tools.named("containerd-2")
+    return isolation.run(lambda scratch: run(arguments, scratch), needed)
+
+
+if __name__ == "__main__":
+    isolation.exit_with(main)
