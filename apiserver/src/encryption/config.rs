@@ -136,9 +136,15 @@ impl EncryptionSource {
             None => EncryptionConfig::default(),
         };
         if self.file.is_none() || self.key_file.exists() {
+            let mut providers = vec![Some(generated(&self.key_file)?)];
+            let mut patterns = config.rules.iter().flat_map(|rule| &rule.patterns);
+            if patterns.any(|pattern| pattern.matches("", "secrets")) {
+                // This rule then only decrypts. As a writer, its key would count as current, and not be rotated out.
+                providers.insert(0, None);
+            }
             config.rules.push(RuleConfig {
                 patterns: ResourcePattern::parse("secrets").into_iter().collect(),
-                providers: vec![Some(generated(&self.key_file)?)],
+                providers,
             });
         }
         Ok(EncryptionSource {

@@ -154,6 +154,28 @@ fn default_key_for_secrets_is_generated_once() {
     assert_eq!(again.open(b"", &sealed).as_deref(), Ok(&b"plain"[..]));
 }
 
+#[test]
+fn data_under_the_generated_key_is_rewritten_once_another_key_replaces_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let start = |file| {
+        let source = EncryptionSource::read(file, false, dir.path().join("encryption.key")).unwrap();
+        EncryptionKeys::new(&source.config, &prometheus::Registry::new()).unwrap()
+    };
+    let sealed = start(None).seal("core/secrets/a/b", b"", b"plain").unwrap();
+    for (resource, is_stale) in [("secrets", true), ("'*.*'", true), ("configmaps", false)] {
+        let file = dir.path().join("config.yaml");
+        let provider = key("aesgcm", "one", ONE);
+        let text = format!(
+            "apiVersion: apiserver.config.k8s.io/v1\nkind: EncryptionConfiguration\nresources: [{{resources: [{resource}], providers: [{provider}]}}]"
+        );
+        std::fs::write(&file, text).unwrap();
+        let keys = start(Some(file));
+        assert_eq!(keys.open(b"", &sealed).as_deref(), Ok(&b"plain"[..]));
+        assert_eq!(keys.take_stale(), is_stale, "{resource}");
+        assert!(keys.protects("core/secrets/a/b"));
+    }
+}
+
 /// A plugin with two keys that can be rotated and made unhealthy.
 #[derive(Clone, Default)]
 struct FakeKmsPlugin {
