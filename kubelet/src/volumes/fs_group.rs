@@ -40,6 +40,15 @@ fn is_on_mismatch_only(pod: &Pod) -> bool {
     context.and_then(|context| context.fs_group_change_policy.as_deref()) == Some("OnRootMismatch")
 }
 
+/// Such a pod's mounted volumes have their `fsGroup`, even without a marker, which upstream's kubelet does not write.
+pub(super) fn has_started(pod: &Pod) -> bool {
+    let Some(status) = &pod.status else { return false };
+    let lists = status.init_container_statuses.iter().chain(&status.container_statuses);
+    lists
+        .flatten()
+        .any(|container| container.container_id.as_ref().is_some_and(|id| !id.is_empty()))
+}
+
 pub(super) fn boot_id() -> Result<String, VolumeError> {
     std::fs::read_to_string(BOOT_ID_FILE).map_err(io_error("read", Path::new(BOOT_ID_FILE)))
 }

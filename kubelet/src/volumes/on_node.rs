@@ -157,7 +157,7 @@ impl NodeVolumes {
         }
         let turn = self.directory_locks.acquire(resolved.clone()).await;
         // A pod that uses the PVC twice, once read-only, may already have the mount.
-        let is_in_use = is_mounted && has_started(pod);
+        let is_in_use = is_mounted && fs_group::has_started(pod);
         if !read_only && !options.is_read_only() && !is_in_use {
             let current = if is_mounted { target } else { &resolved };
             self.apply_group(pod, name, source, current).await?;
@@ -196,7 +196,7 @@ impl NodeVolumes {
             Ok((turn, was_mounted))
         })
         .await?;
-        let is_in_use = was_mounted && has_started(pod);
+        let is_in_use = was_mounted && fs_group::has_started(pod);
         if is_writable && !is_in_use {
             self.apply_group(pod, name, target, target).await?;
         }
@@ -266,15 +266,6 @@ impl NodeVolumes {
         }
         Ok(())
     }
-}
-
-/// Such a pod's mounted volumes have their `fsGroup`, even without a marker, which upstream's kubelet does not write.
-fn has_started(pod: &Pod) -> bool {
-    let Some(status) = &pod.status else { return false };
-    let lists = status.init_container_statuses.iter().chain(&status.container_statuses);
-    lists
-        .flatten()
-        .any(|container| container.container_id.as_ref().is_some_and(|id| !id.is_empty()))
 }
 
 /// Whether a container mounts the claim with `mountPropagation: Bidirectional`.

@@ -187,6 +187,10 @@ impl CsiVolumes {
             };
             self.stage(&driver, request, record).await?;
         }
+        let mount_point = target.clone();
+        let is_in_use = group.is_some()
+            && fs_group::has_started(pod)
+            && blocking(move || Ok(super::bind::is_mounted(&mount_point).unwrap_or(false))).await?;
         let mut request = NodePublishVolumeRequest {
             volume: wanted.handle.clone(),
             publish_context,
@@ -205,7 +209,7 @@ impl CsiVolumes {
             .call(method::PUBLISH, request)
             .await
             .map_err(driver_error)?;
-        if !driver.has_capability(capability::MOUNT_GROUP) && wanted.needs_fs_group(object.as_ref()) {
+        if !is_in_use && !driver.has_capability(capability::MOUNT_GROUP) && wanted.needs_fs_group(object.as_ref()) {
             let pod_folder = self.root.join("pods").join(uid);
             fs_group::apply_once(pod, &pod_folder, &wanted.name, &target).await?;
         }
