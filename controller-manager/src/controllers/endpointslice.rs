@@ -419,9 +419,16 @@ impl EndpointSliceController {
             nodes: &nodes,
             slices: &slices,
         });
+        let mut outcome = Ok(());
         for change in changes {
-            self.apply(&key, change).await?;
+            // A rejected write must not keep stale endpoints in place.
+            if outcome.is_ok() {
+                outcome = self.apply(&key, change).await;
+            } else if matches!(change, SliceChange::Delete(_)) {
+                self.apply(&key, change).await?;
+            }
         }
+        outcome?;
         endpoint_budget::write_condition(&self.client, Some(&service), TRUNCATED_CONDITION, is_truncated).await?;
         Ok(endpoint_budget::report(&self.events, &*service, is_truncated))
     }
