@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use super::api::{ApiClient, status_code};
+use super::rollout::retry;
 use crate::system::{block_on, output};
 
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
@@ -17,6 +18,8 @@ const NAME: &str = "keelson-rollout";
 const PROCESS_ANNOTATION: &str = "keelson.dev/process";
 const RENEW_INTERVAL: Duration = Duration::from_secs(2);
 const DURATION: Duration = Duration::from_secs(30);
+/// How long the API may be away while the holder restarts an API server.
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Set for the commands that a holder runs on nodes. Unlike a flag, earlier releases ignore it.
 pub const HELD_VARIABLE: &str = "KEELSON_ROLLOUT_LEASE_HELD";
 
@@ -69,13 +72,16 @@ impl RolloutLease {
                 "metadata": {"name": NAME, "annotations": {PROCESS_ANNOTATION: process}},
                 "spec": {"holderIdentity": holder, "leaseDurationSeconds": DURATION.as_secs(), "acquireTime": now(), "renewTime": now()},
             });
-            match block_on(write(&connect()?, &previous, lease))? {
-                Ok(()) => break,
-                Err(error) if status_code(&error) == Some(409) => {
-                    ensure!(Instant::now() < deadline, LeaseHeld("another command".into()));
-                }
-                Err(error) => return Err(error.context(format!("cannot acquire the Lease kube-system/{NAME}"))),
+            let take = async || match write(&connect()?, &previous, lease.clone()).await {
+                Err(error) if status_code(&error) == Some(409) => Ok(false),
+                written => written.map(|()| true),
+            };
+            let is_taken = block_on(retry(OUTAGE_TIMEOUT.min(timeout), take))?
+                .with_context(|| format!("cannot acquire the Lease kube-system/{NAME}"))?;
+            if is_taken {
+                break;
             }
+            ensure!(Instant::now() < deadline, LeaseHeld("another command".into()));
         }
         let (stop, stopped) = mpsc::channel();
         let renewer = thread::spawn(move || {
@@ -139,11 +145,13 @@ async fn update_own(api: &ApiClient, process: &str, spec: Value) -> Result<bool>
 
 /// Looks for a renewal instead of comparing timestamps, because the hosts' clocks may differ.
 async fn wait_until_free(connect: &impl Connect, own_boot: &str, deadline: Instant) -> Result<Value> {
-    let mut lease = read(&connect()?).await?;
-    let mut unchanged_since = Instant::now();
+    let api = connect()?;
+    let mut lease = retry(OUTAGE_TIMEOUT.min(deadline - Instant::now()), async || read(&api).await).await?;
+    // Without the time of outages, in which the holder cannot renew.
+    let mut unchanged_for = Duration::ZERO;
     let mut announced = None;
     while let Some(holder) = running_holder(&lease, own_boot) {
-        if unchanged_since.elapsed() > DURATION {
+        if unchanged_for > DURATION {
             break;
         }
         if announced.as_ref() != Some(&holder) {
@@ -153,14 +161,13 @@ async fn wait_until_free(connect: &impl Connect, own_boot: &str, deadline: Insta
             announced = Some(holder.clone());
         }
         tokio::time::sleep(RENEW_INTERVAL).await;
-        // The holder may be restarting the only API server, and cannot renew meanwhile.
-        let current = async { read(&connect()?).await }.await.ok();
-        let is_unchanged = current.as_ref().is_some_and(|current| current["spec"] == lease["spec"]);
-        lease = current.unwrap_or(lease);
-        if !is_unchanged && running_holder(&lease, own_boot).is_some() {
+        unchanged_for += RENEW_INTERVAL;
+        let current = retry(OUTAGE_TIMEOUT, async || read(&connect()?).await).await?;
+        if current["spec"] != lease["spec"] && running_holder(&current, own_boot).is_some() {
             ensure!(Instant::now() < deadline, LeaseHeld(holder));
-            unchanged_since = Instant::now();
+            unchanged_for = Duration::ZERO;
         }
+        lease = current;
     }
     Ok(lease)
 }

@@ -26,9 +26,9 @@ pub struct VirtualAddressArguments {
 
 /// Stores the address in the cluster and adds it to this node's API server certificate.
 pub fn virtual_address(arguments: &VirtualAddressArguments) -> Result<()> {
+    let _lease = maintenance::begin("virtual-address", Urgency::Requested)?;
     let mut register = NodeList::load(Path::new(CLUSTER_DIR))?;
     ensure!(!register.is_empty(), "this host is not a control plane node");
-    let _lease = maintenance::begin("virtual-address", Urgency::Requested)?;
     sync_node_list_or_warn(&mut register)?;
     if let Some(address) = arguments.address {
         register.set_virtual_address(Some(address))?;

@@ -1,17 +1,19 @@
 //! Keeps a command that restarts this node's control plane from overlapping with other maintenance in the cluster.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 
-use super::{administrator_client, client_as, this_node};
+use super::{administrator_client, this_node};
 use crate::cluster::lease::{self, LeaseHeld, RolloutLease};
 use crate::cluster::nodes;
-use crate::system::{block_on, output};
+use crate::cluster::rollout::retry;
+use crate::system::{block_on, host, output};
 
 /// Shorter than the timeout of keelson-renew.service.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(600);
+/// The Lease's previous holder may just have restarted the leader.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Urgency {
@@ -36,7 +38,8 @@ impl Urgency {
 /// Waits for the rollout Lease, and checks that the other API servers keep quorum. Keep the result until the restarts
 /// are done.
 pub fn begin(command: &str, urgency: Urgency) -> Result<Option<RolloutLease>> {
-    if lease::is_held_by_caller() || !has_ready_api_server() {
+    // A restart of a stopped API server cannot make things worse, and may be the remedy.
+    if lease::is_held_by_caller() || host::run("systemctl", &["is-active", "--quiet", "kube-apiserver"]).is_err() {
         return Ok(None);
     }
     let warn_or_fail = |obstacle: anyhow::Error| {
@@ -49,32 +52,18 @@ pub fn begin(command: &str, urgency: Urgency) -> Result<Option<RolloutLease>> {
         Ok(())
     };
     let lease = match RolloutLease::acquire_within(administrator_client, command, LEASE_TIMEOUT) {
-        Ok(lease) => Some(lease),
-        Err(obstacle) => {
-            warn_or_fail(obstacle)?;
-            None
-        }
+        Ok(lease) => lease,
+        Err(obstacle) => return warn_or_fail(obstacle).map(|()| None),
     };
-    block_on(check_quorum())?.or_else(warn_or_fail)?;
-    Ok(lease)
-}
-
-/// If not, a restart cannot make things worse, and may be the remedy.
-fn has_ready_api_server() -> bool {
-    let check = async {
-        let node = this_node().filter(|node| node.raft_id.is_some());
-        let address = node.context("not a control plane node")?.address;
-        client_as("kubelet")?
-            .at(SocketAddr::new(address, 6443))
-            .read("/readyz")
-            .await
-    };
-    matches!(block_on(check), Ok(Ok(_)))
+    block_on(retry(ELECTION_TIMEOUT, check_quorum))?.or_else(warn_or_fail)?;
+    Ok(Some(lease))
 }
 
 async fn check_quorum() -> Result<()> {
-    let api = client_as("kube-proxy")?;
-    let servers = nodes::server_problems(&api, &nodes::list(&api).await?).await;
+    let api = administrator_client()?;
+    let mut servers = nodes::server_problems(&api, &nodes::list(&api).await?).await;
+    // Only the state of the other servers matters.
+    servers.extend(this_node().map(|node| (node.name, None)));
     let may_be_down = Vec::from_iter(servers.keys().cloned());
     nodes::check_quorum(&servers, &may_be_down)
 }

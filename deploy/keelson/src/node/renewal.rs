@@ -34,8 +34,7 @@ const OVERDUE: time::Duration = time::Duration::days(7);
 pub fn renew_due(now: OffsetDateTime) -> Result<()> {
     ensure!(nix::unistd::geteuid().is_root(), "this command must be run as root");
     let _lease = match restart_urgency(now)? {
-        Some(urgency) => maintenance::begin("pki renew", urgency)
-            .context("the renewal is postponed until tomorrow (to renew now, run `keelson pki renew`)")?,
+        Some(urgency) => maintenance::begin("pki renew", urgency).context("the renewal is postponed until tomorrow")?,
         None => None,
     };
     renew_due_with_lease(now)
@@ -51,10 +50,14 @@ fn restart_urgency(now: OffsetDateTime) -> Result<Option<Urgency>> {
     install::recover_credentials()?;
     let (_, left) = next_to_expire(&pki, now)?;
     let shared = block_on(ca_rotation::pending_shared_keys(&pki))?.unwrap_or_default();
+    let has_new_keys = shared
+        .iter()
+        .flatten()
+        .any(|(name, wanted)| read(&pki.join(name)).is_ok_and(|installed| installed != *wanted));
     // If the files are newer than the daemons, the expiry of the certificates in use is unknown.
     let urgency = if left <= OVERDUE || units::have_stale_credentials(&units::control_plane_units(), &pki) {
         Urgency::Overdue
-    } else if left <= pki::RENEW_BEFORE || shared.is_some() {
+    } else if left <= pki::RENEW_BEFORE || has_new_keys {
         Urgency::Deferrable
     } else {
         return Ok(None);
