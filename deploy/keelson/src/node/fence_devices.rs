@@ -26,12 +26,17 @@ fn check_device(settings: &FencingSettings, name: &str, nodes: &[ClusterNode]) -
     let device = settings.device(name).context("no fence device")?;
     // The node may not have joined yet.
     let is_ready = nodes.iter().any(|node| node.name == name && node.is_ready);
-    let power = device.check()?;
-    // The finding must outlast the failure of the node, because that is when it matters.
-    if power == Power::Off && (is_ready || is_wrong_device(name)) {
-        bail!(WRONG_DEVICE);
+    validate_status(device.check(), is_ready, is_wrong_device(name))
+}
+
+/// Only a device that reports power clears the finding that it is the wrong one. The finding must outlast the failure
+/// of the node, because that is when it matters.
+fn validate_status(status: Result<Power>, is_ready: bool, was_wrong: bool) -> Result<Power> {
+    match status {
+        Ok(Power::Off) if is_ready => bail!(WRONG_DEVICE),
+        Ok(Power::Off) | Err(_) if was_wrong => bail!(WRONG_DEVICE),
+        status => status,
     }
-    Ok(power)
 }
 
 /// Tests every device, passes on each result, and saves the failures. Returns their number.
@@ -83,5 +88,26 @@ pub(super) fn check_regularly() {
             }
         }
         std::thread::sleep(SETTINGS_INTERVAL);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wrong_device_stays_wrong_until_it_reports_power() {
+        for (power, is_ready, was_wrong, expected) in [
+            (Some(Power::Off), true, false, true),
+            (Some(Power::Off), false, false, false),
+            (Some(Power::Off), false, true, true),
+            (None, true, true, true),
+            (None, true, false, false),
+            (Some(Power::On), true, true, false),
+        ] {
+            let result = validate_status(power.context("timeout"), is_ready, was_wrong);
+            let is_wrong = result.is_err_and(|error| error.to_string() == WRONG_DEVICE);
+            assert_eq!(is_wrong, expected, "{power:?} {is_ready} {was_wrong}");
+        }
     }
 }
