@@ -41,7 +41,12 @@ GATEWAY_APPLICATIONS = "binary(=routing) & test(/^applications::/)"
 NGINX_COMPARISON = "binary(=routing) & test(/^nginx_comparison::/)"
 CHAOS = "binary(=chaos)"
 STORE_SIMULATION = "binary_id(=raft::members)"
-SIMULATIONS = any_of(STORE_SIMULATION, "binary(=simulation) & test(/^simulation_/)", "test(/^scheduler::simulation::/)")
+SIMULATIONS = any_of(
+    STORE_SIMULATION,
+    "binary(=simulation) & test(/^simulation_/)",
+    "test(/^(scheduler|peers|cluster::fencing)::simulation::/)",
+    "test(/fast_failover::tests::simulation_/)",
+)
 # Unit tests that mount a file system.
 UNIT_TESTS_WITH_REQUIREMENTS = "test(/_as_root$/)"
 

@@ -1,6 +1,9 @@
 //! The state of fencing in the cluster: taints on the Nodes, and a ConfigMap with one record per node.
 
+pub mod fencer;
 pub mod plan;
+#[cfg(test)]
+mod simulation;
 
 use std::collections::BTreeMap;
 
@@ -25,6 +28,32 @@ const TAINT_PREFIX: &str = "fenced-";
 /// The kubelet writes its boot ID here when its host shuts down in order.
 const SHUTDOWN_ANNOTATION: &str = "node.keelson.dev/shutdown";
 
+/// The methods of [`ApiClient`] that fencing uses.
+pub trait FencingApi {
+    async fn get_optional(&self, path: &str) -> Result<Value>;
+    async fn list(&self, path: &str, label_selector: &str) -> Result<Vec<Value>>;
+    async fn create(&self, path: &str, object: &Value) -> Result<Value>;
+    async fn patch(&self, path: &str, patch: &Value) -> Result<Value>;
+}
+
+impl FencingApi for ApiClient {
+    async fn get_optional(&self, path: &str) -> Result<Value> {
+        ApiClient::get_optional(self, path).await
+    }
+
+    async fn list(&self, path: &str, label_selector: &str) -> Result<Vec<Value>> {
+        ApiClient::list(self, path, label_selector).await
+    }
+
+    async fn create(&self, path: &str, object: &Value) -> Result<Value> {
+        ApiClient::create(self, path, object).await
+    }
+
+    async fn patch(&self, path: &str, patch: &Value) -> Result<Value> {
+        ApiClient::patch(self, path, patch).await
+    }
+}
+
 /// Their changes can give fencing something to do.
 pub fn watch_paths() -> [String; 2] {
     [LOST, FENCED_LABEL].map(|label| format!("{NODES}?labelSelector={}", percent_encode(label)))
@@ -43,7 +72,7 @@ fn taint_value(node: &Value) -> String {
     format!("{TAINT_PREFIX}{:.16}", digest(boot_id(node).as_bytes()))
 }
 
-pub fn node_state(node: &Value) -> NodeState {
+fn node_state(node: &Value) -> NodeState {
     let taint = |key: &str| items(&node["spec"]["taints"]).find(|taint| taint["key"] == key);
     let out_of_service = match taint(OUT_OF_SERVICE).map(|taint| taint["value"].as_str().unwrap_or_default()) {
         None => OutOfService::No,
@@ -61,12 +90,12 @@ pub fn node_state(node: &Value) -> NodeState {
 }
 
 /// Null if it does not exist.
-pub async fn read_node(api: &ApiClient, name: &str) -> Result<Value> {
+async fn read_node(api: &impl FencingApi, name: &str) -> Result<Value> {
     api.get_optional(&format!("{NODES}/{}", percent_encode(name))).await
 }
 
 /// Adds or removes the taint. Fails with 409 if the Node has changed since it was read.
-pub async fn set_fenced(api: &ApiClient, name: &str, node: &Value, is_fenced: bool) -> Result<()> {
+async fn set_fenced(api: &impl FencingApi, name: &str, node: &Value, is_fenced: bool) -> Result<()> {
     let others = items(&node["spec"]["taints"]).filter(|taint| taint["key"] != OUT_OF_SERVICE);
     let now = format!("{:.0}", jiff::Timestamp::now());
     let own = json!({"key": OUT_OF_SERVICE, "value": taint_value(node), "effect": "NoExecute", "timeAdded": now});
@@ -95,7 +124,7 @@ fn is_leftover(pod: &Value) -> bool {
     !(has_ended || is_static || stays)
 }
 
-async fn has_leftovers(api: &ApiClient, name: &str, node: &Value) -> Result<bool> {
+async fn has_leftovers(api: &impl FencingApi, name: &str, node: &Value) -> Result<bool> {
     let pods = api
         .list(&format!("/api/v1/pods?fieldSelector=spec.nodeName={name}"), "")
         .await?;
@@ -128,7 +157,7 @@ pub struct FencingState {
 }
 
 impl FencingState {
-    pub async fn read(api: &ApiClient) -> Result<Self> {
+    pub async fn read(api: &impl FencingApi) -> Result<Self> {
         let config_map = api.get_optional(&format!("{CONFIG_MAPS}/{CONFIG_MAP}")).await?;
         let entries = config_map["data"].as_object().into_iter().flatten();
         let parse = |(name, text): (&String, &Value)| Some((name.clone(), serde_json::from_str(text.as_str()?).ok()?));
@@ -151,7 +180,7 @@ impl FencingState {
         })
     }
 
-    pub fn observe(&self, name: &str, settings: &FencingSettings) -> Observed<'_> {
+    fn observe(&self, name: &str, settings: &FencingSettings) -> Observed<'_> {
         let is_counted = |(other, node): &(&String, &Value)| {
             let is_fenced = matches!(
                 node_state(node).out_of_service,
@@ -170,7 +199,7 @@ impl FencingState {
     }
 
     /// Lists pods and attachments only if the step depends on them.
-    pub async fn next_step(&self, api: &ApiClient, name: &str, settings: &FencingSettings) -> Result<Step> {
+    pub async fn next_step(&self, api: &impl FencingApi, name: &str, settings: &FencingSettings) -> Result<Step> {
         let mut observed = self.observe(name, settings);
         if matches!(plan::decide(&observed), Step::PowerOn | Step::Release) {
             observed.has_leftovers = has_leftovers(api, name, &self.nodes[name]).await?;
@@ -180,7 +209,7 @@ impl FencingState {
 
     /// Fails with 409 if any record has changed since they were read, which keeps two control plane nodes within the
     /// limit. Success also proves that the API servers have quorum.
-    pub async fn write(&mut self, api: &ApiClient, name: &str, record: Option<FencingRecord>) -> Result<()> {
+    async fn write(&mut self, api: &impl FencingApi, name: &str, record: Option<FencingRecord>) -> Result<()> {
         let text = record.as_ref().map(serde_json::to_string).transpose()?;
         let written = if self.version.is_null() {
             let config_map = json!({"metadata": {"name": CONFIG_MAP}, "data": {name: text}});
@@ -196,12 +225,6 @@ impl FencingState {
             None => self.records.remove(name),
         };
         Ok(())
-    }
-
-    /// Stores the result of this node's attempt, which needs no condition.
-    pub async fn finish(api: &ApiClient, name: &str, record: &FencingRecord) -> Result<()> {
-        let patch = json!({"data": {name: serde_json::to_string(record)?}});
-        api.upsert(CONFIG_MAPS, CONFIG_MAP, patch).await
     }
 }
 

@@ -8,6 +8,8 @@ use crate::system::fence_agent;
 
 /// The owner rewrites its record before each attempt, which takes two calls of the agent.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(fence_agent::TIMEOUT.as_secs() * 2 + 10);
+/// An attempt, the election of a controller manager, and its grace period for a silent node.
+const FORGET_DELAY: Duration = Duration::from_secs(TAKEOVER_DELAY.as_secs() + 80);
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// BMCs lock an account after some failed logins.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
@@ -153,6 +155,14 @@ pub fn may_attempt(record: Option<&FencingRecord>, unchanged_for: Duration, own:
     unchanged_for >= if is_own { delay + OWN_RETRY_DELAY } else { delay }
 }
 
+/// Whether a record may be deleted, which lets another node be fenced. A node that returned during an attempt looks
+/// Ready for a while even if the attempt has powered it off.
+pub fn may_forget(observed: &Observed<'_>, unchanged_for: Duration) -> bool {
+    let looks_ready = observed.node.is_some_and(|node| node.is_ready);
+    let may_be_off = observed.record.is_some_and(|record| record.phase == Phase::PoweringOff);
+    !(looks_ready && may_be_off) || unchanged_for >= FORGET_DELAY
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -278,6 +288,25 @@ mod tests {
             ),
         ] {
             assert_eq!(decide(&observed), expected, "{observed:?}");
+        }
+    }
+
+    #[test]
+    fn record_of_a_ready_node_stays_until_a_power_off_would_show() {
+        let ready = with_node(|node| node.is_ready = true).node;
+        for (node, phase, first_allowed) in [
+            (ready, Phase::PoweringOff, 150),
+            (ready, Phase::PoweredOn, 0),
+            (None, Phase::PoweringOff, 0),
+        ] {
+            let record = record(phase, 1, None);
+            let observed = Observed {
+                node,
+                record: Some(&record),
+                ..lost()
+            };
+            let allowed = (0..).find(|seconds| may_forget(&observed, Duration::from_secs(*seconds)));
+            assert_eq!(allowed, Some(first_allowed), "{observed:?}");
         }
     }
 
