@@ -1,16 +1,19 @@
 //! When each node was last heard from, by this process's monotonic clock, and what its peers have reported since.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use api::Object;
 use api::coordination::v1::Lease;
 use api::core::v1::Node;
 use api::meta::MicroTime;
+use client::Event;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 
 use super::node_lifecycle::condition;
+use crate::clock::Now;
 
 /// How often a kubelet renews its Lease by default: a quarter of the Lease's duration.
 const DEFAULT_RENEW_INTERVAL: Duration = Duration::from_secs(10);
@@ -79,14 +82,23 @@ pub(super) fn renew_time(lease: &Lease) -> Option<Timestamp> {
 }
 
 impl NodeHeartbeats {
-    pub(super) fn observe_lease(&self, lease: &Lease, now: Instant) {
+    /// An event handler for a user that follows only Leases, and no Nodes.
+    pub(super) fn lease_handler(self: Arc<Self>) -> impl Fn(&Event<Lease>) + Send + Sync + 'static {
+        move |event| match event {
+            Event::Deleted(lease) => self.forget(lease.name()),
+            _ => _ = self.observe_lease(event.object(), Now::read().monotonic),
+        }
+    }
+
+    /// Returns whether this is the first heartbeat of a node that its peers had lost.
+    pub(super) fn observe_lease(&self, lease: &Lease, now: Instant) -> bool {
         let renewed = renew_time(lease);
         let seconds = lease.spec.as_ref().and_then(|spec| spec.lease_duration_seconds);
         let duration = Duration::from_secs(u64::try_from(seconds.unwrap_or(0)).unwrap_or(0));
         self.observe(lease.name(), now, |beat| {
             beat.renew_interval = DEFAULT_RENEW_INTERVAL.max(duration / 4);
             std::mem::replace(&mut beat.lease, renewed) != renewed
-        });
+        })
     }
 
     /// Conditions written by this process do not change the heartbeat time.
@@ -101,7 +113,8 @@ impl NodeHeartbeats {
         });
     }
 
-    fn observe(&self, node: &str, now: Instant, changes: impl FnOnce(&mut NodeHeartbeat) -> bool) {
+    /// Returns whether a new heartbeat overrules the finding that the node is unreachable.
+    fn observe(&self, node: &str, now: Instant, changes: impl FnOnce(&mut NodeHeartbeat) -> bool) -> bool {
         let mut beats = self.0.lock();
         let beat = beats.entry(node.to_owned()).or_insert_with(|| NodeHeartbeat {
             lease: None,
@@ -112,11 +125,12 @@ impl NodeHeartbeats {
             peers: None,
             reached_by: None,
         });
-        if changes(beat) {
-            beat.seen = now;
-            beat.peers = None;
-            beat.reached_by = None;
+        if !changes(beat) {
+            return false;
         }
+        beat.seen = now;
+        beat.reached_by = None;
+        beat.peers.take() == Some(Reachability::Unreachable)
     }
 
     /// Records the result of a probe that began at `started`, unless a heartbeat has arrived since. Returns whether

@@ -246,9 +246,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             return;
         }
         let lease = event.object();
-        let now = Now::read().monotonic;
-        let was_lost = beats.liveness(lease.name(), now).is_lost();
-        beats.observe_lease(lease, now);
+        let was_lost = beats.observe_lease(lease, Now::read().monotonic);
         // Other nodes have their own timers, because 5000 nodes renew 500 times per second. This one must lose its
         // taint before it is fenced.
         if was_lost {

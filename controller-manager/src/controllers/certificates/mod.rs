@@ -12,7 +12,7 @@ use api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequest
 use api::coordination::v1::Lease;
 use api::meta::Time;
 use api::{ByteString, Object, ObjectKey};
-use client::{Cache, Client, DeleteParams, Event};
+use client::{Cache, Client, DeleteParams};
 use controller::{Action, Error};
 use jiff::{SignedDuration, Timestamp};
 use x509_parser::prelude::{FromDer, X509Certificate};
@@ -82,11 +82,7 @@ pub(crate) fn start_approving(setup: &mut ControllerSetup) {
     let queue = setup.queue("certificate_approving");
     setup.informers.signing_requests.on_event(enqueue(&queue));
     let heartbeats = Arc::new(NodeHeartbeats::default());
-    let observer = heartbeats.clone();
-    setup.informers.leases.on_event(move |event| match event {
-        Event::Deleted(lease) => observer.forget(lease.name()),
-        _ => observer.observe_lease(event.object(), Now::read().monotonic),
-    });
+    setup.informers.leases.on_event(heartbeats.clone().lease_handler());
     let client = setup.client.clone();
     setup.run("certificate_approving", queue, 1, move |caches| {
         let caches = Arc::new(caches);

@@ -43,13 +43,8 @@ impl StandbyHeartbeats {
     pub(crate) fn watch(client: &Client) -> Self {
         let heartbeats = Arc::new(NodeHeartbeats::default());
         let watch = Shutdown::new();
-        let observer = heartbeats.clone();
         let informer = Informer::<Lease>::new(client, &ListParams::namespace(LEASE_NAMESPACE));
-        let informer = informer.on_event(move |event: &Event<Lease>| match event {
-            Event::Deleted(lease) => observer.forget(lease.name()),
-            _ => observer.observe_lease(event.object(), Now::read().monotonic),
-        });
-        informer.start(&watch);
+        informer.on_event(heartbeats.clone().lease_handler()).start(&watch);
         Self { heartbeats, watch }
     }
 

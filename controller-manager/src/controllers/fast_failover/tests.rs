@@ -93,7 +93,8 @@ fn heartbeat_during_a_probe_overrules_it() {
     assert!(!heartbeats.liveness("0", at(40)).is_lost());
     assert!(heartbeats.observe_peers("0", &Reachability::Unreachable, at(37)));
     assert!(heartbeats.liveness("0", at(40)).is_lost());
-    heartbeats.observe_lease(&lease(0, 41), at(41));
+    assert!(!heartbeats.observe_lease(&lease(0, 19), at(40)));
+    assert!(heartbeats.observe_lease(&lease(0, 41), at(41)));
     assert!(!heartbeats.liveness("0", at(99)).is_lost());
 }
 
