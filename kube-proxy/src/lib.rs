@@ -51,7 +51,7 @@ use daemon::tls::{ClientAuth, ServerTls};
 
 use cache::{ProxyCaches, SyncSignals};
 use config::Config;
-use dns::{CacheSyncGate, ClusterZone, DnsForwarder, DnsServer, DnsSockets};
+use dns::{CacheSyncGate, ClusterZone, DnsForwarder, DnsServer, DnsSockets, StoredDnsSockets};
 use network::NetlinkClient;
 use snapshot::ClusterSnapshot;
 use sync::{RuleSyncStatus, ServiceRuleSyncer};
@@ -73,6 +73,8 @@ pub fn run(config: Config, admin: TcpListener, shutdown: Shutdown) -> daemon::cl
 
 async fn serve_until(config: Config, admin: TcpListener, shutdown: Shutdown) -> anyhow::Result<()> {
     let config = Arc::new(config);
+    // Before any child process could inherit them.
+    let dns_sockets = StoredDnsSockets::inherit(&config.network.dns_addresses);
     let registry = daemon::metrics::registry();
     let metrics = metrics::ProxyMetrics::new(&registry).context("register metrics")?;
     let dns_metrics = dns::DnsMetrics::new(&registry).context("register metrics")?;
@@ -158,6 +160,7 @@ async fn serve_until(config: Config, admin: TcpListener, shutdown: Shutdown) -> 
         Arc::clone(&config),
         caches.clone(),
         kernel,
+        dns_sockets,
         dns_metrics,
         shutdown.clone(),
     );
@@ -204,6 +207,7 @@ async fn serve_dns(
     config: Arc<Config>,
     caches: ProxyCaches,
     kernel: NetlinkClient,
+    mut sockets: StoredDnsSockets,
     metrics: dns::DnsMetrics,
     shutdown: Shutdown,
 ) {
@@ -221,31 +225,31 @@ async fn serve_dns(
         }
     });
     let trouble = FailureLog::new("serve DNS", "check what else listens on port 53 of this node");
-    let serve = || async {
-        kernel.add_loopback_addresses(&network.dns_addresses).await?;
-        let bound = DnsSockets::bind(&network.dns_addresses, DNS_PORT).context(
-            "cannot listen on port 53 of the cluster DNS address; bind other DNS servers on this node to their own addresses (dnsmasq: bind-interfaces, named: listen-on, unbound: interface)",
-        )?;
-        let serial = u32::try_from(jiff::Timestamp::now().as_second()).unwrap_or(u32::MAX);
-        let zone = ClusterZone::new(&network.cluster_domain, network.dns_addresses.clone(), serial)
-            .context("nodeNetwork.clusterDomain")?
-            .with_overrides(&network.dns);
-        let own = network.dns_addresses.clone();
-        let forwarder = DnsForwarder::new(network.resolv_conf.clone(), DNS_PORT, own).with_zones(&network.dns);
-        let server = DnsServer {
-            zone,
-            directory: Arc::new(caches.clone()),
-            known: CacheSyncGate::new(known.clone()),
-            earlier: Some(caches.snapshot.clone()),
-            forwarder,
-            metrics: metrics.clone(),
-        };
-        tracing::info!(addresses = ?network.dns_addresses, domain = network.cluster_domain, "serving DNS");
-        trouble.succeeded();
-        server.run(bound, shutdown.clone()).await.context("serve")
-    };
     while !shutdown.is_requested() {
-        if let Err(error) = serve().await {
+        let serve = async {
+            kernel.add_loopback_addresses(&network.dns_addresses).await?;
+            let bound = DnsSockets::bind(&network.dns_addresses, DNS_PORT, &mut sockets).context(
+                "cannot listen on port 53 of the cluster DNS address; bind other DNS servers on this node to their own addresses (dnsmasq: bind-interfaces, named: listen-on, unbound: interface)",
+            )?;
+            let serial = u32::try_from(jiff::Timestamp::now().as_second()).unwrap_or(u32::MAX);
+            let zone = ClusterZone::new(&network.cluster_domain, network.dns_addresses.clone(), serial)
+                .context("nodeNetwork.clusterDomain")?
+                .with_overrides(&network.dns);
+            let own = network.dns_addresses.clone();
+            let forwarder = DnsForwarder::new(network.resolv_conf.clone(), DNS_PORT, own).with_zones(&network.dns);
+            let server = DnsServer {
+                zone,
+                directory: Arc::new(caches.clone()),
+                known: CacheSyncGate::new(known.clone()),
+                earlier: Some(caches.snapshot.clone()),
+                forwarder,
+                metrics: metrics.clone(),
+            };
+            tracing::info!(addresses = ?network.dns_addresses, domain = network.cluster_domain, "serving DNS");
+            trouble.succeeded();
+            server.run(bound, shutdown.clone()).await.context("serve")
+        };
+        if let Err(error) = serve.await {
             trouble.failed(&format!("{error:#}"));
             shutdown.run_until(tokio::time::sleep(DNS_RETRY)).await;
         }

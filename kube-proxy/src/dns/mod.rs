@@ -11,12 +11,14 @@ mod overrides;
 mod resolved;
 mod response_cache;
 mod server;
+mod sockets;
 mod upstream;
 mod zone;
 
 pub use forward::{DnsForwarder, UpstreamResolver, parse_resolvers};
 pub use message::{DnsAction, DnsTransport, respond};
-pub use server::{CacheSyncGate, DnsMetrics, DnsServer, DnsSockets};
+pub use server::{CacheSyncGate, DnsMetrics, DnsServer};
+pub use sockets::{DnsSockets, StoredDnsSockets};
 pub use zone::{ClusterZone, ServiceLookup, ZoneAnswer};
 
 /// TTL of cluster records, in seconds.

@@ -1,6 +1,6 @@
 //! The DNS server: one task per UDP socket, TCP connection and in-flight query.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,11 +9,11 @@ use isolation::{KeyedSemaphore, contain_panic};
 use prometheus::{IntCounterVec, Opts};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::message::{DnsAction, DnsTransport, respond, respond_from_snapshot, servfail};
-use super::{ClusterZone, DnsForwarder, ServiceLookup};
+use super::{ClusterZone, DnsForwarder, DnsSockets, ServiceLookup};
 
 const MAX_CONNECTIONS: usize = 256;
 // Half of the node's limits, so that one pod cannot use them up.
@@ -24,33 +24,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long after startup cluster queries wait for the caches to sync. Clients retry after five seconds.
 const CACHE_SYNC_TIMEOUT: Duration = Duration::from_secs(4);
-
-/// Sockets that are bound but not yet serving.
-#[derive(Debug)]
-pub struct DnsSockets {
-    udp: Vec<std::net::UdpSocket>,
-    tcp: Vec<std::net::TcpListener>,
-}
-
-impl DnsSockets {
-    /// Binds UDP and TCP on every address.
-    pub fn bind(addresses: &[IpAddr], port: u16) -> std::io::Result<Self> {
-        let mut bound = Self {
-            udp: Vec::new(),
-            tcp: Vec::new(),
-        };
-        for address in addresses {
-            let tcp = std::net::TcpListener::bind((*address, port))?;
-            // With port 0, which tests use, UDP binds the port that was assigned to TCP.
-            let udp = std::net::UdpSocket::bind((*address, tcp.local_addr()?.port()))?;
-            udp.set_nonblocking(true)?;
-            tcp.set_nonblocking(true)?;
-            bound.udp.push(udp);
-            bound.tcp.push(tcp);
-        }
-        Ok(bound)
-    }
-}
+/// How long a stopping server waits for the UDP queries that it has read. New ones wait meanwhile.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Uses CoreDNS's metric names, for existing dashboards.
 #[derive(Clone, Debug)]
@@ -133,15 +108,20 @@ impl DnsServer {
     pub async fn run(self, bound: DnsSockets, shutdown: Shutdown) -> std::io::Result<()> {
         let server = Arc::new(self);
         let mut tasks = tokio::task::JoinSet::new();
+        let (in_flight, mut drained) = mpsc::channel(1);
         for socket in bound.udp {
-            tasks.spawn(Arc::clone(&server).serve_udp(Arc::new(UdpSocket::from_std(socket)?)));
+            tasks.spawn(Arc::clone(&server).serve_udp(Arc::new(UdpSocket::from_std(socket)?), in_flight.clone()));
         }
         for listener in bound.tcp {
             tasks.spawn(Arc::clone(&server).serve_tcp(TcpListener::from_std(listener)?));
         }
-        // Dropping the tasks closes the sockets; the rules keep the kernel from refusing queries, so clients retry.
+        // Where systemd does not keep the sockets, the rules keep the kernel from refusing queries, so clients retry.
         tokio::select! {
-            () = shutdown.cancelled() => Ok(()),
+            () = shutdown.cancelled() => {
+                drop((tasks, in_flight));
+                let _ = timeout(DRAIN_TIMEOUT, drained.recv()).await;
+                Ok(())
+            }
             Some(ended) = tasks.join_next() => {
                 let why = ended.map_or_else(|error| error.to_string(), |()| "exited unexpectedly".to_owned());
                 Err(std::io::Error::other(format!("a DNS listener task stopped: {why}")))
@@ -149,7 +129,8 @@ impl DnsServer {
         }
     }
 
-    async fn serve_udp(self: Arc<Self>, socket: Arc<UdpSocket>) {
+    /// Each unanswered query holds a clone of `in_flight`.
+    async fn serve_udp(self: Arc<Self>, socket: Arc<UdpSocket>, in_flight: mpsc::Sender<()>) {
         let clients = KeyedSemaphore::new(MAX_IN_FLIGHT_PER_CLIENT);
         let mut buffer = vec![0; 4096];
         loop {
@@ -174,11 +155,12 @@ impl DnsServer {
                         continue;
                     };
                     let (server, socket, packet) = (Arc::clone(&self), Arc::clone(&socket), packet.to_vec());
+                    let in_flight = in_flight.clone();
                     daemon::spawn(async move {
                         if let Some(answer) = server.resolve(outcome, &packet, DnsTransport::Udp).await {
                             server.send_udp(&socket, &answer, peer).await;
                         }
-                        drop(permit);
+                        drop((permit, in_flight));
                     });
                 }
             }

@@ -12,7 +12,9 @@ use daemon::Shutdown;
 use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::A;
 use hickory_proto::rr::{Name, RData, Record, RecordType};
-use kube_proxy::dns::{CacheSyncGate, ClusterZone, DnsForwarder, DnsMetrics, DnsServer, DnsSockets, ServiceLookup};
+use kube_proxy::dns::{
+    CacheSyncGate, ClusterZone, DnsForwarder, DnsMetrics, DnsServer, DnsSockets, ServiceLookup, StoredDnsSockets,
+};
 use serde_json::json;
 use tokio::sync::watch;
 
@@ -181,7 +183,7 @@ impl Drop for DnsTestNetwork {
 fn serve(node: &NetnsHost, resolv_conf: PathBuf, known: watch::Receiver<bool>, shutdown: Shutdown) {
     node.run(move || {
         let own: Vec<IpAddr> = vec!["10.96.0.10".parse().unwrap()];
-        let bound = DnsSockets::bind(&own, 53).unwrap();
+        let bound = DnsSockets::bind(&own, 53, &mut StoredDnsSockets::default()).unwrap();
         let server = DnsServer {
             zone: ClusterZone::new("cluster.local", own.clone(), 1).unwrap(),
             directory: Arc::new(FakeServices),
@@ -285,7 +287,16 @@ fn one_client_cannot_take_all_connections() {
         write_packet(&mut stream, &question("web.default.svc.cluster.local."));
         stream.read_exact(&mut [0; 2]).ok().map(|()| stream)
     };
-    let held = net.pod.run(move || Vec::from_iter(std::iter::from_fn(ask).take(200)));
+    let held = net.pod.run(move || {
+        let query = question("web.default.svc.cluster.local.");
+        let mut held = Vec::new();
+        for stream in std::iter::from_fn(ask).take(200) {
+            held.push(stream);
+            // On a slow host, the server would close the first connections as idle before the last is open.
+            held.iter_mut().for_each(|stream| write_packet(stream, &query));
+        }
+        held
+    });
     assert_eq!(held.len(), 128);
     assert!(net.node.run(ask).is_some());
 }
