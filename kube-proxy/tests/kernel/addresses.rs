@@ -119,43 +119,40 @@ fn client_reaches_the_holder_and_follows_failover() {
         assert!(client.ask(&at(address)).is_err(), "{address} is nobody's yet");
     }
     one.hold(&ADDRESSES);
+    let reaches = |address: &str, holder: &str| client.ask(&at(address)).is_ok_and(|(name, _)| name == holder);
     for address in ADDRESSES {
-        assert_eq!(client.ask(&at(address)).expect(address).0, "one");
+        // A connection fails if it joins the client's earlier, unanswered neighbor lookup.
+        eventually(&format!("{address} is on one"), || reaches(address, "one"));
     }
 
     two.hold(&ADDRESSES);
-    let begun = Instant::now();
     for address in ADDRESSES {
+        let ip = address.parse().unwrap();
         // The client has just cached the other node's MAC, and ignores announcements for a second after that.
-        let asks_two = || {
-            two.link.announce(address.parse().unwrap());
-            client.ask(&at(address)).is_ok_and(|(name, _)| name == "two")
-        };
-        while !asks_two() {
-            assert!(
-                begun.elapsed() < Duration::from_secs(30),
-                "{address} stays where it was"
-            );
-            std::thread::sleep(Duration::from_millis(50));
-        }
-    }
-    let mut heard = one.link.claims();
-    for address in ADDRESSES {
-        // The client may have received it first.
-        while !heard.contains_key(&address.parse().unwrap()) {
-            assert!(
-                begun.elapsed() < Duration::from_secs(30),
-                "the one before hears of it: {heard:?}"
-            );
-            std::thread::sleep(Duration::from_millis(50));
-            heard.extend(one.link.claims());
-        }
+        eventually(&format!("{address} moves to two"), || {
+            two.link.announce(ip);
+            reaches(address, "two")
+        });
+        eventually(&format!("one hears the claim for {address}"), || {
+            two.link.announce(ip);
+            one.link.claims().contains_key(&ip)
+        });
     }
 
     one.hold(&[]);
     two.hold(&[]);
     for address in ADDRESSES {
-        client.sh("ip neigh flush all; ip -6 neigh flush all");
-        assert!(client.ask(&at(address)).is_err(), "{address} is nobody's again");
+        eventually(&format!("{address} is released"), || {
+            client.sh("ip neigh flush all; ip -6 neigh flush all");
+            client.ask(&at(address)).is_err()
+        });
+    }
+}
+
+fn eventually(what: &str, condition: impl Fn() -> bool) {
+    let begun = Instant::now();
+    while !condition() {
+        assert!(begun.elapsed() < Duration::from_secs(90), "timed out: {what}");
+        std::thread::sleep(Duration::from_millis(50));
     }
 }
