@@ -46,7 +46,7 @@ pub(crate) struct ClusterSnapshot {
 }
 
 /// A node in a system container reboots without its kernel, but gets a new network namespace.
-fn boot_id() -> Vec<u8> {
+pub(crate) fn boot_id() -> Vec<u8> {
     let mut id = std::fs::read("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     id.extend(network_namespace_cookie().unwrap_or_default());
     id

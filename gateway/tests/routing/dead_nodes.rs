@@ -129,6 +129,20 @@ fn gateway_follows_the_verdicts_of_kube_proxy_without_an_api_server() {
         std::thread::sleep(Duration::from_millis(50));
         responders(gateway.http, "/") == ["doomed", "live"]
     });
-    assert!(is_used_again, "a verdict ends with the kube-proxy that made it");
+    assert!(is_used_again, "a verdict ends when kube-proxy stays away");
     gateway.stop();
+}
+
+#[test]
+fn verdict_outlasts_a_restart_of_kube_proxy() {
+    isolate_network();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let listener = runtime.block_on(async { reachability::listen() }).unwrap();
+    let (sender, updates) = std::sync::mpsc::channel();
+    runtime.spawn(reachability::follow(move |nodes| _ = sender.send(nodes.names)));
+    for _ in 0..2 {
+        let (stream, _) = runtime.block_on(listener.accept()).unwrap();
+        writeln!(stream.into_std().unwrap(), r#"{{"names": ["doomed"]}}"#).unwrap();
+        assert_eq!(Vec::from_iter(updates.recv().unwrap()), ["doomed"]);
+    }
 }

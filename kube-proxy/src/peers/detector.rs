@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use reachability::UnreachableNodes;
+use serde::{Deserialize, Serialize};
 
 use super::{Peer, PeerProbe, Probe};
 
@@ -56,11 +57,21 @@ struct PeerState {
     preferred: Probe,
     /// Ticks since the first unanswered probe, as far as the node was a suspect. `None` if the last was answered.
     silence: Option<u32>,
+    /// Whether this node has failed to send the preferred probe during the silence.
+    has_unsent_probes: bool,
     /// The number of routine probes so far.
     rounds: u64,
     hold: u64,
     /// The tick of the last recovery.
     recovered: Option<u64>,
+}
+
+/// What the next process needs to know about a node that has answered.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct SavedPeer {
+    peer: Peer,
+    preferred: Probe,
+    is_unreachable: bool,
 }
 
 /// The result of one tick.
@@ -79,6 +90,44 @@ pub struct NodeDetector {
 }
 
 impl NodeDetector {
+    pub(super) fn restore(saved: Vec<SavedPeer>) -> Self {
+        let mut detector = Self::default();
+        for saved in saved.into_iter().filter(|saved| !saved.peer.probes.is_empty()) {
+            let mut state = PeerState::new(&Arc::new(saved.peer));
+            state.preferred = saved.preferred;
+            state.health = if saved.is_unreachable {
+                PeerHealth::Unreachable { credit: 0 }
+            } else {
+                PeerHealth::Reachable
+            };
+            detector.peers.insert(state.peer.name.clone(), state);
+        }
+        detector
+    }
+
+    /// Leaves out the endpoints that are not needed, because they change often.
+    pub(super) fn save(&self) -> Vec<SavedPeer> {
+        let save = |state: &PeerState| {
+            let mut peer = Peer::clone(&state.peer);
+            peer.probes
+                .retain(|probe| *probe == state.preferred || !matches!(probe, Probe::Endpoint(_)));
+            SavedPeer {
+                peer,
+                preferred: state.preferred,
+                is_unreachable: state.is_unreachable(),
+            }
+        };
+        let states = self.peers.values();
+        states
+            .filter(|state| state.health != PeerHealth::Unknown)
+            .map(save)
+            .collect()
+    }
+
+    pub(super) fn has_peers(&self) -> bool {
+        !self.peers.is_empty()
+    }
+
     /// Replaces the nodes to probe, and keeps what is known about those with unchanged addresses.
     pub fn set_peers(&mut self, peers: &[Arc<Peer>]) {
         let mut before = std::mem::take(&mut self.peers);
@@ -127,6 +176,13 @@ impl NodeDetector {
         step
     }
 
+    /// Keeps a probe that this node failed to send from counting against its peer.
+    pub fn record_unsent(&mut self, request: &PeerProbe) {
+        if let Some(state) = self.peers.get_mut(&request.peer.name) {
+            state.has_unsent_probes |= request.probe == state.preferred;
+        }
+    }
+
     pub fn unreachable(&self) -> UnreachableNodes {
         let mut nodes = UnreachableNodes::default();
         for state in self.peers.values().filter(|state| state.is_unreachable()) {
@@ -150,6 +206,7 @@ impl PeerState {
             health: PeerHealth::Unknown,
             preferred: peer.probes[0],
             silence: None,
+            has_unsent_probes: false,
             rounds: 0,
             hold: MIN_HOLD,
             recovered: None,
@@ -180,6 +237,7 @@ impl PeerState {
     /// Returns whether the node has recovered.
     fn record_answer(&mut self, probe: Probe, period: u64, now: u64) -> bool {
         let silence = self.silence.take();
+        self.has_unsent_probes = false;
         // If only endpoints answer, their tenants could make the node look dead with a NetworkPolicy.
         if self.health == PeerHealth::Unknown && matches!(probe, Probe::Endpoint(_)) {
             return false;
@@ -229,7 +287,12 @@ impl PeerState {
 
     fn confirm_silence(&mut self, ticks: u32, now: u64) -> Vec<Probe> {
         self.silence = Some(ticks);
-        if ticks >= UNREACHABLE_AFTER {
+        if ticks >= UNREACHABLE_AFTER && self.has_unsent_probes {
+            // The silence proves nothing, so the count starts again with the next routine probe.
+            self.has_unsent_probes = false;
+            self.silence = None;
+            Vec::new()
+        } else if ticks >= UNREACHABLE_AFTER {
             let is_relapse = self.recovered.is_some_and(|tick| now - tick < RELAPSE_WINDOW);
             self.hold = if is_relapse {
                 MAX_HOLD.min(2 * self.hold)

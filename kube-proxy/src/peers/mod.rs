@@ -2,6 +2,7 @@
 //!
 //! [`plan`] lists the ways to probe each node (pure), [`detector`] decides which probes to send and what their silence
 //! means (pure), [`prober`] sends them (with the packets in [`icmp`]), and [`run`] drives them and publishes the result.
+//! [`saved`] keeps it across restarts.
 //!
 //! A node's kernel answers every kind of probe, so the state and version of its daemons do not matter. Only silence
 //! counts against a node, and no packet can cause that.
@@ -11,6 +12,7 @@ mod icmp;
 mod plan;
 mod prober;
 mod run;
+mod saved;
 #[cfg(test)]
 mod simulation;
 
@@ -18,13 +20,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
 
 pub use detector::NodeDetector;
 pub use prober::Prober;
 pub(crate) use run::{PeerMetrics, run};
 
 /// A packet that makes a node's kernel respond. The first variant that works is used.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Probe {
     /// An ICMP echo request to the node.
     Echo(IpAddr),
@@ -38,7 +41,7 @@ pub enum Probe {
 }
 
 /// Another node.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
     pub name: String,
     /// At most one per family.

@@ -20,6 +20,16 @@ const DEFAULT_HOP_LIMIT: u32 = 64;
 const SOCKET_BUFFER: usize = 4 << 20;
 /// Bounds a tick even if packets keep arriving.
 const MAX_PACKETS_PER_TICK: usize = 4096;
+/// Errors that say nothing about the peer. A full conntrack table also causes `EPERM`.
+const LOCAL_ERRORS: [i32; 7] = [
+    libc::EADDRNOTAVAIL,
+    libc::EAGAIN,
+    libc::EMFILE,
+    libc::ENFILE,
+    libc::ENOBUFS,
+    libc::ENOMEM,
+    libc::EPERM,
+];
 
 #[derive(Debug)]
 struct PendingProbe {
@@ -61,11 +71,15 @@ impl Prober {
         })
     }
 
-    /// A probe that cannot be sent, for example for lack of a route, counts as lost.
-    pub fn send(&mut self, request: PeerProbe) {
+    /// A probe without a route counts as sent and lost, because traffic to the peer has no route either.
+    ///
+    /// # Errors
+    ///
+    /// If this node lacks a resource, or its firewall drops the probe.
+    pub fn send(&mut self, request: &PeerProbe) -> io::Result<()> {
         let probe = request.probe;
         let pending = PendingProbe {
-            request,
+            request: request.clone(),
             sent: self.now,
         };
         let result = match probe {
@@ -76,7 +90,11 @@ impl Prober {
         };
         if let Err(error) = result {
             tracing::trace!(?probe, %error, "cannot send a probe");
+            if error.raw_os_error().is_some_and(|code| LOCAL_ERRORS.contains(&code)) {
+                return Err(error);
+            }
         }
+        Ok(())
     }
 
     /// The probes that were answered since the last call. Call it once per tick.

@@ -10,9 +10,9 @@ use reachability::UnreachableNodes;
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 
-use super::detector::TICK;
+use super::detector::{SavedPeer, TICK};
 use super::plan::plan_peers;
-use super::{NodeDetector, Peer, Prober};
+use super::{NodeDetector, Peer, Prober, saved};
 use crate::cache::{ProxyCaches, SyncSignals, node_network_info};
 use crate::config::Config;
 use crate::network::NetlinkClient;
@@ -20,6 +20,8 @@ use crate::network::NetlinkClient;
 /// Planning reads every endpoint, and only the fallback probes depend on them.
 const MIN_PLAN_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// A change of the unreachable nodes is saved at once.
+const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug)]
 pub(crate) struct PeerMetrics {
@@ -67,7 +69,12 @@ pub(crate) async fn run(
         return;
     }
     let (peers, planned) = watch::channel(Vec::new());
-    let probing = probe_peers(planned, Arc::clone(&wakes), metrics);
+    let directory = config.state.as_deref();
+    let detector = NodeDetector::restore(directory.and_then(saved::read).unwrap_or_default());
+    // Before the first sync of the rules, which would send traffic to these nodes again.
+    publish(detector.unreachable(), &wakes, &metrics);
+    let (to_save, unsaved) = watch::channel(detector.save());
+    let probing = probe_peers(detector, planned, to_save, Arc::clone(&wakes), metrics);
     let stop = shutdown.clone();
     // Its own task, so that the sync loops do not delay it.
     daemon::tasks::spawn_critical("node probes", async move { stop.run_until(probing).await });
@@ -79,7 +86,7 @@ pub(crate) async fn run(
             wakes.peers.notified().await;
         }
     };
-    let work = async { tokio::join!(planning, serve_feed(&wakes)) };
+    let work = async { tokio::join!(planning, serve_feed(&wakes), saved::run_writer(directory, unsaved)) };
     shutdown.run_until(work).await;
 }
 
@@ -118,14 +125,20 @@ async fn open_with_retries<T>(open: fn() -> std::io::Result<T>, trouble: &Failur
     }
 }
 
-async fn probe_peers(mut peers: watch::Receiver<Vec<Arc<Peer>>>, wakes: Arc<SyncSignals>, metrics: PeerMetrics) {
+async fn probe_peers(
+    mut detector: NodeDetector,
+    mut peers: watch::Receiver<Vec<Arc<Peer>>>,
+    to_save: watch::Sender<Vec<SavedPeer>>,
+    wakes: Arc<SyncSignals>,
+    metrics: PeerMetrics,
+) {
     let trouble = FailureLog::new("probe the other nodes", "kube-proxy needs CAP_NET_RAW");
     let mut prober = open_with_retries(Prober::open, &trouble).await;
-    let mut detector = NodeDetector::default();
     let mut ticks = tokio::time::interval(TICK);
     // Catching up after a pause would leave no time for answers.
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut has_peers = false;
+    let mut saves = tokio::time::interval(SAVE_INTERVAL);
+    saves.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             changed = peers.changed() => {
@@ -133,18 +146,26 @@ async fn probe_peers(mut peers: watch::Receiver<Vec<Arc<Peer>>>, wakes: Arc<Sync
                     return;
                 }
                 let planned = peers.borrow_and_update().clone();
-                has_peers = !planned.is_empty();
                 detector.set_peers(&planned);
                 publish(detector.unreachable(), &wakes, &metrics);
             }
-            _ = ticks.tick(), if has_peers => {
+            _ = saves.tick() => {
+                let latest = detector.save();
+                if *to_save.borrow() != latest {
+                    to_save.send_replace(latest);
+                }
+            }
+            _ = ticks.tick(), if detector.has_peers() => {
                 let step = detector.tick(&prober.collect());
                 if step.has_changed {
+                    saves.reset_immediately();
                     publish(detector.unreachable(), &wakes, &metrics);
                 }
                 metrics.probes.inc_by(step.probes.len() as u64);
                 for probe in step.probes {
-                    prober.send(probe);
+                    if prober.send(&probe).is_err() {
+                        detector.record_unsent(&probe);
+                    }
                 }
             }
         }

@@ -40,6 +40,8 @@ struct Simulation {
     /// In each direction.
     loss: f64,
     max_delay: u64,
+    /// The share of probes that this node fails to send.
+    send_errors: f64,
     /// By time of arrival.
     in_flight: BTreeMap<u64, Vec<PeerProbe>>,
     now: u64,
@@ -82,6 +84,7 @@ impl Simulation {
             paths: (0..peers).map(path).collect(),
             loss,
             max_delay: 1,
+            send_errors: 0.0,
             in_flight: BTreeMap::new(),
             now: ERROR_BURST,
             random: StdRng::seed_from_u64(seed),
@@ -110,6 +113,10 @@ impl Simulation {
     }
 
     fn transmit(&mut self, request: PeerProbe) {
+        if self.send_errors > 0.0 && self.random.random_bool(self.send_errors) {
+            self.detector.record_unsent(&request);
+            return;
+        }
         let path = &mut self.paths[request.peer.name.parse::<usize>().unwrap()];
         if !path.is_outbound_up || !(path.firewall)(request.probe) || self.random.random_bool(self.loss) {
             return;
@@ -208,6 +215,49 @@ fn firewall_raises_no_alarm_and_hides_no_failure() {
             simulation.paths[peer].firewall = FIREWALLS[3 - peer];
         }
         simulation.run(30 * SECOND);
+        assert!(simulation.avoided.is_empty());
+    }
+}
+
+#[test]
+fn local_send_errors_raise_no_alarm() {
+    for seed in testing::seeds(20) {
+        let mut simulation = Simulation::new(seed, 4, 0.05);
+        for share in [0.0, 0.9, 1.0] {
+            simulation.send_errors = share;
+            simulation.run(20 * SECOND);
+        }
+        assert_eq!(simulation.transitions, 0);
+        simulation.send_errors = 0.0;
+        simulation.cut(1);
+        simulation.run(4 * SECOND);
+        assert_eq!(simulation.avoided, [1]);
+    }
+}
+
+#[test]
+fn restart_keeps_verdicts_and_detects_a_failure_during_it() {
+    for seed in testing::seeds(20) {
+        let mut simulation = Simulation::new(seed, 4, 0.02);
+        simulation.paths[2].firewall = FIREWALLS[1];
+        simulation.paths[3].firewall = |_| false;
+        simulation.run(10 * SECOND);
+        simulation.cut(0);
+        simulation.run(2 * SECOND);
+        simulation.cut(1);
+        simulation.in_flight.clear();
+        simulation.detector = NodeDetector::restore(simulation.detector.save());
+        assert_eq!(Vec::from_iter(simulation.detector.unreachable().names), ["0"]);
+        // Otherwise the API is down.
+        if seed.is_multiple_of(2) {
+            simulation
+                .detector
+                .set_peers(&Vec::from_iter((0..4).map(peer).map(Arc::new)));
+        }
+        simulation.run(2 * SECOND);
+        assert_eq!(simulation.avoided, [0, 1]);
+        (0..2).for_each(|peer| simulation.repair(peer));
+        simulation.run(20 * SECOND);
         assert!(simulation.avoided.is_empty());
     }
 }

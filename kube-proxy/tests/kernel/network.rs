@@ -39,7 +39,7 @@ fn node(n: u8, name: &str) -> (NetnsHost, NetnsHost) {
 }
 
 /// Installs the routes from node `n` to the other node.
-fn route(host: &NetnsHost, n: u8, mode: NetworkMode) -> BTreeMap<IpNet, NextHop> {
+pub fn route(host: &NetnsHost, n: u8, mode: NetworkMode) -> BTreeMap<IpNet, NextHop> {
     let other = 3 - n;
     let peers = vec![PeerNode {
         addresses: vec![IpAddr::from([192, 0, 2, other])],

@@ -1,12 +1,15 @@
 //! The detector with real probes: this node, a peer with a pod, and a switch between them.
 
-use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
+use kube_proxy::config::NetworkMode;
 use kube_proxy::peers::{NodeDetector, Peer, PeerProbe, Probe, Prober};
 use parking_lot::Mutex;
+use socket2::{Domain, Protocol, Socket, Type};
 
+use crate::network::route;
 use crate::support::NetnsHost;
 
 /// A fifth of the real one. The peer's ICMP rate limit is scaled to match.
@@ -91,7 +94,7 @@ impl ProbedNetwork {
         std::thread::sleep(TICK);
         self.node.run(move || {
             let prober = &mut state.lock().1;
-            prober.send(PeerProbe { peer, probe });
+            _ = prober.send(&PeerProbe { peer, probe });
             prober.collect().iter().any(|answer| answer.probe == probe)
         })
     }
@@ -103,7 +106,9 @@ impl ProbedNetwork {
         self.node.run(move || {
             let (detector, prober) = &mut *state.lock();
             for probe in detector.tick(&prober.collect()).probes {
-                prober.send(probe);
+                if prober.send(&probe).is_err() {
+                    detector.record_unsent(&probe);
+                }
             }
             !detector.unreachable().names.is_empty()
         })
@@ -168,4 +173,81 @@ fn endpoint_accepts_no_connection_from_a_probe() {
     listener.set_nonblocking(true).unwrap();
     assert!((0..500).any(|_| network.is_answered(network.peer.probes[2])));
     assert!(listener.accept().is_err());
+}
+
+#[test]
+fn probes_pass_through_vxlan_when_the_firewall_allows_nothing_else() {
+    for forward in ["accept", "drop"] {
+        let network = ProbedNetwork::new(FAMILIES[0]);
+        network.node.sh("ip route delete 10.244.2.0/24");
+        route(&network.node, 1, NetworkMode::Vxlan);
+        route(&network.other, 2, NetworkMode::Vxlan);
+        network.set_firewall("udp dport 4789 accept; drop", forward);
+        network.assert_no_alarm(forward);
+        network.switch.sh("ip link set p2 nomaster");
+        assert!((0..40).any(|_| network.tick()), "{forward}");
+        network.switch.sh("ip link set p2 master br0");
+        assert!((0..1000).any(|_| !network.tick()), "{forward}");
+    }
+}
+
+#[test]
+fn own_output_filter_is_no_failure_of_the_peer_but_a_missing_route_is() {
+    let network = ProbedNetwork::new(FAMILIES[0]);
+    network
+        .node
+        .sh("nft 'table ip own { chain output { type filter hook output priority 0; drop; }; }'");
+    network.assert_no_alarm("output filter");
+    network.node.sh("nft delete table ip own; ip link set eth0 down");
+    assert!((0..60).any(|_| network.tick()));
+}
+
+fn icmp_socket(host: &NetnsHost, address: [u8; 4]) -> UdpSocket {
+    let socket = host
+        .run(|| Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::ICMPV4)))
+        .unwrap();
+    socket.bind(&SocketAddr::from((address, 0)).into()).unwrap();
+    socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+    socket.into()
+}
+
+#[test]
+fn packets_from_a_pod_with_the_peers_address_change_no_verdict() {
+    const NODE: [u8; 4] = [192, 0, 2, 1];
+    const PEER: [u8; 4] = [192, 0, 2, 2];
+    const IP_HEADER: usize = 20;
+    let network = ProbedNetwork::new(FAMILIES[0]);
+    let pod = NetnsHost::new();
+    network.node.link("veth-pod", &pod, "eth0");
+    network
+        .node
+        .sh("sysctl -qw net.ipv4.conf.all.rp_filter=0 net.ipv4.conf.veth-pod.rp_filter=0");
+    pod.sh("ip addr add 192.0.2.2/24 dev eth0");
+
+    // The pod even knows an earlier probe, so that its packets pass the socket's filter.
+    let capture = icmp_socket(&network.other, PEER);
+    network.assert_no_alarm("capture");
+    let mut buffer = [0; 128];
+    let length = capture.recv(&mut buffer).unwrap();
+    let host_unreachable = [&[3, 1, 0, 0, 0, 0, 0, 0], &buffer[..length]].concat();
+    let replayed_reply = [&[0], &buffer[IP_HEADER + 1..length]].concat();
+    let sender = icmp_socket(&pod, PEER);
+    let tick_with_forgeries = |_| {
+        let mut guessed_reply = replayed_reply.clone();
+        *guessed_reply.last_mut().unwrap() = rand::random();
+        for packet in [&host_unreachable, &replayed_reply, &guessed_reply] {
+            sender.send_to(packet, SocketAddr::from((NODE, 0))).unwrap();
+        }
+        network.tick()
+    };
+    assert!(!(0..60).any(tick_with_forgeries), "a live node is avoided");
+    network.switch.sh("ip link set p2 nomaster");
+    assert!((0..40).any(tick_with_forgeries), "a dead node is not avoided");
+    let arrivals = icmp_socket(&network.node, NODE);
+    assert!((0..60).all(tick_with_forgeries), "a dead node is used again");
+    let mut senders = std::iter::from_fn(|| arrivals.recv_from(&mut buffer).ok());
+    assert!(
+        senders.any(|(_, from)| from.ip() == IpAddr::from(PEER)),
+        "no forgery arrived"
+    );
 }

@@ -17,6 +17,8 @@ use crate::UnreachableNodes;
 
 const SOCKET_NAME: &str = "keelson/unreachable-nodes";
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Failed connections after which kube-proxy counts as stopped.
+const RESTART_ATTEMPTS: u32 = 5;
 /// Any local user can connect, but cannot take the gateway's place.
 const MAX_SUBSCRIBERS_PER_USER: usize = 8;
 
@@ -67,15 +69,22 @@ async fn send_changes(mut stream: UnixStream, mut nodes: watch::Receiver<Unreach
     }
 }
 
-/// Calls `update` with each change. While kube-proxy is not running, no node counts as unreachable. Never completes.
+/// Calls `update` with each change. If kube-proxy stays away for longer than a restart, no node counts as unreachable.
+/// Never completes.
 pub async fn follow(mut update: impl FnMut(UnreachableNodes)) {
+    let mut attempts_left = 0;
     loop {
         if let Ok(stream) = connect().await {
             let mut lines = BufReader::new(stream).lines();
             while let Ok(Some(line)) = lines.next_line().await {
                 update(serde_json::from_str(&line).unwrap_or_default());
+                attempts_left = RESTART_ATTEMPTS;
             }
-            update(UnreachableNodes::default());
+        } else if attempts_left > 0 {
+            attempts_left -= 1;
+            if attempts_left == 0 {
+                update(UnreachableNodes::default());
+            }
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
