@@ -9,6 +9,7 @@ use api::networking::v1::Ingress;
 use api::{Object, ObjectKey};
 use bytes::{Buf, BufMut};
 use client::CustomObject;
+use reachability::UnreachableNodes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -48,9 +49,14 @@ pub trait ClusterView {
     /// # Errors
     ///
     /// A message for the route's author.
-    fn endpoints(&self, port: &ServicePortRef, place: &NodeTopology) -> Result<ServiceEndpoints, String> {
+    fn endpoints(
+        &self,
+        port: &ServicePortRef,
+        place: &NodeTopology,
+        unreachable: &UnreachableNodes,
+    ) -> Result<ServiceEndpoints, String> {
         let service = self.service(&port.service).ok_or("service not found")?;
-        ServiceEndpoints::resolve(&service, &self.slices(&port.service), port, place)
+        ServiceEndpoints::resolve(&service, &self.slices(&port.service), port, place, unreachable)
     }
 
     /// Why a Service port cannot be used, if it cannot.

@@ -85,6 +85,7 @@ impl ServiceEndpoints {
         slices: &[Arc<EndpointSlice>],
         port: &ServicePortRef,
         place: &NodeTopology,
+        unreachable: &UnreachableNodes,
     ) -> Result<Self, String> {
         let wanted = find_service_port(service, port)?;
         let name = wanted.name.as_deref().unwrap_or("");
@@ -119,7 +120,7 @@ impl ServiceEndpoints {
                 })
             }));
         }
-        let (all, avoided) = select(&found, &UnreachableNodes::default());
+        let (all, avoided) = select(&found, unreachable);
         Ok(Self {
             all,
             avoided,
@@ -324,6 +325,14 @@ mod tests {
         serde_json::from_value(json!({"spec": {"ports": ports}})).unwrap()
     }
 
+    fn resolve(
+        slices: &[Arc<EndpointSlice>],
+        port: &ServicePortRef,
+        place: &NodeTopology,
+    ) -> Result<ServiceEndpoints, String> {
+        ServiceEndpoints::resolve(&service(), slices, port, place, &UnreachableNodes::default())
+    }
+
     fn slice(conditions: [serde_json::Value; 2]) -> Arc<EndpointSlice> {
         let [first, second] = conditions;
         let slice = json!({"addressType": "IPv4", "ports": [{"name": "rpc", "port": 9000}, {"name": "web", "port": 8080}],
@@ -344,9 +353,7 @@ mod tests {
             ([gone.clone(), leaving], &["10.0.0.1:8080"]),
             ([gone.clone(), gone], &[]),
         ] {
-            let backend =
-                ServiceEndpoints::resolve(&service(), &[slice(conditions)], &tcp(Ok(80)), &NodeTopology::default())
-                    .unwrap();
+            let backend = resolve(&[slice(conditions)], &tcp(Ok(80)), &NodeTopology::default()).unwrap();
             let found: Vec<String> = backend.all.iter().map(ToString::to_string).collect();
             assert_eq!(found, expected);
         }
@@ -355,22 +362,15 @@ mod tests {
     #[test]
     fn a_port_is_found_by_number_or_name() {
         let all = [slice([json!({}), json!({})])];
-        let named =
-            ServiceEndpoints::resolve(&service(), &all, &tcp(Err("rpc".to_owned())), &NodeTopology::default()).unwrap();
+        let named = resolve(&all, &tcp(Err("rpc".to_owned())), &NodeTopology::default()).unwrap();
         assert!(named.is_http2 && named.all[0].port() == 9000);
-        let missing = ServiceEndpoints::resolve(&service(), &all, &tcp(Ok(81)), &NodeTopology::default()).unwrap_err();
+        let missing = resolve(&all, &tcp(Ok(81)), &NodeTopology::default()).unwrap_err();
         assert_eq!(missing, "the service has no port 81");
     }
 
     #[test]
     fn round_robin_puts_ejected_endpoints_last() {
-        let backend = ServiceEndpoints::resolve(
-            &service(),
-            &[slice([json!({}), json!({})])],
-            &tcp(Ok(80)),
-            &NodeTopology::default(),
-        )
-        .unwrap();
+        let backend = resolve(&[slice([json!({}), json!({})])], &tcp(Ok(80)), &NodeTopology::default()).unwrap();
         let resting = OutlierEjection::default();
         let (first, second) = (backend.choose(&resting, 3), backend.choose(&resting, 3));
         assert_eq!((first[0], first[1]), (second[1], second[0]));
@@ -408,7 +408,7 @@ mod tests {
             ([zone("here"), json!({})], 2),
             ([node("own"), node("other")], 1),
         ] {
-            let found = ServiceEndpoints::resolve(&service(), &slice(hints.clone()), &tcp(Ok(80)), &place).unwrap();
+            let found = resolve(&slice(hints.clone()), &tcp(Ok(80)), &place).unwrap();
             assert_eq!(found.all.len(), expected, "{hints:?}");
         }
     }

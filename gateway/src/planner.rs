@@ -159,7 +159,8 @@ impl Planner {
         problems.extend(streams::add_to_plan(&mut plan, known, &self.services, has_pool));
         plan.prune_quic(self.has_http3);
         let topology = known.topology();
-        self.services.refresh(None, |port| known.endpoints(port, &topology));
+        self.services
+            .refresh(None, |port, unreachable| known.endpoints(port, &topology, unreachable));
         PlannerOutput {
             plan,
             statuses,

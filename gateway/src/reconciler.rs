@@ -140,9 +140,9 @@ impl GatewayReconciler {
         loop {
             let changed = self.news.changed_endpoints(DEBOUNCE).await;
             let topology = self.topology();
-            self.planner
-                .services
-                .refresh(Some(&changed), |port| self.endpoints(port, &topology));
+            self.planner.services.refresh(Some(&changed), |port, unreachable| {
+                self.endpoints(port, &topology, unreachable)
+            });
             is_checkpoint_stale.store(true, Ordering::Relaxed);
         }
     }

@@ -130,7 +130,7 @@ impl BackendHandle {
     /// The caller must hold `refreshing`.
     fn set_endpoints(&self, endpoints: ServiceEndpoints) {
         let has_avoided = !endpoints.avoided.is_empty();
-        self.pool.retain_endpoints(&endpoints.all);
+        self.pool.retain_endpoints(|endpoint| endpoints.all.contains(endpoint));
         self.endpoints.store(Arc::new(endpoints));
         if has_avoided {
             self.avoiding.notify_waiters();
@@ -149,7 +149,7 @@ impl BackendHandle {
                     .all
                     .extend(addresses.filter(|address| nginx::destination::is_allowed(address.ip())));
                 found.all.sort_unstable();
-                self.pool.retain_endpoints(&found.all);
+                self.pool.retain_endpoints(|endpoint| found.all.contains(endpoint));
                 self.endpoints.store(Arc::new(found));
             }
             Err(error) => tracing::debug!(name, %error, "cannot resolve the external name; keeping its last addresses"),
@@ -199,17 +199,16 @@ impl BackendRegistry {
     pub fn refresh(
         &self,
         only: Option<&HashSet<ObjectKey>>,
-        find: impl Fn(&ServicePortRef) -> Result<ServiceEndpoints, String>,
+        find: impl Fn(&ServicePortRef, &UnreachableNodes) -> Result<ServiceEndpoints, String>,
     ) {
         let all: Vec<Arc<BackendHandle>> = self.handles.lock().values().cloned().collect();
         for slot in all {
             let port = &slot.target.port;
             if slot.target.external_name.is_none() && only.is_none_or(|only| only.contains(&port.service)) {
                 let _refreshing = slot.refreshing.lock();
-                let found =
-                    isolation::contain_panic(|| find(port)).unwrap_or_else(|panic| Err(panic.describe("endpoints")));
-                let found = found.unwrap_or_else(ServiceEndpoints::unusable);
-                slot.set_endpoints(found.avoiding(&self.unreachable.load()).unwrap_or(found));
+                let found = isolation::contain_panic(|| find(port, &self.unreachable.load()))
+                    .unwrap_or_else(|panic| Err(panic.describe("endpoints")));
+                slot.set_endpoints(found.unwrap_or_else(ServiceEndpoints::unusable));
             }
         }
     }

@@ -277,8 +277,7 @@ impl ConnectionPool {
     ) -> SendFailure {
         let is_absent = dead_peer::is_cause_of(&error);
         if is_absent {
-            self.own.lock().remove(&to);
-            self.shared.lock().retain(|(endpoint, _), _| *endpoint != to);
+            self.retain_endpoints(|endpoint| *endpoint != to);
         }
         SendFailure {
             error: error.into(),
@@ -320,9 +319,9 @@ impl ConnectionPool {
     }
 
     /// Closes the idle connections to all other endpoints.
-    pub(crate) fn retain_endpoints(&self, endpoints: &[SocketAddr]) {
-        self.own.lock().retain(|to, _| endpoints.contains(to));
-        self.shared.lock().retain(|(to, _), _| endpoints.contains(to));
+    pub(crate) fn retain_endpoints(&self, keep: impl Fn(&SocketAddr) -> bool) {
+        self.own.lock().retain(|to, _| keep(to));
+        self.shared.lock().retain(|(to, _), _| keep(to));
     }
 
     /// Closes expired idle connections.

@@ -160,7 +160,9 @@ spec: {{ports: [{{name: tcp, port: 53}}, {{name: web, port: 53, protocol: UDP}}]
     for pod in ["old", "new"] {
         let mut next = cluster(&objects, &[]);
         next.slice("dns", udp_backend(pod));
-        registry.refresh(None, |port| next.snapshot().endpoints(port, &NodeTopology::default()));
+        registry.refresh(None, |port, unreachable| {
+            next.snapshot().endpoints(port, &NodeTopology::default(), unreachable)
+        });
         let is_reached = (0..100).any(|_| {
             let mut reply = [0; 3];
             client.send_to(b"?", port.address()).unwrap();

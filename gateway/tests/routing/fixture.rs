@@ -273,7 +273,7 @@ impl FakeCluster {
             port_config.ingress = Some((Arc::new(table), None));
         }
         plan.prune_quic(true);
-        self.kept.0.refresh(None, |port| {
+        self.kept.0.refresh(None, |port, unreachable| {
             let service = self.services.get(&port.service).ok_or("there is none")?;
             let own = |slice: &&Arc<EndpointSlice>| {
                 let labels = slice.metadata.labels.as_ref().unwrap();
@@ -281,7 +281,7 @@ impl FakeCluster {
                     && labels.values().any(|name| *name == port.service.name)
             };
             let slices: Vec<_> = self.slices.iter().filter(own).cloned().collect();
-            ServiceEndpoints::resolve(service, &slices, port, &Here::default())
+            ServiceEndpoints::resolve(service, &slices, port, &Here::default(), unreachable)
         });
         let settings = ProxySettings {
             trusted: Vec::new(),

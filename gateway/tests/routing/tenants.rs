@@ -288,6 +288,7 @@ fn endpoint_cannot_reach_node_loopback_through_another_address_type() {
                 is_udp: false,
             },
             &gateway::endpoints::NodeTopology::default(),
+            &reachability::UnreachableNodes::default(),
         );
         assert_eq!(found.unwrap().all.len(), expected, "{address}");
     }
