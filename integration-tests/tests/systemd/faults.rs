@@ -20,8 +20,8 @@ fn write_works(machine: &Machine, name: &str) {
     assert_eq!(found, format!("configmap/{name}\n"));
 }
 
-/// The clock jumps an hour forward, then back.
-pub fn clock_jumps(machine: &Machine, visits: &ClientTraffic<'_>) {
+/// From their next start, the daemons add the offset in `/etc/clock` to the time.
+pub fn install_fake_clock(machine: &Machine) {
     let library = testing::tool("libfaketime");
     let library = fs::read(library.join("usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1")).expect("the library");
     machine.write("/usr/local/lib/clock.so", &library);
@@ -32,6 +32,11 @@ pub fn clock_jumps(machine: &Machine, visits: &ClientTraffic<'_>) {
         machine.write(&format!("{directory}/clock.conf"), CLOCK.as_bytes());
     }
     machine.run(["systemctl", "daemon-reload"]);
+}
+
+/// The clock jumps an hour forward, then back.
+pub fn clock_jumps(machine: &Machine, visits: &ClientTraffic<'_>) {
+    install_fake_clock(machine);
     for daemon in DAEMONS {
         machine.run(["systemctl", "restart", daemon]);
         wait_until_active(machine, daemon);

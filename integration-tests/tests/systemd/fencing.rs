@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use crate::cluster_apply::{self, boot_with};
 use crate::cluster_config::{assert_fails, examples, run, wait_for};
 use crate::machine::{Machine, poll};
-use crate::packages::MarkedBuilds;
-use crate::traffic;
+use crate::packages::{MarkedBuilds, check_daemons};
+use crate::{DAEMONS, faults, traffic};
 
 pub const PAGE: &str = "docs/operate/node-failure.md";
 const APPLY: &str = "keelson apply -f cluster.yaml --write-kubeconfig $KUBECONFIG";
@@ -78,6 +78,16 @@ fn wait_for_pod(workstation: &Machine, app: &str, node: &str) {
     wait_for(workstation, &pods, "1/1");
 }
 
+/// Returns the time at which the node's kubelet renewed its Lease.
+fn wait_for_heartbeat(workstation: &Machine, node: &str) -> String {
+    let renewed = format!("kubectl get lease {node} -n kube-node-lease -o jsonpath={{.spec.renewTime}}");
+    let read = || crate::manual::typed(workstation, &renewed);
+    let before = integration_tests::poll("the Lease", read);
+    integration_tests::poll("a heartbeat", || {
+        read().and_then(|time| if time == before { Err(time) } else { Ok(time) })
+    })
+}
+
 /// The most processes with this command line that existed at once, on all hosts.
 fn most_copies(command_line: &str, stop: &AtomicBool) -> usize {
     let mut most = 0;
@@ -101,7 +111,7 @@ impl Drop for StopOnDrop<'_> {
 
 #[test]
 fn stateful_pod_moves_off_a_fenced_host_and_never_runs_twice() {
-    let builds = MarkedBuilds::with_binaries(&["old"]);
+    let builds = MarkedBuilds::with_binaries(&["old", "new"]);
     traffic::copy_sample(builds.directory.path());
     let (workstation, mut hosts) = boot_with(Machine::with_fence_agents, "fencing", &builds, 5);
     workstation.write("bmc.py", include_bytes!("bmc.py"));
@@ -149,6 +159,8 @@ fn stateful_pod_moves_off_a_fenced_host_and_never_runs_twice() {
     std::thread::scope(|scope| {
         let copies = scope.spawn(|| most_copies(&format!("sleep\0{mark}\0"), &stop));
         let guard = StopOnDrop(&stop);
+        maintenance_raises_no_alarm(&workstation, &hosts);
+        dns_query_waits_for_a_restarting_kube_proxy(&hosts[4]);
         node_that_its_peers_reach_is_left_alone(&workstation, &hosts[3]);
         unplugged_node_is_fenced_and_returns(&workstation, &mut hosts);
         drop(guard);
@@ -168,13 +180,97 @@ fn stateful_pod_moves_off_a_fenced_host_and_never_runs_twice() {
     assert_eq!(run(&workstation, &format!("cat {}.wanted", bmc(4))).trim(), "on");
 }
 
+fn maintenance_raises_no_alarm(workstation: &Machine, hosts: &[Machine]) {
+    let pods = "kubectl get pods -o jsonpath='{..uid} {..deletionTimestamp} {..restartCount}'";
+    let pods_before = run(workstation, pods);
+    let assert_no_alarm = || {
+        // Two renewals, for which a silent node would be probed and lost.
+        wait_for_heartbeat(workstation, "worker-1");
+        wait_for_heartbeat(workstation, "worker-1");
+        for host in hosts {
+            let log = run(host, "journalctl --output=cat -u kube-proxy -u kube-controller-manager");
+            for alarm in ["node is unreachable", "other nodes cannot reach it"] {
+                assert!(!log.contains(alarm), "{log}");
+            }
+        }
+        wait_for(workstation, pods, &pods_before);
+        assert_eq!(run(workstation, "cat *.wanted"), "on\non\n");
+    };
+
+    eprintln!("--- no alarm in a rolling upgrade");
+    hosts.iter().for_each(faults::install_fake_clock);
+    run(
+        workstation,
+        "keelson apply -f cluster.yaml --release /keelson/new-programs",
+    );
+    for host in hosts {
+        check_daemons(host, &DAEMONS[3..], "new", "/usr/local/bin");
+    }
+    assert_no_alarm();
+
+    eprintln!("--- no alarm when the control plane's clocks step ahead of the workers', and back");
+    for offset in ["+1h", "+0"] {
+        let before = wait_for_heartbeat(workstation, "cp-1");
+        for host in &hosts[..3] {
+            run(
+                host,
+                &format!("echo {offset} >/etc/clock.new; mv /etc/clock.new /etc/clock"),
+            );
+        }
+        assert_no_alarm();
+        let after = wait_for_heartbeat(workstation, "cp-1");
+        assert_eq!(after < before, offset == "+0", "{before} {after}");
+    }
+
+    eprintln!("--- no alarm when all API servers are down");
+    for host in &hosts[..3] {
+        run(host, "systemctl stop --no-block kube-apiserver");
+    }
+    std::thread::sleep(Duration::from_secs(30));
+    for host in &hosts[..3] {
+        run(host, "systemctl start --no-block kube-apiserver");
+    }
+    assert_no_alarm();
+}
+
+fn dns_query_waits_for_a_restarting_kube_proxy(host: &Machine) {
+    eprintln!("--- a DNS query needs no retry when kube-proxy restarts");
+    let query_during_a_crash = r"systemctl kill --signal=STOP kube-proxy
+        exec 3<>/dev/udp/10.96.0.10/53
+        printf 'id\1\0\0\1\0\0\0\0\0\0\7cluster\5local\0\0\6\0\1' >&3
+        systemctl kill --signal=KILL kube-proxy
+        timeout 60 head -c 2 <&3";
+    assert_eq!(run(host, query_during_a_crash), "id");
+    let sockets = || run(host, "ss -lntue src 10.96.0.10:53 | grep -o 'ino:[0-9]*'");
+    let before = sockets();
+    run(host, "systemctl restart kube-proxy");
+    assert_eq!(sockets(), before);
+
+    eprintln!("--- a rollback to an earlier unit frees the port, which an earlier kube-proxy binds itself");
+    run(
+        host,
+        "sed -i /FileDescriptorStoreMax/d /etc/systemd/system/kube-proxy.service
+        systemctl daemon-reload; systemctl restart kube-proxy",
+    );
+    wait_for(host, "ss -lnu", "10.96.0.10:53");
+    assert!(sockets().lines().all(|socket| !before.contains(socket)));
+}
+
 fn node_that_its_peers_reach_is_left_alone(workstation: &Machine, worker: &Machine) {
-    eprintln!("--- a stopped kubelet is no reason to evict, even with packet loss");
+    eprintln!("--- a stopped kubelet is no reason to evict, even with packet loss and full CPU load");
+    run(workstation, "kubectl delete --raw /api/v1/namespaces/default/events");
     let loss =
         "table inet loss { chain input { type filter hook input priority 0; numgen random mod 100 < 5 drop; }; }";
     run(worker, &format!("echo '{loss}' | nft -f -; systemctl stop kubelet"));
+    run(
+        worker,
+        "for n in $(seq $(nproc)); do systemd-run --quiet --unit=load$n sha256sum /dev/zero; done",
+    );
     wait_for(workstation, EVENTS, "NodeReachable");
-    run(worker, "systemctl start kubelet; nft delete table inet loss");
+    run(
+        worker,
+        "systemctl stop 'load*'; systemctl start kubelet; nft delete table inet loss",
+    );
     assert!(!run(workstation, EVENTS).contains("NodeLost"));
     assert_eq!(
         run(workstation, "kubectl get pods --no-headers | grep -c Running").trim(),
@@ -185,13 +281,7 @@ fn node_that_its_peers_reach_is_left_alone(workstation: &Machine, worker: &Machi
 fn unplugged_node_is_fenced_and_returns(workstation: &Machine, hosts: &mut [Machine]) {
     eprintln!("--- without a confirmed power-off, only the Deployment's pod moves");
     // The kubelet that was just started must have renewed its Lease.
-    let renewed = "kubectl get lease worker-1 -n kube-node-lease -o jsonpath={.spec.renewTime}";
-    let before = run(workstation, renewed);
-    wait_for(
-        workstation,
-        &format!("test $({renewed}) != {before}; echo renewed"),
-        "renewed",
-    );
+    wait_for_heartbeat(workstation, "worker-1");
     run(
         workstation,
         &format!("echo broken >{}.power; ip link set port3 down", bmc(3)),
@@ -211,7 +301,16 @@ fn unplugged_node_is_fenced_and_returns(workstation: &Machine, hosts: &mut [Mach
     );
     assert!(!run(workstation, "kubectl get node worker-1 -o yaml").contains("out-of-service"));
 
-    eprintln!("--- with it, all pods move");
+    eprintln!("--- a restarted kube-proxy still avoids the node");
+    run(&hosts[4], "systemctl restart kube-proxy");
+    let invocation = hosts[4].property("kube-proxy", "InvocationID");
+    wait_for(
+        &hosts[4],
+        &format!("journalctl _SYSTEMD_INVOCATION_ID={invocation}"),
+        "node is unreachable",
+    );
+
+    eprintln!("--- with a confirmed power-off, all pods move");
     run(workstation, &format!("echo on >{}.power", bmc(3)));
     obey(workstation, 3, "off", || hosts[3].switch_off());
     wait_for_pod(workstation, "db", "worker-2");

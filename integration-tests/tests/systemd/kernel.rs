@@ -217,6 +217,7 @@ fn wireguard_encrypts_pod_traffic_and_rotates_keys() {
         "start_cluster",
         "node_without_a_key_is_unreachable",
         "pods_connect_encrypted",
+        "node_probes_pass_through_the_tunnel",
         "lost_device_leaks_nothing_and_returns_with_its_key",
         "connection_survives_rotations",
         "rotation_waits_for_the_api",

@@ -128,6 +128,23 @@ pods_connect_encrypted() {
     [ "$(stat -c %a /var/lib/kube-proxy1/wireguard.json)" = 600 ]
 }
 
+has_logged() {
+    [[ $(journalctl -o cat -u kube-proxy1) == *"$1"* ]]
+}
+
+node_probes_pass_through_the_tunnel() {
+    eventually grep -q node2 /var/lib/kube-proxy1/peers.json
+    ip netns exec node2 nft 'table ip only_tunnel { chain input { type filter hook input priority 0
+        iifname eth0 ip saddr 198.51.100.1 meta l4proto != udp drop; }; }'
+    eventually grep -q '"preferred":{"HopLimit"' /var/lib/kube-proxy1/peers.json
+    fails has_logged "node is unreachable"
+    ip link set port2 nomaster
+    eventually has_logged "node is unreachable"
+    ip link set port2 master lan
+    eventually has_logged "node is no longer avoided"
+    ip netns exec node2 nft delete table ip only_tunnel
+}
+
 lost_device_leaks_nothing_and_returns_with_its_key() {
     local key
     key=$(published_key 1)
