@@ -107,7 +107,9 @@ impl GatewayCaches {
         }
         let moved = news.clone();
         Self {
-            ingresses: follow!(Ingress, &all).start(shutdown),
+            ingresses: follow!(Ingress, &all)
+                .fallback(crate::ingress::mark_undecodable)
+                .start(shutdown),
             classes: follow!(IngressClass, &all).start(shutdown),
             services: follow!(Service, &all)
                 .index("gateway", |service: &Service| {

@@ -232,12 +232,11 @@ fn put_objects<'a, K: Object>(out: &mut Vec<u8>, all: impl IntoIterator<Item = &
     put_list(out, all.into_iter().map(|object| object.encode()));
 }
 
-/// Writes the relevant metadata and the spec. Objects with an unreadable spec have no effect and are skipped.
+/// Writes the relevant metadata and the spec. A decoding error takes the place of the status.
 fn put_custom<S: Serialize>(out: &mut Vec<u8>, all: &[Shared<S>]) {
-    let good = all.iter().filter(|object| object.fault.is_none());
     let text = |object: &Shared<S>| {
         let meta = &object.metadata;
-        let written = json!({"spec": object.spec, "metadata": {
+        let written = json!({"spec": object.spec, "status": object.fault, "metadata": {
             "name": meta.name, "namespace": meta.namespace, "uid": meta.uid,
             "resourceVersion": meta.resource_version, "generation": meta.generation,
             "creationTimestamp": meta.creation_timestamp.as_ref().map(|time| time.0),
@@ -246,7 +245,7 @@ fn put_custom<S: Serialize>(out: &mut Vec<u8>, all: &[Shared<S>]) {
         }});
         written.to_string().into_bytes()
     };
-    put_list(out, good.map(text));
+    put_list(out, all.iter().map(text));
 }
 
 fn take_list<T>(from: &mut &[u8], read: impl Fn(&[u8]) -> Option<T>) -> Option<Vec<T>> {
@@ -265,5 +264,11 @@ fn take_objects<K: Object>(from: &mut &[u8]) -> Option<Vec<Arc<K>>> {
 }
 
 fn take_custom<S: DeserializeOwned + Default>(from: &mut &[u8]) -> Option<Vec<Shared<S>>> {
-    take_list(from, |bytes| CustomObject::read(bytes).ok().map(Arc::new))
+    take_list(from, |bytes| {
+        let mut object = CustomObject::read(bytes).ok()?;
+        if let Some(fault) = object.status.take().as_str() {
+            object.fault = Some(fault.to_owned());
+        }
+        Some(Arc::new(object))
+    })
 }

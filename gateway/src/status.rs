@@ -203,7 +203,7 @@ impl GatewayStatusWriter {
             addresses.clone_from(&self.addresses.lock());
         }
         for ingress in self.caches.served_ingresses() {
-            if published_addresses(&ingress) != addresses {
+            if published_addresses(&ingress) != addresses && !crate::ingress::is_undecodable(&ingress) {
                 let write = StatusWrite::new(
                     Ingress::API_VERSION.to_owned(),
                     "ingresses",

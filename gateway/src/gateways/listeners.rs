@@ -112,7 +112,8 @@ impl ManagedGateway {
             })?);
             Ok(())
         };
-        let admitted = admit(&key.namespace, &gateway.spec.listeners, None);
+        let admitted =
+            super::check_decoded(gateway).and_then(|()| admit(&key.namespace, &gateway.spec.listeners, None));
         let allowed = gateway
             .spec
             .allowed_listeners
@@ -123,9 +124,12 @@ impl ManagedGateway {
         for (index, set) in sets.iter().enumerate() {
             let set_key = set.key();
             let is_allowed = allowed.allows(&key.namespace, &set_key.namespace, around);
-            let listeners = if is_allowed { set.spec.listeners.as_slice() } else { &[] };
             attached.push(AttachedListenerSet {
-                admitted: admit(&set_key.namespace, listeners, Some(index)),
+                admitted: if is_allowed {
+                    super::check_decoded(set).and_then(|()| admit(&set_key.namespace, &set.spec.listeners, Some(index)))
+                } else {
+                    Ok(())
+                },
                 key: set_key,
                 object: set.clone(),
                 is_allowed,

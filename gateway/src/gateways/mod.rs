@@ -129,6 +129,15 @@ impl ClusterLookups<'_> {
     }
 }
 
+/// A partly decoded object may lack a restriction, so it is only used to block its traffic.
+fn check_decoded<S>(object: &GatewayApiObject<S>) -> Result<(), Rejection> {
+    if object.fault.is_some() {
+        Err(Rejection::Undecodable)
+    } else {
+        Ok(())
+    }
+}
+
 pub fn translate(
     mut objects: GatewayApiObjects,
     around: &ClusterLookups<'_>,
@@ -137,6 +146,7 @@ pub fn translate(
 ) -> Translation {
     objects.gateways.sort_by_cached_key(|gateway| precedence(gateway));
     objects.sets.sort_by_cached_key(|set| precedence(set));
+    objects.grants.retain(|grant| grant.fault.is_none());
     objects
         .grants
         .sort_by(|a, b| a.metadata.namespace.cmp(&b.metadata.namespace));

@@ -131,6 +131,7 @@ impl BackendTlsPolicies {
                 .collect();
             let budget = budgets.for_object(&key.namespace);
             let evaluated = around.within_budget(&budget, |lookups| {
+                super::check_decoded(&policy)?;
                 Ok(evaluate_validation(&policy.spec.validation, &key.namespace, lookups))
             });
             let (mut expected, mut conditions) = evaluated

@@ -298,7 +298,10 @@ pub(crate) fn attach(
         });
         let conditions = attached.unwrap_or_else(|rejection| {
             attacher.block(route, &key, position, &parents, &around.sharing.owners);
-            let rejected = DesiredCondition::rejected(rejection, "rules, hostnames and regular expressions");
+            let rejected = match route.decode_error() {
+                Some(fault) => DesiredCondition::unsatisfied("Accepted", "UnsupportedValue", fault),
+                None => DesiredCondition::rejected(rejection, "rules, hostnames and regular expressions"),
+            };
             vec![vec![rejected]; parents.len()]
         });
         let parents = parents
@@ -348,6 +351,9 @@ impl RouteAttacher<'_> {
         lookups: &ClusterLookups<'_>,
         budget: &isolation::Budget,
     ) -> Result<Vec<Vec<DesiredCondition>>, Rejection> {
+        if route.decode_error().is_some() {
+            return Err(Rejection::Undecodable);
+        }
         let hosts = route.hosts();
         let identity = |front: &ManagedGateway| front.certificate.as_ref().map(Arc::as_ptr);
         let mut translations = HashMap::new();
@@ -384,10 +390,9 @@ impl RouteAttacher<'_> {
                 self.used.entry(service.clone()).or_default().insert(front.key.clone());
             }
             let is_bad = conditions.iter().any(|condition| condition.name == "Accepted");
-            let accepted = match (route.decode_error(), &parent.listeners) {
-                (Some(fault), _) => DesiredCondition::unsatisfied("Accepted", "UnsupportedValue", fault),
-                (None, Err(refusal)) => refusal.clone(),
-                (None, Ok(listeners)) => attach_to_listeners(front, listeners, route, key, translated, is_bad, lookups),
+            let accepted = match &parent.listeners {
+                Err(refusal) => refusal.clone(),
+                Ok(listeners) => attach_to_listeners(front, listeners, route, key, translated, is_bad, lookups),
             };
             let mut conditions = conditions.clone();
             if !is_bad || accepted.status != "True" {

@@ -40,7 +40,10 @@ pub fn build_table(
     let budgets = NamespaceBudgets::new(crate::costs::LIMITS);
     let mut served = Vec::new();
     // Canaries and client certificates change the rules of other Ingresses, so all are known before any rule is built.
-    for (ingress, admitted) in hostnames::claims::admit_hosts(ingresses) {
+    for (ingress, mut admitted) in hostnames::claims::admit_hosts(ingresses) {
+        if super::is_undecodable(ingress) {
+            admitted = Err(Rejection::Undecodable);
+        }
         let budget = budgets.for_object(ingress.namespace());
         let compiled =
             admitted.and_then(|()| budget.run(|| CompiledIngress::new(ingress, context, &budget, builder.problems)));

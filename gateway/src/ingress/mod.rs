@@ -12,7 +12,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::hash::BuildHasher as _;
 use std::sync::Arc;
 
-use api::ObjectKey;
+use api::networking::v1::Ingress;
+use api::{Object as _, ObjectKey};
 use hostnames::{HostOwners, wildcard};
 use nginx::settings::ControllerSettings;
 
@@ -28,6 +29,19 @@ pub use problems::{IngressProblem, IngressProblems};
 pub(crate) const INGRESS_SERVICE: (&str, &str) = ("kube-system", "keelson-gateway");
 /// The reason of a problem that is in one of the administrator's ConfigMaps.
 pub(crate) const INVALID_SETTING: &str = "InvalidSetting";
+/// Set only in the cache and the checkpoint.
+const UNDECODABLE_ANNOTATION: &str = "gateway.keelson.dev/undecodable";
+
+/// Makes the paths of a partly decoded Ingress return 503, because its access controls may be missing.
+pub(crate) fn mark_undecodable(mut ingress: Ingress) -> Option<Ingress> {
+    let annotations = ingress.metadata.annotations.get_or_insert_default();
+    annotations.insert(UNDECODABLE_ANNOTATION.to_owned(), String::new());
+    ingress.spec.is_some().then_some(ingress)
+}
+
+pub(crate) fn is_undecodable(ingress: &Ingress) -> bool {
+    ingress.annotations().contains_key(UNDECODABLE_ANNOTATION)
+}
 
 /// `None` if client certificates are required but cannot be verified.
 type ClientAuthOutcome = Option<Arc<ClientAuth>>;
@@ -167,7 +181,6 @@ impl IngressTable {
 mod tests {
     use super::annotations::IngressBuildContext;
     use super::*;
-    use api::networking::v1::Ingress;
     use hostnames::SHARED_WITH_ANNOTATION;
     use serde_json::{Value, json};
 
@@ -333,14 +346,17 @@ mod tests {
     }
 
     #[test]
-    fn panic_fails_only_its_ingress() {
+    fn panic_or_decoding_error_fails_only_its_ingress() {
         let spec = |path| json!({"rules": [rule("h.test", &[("Prefix", path, "web")])]});
         let mut faulty = Arc::unwrap_or_clone(ingress("a", spec("/admin")));
+        let undecodable = mark_undecodable(faulty.clone()).unwrap();
         faulty.metadata.annotations = Some([(format!("{}custom-headers", nginx::PREFIX), "any".to_owned())].into());
-        let (table, problems) = table(vec![Arc::new(faulty), ingress("b", spec("/"))]);
-        assert_eq!(problems[0].reason, "InternalError");
-        assert!(find(&table, "h.test", "/admin").unwrap().action.is_closed());
-        assert_eq!(matched_service(&table, "h.test", "/"), "web");
+        for faulty in [faulty, undecodable] {
+            let (table, problems) = table(vec![Arc::new(faulty), ingress("b", spec("/"))]);
+            assert_eq!(problems[0].reason, "InternalError");
+            assert!(find(&table, "h.test", "/admin").unwrap().action.is_closed());
+            assert_eq!(matched_service(&table, "h.test", "/"), "web");
+        }
     }
 
     #[test]

@@ -60,7 +60,12 @@ fn typed<T: DeserializeOwned>(value: &Value) -> Arc<T> {
 
 fn custom<S: DeserializeOwned + Default>(value: &Value) -> Arc<CustomObject<S>> {
     let object = CustomObject::read(value.to_string().as_bytes()).unwrap();
-    assert_eq!(object.fault, None);
+    assert_eq!(
+        object.fault.is_some(),
+        object.key().name == "undecodable",
+        "{:?}",
+        object.fault
+    );
     Arc::new(object)
 }
 

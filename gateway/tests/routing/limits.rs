@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use crate::access::{ingress, world};
 use crate::fixture::{FakeCluster, connect, echo, send_raw, start_backend};
 use crate::gateways::{CLASS, get, head};
-use crate::live::opaque_secret;
+use crate::live::{LiveGateway, opaque_secret};
 
 /// An Ingress that sends `/0{suffix}`, `/1{suffix}` and so on to the Service `web`.
 fn numbered_ingress(name: &str, paths: usize, suffix: &str, annotation: (&str, &str)) -> Value {
@@ -159,6 +159,39 @@ fn invalid_route_rule_does_not_fall_through() {
         head(&send_raw(port.number(), &get("a.test", "/", "X-Role: a\r\n"))).0,
         "503"
     );
+}
+
+#[test]
+fn undecodable_objects_fail_closed_also_from_the_checkpoint() {
+    let rule = json!({"matches": [{"path": {"value": "/admin"}}], "backendRefs": [{"name": "web", "port": 80}],
+        "retry": {"attempts": -1}});
+    let route = json!({"parentRefs": [{"name": "front"}], "hostnames": ["a.test"], "rules": [rule]});
+    let port = testing::ReservedPort::reserve();
+    let listener = json!({"name": "b", "hostname": "b.test", "port": port.number(), "protocol": "HTTP"});
+    let gateway = json!({"gatewayClassName": "keelson", "listeners": [listener], "tls": 1});
+    let mut world = routes(port.number(), json!([]));
+    let object = |kind, spec| json!({"kind": kind, "metadata": {"name": "undecodable"}, "spec": spec});
+    world.add_values([object("HTTPRoute", route), object("Gateway", gateway)]);
+    let gateway = LiveGateway::start(&world, &[port.number()]);
+    expect(
+        port.number(),
+        &[
+            ("a.test", "/admin", "503"),
+            ("a.test", "/", "200"),
+            ("b.test", "/", "404"),
+        ],
+    );
+    gateway.stop();
+
+    let policy = json!({"targetRefs": [{"group": "", "kind": "Service", "name": "web"}], "validation": 1});
+    world.add_values([object("BackendTLSPolicy", policy)]);
+    for (resource, expected) in [
+        ("httproutes", "Accepted=False/UnsupportedValue"),
+        ("gateways", "Accepted=False/InternalError"),
+        ("backendtlspolicies", "Accepted=False/InternalError"),
+    ] {
+        assert_eq!(world.condition_summary(resource, "undecodable")[0], expected);
+    }
 }
 
 #[test]

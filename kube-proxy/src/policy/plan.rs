@@ -114,7 +114,9 @@ fn hashed_name(prefix: &str, content: impl Hash) -> String {
 }
 
 fn directions(policy: &NetworkPolicy) -> Vec<PolicyDirection> {
-    let Some(spec) = &policy.spec else { return Vec::new() };
+    let Some(spec) = &policy.spec else {
+        return vec![PolicyDirection::Ingress, PolicyDirection::Egress];
+    };
     let types = spec.policy_types.as_deref().unwrap_or_default();
     let mut directions = Vec::new();
     if types.is_empty() || types.iter().any(|name| name == "Ingress") {
@@ -174,7 +176,8 @@ struct PolicyPlanner<'a> {
 
 impl<'a> PolicyPlanner<'a> {
     fn plan(&mut self) -> Result<(), Rejection> {
-        let Some(spec) = &self.policy.spec else { return Ok(()) };
+        // The API server's defaults give every policy a spec, so only the informer's fallback lacks one.
+        let spec = self.policy.spec.as_ref().ok_or(Rejection::Undecodable)?;
         let selector = parse_selector(spec.pod_selector.as_ref());
         self.selected.retain(|pod| selector.matches(&pod.labels));
         if self.selected.is_empty() {

@@ -47,7 +47,9 @@ pub async fn run(
     }
     closed.load().await;
     let changed = Arc::new(Notify::new());
-    let policies = start_informer::<NetworkPolicy>(&client, &changed, |old, new| old.spec != new.spec, &shutdown);
+    let policies = informer::<NetworkPolicy>(&client, &changed, |old, new| old.spec != new.spec)
+        .fallback(Some)
+        .start(&shutdown);
     // Caching every pod on every node is expensive, so it starts only once a policy exists.
     let mut selected: Option<(Cache<PolicyPod>, Cache<Namespace>)> = None;
     let reach = Arc::new(Mutex::new(PeerScope::All));
@@ -67,12 +69,8 @@ pub async fn run(
         let began = Instant::now();
         if selected.is_none() && !policies.is_empty() {
             let pods = pod_informer(&client, &changed, &reach, &config.node_name).start(&shutdown);
-            let namespaces = start_informer(
-                &client,
-                &changed,
-                |old: &Namespace, new| old.labels() != new.labels(),
-                &shutdown,
-            );
+            let namespaces =
+                informer(&client, &changed, |old: &Namespace, new| old.labels() != new.labels()).start(&shutdown);
             let synced = async { tokio::join!(pods.synced(), namespaces.synced()) };
             if shutdown.run_until(synced).await.is_none() {
                 return;
@@ -165,21 +163,18 @@ fn node_topology(config: &Config, nodes: &[Arc<Node>]) -> NodeTopology {
     around
 }
 
-/// Starts an informer that notifies `changed` on additions, deletions and the updates for which `counts` is true.
-fn start_informer<K: Object>(
+/// An informer that notifies `changed` on additions, deletions and the updates for which `counts` is true.
+fn informer<K: Object>(
     client: &Client,
     changed: &Arc<Notify>,
     counts: impl Fn(&K, &K) -> bool + Send + Sync + 'static,
-    shutdown: &Shutdown,
-) -> Cache<K> {
+) -> Informer<K> {
     let changed = Arc::clone(changed);
     let hear = move |event: &Event<K>| match event {
         Event::Updated { old, new } if !counts(old, new) => {}
         _ => changed.notify_one(),
     };
-    Informer::<K>::new(client, &ListParams::default())
-        .on_event(hear)
-        .start(shutdown)
+    Informer::<K>::new(client, &ListParams::default()).on_event(hear)
 }
 
 /// Notifies only for pods that the last plan depends on, so that changes elsewhere in the cluster cause no replanning.

@@ -338,3 +338,24 @@ fn peers_without_the_named_port_are_cheap() {
     let planned = plan_policies(&policies, &pods, &namespaces(), &topology());
     assert_eq!(planned.rejected, [].into());
 }
+
+#[test]
+fn undecodable_policy_isolates_only_its_namespace() {
+    let mut policy = Arc::unwrap_or_clone(policy(json!({})));
+    policy.spec = None;
+    let pods = [
+        pod("default", "any", "10.244.1.2", "n1"),
+        pod("other", "web", "10.244.1.3", "n1"),
+    ];
+    let set = plan_policies(&[Arc::new(policy)], &members(&pods), &namespaces(), &topology());
+    let address = "10.244.1.2".parse().unwrap();
+    assert_eq!(
+        Vec::from_iter(set.isolated.into_keys()),
+        [(PolicyDirection::Ingress, address), (PolicyDirection::Egress, address)]
+    );
+    assert!(set.chains.is_empty());
+    assert_eq!(
+        Vec::from_iter(set.rejected.into_values()),
+        [isolation::Rejection::Undecodable]
+    );
+}

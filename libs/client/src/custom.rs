@@ -20,7 +20,7 @@ use crate::lanes::WatchSlot;
 use crate::rest::{JSON, ResourcePath};
 use crate::typed::ListParams;
 use crate::watch::{ListWatch, RawList};
-use crate::{Client, Error, Result};
+use crate::{Client, Error, Result, salvage};
 
 const PAGE_SIZE: &str = "500";
 /// Maximum object size accepted from a watch; over twice the largest that the API server stores.
@@ -31,7 +31,7 @@ const MAX_OBJECT_SIZE: usize = 8 << 20;
 pub struct CustomObject<S> {
     /// Metadata without owner references, finalizers and managed fields.
     pub metadata: ObjectMeta,
-    /// The default if `fault` is set.
+    /// If `fault` is set, only the fields that can be parsed. Such a spec must not grant access.
     pub spec: S,
     /// The status, unparsed.
     pub status: Value,
@@ -67,6 +67,19 @@ fn json_error(error: impl std::fmt::Display) -> codec::Error {
     codec::Error::Json(error.to_string())
 }
 
+fn parse_spec<S: DeserializeOwned + Default>(text: &str) -> (S, Option<String>) {
+    let error = match serde_json::from_str(text) {
+        Ok(spec) => return (spec, None),
+        Err(error) => error,
+    };
+    // Through text, so that the parser of `S` is compiled only once.
+    let parse = |value: &Value| serde_json::from_str::<S>(&value.to_string()).ok();
+    let value = serde_json::from_str(text).unwrap_or_default();
+    let readable = salvage::json(&value, &|part| parse(part).is_some());
+    let spec = readable.as_ref().and_then(parse).unwrap_or_default();
+    (spec, Some(format!("spec: {error}")))
+}
+
 impl<S: DeserializeOwned + Default> CustomObject<S> {
     /// Parses an object from JSON.
     ///
@@ -75,11 +88,7 @@ impl<S: DeserializeOwned + Default> CustomObject<S> {
     /// If the JSON is not an object.
     pub fn read(json: &[u8]) -> std::result::Result<Self, codec::Error> {
         let RawCustomObject { metadata, spec, status } = serde_json::from_slice(json).map_err(json_error)?;
-        let spec = spec.map_or_else(|| Ok(S::default()), |spec| serde_json::from_str(spec.get()));
-        let (spec, fault) = match spec {
-            Ok(spec) => (spec, None),
-            Err(error) => (S::default(), Some(format!("spec: {error}"))),
-        };
+        let (spec, fault) = spec.map_or_else(Default::default, |spec| parse_spec(spec.get()));
         let metadata = ObjectMeta {
             name: metadata.name,
             namespace: metadata.namespace,

@@ -61,7 +61,7 @@ impl ObjectIdentity {
 }
 
 /// The payloads of a length-delimited field.
-fn occurrences(message: &[u8], number: u32) -> Result<Vec<&[u8]>, Error> {
+pub(crate) fn occurrences(message: &[u8], number: u32) -> Result<Vec<&[u8]>, Error> {
     let malformed = |reason| Error::Proto {
         message: "ObjectMeta",
         reason,

@@ -4,7 +4,7 @@
 //! watches from it keep failing.
 //!
 //! An object that cannot be decoded is reported and skipped. Its last decoded state stays in the cache, because a
-//! missing object would look deleted.
+//! missing object would look deleted. Objects that restrict access need [`Informer::fallback`] instead.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,6 +22,7 @@ use tokio::time::Instant;
 
 use crate::dynamic::{DynamicApi, PartialObject};
 use crate::identity::ObjectIdentity;
+use crate::salvage;
 use crate::store::{Cache, CacheState, Event, IndexFn, run_callback};
 use crate::typed::{ListParams, resource_of};
 use crate::watch::{ListWatch, MAX_BACKOFF, RawList, WatchStream, backoff, list_once};
@@ -32,6 +33,7 @@ use crate::{Client, Error, Result};
 const MAX_FAILED_WATCHES: u32 = 3;
 
 type Handler<T> = Box<dyn Fn(&Event<T>) + Send + Sync>;
+type Fallback<T> = Box<dyn Fn(&[u8], &ObjectIdentity) -> Option<T> + Send + Sync>;
 
 pub(crate) struct ObjectDecoder<T> {
     pub(crate) decode: fn(&[u8]) -> std::result::Result<T, codec::Error>,
@@ -57,6 +59,7 @@ impl<T> ObjectDecoder<T> {
 pub struct Informer<T> {
     source: ListWatch,
     reading: ObjectDecoder<T>,
+    fallback: Option<Fallback<T>>,
     indexes: Vec<(&'static str, IndexFn<T>)>,
     handlers: Vec<Handler<T>>,
 }
@@ -76,6 +79,15 @@ impl<K: Object> Informer<K> {
             keep: None,
         };
         Self::from_source(ListWatch::new(client, resource_of::<K>(), params), reading)
+    }
+
+    /// Caches a substitute for an object that cannot be decoded, so that the daemon can fail closed. `substitute` gets
+    /// the object's identity, and its metadata and spec if they can be decoded separately. `None` skips the object.
+    pub fn fallback(mut self, substitute: fn(K) -> Option<K>) -> Self {
+        self.fallback = Some(Box::new(move |message, identity| {
+            substitute(salvage::object(message, identity)?)
+        }));
+        self
     }
 }
 
@@ -111,6 +123,7 @@ impl<T: Send + Sync + 'static> Informer<T> {
         Self {
             source,
             reading,
+            fallback: None,
             indexes: Vec::new(),
             handlers: Vec::new(),
         }
@@ -149,6 +162,7 @@ impl<T: Send + Sync + 'static> Informer<T> {
         let mirror = InformerStore {
             resource: self.source.name(),
             reading: self.reading,
+            fallback: self.fallback,
             handlers: self.handlers,
             state: state.clone(),
             synced,
@@ -313,6 +327,7 @@ struct InformerStore<T> {
     /// For logs.
     resource: String,
     reading: ObjectDecoder<T>,
+    fallback: Option<Fallback<T>>,
     handlers: Vec<Handler<T>>,
     state: Arc<RwLock<CacheState<T>>>,
     synced: watch::Sender<bool>,
@@ -320,7 +335,7 @@ struct InformerStore<T> {
     revision: String,
     /// Whether revisions may have been reused, so that equal ones prove nothing.
     is_doubtful: bool,
-    /// The objects whose current version was skipped. `keelson status` shows each until it is dropped.
+    /// The objects whose current version cannot be decoded. `keelson status` shows each until it is dropped.
     undecodable: HashMap<ObjectKey, FailureLog>,
 }
 
@@ -345,7 +360,9 @@ impl<T: Send + Sync + 'static> ReflectorStore for InformerStore<T> {
                 Err(error) => {
                     let identity = (self.reading.identify)(bytes)?;
                     self.report_undecodable(&identity.key, &error);
-                    if self.has_state_of(&identity) {
+                    if let Some(substitute) = self.substitute(bytes, &identity) {
+                        objects.push((identity.key, substitute));
+                    } else if self.has_state_of(&identity) {
                         retained.push(identity.key);
                     }
                 }
@@ -374,9 +391,12 @@ impl<T: Send + Sync + 'static> ReflectorStore for InformerStore<T> {
                 Ok(object) => Some(self.put(object)),
                 Err(error) => {
                     let identity = (self.reading.identify)(&event.object)?;
+                    let change = self
+                        .substitute(&event.object, &identity)
+                        .map(|substitute| self.put(substitute));
                     self.report_undecodable(&identity.key, &error);
                     self.advance_to(identity.resource_version);
-                    None
+                    change
                 }
             },
             pb::EventType::Deleted => self.remove((self.reading.identify)(&event.object)?),
@@ -417,11 +437,15 @@ impl<T> InformerStore<T> {
         self.revision = revision;
     }
 
+    fn substitute(&self, message: &[u8], identity: &ObjectIdentity) -> Option<T> {
+        self.fallback.as_ref()?(message, identity)
+    }
+
     fn report_undecodable(&mut self, key: &ObjectKey, error: &str) {
         let log = self.undecodable.entry(key.clone()).or_insert_with(|| {
             FailureLog::new(
                 "decode a watched object",
-                "this daemon ignores the object until you change or delete it; report this bug",
+                "this daemon ignores or rejects the object until you change or delete it; report this bug",
             )
         });
         log.failed(&format_args!("{} {key}: {error}", self.resource));

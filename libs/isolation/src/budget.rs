@@ -22,6 +22,7 @@ pub enum Rejection {
     ObjectLimit,
     NamespaceLimit,
     Panic,
+    Undecodable,
 }
 
 impl Rejection {
@@ -29,7 +30,7 @@ impl Rejection {
     pub fn reason(self) -> &'static str {
         match self {
             Self::ObjectLimit | Self::NamespaceLimit => "LimitExceeded",
-            Self::Panic => "InternalError",
+            Self::Panic | Self::Undecodable => "InternalError",
         }
     }
 
@@ -41,6 +42,7 @@ impl Rejection {
                 "the {counted} in its namespace exceed the limit; remove some, or move objects to another namespace"
             ),
             Self::Panic => "processing it caused an internal error; report this bug with the daemon's log".to_owned(),
+            Self::Undecodable => "some of its fields cannot be decoded; correct them, or create it again".to_owned(),
         }
     }
 }

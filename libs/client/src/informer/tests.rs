@@ -56,6 +56,7 @@ fn mirror() -> (InformerStore<ConfigMap>, EventLog) {
             identify: ObjectIdentity::from_message,
             keep: None,
         },
+        fallback: None,
         handlers: vec![handler],
         state: Arc::new(RwLock::new(CacheState::new(Vec::new()))),
         synced: watch::channel(false).0,
@@ -171,6 +172,22 @@ fn undecodable_object_fails_only_itself() {
     mirror.apply(&event(Deleted, config_map("a", "7"))).unwrap();
     assert_eq!(take_events(&events), ["deleted a"]);
     assert!(mirror.undecodable.is_empty());
+}
+
+#[test]
+fn fallback_replaces_an_undecodable_object() {
+    let (mut mirror, events) = mirror();
+    mirror.reading.decode = |_| panic!("a bug");
+    mirror.fallback = Some(Box::new(salvage::object));
+    mirror.replace(&list("1", &[("a", "1")])).unwrap();
+    mirror
+        .apply(&event(pb::EventType::Modified, config_map("a", "2")))
+        .unwrap();
+    assert_eq!(mirror.undecodable.len(), 1);
+    mirror
+        .apply(&event(pb::EventType::Deleted, config_map("a", "3")))
+        .unwrap();
+    assert_eq!(take_events(&events), ["added a", "updated a", "deleted a"]);
 }
 
 #[test]
