@@ -8,11 +8,11 @@ use serde::{Deserialize, Serialize};
 pub(crate) const GROUP: &str = "gateway.networking.k8s.io";
 
 macro_rules! objects {
-    ($($(#[$doc:meta])* $name:ident { $($field:ident: $kind:ty,)* })*) => {$(
+    ($($(#[$doc:meta])* $name:ident { $($(#[$attribute:meta])* $field:ident: $kind:ty,)* })*) => {$(
         $(#[$doc])*
         #[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
         #[serde(rename_all = "camelCase", default)]
-        pub struct $name { $(pub $field: $kind,)* }
+        pub struct $name { $($(#[$attribute])* pub $field: $kind,)* }
     )*};
 }
 
@@ -176,6 +176,7 @@ objects! {
     /// How to verify the backend's certificate.
     BackendValidation {
         ca_certificate_refs: Vec<Reference>,
+        #[serde(rename = "wellKnownCACertificates")]
         well_known_ca_certificates: Option<String>,
         hostname: String,
         subject_alt_names: Vec<SubjectAltName>,

@@ -235,6 +235,10 @@ spec: {targetRefs: [{group: '', kind: Service, name: web}], validation: {hostnam
             ["Accepted=True/Accepted", "ResolvedRefs=True/ResolvedRefs"],
         ),
         (
+            policy("wellKnownCACertificates: example.com/other"),
+            ["Accepted=False/Invalid", "ResolvedRefs=True/ResolvedRefs"],
+        ),
+        (
             policy("caCertificateRefs: [{group: '', kind: ConfigMap, name: none}]"),
             [
                 "Accepted=False/NoValidCACertificate",
