@@ -9,6 +9,7 @@ use daemon::cli::LogOptions;
 use daemon::config::ConfigError;
 use daemon::tls::TlsFiles;
 use ipnet::IpNet;
+use x509_parser::extensions::GeneralName;
 
 use crate::access_log::AccessLogFormat;
 use crate::checkpoint::CheckpointStore;
@@ -20,6 +21,9 @@ pub struct Flags {
     /// Kubeconfig file with the API servers' addresses and the gateway's credentials.
     #[arg(long, value_name = "FILE")]
     pub kubeconfig: PathBuf,
+    /// Name of this node. Defaults to the node for which the cluster issued --tls-cert-file, or else to the hostname.
+    #[arg(long, value_name = "NAME")]
+    pub hostname_override: Option<String>,
     /// Address on which to serve HTTP for Ingresses. Gateway listeners bind to the same IP.
     #[arg(long, default_value = "[::]:80", value_name = "ADDRESS")]
     pub http_address: SocketAddr,
@@ -78,7 +82,7 @@ pub struct Flags {
 #[derive(Clone, Debug)]
 pub struct Config {
     pub kubeconfig: PathBuf,
-    /// This node's hostname.
+    /// This node's name.
     pub host: String,
     /// The addresses at which clients reach this gateway.
     pub published: Vec<IpAddr>,
@@ -134,8 +138,6 @@ impl Config {
                 "--publish-address is required, because this host has no default route from which to detect its address".into(),
             ));
         }
-        let host = nix::unistd::gethostname()
-            .map_err(|error| ConfigError::Usage(format!("cannot read the hostname: {error}")))?;
         let tls = match (&flags.tls_cert_file, &flags.tls_private_key_file, &flags.client_ca_file) {
             (Some(certificate), Some(key), Some(ca)) => Some(TlsFiles {
                 certificate: certificate.clone(),
@@ -146,7 +148,7 @@ impl Config {
         };
         Ok(Self {
             kubeconfig: flags.kubeconfig.clone(),
-            host: host.to_string_lossy().trim().to_lowercase(),
+            host: node_name(flags)?.trim().to_lowercase(),
             published,
             trusted_proxies: flags.trusted_proxies.clone(),
             uses_proxy_protocol: flags.proxy_protocol,
@@ -169,6 +171,36 @@ impl Config {
     }
 }
 
+/// Hostnames need not be unique. `keelson` does not pass the flag, which a release that it rolls back to would refuse.
+fn node_name(flags: &Flags) -> Result<String, ConfigError> {
+    let certified = || certified_node(&std::fs::read(flags.tls_cert_file.as_ref()?).ok()?);
+    if let Some(name) = flags.hostname_override.clone().or_else(certified) {
+        return Ok(name);
+    }
+    let hostname =
+        nix::unistd::gethostname().map_err(|error| ConfigError::Usage(format!("cannot read the hostname: {error}")))?;
+    Ok(hostname.to_string_lossy().into_owned())
+}
+
+/// The cluster issues a node's serving certificates to a `system:` user, for the node's name and `localhost`.
+fn certified_node(pem: &[u8]) -> Option<String> {
+    let (_, pem) = x509_parser::pem::parse_x509_pem(pem).ok()?;
+    let certificate = pem.parse_x509().ok()?;
+    let user = certificate.subject().iter_common_name().next()?.as_str().ok()?;
+    if let Some(node) = user.strip_prefix("system:node:") {
+        return Some(node.to_owned());
+    }
+    let names = &certificate.subject_alternative_name().ok()??.value.general_names;
+    let dns_names = Vec::from_iter(names.iter().filter_map(|name| match name {
+        GeneralName::DNSName(name) => Some(*name),
+        _ => None,
+    }));
+    match dns_names[..] {
+        [node, "localhost"] if user == "system:keelson-gateway" => Some(node.to_owned()),
+        _ => None,
+    }
+}
+
 /// The state directory that systemd created, if any.
 fn systemd_state_directory() -> Option<PathBuf> {
     let all = std::env::var_os("STATE_DIRECTORY")?;
@@ -179,4 +211,34 @@ fn parse_duration(text: &str) -> Result<Duration, String> {
     times::duration::parse(text)
         .filter(|time| !time.is_zero())
         .ok_or_else(|| "expected a duration such as 60s".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+
+    #[test]
+    fn node_name_comes_from_the_flag_the_certificate_or_the_hostname() {
+        let hostname = nix::unistd::gethostname().unwrap().to_string_lossy().to_lowercase();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for (flag, user, names, expected) in [
+            (None, "system:node:one", "one localhost", "one"),
+            (None, "system:keelson-gateway", "one localhost 10.0.0.1", "one"),
+            (Some("Two"), "system:node:one", "one localhost", "two"),
+            (None, "system:keelson-gateway", "one two localhost", hostname.as_str()),
+            (None, "metrics", "one localhost", hostname.as_str()),
+        ] {
+            let mut params =
+                rcgen::CertificateParams::new(Vec::from_iter(names.split(' ').map(str::to_owned))).unwrap();
+            params.distinguished_name.push(rcgen::DnType::CommonName, user);
+            let certificate = params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap();
+            std::fs::write(&file, certificate.pem()).unwrap();
+            let mut flags = Flags::parse_from(["keelson-gateway", "--kubeconfig=k", "--publish-address=192.0.2.1"]);
+            flags.tls_cert_file = Some(file.path().to_owned());
+            flags.hostname_override = flag.map(str::to_owned);
+            assert_eq!(Config::load(&flags).unwrap().host, expected, "{user} for {names}");
+        }
+    }
 }
