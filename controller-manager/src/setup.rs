@@ -191,7 +191,7 @@ informers! {
     namespaces: Namespace = |shared: SharedInformer<Namespace>, _: &Client| shared;
     services: Service = |shared: SharedInformer<Service>, _: &Client| shared.by_namespace().index(LABEL, label_index::of_service);
     endpoints: Endpoints = |shared: SharedInformer<Endpoints>, _: &Client| shared;
-    endpoint_slices: EndpointSlice = |shared: SharedInformer<EndpointSlice>, _: &Client| shared.by_owner();
+    endpoint_slices: EndpointSlice = |shared: SharedInformer<EndpointSlice>, _: &Client| shared.by_owner().by_namespace();
     replica_sets: ReplicaSet = |shared: SharedInformer<ReplicaSet>, _: &Client| shared.by_owner().by_namespace();
     replication_controllers: ReplicationController = |shared: SharedInformer<ReplicationController>, _: &Client| shared.by_owner().by_namespace();
     deployments: Deployment = |shared: SharedInformer<Deployment>, _: &Client| shared.by_namespace();

@@ -12,19 +12,6 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(30 * 60);
 
 pub type RejectedObjects = BTreeMap<ObjectKey, Rejection>;
 
-/// The order in which objects use their namespace's budget.
-pub(crate) fn oldest_first<K: Object>(objects: &[impl AsRef<K>]) -> Vec<&K> {
-    let mut sorted: Vec<&K> = objects.iter().map(AsRef::as_ref).collect();
-    sorted.sort_by_key(|&object| {
-        (
-            object.metadata().creation_timestamp.as_ref().map(|time| time.0),
-            object.namespace(),
-            object.name(),
-        )
-    });
-    sorted
-}
-
 pub(crate) struct RejectionReporter {
     events: EventRecorder,
     reported: BTreeMap<ObjectKey, Instant>,

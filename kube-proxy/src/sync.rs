@@ -181,8 +181,8 @@ impl ServiceRuleSyncer {
         rejections.report(
             &rules.rejected,
             &self.caches.services,
-            "the Service gets no traffic",
-            "combinations of ports, addresses, endpoints and source ranges",
+            services::REJECTION_EFFECT,
+            services::COUNTED_PARTS,
         );
         let expected = conntrack::allowed_endpoints(&rules);
         let avoided = rules.avoided.clone();

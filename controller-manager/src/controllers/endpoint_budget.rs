@@ -194,9 +194,10 @@ pub(super) fn report(events: &EventRecorder, object: &impl Object, is_truncated:
 }
 
 /// The Service with the condition set or removed; `None` if it is up to date. Each controller has its own condition type.
-fn plan_condition(service: &Service, type_: &str, is_truncated: bool, now: Timestamp) -> Option<Service> {
+fn plan_condition(service: &Service, type_: &str, message: Option<&str>, now: Timestamp) -> Option<Service> {
     let current = service.status.as_ref().and_then(|status| status.conditions.as_deref());
-    if conditions::find(current.unwrap_or_default(), type_).is_some() == is_truncated {
+    let current = conditions::find(current.unwrap_or_default(), type_);
+    if current.map(|condition| condition.message.as_str()) == message {
         return None;
     }
     let mut service = service.clone();
@@ -206,11 +207,11 @@ fn plan_condition(service: &Service, type_: &str, is_truncated: bool, now: Times
         .conditions
         .get_or_insert_default();
     list.retain(|condition| condition.type_ != type_);
-    list.extend(is_truncated.then(|| Condition {
+    list.extend(message.map(|message| Condition {
         type_: type_.to_owned(),
         status: conditions::status(true),
         reason: REASON.to_owned(),
-        message: MESSAGE.to_owned(),
+        message: message.to_owned(),
         last_transition_time: Time(now),
         observed_generation: None,
     }));
@@ -224,8 +225,18 @@ pub(super) async fn write_condition(
     type_: &str,
     is_truncated: bool,
 ) -> Result<(), Error> {
-    let Some(service) = service.and_then(|service| plan_condition(service, type_, is_truncated, Timestamp::now()))
-    else {
+    let Some(service) = service else { return Ok(()) };
+    write_limit_condition(client, service, type_, is_truncated.then_some(MESSAGE)).await
+}
+
+/// Sets a condition with the reason `LimitExceeded`, or removes it if there is no message.
+pub(super) async fn write_limit_condition(
+    client: &Client,
+    service: &Service,
+    type_: &str,
+    message: Option<&str>,
+) -> Result<(), Error> {
+    let Some(service) = plan_condition(service, type_, message, Timestamp::now()) else {
         return Ok(());
     };
     match client.api::<Service>().update_status(&service).await {
@@ -290,8 +301,8 @@ mod tests {
 
     #[test]
     fn condition_is_written_once_and_others_are_kept() {
-        let plan = |service: &Service, type_, is_truncated| {
-            plan_condition(service, type_, is_truncated, Timestamp::UNIX_EPOCH)
+        let plan = |service: &Service, type_, is_truncated: bool| {
+            plan_condition(service, type_, is_truncated.then_some(MESSAGE), Timestamp::UNIX_EPOCH)
         };
         assert_eq!(plan(&service(), "A", false), None);
         let one = plan(&service(), "A", true).unwrap();

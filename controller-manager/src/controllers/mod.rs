@@ -51,6 +51,7 @@ pub(crate) mod root_ca;
 pub(crate) mod service_account;
 pub(crate) mod service_cidrs;
 pub(crate) mod service_lb;
+mod service_limits;
 pub(crate) mod service_pods;
 pub(crate) mod stale_disruption;
 pub(crate) mod statefulset;
@@ -159,7 +160,10 @@ const CONTROLLERS: [(&str, fn(&mut ControllerSetup)); 49] = [
     ("ttl-after-finished-controller", ttl_after_finished::start),
     ("statefulset-controller", statefulset::start),
     ("endpoints-controller", endpoints::start),
-    ("endpointslice-controller", endpointslice::start),
+    ("endpointslice-controller", |setup| {
+        endpointslice::start(setup);
+        service_limits::start(setup);
+    }),
     ("endpointslice-mirroring-controller", endpointslice_mirroring::start),
     ("garbage-collector-controller", garbage_collector::start),
     ("pod-garbage-collector-controller", pod_gc::start),

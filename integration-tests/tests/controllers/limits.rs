@@ -184,3 +184,21 @@ fn service_with_truncated_endpoints_has_conditions() {
     kubectl.run("delete pod p1 p2 p3 p4 p5 p6");
     wait_for_field(&kubectl, "service/web", "{.metadata.name}{.status.conditions}", "web");
 }
+
+#[test]
+fn service_above_the_proxy_limit_has_a_condition() {
+    let plane = ControlPlane::start(&["--controllers=endpointslice,serviceaccount"]);
+    let kubectl = plane.kubectl();
+    let addresses = |network| (1..=250).map(move |host| format!("{network}.{host}"));
+    let ports = json!([{"name": "a", "port": 80}, {"name": "b", "port": 81}]);
+    let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "web"},
+        "spec": {"ports": ports, "externalIPs": Vec::from_iter(addresses("192.0.2"))}});
+    let slice = json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4",
+        "metadata": {"name": "web", "labels": {"kubernetes.io/service-name": "web"}}, "ports": ports,
+        "endpoints": Vec::from_iter(addresses("10.244.0").map(|address| json!({"addresses": [address]})))});
+    kubectl.run_with("create --validate=false -f -", &list([service, slice]));
+    let reason = r#"{.status.conditions[?(@.type=="ProxyRulesRejected")].reason}"#;
+    wait_for_field(&kubectl, "service/web", reason, "LimitExceeded");
+    kubectl.run(r#"patch endpointslice web --type=merge -p '{"endpoints": []}'"#);
+    wait_for_field(&kubectl, "service/web", "{.metadata.name}{.status.conditions}", "web");
+}

@@ -13,9 +13,9 @@ use api::meta::{IntOrString, LabelSelector};
 use api::networking::v1::{NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort};
 use ipnet::IpNet;
 use isolation::{Budget, Limits, NamespaceBudgets, Rejection};
+use services::oldest_first;
 
 use super::{AllowRule, PeerScope, PolicyDirection, PolicyPeers, PolicyPod, PolicyPorts, PolicySet, ranges};
-use crate::rejections::oldest_first;
 use crate::rules::PortProtocol;
 
 /// In steps. One step compares one pod or namespace with one requirement of a selector.

@@ -1,34 +1,20 @@
 //! Computes a node's rule set from Services and EndpointSlices.
 
-use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 
 use api::Object as _;
-use api::core::v1::{Service, ServicePort, ServiceSpec};
+use api::core::v1::{Service, ServicePort};
 use api::discovery::v1::EndpointSlice;
-use ipnet::IpNet;
-use isolation::{Limits, NamespaceBudgets, contain_panic};
+use isolation::contain_panic;
+use services::ProxiedService;
 
 use super::endpoints::{EndpointSelection, SliceIndex, TrafficPolicies, port_number, select};
 use super::{
     AffinityKey, BalanceChain, EndpointSlot, LOCAL_SLOT_OFFSET, LocalNodeInfo, NoEndpointsAction, PortProtocol,
     ServiceFrontend, ServiceRuleSet,
 };
-use crate::rejections::oldest_first;
 
-const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
-const SERVICE_PROXY_NAME_LABEL: &str = "service.kubernetes.io/service-proxy-name";
-/// The older form of `loadBalancerSourceRanges`.
-const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
-const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
 const DEFAULT_AFFINITY_SECONDS: i32 = 10_800;
-/// In map elements.
-const LIMITS: Limits = Limits {
-    object: 100_000,
-    namespace: 300_000,
-};
-/// The kernel loads a range about ten times as slowly as another element.
-const SOURCE_RANGE_COST: usize = 10;
 
 /// Computes the contents of `node`'s tables. If two Services use the same frontend, the first in `services` wins.
 pub fn plan_rules<S: AsRef<Service>, E: AsRef<EndpointSlice>>(
@@ -36,49 +22,23 @@ pub fn plan_rules<S: AsRef<Service>, E: AsRef<EndpointSlice>>(
     slices: &[E],
     node: &LocalNodeInfo,
 ) -> ServiceRuleSet {
-    let mut by_service: HashMap<(&str, &str), Vec<&EndpointSlice>> = HashMap::new();
-    for slice in slices.iter().map(AsRef::as_ref) {
-        let labels = slice.metadata.labels.as_ref();
-        if labels.is_some_and(|l| l.contains_key(SERVICE_PROXY_NAME_LABEL) || l.contains_key(HEADLESS_LABEL)) {
-            continue;
-        }
-        if let Some(service) = labels.and_then(|l| l.get(SERVICE_NAME_LABEL)) {
-            by_service
-                .entry((slice.metadata.namespace.as_deref().unwrap_or_default(), service))
-                .or_default()
-                .push(slice);
-        }
-    }
+    let admission = services::admit(services, slices);
     let mut rules = ServiceRuleSet {
         pod_network: node.cluster_cidrs.iter().map(|c| (c.trunc(), ())).collect(),
         local_pods: node.pod_cidrs.iter().map(|c| (c.trunc(), ())).collect(),
         dns_addresses: node.own_vips.iter().map(|ip| (*ip, ())).collect(),
+        rejected: admission.rejected,
         ..ServiceRuleSet::default()
     };
-    let budgets = NamespaceBudgets::new(LIMITS);
-    let mut admitted = HashMap::new();
-    for service in oldest_first(services) {
-        let budget = budgets.for_object(service.namespace());
-        let result = budget.run(|| {
-            let slices = by_service.get(&(service.namespace(), service.name()));
-            let Some(plan) = ServicePlan::new(service, slices.map_or(&[], Vec::as_slice), node) else {
-                return Ok(());
-            };
-            // Also for a rejected Service, whose clients are then refused at once.
-            rules.cluster_ips.extend(plan.cluster_ips.iter().map(|ip| (*ip, ())));
-            budget.charge(plan.cost())?;
-            admitted.insert(std::ptr::from_ref(service), plan);
-            Ok(())
-        });
-        if let Err(rejection) = result {
-            rules.rejected.insert(service.key(), rejection);
-        }
-    }
-    for service in services.iter().map(AsRef::as_ref) {
-        if let Some(plan) = admitted.remove(&std::ptr::from_ref(service))
-            && let Err(rejection) = contain_panic(|| plan.add(&mut rules))
+    for mut proxied in admission.proxied {
+        proxied.cluster_ips.retain(|ip| !node.own_vips.contains(ip));
+        // Also for a rejected Service, whose clients are then refused at once.
+        rules.cluster_ips.extend(proxied.cluster_ips.iter().map(|ip| (*ip, ())));
+        let key = proxied.service.key();
+        if !rules.rejected.contains_key(&key)
+            && let Err(rejection) = contain_panic(|| ServicePlan::new(proxied, node).add(&mut rules))
         {
-            rules.rejected.insert(service.key(), rejection);
+            rules.rejected.insert(key, rejection);
         }
     }
     rules
@@ -86,16 +46,11 @@ pub fn plan_rules<S: AsRef<Service>, E: AsRef<EndpointSlice>>(
 
 /// A Service that this proxy handles.
 struct ServicePlan<'a> {
-    spec: &'a ServiceSpec,
+    proxied: ProxiedService<'a>,
     node: &'a LocalNodeInfo,
     policies: TrafficPolicies,
     affinity: Option<u32>,
     slices: SliceIndex<'a>,
-    cluster_ips: Vec<IpAddr>,
-    external_ips: Vec<IpAddr>,
-    load_balancer_ips: Vec<IpAddr>,
-    /// For IPv4 and IPv6. `None` admits every source.
-    source_ranges: [Option<Vec<IpNet>>; 2],
 }
 
 /// How a frontend is reached, which decides policy and masquerading.
@@ -106,18 +61,8 @@ enum FrontendKind {
 }
 
 impl<'a> ServicePlan<'a> {
-    /// None for headless and ExternalName services and for those that another proxy serves.
-    fn new(service: &'a Service, slices: &[&'a EndpointSlice], node: &'a LocalNodeInfo) -> Option<Self> {
-        let spec = service.spec.as_ref()?;
-        let foreign = service
-            .metadata
-            .labels
-            .as_ref()
-            .is_some_and(|l| l.contains_key(SERVICE_PROXY_NAME_LABEL));
-        let headless = matches!(spec.cluster_ip.as_deref(), None | Some("" | "None"));
-        if foreign || headless || spec.type_.as_deref() == Some("ExternalName") {
-            return None;
-        }
+    fn new(proxied: ProxiedService<'a>, node: &'a LocalNodeInfo) -> Self {
+        let spec = proxied.spec;
         let affinity = (spec.session_affinity.as_deref() == Some("ClientIP")).then(|| {
             let configured = spec
                 .session_affinity_config
@@ -127,50 +72,18 @@ impl<'a> ServicePlan<'a> {
                 .unwrap_or(1)
                 .max(1)
         });
-        let mut cluster_ips = parse_ips(spec.cluster_ip.iter().chain(spec.cluster_ips.iter().flatten()));
-        cluster_ips.retain(|ip| !node.own_vips.contains(ip));
-        Some(Self {
-            slices: SliceIndex::new(slices),
-            cluster_ips,
-            external_ips: parse_ips(spec.external_ips.iter().flatten()),
-            load_balancer_ips: load_balancer_ips(service, spec),
-            source_ranges: [false, true].map(|ipv6| source_ranges(service, spec, ipv6)),
-            spec,
+        Self {
+            slices: SliceIndex::new(&proxied.slices),
+            policies: TrafficPolicies::from_service(proxied.service),
+            proxied,
             node,
-            policies: TrafficPolicies::from_service(service),
             affinity,
-        })
-    }
-
-    /// About the number of elements that [`Self::add`] creates. nftables needs one for each combination.
-    fn cost(&self) -> usize {
-        let per_endpoint = if self.affinity.is_some() { 2 } else { 1 };
-        let mut cost = 0;
-        for ipv6 in self.cluster_ips.iter().map(IpAddr::is_ipv6) {
-            let node_addresses = self.node.addresses.iter().filter(|ip| ip.is_ipv6() == ipv6).count();
-            let ranges = self.source_ranges[usize::from(ipv6)].as_ref().map_or(0, Vec::len);
-            let addresses = 1 + self.external_ips.len() + self.load_balancer_ips.len();
-            for port in self.spec.ports.iter().flatten() {
-                let Some(protocol) = PortProtocol::parse(port.protocol.as_deref()) else {
-                    continue;
-                };
-                let endpoints: usize = self
-                    .slices
-                    .get(port, protocol, ipv6)
-                    .iter()
-                    .map(|(endpoints, _)| endpoints.len())
-                    .sum();
-                let frontends = addresses + port.node_port.map_or(0, |_| node_addresses);
-                cost += frontends * (1 + endpoints * per_endpoint);
-                cost += self.load_balancer_ips.len() * ranges * SOURCE_RANGE_COST;
-            }
         }
-        cost
     }
 
     fn add(&self, rules: &mut ServiceRuleSet) {
-        let cluster_ips = &self.cluster_ips;
-        for port in self.spec.ports.iter().flatten() {
+        let cluster_ips = &self.proxied.cluster_ips;
+        for port in self.proxied.spec.ports.iter().flatten() {
             let (Some(protocol), Some(number)) =
                 (PortProtocol::parse(port.protocol.as_deref()), port_number(port.port))
             else {
@@ -192,10 +105,10 @@ impl<'a> ServicePlan<'a> {
                 for ip in cluster_ips.iter().filter(of_family) {
                     self.add_frontend(frontend(ip), FrontendKind::Cluster, &selection, rules);
                 }
-                for ip in self.external_ips.iter().filter(of_family) {
+                for ip in self.proxied.external_ips.iter().filter(of_family) {
                     self.add_frontend(frontend(ip), FrontendKind::External, &selection, rules);
                 }
-                for ip in self.load_balancer_ips.iter().filter(of_family) {
+                for ip in self.proxied.load_balancer_ips.iter().filter(of_family) {
                     if self.add_frontend(frontend(ip), FrontendKind::External, &selection, rules) {
                         self.restrict_sources(frontend(ip), rules);
                     }
@@ -314,59 +227,13 @@ impl<'a> ServicePlan<'a> {
     }
 
     fn restrict_sources(&self, frontend: ServiceFrontend, rules: &mut ServiceRuleSet) {
-        if let Some(ranges) = &self.source_ranges[usize::from(frontend.ip.is_ipv6())] {
+        if let Some(ranges) = &self.proxied.source_ranges[usize::from(frontend.ip.is_ipv6())] {
             rules.restricted.insert(frontend, ());
             rules
                 .allowed
                 .extend(ranges.iter().map(|range| ((frontend, *range), ())));
         }
     }
-}
-
-/// The sources that a load balancer admits in one family, or `None` for all.
-fn source_ranges(service: &Service, spec: &ServiceSpec, ipv6: bool) -> Option<Vec<IpNet>> {
-    let mut listed: Vec<&str> = spec
-        .load_balancer_source_ranges
-        .iter()
-        .flatten()
-        .map(|range| range.trim())
-        .collect();
-    if listed.is_empty() {
-        let annotation = service.annotations().get(SOURCE_RANGES_ANNOTATION)?;
-        listed.extend(annotation.split(',').map(str::trim).filter(|range| !range.is_empty()));
-    }
-    // A range that cannot be parsed allows nobody.
-    let parsed = listed.iter().filter_map(|range| range.parse::<IpNet>().ok());
-    let ranges: Vec<IpNet> = parsed
-        .filter(|range| range.addr().is_ipv6() == ipv6)
-        .map(|range| range.trunc())
-        .collect();
-    if listed.is_empty() || ranges.iter().any(|range| range.prefix_len() == 0) {
-        return None;
-    }
-    Some(IpNet::aggregate(&ranges))
-}
-
-/// Load balancer addresses that arrive as the packets' destination (`ipMode` VIP, the default).
-fn load_balancer_ips(service: &Service, spec: &ServiceSpec) -> Vec<IpAddr> {
-    if spec.type_.as_deref() != Some("LoadBalancer") {
-        return Vec::new();
-    }
-    let status = service.status.as_ref().and_then(|s| s.load_balancer.as_ref());
-    let ingress = status.and_then(|l| l.ingress.as_ref()).into_iter().flatten();
-    parse_ips(
-        ingress
-            .filter(|i| i.ip_mode.as_deref() != Some("Proxy"))
-            .filter_map(|i| i.ip.as_ref()),
-    )
-}
-
-/// Sorted and deduplicated. Skips invalid addresses, which API validation should have rejected.
-fn parse_ips<'a>(texts: impl Iterator<Item = &'a String>) -> Vec<IpAddr> {
-    let mut ips: Vec<IpAddr> = texts.filter_map(|t| t.parse().ok()).collect();
-    ips.sort_unstable();
-    ips.dedup();
-    ips
 }
 
 /// Assigns each endpoint a distinct ID from 1 to 32767. Barring hash collisions it depends only on the endpoint, which

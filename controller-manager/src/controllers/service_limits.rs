@@ -1,0 +1,62 @@
+//! Gives a condition to the Services that exceed kube-proxy's limits. A namespace's Services share a budget, so they
+//! are reconciled together.
+
+use api::core::v1::Service;
+use api::discovery::v1::EndpointSlice;
+use api::{Object, ObjectKey};
+use client::{Cache, Client, Event};
+use controller::{Action, Error};
+
+use super::endpoint_budget::write_limit_condition;
+use crate::setup::{ControllerSetup, NAMESPACE};
+
+const CONDITION: &str = "ProxyRulesRejected";
+const WORKERS: usize = 2;
+
+fn namespace_key(event: &Event<impl Object>) -> ObjectKey {
+    ObjectKey::new(event.object().namespace(), "services")
+}
+
+pub(super) fn start(setup: &mut ControllerSetup) {
+    let queue = setup.queue("service_limits");
+    let waking = queue.clone();
+    setup
+        .informers
+        .services
+        .on_event(move |event| waking.add(namespace_key(event)));
+    let waking = queue.clone();
+    setup.informers.endpoint_slices.on_event(move |event| {
+        if !matches!(event, Event::Updated { old, new } if services::has_same_cost(old, new)) {
+            waking.add(namespace_key(event));
+        }
+    });
+    let client = setup.client.clone();
+    setup.run("service_limits", queue, WORKERS, move |caches| {
+        move |key: ObjectKey| {
+            reconcile(
+                client.clone(),
+                caches.services.clone(),
+                caches.endpoint_slices.clone(),
+                key.namespace,
+            )
+        }
+    });
+}
+
+async fn reconcile(
+    client: Client,
+    services: Cache<Service>,
+    slices: Cache<EndpointSlice>,
+    namespace: String,
+) -> Result<Action, Error> {
+    let services = services.by_index(NAMESPACE, &namespace);
+    let rejected = services::admit(&services, &slices.by_index(NAMESPACE, &namespace)).rejected;
+    for service in &services {
+        let cause = rejected
+            .get(&service.key())
+            .map(|rejection| rejection.describe(services::COUNTED_PARTS));
+        let message = cause.map(|cause| format!("{}: {cause}", services::REJECTION_EFFECT));
+        write_limit_condition(&client, service, CONDITION, message.as_deref()).await?;
+    }
+    Ok(Action::Done)
+}
