@@ -4,8 +4,6 @@
 use cel::{Program, Type, device};
 use types::field::{ErrorList, FieldCursor};
 
-/// Compiling a regular expression takes time in proportion to its compiled size, and an object can have thousands.
-const MAX_COMPILED_BYTES: usize = 64 << 20;
 /// What an invalid expression counts as. It may have had patterns compiled before its error.
 const FAILURE_BYTES: usize = 1 << 20;
 
@@ -16,12 +14,12 @@ pub(crate) struct CompileBudget {
 }
 
 pub(crate) fn check(expression: &FieldCursor<'_>, budget: &mut CompileBudget, errors: &mut ErrorList) {
-    if budget.used > MAX_COMPILED_BYTES {
+    if budget.used > device::MAX_COMPILED_BYTES {
         return;
     }
     let compiled = device::compile(expression.str());
     budget.used += compiled.as_ref().map_or(FAILURE_BYTES, Program::memory_usage);
-    if budget.used > MAX_COMPILED_BYTES {
+    if budget.used > device::MAX_COMPILED_BYTES {
         let detail = "the selectors of this object are too large once compiled; use fewer or simpler ones";
         return expression.forbidden(errors, detail);
     }

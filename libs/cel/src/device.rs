@@ -17,6 +17,9 @@ use crate::value::{CelString, Entries, Key, Opaque, Value};
 
 /// Cost limit of one expression.
 pub const COST_LIMIT: u64 = 1_000_000;
+/// The compiled size of one object's selectors. Compiling a regular expression takes time in proportion to that size,
+/// and an object can have thousands.
+pub const MAX_COMPILED_BYTES: usize = 32 << 20;
 /// Maximum number of attributes or capacities per device.
 const MAX_PROPERTIES: u64 = 32;
 // The lengths that the validation of ResourceSlices allows.

@@ -7,7 +7,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use api::resource::v1::DeviceSelector;
 use cel::{Program, device};
 
-const MAX_CACHED_BYTES: usize = 16 << 20;
+/// Holds the largest claim and its classes, or their selectors would be compiled again for each device. Searches add
+/// about half as much again to the size of the programs.
+const MAX_CACHED_BYTES: usize = device::MAX_COMPILED_BYTES + (4 << 20);
 /// An entry without its text and its program.
 const ENTRY_BYTES: usize = 256;
 
@@ -51,5 +53,27 @@ impl SelectorCache {
 
     fn lock(&self) -> MutexGuard<'_, CachedPrograms> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use api::resource::v1::CELDeviceSelector;
+
+    use super::*;
+
+    #[test]
+    fn selectors_of_the_largest_claim_are_compiled_once() {
+        let cache = SelectorCache::default();
+        let get = |index: usize| {
+            let expression = format!(r"device.driver.matches('\\pL{{12}}{index:03}')");
+            let cel = Some(CELDeviceSelector { expression });
+            cache.get(&DeviceSelector { cel }).unwrap()
+        };
+        let first = get(0);
+        for index in 1..device::MAX_COMPILED_BYTES / first.memory_usage() {
+            get(index);
+        }
+        assert!(Arc::ptr_eq(&first, &get(0)));
     }
 }
