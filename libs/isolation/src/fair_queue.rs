@@ -106,10 +106,13 @@ impl<T> FairQueue<T> {
 
     /// Takes the next item of a namespace with fewer than `max_running` items running. Call [`Self::finish`] for it.
     pub fn start(&mut self, max_running: usize) -> Option<T> {
-        let (rank, namespace) = self.ranking.first_key_value()?;
-        if rank.running >= max_running {
-            return None;
-        }
+        self.start_if(max_running, |_| true)
+    }
+
+    /// As [`Self::start`], but passes over the namespaces that are not eligible.
+    pub fn start_if(&mut self, max_running: usize, is_eligible: impl Fn(&str) -> bool) -> Option<T> {
+        let mut candidates = self.ranking.iter().take_while(|(rank, _)| rank.running < max_running);
+        let (rank, namespace) = candidates.find(|(_, namespace)| is_eligible(namespace))?;
         self.baseline = self.baseline.max(rank.used);
         self.update(&namespace.clone(), |share| {
             share.running += 1;
