@@ -39,6 +39,7 @@ DIFFERENTIAL_API = "binary(=differential) & test(/^(api|encodings)::/)"
 DIFFERENTIAL = f"binary(=differential) - ({DIFFERENTIAL_API})"
 GATEWAY_APPLICATIONS = "binary(=routing) & test(/^applications::/)"
 NGINX_COMPARISON = "binary(=routing) & test(/^nginx_comparison::/)"
+GROWTH = "test(/growth/) - package(growth)"
 CHAOS = "binary(=chaos)"
 STORE_SIMULATION = "binary_id(=raft::members)"
 SIMULATIONS = any_of(STORE_SIMULATION, "binary(=simulation) & test(/^simulation_/)", "test(/^scheduler::simulation::/)")
@@ -75,6 +76,8 @@ FULL: dict[str, Part] = {
     ),
     "chaos": Part(CHAOS, ("libfaketime",), env={"KEELSON_CASES": "60"}),
     "seeds-api": Part(DIFFERENTIAL_API, ("kubernetes",), new_seed=True, env={"KEELSON_CASES": "10000"}),
+    # More draws than any kind has fields. A test stops once it has drawn them all.
+    "seeds-growth": Part(GROWTH, new_seed=True, env={"KEELSON_CASES": "10000"}),
     "seeds-simulation": Part(SIMULATIONS, new_seed=True, env={"KEELSON_CASES": "200", "SIMULATION_MINUTES": "10"}),
     "upgrade": Part(
         UPGRADE,

@@ -140,6 +140,11 @@ fn every_resource_of_a_tenant_has_a_growth_test_or_a_reason() {
     assert_eq!(writable, COVERAGE.iter().map(|(resource, _)| *resource).collect());
 
     let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let schemas = std::fs::read(workspace.join("libs/growth/tests/coverage.yaml")).unwrap();
+    let schemas = api::codec::parse_yaml(&schemas).unwrap();
+    let walked = schemas["kinds"].as_object().unwrap().keys();
+    assert_eq!(writable, walked.map(String::as_str).collect(), "coverage.yaml");
+
     for (resource, coverage) in COVERAGE {
         match coverage {
             Reason(reason) => assert!(!reason.is_empty(), "{resource}"),

@@ -29,6 +29,21 @@ fn growth(seed: Value) -> Growth {
     Growth::new(seed).draws(4)
 }
 
+/// A selector is valid only if the template's labels grow with it.
+fn workload_growth(seed: Value) -> Growth {
+    let selector = if seed["kind"] == "ReplicationController" {
+        "/spec/selector"
+    } else {
+        "/spec/selector/matchLabels"
+    };
+    growth(seed).dimension("selector", move |workload, labels| {
+        for key in (0..labels).map(|index| format!("k{index:06}")) {
+            workload.at_mut(selector).unwrap()[&key] = "v".into();
+            workload["spec"]["template"]["metadata"]["labels"][&key] = "v".into();
+        }
+    })
+}
+
 fn tainted_node() -> Arc<Node> {
     let node = json!({"metadata": {"name": "n1"}, "spec": {"taints": [{"key": "k", "effect": "NoExecute"}]}});
     Arc::new(Node::from_value(node).unwrap())
@@ -38,33 +53,26 @@ fn tainted_node() -> Arc<Node> {
 fn stateful_set_growth_is_bounded() {
     let claim = json!({"metadata": {"name": "data"}, "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1"}}}});
     let spec = json!({"replicas": 1, "podManagementPolicy": "Parallel", "volumeClaimTemplates": [claim]});
-    growth(seeds::workload("StatefulSet", spec))
-        .dimension("selector", |set, labels| {
-            for key in (0..labels).map(|index| format!("k{index:06}")) {
-                set["spec"]["selector"]["matchLabels"][&key] = "v".into();
-                set["spec"]["template"]["metadata"]["labels"][&key] = "v".into();
-            }
-        })
-        .check(|set: &StatefulSet| {
-            let state = statefulset::StatefulSetState {
-                set,
-                pods: &[],
-                update: "a",
-                current: "a",
-            };
-            let revisions = history::plan(set, &set.spec.template, &[], |_| false, 10);
-            let plan = statefulset::plan(&state, now());
-            let first = statefulset::check_claim_labels(&set.spec)
-                .map(|()| statefulset::pod_and_claims(set, &set.spec.template, 0, "a"));
-            (revisions, plan, first)
-        });
+    workload_growth(seeds::workload("StatefulSet", spec)).check(|set: &StatefulSet| {
+        let state = statefulset::StatefulSetState {
+            set,
+            pods: &[],
+            update: "a",
+            current: "a",
+        };
+        let revisions = history::plan(set, &set.spec.template, &[], |_| false, 10);
+        let plan = statefulset::plan(&state, now());
+        let first = statefulset::check_claim_labels(&set.spec)
+            .map(|()| statefulset::pod_and_claims(set, &set.spec.template, 0, "a"));
+        (revisions, plan, first)
+    });
 }
 
 #[test]
 fn deployment_growth_is_bounded() {
     let spec = json!({"replicas": 2, "minReadySeconds": 1, "progressDeadlineSeconds": 600,
         "strategy": {"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 1}}});
-    growth(seeds::workload("Deployment", spec)).check(|deployment: &Deployment| {
+    workload_growth(seeds::workload("Deployment", spec)).check(|deployment: &Deployment| {
         let mut state = DeploymentState {
             deployment: Arc::new(deployment.clone()),
             replica_sets: Vec::new(),
@@ -89,7 +97,7 @@ fn deployment_growth_is_bounded() {
 fn daemon_set_growth_is_bounded() {
     let spec = json!({"template": {"spec": {"tolerations": [{"key": "k", "operator": "Exists"}]}}});
     let nodes = vec![tainted_node(); 100];
-    growth(seeds::workload("DaemonSet", spec)).check(|set: &DaemonSet| {
+    workload_growth(seeds::workload("DaemonSet", spec)).check(|set: &DaemonSet| {
         let state = daemonset::DaemonSetState {
             set,
             nodes: &nodes,
@@ -108,7 +116,7 @@ fn daemon_set_growth_is_bounded() {
 #[test]
 fn job_growth_is_bounded() {
     let spec = json!({"completionMode": "Indexed", "completions": 2, "parallelism": 2, "activeDeadlineSeconds": 1});
-    growth(seeds::workload("Job", spec)).check(|job: &Job| {
+    workload_growth(seeds::workload("Job", spec)).check(|job: &Job| {
         let plan = job::plan(job, &[], &HashMap::new(), now());
         let spec = job.spec.as_ref().unwrap();
         job::new_pod(job, spec, &plan.create[0])
@@ -231,7 +239,7 @@ fn plan_replicas<K: Replicated>(object: &K) -> impl Sized + use<K> {
 fn replica_set_growth_is_bounded() {
     let mut seed = seeds::workload("ReplicaSet", json!({"replicas": 2, "minReadySeconds": 1}));
     seed["spec"]["selector"]["matchExpressions"] = json!([{"key": "tier", "operator": "NotIn", "values": ["a"]}]);
-    growth(seed).check(plan_replicas::<ReplicaSet>);
+    workload_growth(seed).check(plan_replicas::<ReplicaSet>);
 }
 
 #[test]
@@ -239,7 +247,7 @@ fn replication_controller_growth_is_bounded() {
     let mut seed = seeds::workload("ReplicationController", json!({"replicas": 2}));
     seed["apiVersion"] = "v1".into();
     seed["spec"]["selector"] = json!({"app": "web"});
-    growth(seed).check(plan_replicas::<ReplicationController>);
+    workload_growth(seed).check(plan_replicas::<ReplicationController>);
 }
 
 #[test]
@@ -252,7 +260,8 @@ fn resource_claim_growth_is_bounded() {
         group: "resource.k8s.io",
         resource: "resourceclaims",
     };
-    growth(seed).check(|claim: &ResourceClaim| {
+    // The API server drops this field of an unsupported feature without validating it.
+    growth(seed).keep("derivedAttributes").check(|claim: &ResourceClaim| {
         (
             resource_claim::plan_pod(&pod, &[], |_| Some(Arc::new(claim.clone())), |_| None),
             resource_claim::plan_claim(claim, |_| resource_claim::ConsumerState::Done, None),

@@ -108,9 +108,9 @@ fn ingress_spec() {
     check(growth, |_| Vec::new());
 }
 
-#[test]
-fn ingress_annotations() {
-    let seed = ingress(&[
+/// Turns on the features without which other annotations are not read.
+fn ingress_with_features() -> Value {
+    ingress(&[
         ("affinity", "cookie"),
         ("auth-secret", "tls"),
         ("auth-tls-secret", "tls"),
@@ -120,7 +120,12 @@ fn ingress_annotations() {
         ("default-backend", "web"),
         ("enable-cors", "true"),
         ("limit-rps", "1"),
-    ]);
+    ])
+}
+
+#[test]
+fn ingress_annotations() {
+    let seed = ingress_with_features();
     // The API limits the total size of all annotations, so they are tested in groups.
     let groups = [
         (
@@ -159,6 +164,18 @@ fn ingress_annotations() {
         });
         check(with_paths(growth, ""), |_| Vec::new());
     }
+}
+
+/// Also covers new annotations, and the reports about invalid and unsupported ones.
+#[test]
+fn every_nginx_annotation() {
+    let mut growth = Growth::new(ingress_with_features());
+    for (name, _) in nginx::support::ANNOTATIONS {
+        growth = growth.annotation(&annotation(name), |n| {
+            join(n, ",", |i| format!("10.0.{}.{}", i >> 8, i & 255))
+        });
+    }
+    check(with_paths(growth, ""), |_| Vec::new());
 }
 
 #[test]

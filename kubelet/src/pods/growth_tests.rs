@@ -139,6 +139,16 @@ fn pod_sync_growth_is_bounded() {
         "volumes": [{"name": "v", "emptyDir": {}}], "readinessGates": [{"conditionType": "a"}], "tolerations": [{"key": "a"}]}));
     Growth::new(seed)
         .draws(4)
+        .dimension("block devices", |pod, n| {
+            let names = (0..n).map(|index| format!("d{index:06}"));
+            let volume = |name| json!({"name": name, "persistentVolumeClaim": {"claimName": "c"}});
+            let device = |name| json!({"name": name, "devicePath": format!("/{name}")});
+            pod["spec"]["volumes"]
+                .as_array_mut()
+                .unwrap()
+                .extend(names.clone().map(volume));
+            pod["spec"]["containers"][0]["volumeDevices"] = names.map(device).collect();
+        })
         .check(|pod: &Pod| (!is_too_large(pod)).then(|| sync(pod)));
 }
 

@@ -1,19 +1,18 @@
 //! Finds the ways in which an object can grow, and applies them.
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use api::At;
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use crate::kind::Kind;
-use crate::shape::Shape;
-use crate::vary;
+use crate::kind::{Errors, Kind};
+use crate::shape::{Property, Shape};
+use crate::{fragments, vary};
 
 /// A string grows by this per item. The length is a multiple of four, to keep base64 valid.
 const TEXT_UNIT: &str = "aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa";
-/// Ends the walk of recursive schemas.
-const MAX_ABSENT_DEPTH: usize = 7;
 /// Fields that the server sets, or that identify the object.
 const NEVER_GROWN: [&str; 11] = [
     "/apiVersion",
@@ -33,8 +32,8 @@ const NEVER_GROWN: [&str; 11] = [
 pub(crate) struct Dimension {
     pub name: String,
     pub pointer: String,
-    /// The fields on the way to `pointer` that the seed lacks, outermost first.
-    absent: Vec<AbsentField>,
+    /// What the seed lacks on the way to `pointer`, outermost first.
+    absent: Vec<Rc<Addition>>,
     change: Change,
     /// The largest size known to be valid.
     pub accepted: Cell<usize>,
@@ -42,11 +41,9 @@ pub(crate) struct Dimension {
     pub rejected: Cell<usize>,
 }
 
-#[derive(Clone)]
-struct AbsentField {
+struct Addition {
     parent: String,
-    name: String,
-    example: Value,
+    fragment: Value,
 }
 
 #[derive(Clone)]
@@ -66,7 +63,7 @@ enum Change {
 }
 
 impl Dimension {
-    fn new(name: String, pointer: &str, absent: &[AbsentField], change: Change) -> Self {
+    fn new(name: String, pointer: &str, absent: &[Rc<Addition>], change: Change) -> Self {
         Self {
             name,
             pointer: pointer.to_owned(),
@@ -93,12 +90,28 @@ impl Dimension {
         matches!(self.change, Change::Custom(_))
     }
 
-    pub fn grow(&self, object: &mut Value, size: usize) {
-        for field in &self.absent {
-            if let Some(Value::Object(parent)) = object.at_mut(&field.parent) {
-                parent.entry(&field.name).or_insert_with(|| field.example.clone());
+    fn add_absent_fields(&self, object: &mut Value) {
+        for addition in &self.absent {
+            if let Some(parent) = object.at_mut(&addition.parent) {
+                fragments::merge(parent, &addition.fragment);
             }
         }
+    }
+
+    /// Why this dimension cannot be tested. A valid string or number that validation keeps from growing needs no test.
+    pub fn obstacle(&self, kind: &Kind, seed: &Value) -> Option<Errors> {
+        let mut object = seed.clone();
+        self.add_absent_fields(&mut object);
+        if let Err(errors) = kind.create(object) {
+            return Some(errors);
+        }
+        let is_scalar = matches!(self.change, Change::Text | Change::Integer);
+        let is_covered = is_scalar || !self.valid_forms(kind, seed, &[]).is_empty();
+        (!is_covered).then(|| Errors::from(["a second item is invalid".to_owned()]))
+    }
+
+    pub fn grow(&self, object: &mut Value, size: usize) {
+        self.add_absent_fields(object);
         match (&self.change, object.at_mut(&self.pointer)) {
             (Change::List { item, varied }, Some(Value::Array(items))) => {
                 for _ in 0..size {
@@ -179,59 +192,107 @@ fn is_kept(pointer: &str, kept: &[String]) -> bool {
     kept.iter().any(|suffix| pointer.contains(&format!("{suffix}/")))
 }
 
-/// Every dimension of the kind's schema, valid or not.
-pub(crate) fn of_schema(kind: &Kind, seed: &Value, kept: &[String]) -> Vec<Dimension> {
-    let mut found = Vec::new();
-    walk(&kind.shape(), seed, "", &mut Vec::new(), &mut found);
-    found.retain(|dimension| !is_kept(&dimension.name, kept));
-    found
+/// The dimensions of a kind's schema, valid or not.
+#[derive(Default)]
+pub(crate) struct SchemaDimensions {
+    /// Those that are set in the seed, outermost first.
+    pub present: Vec<Dimension>,
+    /// All ways to grow each field, by a path such as `.spec.containers[].args`.
+    pub by_field: BTreeMap<String, Vec<Dimension>>,
 }
 
-fn walk(shape: &Shape<'_>, value: &Value, pointer: &str, absent: &mut Vec<AbsentField>, found: &mut Vec<Dimension>) {
-    if NEVER_GROWN.contains(&pointer) || absent.len() > MAX_ABSENT_DEPTH {
-        return;
+pub(crate) fn of_schema(kind: &Kind, seed: &Value, kept: &[String]) -> SchemaDimensions {
+    let mut walker = SchemaWalker {
+        kept,
+        absent: Vec::new(),
+        found: SchemaDimensions::default(),
+    };
+    walker.walk(&kind.shape(), seed, "", "");
+    walker.found
+}
+
+struct SchemaWalker<'a> {
+    kept: &'a [String],
+    absent: Vec<Rc<Addition>>,
+    found: SchemaDimensions,
+}
+
+impl SchemaWalker<'_> {
+    fn record(&mut self, field: &str, name: &str, pointer: &str, change: Change) {
+        if is_kept(name, self.kept) {
+            return;
+        }
+        let dimension = Dimension::new(name.to_owned(), pointer, &self.absent, change);
+        if dimension.is_in_seed() {
+            self.found.present.push(dimension.clone());
+        }
+        self.found.by_field.entry(field.to_owned()).or_default().push(dimension);
     }
-    match shape {
-        Shape::Text => found.push(Dimension::new(pointer.to_owned(), pointer, absent, Change::Text)),
-        Shape::Integer => found.push(Dimension::new(pointer.to_owned(), pointer, absent, Change::Integer)),
-        Shape::List(item_shape) => {
-            for (index, item) in value.as_array().into_iter().flatten().enumerate() {
-                let item_pointer = format!("{pointer}/{index}");
-                let change = Change::List {
-                    item: item.clone(),
-                    varied: Vec::new(),
-                };
-                found.push(Dimension::new(item_pointer.clone(), pointer, absent, change));
-                walk(item_shape, item, &item_pointer, absent, found);
-            }
+
+    fn walk(&mut self, shape: &Shape<'_>, value: &Value, pointer: &str, field: &str) {
+        if NEVER_GROWN.contains(&pointer) {
+            return;
         }
-        Shape::Map(value_shape) => {
-            for (key, value) in value.as_object().into_iter().flatten() {
-                let change = Change::Map {
-                    key: key.clone(),
-                    value: value.clone(),
-                };
-                found.push(Dimension::new(format!("{pointer}/{key}*"), pointer, absent, change));
-                walk(value_shape, value, &vary::child(pointer, key), absent, found);
-            }
-        }
-        Shape::Message(_) | Shape::Properties(_) => {
-            for property in shape.properties() {
-                let child = vary::child(pointer, property.name);
-                if let Some(value) = value.get(property.name) {
-                    walk(&property.shape, value, &child, absent, found);
-                    continue;
+        match shape {
+            Shape::Text => self.record(field, pointer, pointer, Change::Text),
+            Shape::Integer => self.record(field, pointer, pointer, Change::Integer),
+            Shape::List(item_shape) => {
+                for (index, item) in value.as_array().into_iter().flatten().enumerate() {
+                    let item_pointer = format!("{pointer}/{index}");
+                    let change = Change::List {
+                        item: item.clone(),
+                        varied: Vec::new(),
+                    };
+                    self.record(field, &item_pointer, pointer, change);
+                    self.walk(item_shape, item, &item_pointer, &format!("{field}[]"));
                 }
-                let example = property.shape.example();
-                absent.push(AbsentField {
-                    parent: pointer.to_owned(),
-                    name: property.name.to_owned(),
-                    example: example.clone(),
-                });
-                walk(&property.shape, &example, &child, absent, found);
-                absent.pop();
+            }
+            Shape::Map(value_shape) => {
+                for (key, value) in value.as_object().into_iter().flatten() {
+                    let change = Change::Map {
+                        key: key.clone(),
+                        value: value.clone(),
+                    };
+                    self.record(field, &format!("{pointer}/{key}*"), pointer, change);
+                    self.walk(value_shape, value, &vary::child(pointer, key), &format!("{field}[]"));
+                }
+            }
+            Shape::Message(_) | Shape::Properties(_) => self.walk_object(&shape.properties(), value, pointer, field),
+            Shape::Fixed(_) => {}
+        }
+    }
+
+    fn walk_object(&mut self, properties: &[Property<'_>], object: &Value, pointer: &str, field: &str) {
+        let mut additions = fragments::matching(properties);
+        for property in properties {
+            if object.get(property.name).is_some() {
+                self.walk_property(property, object, pointer, field);
+            } else {
+                additions.push(json!({property.name: property.shape.example()}));
             }
         }
-        Shape::Fixed(_) => {}
+        for fragment in additions {
+            let mut completed = object.clone();
+            fragments::merge(&mut completed, &fragment);
+            let added = Vec::from_iter(properties.iter().filter(|property| !fragment[property.name].is_null()));
+            self.absent.push(Rc::new(Addition {
+                parent: pointer.to_owned(),
+                fragment,
+            }));
+            for property in added {
+                self.walk_property(property, &completed, pointer, field);
+            }
+            self.absent.pop();
+        }
+    }
+
+    fn walk_property(&mut self, property: &Property<'_>, object: &Value, pointer: &str, field: &str) {
+        let name = property.name;
+        self.walk(
+            &property.shape,
+            &object[name],
+            &vary::child(pointer, name),
+            &format!("{field}.{name}"),
+        );
     }
 }

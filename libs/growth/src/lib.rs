@@ -26,6 +26,7 @@
 //! 1. Each dimension that is set in the seed. Put the fields that your code reads there, and keep it small otherwise.
 //! 2. All of these together, which exposes the product of any two. A failure is reduced to the dimensions that cause it.
 //! 3. Seeded draws: pairs, and fields that the seed lacks. `KEELSON_CASES` and `KEELSON_SEED` select more of them.
+//!    Such a field gets an example from its schema or from `fragments.yaml`. `tests/coverage.rs` fails if none is valid.
 //!
 //! A case starts with 20 and 200 items. It continues in steps of ten times, up to the largest valid object, while its
 //! cost looks superlinear or on course for the memory limit. Integers, and every 50th draw, always go to the end.
@@ -41,6 +42,7 @@
 //! Only the calling thread is measured. Above 2 GiB the process aborts; `--nocapture` then shows the case.
 
 mod dimension;
+mod fragments;
 mod goals;
 mod kind;
 mod meter;
@@ -49,6 +51,7 @@ pub mod seeds;
 mod shape;
 mod vary;
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use api::Object;
@@ -118,6 +121,19 @@ impl Growth {
     /// Replaces [`MAX_PEAK_BYTES`], for code with another documented memory limit.
     pub fn max_peak_bytes(self, max_peak_bytes: u64) -> Self {
         Self { max_peak_bytes, ..self }
+    }
+
+    /// The fields of the schema that no case can grow, each with the validation errors of its closest example.
+    pub fn unreachable_fields(mut self) -> BTreeMap<String, String> {
+        let kind = kind::Kind::of(&self.seed, self.definition);
+        kind.complete_metadata(&mut self.seed);
+        let fields = dimension::of_schema(&kind, &self.seed, &self.kept).by_field;
+        let unreachable = fields.into_iter().filter_map(|(field, ways)| {
+            let obstacles: Option<Vec<_>> = ways.iter().map(|way| way.obstacle(&kind, &self.seed)).collect();
+            let closest = obstacles?.into_iter().min_by_key(kind::Errors::len)?;
+            Some((field, Vec::from_iter(closest).join("; ")))
+        });
+        unreachable.collect()
     }
 
     /// Measures `run` on each object of a built-in kind. Decoding is not measured.

@@ -7,7 +7,7 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use serde_json::Value;
 
-use crate::dimension::{self, Dimension};
+use crate::dimension::{self, Dimension, SchemaDimensions};
 use crate::kind::{Kind, ObjectSize, Stored};
 use crate::{Cost, Growth, goals};
 
@@ -41,9 +41,10 @@ pub(crate) fn failures(mut growth: Growth, run: &mut dyn FnMut(Value) -> Cost) -
         run,
     };
     let valid_forms = |dimension: &Dimension| dimension.valid_forms(&kind, &growth.seed, &growth.kept);
-    let (present, mut absent): (Vec<_>, Vec<_>) = dimension::of_schema(&kind, &growth.seed, &growth.kept)
-        .into_iter()
-        .partition(Dimension::is_in_seed);
+    let SchemaDimensions { present, by_field } = dimension::of_schema(&kind, &growth.seed, &growth.kept);
+    let mut absent = Vec::from_iter(by_field.into_values());
+    absent.iter_mut().for_each(|ways| ways.retain(|way| !way.is_in_seed()));
+    absent.retain(|ways| !ways.is_empty());
 
     let mut failures = Vec::new();
     let mut passed = Vec::new();
@@ -57,11 +58,11 @@ pub(crate) fn failures(mut growth: Growth, run: &mut dyn FnMut(Value) -> Cost) -
 
     // Consecutive draws visit every absent field once.
     absent.shuffle(&mut StdRng::seed_from_u64(0));
-    for draw in testing::seeds(growth.draws) {
+    for draw in testing::seeds(growth.draws).take(absent.len().max(passed.len())) {
         let mut random = StdRng::seed_from_u64(draw);
         let forms = absent
             .get(draw as usize % absent.len().max(1))
-            .map(valid_forms)
+            .and_then(|ways| ways.iter().map(valid_forms).find(|forms| !forms.is_empty()))
             .unwrap_or_default();
         let mut pair = Vec::from_iter(forms.choose(&mut random));
         pair.extend(passed.choose_multiple(&mut random, 2 - pair.len()));
