@@ -5,12 +5,57 @@
 //! `automountServiceAccountToken: false` is not the default. Where it does not, as for `hostNetwork`, the zero value is
 //! omitted from the JSON.
 
+use std::collections::BTreeMap;
+
 use api::Object;
+use api::codec::wire::{self, Payload, WireReader};
 use api::core::v1::{PodTemplate, PodTemplateSpec};
+use api::schema::Message;
 use serde_json::Value;
 
+/// Its protobuf field number in every kind.
+const METADATA: u32 = 1;
+
 pub(crate) fn equal<K: Object>(left: &K, right: &K) -> bool {
-    left == right || pruned(left.to_value()) == pruned(right.to_value())
+    left == right || equal_messages(K::schema(), &left.encode(), &right.encode())
+}
+
+/// JSON values take up to fifty times the memory of a message, so only the parts that differ are converted.
+fn equal_messages(schema: &'static Message, left: &[u8], right: &[u8]) -> bool {
+    let difference = |own: &[u8], other: &[u8]| {
+        let metadata = |message: &[u8]| fields(message).remove(&METADATA).unwrap_or_default().concat();
+        let mut message = wire::without(&without_shared_fields(own, other)?, METADATA).ok()?;
+        wire::put_bytes(
+            &mut message,
+            METADATA,
+            &without_shared_fields(&metadata(own), &metadata(other))?,
+        );
+        api::codec::proto_to_value(schema, &message).ok().map(pruned)
+    };
+    difference(left, right) == difference(right, left)
+}
+
+fn without_shared_fields(message: &[u8], other: &[u8]) -> Option<Vec<u8>> {
+    let others = fields(other);
+    let mut rest = message.to_vec();
+    for (number, payloads) in fields(message) {
+        if others.get(&number) == Some(&payloads) {
+            rest = wire::without(&rest, number).ok()?;
+        }
+    }
+    Some(rest)
+}
+
+/// The length-delimited fields of a message, by number.
+fn fields(message: &[u8]) -> BTreeMap<u32, Vec<&[u8]>> {
+    let mut fields: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    let mut reader = WireReader::new(message);
+    while let Ok(Some((number, payload))) = reader.field() {
+        if let Payload::Bytes(bytes) = payload {
+            fields.entry(number).or_default().push(bytes);
+        }
+    }
+    fields
 }
 
 pub(crate) fn equal_templates(left: &PodTemplateSpec, right: &PodTemplateSpec) -> bool {
@@ -58,6 +103,24 @@ mod tests {
         assert_eq!(pruned(full), json!({"g": [null, 2], "i": 1, "labelSelector": {}}));
         assert_eq!(pruned(json!({"a": {}})), Value::Null);
         assert_ne!(pruned(json!([0, 1])), pruned(json!([1])));
+    }
+
+    #[test]
+    fn differences_beside_shared_fields_are_found() {
+        let base = json!({"metadata": {"name": "a", "generation": 1, "finalizers": ["a"]}, "spec": {"type": "A"}});
+        let service = |value: &Value| api::core::v1::Service::from_value(value.clone()).unwrap();
+        for (part, field, value, expected) in [
+            ("metadata", "generation", json!(2), false),
+            ("metadata", "finalizers", json!(["a", "a"]), false),
+            ("metadata", "labels", json!({"a": "b"}), false),
+            ("spec", "type", json!("B"), false),
+            ("status", "loadBalancer", json!({"ingress": [{}]}), false),
+            ("status", "loadBalancer", json!({}), true),
+        ] {
+            let mut changed = base.clone();
+            changed[part][field] = value;
+            assert_eq!(equal(&service(&base), &service(&changed)), expected, "{changed}");
+        }
     }
 
     fn template(spec: Value) -> PodTemplateSpec {

@@ -25,7 +25,9 @@ use crate::cached_pod::CachedPod;
 use crate::pods::testing::{cached, now};
 use crate::{history, pod_control, pods};
 
-fn growth(seed: Value) -> Growth {
+fn growth(mut seed: Value) -> Growth {
+    // The limit on a workload's decoded size does not cover its metadata.
+    seed["metadata"]["ownerReferences"] = json!([{"apiVersion": "v1", "kind": "Kind", "name": "name", "uid": "uid"}]);
     Growth::new(seed).draws(4)
 }
 
