@@ -16,6 +16,7 @@ mod lanes;
 pub mod leader;
 mod rest;
 pub mod reviews;
+mod salvage;
 pub mod servers;
 mod store;
 mod typed;
