@@ -21,6 +21,8 @@ use crate::services::ServicePortRef;
 
 /// The serialization version of [`ClusterSnapshot`]. Other versions are ignored.
 const SNAPSHOT_FORMAT_VERSION: u8 = 1;
+/// The same format with partly decoded objects, which 0.2.0 would take for valid ones after a rollback.
+const VERSION_WITH_FAULTS: u8 = 2;
 
 /// Everything that a plan is built from.
 #[expect(
@@ -168,6 +170,13 @@ impl ClusterSnapshot {
         [tls, tcp, udp].into_iter().for_each(|all| put_custom(&mut out, all));
         put_custom(&mut out, grants);
         put_custom(&mut out, policies);
+        if self
+            .ingresses
+            .iter()
+            .any(|ingress| crate::ingress::is_undecodable(ingress))
+        {
+            out[0] = VERSION_WITH_FAULTS;
+        }
         put_objects(&mut out, &self.ingresses);
         put_objects(&mut out, self.services.values());
         put_objects(&mut out, &self.slices);
@@ -185,7 +194,7 @@ impl ClusterSnapshot {
     /// Decodes the output of [`ClusterSnapshot::encode`]; `None` for another format version.
     pub(crate) fn decode(mut bytes: &[u8]) -> Option<Self> {
         let from = &mut bytes;
-        if from.try_get_u8().ok()? != SNAPSHOT_FORMAT_VERSION {
+        if !matches!(from.try_get_u8().ok()?, SNAPSHOT_FORMAT_VERSION | VERSION_WITH_FAULTS) {
             return None;
         }
         let objects = GatewayApiObjects {
@@ -240,6 +249,9 @@ fn put_objects<'a, K: Object>(out: &mut Vec<u8>, all: impl IntoIterator<Item = &
 
 /// Writes the relevant metadata and the spec. A decoding error takes the place of the status.
 fn put_custom<S: Serialize>(out: &mut Vec<u8>, all: &[Shared<S>]) {
+    if all.iter().any(|object| object.fault.is_some()) {
+        out[0] = VERSION_WITH_FAULTS;
+    }
     let text = |object: &Shared<S>| {
         let meta = &object.metadata;
         let written = json!({"spec": object.spec, "status": object.fault, "metadata": {

@@ -154,7 +154,7 @@ pub fn translate(
     let classes: HashMap<&str, bool> = objects
         .classes
         .iter()
-        .filter(|class| class.spec.controller_name == CONTROLLER)
+        .filter(|class| class.fault.is_none() && class.spec.controller_name == CONTROLLER)
         .map(|class| {
             let accepted = match class.spec.parameters_ref {
                 None => DesiredCondition::satisfied("Accepted", "Accepted"),
