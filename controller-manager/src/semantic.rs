@@ -42,7 +42,7 @@ fn equal_messages(schema: &'static Message, left: &[u8], right: &[u8]) -> bool {
         );
         api::codec::proto_to_value(schema, &message).ok().map(pruned)
     };
-    difference(left, right) == difference(right, left)
+    difference(left, right).is_some_and(|own| Some(own) == difference(right, left))
 }
 
 fn without_shared_fields(message: &[u8], other: &[u8]) -> Option<Vec<u8>> {

@@ -51,12 +51,13 @@ async fn reconcile(
 ) -> Result<Action, Error> {
     let services = services.by_index(NAMESPACE, &namespace);
     let rejected = services::admit(&services, &slices.by_index(NAMESPACE, &namespace)).rejected;
+    let mut outcome = Ok(());
     for service in &services {
         let cause = rejected
             .get(&service.key())
             .map(|rejection| rejection.describe(services::COUNTED_PARTS));
         let message = cause.map(|cause| format!("{}: {cause}", services::REJECTION_EFFECT));
-        write_limit_condition(&client, service, CONDITION, message.as_deref()).await?;
+        outcome = outcome.and(write_limit_condition(&client, service, CONDITION, message.as_deref()).await);
     }
-    Ok(Action::Done)
+    outcome.map(|()| Action::Done)
 }
