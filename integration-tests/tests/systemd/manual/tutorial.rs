@@ -61,9 +61,6 @@ fn boot_with_software(label: &str, directories: &[(&Path, &str)]) -> Machine {
 fn tutorial_can_be_followed() {
     let builds = MarkedBuilds::with_binaries(&["old"]);
     let (workstation, hosts) = boot_with(boot_with_software, "tutorial", &builds, 3);
-    for (host, name) in hosts.iter().zip(["alpha", "beta", "gamma"]) {
-        host.run(["hostname", name]);
-    }
     workstation.sh(START_SERVICES);
     wait_for(&workstation, TRUST_ACME_CA, "BEGIN CERTIFICATE");
 
