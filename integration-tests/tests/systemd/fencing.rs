@@ -162,6 +162,9 @@ fn stateful_pod_moves_off_a_fenced_host_and_never_runs_twice() {
         maintenance_raises_no_alarm(&workstation, &hosts);
         dns_query_waits_for_a_restarting_kube_proxy(&hosts[4]);
         node_that_its_peers_reach_is_left_alone(&workstation, &hosts[3]);
+        for host in &hosts {
+            run(host, "! journalctl -u kube-proxy | grep 'node is unreachable'");
+        }
         unplugged_node_is_fenced_and_returns(&workstation, &mut hosts);
         drop(guard);
         assert_eq!(copies.join().expect("no panic"), 1);

@@ -66,6 +66,9 @@ pub(crate) async fn run(
     shutdown: Shutdown,
 ) {
     if !config.network.avoid_unreachable_nodes {
+        if let Some(directory) = &config.state {
+            saved::remove(directory);
+        }
         return;
     }
     let (peers, planned) = watch::channel(Vec::new());

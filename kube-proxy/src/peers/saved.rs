@@ -29,6 +29,11 @@ pub(super) fn read(directory: &Path) -> Option<Vec<SavedPeer>> {
     (file.boot_id == boot_id()).then_some(file.peers)
 }
 
+/// For a kube-proxy that does not probe, under which the verdicts would go stale.
+pub(super) fn remove(directory: &Path) {
+    let _ = std::fs::remove_file(directory.join(FILE_NAME));
+}
+
 fn write(directory: &Path, boot_id: Vec<u8>, peers: Vec<SavedPeer>) -> std::io::Result<()> {
     let content = serde_json::to_vec(&PeerFile { boot_id, peers })?;
     state_file::write(&directory.join(FILE_NAME), &content)

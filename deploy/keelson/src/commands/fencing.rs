@@ -74,8 +74,11 @@ async fn describe_nodes(api: &ApiClient) -> Result<Vec<String>> {
     }
     let settings = fencing::settings(api).await?;
     let mut lines = Vec::new();
-    for name in state.nodes.keys() {
+    for (name, node) in &state.nodes {
         let text = match state.next_step(api, name, &settings).await? {
+            Step::PowerOff if fencing::is_reachable(node).await => {
+                "lost, but not fenced, because its port 10250 responds; if the host is down, look for a firewall that rejects connections to it".to_owned()
+            }
             Step::PowerOff => "lost, and being powered off".to_owned(),
             Step::PowerOn => "fenced, and being powered on".to_owned(),
             Step::Release => "has rebooted, and its out-of-service taint can be removed".to_owned(),

@@ -81,10 +81,7 @@ impl FencingHost for ThisHost {
     }
 
     async fn reaches(&self, node: &Value) -> bool {
-        match internal_ip(node) {
-            Some(address) => responds(SocketAddr::new(address, KUBELET_PORT)).await,
-            None => false,
-        }
+        is_reachable(node).await
     }
 
     async fn switch(&self, name: &str, device: &FenceDevice, power: Power) -> Result<()> {
@@ -116,6 +113,13 @@ impl FencingHost for ThisHost {
             "lastTimestamp": now,
         });
         let _ = self.api.create("/api/v1/namespaces/default/events", &event).await;
+    }
+}
+
+pub async fn is_reachable(node: &Value) -> bool {
+    match internal_ip(node) {
+        Some(address) => responds(SocketAddr::new(address, KUBELET_PORT)).await,
+        None => false,
     }
 }
 
