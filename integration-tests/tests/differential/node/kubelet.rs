@@ -27,6 +27,10 @@ struct UpstreamKubelet {
 
 impl UpstreamKubelet {
     fn replace(cluster: &Cluster, node: &str, programs: &Upstream) -> Self {
+        // The same directory as ours, so that it finds the pods' volumes.
+        let arguments = std::fs::read_to_string(format!("/proc/{}/cmdline", cluster.pid(node, "kubelet")));
+        let arguments = arguments.expect("read the kubelet's arguments");
+        let root_directory = arguments.split('\0').filter(|flag| flag.starts_with("--root-dir="));
         cluster.kill(node, "kubelet");
         let directory = cluster.dir().join("nodes").join(node);
         let configuration = directory.join("etc/kubelet.yaml");
@@ -48,10 +52,7 @@ impl UpstreamKubelet {
             .arg(programs.program("kubelet"))
             .arg(format!("--config={}", configuration.display()))
             .arg(format!("--kubeconfig={}", kubeconfig.display()))
-            .arg(format!(
-                "--root-dir={}",
-                directory.join("var/lib/upstream-kubelet").display()
-            ))
+            .args(root_directory)
             .arg(format!("--hostname-override={node}"))
             .arg(format!("--node-ip={address}"))
             .args(["--fail-swap-on=false", "--fail-cgroupv1=false", "--event-qps=0"])
