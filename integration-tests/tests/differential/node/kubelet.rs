@@ -285,7 +285,8 @@ fn start_pod_with_private_files(cluster: &Cluster, namespace: &str) {
             "volumes": [
                 {"name": "data", "persistentVolumeClaim": {"claimName": "private"}},
                 {"name": "scratch", "emptyDir": {}},
-                {"name": "labels", "downwardAPI": {"items": [{"path": "all", "fieldRef": {"fieldPath": "metadata.labels"}}]}}]}},
+                {"name": "labels", "projected": {"sources": [
+                    {"downwardAPI": {"items": [{"path": "all", "fieldRef": {"fieldPath": "metadata.labels"}}]}}]}}]}},
     ]});
     let kubectl = cluster.kubectl();
     kubectl.run_with("create -f -", &objects.to_string());
