@@ -468,7 +468,8 @@ fn encrypted_networks_are_blocked_outside_wireguard() {
 fn service_above_the_limit_gets_no_frontends() {
     let ports = (1..=400).map(|port| json!({"name": format!("p{port}"), "port": port}));
     let addresses = (0..400).map(|number| format!("198.18.{}.{}", number / 200, number % 200));
-    let large = web(json!({"ports": Vec::from_iter(ports), "externalIPs": Vec::from_iter(addresses)}));
+    let mut large = web(json!({"ports": Vec::from_iter(ports), "externalIPs": Vec::from_iter(addresses)}));
+    std::sync::Arc::make_mut(&mut large).metadata.name = Some("large".into());
     let rules = plan_rules(&[large, web(json!({}))], &[endpoints(&BOTH[..1])], &this_node());
     assert_eq!(rules.refused.len(), 0);
     assert_eq!(
