@@ -34,7 +34,8 @@ fn usage_error(line: &Line) -> Option<String> {
     }
     let mut command = Invocation::command();
     command.build();
-    let mut words = words[1..].iter();
+    // What follows `--` belongs to another program.
+    let mut words = words[1..].iter().take_while(|word| *word != "--");
     while let Some(word) = words.next() {
         let Some(flag) = word.strip_prefix("--") else {
             match command.find_subcommand(word) {
