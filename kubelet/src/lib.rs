@@ -9,6 +9,7 @@ extern crate self as kubelet;
 mod api_client;
 mod api_pods;
 mod backoff;
+mod check_image;
 mod checkpoint;
 mod clock;
 pub mod cluster;
@@ -24,6 +25,7 @@ pub mod eviction;
 #[path = "../tests/containerd/fake_cluster.rs"]
 mod fake_cluster;
 pub mod gc;
+pub mod image_archive;
 mod isolation;
 mod lazy_cache;
 pub mod logs;

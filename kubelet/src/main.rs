@@ -7,6 +7,9 @@ use std::path::Path;
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
+    if let Some(exit_code) = check_pod::run_if_invoked() {
+        return exit_code;
+    }
     let flags: Flags = daemon::cli::parse();
     let log = flags.log.clone();
     daemon::cli::run("kubelet", &log, |shutdown| async move {

@@ -4,8 +4,8 @@
 //! The program blocks SIGINT, SIGTERM and SIGCHLD and waits for them. On SIGCHLD it reaps children (with a shared
 //! process namespace it is the init of all containers); on the others it exits.
 
-use crate::runtime::{CriClient, CriError};
-use sha2::{Digest as _, Sha256};
+use crate::image_archive::{BuiltinImage, ImportError};
+use crate::runtime::CriClient;
 use std::io::{self, Write};
 use std::path::Path;
 
@@ -16,8 +16,6 @@ pub const IMAGE: &str = "keelson.dev/pause:1";
 compile_error!("the pause program is written for x86_64 and aarch64; write it for this architecture, too");
 
 struct Architecture {
-    /// The name in an image's configuration.
-    name: &'static str,
     elf_machine: u16,
     /// The largest page size that a kernel can be built with.
     segment_alignment: u64,
@@ -25,13 +23,11 @@ struct Architecture {
 
 const ARCHITECTURE: Architecture = if cfg!(target_arch = "aarch64") {
     Architecture {
-        name: "arm64",
         elf_machine: 183,
         segment_alignment: 64 << 10,
     }
 } else {
     Architecture {
-        name: "amd64",
         elf_machine: 62,
         segment_alignment: 4 << 10,
     }
@@ -167,79 +163,26 @@ pub(crate) fn elf_binary() -> Vec<u8> {
     elf
 }
 
+fn image() -> BuiltinImage {
+    BuiltinImage {
+        name: IMAGE,
+        files: vec![("pause".into(), elf_binary())],
+        config: serde_json::json!({"Entrypoint": ["/pause"], "User": "65535:65535", "WorkingDir": "/"}),
+        created_by: "kubelet --write-pause-image",
+    }
+}
+
 /// Writes the image as a reproducible Docker archive for `ctr images import` and `docker load`.
 pub fn write_image(out: impl Write) -> io::Result<()> {
-    let mut layer = tar::Builder::new(Vec::new());
-    append(&mut layer, "pause", &elf_binary(), 0o755)?;
-    let layer = layer.into_inner()?;
-    let diff_id = format!("sha256:{}", hex(&Sha256::digest(&layer)));
-    let config = serde_json::json!({
-        "architecture": ARCHITECTURE.name,
-        "os": "linux",
-        "created": "1970-01-01T00:00:00Z",
-        "config": {"Entrypoint": ["/pause"], "User": "65535:65535", "WorkingDir": "/"},
-        "rootfs": {"type": "layers", "diff_ids": [diff_id]},
-        "history": [{"created": "1970-01-01T00:00:00Z", "created_by": "kubelet --write-pause-image"}],
-    })
-    .to_string();
-    let config_name = format!("{}.json", hex(&Sha256::digest(config.as_bytes())));
-    let manifest =
-        serde_json::json!([{"Config": config_name, "RepoTags": [IMAGE], "Layers": ["layer.tar"]}]).to_string();
-    let mut archive = tar::Builder::new(out);
-    append(&mut archive, &config_name, config.as_bytes(), 0o644)?;
-    append(&mut archive, "layer.tar", &layer, 0o644)?;
-    append(&mut archive, "manifest.json", manifest.as_bytes(), 0o644)?;
-    archive.into_inner()?.flush()
+    image().write(out)
 }
 
-fn append<W: Write>(archive: &mut tar::Builder<W>, name: &str, data: &[u8], mode: u32) -> io::Result<()> {
-    let mut header = tar::Header::new_ustar();
-    header.set_size(data.len() as u64);
-    header.set_mode(mode);
-    header.set_mtime(0);
-    archive.append_data(&mut header, name, data)
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-#[derive(Debug, thiserror::Error)]
-pub enum PauseImportError {
-    #[error("cannot look up the pause image")]
-    Runtime(#[from] CriError),
-    #[error("cannot write the pause image")]
-    Write(#[from] io::Error),
-    #[error("ctr images import: {0}")]
-    Import(String),
-}
-
-/// Imports the image with containerd's `ctr` if it is missing. `scratch` is a directory for the archive.
-pub async fn ensure(runtime: &CriClient, scratch: &Path) -> Result<(), PauseImportError> {
+/// Imports the image if it is missing. `scratch` is a directory for the archive.
+pub async fn ensure(runtime: &CriClient, scratch: &Path) -> Result<(), ImportError> {
     if runtime.image(IMAGE).await?.is_some() {
         return Ok(());
     }
-    let file = tempfile::NamedTempFile::new_in(scratch)?;
-    write_image(file.as_file())?;
-    let mut command = tokio::process::Command::new("ctr");
-    command
-        .args([
-            "--address",
-            runtime.socket(),
-            "--namespace",
-            "k8s.io",
-            "images",
-            "import",
-        ])
-        .arg(file.path());
-    let output = command.stdin(std::process::Stdio::null()).output().await?;
-    if !output.status.success() {
-        return Err(PauseImportError::Import(
-            String::from_utf8_lossy(&output.stderr).trim().to_owned(),
-        ));
-    }
-    tracing::info!(image = IMAGE, "imported the pause image");
-    Ok(())
+    image().import(runtime, scratch).await
 }
 
 #[cfg(test)]

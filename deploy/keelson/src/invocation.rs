@@ -10,6 +10,7 @@ use crate::system::output;
 /// The reporting commands, and the lists in their JSON output.
 const REPORTS: &[(&str, &[&str])] = &[
     ("backup check", &[]),
+    ("check", &["results"]),
     ("ingress check", &["objects"]),
     ("local status", &["daemons", "nodes"]),
     ("member list", &["members"]),

@@ -74,6 +74,8 @@ enum Command {
     User(user::UserArguments),
     /// Show the status of this node and its cluster: daemons, API servers, nodes, certificates and warnings.
     Status,
+    /// Test the cluster end to end with temporary pods: network, Services, DNS, NetworkPolicy, volumes and more.
+    Check(commands::check::CheckArguments),
     /// Take this host out of its cluster: stop its daemons and pods, and delete their files.
     Reset(reset::ResetArguments),
     /// Open the web console in a browser, signed in as the kubeconfig's user.
@@ -118,6 +120,7 @@ fn main() -> ExitCode {
         Command::Token(command) => token::token(&command),
         Command::User(arguments) => user::run(&arguments),
         Command::Status => status::status(),
+        Command::Check(arguments) => commands::check::run(&arguments),
         Command::Reset(arguments) => reset::reset(&arguments),
         Command::Console(arguments) => console::run(&arguments),
         Command::Why(arguments) => why::why(&arguments),

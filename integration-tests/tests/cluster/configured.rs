@@ -68,6 +68,7 @@ fn configured_dual_stack_cluster_serves_its_users() {
         "kubectl get nodes -l gpu=yes -o jsonpath={..capacity.pods}",
         "50",
     );
+    crate::check::passes(cluster);
     wait_for(cluster, "kubectl create namespace shop", "created");
     for (name, spec) in [
         ("web", r#"{"schedulerName": "second", "nodeSelector": {"gpu": "yes"}}"#),

@@ -4,6 +4,7 @@
 
 mod access;
 mod acme;
+mod check;
 mod configured;
 mod dead_nodes;
 mod gateway;
@@ -29,7 +30,7 @@ type Phase = (&'static str, fn(&Cluster));
 
 #[test]
 fn single_node_cluster_serves_kubectl() {
-    let phases: [Phase; 23] = [
+    let phases: [Phase; 24] = [
         ("discovery and versions", inspect::discovery),
         ("a node as people see it", inspect::node),
         ("output formats and selectors", inspect::formats),
@@ -46,6 +47,7 @@ fn single_node_cluster_serves_kubectl() {
         ("raw devices, and volumes that are used again", storage::devices),
         ("snapshots and clones", snapshots::copies),
         ("services and names", workloads::services),
+        ("keelson check", check::passes),
         ("an Ingress and its page", gateway::ingress),
         ("a Gateway and its page", gateway::gateway),
         ("certificates from an authority", acme::certificates),

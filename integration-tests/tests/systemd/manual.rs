@@ -37,7 +37,7 @@ const ON_SECOND: [&str; 3] = [
 /// Commands that print join commands, which have another form outside a terminal.
 const IN_TERMINAL: [&str; 3] = ["keelson init ", "keelson token create", "keelson restore "];
 /// Every page that has commands to run, in order.
-const ORDER: [&str; 20] = [
+const ORDER: [&str; 21] = [
     "docs/install/requirements.md",
     // These create the cluster, and add beta first as a worker and then as a control-plane node.
     "README.md",
@@ -45,6 +45,7 @@ const ORDER: [&str; 20] = [
     "docs/install/quick-start.md",
     "docs/install/high-availability.md",
     "docs/operate/nodes.md",
+    "docs/operate/check.md",
     "docs/operate/users.md",
     "docs/operate/troubleshooting.md",
     "docs/operate/backup-restore.md",

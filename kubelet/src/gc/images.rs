@@ -193,7 +193,7 @@ fn is_used(image: &cri::Image, used: &BTreeSet<String>) -> bool {
     let mut names = image.repo_digests.iter().chain(&image.repo_tags).chain([&image.id]);
     image.pinned
         // An image that did not come from a registry cannot be pulled again.
-        || image.repo_digests.is_empty()
+        || (image.repo_digests.is_empty() && image.repo_tags != [check_pod::IMAGE])
         || image.repo_tags.iter().any(|tag| tag == crate::pause::IMAGE)
         || names.any(|name| used.contains(name.as_str()))
 }
@@ -328,5 +328,16 @@ mod tests {
             ..image.clone()
         };
         assert!(is_used(&pinned, &BTreeSet::new()));
+    }
+
+    #[test]
+    fn imported_image_is_kept_unless_the_kubelet_can_build_it_again() {
+        for (name, is_kept) in [("example.com/imported:1", true), (check_pod::IMAGE, false)] {
+            let image = cri::Image {
+                repo_tags: vec![name.into()],
+                ..Default::default()
+            };
+            assert_eq!(is_used(&image, &BTreeSet::new()), is_kept, "{name}");
+        }
     }
 }

@@ -5,6 +5,7 @@ use super::pull_queue::PullQueue;
 use super::pull_records::{ImagePullRecords, ImageVerificationPolicy, PullSecretId, RegistryCredentials};
 use super::{CriClient, CriError};
 use crate::backoff::RestartBackoff;
+use crate::check_image::CheckImage;
 use crate::clock::monotonic_now;
 use parking_lot::Mutex;
 use proto::cri;
@@ -43,6 +44,7 @@ pub struct ImagePuller {
     queue: PullQueue,
     backoff: Mutex<HashMap<String, (RestartBackoff, String)>>,
     pulled: ImagePullRecords,
+    check_image: CheckImage,
 }
 
 impl ImagePuller {
@@ -53,6 +55,7 @@ impl ImagePuller {
             queue: PullQueue::new(parallel.max(1)),
             backoff: Mutex::default(),
             pulled: ImagePullRecords::new(root, policy),
+            check_image: CheckImage::new(root),
         })
     }
 
@@ -86,6 +89,14 @@ impl ImagePuller {
             return Err(ImagePullFailure {
                 reason: "InvalidImageName",
                 message,
+            });
+        }
+        // Whatever the policy, which admission can set to Always.
+        if name == check_pod::IMAGE {
+            let built = self.check_image.ensure(&self.runtime).await;
+            return built.map_err(|error| ImagePullFailure {
+                reason: "ErrImagePull",
+                message: format!("Failed to build image \"{image}\": {error:#}"),
             });
         }
         let present = self

@@ -357,7 +357,7 @@ impl ApiClient {
         Ok(self.http.request(request).await?)
     }
 
-    async fn read_body(&self, response: Response<Incoming>) -> Result<Bytes> {
+    pub(super) async fn read_body(&self, response: Response<Incoming>) -> Result<Bytes> {
         let status = response.status();
         let body = Limited::new(response.into_body(), self.limits.size).collect().await;
         let body = body

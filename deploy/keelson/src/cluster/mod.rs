@@ -7,6 +7,7 @@ pub mod config_objects;
 pub mod config_sealed;
 pub mod config_store;
 pub mod drain;
+pub mod exec;
 pub mod fencing;
 pub mod kubeconfig;
 pub mod lease;

@@ -2,6 +2,7 @@
 
 pub mod apply;
 pub mod backup;
+pub mod check;
 pub mod config;
 pub mod console;
 pub mod fencing;

@@ -1,0 +1,161 @@
+//! `keelson check`: tests a running cluster from temporary pods.
+
+mod namespace;
+mod network;
+mod pods;
+mod probes;
+mod results;
+mod volume;
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use serde_json::Value;
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::cluster::api::ApiClient;
+use crate::cluster::config_store::StoredConfig;
+use crate::cluster::kubeconfig::KubeconfigFlags;
+use crate::config::ClusterConfig;
+use crate::system::block_on;
+use results::{Check, Results};
+
+/// Requests and exec sessions in flight.
+const CONCURRENCY: usize = 64;
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+#[derive(clap::Args)]
+pub struct CheckArguments {
+    /// Test only this node. Can be repeated [default: all nodes].
+    #[arg(long = "node", value_name = "NAME")]
+    nodes: Vec<String>,
+    /// Checks to leave out, separated by commas.
+    #[arg(long, value_name = "CHECK", value_delimiter = ',')]
+    skip: Vec<OptionalCheck>,
+    /// Seconds for which a failing probe is repeated. Pods get three times as long to start.
+    #[arg(long, value_name = "SECONDS", default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=120))]
+    timeout: u16,
+    #[command(flatten)]
+    kubeconfig: KubeconfigFlags,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum OptionalCheck {
+    Gateway,
+    NetworkPolicy,
+    Volume,
+}
+
+/// What the steps of one run share.
+struct CheckRun<'a> {
+    api: &'a ApiClient,
+    namespace: &'a str,
+    config: &'a ClusterConfig,
+    skip: &'a [OptionalCheck],
+    probe_timeout: Duration,
+    results: &'a Results,
+}
+
+impl CheckRun<'_> {
+    fn start_timeout(&self) -> Duration {
+        3 * self.probe_timeout
+    }
+
+    /// The path of a collection in the run's namespace.
+    fn path(&self, group_version: &str, resource: &str) -> String {
+        let root = if group_version == "v1" { "api" } else { "apis" };
+        format!("/{root}/{group_version}/namespaces/{}/{resource}", self.namespace)
+    }
+}
+
+pub fn run(arguments: &CheckArguments) -> Result<()> {
+    let api = arguments.kubeconfig.client()?;
+    block_on(check_and_clean_up(&api, arguments))?
+}
+
+async fn check_and_clean_up(api: &ApiClient, arguments: &CheckArguments) -> Result<()> {
+    let api = api.pinned("/api").await?;
+    let nodes = select_nodes(api.list("/api/v1/nodes", "").await?, &arguments.nodes)?;
+    // It only improves the advice, and a user may lack the permission to read it.
+    let stored = StoredConfig::read(&api).await.ok().flatten();
+    let config = stored.map(|stored| stored.current.config).unwrap_or_default();
+
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupted = async || {
+        tokio::select! {
+            _ = interrupt.recv() => {},
+            _ = terminate.recv() => {},
+        }
+    };
+    let namespace = namespace::create(&api).await.context("cannot create a namespace")?;
+    let results = Results::default();
+    let run = CheckRun {
+        api: &api,
+        namespace: &namespace,
+        config: &config,
+        skip: &arguments.skip,
+        probe_timeout: Duration::from_secs(arguments.timeout.into()),
+        results: &results,
+    };
+    let outcome = tokio::select! {
+        outcome = run_checks(&run, &nodes) => outcome,
+        () = interrupted() => Err(anyhow::anyhow!("interrupted")),
+    };
+    tokio::select! {
+        () = namespace::delete(&run) => results.print(Check::Cleanup),
+        () = interrupted() => bail!("interrupted; if the namespace {namespace} remains, delete it"),
+    }
+    outcome?;
+    let failed = results.failed_checks();
+    ensure!(failed.is_empty(), "failed checks: {}", failed.join(", "));
+    Ok(())
+}
+
+async fn run_checks(run: &CheckRun<'_>, nodes: &[Value]) -> Result<()> {
+    let pods = pods::start(run, nodes).await?;
+    run.results.print(Check::Pods);
+    let from_pods = async {
+        let (with_exec, ()) = tokio::join!(pods::check_exec(run, &pods), pods::check_logs(run, &pods));
+        run.results.print(Check::Logs);
+        run.results.print(Check::Exec);
+        network::check(run, &pods, &with_exec).await;
+    };
+    tokio::join!(from_pods, volume::check(run, &pods));
+    run.results.print(Check::Volume);
+    Ok(())
+}
+
+fn select_nodes(mut nodes: Vec<Value>, names: &[String]) -> Result<Vec<Value>> {
+    for name in names {
+        let exists = nodes.iter().any(|node| name_of(node) == name);
+        ensure!(exists, "node {name:?} not found; see `kubectl get nodes`");
+    }
+    nodes.retain(|node| names.is_empty() || names.iter().any(|name| name == name_of(node)));
+    ensure!(!nodes.is_empty(), "the cluster has no nodes");
+    Ok(nodes)
+}
+
+fn name_of(object: &Value) -> &str {
+    text(&object["metadata"]["name"])
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+fn items(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
+
+/// Returns the first state that is final, or the last one at the timeout.
+async fn poll<T>(timeout: Duration, read: impl AsyncFn() -> T, is_final: impl Fn(&T) -> bool) -> T {
+    let deadline = tokio::time::Instant::now() + timeout;
+    loop {
+        let state = read().await;
+        if is_final(&state) || tokio::time::Instant::now() >= deadline {
+            return state;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
