@@ -3,7 +3,7 @@
 //! A slice holds at most 100 endpoints, which share one port list. An endpoint stays in its slice for its lifetime, so
 //! a change to one pod rewrites one slice. Slices of deleted Services are left to the garbage collector.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use api::core::v1::{Node, Service};
@@ -111,8 +111,34 @@ fn plan_family(observed: &EndpointSliceState<'_>, family: &str) -> Vec<SliceChan
         let slices = existing.remove(&ports_key(&ports)).unwrap_or_default();
         changes.extend(plan_group(&meta, family, &ports, endpoints, &slices));
     }
-    let unwanted = existing.into_values().flatten();
-    unwanted.map(SliceChange::Delete).chain(changes).collect()
+    // Reusing a slice changes its ports in one write, which also needs no quota.
+    let mut unwanted = existing.into_values().flatten();
+    for change in &mut changes {
+        if let SliceChange::Create(new) = change
+            && let Some(old) = unwanted.next()
+        {
+            let mut reused = meta.with_endpoints(&old, new.endpoints.take().unwrap_or_default());
+            reused.ports = new.ports.take();
+            *change = SliceChange::Update(Box::new(meta.with_trigger_time(reused)));
+        }
+    }
+    changes.extend(unwanted.map(SliceChange::Delete));
+    changes
+}
+
+/// Whether a change is made although an earlier one failed. Stale endpoints must go, but the failed write may have been
+/// the new place of those that are still wanted.
+fn applies_after_failure(change: &SliceChange, pods: &[Arc<CachedPod>]) -> bool {
+    let SliceChange::Delete(slice) = change else {
+        return false;
+    };
+    let targets = slice.endpoints.iter().flatten();
+    let uids: HashSet<&str> = targets
+        .filter_map(|endpoint| endpoint.target_ref.as_ref()?.uid.as_deref())
+        .collect();
+    !pods
+        .iter()
+        .any(|pod| !pods::is_terminated(pod) && uids.contains(pod.uid()))
 }
 
 /// The desired endpoints, by port list and then by address. Pods whose named ports differ are in separate groups.
@@ -232,13 +258,19 @@ impl<'a> SliceMetadata<'a> {
 
     /// The slice with these endpoints, or `None` if unchanged.
     fn updated(&self, slice: &EndpointSlice, endpoints: Vec<Endpoint>) -> Option<EndpointSlice> {
+        let updated = self.with_endpoints(slice, endpoints);
+        (!semantic::equal(&updated, slice)).then(|| self.with_trigger_time(updated))
+    }
+
+    fn with_endpoints(&self, slice: &EndpointSlice, endpoints: Vec<Endpoint>) -> EndpointSlice {
         let mut updated = slice.clone();
         updated.endpoints = Some(endpoints);
         updated.metadata.labels = Some(self.labels.clone());
         updated.metadata.owner_references = Some(vec![self.service.owner_reference(true)]);
-        if semantic::equal(&updated, slice) {
-            return None;
-        }
+        updated
+    }
+
+    fn with_trigger_time(&self, mut updated: EndpointSlice) -> EndpointSlice {
         if let Some(time) = &self.trigger_time {
             updated
                 .metadata
@@ -246,7 +278,7 @@ impl<'a> SliceMetadata<'a> {
                 .get_or_insert_default()
                 .insert(TRIGGER_TIME.into(), time.clone());
         }
-        Some(updated)
+        updated
     }
 }
 
@@ -421,10 +453,9 @@ impl EndpointSliceController {
         });
         let mut outcome = Ok(());
         for change in changes {
-            // A rejected write must not keep stale endpoints in place.
             if outcome.is_ok() {
                 outcome = self.apply(&key, change).await;
-            } else if matches!(change, SliceChange::Delete(_)) {
+            } else if applies_after_failure(&change, &pods) {
                 self.apply(&key, change).await?;
             }
         }
@@ -539,7 +570,7 @@ mod tests {
     }
 
     #[test]
-    fn slices_survive_another_port_order_and_are_deleted_after_their_replacement() {
+    fn slices_survive_another_port_order_and_change_their_ports_in_place() {
         let with_ports = |numbers: [i32; 2]| {
             let ports = numbers.map(|port| json!({"name": format!("p{port}"), "port": port, "targetPort": port}));
             let mut service = service();
@@ -551,10 +582,23 @@ mod tests {
         converge(&with_ports([53, 9153]), &pods, &mut slices);
         assert_eq!(planned(&with_ports([9153, 53]), &pods, &slices), []);
         let changes = planned(&with_ports([53, 80]), &pods, &slices);
-        assert!(
-            matches!(changes[..], [SliceChange::Create(_), SliceChange::Delete(_)]),
-            "{changes:?}"
-        );
+        let [SliceChange::Update(updated)] = &changes[..] else {
+            panic!("{changes:?}");
+        };
+        let ports = Vec::from_iter(updated.ports.iter().flatten().filter_map(|port| port.port));
+        assert_eq!(ports, [53, 80]);
+        assert_eq!(updated.name(), slices[0].name());
+        assert_eq!(updated.endpoints, slices[0].endpoints);
+    }
+
+    #[test]
+    fn only_stale_slices_are_deleted_after_a_failed_write() {
+        let pods = many(1);
+        let mut slices = Vec::new();
+        converge(&service(), &pods, &mut slices);
+        let deletion = SliceChange::Delete(slices[0].clone());
+        assert!(!applies_after_failure(&deletion, &pods));
+        assert!(applies_after_failure(&deletion, &[]));
     }
 
     #[test]
