@@ -33,7 +33,7 @@ const RESET_MARKER: &str = "/var/lib/keelson/reset";
 const DAEMON_USERS: [&str; 3] = ["kube-apiserver", "kube-scheduler", "kube-controller-manager"];
 
 /// Files and directories that are removed entirely.
-const OWNED_PATHS: [&str; 30] = [
+const OWNED_PATHS: [&str; 31] = [
     // After a restore, it would make systemd catch up on a backup at once.
     "/var/lib/systemd/timers/stamp-keelson-backup.timer",
     "/etc/containerd/config.toml.before-registries",
@@ -44,6 +44,7 @@ const OWNED_PATHS: [&str; 30] = [
     crate::config::render::GENERATED_DIR,
     "/etc/systemd/system/keelson-config.service",
     "/var/lib/keelson/apply",
+    "/var/lib/keelson/fencing",
     "/etc/kubernetes/pki",
     "/etc/kubernetes/kubelet.yaml",
     "/etc/kubernetes/kube-proxy.yaml",

@@ -1,6 +1,7 @@
 //! The key `fencing`: how each node is powered off.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -100,8 +101,12 @@ fn check_section(key: &str, agent: Option<&String>, options: &BTreeMap<String, S
         format!("{key}.agent"),
         "expected the name of a program, or an absolute path without arguments",
     );
+    if let Some(agent) = agent {
+        check_visible(&format!("{key}.agent"), agent, problems);
+    }
     for (name, value) in options {
         let key = format!("{key}.options.{name}");
+        check_visible(&key, value, problems);
         problems.require(
             consists_of(name, "_-"),
             &key,
@@ -109,5 +114,17 @@ fn check_section(key: &str, agent: Option<&String>, options: &BTreeMap<String, S
         );
         problems.require(name != "action", &key, "keelson sets this option itself; remove it");
         problems.require(!value.contains(char::is_control), &key, "expected a single line");
+    }
+}
+
+/// `keelson fencing check` runs outside the service's sandbox, so it would pass.
+fn check_visible(key: &str, value: &str, problems: &mut Problems) {
+    const HIDDEN_DIRS: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/var/tmp"];
+    for directory in HIDDEN_DIRS {
+        problems.require(
+            !Path::new(value).starts_with(directory),
+            key,
+            format!("the service that fences cannot see {directory}; move the file, such as to /etc or /usr/local"),
+        );
     }
 }

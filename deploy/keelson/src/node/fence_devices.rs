@@ -1,20 +1,24 @@
 //! Tests the fence devices from this node without changing their power. Otherwise an expired BMC password would be
 //! noticed only when a node fails.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use serde::{Deserialize, Serialize};
 
+use super::fencing::kubelet_port_responds;
 use super::{CLUSTER_DIR, NodeList, files, services};
 use crate::cluster::config_sealed::SealedValue;
 use crate::cluster::nodes::{self, ClusterNode};
 use crate::config::fencing::FencingSettings;
 use crate::system::block_on;
-use crate::system::fence_agent::Power;
+use crate::system::fence_agent::{FenceDevice, Power, is_secret};
 
 /// The failures of the agent's last test, one per line, for `keelson status`.
 const PROBLEM_FILE: &str = "/run/keelson-config/fencing";
+const WRONG_DEVICES_FILE: &str = "/var/lib/keelson/fencing/wrong-devices.json";
 const WRONG_DEVICE: &str =
     "its device reported that the power is off while the node was Ready, so it belongs to another host";
 const CHECK_INTERVAL: Duration = Duration::from_secs(6 * 3600);
@@ -22,18 +26,42 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(900);
 /// How often to look for new settings, which are tested at once.
 const SETTINGS_INTERVAL: Duration = Duration::from_secs(10);
 
-fn check_device(settings: &FencingSettings, name: &str, nodes: &[ClusterNode]) -> Result<Power> {
-    let device = settings.device(name).context("no fence device")?;
-    // The node may not have joined yet.
-    let is_ready = nodes.iter().any(|node| node.name == name && node.is_ready);
-    validate_status(device.check(), is_ready, is_wrong_device(name))
+/// The devices that belong to another host, by node name. On disk, because the finding cannot be repeated once the node
+/// has failed.
+#[derive(Default, Serialize, Deserialize)]
+struct WrongDevices(BTreeMap<String, String>);
+
+impl WrongDevices {
+    fn load() -> Result<Self> {
+        let Some(text) = files::read_file(WRONG_DEVICES_FILE)? else {
+            return Ok(Self::default());
+        };
+        serde_json::from_str(&text).with_context(|| format!("{WRONG_DEVICES_FILE} is damaged; delete it"))
+    }
+
+    fn contains(&self, node: &str, device: &FenceDevice) -> bool {
+        self.0.get(node) == Some(&identity(device))
+    }
+}
+
+/// Changes when the operator corrects an address, but not with a password.
+fn identity(device: &FenceDevice) -> String {
+    let public = device.options.iter().filter(|(name, _)| !is_secret(name));
+    let options = String::from_iter(public.map(|(name, value)| format!(" {name}={value}")));
+    format!("{}{options}", device.agent)
+}
+
+/// A node stays Ready for some seconds after it loses power, so it must also respond after the reading.
+fn is_alive(name: &str, nodes: &[ClusterNode]) -> bool {
+    let node = nodes.iter().find(|node| node.name == name && node.is_ready);
+    node.is_some_and(|node| block_on(kubelet_port_responds(node.address)).unwrap_or(true))
 }
 
 /// Only a device that reports power clears the finding that it is the wrong one. The finding must outlast the failure
 /// of the node, because that is when it matters.
-fn validate_status(status: Result<Power>, is_ready: bool, was_wrong: bool) -> Result<Power> {
+fn validate_status(status: Result<Power>, is_alive: impl FnOnce() -> bool, was_wrong: bool) -> Result<Power> {
     match status {
-        Ok(Power::Off) if is_ready => bail!(WRONG_DEVICE),
+        Ok(Power::Off) if is_alive() => bail!(WRONG_DEVICE),
         Ok(Power::Off) | Err(_) if was_wrong => bail!(WRONG_DEVICE),
         status => status,
     }
@@ -46,18 +74,26 @@ pub fn check(
     mut on_result: impl FnMut(&str, &Result<Power>),
 ) -> Result<usize> {
     let mut problems = Vec::new();
+    let known = WrongDevices::load()?;
+    let mut wrong = WrongDevices::default();
     for name in settings.nodes.keys() {
-        let result = check_device(settings, name, nodes);
+        let device = settings.device(name).context("no fence device")?;
+        let result = validate_status(device.check(), || is_alive(name, nodes), known.contains(name, &device));
+        if result.as_ref().is_err_and(|error| error.to_string() == WRONG_DEVICE) {
+            wrong.0.insert(name.clone(), identity(&device));
+        }
         on_result(name, &result);
         problems.extend(result.err().map(|error| format!("{name}: {error:#}")));
     }
+    let saved = (!wrong.0.is_empty()).then(|| serde_json::json!(wrong).to_string());
+    files::write_file(WRONG_DEVICES_FILE, saved.as_deref(), true)?;
     files::write_file(PROBLEM_FILE, Some(&problems.join("\n")), true)?;
     Ok(problems.len())
 }
 
 /// Such a device would confirm any power-off.
-pub(super) fn is_wrong_device(name: &str) -> bool {
-    problems().contains(&format!("{name}: {WRONG_DEVICE}"))
+pub(super) fn is_wrong_device(name: &str, device: &FenceDevice) -> Result<bool> {
+    Ok(WrongDevices::load()?.contains(name, device))
 }
 
 pub fn problems() -> Vec<String> {
@@ -105,9 +141,22 @@ mod tests {
             (None, true, false, false),
             (Some(Power::On), true, true, false),
         ] {
-            let result = validate_status(power.context("timeout"), is_ready, was_wrong);
+            let result = validate_status(power.context("timeout"), || is_ready, was_wrong);
             let is_wrong = result.is_err_and(|error| error.to_string() == WRONG_DEVICE);
             assert_eq!(is_wrong, expected, "{power:?} {is_ready} {was_wrong}");
         }
+    }
+
+    #[test]
+    fn finding_ends_with_another_address_but_not_with_another_password() {
+        let device = |ip: &str, password: &str| FenceDevice {
+            agent: "fence_ipmilan".into(),
+            options: [("ip".into(), ip.into()), ("password".into(), password.into())].into(),
+        };
+        let wrong = WrongDevices([("a".into(), identity(&device("192.0.2.1", "first")))].into());
+        assert!(!wrong.0["a"].contains("first"));
+        assert!(wrong.contains("a", &device("192.0.2.1", "second")));
+        assert!(!wrong.contains("a", &device("192.0.2.2", "first")));
+        assert!(!wrong.contains("b", &device("192.0.2.1", "first")));
     }
 }

@@ -86,7 +86,7 @@ impl FencingHost for ThisHost {
 
     async fn switch(&self, name: &str, device: &FenceDevice, power: Power) -> Result<()> {
         ensure!(
-            power == Power::On || !fence_devices::is_wrong_device(name),
+            power == Power::On || !fence_devices::is_wrong_device(name, device)?,
             "its device belongs to another host"
         );
         device.switch(power)
@@ -118,9 +118,13 @@ impl FencingHost for ThisHost {
 
 pub async fn is_reachable(node: &Value) -> bool {
     match internal_ip(node) {
-        Some(address) => responds(SocketAddr::new(address, KUBELET_PORT)).await,
+        Some(address) => kubelet_port_responds(address).await,
         None => false,
     }
+}
+
+pub(super) async fn kubelet_port_responds(address: IpAddr) -> bool {
+    responds(SocketAddr::new(address, KUBELET_PORT)).await
 }
 
 fn internal_ip(node: &Value) -> Option<IpAddr> {
