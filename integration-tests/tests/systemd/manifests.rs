@@ -83,6 +83,11 @@ fn manifests_are_applied_reported_and_pruned() {
     eventually("the change", || data() == r#"{"a":"z"}"#);
     assert_eq!(apply(), "/etc/kubernetes/addons: 9 object(s) applied\n");
 
+    eprintln!("--- a file that any user can change is reported");
+    sh("install -m 666 /dev/null /srv/open.yaml; ln -s /srv/open.yaml addons");
+    reported("open.yaml: a user other than root can change it");
+    sh("rm addons/open.yaml");
+
     eprintln!("--- a missing folder prunes nothing");
     sh("mv addons away");
     reported("cannot read /etc/kubernetes/addons");
@@ -108,6 +113,8 @@ fn manifests_are_applied_reported_and_pruned() {
     }
     keelson(&one, "manifests enable").expect("enabled");
     reported("pruning needs a confirmation");
+    let journal = sh("journalctl -o cat -u keelson-manifests");
+    assert!(journal.contains("shop/adopted kept: its annotation"), "{journal}");
     keelson(&one, "manifests prune --yes").expect("pruned");
     for gone in [
         "ns/scratch",

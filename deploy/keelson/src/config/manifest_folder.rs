@@ -47,6 +47,24 @@ pub fn read(path: &Path) -> Result<Vec<u8>> {
     Ok(fs::read(path)?)
 }
 
+/// Whether a user other than root can change the file, and so act as the cluster's administrator.
+pub fn is_writable_by_others(path: &Path) -> bool {
+    let Ok(path) = path.canonicalize() else {
+        return false;
+    };
+    let metadata = path.ancestors().filter_map(|path| fs::metadata(path).ok());
+    others_can_write(&Vec::from_iter(metadata.map(|entry| (entry.uid(), entry.mode()))))
+}
+
+/// Takes the owner and mode of a file, and of the directories above it.
+fn others_can_write(path: &[(u32, u32)]) -> bool {
+    let Some(((owner, mode), directories)) = path.split_first() else {
+        return false;
+    };
+    let is_reachable = directories.iter().all(|(owner, mode)| *owner != 0 || mode & 0o011 != 0);
+    is_reachable && (*owner != 0 || mode & 0o002 != 0)
+}
+
 /// The text of each manifest by its path below `directory`.
 pub fn read_all(directory: &Path) -> Result<BTreeMap<String, String>> {
     let mut texts = BTreeMap::new();
@@ -89,4 +107,25 @@ pub type FileStamp = Option<(u64, u64, i64, i64)>;
 pub fn stamp(path: &Path) -> FileStamp {
     let file = fs::metadata(path).ok()?;
     Some((file.ino(), file.len(), file.ctime(), file.ctime_nsec()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_is_exposed_only_if_another_user_can_reach_and_write_it() {
+        let open = (0, 0o755);
+        let private = (0, 0o700);
+        for (path, expected) in [
+            ([(0, 0o644), open, open], false),
+            ([(0, 0o666), open, open], true),
+            ([(1000, 0o600), open, open], true),
+            ([(1000, 0o600), (1000, 0o700), open], true),
+            ([(1000, 0o666), private, open], false),
+            ([(1000, 0o666), open, private], false),
+        ] {
+            assert_eq!(others_can_write(&path), expected, "{path:?}");
+        }
+    }
 }

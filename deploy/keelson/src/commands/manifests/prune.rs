@@ -84,9 +84,16 @@ impl SyncPass<'_> {
     ) -> Result<Option<Candidate<'a>>> {
         let found = self.client.find(&object.id).await?;
         let source = sources::of_file(&object.file, &self.node);
-        let Some((path, live)) = found.filter(|(_, live)| plan::source_nodes(live).contains(source)) else {
+        let Some((path, live)) = found else {
             return Ok(None);
         };
+        if !plan::source_nodes(&live).contains(source) {
+            output::line(format_args!(
+                "{} kept: its annotation {NODES_ANNOTATION} does not name {source}",
+                object.id
+            ));
+            return Ok(None);
+        }
         let other_nodes = self.other_source_nodes(&live, source).await?;
         let kept_because = match &other_nodes {
             Some(nodes) => Some(format!("it is still in the folder of {nodes}")),

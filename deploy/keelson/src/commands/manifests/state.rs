@@ -16,7 +16,7 @@ pub(super) struct ManifestState {
     /// A line for each object that has left the folder and is not pruned yet.
     #[serde(default)]
     pub pending: Vec<String>,
-    /// A line for each object that differs in the folder of another node.
+    /// A line for each object that differs in the folder of another node, and each file that others can change.
     #[serde(default)]
     pub conflicts: Vec<String>,
 }

@@ -106,7 +106,7 @@ impl SyncPass<'_> {
     }
 
     /// The name and contents of each file.
-    async fn read_files(&self, directory: &Path) -> Result<Vec<(String, Result<Vec<u8>>)>> {
+    async fn read_files(&mut self, directory: &Path) -> Result<Vec<(String, Result<Vec<u8>>)>> {
         let has_objects = |is_configured| {
             self.state
                 .objects
@@ -133,7 +133,12 @@ impl SyncPass<'_> {
         // A node that was set up by release 0.1.0 has no folder.
         if directory.exists() || directory != Path::new(FOLDER) || has_objects(false) {
             for path in folder::list(directory)? {
-                files.push((path.strip_prefix(directory)?.display().to_string(), folder::read(&path)));
+                let name = path.strip_prefix(directory)?.display().to_string();
+                if directory == Path::new(FOLDER) && folder::is_writable_by_others(&path) {
+                    let warning = format!("{name}: a user other than root can change it; fix its owner and mode");
+                    self.state.conflicts.push(warning);
+                }
+                files.push((name, folder::read(&path)));
             }
         }
         Ok(files)
