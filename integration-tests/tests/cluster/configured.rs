@@ -107,6 +107,12 @@ fn add_user(cluster: &Cluster) {
         "keelson user add jane --role edit -n shop -n shpo",
         "\"shpo\" not found",
     );
+    for (flags, expected) in [
+        ("-n keelson-users", "act as the others"),
+        ("-n shop --write-kubeconfig -", "needs a file"),
+    ] {
+        assert_fails(cluster, &format!("keelson user add jane --role edit {flags}"), expected);
+    }
     shell(cluster, "keelson user add jane --role edit -n shop").expect("the failed attempts left nothing");
     assert_fails(
         cluster,

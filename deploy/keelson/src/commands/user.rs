@@ -110,10 +110,18 @@ pub fn run(arguments: &UserArguments) -> Result<()> {
 
 async fn add(api: &ApiClient, arguments: &AddArguments) -> Result<()> {
     let AddArguments { name, role, .. } = arguments;
+    ensure!(
+        !arguments.namespace.iter().any(|namespace| namespace == NAMESPACE),
+        "a role in the namespace {NAMESPACE} could let this user act as the others; choose another namespace"
+    );
     let path = arguments
         .write_kubeconfig
         .clone()
         .unwrap_or_else(|| format!("{name}.kubeconfig").into());
+    ensure!(
+        path.as_os_str() != "-",
+        "--write-kubeconfig needs a file; it cannot write to standard output"
+    );
     ensure!(
         !path.exists(),
         "{} exists; delete it, or choose another file with --write-kubeconfig",
