@@ -108,6 +108,11 @@ fn upgrade_and_roll_back(release: &Path) {
     two.write("/root/two.tar", &one.try_run(["cat", "/root/two.tar"]).stdout);
     run(&two, "/keelson/old/keelson join /root/two.tar");
 
+    eprintln!("--- an operator edits a flag and a key by hand");
+    one.sh("sed -i 's/_ARGS=/_ARGS=--event-ttl=2h /' /etc/kubernetes/kube-apiserver.env");
+    // The first releases wrote JSON.
+    two.sh(r#"sed -i -e '1s/^{/{"containerLogMaxFiles": 9,/;t' -e '1icontainerLogMaxFiles: 9' /etc/kubernetes/kubelet.yaml"#);
+
     one.write("/root/custom.json", CUSTOM.as_bytes());
     kubectl(&one, "apply -f /root/custom.json");
     kubectl(&one, "create secret generic kept --from-literal=a=b");
@@ -182,5 +187,13 @@ fn upgrade_and_roll_back(release: &Path) {
         "(keelson config get; echo 'kubelet: {maxPods: 77}') | keelson config apply -f -",
     );
     crate::cluster_config::wait_for(&one, "kubectl get nodes -o jsonpath={..capacity.pods}", "77 77");
+
+    eprintln!("--- the manual edits are still in effect, and are shown as overrides");
+    let server = one.property(DAEMONS[0], "MainPID");
+    one.sh(&format!("grep -e --event-ttl=2h /proc/{server}/cmdline"));
+    two.sh("grep 'containerLogMaxFiles.*: 9' /etc/kubernetes/kubelet.yaml");
+    for name in ["--event-ttl", "containerLogMaxFiles"] {
+        crate::cluster_config::wait_for(&one, "keelson config get", name);
+    }
     check_all();
 }
