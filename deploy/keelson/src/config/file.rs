@@ -124,7 +124,7 @@ impl Origins {
                 );
             }
             // The other lines quote the file, which may hold passwords.
-            let message = error.to_string();
+            let message = error.render_with_formatter(&serde_saphyr::UserMessageFormatter);
             let message = message.lines().next().unwrap_or_default().trim_start_matches("error: ");
             anyhow!(
                 "{}:{line}: {message}{}",

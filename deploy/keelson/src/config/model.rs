@@ -112,6 +112,8 @@ impl ClusterConfig {
                 || self.proxy.is_some()
                 || self.has_sealed_keys()
                 || self.network.mtu.is_some()
+                || self.network.masquerade_pods.is_some()
+                || self.network.avoid_unreachable_nodes.is_some()
                 || self.acme.as_ref().is_some_and(|acme| acme.profile.is_some()),
         )
     }
@@ -206,6 +208,14 @@ pub struct Network {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 576, max = 65_000))]
     pub mtu: Option<u16>,
+    /// Give traffic that leaves the pod network its node's address.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("default" = true))]
+    pub masquerade_pods: Option<bool>,
+    /// Stop sending Service and gateway traffic to nodes that do not answer probes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("default" = true))]
+    pub avoid_unreachable_nodes: Option<bool>,
     /// Settings of the mode `wireguard`.
     pub wireguard: WireGuard,
     /// Only warn if a new node has addresses or routes inside these networks.
@@ -237,6 +247,8 @@ impl Default for Network {
             mode: "auto".into(),
             vxlan_port: 4789,
             mtu: None,
+            masquerade_pods: None,
+            avoid_unreachable_nodes: None,
             wireguard: WireGuard::default(),
             allow_overlap: false,
         }

@@ -340,7 +340,16 @@ impl NodeFiles {
             ),
             ("mtu", json!(network.mtu), Value::Null),
             ("wireguard", json!(network.wireguard), json!({})),
-            ("masqueradePods", json!(on.pod_network), json!(true)),
+            (
+                "masqueradePods",
+                json!(network.masquerade_pods.unwrap_or(on.pod_network)),
+                json!(true),
+            ),
+            (
+                "avoidUnreachableNodes",
+                json!(network.avoid_unreachable_nodes.unwrap_or(true)),
+                json!(true),
+            ),
             ("serviceProxy", json!(on.service_proxy), json!(true)),
             ("networkPolicy", json!(on.network_policy), json!(true)),
             ("loadBalancer", json!(on.load_balancer), json!(true)),

@@ -37,7 +37,10 @@ fn mistakes_are_reported_with_line_and_remedy() {
             "5: network.podCIDRs[0]: 10.1.2.0/16 is not the start of a network; did you mean 10.1.0.0/16?",
         ),
         ("network:\n\tdomain: a", "4: YAML cannot be indented with tabs"),
-        ("profile: default\nprofile: hardened", "4: "),
+        (
+            "profile: default\nprofile: hardened",
+            "4: line 4 column 1: duplicate mapping key: profile not allowed",
+        ),
         (
             "profile: hardend",
             "3: profile: unknown value \"hardend\"; did you mean hardened?",
@@ -369,6 +372,17 @@ fn stored_form_stays_readable_for_release_0_2_0() {
 }
 
 #[test]
+fn network_switches_reach_kube_proxy_only_when_they_are_off() {
+    for key in ["avoidUnreachableNodes", "masqueradePods"] {
+        for (value, expected) in [(false, json!(false)), (true, json!(null))] {
+            let config = config(&format!("network: {{{key}: {value}}}"));
+            let files = NodeFiles::new(&config, &node(), &HostEnvironment::default());
+            assert_eq!(files.document(render::Document::Proxy)["nodeNetwork"][key], expected);
+        }
+    }
+}
+
+#[test]
 fn adoption_reads_back_what_was_rendered() {
     let body = "network: {podCIDRs: ['fd00:1::/56'], serviceCIDRs: ['fd00:2::/112'], domain: a.b, nodePortRange: 1-9, mode: vxlan, mtu: 1400}
 components: {console: false, loadBalancer: false}
@@ -485,6 +499,8 @@ fn keys_that_older_nodes_reject_raise_the_schema_level() {
     for body in [
         "acme: {profile: shortlived}",
         "network: {mtu: 1400}",
+        "network: {masqueradePods: false}",
+        "network: {avoidUnreachableNodes: false}",
         "backup: {}",
         "fastFailover: true",
         "proxy: {url: 'http://a:1'}",
@@ -505,6 +521,14 @@ fn unusable_fencing_settings_are_refused() {
         (
             "fencing: {options: {ip: x}, nodes: {a: {}, b: {}}}",
             "has the same options as a",
+        ),
+        (
+            "fencing: {agent: /root/fence}",
+            "fencing.agent: the service that fences cannot see /root",
+        ),
+        (
+            "fencing: {options: {identity_file: /home/a/key}}",
+            "identity_file: the service that fences cannot see /home",
         ),
         ("fencing: {options: {action: reboot}}", "sets this option itself"),
         ("fencing: {options: {ip: \"x\\naction=off\"}}", "expected a single line"),
