@@ -105,24 +105,25 @@ fn plan_family(observed: &EndpointSliceState<'_>, family: &str) -> Vec<SliceChan
             .unwrap_or_default();
         groups.push((kept, BTreeMap::new()));
     }
-    let meta = SliceMetadata::new(observed);
-    let mut changes = Vec::new();
-    for (ports, endpoints) in groups {
-        let slices = existing.remove(&ports_key(&ports)).unwrap_or_default();
-        changes.extend(plan_group(&meta, family, &ports, endpoints, &slices));
-    }
-    // Reusing a slice changes its ports in one write, which also needs no quota.
-    let mut unwanted = existing.into_values().flatten();
-    for change in &mut changes {
-        if let SliceChange::Create(new) = change
-            && let Some(old) = unwanted.next()
-        {
-            let mut reused = meta.with_endpoints(&old, new.endpoints.take().unwrap_or_default());
-            reused.ports = new.ports.take();
-            *change = SliceChange::Update(Box::new(meta.with_trigger_time(reused)));
+    let take_own = |(ports, _): &(Ports, _)| existing.remove(&ports_key(ports)).unwrap_or_default();
+    let mut slices_by_group = Vec::from_iter(groups.iter().map(take_own));
+    // A slice with outdated ports follows its endpoints, so that one write changes it and no endpoint has to move.
+    if !existing.is_empty() {
+        let mut group_by_address = HashMap::new();
+        for (index, (_, endpoints)) in groups.iter().enumerate() {
+            group_by_address.extend(endpoints.keys().map(|addresses| (addresses, index)));
+        }
+        for slice in existing.into_values().flatten() {
+            let mut endpoints = slice.endpoints.iter().flatten();
+            let index = endpoints.find_map(|endpoint| group_by_address.get(&endpoint.addresses).copied());
+            slices_by_group[index.unwrap_or(0)].push(slice);
         }
     }
-    changes.extend(unwanted.map(SliceChange::Delete));
+    let meta = SliceMetadata::new(observed);
+    let mut changes = Vec::new();
+    for ((ports, endpoints), slices) in groups.into_iter().zip(slices_by_group) {
+        changes.extend(plan_group(&meta, family, &ports, endpoints, &slices));
+    }
     changes
 }
 
@@ -256,21 +257,18 @@ impl<'a> SliceMetadata<'a> {
         }
     }
 
-    /// The slice with these endpoints, or `None` if unchanged.
-    fn updated(&self, slice: &EndpointSlice, endpoints: Vec<Endpoint>) -> Option<EndpointSlice> {
-        let updated = self.with_endpoints(slice, endpoints);
-        (!semantic::equal(&updated, slice)).then(|| self.with_trigger_time(updated))
-    }
-
-    fn with_endpoints(&self, slice: &EndpointSlice, endpoints: Vec<Endpoint>) -> EndpointSlice {
+    /// The slice with these ports and endpoints, or `None` if unchanged.
+    fn updated(&self, slice: &EndpointSlice, ports: &Ports, endpoints: Vec<Endpoint>) -> Option<EndpointSlice> {
         let mut updated = slice.clone();
+        if ports_key(slice.ports.as_deref().unwrap_or_default()) != ports_key(ports) {
+            updated.ports = Some(ports.clone());
+        }
         updated.endpoints = Some(endpoints);
         updated.metadata.labels = Some(self.labels.clone());
         updated.metadata.owner_references = Some(vec![self.service.owner_reference(true)]);
-        updated
-    }
-
-    fn with_trigger_time(&self, mut updated: EndpointSlice) -> EndpointSlice {
+        if semantic::equal(&updated, slice) {
+            return None;
+        }
         if let Some(time) = &self.trigger_time {
             updated
                 .metadata
@@ -278,7 +276,7 @@ impl<'a> SliceMetadata<'a> {
                 .get_or_insert_default()
                 .insert(TRIGGER_TIME.into(), time.clone());
         }
-        updated
+        Some(updated)
     }
 }
 
@@ -302,7 +300,7 @@ fn plan_group(
     }
     let mut fresh: Vec<Endpoint> = wanted.into_values().collect();
     for (slice, endpoints) in &mut contents {
-        let changes = endpoints.is_empty() || meta.updated(slice, endpoints.clone()).is_some();
+        let changes = endpoints.is_empty() || meta.updated(slice, ports, endpoints.clone()).is_some();
         if changes {
             let room = (MAX_ENDPOINTS - endpoints.len()).min(fresh.len());
             endpoints.extend(fresh.drain(..room));
@@ -326,7 +324,7 @@ fn plan_group(
         if endpoints.is_empty() && left > 1 {
             left -= 1;
             changes.push(SliceChange::Delete(slice));
-        } else if let Some(updated) = meta.updated(&slice, endpoints) {
+        } else if let Some(updated) = meta.updated(&slice, ports, endpoints) {
             changes.push(SliceChange::Update(Box::new(updated)));
         }
     }
@@ -577,18 +575,23 @@ mod tests {
             service.spec.as_mut().unwrap().ports = serde_json::from_value(json!(ports)).unwrap();
             service
         };
-        let pods = many(1);
+        let pods = many(150);
         let mut slices = Vec::new();
+        // The slices then differ from those that a fresh plan would make.
+        converge(&with_ports([53, 9153]), &pods[50..], &mut slices);
         converge(&with_ports([53, 9153]), &pods, &mut slices);
         assert_eq!(planned(&with_ports([9153, 53]), &pods, &slices), []);
         let changes = planned(&with_ports([53, 80]), &pods, &slices);
-        let [SliceChange::Update(updated)] = &changes[..] else {
-            panic!("{changes:?}");
-        };
-        let ports = Vec::from_iter(updated.ports.iter().flatten().filter_map(|port| port.port));
-        assert_eq!(ports, [53, 80]);
-        assert_eq!(updated.name(), slices[0].name());
-        assert_eq!(updated.endpoints, slices[0].endpoints);
+        assert_eq!(changes.len(), 2);
+        for (change, slice) in changes.iter().zip(&slices) {
+            let SliceChange::Update(updated) = change else {
+                panic!("{change:?}");
+            };
+            let ports = Vec::from_iter(updated.ports.iter().flatten().filter_map(|port| port.port));
+            assert_eq!(ports, [53, 80]);
+            assert_eq!(updated.name(), slice.name());
+            assert_eq!(updated.endpoints, slice.endpoints);
+        }
     }
 
     #[test]
