@@ -130,7 +130,7 @@ fn stateful_pod_moves_off_a_fenced_host_and_never_runs_twice() {
     run(&workstation, &format!("echo off >{}.power", bmc(4)));
     assert_fails(&hosts[0], &commands[0], "belongs to another host");
     let findings = "/var/lib/keelson/fencing/wrong-devices.json";
-    run(&hosts[0], &format!("grep fence_ipmilan {findings}"));
+    run(&hosts[0], &format!("grep ip= {findings}"));
     run(&workstation, &format!("echo on >{}.power", bmc(4)));
     run(&hosts[0], &format!("{}; test ! -e {findings}", commands[0]));
     for host in &hosts[1..3] {

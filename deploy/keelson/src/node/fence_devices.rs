@@ -14,7 +14,7 @@ use crate::cluster::config_sealed::SealedValue;
 use crate::cluster::nodes::{self, ClusterNode};
 use crate::config::fencing::FencingSettings;
 use crate::system::block_on;
-use crate::system::fence_agent::{FenceDevice, Power, is_secret};
+use crate::system::fence_agent::{FenceDevice, Power};
 
 /// The failures of the agent's last test, one per line, for `keelson status`.
 const PROBLEM_FILE: &str = "/run/keelson-config/fencing";
@@ -44,11 +44,11 @@ impl WrongDevices {
     }
 }
 
-/// Changes when the operator corrects an address, but not with a password.
+/// Changes when the operator corrects an address, but not with the credentials.
 fn identity(device: &FenceDevice) -> String {
-    let public = device.options.iter().filter(|(name, _)| !is_secret(name));
-    let options = String::from_iter(public.map(|(name, value)| format!(" {name}={value}")));
-    format!("{}{options}", device.agent)
+    const ADDRESS_OPTIONS: [&str; 5] = ["ip", "ipaddr", "ipport", "plug", "port"];
+    let describe = |name| Some(format!("{name}={}", device.options.get(name)?));
+    Vec::from_iter(ADDRESS_OPTIONS.into_iter().filter_map(describe)).join(" ")
 }
 
 /// A node stays Ready for some seconds after it loses power, so it must also respond after the reading.
@@ -98,7 +98,8 @@ pub(super) fn is_wrong_device(name: &str, device: &FenceDevice) -> Result<bool> 
 
 pub fn problems() -> Vec<String> {
     let text = files::read_file(PROBLEM_FILE).ok().flatten().unwrap_or_default();
-    text.lines().map(String::from).collect()
+    let unreadable = WrongDevices::load().err().map(|error| format!("{error:#}"));
+    text.lines().map(String::from).chain(unreadable).collect()
 }
 
 pub(super) fn check_regularly() {
@@ -148,13 +149,12 @@ mod tests {
     }
 
     #[test]
-    fn finding_ends_with_another_address_but_not_with_another_password() {
-        let device = |ip: &str, password: &str| FenceDevice {
+    fn finding_ends_with_another_address_but_not_with_another_user() {
+        let device = |ip: &str, user: &str| FenceDevice {
             agent: "fence_ipmilan".into(),
-            options: [("ip".into(), ip.into()), ("password".into(), password.into())].into(),
+            options: [("ip".into(), ip.into()), ("username".into(), user.into())].into(),
         };
         let wrong = WrongDevices([("a".into(), identity(&device("192.0.2.1", "first")))].into());
-        assert!(!wrong.0["a"].contains("first"));
         assert!(wrong.contains("a", &device("192.0.2.1", "second")));
         assert!(!wrong.contains("a", &device("192.0.2.2", "first")));
         assert!(!wrong.contains("b", &device("192.0.2.1", "first")));
