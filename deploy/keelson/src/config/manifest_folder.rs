@@ -49,20 +49,32 @@ pub fn read(path: &Path) -> Result<Vec<u8>> {
 
 /// Whether a user other than root can change the file, and so act as the cluster's administrator.
 pub fn is_writable_by_others(path: &Path) -> bool {
-    let Ok(path) = path.canonicalize() else {
-        return false;
-    };
-    let metadata = path.ancestors().filter_map(|path| fs::metadata(path).ok());
-    others_can_write(&Vec::from_iter(metadata.map(|entry| (entry.uid(), entry.mode()))))
+    // Whoever can replace a link chooses its target.
+    let link_directory = path.parent().unwrap_or(path);
+    [path, link_directory].into_iter().any(|path| {
+        let resolved = path.canonicalize().unwrap_or_default();
+        let metadata = resolved.ancestors().filter_map(|path| fs::metadata(path).ok());
+        let mut entries = Vec::from_iter(metadata.map(|entry| (entry.uid(), entry.gid(), entry.mode())));
+        entries.reverse();
+        others_can_write(&entries)
+    })
 }
 
-/// Takes the owner and mode of a file, and of the directories above it.
-fn others_can_write(path: &[(u32, u32)]) -> bool {
-    let Some(((owner, mode), directories)) = path.split_first() else {
-        return false;
-    };
-    let is_reachable = directories.iter().all(|(owner, mode)| *owner != 0 || mode & 0o011 != 0);
-    is_reachable && (*owner != 0 || mode & 0o002 != 0)
+/// Takes the owner, group and mode of each part of a path, from the root down.
+fn others_can_write(path: &[(u32, u32, u32)]) -> bool {
+    const STICKY: u32 = 0o1000;
+    for (index, &(owner, group, mode)) in path.iter().enumerate() {
+        let group_rights = if group == 0 { 0 } else { mode >> 3 };
+        let rights = (mode | group_rights) & 0o7;
+        let protects_entries = mode & STICKY != 0 && index + 1 < path.len();
+        if owner != 0 || (rights & 0o2 != 0 && !protects_entries) {
+            return true;
+        }
+        if rights & 0o1 == 0 {
+            return false;
+        }
+    }
+    false
 }
 
 /// The text of each manifest by its path below `directory`.
@@ -115,15 +127,20 @@ mod tests {
 
     #[test]
     fn file_is_exposed_only_if_another_user_can_reach_and_write_it() {
-        let open = (0, 0o755);
-        let private = (0, 0o700);
+        let open = (0, 0, 0o755);
+        let private = (0, 0, 0o700);
+        let file = (0, 0, 0o644);
         for (path, expected) in [
-            ([(0, 0o644), open, open], false),
-            ([(0, 0o666), open, open], true),
-            ([(1000, 0o600), open, open], true),
-            ([(1000, 0o600), (1000, 0o700), open], true),
-            ([(1000, 0o666), private, open], false),
-            ([(1000, 0o666), open, private], false),
+            ([open, open, file], false),
+            ([open, open, (0, 0, 0o664)], false),
+            ([open, open, (0, 50, 0o664)], true),
+            ([open, open, (0, 0, 0o666)], true),
+            ([open, open, (1000, 0, 0o600)], true),
+            ([open, (1000, 0, 0o700), file], true),
+            ([open, (0, 0, 0o777), file], true),
+            ([open, (0, 0, 0o1777), file], false),
+            ([open, private, (1000, 0, 0o666)], false),
+            ([private, open, (1000, 0, 0o666)], false),
         ] {
             assert_eq!(others_can_write(&path), expected, "{path:?}");
         }
