@@ -6,6 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use proto::cri;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 
@@ -19,7 +20,7 @@ const VISIBILITY_POLLS: usize = 200;
 
 pub(crate) struct CheckImage {
     scratch: PathBuf,
-    state: Mutex<State>,
+    state: Arc<Mutex<State>>,
 }
 
 enum State {
@@ -36,41 +37,50 @@ impl CheckImage {
     pub(crate) fn new(scratch: &Path) -> Self {
         Self {
             scratch: scratch.to_owned(),
-            state: Mutex::new(State::NotBuilt),
+            state: Arc::new(Mutex::new(State::NotBuilt)),
         }
     }
 
     pub(crate) async fn ensure(&self, runtime: &CriClient) -> Result<cri::Image> {
-        let mut state = self.state.lock().await;
-        match (&*state, runtime.image(check_pod::IMAGE).await?) {
-            (State::Built, Some(image)) => return Ok(image),
+        let mut state = self.state.clone().lock_owned().await;
+        let present = runtime.image(check_pod::IMAGE).await?;
+        match (&*state, &present) {
+            (State::Built, Some(image)) => return Ok(image.clone()),
             (State::Failed { at, message }, _) if at.elapsed() < RETRY_INTERVAL => anyhow::bail!("{message}"),
-            // It would lose its name, and garbage collection keeps images that came from no registry.
-            (_, Some(outdated)) => runtime.remove_image(&outdated.id).await?,
-            (_, None) => {}
+            _ => {}
         }
-        let built = self.build(runtime).await;
-        *state = match &built {
-            Ok(_) => State::Built,
-            Err(error) => State::Failed {
-                at: Instant::now(),
-                message: format!("{error:#}"),
-            },
-        };
-        built
+        let runtime = runtime.clone();
+        let scratch = self.scratch.clone();
+        // It outlives its pod, so that deleting pods cannot start one build after another.
+        let task = tokio::spawn(async move {
+            let built = build(&runtime, &scratch, present).await;
+            *state = match &built {
+                Ok(_) => State::Built,
+                Err(error) => State::Failed {
+                    at: Instant::now(),
+                    message: format!("{error:#}"),
+                },
+            };
+            built
+        });
+        task.await?
     }
+}
 
-    async fn build(&self, runtime: &CriClient) -> Result<cri::Image> {
-        let image = tokio::task::spawn_blocking(image).await??;
-        image.import(runtime, &self.scratch).await?;
-        for _ in 0..VISIBILITY_POLLS {
-            if let Some(image) = runtime.image(check_pod::IMAGE).await? {
-                return Ok(image);
-            }
-            tokio::time::sleep(VISIBILITY_POLL_INTERVAL).await;
-        }
-        anyhow::bail!("the runtime does not list the imported image")
+async fn build(runtime: &CriClient, scratch: &Path, outdated: Option<cri::Image>) -> Result<cri::Image> {
+    // It would lose its name, and garbage collection keeps images that came from no registry.
+    if let Some(outdated) = outdated {
+        runtime.remove_image(&outdated.id).await?;
     }
+    let image = tokio::task::spawn_blocking(image).await??;
+    image.import(runtime, scratch).await?;
+    for _ in 0..VISIBILITY_POLLS {
+        if let Some(image) = runtime.image(check_pod::IMAGE).await? {
+            return Ok(image);
+        }
+        tokio::time::sleep(VISIBILITY_POLL_INTERVAL).await;
+    }
+    anyhow::bail!("the runtime does not list the imported image")
 }
 
 fn image() -> Result<BuiltinImage> {

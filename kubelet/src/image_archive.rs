@@ -96,6 +96,7 @@ fn append<W: Write>(archive: &mut tar::Builder<W>, path: &Path, data: &[u8], mod
     archive.append_data(&mut header, path, data)
 }
 
+/// With ring, which is optimized in test builds too: a layer can hold the whole kubelet.
 fn sha256_hex(bytes: &[u8]) -> String {
     let digest = ring::digest::digest(&ring::digest::SHA256, bytes);
     digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()

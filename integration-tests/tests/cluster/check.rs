@@ -80,6 +80,10 @@ fn check_names_the_broken_link() {
     let cluster = &Cluster::with_config(CONFIG);
     passes(cluster);
 
+    let (others, _) = check(cluster, "--node=node-2 --timeout=40");
+    let expected = "skipped pod-network []: the links between nodes, because only one node has a pod";
+    assert_eq!(others, [expected]);
+
     let both_links = r#"pod-network ["node-1 -> node-2","node-2 -> node-1"]"#;
     with_input_rule(cluster, "udp dport 4789 drop", &[(both_links, "UDP port 4789")]);
     // The tunnel adds 50 bytes.
@@ -87,8 +91,11 @@ fn check_names_the_broken_link() {
     with_input_rule(cluster, "udp dport 4789 ip length gt 1400 drop", &lost_above);
     with_input_rule(
         cluster,
-        "meta l4proto { tcp, udp } th dport { 53, 80 } reject",
-        &[(r#"dns ["node-2"]"#, "port 53"), (r#"gateway ["node-2"]"#, "port 80")],
+        "meta l4proto { tcp, udp } th dport 53 reject; iifname eth0 tcp dport 80 drop",
+        &[
+            (r#"dns ["node-2"]"#, "port 53"),
+            (r#"gateway ["node-2"]"#, "port 80 from another node"),
+        ],
     );
     with_input_rule(
         cluster,

@@ -7,6 +7,7 @@ mod probes;
 mod results;
 mod volume;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -18,11 +19,13 @@ use crate::cluster::config_store::StoredConfig;
 use crate::cluster::kubeconfig::KubeconfigFlags;
 use crate::config::ClusterConfig;
 use crate::system::block_on;
-use results::{Check, Results};
+use results::{Check, Results, Verdict};
 
 /// Requests and exec sessions in flight.
-const CONCURRENCY: usize = 64;
+const CONCURRENCY: usize = 256;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Added to the time for starting and deleting the pods.
+const TIME_PER_NODE: Duration = Duration::from_millis(50);
 
 #[derive(clap::Args)]
 pub struct CheckArguments {
@@ -33,7 +36,7 @@ pub struct CheckArguments {
     #[arg(long, value_name = "CHECK", value_delimiter = ',')]
     skip: Vec<OptionalCheck>,
     /// Seconds for which a failing probe is repeated. Pods get three times as long to start.
-    #[arg(long, value_name = "SECONDS", default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=120))]
+    #[arg(long, value_name = "SECONDS", default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=60))]
     timeout: u16,
     #[command(flatten)]
     kubeconfig: KubeconfigFlags,
@@ -53,12 +56,15 @@ struct CheckRun<'a> {
     config: &'a ClusterConfig,
     skip: &'a [OptionalCheck],
     probe_timeout: Duration,
+    /// The names of the selected nodes.
+    nodes: Vec<&'a str>,
+    cluster_size: usize,
     results: &'a Results,
 }
 
 impl CheckRun<'_> {
     fn start_timeout(&self) -> Duration {
-        3 * self.probe_timeout
+        3 * self.probe_timeout + TIME_PER_NODE.mul_f64(self.nodes.len() as f64)
     }
 
     /// The path of a collection in the run's namespace.
@@ -75,13 +81,16 @@ pub fn run(arguments: &CheckArguments) -> Result<()> {
 
 async fn check_and_clean_up(api: &ApiClient, arguments: &CheckArguments) -> Result<()> {
     let api = api.pinned("/api").await?;
-    let nodes = select_nodes(api.list("/api/v1/nodes", "").await?, &arguments.nodes)?;
+    let nodes = api.list("/api/v1/nodes", "").await?;
+    let cluster_size = nodes.len();
+    let nodes = select_nodes(nodes, &arguments.nodes)?;
     // It only improves the advice, and a user may lack the permission to read it.
     let stored = StoredConfig::read(&api).await.ok().flatten();
     let config = stored.map(|stored| stored.current.config).unwrap_or_default();
 
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
+    let mut hangup = signal(SignalKind::hangup())?;
     let mut interrupted = async || {
         tokio::select! {
             _ = interrupt.recv() => {},
@@ -96,11 +105,14 @@ async fn check_and_clean_up(api: &ApiClient, arguments: &CheckArguments) -> Resu
         config: &config,
         skip: &arguments.skip,
         probe_timeout: Duration::from_secs(arguments.timeout.into()),
+        nodes: nodes.iter().map(name_of).collect(),
+        cluster_size,
         results: &results,
     };
     let outcome = tokio::select! {
         outcome = run_checks(&run, &nodes) => outcome,
         () = interrupted() => Err(anyhow::anyhow!("interrupted")),
+        _ = hangup.recv() => Err(anyhow::anyhow!("interrupted")),
     };
     tokio::select! {
         () = namespace::delete(&run) => results.print(Check::Cleanup),
@@ -115,6 +127,17 @@ async fn check_and_clean_up(api: &ApiClient, arguments: &CheckArguments) -> Resu
 async fn run_checks(run: &CheckRun<'_>, nodes: &[Value]) -> Result<()> {
     let pods = pods::start(run, nodes).await?;
     run.results.print(Check::Pods);
+    ensure!(!pods.is_empty(), "no pod runs, so nothing else was tested");
+    let with_pod = BTreeSet::from_iter(pods.iter().map(|pod| pod.node.as_str()));
+    for node in run.nodes.iter().filter(|node| !with_pod.contains(*node)) {
+        for check in Check::ON_EACH_NODE {
+            run.results.record(check, node, Verdict::skipped("no pod runs there"));
+        }
+    }
+    if with_pod.len() == 1 && run.cluster_size > 1 {
+        let verdict = Verdict::skipped("the links between nodes, because only one node has a pod");
+        run.results.record(Check::PodNetwork, "", verdict);
+    }
     let from_pods = async {
         let (with_exec, ()) = tokio::join!(pods::check_exec(run, &pods), pods::check_logs(run, &pods));
         run.results.print(Check::Logs);
@@ -152,10 +175,12 @@ fn items(value: &Value) -> &[Value] {
 async fn poll<T>(timeout: Duration, read: impl AsyncFn() -> T, is_final: impl Fn(&T) -> bool) -> T {
     let deadline = tokio::time::Instant::now() + timeout;
     loop {
+        let started = tokio::time::Instant::now();
         let state = read().await;
         if is_final(&state) || tokio::time::Instant::now() >= deadline {
             return state;
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        // A list of thousands of pods is read less often.
+        tokio::time::sleep(POLL_INTERVAL.max(started.elapsed())).await;
     }
 }

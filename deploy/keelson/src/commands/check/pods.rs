@@ -145,8 +145,14 @@ fn has_settled(pod: &Value) -> bool {
 }
 
 fn judge_start(pod: &Value, events: &[Value]) -> Verdict {
+    let image = text(&pod["spec"]["containers"][0]["image"]);
     if is_running(pod) {
         Verdict::Passed
+    } else if !pod.is_null() && image != check_pod::IMAGE {
+        Verdict::failed(format_args!(
+            "admission changed the pod's image to {image}; exempt {}",
+            check_pod::IMAGE
+        ))
     } else if lacks_image(pod) {
         Verdict::skipped("the kubelet has no test image, because it is upstream's or older than 0.3.0")
     } else {
@@ -253,7 +259,10 @@ mod tests {
 
     #[test]
     fn pod_that_does_not_start_is_explained() {
-        let pod = |node: Option<&str>, status| json!({"metadata": {"name": "p"}, "spec": {"nodeName": node}, "status": status});
+        let pod = |node: Option<&str>, status| {
+            let spec = json!({"nodeName": node, "containers": [{"image": check_pod::IMAGE}]});
+            json!({"metadata": {"name": "p"}, "spec": spec, "status": status})
+        };
         let waiting = |state| json!({"containerStatuses": [{"state": {"waiting": state}}]});
         let creating = || waiting(json!({"reason": "ContainerCreating"}));
         let event = |pod: &str| vec![json!({"involvedObject": {"name": pod}, "message": "no CNI plugin"})];
@@ -272,7 +281,9 @@ mod tests {
                 "{expected}: {verdict:?}"
             );
         }
-        let on_old_node = pod(Some("a"), waiting(json!({"reason": "ErrImageNeverPull"})));
+        let mut on_old_node = pod(Some("a"), waiting(json!({"reason": "ErrImageNeverPull"})));
         assert!(matches!(judge_start(&on_old_node, &[]), Verdict::Skipped(_)));
+        on_old_node["spec"]["containers"][0]["image"] = "mirror.example/check:1".into();
+        assert!(matches!(judge_start(&on_old_node, &[]), Verdict::Failed(_)));
     }
 }

@@ -44,6 +44,10 @@ pub fn plan(source: &CheckPod, pods: &[CheckPod], targets: &Targets) -> Vec<Plan
     if *source != targets.backend && !peers.contains(&&targets.backend) {
         peers.push(&targets.backend);
     }
+    let next_node = peers
+        .first()
+        .map(|peer| &peer.node)
+        .filter(|node| **node != source.node);
     for peer in peers {
         for address in &peer.addresses {
             let family = if address.is_ipv6() { " (IPv6)" } else { "" };
@@ -93,6 +97,15 @@ pub fn plan(source: &CheckPod, pods: &[CheckPod], targets: &Targets) -> Vec<Plan
             http((*address, GATEWAY_PORT).into()),
             Some(&targets.backend),
         );
+    }
+    // A firewall may admit the node's own pods and no one else.
+    if let Some((node, address)) = next_node.and_then(|node| targets.gateways.get_key_value(node)) {
+        planned.push(PlannedProbe {
+            check: Check::Gateway,
+            subject: node.clone(),
+            probe: Probe::Connect((*address, GATEWAY_PORT).into()),
+            destination: None,
+        });
     }
     planned
 }
@@ -170,6 +183,9 @@ fn explain(planned: &PlannedProbe, failure: &Failure, config: &ClusterConfig) ->
             )
         }
         (Probe::Link(_), _) => format!("{symptom}. {}", link_advice(config)),
+        (Probe::Connect(_), _) if planned.check == Check::Gateway => {
+            format!("port {GATEWAY_PORT} from another node: {symptom}. Open it in the node's firewall.")
+        }
         (Probe::Connect(_), _) => format!(
             "the Service kubernetes: {symptom}. Pods must reach TCP port 6443 of the control-plane nodes. {SEE_KUBE_PROXY}"
         ),
@@ -265,7 +281,8 @@ mod tests {
     fn failure_is_reported_where_it_begins() {
         let pods = pods(2);
         // The link, the Service kubernetes, the new Service, DNS and the gateway.
-        let planned = plan(&pods[1], &pods, &targets(&pods));
+        let mut planned = plan(&pods[1], &pods, &targets(&pods));
+        assert_eq!(planned.pop().unwrap().subject, "node-0", "the other node's gateway");
         let lost = || Err(Failure::Timeout);
         let small = Err(Failure::Mtu {
             mtu: 1450,

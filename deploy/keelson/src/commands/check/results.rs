@@ -27,6 +27,16 @@ pub enum Check {
 }
 
 impl Check {
+    pub const ON_EACH_NODE: [Self; 7] = [
+        Self::Logs,
+        Self::Exec,
+        Self::PodNetwork,
+        Self::Services,
+        Self::Dns,
+        Self::Gateway,
+        Self::NetworkPolicy,
+    ];
+
     fn name(self) -> &'static str {
         match self {
             Self::Pods => "pods",

@@ -17,7 +17,7 @@ const DEFAULT_CLASS_ANNOTATION: &str = "storageclass.kubernetes.io/is-default-cl
 pub async fn check(run: &CheckRun<'_>, pods: &[CheckPod]) {
     if run.skip.contains(&OptionalCheck::Volume) {
         run.results.record(Check::Volume, "", Verdict::skipped("--skip"));
-    } else if !pods.is_empty() {
+    } else {
         let verdict = write(run, pods).await.unwrap_or_else(Verdict::failed);
         run.results.record(Check::Volume, "", verdict);
     }
