@@ -1,19 +1,20 @@
-//! Certificates that are missing or about to expire.
+//! Certificates that are missing, about to expire, or for another host.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::{StreamExt, stream};
 use jiff::Timestamp;
 use serde_json::Value;
+use x509_parser::extensions::GeneralName;
 use x509_parser::pem::Pem;
 
 use crate::findings::Findings;
-use crate::json::Json;
+use crate::json::{Json, listed};
 use crate::snapshot::{INGRESSES, NODES, WEBHOOKS};
 use crate::source::{CONCURRENCY, Collection, Reader};
-use crate::{FixAction, ObjectRef, Problem, is_plain_name};
+use crate::{Component, FixAction, Health, ObjectRef, Problem, Scope, is_plain_name};
 
 const DAY: i64 = 86_400;
 /// Automatic renewal happens earlier than this.
@@ -63,12 +64,65 @@ fn expiring(object: &Value, what: &str, seconds: Option<i64>, notice: i64) -> Op
             "CertificateExpiry",
             format!("has {what} that {when}"),
         )
-        .critical_if(seconds < 3 * DAY),
+        .critical_if(seconds < 3 * DAY)
+        .about(object),
     )
 }
 
-pub(crate) async fn check(reader: &Reader<'_>, now: Timestamp, findings: &mut Findings) {
-    secrets(reader, now, findings).await;
+/// The state of a certificate with this many seconds left.
+fn validity(name: &'static str, seconds: i64, notice: i64, now: Timestamp) -> Component {
+    let health = if seconds < notice {
+        Health::Failing
+    } else {
+        Health::Healthy
+    };
+    let end = Timestamp::from_second(now.as_second().saturating_add(seconds)).unwrap_or(Timestamp::MAX);
+    Component::new(name, health, format!("Valid until {}.", end.strftime("%F %R UTC")))
+}
+
+/// The DNS names of a Secret's first certificate, or `None` if it has no certificate.
+fn dns_names(secret: &Value) -> Option<BTreeSet<String>> {
+    let block = Pem::iter_from_buffer(&decoded(&secret["data"]["tls.crt"]))
+        .next()?
+        .ok()?;
+    let leaf = block.parse_x509().ok()?;
+    let mut names = BTreeSet::new();
+    if let Some(extension) = leaf.subject_alternative_name().ok()? {
+        for name in &extension.value.general_names {
+            if let GeneralName::DNSName(name) = name {
+                names.insert(name.to_ascii_lowercase());
+            }
+        }
+    }
+    Some(names)
+}
+
+/// The problem of an entry of an Ingress's `tls` whose certificate has these names.
+fn wrong_names(ingress: &Value, tls: &Value, names: &BTreeSet<String>) -> Option<Problem> {
+    let is_covered = |host: &str| {
+        let wildcard = host.split_once('.').map(|(_, parent)| format!("*.{parent}"));
+        names.contains(host) || wildcard.is_some_and(|wildcard| names.contains(&wildcard))
+    };
+    let host = tls["hosts"]
+        .items()
+        .iter()
+        .map(Json::text)
+        .find(|host| !is_covered(host))?;
+    let secret = ObjectRef::core("Secret", ingress.namespace(), tls["secretName"].text());
+    let summary = format!("has a certificate that is not valid for {host}");
+    Some(
+        Problem::critical(ObjectRef::of(ingress), "CertificateMismatch", summary)
+            .detail(format!("The DNS names in Secret {}: {}.", secret.name, listed(names)))
+            .remedy("Replace the certificate, or correct `hosts` or `secretName`.")
+            .fix_other(FixAction::Open, secret)
+            .edit("tls"),
+    )
+}
+
+pub(crate) async fn check(reader: &Reader<'_>, scope: &Scope<'_>, now: Timestamp, findings: &mut Findings) {
+    if scope.object.is_none_or(|(kind, _)| kind != "Node") {
+        secrets(reader, scope, now, findings).await;
+    }
     if !reader.namespace.is_empty() {
         return;
     }
@@ -77,12 +131,11 @@ pub(crate) async fn check(reader: &Reader<'_>, now: Timestamp, findings: &mut Fi
         .await
     {
         Ok(map) => {
-            if let Some(problem) = expiring(
-                &map,
-                "a cluster CA",
-                remaining(map["data"]["ca.crt"].text().as_bytes(), now).min(),
-                CA_NOTICE,
-            ) {
+            let seconds = remaining(map["data"]["ca.crt"].text().as_bytes(), now).min();
+            findings
+                .components
+                .extend(seconds.map(|seconds| validity("cluster CA", seconds, CA_NOTICE, now)));
+            if let Some(problem) = expiring(&map, "a cluster CA", seconds, CA_NOTICE) {
                 findings.add(problem.remedy("Run `keelson pki rotate-ca`."));
             }
         }
@@ -106,16 +159,25 @@ pub(crate) async fn check(reader: &Reader<'_>, now: Timestamp, findings: &mut Fi
     }
     let mut requests = Vec::new();
     for node in reader.list(NODES).await.unwrap_or_default() {
-        if node.condition("Ready")["status"] == "True" {
+        if node.condition("Ready")["status"] == "True" && scope.contains(&ObjectRef::of(&node)) {
             requests.push(kubelet(reader, node));
         }
     }
-    let problems: Vec<_> = stream::iter(requests).buffer_unordered(CONCURRENCY).collect().await;
-    problems.into_iter().flatten().for_each(|problem| findings.add(problem));
+    let results: Vec<_> = stream::iter(requests).buffer_unordered(CONCURRENCY).collect().await;
+    for (node, seconds) in results.into_iter().flatten() {
+        findings
+            .components
+            .push(validity("certificates", seconds, NOTICE, now).of(&node));
+        if let Some(problem) = expiring(&node, "a certificate", Some(seconds), NOTICE) {
+            findings.add(problem.remedy(
+                "Run `keelson pki renew` on the node. `systemctl status keelson-renew` shows why renewal failed.",
+            ));
+        }
+    }
 }
 
-/// A node's other certificates are renewed together with its kubelet's.
-async fn kubelet(reader: &Reader<'_>, node: Value) -> Option<Problem> {
+/// The node, and the seconds that its certificates have left. Its other certificates are renewed together with its kubelet's.
+async fn kubelet(reader: &Reader<'_>, node: Value) -> Option<(Value, i64)> {
     let metrics = reader
         .proxied(&format!("/api/v1/nodes/{}/proxy/metrics", node.name()), 5)
         .await;
@@ -129,31 +191,33 @@ async fn kubelet(reader: &Reader<'_>, node: Value) -> Option<Problem> {
             .parse::<f64>()
             .ok()
     });
-    let problem = expiring(
-        &node,
-        "a certificate",
-        seconds.map(|seconds| seconds as i64).min(),
-        NOTICE,
-    )?;
-    Some(
-        problem
-            .remedy("Run `keelson pki renew` on the node. `systemctl status keelson-renew` shows why renewal failed."),
-    )
+    let seconds = seconds.map(|seconds| seconds as i64).min()?;
+    Some((node, seconds))
 }
 
-async fn secrets(reader: &Reader<'_>, now: Timestamp, findings: &mut Findings) {
+async fn secrets(reader: &Reader<'_>, scope: &Scope<'_>, now: Timestamp, findings: &mut Findings) {
     let collection =
         Collection::namespaced("v1", "Secret", "secrets").filtered("fieldSelector=type%3Dkubernetes.io/tls");
     let Some(secrets) = reader.list(collection).await else {
         return;
     };
+    let mut names_by_secret = HashMap::new();
     for secret in &secrets {
-        if let Some(problem) = expiring(
-            secret,
-            "a certificate",
-            remaining(&decoded(&secret["data"]["tls.crt"]), now).min(),
-            secret_notice(secret),
-        ) {
+        let reference = ObjectRef::of(secret);
+        let seconds = remaining(&decoded(&secret["data"]["tls.crt"]), now).min();
+        let names = dns_names(secret);
+        if let (Some(seconds), Some(names)) = (seconds, &names)
+            && scope.object.is_some()
+            && scope.contains(&reference)
+        {
+            let state = validity("certificate", seconds, secret_notice(secret), now);
+            let detail = format!("{} DNS names: {}.", state.detail, listed(names));
+            findings
+                .components
+                .push(Component::new(state.name, state.health, detail).of(secret));
+        }
+        names_by_secret.insert(reference, names);
+        if let Some(problem) = expiring(secret, "a certificate", seconds, secret_notice(secret)) {
             findings.add(
                 problem
                     .remedy("Replace the certificate, or check why its issuer has not renewed it.")
@@ -193,6 +257,22 @@ async fn secrets(reader: &Reader<'_>, now: Timestamp, findings: &mut Findings) {
                         .fix_other(FixAction::Open, ObjectRef::of(&ingress)),
                     ),
                 }
+            }
+            let problem = match names_by_secret.get(&secret) {
+                Some(Some(names)) => wrong_names(&ingress, tls, names),
+                Some(None) => Some(
+                    Problem::critical(
+                        secret.clone(),
+                        "CertificateInvalid",
+                        "has no valid certificate in tls.crt",
+                    )
+                    .remedy("Replace it with a certificate in PEM format.")
+                    .edit("data"),
+                ),
+                None => None,
+            };
+            if let Some(problem) = problem {
+                findings.add(problem);
             }
             findings.propagate(&secret, &[ObjectRef::of(&ingress)]);
         }

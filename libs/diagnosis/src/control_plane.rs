@@ -1,16 +1,22 @@
-//! API servers that are not ready, and daemons without a leader.
+//! The API server, scheduler and controller manager of each control-plane node.
 
 use futures_util::future::join_all;
 use jiff::Timestamp;
+use serde_json::Value;
 
 use crate::findings::Findings;
 use crate::json::{Json, listed};
 use crate::snapshot::NODES;
 use crate::source::Reader;
-use crate::{FixAction, ObjectRef, Problem};
+use crate::{Component, FixAction, Health, ObjectRef, Problem};
+
+const ELECTED_DAEMONS: [(&str, u16, &str); 2] = [
+    ("kube-controller-manager", 10257, "ControllerManagerDown"),
+    ("kube-scheduler", 10259, "SchedulerDown"),
+];
 
 pub(crate) async fn check(reader: &Reader<'_>, now: Timestamp, findings: &mut Findings) {
-    for daemon in ["kube-scheduler", "kube-controller-manager"] {
+    for (daemon, ..) in ELECTED_DAEMONS {
         match reader
             .object(&format!(
                 "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/{daemon}"
@@ -53,12 +59,71 @@ pub(crate) async fn check(reader: &Reader<'_>, now: Timestamp, findings: &mut Fi
                 .await
         });
     }
+    let mut reachable = Vec::new();
     for (result, node) in join_all(requests).await.into_iter().zip(&nodes) {
-        match result {
-            Ok(_) => {}
-            Err(error) if matches!(error.code, 401 | 403 | 429) => reader.failed("API servers", &error),
-            Err(error) => findings.add(unready_server(ObjectRef::of(node), &error.message).fix(FixAction::Open)),
-        }
+        let (health, detail) = match result {
+            Ok(_) => {
+                reachable.push(node);
+                (Health::Healthy, "Its Raft member is up to date.".to_owned())
+            }
+            Err(error) if matches!(error.code, 401 | 403 | 429) => {
+                reader.failed("API servers", &error);
+                (Health::Unknown, error.message)
+            }
+            Err(error) => {
+                let problem = unready_server(ObjectRef::of(node), &error.message).fix(FixAction::Open);
+                let detail = problem.detail.clone();
+                findings.add(problem);
+                (Health::Failing, detail)
+            }
+        };
+        findings
+            .components
+            .push(Component::new("kube-apiserver", health, detail).of(node));
+    }
+    for daemon in ELECTED_DAEMONS {
+        candidates(reader, &reachable, daemon, findings).await;
+    }
+}
+
+/// A Lease shows only the leader, so the daemon is also probed on each node whose API server is up.
+async fn candidates(
+    reader: &Reader<'_>,
+    nodes: &[&Value],
+    (daemon, port, reason): (&'static str, u16, &'static str),
+    findings: &mut Findings,
+) {
+    let mut requests = Vec::new();
+    for node in nodes {
+        let path = format!("/api/v1/nodes/https:{}:{port}/proxy/healthz", node.name());
+        requests.push(async move { reader.proxied(&path, 3).await });
+    }
+    let results = join_all(requests).await;
+    // If none responds, they listen on loopback, as in a hardened cluster.
+    let is_exposed = results.iter().any(Result::is_ok);
+    for (result, node) in results.iter().zip(nodes) {
+        let component = match result {
+            Ok(_) => Component::new(daemon, Health::Healthy, ""),
+            Err(error) if error.code == 500 || (is_exposed && error.is_connection_refused()) => {
+                findings.add(
+                    Problem::warning(
+                        ObjectRef::of(node),
+                        reason,
+                        format!("has a {daemon} that is not working"),
+                    )
+                    .detail(&error.message)
+                    .remedy(format!("Run `systemctl status {daemon}` on the node."))
+                    .fix(FixAction::Open),
+                );
+                Component::new(daemon, Health::Failing, &error.message)
+            }
+            Err(_) => Component::new(
+                daemon,
+                Health::Unknown,
+                format!("The API server cannot reach port {port}."),
+            ),
+        };
+        findings.components.push(component.of(node));
     }
 }
 

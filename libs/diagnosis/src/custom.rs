@@ -13,7 +13,7 @@ use crate::{FixAction, ObjectRef, Problem};
 /// Discovery, unlike the list of CustomResourceDefinitions, is small and open to every user.
 const DISCOVERY: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 
-fn is_custom(group: &str, version: &str, kind: &str) -> bool {
+pub(crate) fn is_custom(group: &str, version: &str, kind: &str) -> bool {
     let has_own_rules = matches!(
         group,
         "gateway.networking.k8s.io" | "apiextensions.k8s.io" | "apiregistration.k8s.io"
@@ -61,6 +61,7 @@ async fn scan(reader: &Reader<'_>, api_version: String, resource: &Value) -> Vec
             problems.push(
                 Problem::warning(reference, "NotReady", summary)
                     .condition(ready)
+                    .about(&object)
                     .remedy("Check its events and the log of its operator.")
                     .fix(FixAction::Open),
             );

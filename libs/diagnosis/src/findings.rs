@@ -1,9 +1,9 @@
 //! Collects problems, merges those with one cause, and tracks what each affects.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use crate::budget::Budgets;
-use crate::{ObjectRef, Problem, Report, Scope, Tally, Unchecked};
+use crate::{Check, Component, FixAction, GATEWAY, ObjectRef, Problem, Report, Scope, Severity, Tally, Unchecked};
 
 const MAX_PROBLEMS: usize = 100;
 const MAX_AFFECTED: usize = 12;
@@ -17,6 +17,10 @@ pub(crate) struct Findings {
     /// The problems that an object causes or suffers from.
     by_object: HashMap<ObjectRef, BTreeSet<usize>>,
     pub tallies: BTreeMap<&'static str, Tally>,
+    pub components: Vec<Component>,
+    pub unchecked: Vec<Unchecked>,
+    /// The state of the gateways, and the objects that they serve.
+    pub gateways: Option<(Tally, HashSet<ObjectRef>)>,
     budgets: Budgets,
 }
 
@@ -29,16 +33,19 @@ impl Findings {
     }
 
     /// Discards the problems of namespaces whose budget ran out, because the rules saw only some of their objects.
-    /// Problems that are added later are not charged.
-    pub fn without_incomplete(self) -> Self {
+    /// Problems that are added later are not charged. `finish` is applied to the others.
+    pub fn without_incomplete(self, finish: impl Fn(Problem) -> Problem) -> Self {
         let mut complete = Self {
             tallies: self.tallies,
+            components: self.components,
+            unchecked: self.unchecked,
+            gateways: self.gateways,
             ..Self::default()
         };
         drop((self.by_cause, self.by_object));
         for problem in self.problems {
             if !self.budgets.is_exhausted(&problem.object.namespace) {
-                complete.add(problem);
+                complete.add(finish(problem));
             }
         }
         complete
@@ -75,6 +82,12 @@ impl Findings {
         self.by_object.contains_key(object)
     }
 
+    /// Whether a problem with this reason involves the object.
+    pub fn has_reason(&self, object: &ObjectRef, reason: &str) -> bool {
+        let mut indexes = self.by_object.get(object).into_iter().flatten();
+        indexes.any(|index| self.problems[*index].reason == reason)
+    }
+
     /// Records that the problems of `cause` affect `victims`. Returns whether it has any.
     pub fn propagate(&mut self, cause: &ObjectRef, victims: &[ObjectRef]) -> bool {
         let indexes = self.by_object.get(cause).cloned().unwrap_or_default();
@@ -86,15 +99,12 @@ impl Findings {
         !indexes.is_empty()
     }
 
-    pub fn into_report(self, scope: &Scope<'_>, unchecked: Vec<Unchecked>) -> Report {
-        let is_wanted = |object: &ObjectRef| {
-            (scope.namespace.is_empty() || object.namespace == scope.namespace)
-                && scope
-                    .object
-                    .is_none_or(|(kind, name)| object.kind == kind && object.name == name)
-        };
+    pub fn into_report(self, scope: &Scope<'_>, mut unchecked: Vec<Unchecked>) -> Report {
         let mut problems = self.problems;
-        problems.retain(|problem| is_wanted(&problem.object) || problem.affects.iter().any(is_wanted));
+        problems.retain(|problem| scope.covers(problem));
+        let found = problems.len();
+        problems.retain(|problem| problem.severity == Severity::Critical || problem.is_acknowledged != Some(true));
+        let acknowledged = found - problems.len();
         problems.sort_by_cached_key(rank);
         let omitted = problems.len().saturating_sub(MAX_PROBLEMS);
         // Namespaces take turns, so that one tenant's problems cannot hide another's.
@@ -109,7 +119,7 @@ impl Findings {
         let mut problems: Vec<Problem> = queue
             .into_iter()
             .take(MAX_PROBLEMS)
-            .map(|(_, problem)| problem)
+            .map(|(_, problem)| offer_acknowledgement(problem))
             .collect();
         problems.sort_by_cached_key(rank);
         for problem in &mut problems {
@@ -120,12 +130,36 @@ impl Findings {
             problem.affected_others = others.len().saturating_sub(MAX_AFFECTED);
             problem.affects = others.into_iter().take(MAX_AFFECTED).collect();
         }
+        unchecked.extend(self.unchecked);
+        let mut tallies = self.tallies;
+        if let Some((tally, routes)) = self.gateways
+            && routes.iter().any(|route| scope.contains(route))
+        {
+            tallies.insert(GATEWAY, tally);
+        }
+        let mut components = self.components;
+        if scope.object.is_some() {
+            components.retain(|component| component.object.as_ref().is_some_and(|object| scope.contains(object)));
+        } else if scope.checks.contains(&Check::Resources) {
+            // The console repeats this check every few seconds, and there are several for each node.
+            components.clear();
+        }
         Report {
             problems,
             omitted,
             unchecked,
-            tallies: self.tallies,
+            tallies,
+            acknowledged,
+            components,
         }
+    }
+}
+
+fn offer_acknowledgement(problem: Problem) -> Problem {
+    if problem.severity == Severity::Warning && problem.is_acknowledged.is_some() {
+        problem.fix(FixAction::Acknowledge)
+    } else {
+        problem
     }
 }
 

@@ -1,15 +1,19 @@
-//! Finds the root causes of a cluster's problems, for the console and for `keelson why`.
+//! Finds the root causes of a cluster's problems, for the console, `keelson why` and `keelson status`.
 //!
 //! Everything is read through a [`Source`], which has the caller's permissions. The rules are pure functions of a
-//! snapshot. They decide from the state of objects; an event only explains a problem that the state shows.
+//! snapshot. They decide from the state of objects; an event only explains a problem that the state shows, except
+//! for the warnings of the gateway and kube-proxy, which no state has.
 
+mod backups;
 mod budget;
 mod certificates;
 mod control_plane;
 mod custom;
+mod datastore;
 mod findings;
 #[cfg(test)]
 mod growth_tests;
+mod heartbeats;
 mod json;
 mod pod;
 mod ports;
@@ -21,20 +25,26 @@ mod source;
 
 use jiff::Timestamp;
 
+pub use backups::BackupRecord;
 use budget::CancelOnDrop;
 use findings::Findings;
-pub use report::{Fix, FixAction, LogRef, ObjectRef, Problem, Report, Severity, Tally, Unchecked};
+pub use report::{Component, Fix, FixAction, Health, LogRef, ObjectRef, Problem, Report, Severity, Tally, Unchecked};
 pub use selector::volume_fits_node;
 use snapshot::Snapshot;
 use source::Reader;
 pub use source::{Get, Permit, ReadError, Source};
+
+const GATEWAY: &str = "keelson-gateway";
 
 /// A group of checks. They differ in cost, so the console repeats them at different intervals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Check {
     /// Nodes, workloads, Services, routes, volumes and webhooks.
     Resources,
+    /// The part of `Resources` that no tenant can cause: nodes and their daemons.
+    Nodes,
     CustomResources,
+    /// The daemons of the control plane, the datastore and backups.
     ControlPlane,
     Certificates,
 }
@@ -47,9 +57,27 @@ impl Check {
         Self::Certificates,
     ];
 
+    /// The checks that have rules for a kind.
+    pub fn for_kind(group: &str, version: &str, kind: &str) -> &'static [Self] {
+        if custom::is_custom(group, version, kind) {
+            return &[Self::CustomResources];
+        }
+        match kind {
+            "Node" => &[Self::Resources, Self::ControlPlane, Self::Certificates],
+            "Lease" => &[Self::ControlPlane],
+            "Ingress" | "Secret" | "ValidatingWebhookConfiguration" | "MutatingWebhookConfiguration" => {
+                &[Self::Resources, Self::Certificates]
+            }
+            "Pod" | "ConfigMap" | "ServiceAccount" | "ResourceQuota" => &[Self::Resources],
+            _ if snapshot::has_kind(kind) => &[Self::Resources],
+            _ => &[],
+        }
+    }
+
     pub fn parse(name: &str) -> Option<Self> {
         match name {
             "resources" => Some(Self::Resources),
+            "nodes" => Some(Self::Nodes),
             "custom-resources" => Some(Self::CustomResources),
             "control-plane" => Some(Self::ControlPlane),
             "certificates" => Some(Self::Certificates),
@@ -67,6 +95,19 @@ pub struct Scope<'a> {
     pub object: Option<(&'a str, &'a str)>,
 }
 
+impl Scope<'_> {
+    fn contains(&self, object: &ObjectRef) -> bool {
+        (self.namespace.is_empty() || object.namespace == self.namespace)
+            && self
+                .object
+                .is_none_or(|(kind, name)| object.kind == kind && object.name == name)
+    }
+
+    fn covers(&self, problem: &Problem) -> bool {
+        self.contains(&problem.object) || problem.affects.iter().any(|object| self.contains(object))
+    }
+}
+
 /// Whether a namespace or object name can be put in a URL as it is.
 pub fn is_plain_name(name: &str) -> bool {
     name.len() <= 253
@@ -80,12 +121,18 @@ pub fn is_plain_name(name: &str) -> bool {
 pub async fn diagnose(source: &dyn Source, scope: &Scope<'_>, now: Timestamp) -> Report {
     let reader = Reader::new(source, scope.namespace);
     let mut findings = Findings::default();
-    if scope.checks.contains(&Check::Resources) {
-        let snapshot = Snapshot::read(&reader, now).await;
+    let snapshot = if scope.checks.contains(&Check::Resources) {
+        Some(Snapshot::read(&reader, now).await)
+    } else if scope.checks.contains(&Check::Nodes) {
+        Some(Snapshot::read_nodes(&reader, now).await)
+    } else {
+        None
+    };
+    if let Some(snapshot) = snapshot {
         match evaluate(snapshot, &reader, source.permit()).await {
             Ok((found, suspects)) => {
                 findings = found;
-                ports::verify(&reader, suspects, &mut findings).await;
+                ports::verify(&reader, scope, suspects, &mut findings).await;
             }
             Err(error) => reader.unchecked("resources", &error.to_string()),
         }
@@ -95,9 +142,12 @@ pub async fn diagnose(source: &dyn Source, scope: &Scope<'_>, now: Timestamp) ->
     }
     if scope.checks.contains(&Check::ControlPlane) && scope.namespace.is_empty() {
         control_plane::check(&reader, now, &mut findings).await;
+        if scope.object.is_none() {
+            datastore::check(&reader, now, &mut findings).await;
+        }
     }
     if scope.checks.contains(&Check::Certificates) {
-        certificates::check(&reader, now, &mut findings).await;
+        certificates::check(&reader, scope, now, &mut findings).await;
     }
     findings.into_report(scope, reader.into_unchecked())
 }

@@ -53,9 +53,25 @@ pub(crate) struct Spec {
 }
 
 #[derive(Default, Deserialize)]
-#[serde(default)]
+#[serde(default, rename_all = "camelCase")]
 struct Container {
     ports: Vec<Port>,
+    readiness_probe: Probe,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Probe {
+    /// Boxed, because every container of the cluster has this field.
+    #[serde(alias = "tcpSocket", alias = "grpc")]
+    http_get: Option<Box<ProbeTarget>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ProbeTarget {
+    port: Value,
+    host: String,
 }
 
 #[derive(Default, Deserialize)]
@@ -145,6 +161,15 @@ impl Pod {
     pub fn resolve_port(&self, port: &Value) -> Option<i64> {
         port.as_i64()
             .or_else(|| self.ports().find(|own| *port == own.name).map(|own| own.container_port))
+    }
+
+    /// Whether a readiness probe connects to this port at the pod's address.
+    pub fn probes_port(&self, port: i64) -> bool {
+        let containers = self.spec.containers.iter().chain(&self.spec.init_containers);
+        containers
+            .take_while(|_| self.budget.spend(1))
+            .filter_map(|container| container.readiness_probe.http_get.as_ref())
+            .any(|target| target.host.is_empty() && self.resolve_port(&target.port) == Some(port))
     }
 
     pub fn has_labels(&self, labels: &[(&str, &str)]) -> bool {

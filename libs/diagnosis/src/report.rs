@@ -10,6 +10,8 @@ use crate::json::Json;
 
 /// Messages are written by tenants and can have any length.
 const MAX_TEXT_CHARS: usize = 600;
+/// The reasons of the warnings that an object's owner has accepted, separated by commas.
+const ACKNOWLEDGED_ANNOTATION: &str = "keelson.dev/acknowledged";
 
 #[derive(Debug, Serialize)]
 pub struct Report {
@@ -19,6 +21,45 @@ pub struct Report {
     pub omitted: usize,
     pub unchecked: Vec<Unchecked>,
     pub tallies: BTreeMap<&'static str, Tally>,
+    /// The number of warnings that are left out because they were acknowledged.
+    pub acknowledged: usize,
+    /// Those of the scope's object. Without one, all that were checked, except with `Check::Resources`.
+    pub components: Vec<Component>,
+}
+
+/// The state of a daemon, the datastore, the backups or a certificate.
+#[derive(Debug, Serialize)]
+pub struct Component {
+    pub name: &'static str,
+    /// The Node or Secret that it is in.
+    pub object: Option<ObjectRef>,
+    pub health: Health,
+    pub detail: String,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, PartialEq, Eq)]
+#[serde(rename_all = "lowercase")]
+pub enum Health {
+    Healthy,
+    Failing,
+    Unknown,
+    Off,
+}
+
+impl Component {
+    pub(crate) fn new(name: &'static str, health: Health, detail: impl AsRef<str>) -> Self {
+        Self {
+            name,
+            object: None,
+            health,
+            detail: shortened(detail.as_ref()),
+        }
+    }
+
+    pub(crate) fn of(mut self, object: &Value) -> Self {
+        self.object = Some(ObjectRef::of(object));
+        self
+    }
 }
 
 #[derive(Debug, Default, Serialize)]
@@ -64,6 +105,11 @@ impl ObjectRef {
         Self::new("v1", kind, namespace, name)
     }
 
+    /// A part of the cluster that has no API object.
+    pub(crate) fn cluster(part: &str) -> Self {
+        Self::new("keelson.dev/v1", "Cluster", "", part)
+    }
+
     pub(crate) fn of(object: &Value) -> Self {
         Self::new(
             object["apiVersion"].text(),
@@ -100,6 +146,8 @@ pub enum FixAction {
     Drain,
     Resume,
     RollBack,
+    Uncordon,
+    Acknowledge,
 }
 
 /// A step towards a fix, which the console offers as a button.
@@ -130,6 +178,9 @@ pub struct Problem {
     pub affected_others: usize,
     pub log: Option<LogRef>,
     pub fixes: Vec<Fix>,
+    /// `None` if the object cannot acknowledge it.
+    #[serde(skip)]
+    pub(crate) is_acknowledged: Option<bool>,
 }
 
 impl Problem {
@@ -147,6 +198,7 @@ impl Problem {
             affected_others: 0,
             log: None,
             fixes: Vec::new(),
+            is_acknowledged: None,
         }
     }
 
@@ -174,9 +226,24 @@ impl Problem {
     }
 
     /// Takes the detail and the time from a condition.
-    pub(crate) fn condition(mut self, condition: &Value) -> Self {
-        self.since = shortened(condition["lastTransitionTime"].text());
-        self.detail(condition["message"].text())
+    pub(crate) fn condition(self, condition: &Value) -> Self {
+        self.since(&condition["lastTransitionTime"])
+            .detail(condition["message"].text())
+    }
+
+    pub(crate) fn since(mut self, time: &Value) -> Self {
+        self.since = shortened(time.text());
+        self
+    }
+
+    /// Reads the acknowledgements of the problem's object. A node can annotate its own Node, so only objects in a
+    /// namespace have any.
+    pub(crate) fn about(mut self, object: &Value) -> Self {
+        if !self.object.namespace.is_empty() && object.is_object() {
+            let reasons = object["metadata"]["annotations"][ACKNOWLEDGED_ANNOTATION].text();
+            self.is_acknowledged = Some(reasons.split(',').take(100).any(|reason| reason.trim() == self.reason));
+        }
+        self
     }
 
     pub(crate) fn log(mut self, log: LogRef) -> Self {

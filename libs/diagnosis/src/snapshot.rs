@@ -7,15 +7,16 @@ use jiff::Timestamp;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::ObjectRef;
 use crate::budget::{Budgets, StepBudget};
+use crate::heartbeats::Heartbeats;
 use crate::json::Json;
 use crate::pod::Pod;
 use crate::report::shortened;
 use crate::source::{CONCURRENCY, Collection, Reader, TOO_LARGE};
+use crate::{GATEWAY, ObjectRef};
 
 const NETWORKING: &str = "networking.k8s.io/v1";
-const GATEWAY: &str = "gateway.networking.k8s.io/v1";
+const GATEWAY_API: &str = "gateway.networking.k8s.io/v1";
 const ADMISSION: &str = "admissionregistration.k8s.io/v1";
 
 pub(crate) const NODES: Collection<'_> = Collection::cluster("v1", "Node", "nodes");
@@ -33,11 +34,16 @@ pub(crate) const WEBHOOKS: [Collection<'_>; 2] = [
     ),
 ];
 
-const ALWAYS: &[Collection<'_>] = &[
+/// The classes show whether the gateway is turned on.
+const FOR_NODES: &[Collection<'_>] = &[
     NODES,
+    Collection::cluster(NETWORKING, "IngressClass", "ingressclasses"),
+    Collection::cluster(GATEWAY_API, "GatewayClass", "gatewayclasses"),
+];
+
+const ALWAYS: &[Collection<'_>] = &[
     INGRESSES,
     Collection::cluster("storage.k8s.io/v1", "StorageClass", "storageclasses"),
-    Collection::cluster(NETWORKING, "IngressClass", "ingressclasses"),
     Collection::namespaced("apps/v1", "Deployment", "deployments"),
     // A Deployment repeats the failures of its ReplicaSets.
     Collection::namespaced("apps/v1", "ReplicaSet", "replicasets").filtered("labelSelector=%21pod-template-hash"),
@@ -51,9 +57,9 @@ const ALWAYS: &[Collection<'_>] = &[
         .filtered("labelSelector=endpointslice.kubernetes.io/managed-by%21%3Dendpointslice-controller.k8s.io"),
     Collection::namespaced("v1", "PersistentVolumeClaim", "persistentvolumeclaims"),
     Collection::namespaced(NETWORKING, "NetworkPolicy", "networkpolicies"),
-    Collection::namespaced(GATEWAY, "Gateway", "gateways"),
-    Collection::namespaced(GATEWAY, "HTTPRoute", "httproutes"),
-    Collection::namespaced(GATEWAY, "GRPCRoute", "grpcroutes"),
+    Collection::namespaced(GATEWAY_API, "Gateway", "gateways"),
+    Collection::namespaced(GATEWAY_API, "HTTPRoute", "httproutes"),
+    Collection::namespaced(GATEWAY_API, "GRPCRoute", "grpcroutes"),
     Collection::namespaced("policy/v1", "PodDisruptionBudget", "poddisruptionbudgets"),
     Collection::namespaced("autoscaling/v2", "HorizontalPodAutoscaler", "horizontalpodautoscalers"),
 ];
@@ -68,20 +74,34 @@ const WHOLE_CLUSTER: &[Collection<'_>] = &[
 
 /// Repeated events are rate-limited, so a current failure may have been reported this long ago.
 const MAX_EVENT_AGE_SECONDS: i64 = 20 * 60;
+/// The gateway and kube-proxy repeat a rejection every 30 minutes.
+const MAX_REJECTION_AGE_SECONDS: i64 = 35 * 60;
+
+pub(crate) fn has_kind(kind: &str) -> bool {
+    let mut collections = FOR_NODES.iter().chain(ALWAYS).chain(WHOLE_CLUSTER);
+    collections.any(|collection| collection.kind == kind)
+}
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Warning {
     pub reason: String,
     pub message: String,
+    pub reporting_component: String,
     metadata: Identity,
     involved_object: Identity,
-    last_timestamp: Value,
+    pub last_timestamp: Value,
     event_time: Value,
     series: Value,
     /// Seconds since it last occurred.
     #[serde(skip)]
     pub age: i64,
+}
+
+impl Warning {
+    pub fn is_from_data_plane(&self) -> bool {
+        [GATEWAY, "kube-proxy"].contains(&&*self.reporting_component)
+    }
 }
 
 #[derive(Default, Deserialize)]
@@ -91,43 +111,57 @@ struct Identity {
     namespace: String,
 }
 
+type Objects = HashMap<&'static str, BTreeMap<String, BTreeMap<String, Value>>>;
+
 pub(crate) struct Snapshot {
     pub now: Timestamp,
     /// Empty for the whole cluster.
     namespace: String,
     /// By kind, namespace and name. A kind that could not be read is absent.
-    objects: HashMap<&'static str, BTreeMap<String, BTreeMap<String, Value>>>,
+    objects: Objects,
     /// By namespace.
     pods: BTreeMap<String, Vec<Pod>>,
     pub has_all_pods: bool,
+    /// `None` if the caller cannot read them.
+    pub heartbeats: Option<Heartbeats>,
     pub budgets: Budgets,
     /// By their namespace and the UID of their object. Any tenant can write an event that names another's UID.
     warnings: HashMap<(String, String), Vec<Warning>>,
 }
 
 impl Snapshot {
+    /// Only the nodes and their daemons.
+    pub async fn read_nodes(reader: &Reader<'_>, now: Timestamp) -> Self {
+        let objects = read_objects(reader, FOR_NODES.to_vec()).await;
+        let heartbeats = if objects.contains_key("Node") {
+            Heartbeats::read(reader, now).await
+        } else {
+            None
+        };
+        Self {
+            now,
+            namespace: reader.namespace.into(),
+            objects,
+            pods: BTreeMap::new(),
+            has_all_pods: false,
+            heartbeats,
+            budgets: Budgets::default(),
+            warnings: HashMap::new(),
+        }
+    }
+
     pub async fn read(reader: &Reader<'_>, now: Timestamp) -> Self {
+        let Self {
+            mut objects,
+            heartbeats,
+            ..
+        } = Self::read_nodes(reader, now).await;
         let more = if reader.namespace.is_empty() {
             WHOLE_CLUSTER
         } else {
             &[]
         };
-        let mut requests = Vec::new();
-        for collection in ALWAYS.iter().chain(more) {
-            requests.push(async move { (collection.kind, reader.list(*collection).await) });
-        }
-        let lists: Vec<_> = stream::iter(requests).buffer_unordered(CONCURRENCY).collect().await;
-        let mut objects: HashMap<_, BTreeMap<String, BTreeMap<String, Value>>> = HashMap::new();
-        for (kind, list) in lists {
-            let Some(list) = list else { continue };
-            let namespaces = objects.entry(kind).or_default();
-            for object in list {
-                namespaces
-                    .entry(object.namespace().into())
-                    .or_default()
-                    .insert(object.name().into(), object);
-            }
-        }
+        objects.extend(read_objects(reader, [ALWAYS, more].concat()).await);
 
         let mut pods: BTreeMap<String, Vec<Pod>> = BTreeMap::new();
         let mut keep =
@@ -148,7 +182,12 @@ impl Snapshot {
                 .iter()
                 .find(|time| time.is_string())
                 .map_or(i64::MAX, |time| time.age(now));
-            if event.age < MAX_EVENT_AGE_SECONDS {
+            let max_age = if event.is_from_data_plane() {
+                MAX_REJECTION_AGE_SECONDS
+            } else {
+                MAX_EVENT_AGE_SECONDS
+            };
+            if event.age < max_age {
                 event.message = shortened(&event.message);
                 warnings
                     .entry((event.metadata.namespace.clone(), event.involved_object.uid.clone()))
@@ -167,8 +206,13 @@ impl Snapshot {
             objects,
             pods,
             has_all_pods,
+            heartbeats,
             warnings,
         }
+    }
+
+    pub fn is_whole_cluster(&self) -> bool {
+        self.namespace.is_empty()
     }
 
     pub fn knows(&self, kind: &str) -> bool {
@@ -260,6 +304,26 @@ impl Snapshot {
     pub fn age(&self, object: &Value) -> i64 {
         object["metadata"]["creationTimestamp"].age(self.now)
     }
+}
+
+async fn read_objects(reader: &Reader<'_>, collections: Vec<Collection<'static>>) -> Objects {
+    let mut requests = Vec::new();
+    for collection in collections {
+        requests.push(async move { (collection.kind, reader.list(collection).await) });
+    }
+    let lists: Vec<_> = stream::iter(requests).buffer_unordered(CONCURRENCY).collect().await;
+    let mut objects = Objects::new();
+    for (kind, list) in lists {
+        let Some(list) = list else { continue };
+        let namespaces = objects.entry(kind).or_default();
+        for object in list {
+            namespaces
+                .entry(object.namespace().into())
+                .or_default()
+                .insert(object.name().into(), object);
+        }
+    }
+    objects
 }
 
 /// Gives each namespace its budget. One with an object that was too large to parse gets none.

@@ -10,6 +10,7 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use crate::Unchecked;
+use crate::json::Json;
 use crate::report::shortened;
 
 const PAGE_SIZE: usize = 1000;
@@ -18,6 +19,8 @@ const MAX_PAGE_BYTES: usize = 64 << 20;
 const MAX_NESTED_OBJECTS: usize = 50_000;
 /// Marks an object of which only the name and namespace were parsed.
 pub(crate) const TOO_LARGE: &str = "$tooLarge";
+/// Added to an object that was edited after its creation: the time of the last edit.
+pub(crate) const EDITED: &str = "$edited";
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// How many requests of one diagnosis run at once.
 pub(crate) const CONCURRENCY: usize = 6;
@@ -43,6 +46,11 @@ impl ReadError {
             code: 0,
             message: message.to_string(),
         }
+    }
+
+    /// Whether the API server's proxy found no listener on the port.
+    pub(crate) fn is_connection_refused(&self) -> bool {
+        self.message.starts_with("error trying to reach service") && self.message.contains("refused")
     }
 
     pub fn from_response(code: u16, body: &[u8]) -> Self {
@@ -78,6 +86,8 @@ pub(crate) struct Collection<'a> {
     pub is_namespaced: bool,
     /// A URL-encoded selector parameter.
     pub filter: &'a str,
+    /// If not empty, the only namespace to read, whatever the scope.
+    namespace: &'a str,
 }
 
 impl<'a> Collection<'a> {
@@ -88,6 +98,7 @@ impl<'a> Collection<'a> {
             plural,
             is_namespaced: true,
             filter: "",
+            namespace: "",
         }
     }
 
@@ -96,6 +107,10 @@ impl<'a> Collection<'a> {
             is_namespaced: false,
             ..Self::namespaced(api_version, kind, plural)
         }
+    }
+
+    pub const fn always_in(self, namespace: &'a str) -> Self {
+        Self { namespace, ..self }
     }
 
     pub const fn filtered(self, filter: &'a str) -> Self {
@@ -183,6 +198,15 @@ impl<'a> Reader<'a> {
         Ok(String::from_utf8_lossy(&body).into_owned())
     }
 
+    pub async fn text(&self, path: &str) -> Result<String, ReadError> {
+        let request = Get {
+            path,
+            accept: "*/*",
+            max_bytes: MAX_PAGE_BYTES,
+        };
+        Ok(String::from_utf8_lossy(&self.send(request, TIMEOUT).await?).into_owned())
+    }
+
     pub async fn object(&self, path: &str) -> Result<Value, ReadError> {
         self.object_as(path, "application/json").await
     }
@@ -225,9 +249,15 @@ impl<'a> Reader<'a> {
             ..
         } = collection;
         let root = if api_version.contains('/') { "apis" } else { "api" };
-        let namespace = match collection.is_namespaced && !self.namespace.is_empty() {
-            true => format!("namespaces/{}/", self.namespace),
-            false => String::new(),
+        let namespace = if collection.is_namespaced {
+            self.namespace
+        } else {
+            collection.namespace
+        };
+        let namespace = if namespace.is_empty() {
+            String::new()
+        } else {
+            format!("namespaces/{namespace}/")
         };
         let mut next = String::new();
         loop {
@@ -281,6 +311,9 @@ pub(crate) fn parse_trimmed(text: &str) -> serde_json::Result<Value> {
         return parse_identity(text);
     }
     let mut object = Value::Object(serde_json::from_str(text)?);
+    if let Some(time) = last_edit(&object["metadata"]) {
+        object[EDITED] = time.into();
+    }
     for (parent, key) in [
         ("/metadata", "managedFields"),
         (
@@ -297,6 +330,14 @@ pub(crate) fn parse_trimmed(text: &str) -> serde_json::Result<Value> {
         }
     }
     Ok(object)
+}
+
+/// Writes to the status are no edits. These times all have one format, so they sort as text.
+fn last_edit(metadata: &Value) -> Option<String> {
+    let managers = metadata["managedFields"].items().iter();
+    let edits = managers.filter(|manager| manager["subresource"].is_null());
+    let time = edits.map(|manager| manager["time"].text()).max()?;
+    (time > metadata["creationTimestamp"].text()).then(|| time.to_owned())
 }
 
 fn parse_identity(text: &str) -> serde_json::Result<Value> {

@@ -1,20 +1,25 @@
 //! States that are hard to hold still in a real cluster. The console's browser tests make the common faults for real.
 
-use diagnosis::{Check, Get, ReadError, Report, Scope, Source, diagnose};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use diagnosis::{Check, FixAction, Get, Health, ReadError, Report, Scope, Severity, Source, diagnose};
 use futures_util::future::BoxFuture;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
 const NOW: i64 = 1_800_000_000;
 
-/// Responses by the last segment of the path: a list of objects, `{code, message}` for an error, or one object.
+/// Responses by the path or its last segment: a list of objects, `{code, message}` for an error, text, or one object.
 struct FakeApi(Value);
 
 impl Source for FakeApi {
     fn get<'a>(&'a self, request: Get<'a>) -> BoxFuture<'a, Result<Vec<u8>, ReadError>> {
         let (path, query) = request.path.split_once('?').unwrap_or((request.path, ""));
-        let response = match &self.0[path.rsplit('/').next().unwrap()] {
+        let name = path.rsplit('/').next().unwrap();
+        let response = match self.0.get(path).unwrap_or(&self.0[name]) {
+            Value::Null if name == "keelson-backups" => json!({"code": 404}),
             Value::Null => json!({"items": []}),
+            Value::String(text) => return Box::pin(std::future::ready(Ok(text.clone().into_bytes()))),
             // Every list has two pages.
             Value::Array(items) if query.contains("continue=%2B") => json!({"items": items[1..]}),
             Value::Array(items) => json!({"metadata": {"continue": "+"}, "items": items[..1]}),
@@ -73,7 +78,8 @@ fn crashing(code: i64) -> Value {
 }
 
 fn node(status: &str) -> Value {
-    json!({"metadata": {"name": "one"}, "status": {"conditions": [{"type": "Ready", "status": status}]}})
+    let ready = json!({"type": "Ready", "status": status, "lastTransitionTime": ago(3600)});
+    json!({"metadata": {"name": "one", "creationTimestamp": ago(7200)}, "status": {"conditions": [ready]}})
 }
 
 fn routed(target_port: i64) -> Value {
@@ -141,11 +147,8 @@ async fn an_undeclared_port_is_tested() {
             "error trying to reach service: connection refused",
             Some("has targetPort 81, where its pods refuse connections"),
         ),
-        (
-            403,
-            "cannot get resource \"pods/proxy\"",
-            Some("has targetPort 81, which its pods do not declare"),
-        ),
+        (503, "error trying to reach service: invalid HTTP version", None),
+        (403, "cannot get resource \"pods/proxy\"", None),
     ] {
         let mut cluster = routed(81);
         cluster["keelson-port-check"] = json!({"code": code, "message": message});
@@ -269,5 +272,380 @@ async fn claim_names_the_removed_node_that_has_its_data() {
         });
         let report = report(Check::Resources, "", cluster).await;
         assert_eq!(report.problems.first().map(|problem| &*problem.summary), expected);
+    }
+}
+
+const REFUSED: &str = "error trying to reach service: dial tcp 10.0.0.1:1: connect: connection refused";
+
+fn keelson_node(release: &str) -> Value {
+    let mut node = node("True");
+    node["status"]["nodeInfo"] = json!({"kubeletVersion": format!("v1.37.0{release}")});
+    node
+}
+
+fn lease(name: &str, age: i64, annotations: Value) -> Value {
+    json!({"metadata": {"name": name, "annotations": annotations}, "spec": {"renewTime": ago(age), "leaseDurationSeconds": 60}})
+}
+
+/// A working Ingress on a node with these Leases.
+fn with_daemons(leases: Value) -> Value {
+    let mut cluster = routed(8080);
+    cluster["nodes"] = json!([keelson_node("+keelson-0.3.0")]);
+    cluster["ingresses"][0]["spec"]["ingressClassName"] = "keelson".into();
+    cluster["ingressclasses"] =
+        json!([{"metadata": {"name": "keelson"}, "spec": {"controller": "keelson.dev/gateway"}}]);
+    cluster["leases"] = leases;
+    cluster
+}
+
+#[tokio::test]
+async fn kube_proxy_is_judged_by_its_heartbeat() {
+    let proxy = |age| lease("kube-proxy-one", age, json!({}));
+    let failing = lease("kube-proxy-one", 5, json!({"keelson.dev/problem": "plan: nft failed"}));
+    let kubelet = |age| lease("one", age, json!({}));
+    for (release, leases, expected) in [
+        ("+keelson-0.3.0", json!([proxy(30)]), ""),
+        ("+keelson-0.3.0", json!([proxy(90)]), "KubeProxyDown"),
+        ("+keelson-0.3.0", json!([failing]), "KubeProxyFailing"),
+        ("+keelson-0.3.0", json!([kubelet(1)]), "KubeProxyDown"),
+        // The node's clock is behind, or the API was down.
+        ("+keelson-0.3.0", json!([proxy(900), kubelet(890)]), ""),
+        // The node has just become ready.
+        ("+keelson-0.3.0", json!([kubelet(3590)]), "?kube-proxy on one"),
+        ("+keelson-0.2.0", json!([proxy(900)]), "?kube-proxy on one"),
+        ("", json!([kubelet(1)]), "?kube-proxy on one"),
+        ("+keelson-0.3.0", json!({"code": 403}), "?leases"),
+    ] {
+        let cluster = json!({"nodes": [keelson_node(release)], "leases": leases});
+        for check in [Check::Nodes, Check::Resources] {
+            assert_eq!(outcome(check, cluster.clone()).await, expected, "{release} {leases}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn older_api_server_excuses_a_missing_heartbeat() {
+    let mut server = keelson_node("+keelson-0.2.0");
+    server["metadata"] = json!({"name": "server", "labels": {"node-role.kubernetes.io/control-plane": ""}});
+    let cluster = json!({"nodes": [keelson_node("+keelson-0.3.0"), server]});
+    assert_eq!(outcome(Check::Nodes, cluster).await, "?kube-proxy on one, server");
+}
+
+#[tokio::test]
+async fn dead_kube_proxy_shows_in_the_namespaces_of_its_pods() {
+    let cluster = with_daemons(json!([lease("keelson-gateway-one", 1, json!({}))]));
+    let found = report(Check::Resources, "shop", cluster).await.problems;
+    let [problem] = &found[..] else { panic!("{found:?}") };
+    assert_eq!((problem.reason, problem.affected_pods), ("KubeProxyDown", 1));
+}
+
+#[tokio::test]
+async fn gateway_is_judged_by_its_heartbeat() {
+    for (age, annotations, with_routes, alone) in [
+        (5, json!({}), "", ""),
+        (90, json!({}), "NoGateway GatewayDown", "GatewayDown"),
+        (
+            5,
+            json!({"keelson.dev/problem": "plan: stuck"}),
+            "GatewayFailing",
+            "GatewayFailing",
+        ),
+        (5, json!({"keelson.dev/ports-taken": "80"}), "GatewayPortInUse", ""),
+        // It is that of an earlier Node with this name.
+        (9000, json!({}), "NoGateway", ""),
+    ] {
+        let leases = json!([
+            lease("kube-proxy-one", 1, json!({})),
+            lease("keelson-gateway-one", age, annotations)
+        ]);
+        let mut cluster = with_daemons(leases);
+        assert_eq!(outcome(Check::Resources, cluster.clone()).await, with_routes, "{age}");
+        assert_eq!(outcome(Check::Nodes, cluster.clone()).await, alone, "{age}");
+        // The configuration turns the gateway off.
+        cluster["ingressclasses"] = Value::Null;
+        assert_eq!(outcome(Check::Nodes, cluster).await, "", "{age}");
+    }
+}
+
+#[tokio::test]
+async fn check_of_the_nodes_ignores_workloads() {
+    let cluster = json!({"pods": [crashing(1)]});
+    assert_eq!(outcome(Check::Nodes, cluster).await, "");
+}
+
+#[tokio::test]
+async fn service_of_the_gateways_is_never_to_be_edited() {
+    let mut service = object(json!({"ports": [{"port": 80}]}), json!({}));
+    service["metadata"]["annotations"] = json!({"gateway.keelson.dev/gateway": "edge"});
+    let cluster = json!({"services": [service], "nodes": {"code": 403}});
+    let found = report(Check::Resources, "shop", cluster).await.problems;
+    let [problem] = &found[..] else { panic!("{found:?}") };
+    assert_eq!((problem.reason, problem.fixes.len()), ("NoGateway", 0));
+}
+
+#[tokio::test]
+async fn standby_scheduler_is_down_only_if_another_responds() {
+    let mut second = node("True");
+    second["metadata"]["name"] = "two".into();
+    let refused = json!({"code": 503, "message": REFUSED});
+    for (first, expected, health) in [
+        (json!("ok"), "SchedulerDown", Health::Failing),
+        (refused.clone(), "", Health::Unknown),
+    ] {
+        let cluster = json!({
+            "nodes": [node("True"), second],
+            "kubernetes": {"spec": {"ports": [{"targetPort": 6443}]}},
+            "/api/v1/nodes/https:one:10259/proxy/healthz": first,
+            "/api/v1/nodes/https:two:10259/proxy/healthz": refused,
+        });
+        assert_eq!(outcome(Check::ControlPlane, cluster.clone()).await, expected);
+        let components = report(Check::ControlPlane, "", cluster).await.components;
+        let standby = components.iter().rfind(|component| component.name == "kube-scheduler");
+        assert_eq!(standby.unwrap().health, health);
+    }
+}
+
+#[tokio::test]
+async fn full_datastore_and_stopped_backups_are_problems() {
+    for (mebibytes, backup_age, expected) in [
+        (79, 3600, ""),
+        (80, 3600, "DatastoreNearlyFull"),
+        (1, 3 * 86_400, "BackupsFailing"),
+    ] {
+        let metrics = format!(
+            "etcd_mvcc_db_total_size_in_bytes {}\netcd_server_quota_backend_bytes 104857600\n",
+            mebibytes << 20
+        );
+        let cluster = json!({"metrics": metrics, "keelson-backups": {"data": {"taken": ago(backup_age)}}});
+        assert_eq!(outcome(Check::ControlPlane, cluster).await, expected);
+    }
+}
+
+#[tokio::test]
+async fn warning_of_the_gateway_counts_until_the_object_is_edited() {
+    for (reporter, reason, age, edited, expected) in [
+        ("keelson-gateway", "HostTaken", 60, 3600, "Rejected"),
+        ("keelson-gateway", "HostTaken", 60, 100, "Rejected"),
+        ("keelson-gateway", "HostTaken", 60, 30, ""),
+        ("keelson-gateway", "LimitExceeded", 1790, 3600, "Rejected"),
+        ("keelson-gateway", "LimitExceeded", 3000, 3600, ""),
+        ("keelson-gateway", "Annotation", 60, 3600, "Misconfigured"),
+        ("keelson-gateway", "NoSuchBackend", 60, 3600, ""),
+        ("another-controller", "HostTaken", 60, 3600, ""),
+    ] {
+        let mut cluster = routed(8080);
+        let metadata = &mut cluster["ingresses"][0]["metadata"];
+        metadata["uid"] = "2".into();
+        metadata["managedFields"] = json!([{"time": ago(edited)}, {"time": ago(1), "subresource": "status"}]);
+        cluster["events"] = json!([{"reportingComponent": reporter, "reason": reason, "lastTimestamp": ago(age), "metadata": {"namespace": "shop"}, "involvedObject": {"uid": "2"}}]);
+        assert_eq!(
+            outcome(Check::Resources, cluster).await,
+            expected,
+            "{reporter} {reason} {age} {edited}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn service_that_kube_proxy_rejects_breaks_its_ingress() {
+    let mut cluster = routed(8080);
+    cluster["services"][0]["status"] = json!({"conditions": [{"type": "ProxyRulesRejected", "status": "True"}]});
+    let found = report(Check::Resources, "", cluster).await.problems;
+    let [problem] = &found[..] else { panic!("{found:?}") };
+    assert_eq!((problem.reason, problem.affects.len()), ("Rejected", 1));
+}
+
+#[tokio::test]
+async fn backend_port_is_tested_unless_a_readiness_probe_does_so() {
+    for (probe, message, expected) in [
+        (json!({}), REFUSED, "ConnectionRefused"),
+        (json!({"httpGet": {"port": 9000}}), REFUSED, "ConnectionRefused"),
+        (json!({"tcpSocket": {"port": "http"}}), REFUSED, ""),
+        (
+            json!({}),
+            "error trying to reach service: dial tcp 10.0.0.1:1: i/o timeout",
+            "?backend ports without a readiness probe",
+        ),
+    ] {
+        let mut cluster = routed(8080);
+        cluster["pods"][0]["spec"]["containers"][0]["readinessProbe"] = probe.clone();
+        cluster["keelson-port-check"] = json!({"code": 503, "message": message});
+        assert_eq!(outcome(Check::Resources, cluster).await, expected, "{probe}");
+    }
+}
+
+#[tokio::test]
+async fn working_undeclared_port_is_no_problem() {
+    for (response, expected) in [
+        (json!("ok"), ""),
+        (json!({"code": 503, "message": REFUSED}), "WrongTargetPort"),
+    ] {
+        let mut cluster = routed(9090);
+        cluster["ingresses"] = Value::Null;
+        cluster["keelson-port-check"] = response;
+        assert_eq!(outcome(Check::Resources, cluster).await, expected);
+    }
+}
+
+#[tokio::test]
+async fn certificate_must_cover_the_hosts_of_its_ingress() {
+    let certificate = |name: &str| {
+        rcgen::generate_simple_self_signed([name.to_owned()])
+            .unwrap()
+            .cert
+            .pem()
+    };
+    for (pem, expected) in [
+        (certificate("www.shop.example"), ""),
+        (certificate("*.shop.example"), ""),
+        (certificate("*.example"), "CertificateMismatch"),
+        (certificate("shop.example"), "CertificateMismatch"),
+        ("text".to_owned(), "CertificateInvalid"),
+    ] {
+        let mut secret = object(json!({}), json!({}));
+        secret["data"] = json!({"tls.crt": STANDARD.encode(pem)});
+        let ingress = object(
+            json!({"tls": [{"hosts": ["www.shop.example"], "secretName": "web"}]}),
+            json!({}),
+        );
+        let cluster = json!({"secrets": [secret], "ingresses": [ingress]});
+        assert_eq!(outcome(Check::Certificates, cluster).await, expected);
+    }
+}
+
+/// A pod of this revision of the Deployment `web`.
+fn replica(mut pod: Value, name: &str, revision: &str) -> Value {
+    let metadata = &mut pod["metadata"];
+    metadata["name"] = name.into();
+    metadata["labels"]["pod-template-hash"] = revision.into();
+    metadata["ownerReferences"] =
+        json!([{"kind": "ReplicaSet", "name": format!("web-{revision}"), "controller": true}]);
+    pod
+}
+
+#[tokio::test]
+async fn recent_failed_pods_are_grouped_by_reason() {
+    for (reason, count, age, revision, ready, expected) in [
+        ("Evicted", 3, 60, "new", 1, "Evicted"),
+        ("SysctlForbidden", 1, 60, "new", 0, "PodFailed"),
+        ("Evicted", 1, 60, "new", 1, ""),
+        ("Evicted", 3, 900, "new", 1, ""),
+        ("Evicted", 3, 60, "old", 1, ""),
+        ("Terminated", 3, 60, "new", 1, ""),
+    ] {
+        let status = json!({"phase": "Failed", "reason": reason, "message": "the cause", "conditions": [{"lastTransitionTime": ago(age)}]});
+        let mut pods: Vec<Value> = (0..count)
+            .map(|index| replica(object(json!({}), status.clone()), &index.to_string(), revision))
+            .collect();
+        pods.extend((0..ready).map(|_| replica(pod(true, json!({})), "running", "new")));
+        let deployment = object(json!({"replicas": 1}), json!({"readyReplicas": ready}));
+        let cluster = json!({"pods": pods, "deployments": [deployment]});
+        assert_eq!(
+            outcome(Check::Resources, cluster.clone()).await,
+            expected,
+            "{reason} {count} {age} {revision}"
+        );
+        for problem in report(Check::Resources, "", cluster).await.problems {
+            assert_eq!((&*problem.detail, problem.affected_pods), ("the cause", count));
+        }
+    }
+}
+
+#[tokio::test]
+async fn only_a_warning_can_be_acknowledged() {
+    for (has_working_pod, acknowledged, expected) in [
+        (true, "", Some(Severity::Warning)),
+        (true, "OOMKilled, CrashLoopBackOff", None),
+        (false, "CrashLoopBackOff", Some(Severity::Critical)),
+    ] {
+        let mut pods = vec![replica(crashing(1), "a", "new")];
+        pods.extend(has_working_pod.then(|| replica(pod(true, json!({})), "b", "new")));
+        let mut deployment = object(json!({"replicas": 2}), json!({}));
+        deployment["metadata"]["annotations"] = json!({"keelson.dev/acknowledged": acknowledged});
+        let report = report(Check::Resources, "", json!({"pods": pods, "deployments": [deployment]})).await;
+        assert_eq!(report.problems.first().map(|problem| problem.severity), expected);
+        assert_eq!(report.acknowledged, usize::from(expected.is_none()));
+    }
+}
+
+#[tokio::test]
+async fn node_cannot_acknowledge_its_own_problem() {
+    let mut cluster = with_daemons(json!([
+        lease("kube-proxy-one", 1, json!({})),
+        lease("keelson-gateway-one", 90, json!({}))
+    ]));
+    cluster["nodes"][0]["metadata"]["annotations"] = json!({"keelson.dev/acknowledged": "GatewayDown"});
+    assert_eq!(outcome(Check::Nodes, cluster).await, "GatewayDown");
+}
+
+#[tokio::test]
+async fn slow_start_is_no_problem_within_the_startup_probe() {
+    for (running, expected) in [(120, ""), (1000, "PodNotReady")] {
+        let mut pod = pod(
+            false,
+            json!({"started": false, "state": {"running": {"startedAt": ago(running)}}}),
+        );
+        pod["status"]["conditions"][0]["lastTransitionTime"] = ago(running).into();
+        pod["spec"]["containers"][0]["startupProbe"] = json!({"periodSeconds": 10, "failureThreshold": 90});
+        assert_eq!(outcome(Check::Resources, json!({"pods": [pod]})).await, expected);
+    }
+}
+
+#[tokio::test]
+async fn cron_job_is_reported_after_several_missed_runs() {
+    let active = json!([{"name": "web-1"}]);
+    for (spec, last, active, expected) in [
+        (json!({"concurrencyPolicy": "Forbid"}), 600, &active, "MissedSchedule"),
+        (json!({"concurrencyPolicy": "Forbid"}), 150, &active, ""),
+        (
+            json!({"concurrencyPolicy": "Forbid", "suspend": true}),
+            600,
+            &active,
+            "",
+        ),
+        (json!({"timeZone": "UTC"}), 600, &Value::Null, "MissedSchedule"),
+        // The controller's time zone is unknown.
+        (json!({}), 600, &Value::Null, ""),
+        (json!({}), 90_000, &Value::Null, "MissedSchedule"),
+    ] {
+        let mut cron_job = object(spec.clone(), json!({"lastScheduleTime": ago(last), "active": active}));
+        cron_job["spec"]["schedule"] = "* * * * *".into();
+        assert_eq!(
+            outcome(Check::Resources, json!({"cronjobs": [cron_job]})).await,
+            expected,
+            "{spec} {last}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn pod_whose_volume_is_on_a_cordoned_node_offers_to_uncordon_it() {
+    let message = "0/2 nodes are available: 1 node(s) had volume node affinity conflict, 1 node(s) were unschedulable.";
+    let pod = object(
+        json!({"volumes": [{"persistentVolumeClaim": {"claimName": "web"}}]}),
+        json!({"phase": "Pending", "conditions": [{"type": "PodScheduled", "status": "False", "message": message}]}),
+    );
+    let mut claim = object(json!({"volumeName": "pv"}), json!({"phase": "Bound"}));
+    claim["metadata"]["annotations"] = json!({"volume.kubernetes.io/selected-node": "one"});
+    for (is_cordoned, expected) in [(true, FixAction::Uncordon), (false, FixAction::Open)] {
+        let mut node = node("True");
+        node["spec"] = json!({"unschedulable": is_cordoned});
+        let cluster = json!({"pods": [pod], "persistentvolumeclaims": [claim], "nodes": [node]});
+        let report = report(Check::Resources, "shop", cluster).await;
+        assert_eq!(report.problems[0].fixes[0].action, expected);
+    }
+}
+
+#[tokio::test]
+async fn failing_application_is_told_of_its_egress_policy() {
+    for (kind, expected) in [("Egress", true), ("Ingress", false)] {
+        let policy = object(json!({"policyTypes": [kind]}), json!({}));
+        let report = report(
+            Check::Resources,
+            "",
+            json!({"pods": [crashing(1)], "networkpolicies": [policy]}),
+        )
+        .await;
+        assert_eq!(report.problems[0].remedy.contains("NetworkPolicy web"), expected);
     }
 }

@@ -71,7 +71,8 @@ pub(super) fn missing_reference(namespace: &str, message: &str) -> Option<Proble
     })
 }
 
-pub(super) fn cause(snapshot: &Snapshot, pod: &Pod, workload: &ObjectRef) -> Option<Problem> {
+/// The spec of each container by name, and whether it is an init container.
+fn specs(pod: &Pod) -> HashMap<&str, (&Value, bool)> {
     let mut specs = HashMap::new();
     for (list, is_init) in [("containers", false), ("initContainers", true)] {
         specs.extend(
@@ -81,6 +82,32 @@ pub(super) fn cause(snapshot: &Snapshot, pod: &Pod, workload: &ObjectRef) -> Opt
                 .map(|spec| (spec["name"].text(), (spec, is_init))),
         );
     }
+    specs
+}
+
+/// Whether a container that is not ready is still within the time that its probes allow for its start.
+pub(super) fn is_starting(snapshot: &Snapshot, pod: &Pod) -> bool {
+    let specs = specs(pod);
+    statuses(pod).any(|status| {
+        let started_at = &status["state"]["running"]["startedAt"];
+        let Some((spec, _)) = specs.get(status["name"].text()) else {
+            return false;
+        };
+        let allowance = |probe: &Value| {
+            let attempts = probe["periodSeconds"].number() * probe["failureThreshold"].number();
+            probe["initialDelaySeconds"].number().saturating_add(attempts)
+        };
+        let probe = if status["started"] == true {
+            "readinessProbe"
+        } else {
+            "startupProbe"
+        };
+        status["ready"] != true && started_at.is_string() && started_at.age(snapshot.now) < allowance(&spec[probe])
+    })
+}
+
+pub(super) fn cause(snapshot: &Snapshot, pod: &Pod, workload: &ObjectRef) -> Option<Problem> {
+    let specs = specs(pod);
     let containers = || {
         statuses(pod).map(|status| {
             let (spec, is_init) = specs

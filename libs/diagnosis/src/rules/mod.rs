@@ -2,8 +2,12 @@
 
 mod cluster;
 mod containers;
+mod cron_jobs;
+mod daemons;
+mod failed_pods;
 mod network_policies;
 mod pods;
+mod rejections;
 mod routes;
 mod scheduling;
 mod services;
@@ -13,7 +17,7 @@ mod workloads;
 use crate::findings::Findings;
 use crate::ports::SuspectPort;
 use crate::snapshot::Snapshot;
-use crate::{ObjectRef, Tally};
+use crate::{ObjectRef, Problem, Tally};
 
 /// Seconds for a controller to react, before its silence is a problem.
 const REACTION_SECONDS: i64 = 5;
@@ -24,15 +28,25 @@ pub(crate) fn evaluate(snapshot: &Snapshot) -> (Findings, Vec<SuspectPort>) {
     let mut findings = Findings::new(snapshot.budgets.clone());
     cluster::nodes(snapshot, &mut findings);
     storage::check(snapshot, &mut findings);
-    pods::check(snapshot, &mut findings);
+    let serving = pods::serving_workloads(snapshot);
+    pods::check(snapshot, &serving, &mut findings);
+    failed_pods::check(snapshot, &serving, &mut findings);
     workloads::check(snapshot, &mut findings);
+    cron_jobs::check(snapshot, &mut findings);
+    // After the workloads, whose own problems a dead kube-proxy does not explain.
+    daemons::check(snapshot, &mut findings);
     let backends = routes::check(snapshot, &mut findings);
+    rejections::check(snapshot, &mut findings);
     let mut suspects = services::check(snapshot, &backends, &mut findings);
     cluster::extensions(snapshot, &mut findings);
     cluster::deletions(snapshot, &mut findings);
     tally(snapshot, &mut findings);
     suspects.retain(|suspect| !snapshot.budgets.is_exhausted(&suspect.pod.namespace));
-    (findings.without_incomplete(), suspects)
+    let acknowledge = |problem: Problem| match snapshot.find(&problem.object) {
+        Some(object) => problem.about(object),
+        None => problem,
+    };
+    (findings.without_incomplete(acknowledge), suspects)
 }
 
 fn tally(snapshot: &Snapshot, findings: &mut Findings) {
@@ -51,6 +65,10 @@ fn tally(snapshot: &Snapshot, findings: &mut Findings) {
                 .collect(),
         );
         findings.tallies.insert(kind, tally);
+    }
+    if snapshot.knows("Node") {
+        let states = snapshot.all("Node").map(|node| node["spec"]["unschedulable"] != true);
+        findings.tallies.insert("SchedulableNode", count(states.collect()));
     }
     if snapshot.has_all_pods {
         let active = snapshot.pods().filter(|pod| pod.is_active());

@@ -115,6 +115,18 @@ impl<'a> Policies<'a> {
     }
 }
 
+/// A policy that limits the connections that the pod may open.
+pub(super) fn egress_policy<'a>(snapshot: &'a Snapshot, pod: &Pod) -> Option<&'a Value> {
+    snapshot
+        .within("NetworkPolicy", &pod.metadata.namespace)
+        .find(|policy| {
+            let spec = &policy["spec"];
+            !pod.spec.host_network
+                && spec["policyTypes"].items().iter().any(|kind| kind == "Egress")
+                && pod.matches(&spec["podSelector"])
+        })
+}
+
 /// `None` for a named port that the pod does not have.
 fn port_range<'a>(entry: &'a Value, pod: &Pod) -> Option<PortRange<'a>> {
     let protocol = entry["protocol"].text();

@@ -1,5 +1,8 @@
 //! Finds the cause of each unhealthy pod, and attributes it to the pod's workload.
 
+use std::collections::HashSet;
+
+use super::network_policies::egress_policy;
 use super::{PROGRESS_SECONDS, cluster, containers, scheduling};
 use crate::findings::Findings;
 use crate::json::{Json, listed};
@@ -7,7 +10,28 @@ use crate::pod::Pod;
 use crate::snapshot::Snapshot;
 use crate::{FixAction, ObjectRef, Problem};
 
-pub(super) fn check(snapshot: &Snapshot, findings: &mut Findings) {
+/// Problems that an unreachable dependency can cause.
+const APPLICATION_FAILURES: [&str; 5] = [
+    "CrashLoopBackOff",
+    "InitContainerRunning",
+    "LivenessProbeFailed",
+    "ReadinessProbeFailed",
+    "StartupProbeFailed",
+];
+
+/// The workloads that have a working pod. The failures of their other pods are only warnings.
+pub(super) fn serving_workloads(snapshot: &Snapshot) -> HashSet<ObjectRef> {
+    let mut serving = HashSet::new();
+    for pod in snapshot.pods().filter(|pod| pod.is_active() && pod.is_ready()) {
+        let workload = snapshot.workload(pod);
+        if pod.full.is_null() || containers::cause(snapshot, pod, &workload).is_none() {
+            serving.insert(workload);
+        }
+    }
+    serving
+}
+
+pub(super) fn check(snapshot: &Snapshot, serving: &HashSet<ObjectRef>, findings: &mut Findings) {
     for pod in snapshot.pods() {
         let is_finished = matches!(&*pod.status.phase, "Succeeded" | "Failed");
         let dead_node = snapshot
@@ -22,12 +46,12 @@ pub(super) fn check(snapshot: &Snapshot, findings: &mut Findings) {
             findings.propagate(&ObjectRef::of(node), &victims);
         } else if pod.metadata.deletion_timestamp.is_some() {
             if pod.full["metadata"]["deletionTimestamp"].age(snapshot.now) > PROGRESS_SECONDS {
-                findings.add(cluster::stuck_terminating(pod.reference(), &pod.full));
+                findings.add(cluster::stuck_terminating(pod.reference(), &pod.full).about(&pod.full));
             }
         } else if is_finished {
-            // A controller replaces its failed pods, and is judged by the result.
+            // Those of a controller are grouped in `failed_pods`.
             if pod.controller().is_none() {
-                findings.add(failed(pod));
+                findings.add(failed(pod).about(&pod.full));
             }
         } else if !waits_for_claim(snapshot, pod, &victims, findings)
             && let Some(mut problem) = cause(snapshot, pod, &workload)
@@ -47,9 +71,30 @@ pub(super) fn check(snapshot: &Snapshot, findings: &mut Findings) {
                     fix.action = FixAction::Open;
                 }
             }
-            findings.add(problem.affecting(victims));
+            if serving.contains(&workload) {
+                problem = problem.critical_if(false);
+            }
+            if workload.kind == "Pod" && problem.object == workload {
+                problem = problem.about(&pod.full);
+            }
+            findings.add(with_egress_policy(snapshot, pod, problem).affecting(victims));
         }
     }
+}
+
+fn with_egress_policy(snapshot: &Snapshot, pod: &Pod, problem: Problem) -> Problem {
+    if !APPLICATION_FAILURES.contains(&problem.reason) {
+        return problem;
+    }
+    let Some(policy) = egress_policy(snapshot, pod) else {
+        return problem;
+    };
+    let remedy = format!(
+        "{} If it cannot reach a dependency, check NetworkPolicy {}, which limits its egress.",
+        problem.remedy,
+        policy.name()
+    );
+    problem.remedy(remedy).fix_other(FixAction::Open, ObjectRef::of(policy))
 }
 
 fn waits_for_claim(snapshot: &Snapshot, pod: &Pod, victims: &[ObjectRef], findings: &mut Findings) -> bool {
@@ -128,7 +173,7 @@ fn cause(snapshot: &Snapshot, pod: &Pod, workload: &ObjectRef) -> Option<Problem
     } else {
         snapshot.age(&pod.full)
     };
-    if waited <= PROGRESS_SECONDS {
+    if waited <= PROGRESS_SECONDS || containers::is_starting(snapshot, pod) {
         return None;
     }
     let problem = |reason, summary: &str| {

@@ -53,7 +53,9 @@ pub(super) fn check(snapshot: &Snapshot, findings: &mut Findings) -> Backends {
             let port = backend["port"].get("name").unwrap_or(&backend["port"]["number"]);
             link(snapshot, ingress, service, port, &mut backends, findings);
         }
-        if let Some(problem) = unserved(snapshot, ingress) {
+        if !findings.has_reason(&ObjectRef::of(ingress), "NoGateway")
+            && let Some(problem) = unserved(snapshot, ingress)
+        {
             findings.add(problem);
         }
     }

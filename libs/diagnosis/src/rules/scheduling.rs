@@ -3,10 +3,10 @@
 use serde_json::Value;
 use unstructured::quantity::Quantity;
 
-use super::{PROGRESS_SECONDS, REACTION_SECONDS};
+use super::{PROGRESS_SECONDS, REACTION_SECONDS, storage};
 use crate::json::{Json, listed, listed_pairs};
 use crate::snapshot::Snapshot;
-use crate::{ObjectRef, Problem};
+use crate::{FixAction, ObjectRef, Problem};
 
 /// A phrase of the scheduler's message, the cause, the field and the remedy. Later filters come first: a node that
 /// fails one of them has passed the earlier ones, so it is the closest to fitting.
@@ -98,6 +98,15 @@ pub(super) fn cause(snapshot: &Snapshot, pod: &Value, workload: ObjectRef) -> Op
         pod.name(),
         pod.namespace()
     );
+    if let Some(node) = cordoned_volume_node(snapshot, pod, message) {
+        return Some(
+            problem(&format!("its volume is on node {node}, which is cordoned"))
+                .remedy(format!(
+                    "The volume ties the pod to that node. Run `kubectl uncordon {node}`."
+                ))
+                .fix_other(FixAction::Uncordon, ObjectRef::core("Node", "", node)),
+        );
+    }
     if let Some((_, rest)) = message.split_once("Insufficient ") {
         let resource = rest.split([',', ' ']).next().unwrap_or_default().trim_end_matches('.');
         let requests: Vec<&str> = spec["containers"]
@@ -129,7 +138,28 @@ pub(super) fn cause(snapshot: &Snapshot, pod: &Value, workload: ObjectRef) -> Op
             .remedy(remedy)
             .edit(field),
         Some((_, why, field, remedy)) => problem(why).remedy(remedy).edit(field),
-        None if message.contains("were unschedulable") => problem("the nodes are cordoned").remedy("Uncordon a node."),
+        None if message.contains("were unschedulable") => {
+            let problem = problem("the nodes are cordoned").remedy("Uncordon a node.");
+            match snapshot.all("Node").find(|node| node["spec"]["unschedulable"] == true) {
+                Some(node) => problem.fix_other(FixAction::Uncordon, ObjectRef::of(node)),
+                None => problem,
+            }
+        }
         None => problem("no node accepts it").remedy(details).edit("spec"),
     })
+}
+
+fn cordoned_volume_node<'a>(snapshot: &'a Snapshot, pod: &Value, message: &str) -> Option<&'a str> {
+    if !message.contains("were unschedulable") || !message.contains("olume") {
+        return None;
+    }
+    let volumes = pod["spec"]["volumes"].items().iter();
+    volumes
+        .filter_map(|volume| volume["persistentVolumeClaim"]["claimName"].as_str())
+        .filter_map(|name| snapshot.get("PersistentVolumeClaim", pod.namespace(), name))
+        .filter_map(|claim| storage::node_of_claim(snapshot, claim))
+        .find(|name| match snapshot.get("Node", "", name) {
+            Some(node) => node["spec"]["unschedulable"] == true,
+            None => !snapshot.knows("Node"),
+        })
 }

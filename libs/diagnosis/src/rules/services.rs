@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::network_policies::Policies;
 use super::routes::{Backends, RoutesByPort};
-use super::{REACTION_SECONDS, workloads};
+use super::{PROGRESS_SECONDS, REACTION_SECONDS, daemons, workloads};
 use crate::findings::{Findings, INVOLVEMENT_STEPS};
 use crate::json::{Json, listed, listed_pairs};
 use crate::pod::Pod;
@@ -56,10 +56,19 @@ pub(super) fn check(snapshot: &Snapshot, backends: &Backends, findings: &mut Fin
         .filter(|service| service["spec"]["type"] != "ExternalName")
     {
         let reference = ObjectRef::of(service);
+        if daemons::is_gateway_service(service) {
+            if let Some(problem) = gateway_service(snapshot, service).filter(|_| !findings.involves(&reference)) {
+                findings.add(problem);
+            }
+            continue;
+        }
         let routes = backends.get(&reference).unwrap_or(&no_routes);
         let victims: Vec<ObjectRef> = routes.values().flatten().chain([&reference]).cloned().collect();
         let is_settled = snapshot.age(service) >= REACTION_SECONDS;
         let mut is_explained = false;
+        if findings.has_reason(&reference, "Rejected") {
+            findings.propagate(&reference, &victims);
+        }
         for pod in selected(snapshot, service)
             .filter(|pod| !pod.full.is_null())
             .take(SAMPLE)
@@ -84,6 +93,31 @@ pub(super) fn check(snapshot: &Snapshot, backends: &Backends, findings: &mut Fin
         }
     }
     suspects
+}
+
+/// For a user who cannot read the heartbeats, this is the only sign that the gateways are down.
+fn gateway_service(snapshot: &Snapshot, service: &Value) -> Option<Problem> {
+    if snapshot.age(service) <= PROGRESS_SECONDS {
+        return None;
+    }
+    let reference = ObjectRef::of(service);
+    if snapshot.heartbeats.is_none() && has_no_endpoints(snapshot, service) {
+        return Some(
+            Problem::critical(
+                reference,
+                "NoGateway",
+                "has no endpoints, because no gateway is running",
+            )
+            .remedy("Ask an administrator to run `keelson why cluster`."),
+        );
+    }
+    let lacks_address = service["status"]["loadBalancer"]["ingress"].items().is_empty();
+    (service["spec"]["type"] == "LoadBalancer" && lacks_address).then(|| {
+        Problem::warning(reference, "LoadBalancerPending", "has no external address")
+            .detail(snapshot.last_warning(service))
+            .remedy("Configure an address pool with a free address.")
+            .fix(FixAction::Open)
+    })
 }
 
 /// `victims` are the Service and its routes.
@@ -210,27 +244,37 @@ fn ports<'a>(
                 .affecting(routes.iter().cloned().chain([ObjectRef::of(service)])),
             );
         }
+        let is_declared = pods
+            .iter()
+            .flat_map(|pod| pod.ports())
+            .any(|own| own.container_port == number);
         // The ports of a headless Service are often placeholders.
-        let is_placeholder = routes.is_empty() && service["spec"]["clusterIP"] == "None";
-        if is_placeholder
-            || pods
-                .iter()
-                .flat_map(|pod| pod.ports())
-                .any(|own| own.container_port == number)
-        {
-            continue;
-        }
-        let declares_others = pod.ports().next().is_some();
-        if !routes.is_empty() {
+        let is_likely_wrong = !is_declared
+            && pod.ports().next().is_some()
+            && (!routes.is_empty() || service["spec"]["clusterIP"] != "None");
+        if port["protocol"] != "TCP" {
+            // Only a TCP port can be tested.
+            if is_likely_wrong {
+                findings.add(mismatch());
+            }
+        } else if (is_likely_wrong || !routes.is_empty()) && !pod.probes_port(number) {
             first.budget.spend(INVOLVEMENT_STEPS);
+            let mut problem = mismatch().critical_if(true);
+            problem.summary = format!("has targetPort {number}, where its pods refuse connections");
+            if is_declared {
+                problem.reason = "ConnectionRefused";
+                problem.fixes.clear();
+                problem = problem
+                    .remedy("Make the application listen on this port on all addresses, not only on 127.0.0.1.")
+                    .fix_other(FixAction::Open, pod.reference())
+                    .affecting([pod.reference(), snapshot.workload(pod)]);
+            }
             suspects.push(SuspectPort {
                 pod: pod.reference(),
                 port: number,
-                declares_others,
-                problem: mismatch(),
+                is_likely_wrong,
+                problem,
             });
-        } else if declares_others {
-            findings.add(mismatch());
         }
     }
 }

@@ -40,6 +40,27 @@ pub(super) fn check(snapshot: &Snapshot, findings: &mut Findings) {
     }
 }
 
+/// The only node that can use a bound claim's volume. Without the PersistentVolume, the node that it was made for.
+pub(super) fn node_of_claim<'a>(snapshot: &'a Snapshot, claim: &'a Value) -> Option<&'a str> {
+    let Some(volume) = snapshot.get("PersistentVolume", "", claim["spec"]["volumeName"].as_str()?) else {
+        return claim["metadata"]["annotations"]["volume.kubernetes.io/selected-node"].as_str();
+    };
+    let [term] = volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"].items() else {
+        return None;
+    };
+    let mut expressions = term["matchExpressions"]
+        .items()
+        .iter()
+        .chain(term["matchFields"].items());
+    let place = expressions.find(|expression| {
+        matches!(expression["key"].text(), "kubernetes.io/hostname" | "metadata.name") && expression["operator"] == "In"
+    })?;
+    let [node] = place["values"].items() else {
+        return None;
+    };
+    node.as_str()
+}
+
 fn without_node(snapshot: &Snapshot, claim: &Value) -> Option<Problem> {
     let volume = snapshot.get("PersistentVolume", "", claim["spec"]["volumeName"].text())?;
     let term = volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"].get(0)?;
@@ -109,11 +130,14 @@ fn pending(snapshot: &Snapshot, claim: &Value) -> Option<Problem> {
     let is_due = binds_at_once || claim["metadata"]["annotations"]["volume.kubernetes.io/selected-node"].is_string();
     let warning = snapshot.last_warning(claim);
     (!warning.is_empty() || (is_due && age > PROGRESS_SECONDS)).then(|| {
+        let remedy = if warning.is_empty() {
+            format!("Check StorageClass {class_name}, and that its provisioner is running.")
+        } else {
+            "Correct what the message names. To change its class or access modes, recreate the claim.".to_owned()
+        };
         problem("ProvisioningFailed", "its volume was not provisioned")
             .detail(warning)
-            .remedy(format!(
-                "Check StorageClass {class_name}, and that its provisioner is running."
-            ))
+            .remedy(remedy)
             .fix(FixAction::Open)
     })
 }

@@ -164,6 +164,9 @@ fn jobs(snapshot: &Snapshot, findings: &mut Findings) {
             .remedy("Fix the cause and run it again. Delete the failed Job to clear this problem.")
             .fix_other(FixAction::Open, reference.clone());
             if let Some(pod) = last_failed.get(&reference) {
+                if let Some(message) = pod.full["status"]["message"].as_str() {
+                    problem = problem.detail(message);
+                }
                 problem = containers::with_exit(problem, pod).affecting([pod.reference()]);
             }
             findings.add(problem.affecting([reference]));

@@ -2,86 +2,20 @@
 //! every control plane node and an alert read it, even if the backup node is gone.
 
 use anyhow::Result;
-use jiff::{SignedDuration, Timestamp};
-use serde_json::{Value, json};
+pub use diagnosis::BackupRecord;
+use serde_json::json;
 
 use crate::cluster::api::{self, ApiClient};
 
 const CONFIG_MAPS_PATH: &str = "/api/v1/namespaces/kube-system/configmaps";
 const CONFIG_MAP_NAME: &str = "keelson-backups";
-/// Daily backups count as stopped if the last one is older than this.
-const MAX_BACKUP_AGE: SignedDuration = SignedDuration::from_hours(48);
-/// A day, the timer's random delay, and the time limit of a run.
-const MAX_INTERVAL: SignedDuration = SignedDuration::from_hours(26);
 
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct BackupRecord {
-    /// The node that takes the backups.
-    pub machine: String,
-    pub directory: String,
-    /// When the last backup was taken.
-    pub taken: Option<Timestamp>,
-    /// What has gone wrong since then.
-    pub problem: Option<String>,
-}
-
-impl BackupRecord {
-    fn from_config_map(map: &Value) -> Self {
-        let text = |key: &str| map["data"][key].as_str().unwrap_or_default().to_owned();
-        Self {
-            machine: text("machine"),
-            directory: text("folder"),
-            taken: text("taken").parse().ok(),
-            // An older release updates the time but does not clear the problem.
-            problem: Some(text("problem"))
-                .filter(|problem| !problem.is_empty() && text("problemAfter") == text("taken")),
-        }
+/// On the backup node, adds what the service could not record, such as being killed.
+pub fn with_unit_state(mut record: BackupRecord) -> BackupRecord {
+    if record.problem.is_none() && crate::node::this_node().is_some_and(|node| node.name == record.machine) {
+        record.problem = super::schedule::unit_problem().map(str::to_owned);
     }
-
-    /// Whether the other nodes can leave the next backup to this one.
-    pub fn is_on_schedule(&self, now: Timestamp) -> bool {
-        self.problem.is_none()
-            && self
-                .taken
-                .is_some_and(|taken| now.duration_since(taken).abs() <= MAX_INTERVAL)
-    }
-
-    /// On the backup node, adds what the service could not record, such as being killed.
-    pub fn with_unit_state(mut self) -> Self {
-        if self.problem.is_none() && crate::node::this_node().is_some_and(|node| node.name == self.machine) {
-            self.problem = super::schedule::unit_problem().map(str::to_owned);
-        }
-        self
-    }
-
-    /// A status line, and whether it is a warning.
-    pub fn describe(&self, now: Timestamp) -> (String, bool) {
-        let Self {
-            machine,
-            directory,
-            taken,
-            problem,
-        } = self;
-        let last = taken.map_or("none".to_owned(), |taken| taken.strftime("%F").to_string());
-        if let Some(problem) = problem {
-            return (
-                format!("daily backups on {machine} need attention (last backup: {last}): {problem}"),
-                true,
-            );
-        }
-        match taken {
-            Some(taken) if now.duration_since(*taken) <= MAX_BACKUP_AGE => {
-                (format!("last taken {last} on {machine}, in {directory}"), false)
-            }
-            _ => {
-                let remedy = "check `systemctl status keelson-backup` on that node, and set `backup` in the cluster configuration so that other nodes take over";
-                (
-                    format!("daily backups on {machine} have stopped (last backup: {last}); {remedy}"),
-                    true,
-                )
-            }
-        }
-    }
+    record
 }
 
 /// Reads the record; `None` if daily backups are not enabled.
@@ -114,47 +48,4 @@ pub async fn clear(api: &ApiClient, machine: &str) -> Result<()> {
         api.delete(&format!("{CONFIG_MAPS_PATH}/{CONFIG_MAP_NAME}")).await?;
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn other_nodes_take_over_after_a_failed_or_missed_run() {
-        let now = Timestamp::UNIX_EPOCH;
-        for (hours, problem, expected) in [
-            (25, None, true),
-            (27, None, false),
-            (-1000, None, false),
-            (1, Some("disk full".into()), false),
-        ] {
-            let record = BackupRecord {
-                taken: Some(now - SignedDuration::from_hours(hours)),
-                problem,
-                ..BackupRecord::default()
-            };
-            assert_eq!(record.is_on_schedule(now), expected, "{record:?}");
-        }
-    }
-
-    #[test]
-    fn stopped_backups_are_a_warning() {
-        let now = "2026-03-04T12:00:00Z".parse().expect("a time");
-        for (taken, expected, is_trouble) in [
-            ("2026-03-03T12:00:00Z", "last taken 2026-03-03 on alpha, in /srv", false),
-            (
-                "2026-03-01T12:00:00Z",
-                "daily backups on alpha have stopped (last backup: 2026-03-01);",
-                true,
-            ),
-            ("2026-03-04T00:00:00Z", "(last backup: 2026-03-04): disk full", true),
-            ("", "(last backup: none);", true),
-        ] {
-            let map = json!({"data": {"machine": "alpha", "folder": "/srv", "taken": taken, "problem": "disk full", "problemAfter": "2026-03-04T00:00:00Z"}});
-            let (text, trouble) = BackupRecord::from_config_map(&map).describe(now);
-            assert!(text.contains(expected), "{text}");
-            assert_eq!(trouble, is_trouble, "{taken}");
-        }
-    }
 }

@@ -1,0 +1,197 @@
+//! The kubelet, kube-proxy and gateway of each node. They are not pods, so no other rule sees them.
+
+use std::collections::{HashMap, HashSet};
+
+use serde_json::Value;
+
+use super::cluster;
+use crate::findings::Findings;
+use crate::heartbeats::{Heartbeat, Heartbeats, has_proxy_heartbeat};
+use crate::json::{Json, listed};
+use crate::snapshot::Snapshot;
+use crate::{Component, FixAction, GATEWAY, Health, ObjectRef, Problem, Tally, Unchecked};
+
+const PROXY: &str = "kube-proxy";
+const CONTROLLER: &str = "keelson.dev/gateway";
+/// Seconds for the first heartbeat on a node that is Ready.
+const FIRST_HEARTBEAT_SECONDS: i64 = 120;
+
+pub(super) fn check(snapshot: &Snapshot, findings: &mut Findings) {
+    for node in snapshot.all("Node") {
+        let kubelet = if cluster::is_down(node) {
+            Component::new("kubelet", Health::Failing, node.condition("Ready")["message"].text())
+        } else {
+            Component::new("kubelet", Health::Healthy, "")
+        };
+        findings.components.push(kubelet.of(node));
+    }
+    if let Some(heartbeats) = &snapshot.heartbeats {
+        proxies(snapshot, heartbeats, findings);
+        gateways(snapshot, heartbeats, findings);
+    }
+}
+
+/// The Services through which the gateways are reached. kube-controller-manager undoes any edit.
+pub(super) fn is_gateway_service(service: &Value) -> bool {
+    service["metadata"]["annotations"]["gateway.keelson.dev/gateway"].is_string()
+}
+
+fn proxies(snapshot: &Snapshot, heartbeats: &Heartbeats, findings: &mut Findings) {
+    // An older API server refuses the Lease.
+    let accepts_heartbeats = snapshot
+        .all("Node")
+        .filter(|node| node["metadata"]["labels"]["node-role.kubernetes.io/control-plane"].is_string())
+        .all(has_proxy_heartbeat);
+    let mut problems: HashMap<&str, Problem> = HashMap::new();
+    let mut unverified = Vec::new();
+    for node in snapshot.all("Node") {
+        let (component, problem) = proxy(node, heartbeats, accepts_heartbeats);
+        if component.health == Health::Unknown && !cluster::is_down(node) {
+            unverified.push(node.name());
+        }
+        findings.components.push(component.of(node));
+        problems.extend(problem.map(|problem| (node.name(), problem)));
+    }
+    for pod in snapshot.pods().filter(|pod| pod.is_active()) {
+        if let Some(problem) = problems.get_mut(&*pod.spec.node_name) {
+            problem.affects.extend([pod.reference(), snapshot.workload(pod)]);
+        }
+    }
+    problems.into_values().for_each(|problem| findings.add(problem));
+    if !unverified.is_empty() && snapshot.is_whole_cluster() {
+        findings.unchecked.push(Unchecked {
+            what: format!("kube-proxy on {}", listed(unverified)),
+            why: "no heartbeat from a node that is new or runs another release".into(),
+        });
+    }
+}
+
+fn proxy(node: &Value, heartbeats: &Heartbeats, accepts_heartbeats: bool) -> (Component, Option<Problem>) {
+    let unknown = |why: &str| (Component::new(PROXY, Health::Unknown, why), None);
+    if cluster::is_down(node) {
+        return unknown("The node is not ready.");
+    }
+    if !has_proxy_heartbeat(node) || !accepts_heartbeats {
+        return unknown("This node or an API server runs a release without heartbeats.");
+    }
+    let ready_seconds = node.condition("Ready")["lastTransitionTime"].age(heartbeats.clock(node));
+    let down = || {
+        Problem::critical(
+            ObjectRef::of(node),
+            "KubeProxyDown",
+            "has a kube-proxy that is not running",
+        )
+    };
+    let problem = match heartbeats.of(PROXY, node) {
+        Heartbeat::Current(_) => return (Component::new(PROXY, Health::Healthy, ""), None),
+        Heartbeat::Missing if ready_seconds <= FIRST_HEARTBEAT_SECONDS => return unknown("No heartbeat yet."),
+        Heartbeat::Missing => down().detail("It has sent no heartbeat."),
+        Heartbeat::Expired(lease) => down()
+            .detail("Its heartbeat has stopped. Pods on the node may have no DNS, and miss changes of Services.")
+            .since(&lease["spec"]["renewTime"]),
+        Heartbeat::Failing(text) => Problem::critical(
+            ObjectRef::of(node),
+            "KubeProxyFailing",
+            "has a kube-proxy that is failing",
+        )
+        .detail(format!("Last reported: {text}")),
+    };
+    let problem = problem
+        .remedy("Run `systemctl status kube-proxy` and `journalctl -u kube-proxy` on the node.")
+        .fix(FixAction::Open);
+    (Component::new(PROXY, Health::Failing, &problem.detail), Some(problem))
+}
+
+fn gateways(snapshot: &Snapshot, heartbeats: &Heartbeats, findings: &mut Findings) {
+    // Turning the gateway off in the cluster configuration deletes its classes, but leaves the Leases.
+    let Some(class) = own_classes(snapshot, "IngressClass")
+        .chain(own_classes(snapshot, "GatewayClass"))
+        .next()
+    else {
+        return;
+    };
+    let routes = served_routes(snapshot);
+    let mut tally = Tally::default();
+    let mut is_any_running = false;
+    for node in snapshot.all("Node") {
+        let heartbeat = heartbeats.of(GATEWAY, node);
+        let (component, problem) = gateway(node, &heartbeat, !routes.is_empty());
+        is_any_running |= !cluster::is_down(node) && matches!(heartbeat, Heartbeat::Current(_) | Heartbeat::Failing(_));
+        tally.total += usize::from(component.health != Health::Off);
+        tally.healthy += usize::from(component.health == Health::Healthy);
+        findings.components.push(component.of(node));
+        if let Some(problem) = problem {
+            findings.add(problem.fix(FixAction::Open));
+        }
+    }
+    if !is_any_running && !routes.is_empty() {
+        let services = snapshot.all("Service").filter(|service| is_gateway_service(service));
+        findings.add(
+            Problem::critical(ObjectRef::of(class), "NoGateway", "has no running gateway on any node")
+                .detail("No request reaches an Ingress or Gateway.")
+                .remedy("Run `systemctl status keelson-gateway` and `journalctl -u keelson-gateway` on the nodes.")
+                .affecting(routes.iter().cloned().chain(services.map(ObjectRef::of))),
+        );
+    }
+    findings.gateways = Some((tally, routes));
+}
+
+/// These are warnings, because traffic moves to the other nodes.
+fn gateway(node: &Value, heartbeat: &Heartbeat<'_>, has_routes: bool) -> (Component, Option<Problem>) {
+    let state = |health, detail: &str| (Component::new(GATEWAY, health, detail), None);
+    let warning = |reason, summary: &str| Problem::warning(ObjectRef::of(node), reason, summary);
+    let problem = match heartbeat {
+        Heartbeat::Missing => return state(Health::Off, "It has never run on this node."),
+        _ if cluster::is_down(node) => return state(Health::Unknown, "The node is not ready."),
+        Heartbeat::Current(lease) => {
+            let ports = lease["metadata"]["annotations"]["keelson.dev/ports-taken"].text();
+            if ports.is_empty() || !has_routes {
+                return state(Health::Healthy, "");
+            }
+            warning("GatewayPortInUse", "has a gateway that cannot open all of its ports")
+                .detail(format!("In use by another program: {ports}."))
+                .remedy("Find the program with `ss -lntup` on the node, and stop it or disable the gateway there.")
+        }
+        Heartbeat::Failing(text) => warning("GatewayFailing", "has a gateway that is failing")
+            .detail(format!("Last reported: {text}"))
+            .remedy("Run `journalctl -u keelson-gateway` on the node."),
+        Heartbeat::Expired(lease) => warning("GatewayDown", "has a gateway that is not running")
+            .detail("Its heartbeat has stopped.")
+            .since(&lease["spec"]["renewTime"])
+            .remedy(format!(
+                "Run `systemctl status keelson-gateway` on the node. If you disabled it, run `kubectl delete lease -n kube-system {}`.",
+                lease.name()
+            )),
+    };
+    (Component::new(GATEWAY, Health::Failing, &problem.detail), Some(problem))
+}
+
+fn own_classes<'a>(snapshot: &'a Snapshot, kind: &str) -> impl Iterator<Item = &'a Value> + use<'a> {
+    snapshot
+        .all(kind)
+        .filter(|class| class["spec"]["controller"] == CONTROLLER || class["spec"]["controllerName"] == CONTROLLER)
+}
+
+/// The Ingresses, Gateways and routes that depend on Keelson's gateway.
+fn served_routes(snapshot: &Snapshot) -> HashSet<ObjectRef> {
+    let ingress_classes: HashSet<&str> = own_classes(snapshot, "IngressClass").map(Json::name).collect();
+    let gateway_classes: HashSet<&str> = own_classes(snapshot, "GatewayClass").map(Json::name).collect();
+    let is_default = own_classes(snapshot, "IngressClass")
+        .any(|class| class["metadata"]["annotations"]["ingressclass.kubernetes.io/is-default-class"] == "true");
+    let ingresses = snapshot.all("Ingress").filter(|ingress| {
+        let legacy_class = ingress["metadata"]["annotations"]["kubernetes.io/ingress.class"].as_str();
+        let class = ingress["spec"]["ingressClassName"].as_str().or(legacy_class);
+        class.map_or(is_default, |class| ingress_classes.contains(class))
+    });
+    let gateways = snapshot
+        .all("Gateway")
+        .filter(|gateway| gateway_classes.contains(gateway["spec"]["gatewayClassName"].text()));
+    let routes = snapshot
+        .all("HTTPRoute")
+        .chain(snapshot.all("GRPCRoute"))
+        .filter(|route| {
+            let parents = route["status"]["parents"].items();
+            parents.iter().any(|parent| parent["controllerName"] == CONTROLLER)
+        });
+    ingresses.chain(gateways).chain(routes).map(ObjectRef::of).collect()
+}

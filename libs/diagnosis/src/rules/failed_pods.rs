@@ -1,0 +1,102 @@
+//! Pods that a node evicted or refused, grouped by workload and reason. Their controller replaces them, so the workload
+//! can look healthy between two failures.
+
+use std::collections::{BTreeMap, HashSet};
+
+use serde_json::Value;
+
+use super::containers;
+use crate::findings::Findings;
+use crate::json::Json;
+use crate::pod::Pod;
+use crate::snapshot::Snapshot;
+use crate::{FixAction, ObjectRef, Problem};
+
+const RECENT_SECONDS: i64 = 10 * 60;
+/// The reasons of an orderly shutdown of the node, or of a preemption.
+const EXPECTED_REASONS: [&str; 3] = ["Terminated", "NodeShutdown", "Preempting"];
+
+pub(super) fn check(snapshot: &Snapshot, serving: &HashSet<ObjectRef>, findings: &mut Findings) {
+    let mut groups: BTreeMap<(ObjectRef, &str), Vec<&Pod>> = BTreeMap::new();
+    for pod in snapshot.pods().filter(|pod| is_recent_failure(snapshot, pod)) {
+        let reason = pod.full["status"]["reason"].text();
+        groups.entry((snapshot.workload(pod), reason)).or_default().push(pod);
+    }
+    if groups.is_empty() {
+        return;
+    }
+    let active = snapshot.pods().filter(|pod| pod.is_active());
+    let running_revisions: HashSet<ObjectRef> = active.filter_map(Pod::controller).collect();
+    for ((workload, reason), pods) in groups {
+        let Some(last) = pods.iter().min_by_key(|pod| failure_age(snapshot, pod)) else {
+            continue;
+        };
+        let is_short = snapshot.find(&workload).is_some_and(lacks_replicas);
+        let is_current = last
+            .controller()
+            .is_some_and(|owner| running_revisions.contains(&owner));
+        // One failure that was replaced is no problem, nor are those of a revision that no longer runs.
+        if is_short || (is_current && pods.len() > 1) {
+            let is_down = !serving.contains(&workload);
+            let problem = describe(workload, reason, last, pods.len()).critical_if(is_down);
+            findings.add(problem.affecting(pods.iter().map(|pod| pod.reference())));
+        }
+    }
+}
+
+/// A Job has its own rule, and its own limit on failures.
+fn is_recent_failure(snapshot: &Snapshot, pod: &Pod) -> bool {
+    pod.status.phase == "Failed"
+        && pod.metadata.deletion_timestamp.is_none()
+        && pod.controller().is_some_and(|owner| owner.kind != "Job")
+        && !EXPECTED_REASONS.contains(&pod.full["status"]["reason"].text())
+        && failure_age(snapshot, pod) < RECENT_SECONDS
+}
+
+fn failure_age(snapshot: &Snapshot, pod: &Pod) -> i64 {
+    let conditions = pod.full["status"]["conditions"].items().iter();
+    conditions
+        .map(|condition| &condition["lastTransitionTime"])
+        .filter(|time| time.is_string())
+        .map(|time| time.age(snapshot.now))
+        .fold(snapshot.age(&pod.full), i64::min)
+}
+
+fn lacks_replicas(workload: &Value) -> bool {
+    let status = &workload["status"];
+    status["readyReplicas"].number() < workload["spec"]["replicas"].number()
+        || status["unavailableReplicas"].number() > 0
+}
+
+fn describe(workload: ObjectRef, reason: &str, last: &Pod, count: usize) -> Problem {
+    let pods = if count == 1 {
+        "1 pod".to_owned()
+    } else {
+        format!("{count} pods")
+    };
+    let message = last.full["status"]["message"].text();
+    let problem = match reason {
+        "Evicted" => Problem::warning(
+            workload,
+            "Evicted",
+            format!("had {pods} evicted in the last 10 minutes"),
+        )
+        .detail(message)
+        .remedy("Raise the limit or request that the message names, or reduce the application's use."),
+        "" => {
+            let problem = Problem::warning(workload, "PodFailed", format!("had {pods} fail in the last 10 minutes"));
+            containers::with_exit(problem.detail(message), last).remedy("Fix the error that the log shows.")
+        }
+        _ => Problem::warning(
+            workload,
+            "PodFailed",
+            format!("had {pods} fail in the last 10 minutes: {reason}"),
+        )
+        .detail(message)
+        .remedy(format!(
+            "Correct what the message names, in the pod template or on node {}.",
+            last.spec.node_name
+        )),
+    };
+    problem.edit("template").fix_other(FixAction::Open, last.reference())
+}

@@ -1,0 +1,69 @@
+//! Objects that the gateway or kube-proxy cannot use. An Ingress or NetworkPolicy has no condition for that, so these
+//! daemons say it in events.
+
+use serde_json::Value;
+
+use crate::findings::Findings;
+use crate::json::Json;
+use crate::snapshot::{Snapshot, Warning};
+use crate::source::EDITED;
+use crate::{ObjectRef, Problem};
+
+const KINDS: [&str; 6] = [
+    "Ingress",
+    "Gateway",
+    "HTTPRoute",
+    "GRPCRoute",
+    "NetworkPolicy",
+    "Service",
+];
+/// With these, some or all of the object's traffic is lost.
+const REJECTIONS: [&str; 6] = [
+    "HostTaken",
+    "HostNotAllowed",
+    "AccessControl",
+    "BadPattern",
+    "LimitExceeded",
+    "InternalError",
+];
+/// Other rules find these in the state, and so also see when they end.
+const SHOWN_BY_STATE: [&str; 2] = ["NoSuchBackend", "NoCertificate"];
+
+pub(super) fn check(snapshot: &Snapshot, findings: &mut Findings) {
+    for object in KINDS.iter().flat_map(|kind| snapshot.all(kind)) {
+        if let Some(problem) = from_condition(object).or_else(|| from_events(snapshot, object)) {
+            findings.add(problem.remedy("Correct what the message names.").edit("spec"));
+        }
+    }
+}
+
+fn from_condition(service: &Value) -> Option<Problem> {
+    let condition = service.condition("ProxyRulesRejected");
+    (condition["status"] == "True").then(|| {
+        Problem::critical(ObjectRef::of(service), "Rejected", "is rejected by kube-proxy").condition(condition)
+    })
+}
+
+fn from_events(snapshot: &Snapshot, object: &Value) -> Option<Problem> {
+    // No event says that a problem has ended, so one from before the last edit is about another version of the object.
+    let is_current = |event: &Warning| {
+        let is_outdated = object[EDITED].is_string() && event.age > object[EDITED].age(snapshot.now);
+        let has_condition = object["kind"] == "Service" && event.reason == "LimitExceeded";
+        event.is_from_data_plane() && !is_outdated && !has_condition && !SHOWN_BY_STATE.contains(&&*event.reason)
+    };
+    let is_rejection = |event: &Warning| REJECTIONS.contains(&&*event.reason);
+    let event = snapshot
+        .warning(object, |event| is_current(event) && is_rejection(event))
+        .or_else(|| snapshot.warning(object, is_current))?;
+    let cause = format!("{}: {}", event.reporting_component, event.reason);
+    let problem = if is_rejection(event) {
+        Problem::critical(ObjectRef::of(object), "Rejected", format!("is rejected by {cause}"))
+    } else {
+        Problem::warning(
+            ObjectRef::of(object),
+            "Misconfigured",
+            format!("has a warning from {cause}"),
+        )
+    };
+    Some(problem.detail(&event.message).since(&event.last_timestamp))
+}
