@@ -4,12 +4,14 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use diagnosis::{Check, Health, Problem, Report, Scope};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 
 use super::backup::record;
 use super::member::{self, MembershipClient};
+use super::why::problems;
 use crate::cluster::config_store::StoredConfig;
 use crate::cluster::nodes::{self, ClusterNode};
 use crate::cluster::reboot_mark::{RebootMark, RebootRun};
@@ -31,8 +33,8 @@ const WARNING_SINCE_FLAG: &str = "--since=-1h";
 const MAX_CLOCK_SKEW_SECONDS: i64 = 120;
 /// Kubelets renew every ten seconds by default.
 const LEASE_RENEWAL_WAIT: Duration = Duration::from_secs(12);
-/// Percent of the store's quota; the same threshold as in the alert.
-const STORE_WARNING_PERCENT: f64 = 80.0;
+/// Problems of the diagnosis that the sections on members, nodes and backups already show, from what this host knows.
+const REPORTED_ELSEWHERE: [&str; 3] = ["APIServerUnreachable", "NodeNotReady", "BackupsFailing"];
 
 /// The prefix of the systemd status text of a daemon with a persistent failure.
 const FAILURE_STATUS_PREFIX: &str = "fails: ";
@@ -49,7 +51,7 @@ pub fn status() -> Result<()> {
     troubles += block_on(crate::node::api_servers::report_status())?;
     if machine.raft_id.is_some() {
         let mut register = NodeList::load(Path::new(CLUSTER_DIR))?;
-        troubles += block_on(report_cluster(&mut register))?;
+        troubles += block_on(report_cluster(&mut register, &machine))?;
         troubles += super::manifests::report_status();
     }
     troubles += crate::node::agent::report_status();
@@ -160,7 +162,7 @@ fn report_gateway() -> usize {
 }
 
 /// Reports the store's members and the nodes.
-async fn report_cluster(register: &mut NodeList) -> usize {
+async fn report_cluster(register: &mut NodeList, machine: &NodeDescription) -> usize {
     let neighbours = async { nodes::list(&register.api()?).await };
     let neighbours = neighbours.await;
     if let Ok(neighbours) = &neighbours {
@@ -196,7 +198,7 @@ async fn report_cluster(register: &mut NodeList) -> usize {
             let mut problems = troubles
                 + report_nodes(register, &neighbours).await
                 + report_clock_skew(register, &neighbours).await
-                + report_store_usage(register).await
+                + report_diagnosis(register, machine).await
                 + report_backups(register).await;
             if let Ok(api) = register.api() {
                 problems += super::fencing::report_status(&api).await;
@@ -337,42 +339,62 @@ fn clock_skew_warning(lease: &Value, now: Timestamp) -> Option<String> {
     })
 }
 
-/// Reports the store's usage against its quota. Older API servers have no quota.
-async fn report_store_usage(register: &NodeList) -> usize {
-    let metrics = async { register.api()?.read("/metrics").await };
-    let Some((text, is_trouble)) = store_usage(&String::from_utf8_lossy(&metrics.await.unwrap_or_default())) else {
-        return 0;
+/// Reports the daemons of all nodes and the datastore's usage. Workloads are not checked, so no tenant can fail it.
+async fn report_diagnosis(nodes: &NodeList, machine: &NodeDescription) -> usize {
+    let scope = Scope {
+        namespace: "",
+        checks: &[Check::Nodes, Check::ControlPlane],
+        object: None,
     };
-    output::line(format_args!("\ndatastore usage: {text}"));
-    report::set("datastore", json!({"problem": is_trouble, "summary": text}));
-    usize::from(is_trouble)
+    let diagnosis = match async { problems::diagnose(&nodes.api()?, &scope).await }.await {
+        Ok(diagnosis) => diagnosis,
+        Err(error) => {
+            output::line(format_args!("\ndaemons of the other nodes: unknown: {error:#}"));
+            return 1;
+        }
+    };
+    report::set("diagnosis", &diagnosis);
+    let node_without_gateway = (!gateway::is_enabled()).then_some(&*machine.name);
+    let found: Vec<&Problem> = diagnosis
+        .problems
+        .iter()
+        .filter(|problem| is_news(problem.reason, &problem.object.name, node_without_gateway))
+        .collect();
+    let mut lines: Vec<String> = found
+        .iter()
+        .flat_map(|problem| problems::problem_lines(problem))
+        .collect();
+    if diagnosis.omitted > 0 {
+        lines.push(format!("{} more problems are not shown", diagnosis.omitted));
+    }
+    let gaps = diagnosis.unchecked.iter();
+    lines.extend(gaps.map(|gap| format!("not checked: {} ({})", gap.what, gap.why)));
+    if !lines.is_empty() {
+        output::line(format_args!("\n{}", problems::printable(&lines).trim_end()));
+    }
+    report_store_usage(&diagnosis);
+    found.len() + diagnosis.omitted
 }
 
-fn store_usage(metrics: &str) -> Option<(String, bool)> {
-    let gauge = |name| {
-        metrics
-            .lines()
-            .find_map(|line| line.strip_prefix(name)?.parse::<f64>().ok())
-    };
-    let limit = gauge("etcd_server_quota_backend_bytes ").filter(|limit| *limit > 0.0)?;
-    let percent = gauge("etcd_mvcc_db_total_size_in_bytes ")? * 100.0 / limit;
-    let is_trouble = percent >= STORE_WARNING_PERCENT;
-    let remedy = if is_trouble {
-        "; delete objects, or give kube-apiserver more memory or a higher --quota-backend-bytes"
-    } else {
-        ""
-    };
-    Some((
-        format!("{percent:.0} % of {:.0} MiB{remedy}", limit / f64::from(1 << 20)),
-        is_trouble,
-    ))
+/// Whether no other section shows the problem. A gateway that is disabled on this node has left its Lease behind.
+fn is_news(reason: &str, object: &str, node_without_gateway: Option<&str>) -> bool {
+    let is_disabled = reason == "GatewayDown" && node_without_gateway == Some(object);
+    !is_disabled && !REPORTED_ELSEWHERE.contains(&reason)
+}
+
+fn report_store_usage(diagnosis: &Report) {
+    if let Some(usage) = diagnosis.components.iter().find(|part| part.name == "datastore") {
+        output::line(format_args!("\ndatastore usage: {}", usage.detail));
+        let is_problem = usage.health == Health::Failing;
+        report::set("datastore", json!({"problem": is_problem, "summary": usage.detail}));
+    }
 }
 
 /// Reports the state of the daily backups.
 async fn report_backups(register: &NodeList) -> usize {
     let record = async { record::read(&register.api()?).await };
     let (text, is_trouble) = match record.await {
-        Ok(Some(record)) => record.with_unit_state().describe(Timestamp::now()),
+        Ok(Some(record)) => record::with_unit_state(record).describe(Timestamp::now()),
         Ok(None) if super::backup::configured::is_set() => {
             ("none has been taken yet; run `keelson backup enable`".to_owned(), true)
         }
@@ -488,15 +510,15 @@ mod tests {
     }
 
     #[test]
-    fn nearly_full_store_is_a_problem() {
-        let of = |mib: u64| {
-            store_usage(&format!(
-                "etcd_mvcc_db_total_size_in_bytes {}\netcd_server_quota_backend_bytes 104857600\n",
-                mib << 20
-            ))
-        };
-        assert_eq!(of(79), Some(("79 % of 100 MiB".to_owned(), false)));
-        assert!(of(80).is_some_and(|(text, is_trouble)| is_trouble && text.contains("--quota-backend-bytes")));
-        assert_eq!(store_usage(""), None);
+    fn dead_daemon_fails_the_status_unless_it_was_disabled_here() {
+        for (reason, node_without_gateway, expected) in [
+            ("KubeProxyDown", Some("one"), true),
+            ("GatewayDown", None, true),
+            ("GatewayDown", Some("two"), true),
+            ("GatewayDown", Some("one"), false),
+            ("NodeNotReady", None, false),
+        ] {
+            assert_eq!(is_news(reason, "one", node_without_gateway), expected, "{reason}");
+        }
     }
 }

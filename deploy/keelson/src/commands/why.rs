@@ -2,120 +2,110 @@
 //! scheduler, a scheduled one by its container statuses and events, and a request by the gateways. Other objects and
 //! the whole cluster get the console's diagnosis.
 
-mod problems;
+mod kinds;
+pub(super) mod problems;
+mod request;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use hyper::Method;
 use serde_json::Value;
 
-use crate::cluster::api::{ApiClient, percent_encode, status_code};
+use crate::cluster::api::{ApiClient, status_code};
 use crate::cluster::kubeconfig::KubeconfigFlags;
 use crate::cluster::nodes;
 use crate::system::{block_on, output};
+use kinds::ApiKind;
 
 const SCHEDULER_PORT: u16 = 10259;
-const GATEWAY_ADMIN_PORT: u16 = 10254;
 const MAX_EVENTS: usize = 5;
 
 #[derive(clap::Args)]
-pub struct ObjectArguments {
-    /// Name of the object.
-    name: String,
-    /// Namespace of the object [default: that of the kubeconfig's context].
+pub struct WhyArguments {
+    /// `cluster` for all current problems, `request` for the route of a URL, or an object as `KIND/NAME` or
+    /// `KIND NAME`, with any kind that kubectl accepts.
+    subject: String,
+    /// Name of the object, or URL of the request, such as https://shop.example.com/path.
+    name: Option<String>,
+    /// Namespace of the object [default: that of the kubeconfig's context], or the only one to check.
     #[arg(long, short)]
     namespace: Option<String>,
+    #[command(flatten)]
+    kubeconfig: KubeconfigFlags,
 }
 
-impl ObjectArguments {
-    /// The namespace and the name, which are safe to use in a path.
-    fn key<'a>(&'a self, api: &'a ApiClient) -> Result<[&'a str; 2]> {
-        let key = [self.namespace.as_deref().unwrap_or(&api.namespace), &self.name];
-        for name in key {
-            ensure!(
-                !name.is_empty() && diagnosis::is_plain_name(name),
-                "invalid name {name:?}"
-            );
-        }
-        Ok(key)
+#[derive(Debug, PartialEq, Eq)]
+enum Question<'a> {
+    Cluster,
+    Request { url: &'a str },
+    Object { kind: &'a str, name: &'a str },
+}
+
+impl<'a> Question<'a> {
+    fn parse(subject: &'a str, name: Option<&'a str>) -> Result<Self> {
+        let (kind, name) = match (subject, subject.split_once('/'), name) {
+            ("cluster", _, None) => return Ok(Self::Cluster),
+            ("request", _, Some(url)) => return Ok(Self::Request { url }),
+            (_, Some(object), None) => object,
+            (kind, None, Some(name)) => (kind, name),
+            _ => bail!("expected `cluster`, `request URL`, `KIND/NAME` or `KIND NAME`"),
+        };
+        ensure!(!matches!(name, "" | "." | ".."), "invalid name {name:?}");
+        Ok(Self::Object { kind, name })
     }
 }
 
-#[derive(clap::Args)]
-pub struct WhyArguments {
-    #[command(flatten)]
-    kubeconfig: KubeconfigFlags,
-    #[command(subcommand)]
-    question: WhyCommand,
-}
-
-/// Explain what is wrong with the cluster or an object, or how a request is routed.
-#[derive(clap::Subcommand)]
-pub enum WhyCommand {
-    /// List the root cause of each current problem, with what it affects and how to fix it.
-    Cluster {
-        /// Check only this namespace.
-        #[arg(long, short)]
-        namespace: Option<String>,
-    },
-    /// List the problems that affect a Deployment.
-    #[command(name = "deployment", alias = "deploy")]
-    Deployment(ObjectArguments),
-    /// List the problems that affect a StatefulSet.
-    #[command(name = "statefulset", alias = "sts")]
-    StatefulSet(ObjectArguments),
-    /// List the problems that affect a DaemonSet.
-    #[command(name = "daemonset", alias = "ds")]
-    DaemonSet(ObjectArguments),
-    /// List the problems that affect a Service.
-    #[command(name = "service", alias = "svc")]
-    Service(ObjectArguments),
-    /// List the problems that affect an Ingress.
-    #[command(name = "ingress", alias = "ing")]
-    Ingress(ObjectArguments),
-    /// List the problems that affect a PersistentVolumeClaim.
-    #[command(name = "pvc", alias = "persistentvolumeclaim")]
-    PersistentVolumeClaim(ObjectArguments),
-    /// Explain which nodes reject a pod, why, and what would help; or why its containers are not running.
-    Pod(ObjectArguments),
-    /// Explain which listener and route match an external request, and which pods receive it or why it is rejected.
-    Request {
-        /// URL of the request, such as https://shop.example.com/path.
-        url: String,
-    },
-}
-
 pub fn why(arguments: &WhyArguments) -> Result<()> {
+    let question = Question::parse(&arguments.subject, arguments.name.as_deref())?;
     let api = arguments.kubeconfig.client()?;
-    output::line(block_on(answer(&api, &arguments.question))??.trim_end());
+    output::line(block_on(answer(&api, &question, arguments.namespace.as_deref()))??.trim_end());
     Ok(())
 }
 
-async fn answer(api: &ApiClient, question: &WhyCommand) -> Result<String> {
-    let (object, kind, collection) = match question {
-        WhyCommand::Cluster { namespace: None } if is_confined(api).await => {
-            output::line(format_args!(
-                "Checking only the namespace {}, because you may not list all pods.",
-                api.namespace
-            ));
-            return problems::of_cluster(api, &api.namespace).await;
-        }
-        WhyCommand::Cluster { namespace } => {
-            return problems::of_cluster(api, namespace.as_deref().unwrap_or_default()).await;
-        }
-        WhyCommand::Pod(object) => return explain_pod(api, object.key(api)?).await,
-        WhyCommand::Request { url } => return query_gateways(api, url).await,
-        WhyCommand::Deployment(object) => (object, "Deployment", ["apis/apps/v1", "deployments"]),
-        WhyCommand::StatefulSet(object) => (object, "StatefulSet", ["apis/apps/v1", "statefulsets"]),
-        WhyCommand::DaemonSet(object) => (object, "DaemonSet", ["apis/apps/v1", "daemonsets"]),
-        WhyCommand::Service(object) => (object, "Service", ["api/v1", "services"]),
-        WhyCommand::Ingress(object) => (object, "Ingress", ["apis/networking.k8s.io/v1", "ingresses"]),
-        WhyCommand::PersistentVolumeClaim(object) => {
-            (object, "PersistentVolumeClaim", ["api/v1", "persistentvolumeclaims"])
+async fn answer(api: &ApiClient, question: &Question<'_>, namespace: Option<&str>) -> Result<String> {
+    let own_namespace = namespace.unwrap_or(&api.namespace);
+    ensure!(
+        diagnosis::is_plain_name(own_namespace),
+        "invalid namespace {own_namespace:?}"
+    );
+    let search_scope = async || {
+        if namespace.is_some() || is_confined(api).await {
+            own_namespace
+        } else {
+            ""
         }
     };
-    problems::of_object(api, kind, collection, object.key(api)?).await
+    match question {
+        Question::Cluster => {
+            let scope = search_scope().await;
+            if namespace.is_none() && !scope.is_empty() {
+                output::line(format_args!(
+                    "Checking only the namespace {scope}, because you may not list all pods."
+                ));
+            }
+            problems::of_cluster(api, scope).await
+        }
+        Question::Request { url } => request::explain(api, url, search_scope().await).await,
+        Question::Object { kind, name } => {
+            explain_object(api, &ApiKind::discover(api, kind).await?, own_namespace, name).await
+        }
+    }
+}
+
+async fn explain_object(api: &ApiClient, kind: &ApiKind, namespace: &str, name: &str) -> Result<String> {
+    if kind.is_core("Namespace") {
+        return problems::of_cluster(api, name).await;
+    }
+    ensure!(!kind.is_namespaced || !namespace.is_empty(), "the namespace is empty");
+    let namespace = if kind.is_namespaced { namespace } else { "" };
+    // A misspelled name must not look healthy.
+    let object = api.get(&kind.path(namespace, name)).await?;
+    if kind.is_core("Pod") {
+        return explain_pod(api, kind, namespace, name, &object).await;
+    }
+    let report = problems::of_object(api, kind, namespace, name).await?;
+    Ok(problems::describe(api, &report).await)
 }
 
 /// Whether the user may list the pods of their context's namespace, but not of the cluster.
@@ -129,19 +119,27 @@ async fn is_confined(api: &ApiClient) -> bool {
             .is_ok()
 }
 
-async fn explain_pod(api: &ApiClient, [namespace, name]: [&str; 2]) -> Result<String> {
-    let pod = api.get(&format!("/api/v1/namespaces/{namespace}/pods/{name}")).await?;
-    if pod["spec"]["nodeName"].as_str().is_none_or(str::is_empty) {
-        return match query_schedulers(api, namespace, name, &pod).await {
-            Err(error) if !api.has_certificate() || status_code(&error) == Some(403) => {
-                Ok(describe_unscheduled_pod(&pod))
-            }
-            verdicts => verdicts,
-        };
+async fn explain_pod(api: &ApiClient, kind: &ApiKind, namespace: &str, name: &str, pod: &Value) -> Result<String> {
+    let state = if pod["spec"]["nodeName"].as_str().is_none_or(str::is_empty) {
+        // A tenant may not ask the scheduler, and in a hardened cluster it listens on loopback.
+        match query_schedulers(api, namespace, name, pod).await {
+            Ok(verdicts) => return Ok(verdicts),
+            Err(error) => format!(
+                "{}\nNot checked: each node's reason ({error:#})",
+                describe_unscheduled_pod(pod)
+            ),
+        }
+    } else {
+        let uid = pod["metadata"]["uid"].as_str().unwrap_or_default();
+        let events =
+            format!("/api/v1/namespaces/{namespace}/events?fieldSelector=involvedObject.uid={uid},type=Warning");
+        describe_scheduled_pod(pod, &api.get(&events).await?)
+    };
+    let report = problems::of_object(api, kind, namespace, name).await?;
+    if report.problems.is_empty() {
+        return Ok(state);
     }
-    let uid = pod["metadata"]["uid"].as_str().unwrap_or_default();
-    let events = format!("/api/v1/namespaces/{namespace}/events?fieldSelector=involvedObject.uid={uid},type=Warning");
-    Ok(describe_scheduled_pod(&pod, &api.get(&events).await?))
+    Ok(format!("{state}\n\n{}", problems::describe(api, &report).await))
 }
 
 /// Queries the scheduler on each control plane node; only the leader knows the pending pods.
@@ -193,39 +191,6 @@ fn describe_unscheduled_pod(pod: &Value) -> String {
             .unwrap_or("no scheduler has seen it yet")
             .replace(char::is_control, " ")
     )
-}
-
-/// Queries the gateways in turn until one responds; all have the same routes.
-async fn query_gateways(api: &ApiClient, url: &str) -> Result<String> {
-    let leases = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases?labelSelector=keelson.dev/gateway=true";
-    let leases = api.get(leases).await?;
-    let holders = leases["items"].as_array().into_iter().flatten();
-    let holders = holders.filter_map(|lease| lease["spec"]["holderIdentity"].as_str());
-    let addresses = holders
-        .flat_map(|holder| holder.split(','))
-        .filter_map(|address| address.parse().ok());
-    let mut last_error = anyhow!("no gateway is running; check `systemctl status keelson-gateway` on a node");
-    // Certificates name the nodes' own addresses, which may differ from the published ones. A user who cannot list
-    // nodes can only try the published ones.
-    let published: Vec<IpAddr> = addresses.collect();
-    let nodes = if published.is_empty() {
-        Vec::new()
-    } else {
-        nodes::list(api).await.unwrap_or_default()
-    };
-    let own = nodes
-        .iter()
-        .map(|node| node.address)
-        .filter(|address| !published.contains(address));
-    for address in published.iter().copied().chain(own) {
-        let path = format!("/debug/request?url={}", percent_encode(url));
-        match query_daemon(api, (address, GATEWAY_ADMIN_PORT).into(), &path).await {
-            Ok(explanation) => return Ok(explanation),
-            Err(error) if status_code(&error).is_some() => bail!("the gateway at {address} returned an error: {error}"),
-            Err(error) => last_error = error.context(format!("cannot query the gateway at {address}")),
-        }
-    }
-    Err(last_error)
 }
 
 fn describe_scheduled_pod(pod: &Value, events: &Value) -> String {
@@ -285,6 +250,28 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn object_is_named_as_for_kubectl() {
+        let object = |kind, name| Some(Question::Object { kind, name });
+        for (subject, name, expected) in [
+            ("cluster", None, Some(Question::Cluster)),
+            (
+                "request",
+                Some("http://a/b"),
+                Some(Question::Request { url: "http://a/b" }),
+            ),
+            ("deploy/web", None, object("deploy", "web")),
+            ("svc", Some("cluster"), object("svc", "cluster")),
+            ("cluster", Some("main"), object("cluster", "main")),
+            ("deploy", None, None),
+            ("deploy/", None, None),
+            ("deploy/..", None, None),
+            ("deploy/web", Some("web"), None),
+        ] {
+            assert_eq!(Question::parse(subject, name).ok(), expected, "{subject} {name:?}");
+        }
+    }
 
     #[test]
     fn scheduled_pod_report_explains_its_containers() {

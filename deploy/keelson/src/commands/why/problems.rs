@@ -3,10 +3,13 @@
 use std::pin::Pin;
 
 use anyhow::{Result, ensure};
-use diagnosis::{Check, Get, LogRef, Problem, ReadError, Scope, Severity, Source};
+use diagnosis::{
+    Check, Component, Get, Health, LogRef, Problem, ReadError, Report, Scope, Severity, Source, Unchecked,
+};
 use hyper::Method;
 use jiff::Timestamp;
 
+use super::kinds::ApiKind;
 use crate::cluster::api::{ApiClient, ApiStatusError};
 
 const LOG_LINES: usize = 5;
@@ -26,29 +29,21 @@ impl Source for ApiClient {
     }
 }
 
-pub async fn of_object(
-    api: &ApiClient,
-    kind: &str,
-    [prefix, plural]: [&str; 2],
-    [namespace, name]: [&str; 2],
-) -> Result<String> {
-    // A misspelled name must not look healthy.
-    api.get(&format!("/{prefix}/namespaces/{namespace}/{plural}/{name}"))
-        .await?;
-    let checks: &[Check] = if kind == "Ingress" {
-        &[Check::Resources, Check::Certificates]
-    } else {
-        &[Check::Resources]
+pub(super) async fn of_object(api: &ApiClient, kind: &ApiKind, namespace: &str, name: &str) -> Result<Report> {
+    let scope = Scope {
+        namespace,
+        checks: Check::for_kind(&kind.group, &kind.version, &kind.kind),
+        object: Some((&kind.kind, name)),
     };
-    describe(
-        api,
-        &Scope {
-            namespace,
-            checks,
-            object: Some((kind, name)),
-        },
-    )
-    .await
+    let mut report = diagnose(api, &scope).await?;
+    if scope.checks.is_empty() {
+        report.unchecked.push(Unchecked {
+            what: kind.plural.clone(),
+            why: "there are no checks for this kind".into(),
+        });
+    }
+    crate::system::report::set("diagnosis", &report);
+    Ok(report)
 }
 
 pub async fn of_cluster(api: &ApiClient, namespace: &str) -> Result<String> {
@@ -58,23 +53,27 @@ pub async fn of_cluster(api: &ApiClient, namespace: &str) -> Result<String> {
     {
         ensure!(!crate::cluster::api::is_not_found(&error), error);
     }
-    describe(
-        api,
-        &Scope {
-            namespace,
-            checks: &Check::ALL,
-            object: None,
-        },
-    )
-    .await
+    let scope = Scope {
+        namespace,
+        checks: &Check::ALL,
+        object: None,
+    };
+    let report = diagnose(api, &scope).await?;
+    crate::system::report::set("diagnosis", &report);
+    Ok(describe(api, &report).await)
 }
 
-async fn describe(api: &ApiClient, scope: &Scope<'_>) -> Result<String> {
+pub async fn diagnose(api: &ApiClient, scope: &Scope<'_>) -> Result<Report> {
     // With several servers, a proxied 503 would be repeated on each.
     let server = api.pinned("/api").await?;
-    let report = diagnosis::diagnose(&server, scope, Timestamp::now()).await;
-    crate::system::report::set("diagnosis", &report);
-    let mut lines = Vec::new();
+    Ok(diagnosis::diagnose(&server, scope, Timestamp::now()).await)
+}
+
+pub async fn describe(api: &ApiClient, report: &Report) -> String {
+    let mut lines: Vec<String> = report.components.iter().map(component_line).collect();
+    if !lines.is_empty() {
+        lines.push(String::new());
+    }
     for problem in &report.problems {
         lines.extend(problem_lines(problem));
         if let Some(LogRef {
@@ -89,7 +88,7 @@ async fn describe(api: &ApiClient, scope: &Scope<'_>) -> Result<String> {
             let path = format!(
                 "/api/v1/namespaces/{namespace}/pods/{pod}/log?container={container}&previous={previous}&tailLines={LOG_LINES}&limitBytes=4096"
             );
-            match server.read(&path).await {
+            match api.read(&path).await {
                 Ok(log) => lines.extend(
                     String::from_utf8_lossy(&log)
                         .lines()
@@ -114,20 +113,38 @@ async fn describe(api: &ApiClient, scope: &Scope<'_>) -> Result<String> {
         };
         lines.push(format!("No problems found{caveat}."));
     }
+    if report.acknowledged > 0 {
+        lines.push(format!("Acknowledged warnings: {}.", report.acknowledged));
+    }
     lines.extend(
         report
             .unchecked
             .iter()
             .map(|gap| format!("Not checked: {} ({})", gap.what, gap.why)),
     );
-    // Tenants write these texts, and must not control the administrator's terminal.
-    Ok(lines
-        .iter()
-        .map(|line| line.replace(char::is_control, " ") + "\n")
-        .collect())
+    printable(&lines)
 }
 
-fn problem_lines(problem: &Problem) -> Vec<String> {
+/// Tenants and nodes write these texts, and must not control the administrator's terminal.
+pub fn printable(lines: &[String]) -> String {
+    lines
+        .iter()
+        .map(|line| line.replace(char::is_control, " ") + "\n")
+        .collect()
+}
+
+fn component_line(component: &Component) -> String {
+    let health = match component.health {
+        Health::Healthy => "healthy",
+        Health::Failing => "failing",
+        Health::Unknown => "not verified",
+        Health::Off => "off",
+    };
+    let line = format!("{:<24} {health:<13} {}", component.name, component.detail);
+    line.trim_end().to_owned()
+}
+
+pub fn problem_lines(problem: &Problem) -> Vec<String> {
     let severity = if problem.severity == Severity::Critical {
         "CRITICAL"
     } else {

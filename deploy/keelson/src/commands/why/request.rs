@@ -1,0 +1,151 @@
+//! `keelson why request`: the gateway's routing decision, and the problems of the objects that name the host.
+
+use std::net::IpAddr;
+
+use anyhow::{Result, anyhow, bail};
+use diagnosis::{Check, Scope};
+use hyper::Uri;
+use serde_json::Value;
+
+use super::{problems, query_daemon};
+use crate::cluster::api::{ApiClient, percent_encode, status_code};
+use crate::cluster::nodes;
+
+const GATEWAY_ADMIN_PORT: u16 = 10254;
+const ROUTE_KINDS: [(&str, &str, &str); 3] = [
+    ("Ingress", "networking.k8s.io", "ingresses"),
+    ("HTTPRoute", "gateway.networking.k8s.io", "httproutes"),
+    ("GRPCRoute", "gateway.networking.k8s.io", "grpcroutes"),
+];
+/// Each takes a diagnosis of its namespace.
+const MAX_ROUTES: usize = 5;
+
+/// An Ingress or route.
+struct RouteName {
+    kind: &'static str,
+    namespace: String,
+    name: String,
+}
+
+/// Looks for routes in `namespace`, or in all namespaces if it is empty.
+pub async fn explain(api: &ApiClient, url: &str, namespace: &str) -> Result<String> {
+    let routing = query_gateways(api, url).await;
+    let host = url
+        .parse::<Uri>()
+        .ok()
+        .and_then(|uri| uri.host().map(str::to_lowercase));
+    let routes = routes_of(api, &host.unwrap_or_default(), namespace).await;
+    let has_routing = routing.is_ok();
+    let mut text = match routing {
+        Ok(text) => text,
+        Err(error) if routes.is_empty() => return Err(error),
+        Err(error) => format!("Not checked: the gateway's routing ({error:#})\n"),
+    };
+    for route in routes.iter().take(MAX_ROUTES) {
+        let scope = Scope {
+            namespace: &route.namespace,
+            checks: &[Check::Resources, Check::Certificates],
+            object: Some((route.kind, &route.name)),
+        };
+        let report = problems::diagnose(api, &scope).await?;
+        if !has_routing || !report.problems.is_empty() {
+            text += &format!("\n{} {}/{} has this host:\n", route.kind, route.namespace, route.name);
+            text += &problems::describe(api, &report).await;
+        }
+    }
+    if routes.len() > MAX_ROUTES {
+        text += &format!(
+            "\nNot checked: {} more routes with this host\n",
+            routes.len() - MAX_ROUTES
+        );
+    }
+    Ok(text)
+}
+
+/// Kinds that the user may not list are left out.
+async fn routes_of(api: &ApiClient, host: &str, namespace: &str) -> Vec<RouteName> {
+    let scope = if namespace.is_empty() {
+        String::new()
+    } else {
+        format!("namespaces/{namespace}/")
+    };
+    let mut routes = Vec::new();
+    for (kind, group, plural) in ROUTE_KINDS {
+        let objects = api.list(&format!("/apis/{group}/v1/{scope}{plural}"), "").await;
+        for object in objects
+            .unwrap_or_default()
+            .iter()
+            .filter(|object| has_host(object, host))
+        {
+            let field = |name: &str| object["metadata"][name].as_str().unwrap_or_default().to_owned();
+            routes.push(RouteName {
+                kind,
+                namespace: field("namespace"),
+                name: field("name"),
+            });
+        }
+    }
+    routes
+}
+
+fn has_host(route: &Value, host: &str) -> bool {
+    let rules = route["spec"]["rules"].as_array().into_iter().flatten();
+    let hostnames = route["spec"]["hostnames"].as_array().into_iter().flatten();
+    let mut names = rules
+        .map(|rule| &rule["host"])
+        .chain(hostnames)
+        .filter_map(Value::as_str);
+    names.any(|name| name == host || name.strip_prefix('*').is_some_and(|suffix| host.ends_with(suffix)))
+}
+
+/// Queries the gateways in turn until one responds; all have the same routes.
+async fn query_gateways(api: &ApiClient, url: &str) -> Result<String> {
+    let leases = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases?labelSelector=keelson.dev/gateway=true";
+    let leases = api.get(leases).await?;
+    let holders = leases["items"].as_array().into_iter().flatten();
+    let holders = holders.filter_map(|lease| lease["spec"]["holderIdentity"].as_str());
+    let addresses = holders
+        .flat_map(|holder| holder.split(','))
+        .filter_map(|address| address.parse().ok());
+    let mut last_error = anyhow!("no gateway is running; check `systemctl status keelson-gateway` on a node");
+    // Certificates name the nodes' own addresses, which may differ from the published ones. A user who cannot list
+    // nodes can only try the published ones.
+    let published: Vec<IpAddr> = addresses.collect();
+    let nodes = if published.is_empty() {
+        Vec::new()
+    } else {
+        nodes::list(api).await.unwrap_or_default()
+    };
+    let own = nodes
+        .iter()
+        .map(|node| node.address)
+        .filter(|address| !published.contains(address));
+    for address in published.iter().copied().chain(own) {
+        let path = format!("/debug/request?url={}", percent_encode(url));
+        match query_daemon(api, (address, GATEWAY_ADMIN_PORT).into(), &path).await {
+            Ok(explanation) => return Ok(explanation),
+            Err(error) if status_code(&error).is_some() => bail!("the gateway at {address} returned an error: {error}"),
+            Err(error) => last_error = error.context(format!("cannot query the gateway at {address}")),
+        }
+    }
+    Err(last_error)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn routes_are_matched_by_host_or_wildcard() {
+        for (spec, expected) in [
+            (json!({"rules": [{}, {"host": "a.shop.example"}]}), true),
+            (json!({"hostnames": ["*.shop.example"]}), true),
+            (json!({"hostnames": ["*.a.shop.example", "shop.example"]}), false),
+            (json!({"rules": [{}]}), false),
+        ] {
+            assert_eq!(has_host(&json!({"spec": spec}), "a.shop.example"), expected, "{spec}");
+        }
+    }
+}
