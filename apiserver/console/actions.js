@@ -1,14 +1,15 @@
 // What one can do to an object. Each action shows the kubectl line that does the same, and what one may not do says which right is missing.
 
-import { PODS, Refusal, call, findKind, json, may, path } from "./api.js";
+import { PODS, Refusal, call, findKind, json, listAll, may, path } from "./api.js";
 import { debugPod, openNodeShell } from "./debug.js";
 import { confirmDeletion } from "./deletion.js";
 import { changes } from "./diff.js";
 import { ask, attempt, button, h, inform, put } from "./dom.js";
-import { read, toList } from "./places.js";
+import { read, selectedNamespaces, toList } from "./places.js";
 import { selectorText } from "./selectors.js";
 import { facts, note } from "./widgets.js";
 import { counted, qualified } from "./words.js";
+import { toYaml } from "./yaml.js";
 
 const MERGE = "application/merge-patch+json";
 
@@ -171,7 +172,7 @@ export function actionsOf(kind, thing) {
       const remove = await confirmDeletion(kind, [thing]);
       if (!remove) return;
       await remove(thing);
-      if (read(location.hash).parts[4] === name) location.hash = toList(kind, { ns: namespace });
+      if (read(location.hash).parts[4] === name) location.hash = toList(kind, { ns: selectedNamespaces().join(",") });
       return `${name} is being deleted`;
     },
   });
@@ -208,7 +209,7 @@ async function rollBack(kind, thing) {
   const compare = () => {
     put(
       shown,
-      changes(JSON.stringify(current, null, 2), JSON.stringify(templateOf(chosen()), null, 2)).map((line) =>
+      changes(toYaml(current), toYaml(templateOf(chosen()))).map((line) =>
         h("span", { class: line.sign === "+" ? "more" : line.sign === "-" ? "less" : "" }, `${line.sign} ${line.text}\n`),
       ),
     );
@@ -249,6 +250,22 @@ async function runNow(jobs, thing) {
 /** @param {number} milliseconds */
 const pause = (milliseconds) => new Promise((resolve) => setTimeout(resolve, milliseconds));
 
+/** The pods with a volume that only this node can use. @param {Thing} node @param {Thing[]} pods */
+async function tiedTo({ metadata }, pods) {
+  /** @type {Record<string, string | undefined>} */
+  const identity = { "metadata.name": metadata.name, "kubernetes.io/hostname": metadata.labels?.["kubernetes.io/hostname"] };
+  const namesNode = (/** @type {any} */ { key, operator, values }) => operator === "In" && values.length === 1 && values[0] === identity[key];
+  const isLocal = (/** @type {Thing} */ { spec }) =>
+    spec.nodeAffinity?.required?.nodeSelectorTerms.every((/** @type {any} */ term) =>
+      [...(term.matchExpressions ?? []), ...(term.matchFields ?? [])].some(namesNode),
+    );
+  const volumes = await listAll("/api/v1/persistentvolumes");
+  const claims = new Set(volumes.filter(isLocal).map(({ spec }) => `${spec.claimRef?.namespace}/${spec.claimRef?.name}`));
+  return pods.filter(({ metadata, spec }) =>
+    spec.volumes?.some((/** @type {any} */ volume) => claims.has(`${metadata.namespace}/${volume.persistentVolumeClaim?.claimName}`)),
+  );
+}
+
 /** @param {Kind} kind @param {Thing} thing */
 async function drain(kind, thing) {
   const { name } = thing.metadata;
@@ -268,6 +285,12 @@ async function drain(kind, thing) {
   const warning =
     lost.length > 0 &&
     h("p", { class: "bad" }, `These pods have no controller and will not be recreated: ${lost.map((pod) => pod.metadata.name).join(", ")}`);
+  const volumeWarning = await tiedTo(thing, first).then(
+    (tied) =>
+      tied.length > 0 &&
+      h("p", { class: "bad" }, `These pods have a volume on this node and stay down until you uncordon it: ${tied.map(qualified).join(", ")}`),
+    (error) => note(`Cannot tell which pods have a volume on this node: ${error.message}`),
+  );
   if (
     !(await ask(
       `Drain ${name}?`,
@@ -283,6 +306,7 @@ async function drain(kind, thing) {
           first.map((pod) => h("li", null, qualified(pod))),
         ),
         warning,
+        volumeWarning,
       ],
       "Drain",
       { isDangerous: true },

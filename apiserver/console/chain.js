@@ -13,6 +13,9 @@ import { counted } from "./words.js";
 /** @typedef {{ kind: string, content: import("./dom.js").Child, fault?: string | false, isUnknown?: boolean }} Hop */
 
 const ROUTES = ["ingresses.networking.k8s.io", "httproutes.gateway.networking.k8s.io", "grpcroutes.gateway.networking.k8s.io"];
+const ROUTE_FAULTS = /^(IngressClassNotFound|NoAddress|NoGateway|(Route)?Rejected|GatewayNot|Certificate(Mismatch|Invalid))/;
+/** With these, a request may or may not pass. */
+const ROUTE_DOUBTS = /^(Misconfigured|Certificate)/;
 const MAX_PATHS = 30;
 const MAX_PODS = 3;
 
@@ -61,15 +64,17 @@ function readTarget({ namespace, service }, signal) {
   );
 }
 
-/** @param {Backend} backend @param {Target} target @param {Problem[]} problems @returns {Hop[]} */
-function hopsOf({ route, namespace, service: name, port }, { service, slices = [], error }, problems) {
+/** @param {Backend} backend @param {Target} target @param {Problem[]} problems @param {boolean} isServed a working gateway is known to serve the route @returns {Hop[]} */
+function hopsOf({ route, namespace, service: name, port }, { service, slices = [], error }, problems, isServed) {
   const find = (/** @type {RegExp} */ reason, /** @type {string} */ kind, /** @type {string} */ name) =>
     problems.filter((one) => reason.test(one.reason) && [one.object, ...one.affects].some((object) => object.kind === kind && object.name === name));
   /** @type {Hop[]} */
   const hops = [];
   if (route) {
-    const fault = find(/^(IngressClassNotFound|NoAddress|RouteRejected|GatewayNot)/, route.kind, route.name)[0]?.reason;
-    hops.push({ kind: route.kind, content: [linkTo(route.kind, route.namespace, route.name), note(route.match)], fault });
+    const [problem] = find(ROUTE_FAULTS, route.kind, route.name).filter((one) => one.reason !== "Rejected" || one.object.kind === route.kind);
+    const isUnknown = !isServed || find(ROUTE_DOUBTS, route.kind, route.name).length > 0;
+    const content = [linkTo(route.kind, route.namespace, route.name), note(route.match)];
+    hops.push({ kind: route.kind, content, fault: problem?.reason, isUnknown });
   }
   const title = [linkTo("Service", namespace, name), note(`port ${port}`)];
   if (!service)
@@ -83,7 +88,8 @@ function hopsOf({ route, namespace, service: name, port }, { service, slices = [
   if (`${namespace}/${name}` === "kube-system/kube-dns" && !service.spec.selector)
     return [...hops, { kind: "Service", content: [title, note("Served by kube-proxy on each node")], isUnknown: true }];
   const own = service.spec.ports?.find((/** @type {any} */ one) => one.port === port || one.name === port);
-  hops.push({ kind: "Service", content: title, fault: !own && `Has no port ${port}` });
+  const isRejected = find(/^Rejected/, "Service", name).length > 0;
+  hops.push({ kind: "Service", content: title, fault: own ? isRejected && "Rejected by kube-proxy" : `Has no port ${port}` });
   if (!own) return hops;
   const serving = slices.filter((slice) => slice.ports?.some((/** @type {any} */ one) => (one.name ?? "") === (own.name ?? "")));
   // A dual-stack pod is in two slices.
@@ -108,7 +114,10 @@ function hopsOf({ route, namespace, service: name, port }, { service, slices = [
   const content = endpoints.length
     ? [each(endpoints.slice(0, MAX_PODS), pod), endpoints.length > MAX_PODS && note(`and ${endpoints.length - MAX_PODS} more`)]
     : "None";
-  return [...hops, { kind: "Pod", content, fault: blocked ? `Blocked by NetworkPolicy ${blocked.object.name}` : !ready.length && "No pod is ready" }];
+  const refuses = find(/^ConnectionRefused/, "Service", name).some((problem) => typeof own.targetPort === "string" || isAboutPort(problem));
+  const fault = blocked ? `Blocked by NetworkPolicy ${blocked.object.name}` : !ready.length ? "No pod is ready" : refuses && "Connection refused";
+  // Only the pods behind a selector and a route are tested.
+  return [...hops, { kind: "Pod", content, fault, isUnknown: !route || !service.spec.selector }];
 }
 
 /** @param {Hop[]} hops @param {boolean} isDiagnosed */
@@ -122,6 +131,7 @@ function drawPath(hops, isDiagnosed) {
       h("span", { class: "hop" }, icon(hop.kind), hop.kind === "Pod" ? "Pods" : hop.kind),
       hop.content,
       at === broken && h("strong", { class: "bad" }, hop.fault),
+      !state && (broken < 0 || at < broken) && h("small", { class: "quiet" }, "Not verified"),
     );
   };
   return h("ol", { class: "chain" }, hops.map(draw));
@@ -136,6 +146,7 @@ export function chainSection(kind, current, signal) {
   let problems = [];
   /** Links are green only if everything was checked. */
   let isDiagnosed = false;
+  let isServed = false;
   let draw = () => {};
   poll(5, signal, async () => {
     const backends = isService ? await pathsTo(current(), signal) : backendsOf(kind.kind, current());
@@ -149,7 +160,7 @@ export function chainSection(kind, current, signal) {
     };
     const targets = await Promise.all(backends.slice(0, MAX_PATHS).map(read));
     draw = () => {
-      const paths = targets.map((target, at) => drawPath(hopsOf(backends[at], target, problems), isDiagnosed));
+      const paths = targets.map((target, at) => drawPath(hopsOf(backends[at], target, problems, isServed), isDiagnosed));
       redraw(
         element,
         paths.length > 0 &&
@@ -158,8 +169,10 @@ export function chainSection(kind, current, signal) {
     };
     draw();
   });
-  const update = (/** @type {Problem[]} */ latest, /** @type {boolean} */ isComplete) => {
-    [problems, isDiagnosed] = [latest, isComplete];
+  const update = (/** @type {import("./problems.js").Report[]} */ reports, /** @type {boolean} */ isComplete) => {
+    problems = reports.flatMap((report) => report.problems);
+    isDiagnosed = isComplete && reports.every((report) => !report.unchecked.length);
+    isServed = reports.some((report) => report.tallies["keelson-gateway"]?.healthy > 0);
     draw();
   };
   return { element, update };

@@ -1,6 +1,6 @@
 // Creates objects from a template, a file or pasted YAML.
 
-import { discover, findKind, json, kindOf, path } from "./api.js";
+import { Refusal, discover, findKind, json, kindOf, path } from "./api.js";
 import { codeEditor } from "./code.js";
 import { ask, button, h, put, tell } from "./dom.js";
 import { link, selectedNamespaces, toObject } from "./places.js";
@@ -17,21 +17,34 @@ function kindIn(text) {
   return kind && version ? { ...kind, version } : undefined;
 }
 
-/** @param {string} text @param {string} namespace for a manifest without one @param {boolean} isDryRun */
-async function post(text, namespace, isDryRun) {
+/** @param {string} text @param {string} namespace for a manifest without one @param {boolean} isDryRun @param {boolean} mayUpdate */
+async function post(text, namespace, isDryRun, mayUpdate) {
   const head = headOf(text);
   if (!head.kind || !head.apiVersion) throw new Error("Each object needs apiVersion and kind.");
   if (!kindIn(text)) await discover();
   const kind = kindIn(text);
   if (!kind) throw new Error(`The cluster does not serve ${head.kind} in ${head.apiVersion}.`);
   const query = { fieldManager: "keelson-console", fieldValidation: "Strict", dryRun: isDryRun ? "All" : "" };
-  const { metadata } = await json(path(kind, kind.namespaced ? head.namespace || namespace : ""), {
-    method: "POST",
-    type: "application/yaml",
-    body: text,
-    query,
+  const target = kind.namespaced ? head.namespace || namespace : "";
+  const result = (/** @type {import("./api.js").Thing} */ { metadata }, /** @type {boolean} */ existed) => ({
+    title: `${kind.kind} ${metadata.name}`,
+    address: toObject(kind, metadata.namespace, metadata.name),
+    existed,
   });
-  return { title: `${kind.kind} ${metadata.name}`, address: toObject(kind, metadata.namespace, metadata.name) };
+  try {
+    return result(await json(path(kind, target), { method: "POST", type: "application/yaml", body: text, query }), false);
+  } catch (error) {
+    if (!mayUpdate || !head.name || !(error instanceof Refusal) || error.reason !== "AlreadyExists") throw error;
+    const apply = { method: "PATCH", type: "application/apply-patch+yaml", body: text, query: { ...query, force: true } };
+    return result(await json(path(kind, target, head.name), apply), true);
+  }
+}
+
+/** @param {string[]} titles */
+function confirmUpdate(titles) {
+  const items = titles.map((title) => h("li", null, title));
+  const text = "These objects exist. The fields in your text replace theirs, as with kubectl apply --server-side --force-conflicts.";
+  return ask("Update existing objects?", [h("p", null, text), h("ul", { class: "names", tabindex: 0 }, items)], "Update", { isDangerous: true });
 }
 
 /** @param {import("./places.js").Place} place */
@@ -55,11 +68,19 @@ export function createView({ query }) {
     try {
       // What follows a Namespace or CRD may depend on it, and cannot be tried before that exists.
       const barrier = pending.findIndex(({ text }) => ["Namespace", "CustomResourceDefinition"].includes(headOf(text).kind));
-      for (current of barrier < 0 ? pending : pending.slice(0, barrier + 1)) await post(current.text, namespace, true);
+      /** The titles of the objects that exist, by their text. @type {Map<string, string>} */
+      const existing = new Map();
+      for (const [at, document] of pending.entries()) {
+        current = document;
+        const mayFail = barrier >= 0 && at > barrier;
+        const trial = await post(current.text, namespace, true, true).catch((error) => (mayFail ? undefined : Promise.reject(error)));
+        if (trial?.existed) existing.set(current.text, trial.title);
+      }
+      if (existing.size && !(await confirmUpdate([...existing.values()]))) return;
       for (current of pending) {
-        const object = await post(current.text, namespace, false);
+        const object = await post(current.text, namespace, false, existing.has(current.text));
         created.push(object.address);
-        tell(`${object.title} created`);
+        tell(`${object.title} ${object.existed ? "updated" : "created"}`);
       }
       release(address);
       location.hash = created[0];
@@ -80,9 +101,10 @@ export function createView({ query }) {
         h("p", null, created.length ? `Created ${created.length} of ${pending.length}. The editor now holds the rest.` : "Nothing was created."),
       );
       editor.reject(problems);
+    } finally {
+      create.disabled = false;
+      editor.text.readOnly = false;
     }
-    create.disabled = false;
-    editor.text.readOnly = false;
   };
   const schemaOf = async (/** @type {string} */ text) => {
     const kind = kindIn(text);

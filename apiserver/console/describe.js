@@ -7,7 +7,7 @@ import { podSections } from "./podspec.js";
 import { selectorText } from "./selectors.js";
 import { conditionTone } from "./status.js";
 import { badge, each, facts, inline, linkTo, pairs, section, since, tableSection } from "./widgets.js";
-import { many, quantity } from "./words.js";
+import { many, quantity, size } from "./words.js";
 
 /** @typedef {import("./dom.js").Child} Child */
 /** `sections` come before the table of pods, and `template` after it. @typedef {{ facts?: Record<string, any>, sections?: Child, template?: Child }} Description */
@@ -18,6 +18,13 @@ const addresses = (status) => each(status.loadBalancer?.ingress, (one) => one.ip
 /** @param {any[] | undefined} conditions */
 const verdicts = (conditions) =>
   each(conditions, (one) => [badge(`${one.type}: ${one.status}`, conditionTone(one)), " ", conditionTone(one) !== "good" && one.message]);
+
+/** A node's resources, with sizes in one notation and without those that it lacks. @param {Record<string, string> | undefined} resources */
+function amounts(resources = {}) {
+  const present = Object.entries(resources).filter(([, amount]) => quantity(amount) > 0);
+  const isSize = (/** @type {string} */ name) => /^(memory|ephemeral-storage|hugepages-.*)$/.test(name);
+  return pairs(Object.fromEntries(present.map(([name, amount]) => [name, isSize(name) ? size(quantity(amount)) : amount])));
+}
 
 /** @type {Describer} */
 const workload = ({ spec, status, kind }, namespace) => {
@@ -189,7 +196,7 @@ const DESCRIBERS = {
       "Starting deadline (seconds)": spec.startingDeadlineSeconds,
       "Last scheduled": since(status.lastScheduleTime) ?? "Never",
       "Last success": since(status.lastSuccessfulTime) ?? "Never",
-      History: `${spec.successfulJobsHistoryLimit} successful, ${spec.failedJobsHistoryLimit} failed`,
+      "History limits": `Keeps up to ${spec.successfulJobsHistoryLimit} successful and ${spec.failedJobsHistoryLimit} failed Jobs`,
       ...jobFacts(spec.jobTemplate.spec),
     },
     template: podSections(spec.jobTemplate.spec.template.spec, namespace),
@@ -277,8 +284,8 @@ const DESCRIBERS = {
       Addresses: each(addresses, (one) => `${one.address} (${one.type})`),
       "Pod CIDRs": each(spec.podCIDRs),
       Taints: each(spec.taints, (taint) => `${taint.key}${taint.value ? `=${taint.value}` : ""}:${taint.effect}`),
-      Capacity: pairs(capacity),
-      Allocatable: pairs(allocatable),
+      Capacity: amounts(capacity),
+      Allocatable: amounts(allocatable),
       System: [nodeInfo.osImage, nodeInfo.kernelVersion, nodeInfo.architecture].filter(Boolean).join(" · "),
       Kubelet: nodeInfo.kubeletVersion,
       Runtime: nodeInfo.containerRuntimeVersion,

@@ -1,14 +1,16 @@
 // The Details tab: problems first, then facts, then pods, related objects and events.
 
+import { patch } from "./actions.js";
 import { PODS, TABLE, findKind, json, listAll, path, poll } from "./api.js";
 import { chainSection } from "./chain.js";
+import { componentSection } from "./components.js";
 import { describe } from "./describe.js";
-import { attempt, button, h, put, redraw, saveAs } from "./dom.js";
+import { ask, attempt, button, h, put, redraw, saveAs } from "./dom.js";
 import { eventsSection } from "./events.js";
 import { usageCharts } from "./figures.js";
 import { toList } from "./places.js";
 import { podTotal } from "./podspec.js";
-import { problemCards, uncheckedNotice, watchProblems } from "./problems.js";
+import { acknowledgedNote, problemCards, uncheckedNotice, watchProblems } from "./problems.js";
 import { relatedSection } from "./relations.js";
 import { podQuery, selectorText } from "./selectors.js";
 import { conditionTone } from "./status.js";
@@ -60,8 +62,8 @@ function conditionsSection({ status }) {
   ]);
 }
 
-/** A value that is not in the page until it is asked for. @param {string} key @param {string} encoded */
-function hiddenValue(key, encoded) {
+/** A value that is not in the page until it is asked for. @param {string} key @param {string} encoded @param {import("./dom.js").Child} edit */
+function hiddenValue(key, encoded, edit) {
   const bytes = Uint8Array.from(atob(encoded ?? ""), (character) => character.charCodeAt(0));
   const text = new TextDecoder().decode(bytes);
   const value = h("pre", { class: "value" });
@@ -76,7 +78,7 @@ function hiddenValue(key, encoded) {
     h(
       "div",
       { class: "actions" },
-      isText && [toggle, copy],
+      isText && [toggle, copy, edit],
       button("Download", () => saveAs(key, new Blob([bytes]))),
       h("span", { class: "quiet" }, size(bytes.length)),
     ),
@@ -84,10 +86,22 @@ function hiddenValue(key, encoded) {
   ];
 }
 
+/** @param {Kind} kind @param {Thing} secret @param {string} key */
+async function changeValue(kind, secret, key) {
+  const field = h("textarea", { name: "value", rows: 6, spellcheck: "false", autocomplete: "off" });
+  if (!(await ask(`Change ${key}`, h("label", { class: "field" }, "New value", field), "Save"))) return;
+  // The form's own value has CRLF line ends.
+  await patch(kind, secret, { stringData: { [key]: field.value } });
+  return `${key} changed`;
+}
+
 /** @param {Kind} kind @param {Thing} thing */
-function dataSection(kind, { data = {}, binaryData = {} }) {
+function dataSection(kind, thing) {
+  const { data = {}, binaryData = {} } = thing;
+  const edit = (/** @type {string} */ key) =>
+    kind.kind === "Secret" && !thing.immutable && button("Change", () => attempt(() => changeValue(kind, thing, key)));
   const value = (/** @type {string} */ key, /** @type {string} */ text) =>
-    kind.kind === "Secret" || Object.hasOwn(binaryData, key) ? hiddenValue(key, text) : h("pre", { class: "value" }, text);
+    kind.kind === "Secret" || Object.hasOwn(binaryData, key) ? hiddenValue(key, text, edit(key)) : h("pre", { class: "value" }, text);
   return tableSection("Data", ["Key", "Value"], Object.entries({ ...data, ...binaryData }), ([key, text]) => [key, value(key, text)]);
 }
 
@@ -132,7 +146,7 @@ function usage(kind, { metadata: { namespace, name }, spec, status }, signal) {
   poll(30, signal, async () =>
     redraw(allocated, await listAll(path(PODS), { query, signal }).then(draw, (error) => section("Allocated resources", note(error.message)))),
   );
-  return [usageCharts({ kind: "nodes", name, limits }, signal), allocated];
+  return [allocated, usageCharts({ kind: "nodes", name, limits }, signal)];
 }
 
 /** The columns of `kubectl get -o wide`, which for a custom resource are its printer columns. @param {Kind} kind @param {Thing} thing @param {AbortSignal} signal */
@@ -148,10 +162,13 @@ export function detailsView(kind, thing, signal) {
   const cards = problemCards(signal);
   const [gaps, pods, data] = [h("div"), h("div"), h("div")];
   const [summary, rules, rest] = [h("div", { class: "columns" }), h("div", { class: "stack" }), h("div", { class: "stack" })];
+  const components = h("div");
+  const isNode = !kind.group && kind.kind === "Node";
   const chain = chainSection(kind, () => thing, signal);
   const checks = Object.entries({
     resources: DIAGNOSED.test(kind.kind),
-    certificates: kind.kind === "Ingress" || thing.type === "kubernetes.io/tls",
+    "control-plane": isNode && thing.metadata.labels?.["node-role.kubernetes.io/control-plane"] !== undefined,
+    certificates: isNode || kind.kind === "Ingress" || thing.type === "kubernetes.io/tls",
     "custom-resources": !DIAGNOSED.test(kind.kind) && kind.group.includes(".") && !!thing.status,
   }).flatMap(([check, applies]) => (applies ? check : []));
   /** @type {import("./problems.js").Report[]} */
@@ -159,10 +176,11 @@ export function detailsView(kind, thing, signal) {
   for (const [at, check] of checks.entries()) {
     watchProblems({ check, namespace, kind: kind.kind, name }, signal, (report) => {
       reports[at] = report;
-      const problems = reports.flatMap((one) => one.problems);
-      cards.update(problems);
-      redraw(gaps, uncheckedNotice(reports.flatMap((one) => one.unchecked)));
-      chain?.update(problems, reports[0]?.unchecked.length === 0);
+      const received = reports.filter(Boolean);
+      cards.update(received.flatMap((one) => one.problems));
+      redraw(components, componentSection("Health", received.flatMap((one) => one.components ?? [])));
+      redraw(gaps, uncheckedNotice(received.flatMap((one) => one.unchecked)), acknowledgedNote(received));
+      chain?.update(received, received.length === checks.length);
     });
   }
 
@@ -198,7 +216,9 @@ export function detailsView(kind, thing, signal) {
     redraw(rules, description.sections, !description.template && conditions);
     redraw(rest, description.template && [conditions, description.template]);
   };
-  const parts = [cards.element, chain?.element, summary, data, rules, pods, usage(kind, thing, signal), rest, children(kind, thing, signal)];
+  const figures = usage(kind, thing, signal);
+  const body = isNode ? [figures, pods, summary, rules] : [summary, data, rules, pods, figures];
+  const parts = [cards.element, chain?.element, components, body, rest, children(kind, thing, signal)];
   return {
     element: h(
       "div",

@@ -3,6 +3,8 @@
 import { s } from "./dom.js";
 
 const CIRCLE = "M12 3a9 9 0 1 0 0 18 9 9 0 0 0 0-18z";
+const KEY = "M8 11a4 4 0 1 0 0 8 4 4 0 0 0 0-8zM11 12l9-8M16 7.5l3 3";
+const LINK = "M10 8H7a4 4 0 0 0 0 8h3M14 8h3a4 4 0 0 1 0 8h-3M8 12h8";
 const DISK = "M5 6c0-4 14-4 14 0s-14 4-14 0v12c0 4 14 4 14 0V6";
 
 /** @type {Record<string, string>} */
@@ -27,6 +29,15 @@ const PATHS = {
   Node: "M4 4h16v7H4zM4 13h16v7H4zM8 7.5h1M8 16.5h1",
   Namespace: "M3 5h7l2 3h9v11H3z",
   Event: "M5 17l1-3v-4a6 6 0 0 1 12 0v4l1 3zM10 21h4",
+  HorizontalPodAutoscaler: "M3 12h18M7 8l-4 4 4 4M17 8l4 4-4 4",
+  StorageClass: "M4 4h16v5H4zM6 9v11h12V9M10 13h4",
+  ServiceAccount: "M12 4a4 4 0 1 0 0 8 4 4 0 0 0 0-8zM4 21c0-8 16-8 16 0",
+  Role: KEY,
+  ClusterRole: KEY,
+  RoleBinding: LINK,
+  ClusterRoleBinding: LINK,
+  ResourceQuota: "M4 18a9 9 0 1 1 16 0M12 14l4-5",
+  system: "M7 7h10v10H7zM10 3v4M14 3v4M10 17v4M14 17v4M3 10h4M3 14h4M17 10h4M17 14h4",
   overview: "M3 12h4l3-8 4 16 3-8h4",
   kinds: "M4 4h6v6H4zM14 4h6v6h-6zM4 14h6v6H4zM14 14h6v6h-6z",
   good: `${CIRCLE}M8 12l3 3 5-6`,

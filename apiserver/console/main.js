@@ -1,9 +1,11 @@
 // The shell of the console: the session's start and end, the frame, the keys, and which view is shown.
 
-import { PODS, discover, ended, findKind, follow, forgetRights, may } from "./api.js";
+import { discover, ended, findKind, follow, forgetRights } from "./api.js";
 import { clusterButton, loadCluster, setTitle } from "./cluster.js";
+import { systemView } from "./components.js";
 import { createView } from "./create.js";
 import { button, h, inform, put } from "./dom.js";
+import { askForHome, findHome } from "./home.js";
 import { icon } from "./icons.js";
 import { kindsView, listView } from "./list.js";
 import { loginView } from "./login.js";
@@ -55,7 +57,7 @@ const namespaces = new Set();
 let view = new AbortController();
 /** Set while the frame is shown. @type {AbortController | undefined} */
 let running;
-/** The namespace of a service account that cannot see the whole cluster. */
+/** The namespace of a user who cannot see the whole cluster, or nothing until that user has chosen one. @type {string | undefined} */
 let home = "";
 let previousUser = "";
 
@@ -65,22 +67,31 @@ async function show() {
   const { signal } = view;
   if (home && !selectedNamespaces().length) adjust({ ns: home });
   const place = read(location.hash);
-  const [type, group, plural, , name, tab] = place.parts;
+  const [type, group, plural, space, name, tab] = place.parts;
   // The kind may have been defined since the last discovery.
   if (type === "kinds" || (plural && !findKind(plural, groupOf(group)))) await discover().catch(() => {});
   if (signal.aborted) return;
   const ns = selectedNamespaces().join(",");
   namespaceField.value = ns;
-  create.href = link(["create"], { ns, kind: type === "list" && plural ? findKind(plural, groupOf(group))?.kind : "" });
+  create.href = link(["create"], { ns: type === "object" && space !== "-" ? space : ns, kind: type === "list" && plural ? findKind(plural, groupOf(group))?.kind : "" });
   create.hidden = type === "create";
   drawMenu(place.parts, ns);
   setTitle([name ?? plural ?? type ?? "Overview", tab].filter(Boolean).join(" "));
   if (type === "list" && plural) put(content, listView(place, signal));
   else if (type === "object" && name) put(content, objectView(place, signal));
   else if (type === "create") put(content, createView(place));
+  else if (type === "system") put(content, systemView(signal));
+  else if (!type && !ns && home === undefined) put(content, askForHome(setHome));
   else put(content, type === "kinds" ? kindsView() : overview(signal));
   content.scrollTop = 0;
   content.focus();
+}
+
+/** @param {string} namespace */
+function setHome(namespace) {
+  home = namespace;
+  namespaces.add(namespace);
+  show();
 }
 
 /** @param {KeyboardEvent} event */
@@ -132,7 +143,7 @@ function followNamespaces(signal) {
       },
     },
   ).catch(() => {
-    if (person.namespace) namespaces.add(person.namespace);
+    if (home) namespaces.add(home);
     draw();
   });
 }
@@ -141,8 +152,7 @@ async function start() {
   // Drafts outlive an expired session, but only for the same user.
   if (previousUser !== person.name) releaseAll();
   previousUser = person.name;
-  const [seesAll] = await Promise.all([!person.namespace || may("list", PODS), discover(), loadCluster()]);
-  home = seesAll ? "" : person.namespace;
+  [home] = await Promise.all([findHome(), discover(), loadCluster()]);
   running?.abort();
   running = new AbortController();
   followNamespaces(running.signal);

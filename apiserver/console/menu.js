@@ -1,6 +1,6 @@
 // The sidebar's links to common kinds, without those that the user cannot list.
 
-import { findKind, json } from "./api.js";
+import { findKind, json, may } from "./api.js";
 import { h, redraw } from "./dom.js";
 import { icon } from "./icons.js";
 import { link, toList } from "./places.js";
@@ -8,7 +8,7 @@ import { person } from "./session.js";
 import { many } from "./words.js";
 
 const GROUPS = {
-  Workloads: ["pods", "deployments.apps", "statefulsets.apps", "daemonsets.apps", "jobs.batch", "cronjobs.batch"],
+  Workloads: ["pods", "deployments.apps", "statefulsets.apps", "daemonsets.apps", "jobs.batch", "cronjobs.batch", "horizontalpodautoscalers"],
   Network: [
     "services",
     "ingresses.networking.k8s.io",
@@ -16,18 +16,23 @@ const GROUPS = {
     "httproutes.gateway.networking.k8s.io",
     "networkpolicies.networking.k8s.io",
   ],
-  "Config and storage": ["configmaps", "secrets", "persistentvolumeclaims", "persistentvolumes"],
-  Cluster: ["nodes", "namespaces", "events", "customresourcedefinitions.apiextensions.k8s.io"],
+  "Config and storage": ["configmaps", "secrets", "persistentvolumeclaims", "persistentvolumes", "storageclasses"],
+  Cluster: ["nodes", "namespaces", "resourcequotas", "events", "customresourcedefinitions.apiextensions.k8s.io"],
+  Access: ["serviceaccounts", ...["roles", "rolebindings", "clusterroles", "clusterrolebindings"].map((name) => `${name}.rbac.authorization.k8s.io`)],
 };
+
+/** @type {Record<string, string>} */
+const SHORT_TITLES = { CustomResourceDefinition: "CRD", HorizontalPodAutoscaler: "Autoscaler" };
 
 export const kindsMenu = h("div");
 
-/** The user's rules in one namespace; none if they are unknown. @type {{ key: string, rules?: any[] }} */
+/** The user's rules in one namespace; none if they are unknown. @type {{ key: string, rules?: any[], denied?: string[] }} */
 let access = { key: "" };
 let drawLatest = () => {};
 
 /** @param {import("./api.js").Kind} kind */
-function mayList(kind) {
+export function mayList(kind) {
+  if (access.denied?.includes(kind.plural)) return false;
   const has = (/** @type {string[] | undefined} */ list, /** @type {string} */ item) => list?.includes(item) || list?.includes("*");
   return access.rules?.some((rule) => has(rule.verbs, "list") && has(rule.apiGroups, kind.group) && has(rule.resources, kind.plural)) ?? true;
 }
@@ -39,22 +44,36 @@ export function drawMenu(parts, ns) {
   const group = (/** @type {[string, string[]]} */ [title, names]) => {
     const kinds = names.flatMap((name) => findKind(name) ?? []).filter(mayList);
     const entries = kinds.map((kind) =>
-      entry(kind.kind, many(kind.kind.replace("CustomResourceDefinition", "CRD")), toList(kind, { ns }), parts[2] === kind.plural),
+      entry(kind.kind, many(SHORT_TITLES[kind.kind] ?? kind.kind), toList(kind, { ns }), parts[2] === kind.plural),
     );
     return kinds.length > 0 && [h("p", { class: "group" }, title), h("ul", null, entries)];
   };
   drawLatest = () =>
     redraw(
       kindsMenu,
-      h("ul", null, entry("overview", "Overview", link([], { ns }), parts.length === 0)),
+      h(
+        "ul",
+        null,
+        entry("overview", "Overview", link([], { ns }), parts.length === 0),
+        !access.denied?.includes("nodes") && entry("system", "System", link(["system"], { ns }), parts[0] === "system"),
+      ),
       Object.entries(GROUPS).map(group),
       h("ul", null, entry("kinds", "All kinds", link(["kinds"], { ns }), parts[0] === "kinds")),
     );
   const key = `${person.name}/${ns}`;
   if (access.key !== key) {
     access = { key };
+    loadDenials(access);
     if (ns && !ns.includes(",")) loadRules(ns, access);
   }
+  drawLatest();
+}
+
+/** A role in a namespace can name kinds that have no namespace, without granting them. @param {typeof access} into */
+async function loadDenials(into) {
+  const kinds = Object.values(GROUPS).flatMap((names) => names.flatMap((name) => findKind(name) ?? []));
+  const denials = kinds.filter((kind) => !kind.namespaced).map(async (kind) => ((await may("list", kind)) ? [] : [kind.plural]));
+  into.denied = (await Promise.all(denials)).flat();
   drawLatest();
 }
 

@@ -9,7 +9,7 @@ import { filesView } from "./files.js";
 import { icon } from "./icons.js";
 import { logView } from "./logs.js";
 import { pageView } from "./page.js";
-import { groupOf, toList, toObject } from "./places.js";
+import { groupOf, selectedNamespaces, toList, toObject } from "./places.js";
 import { podQuery } from "./selectors.js";
 import { summary } from "./status.js";
 import { terminalView } from "./terminal.js";
@@ -45,8 +45,8 @@ export function objectView(place, signal) {
     "nav",
     { class: "trail", "aria-label": "breadcrumb" },
     icon(kind.kind),
-    h("a", { href: toList(kind, { ns: namespace }) }, many(kind.kind)),
-    namespace && ` / ${namespace}`,
+    h("a", { href: toList(kind, { ns: selectedNamespaces().join(",") }) }, many(kind.kind)),
+    namespace && [" / ", h("a", { href: toList(kind, { ns: namespace }) }, namespace)],
   );
   const [state, notice] = [h("span"), h("div", { role: "status" })];
   const header = h("header", { class: "bar" }, h("div", { class: "title" }, trail, h("h1", null, name), state));

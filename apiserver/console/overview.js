@@ -5,7 +5,7 @@ import { h, put, redraw } from "./dom.js";
 import { usageCharts } from "./figures.js";
 import { icon } from "./icons.js";
 import { selectedNamespaces, toList } from "./places.js";
-import { emptyReport, problemCards, uncheckedNotice, watchProblems } from "./problems.js";
+import { acknowledgedNote, emptyReport, problemCards, uncheckedNotice, watchProblems } from "./problems.js";
 import { watchWebhookCalls } from "./webhooks.js";
 import { badge, note } from "./widgets.js";
 import { counted, quantity } from "./words.js";
@@ -22,11 +22,13 @@ function tiles(reports, ns) {
     const tallies = reports.flatMap((report) => report.tallies[name] ?? []).slice(0, kind?.namespaced ? undefined : 1);
     if (!kind || !tallies.length) return null;
     const [healthy, total] = tallies.reduce(([a, b], tally) => [a + tally.healthy, b + tally.total], [0, 0]);
+    const schedulable = name === "Node" && reports.find((report) => report.tallies.SchedulableNode)?.tallies.SchedulableNode;
+    const cordoned = schedulable ? schedulable.total - schedulable.healthy : 0;
     return h(
       "a",
       { class: "tile box", href: toList(kind, { ns }) },
       h("span", { class: "quiet" }, icon(name), label),
-      h("span", null, h("strong", null, healthy.toLocaleString()), ` / ${total.toLocaleString()}`),
+      h("span", null, h("strong", null, healthy.toLocaleString()), ` / ${total.toLocaleString()}`, cordoned > 0 && ` · ${cordoned} cordoned`),
       h(
         "span",
         { class: `meter ${healthy < total ? "short" : ""}` },
@@ -66,6 +68,7 @@ export function overview(signal) {
     redraw(
       rest,
       isComplete && !problems.length && calm,
+      acknowledgedNote(reports),
       omitted > 0 && note(`${counted(omitted, "more problem")} not shown. Select a namespace to narrow the list.`),
     );
   };

@@ -2,9 +2,30 @@
 
 import { METADATA, allKinds, findKind, listAll, path } from "./api.js";
 import { h, put } from "./dom.js";
+import { mayList } from "./menu.js";
 import { link, selectedNamespaces, toList, toObject } from "./places.js";
 
 /** @typedef {{ text: string, hint: string, link: string }} Entry */
+
+/** The kinds in which a name alone is looked up. Of objects with one name, the earlier kinds come first. */
+const COMMON_KINDS = [
+  "deployments.apps",
+  "statefulsets.apps",
+  "daemonsets.apps",
+  "cronjobs.batch",
+  "services",
+  "ingresses.networking.k8s.io",
+  "gateways.gateway.networking.k8s.io",
+  "httproutes.gateway.networking.k8s.io",
+  "nodes",
+  "configmaps",
+  "secrets",
+  "persistentvolumeclaims",
+  "jobs.batch",
+  "pods",
+];
+/** Lets a user finish the name of a kind before any objects are listed, in milliseconds. */
+const TYPING_PAUSE = 200;
 
 /**
  * What fits to what was typed, the best first.
@@ -37,17 +58,30 @@ export function fitting(typed, entries) {
 export function openPalette(namespaces) {
   const selected = selectedNamespaces();
   const ns = selected.join(",");
-  /** The objects of each kind that was searched. @type {Map<import("./api.js").Kind, Promise<import("./api.js").Thing[][]>>} */
+  /** The objects of each kind that was searched. @type {Map<import("./api.js").Kind, Promise<Entry[]>>} */
   const lists = new Map();
+  const objectsOf = (/** @type {import("./api.js").Kind} */ kind) => {
+    const entry = (/** @type {import("./api.js").Thing} */ { metadata: { namespace, name } }) => ({
+      text: name,
+      hint: namespace ? `${kind.kind} in ${namespace}` : kind.kind,
+      link: toObject(kind, namespace, name),
+    });
+    // What the user may not list is not offered.
+    const read = async (/** @type {string} */ namespace) => (await listAll(path(kind, namespace), { accept: METADATA }).catch(() => [])).map(entry);
+    const list = lists.get(kind) ?? Promise.all((kind.namespaced && selected.length ? selected : [""]).map(read)).then((all) => all.flat());
+    lists.set(kind, list);
+    return list;
+  };
   const go = (/** @type {Entry} */ entry) => {
     dialog.close();
     location.hash = entry.link;
   };
   /** @type {Entry[]} */
   const entries = [
-    { text: "overview", hint: "problems and capacity", link: link([]) },
-    { text: "kinds", hint: "all of them", link: link(["kinds"]) },
-    ...allKinds().flatMap((kind) => {
+    { text: "overview", hint: "problems and capacity", link: link([], { ns }) },
+    { text: "system", hint: "daemons, datastore and backups", link: link(["system"], { ns }) },
+    { text: "kinds", hint: "all of them", link: link(["kinds"], { ns }) },
+    ...allKinds().filter(mayList).flatMap((kind) => {
       const to = toList(kind, { ns: kind.namespaced ? ns : undefined });
       const hint = kind.group || "core";
       return [{ text: kind.plural, hint, link: to }, ...kind.shortNames.map((name) => ({ text: name, hint: kind.plural, link: to }))];
@@ -74,35 +108,25 @@ export function openPalette(namespaces) {
     results.children[at]?.scrollIntoView({ block: "nearest" });
   };
   let turn = 0;
-  const search = () => {
+  const search = async () => {
     turn += 1;
     const mine = turn;
     at = 0;
     const [first, ...rest] = input.value.trim().replace(/^:/, "").split(/\s+/);
     shown = fitting(input.value.replace(/^:/, ""), entries);
     draw();
-    const kind = rest.length ? findKind(first) : undefined;
-    if (!kind) return;
-    // `pods web` looks for pods by name.
-    const wanted = rest.join(" ").toLowerCase();
-    const scopes = kind.namespaced && selected.length ? selected : [""];
-    if (!lists.has(kind)) lists.set(kind, Promise.all(scopes.map((namespace) => listAll(path(kind, namespace), { accept: METADATA }))));
-    lists.get(kind)?.then(
-      (all) => {
-        if (mine !== turn) return;
-        const found = all
-          .flat()
-          .filter((/** @type {any} */ one) => one.metadata.name.includes(wanted))
-          .slice(0, 12);
-        shown = found.map((/** @type {any} */ one) => ({
-          text: one.metadata.name,
-          hint: one.metadata.namespace ?? kind.kind,
-          link: toObject(kind, one.metadata.namespace, one.metadata.name),
-        }));
-        draw();
-      },
-      () => {},
-    );
+    // `pods web` looks only for pods.
+    const kinds = (rest.length ? [first] : COMMON_KINDS).flatMap((name) => findKind(name) ?? []);
+    const wanted = (rest.length ? rest.join(" ") : first).toLowerCase();
+    if (!wanted || !kinds.length) return;
+    await new Promise((resolve) => setTimeout(resolve, TYPING_PAUSE));
+    if (mine !== turn) return;
+    const objects = (await Promise.all(kinds.map(objectsOf))).flat().filter(({ text }) => text.includes(wanted));
+    if (mine !== turn) return;
+    const chosen = at > 0 ? shown[at] : undefined;
+    shown = fitting(wanted, rest.length ? objects : [...entries, ...objects]);
+    at = chosen ? Math.max(0, shown.indexOf(chosen)) : 0;
+    draw();
   };
   const input = h("input", {
     type: "text",
@@ -110,7 +134,7 @@ export function openPalette(namespaces) {
     "aria-expanded": true,
     "aria-controls": "palette-results",
     "aria-label": "go to",
-    placeholder: "pods · deploy · ns web · pods shop",
+    placeholder: "A name, a kind, or both: web · deploy · pods web · ns shop",
     oninput: search,
     onkeydown: (/** @type {KeyboardEvent} */ event) => {
       if (event.key === "ArrowDown" || event.key === "ArrowUp") {

@@ -23,11 +23,16 @@ export function link(parts, query = {}) {
   return `#/${parts.map(encodeURIComponent).join("/")}${text ? `?${text}` : ""}`;
 }
 
-/** The namespaces that the address selects, or that its object is in. Empty for all. */
+/** The selection of the last page that was not an object's. */
+let lastSelection = "";
+
+/** The namespaces that the address selects. An object's page keeps those of the page before it. Empty for all. */
 export function selectedNamespaces() {
   const { parts, query } = read(location.hash);
-  const own = parts[0] === "object" && parts[3] !== "-" && parts[3];
-  return [...new Set((own || query.get("ns") || "").split(",").filter(Boolean))];
+  const selection = query.get("ns") ?? (parts[0] === "object" ? lastSelection : "");
+  // There, it is the namespace of the new objects.
+  if (parts[0] !== "create") lastSelection = selection;
+  return [...new Set(selection.split(",").filter(Boolean))];
 }
 
 /** The core group has no name, and an address needs one. @param {string} group */

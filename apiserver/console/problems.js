@@ -1,12 +1,12 @@
 // The API server's diagnosis, kept current and shown as cards. The rules are in libs/diagnosis.
 
-import { actionsOf } from "./actions.js";
+import { actionsOf, patch } from "./actions.js";
 import { PODS, call, discover, findKind, json, path, poll } from "./api.js";
-import { attempt, button, h, put, redraw } from "./dom.js";
+import { ask, attempt, button, h, put, redraw } from "./dom.js";
 import { icon } from "./icons.js";
 import { plain } from "./logstream.js";
 import { link } from "./places.js";
-import { addressOf, badge, objectChip, prose, since } from "./widgets.js";
+import { addressOf, badge, note, objectChip, prose, since } from "./widgets.js";
 import { counted } from "./words.js";
 
 /** @typedef {import("./widgets.js").Reference} Reference */
@@ -16,12 +16,17 @@ import { counted } from "./words.js";
  * @typedef {{ severity: string, reason: string, object: Reference, summary: string, detail: string, remedy: string, since?: string,
  *   affects: Reference[], affectedPods: number, affectedOthers: number, log?: LogRef, fixes: Fix[] }} Problem
  */
-/** @typedef {{ problems: Problem[], omitted: number, unchecked: { what: string, why: string }[], tallies: Record<string, { healthy: number, total: number }> }} Report */
+/** @typedef {{ name: string, object?: Reference, health: string, detail: string }} Component */
+/** @typedef {{ problems: Problem[], omitted: number, acknowledged?: number, components?: Component[], unchecked: { what: string, why: string }[], tallies: Record<string, { healthy: number, total: number }> }} Report */
 /** @typedef {{ check: string, namespace?: string, kind?: string, name?: string }} Question */
 
 /** Seconds between runs of each check. @type {Record<string, number>} */
-const INTERVALS = { resources: 4, "custom-resources": 8, "control-plane": 15, certificates: 600 };
+const INTERVALS = { resources: 4, nodes: 8, "custom-resources": 8, "control-plane": 15, certificates: 600 };
 const LOG_LINES = 4;
+const ACKNOWLEDGED = "keelson.dev/acknowledged";
+
+/** The datastore and the backups have no API object. @param {Reference} object */
+const isClusterPart = (object) => object.kind === "Cluster" && object.group === "keelson.dev";
 
 /** @returns {Report} */
 export const emptyReport = () => ({ problems: [], omitted: 0, unchecked: [], tallies: {} });
@@ -34,12 +39,13 @@ export function watchProblems(query, signal, update) {
   poll(seconds, signal, async () => {
     try {
       report = await json("/console-api/problems", { query, signal: AbortSignal.any([signal, AbortSignal.timeout(75000)]) });
-      if (report.problems.some(({ object }) => !findKind(object.kind, object.group))) await discover();
+      if (report.problems.some(({ object }) => !isClusterPart(object) && !findKind(object.kind, object.group))) await discover();
     } catch (error) {
       // The last known problems stay, marked as out of date.
       report = {
         ...report,
         tallies: {},
+        components: [],
         unchecked: [{ what: query.check.replace("-", " "), why: `no current data, retrying: ${/** @type {Error} */ (error).message}` }],
       };
     }
@@ -60,15 +66,32 @@ export function uncheckedNotice(gaps) {
   return gaps.length > 0 && h("div", { class: "notice slow" }, icon("slow"), h("div", null, reasons.map(line)));
 }
 
-/** @type {Record<string, string>} */
-const ACTIONS = { delete: "Delete", drain: "Drain", resume: "Resume", rollBack: "Roll back" };
+/** @param {Report[]} reports */
+export function acknowledgedNote(reports) {
+  const count = reports.reduce((sum, report) => sum + (report.acknowledged ?? 0), 0);
+  return count > 0 && note(prose(`${counted(count, "warning")} hidden by the annotation \`${ACKNOWLEDGED}\`.`));
+}
 
-/** @param {Fix} fix */
-function fixButton({ action, object, field }) {
+/** @param {import("./api.js").Kind} kind @param {Reference} object @param {string} reason */
+async function acknowledge(kind, object, reason) {
+  const text = `This hides the warning for all users, until you remove ${reason} from the annotation \`${ACKNOWLEDGED}\`. It returns if it becomes critical.`;
+  if (!(await ask(`Acknowledge ${reason} of ${object.name}?`, h("p", null, prose(text)), "Acknowledge"))) return;
+  const thing = await json(path(kind, object.namespace, object.name));
+  const reasons = [thing.metadata.annotations?.[ACKNOWLEDGED], reason].filter(Boolean).join(",");
+  await patch(kind, thing, { metadata: { annotations: { [ACKNOWLEDGED]: reasons } } });
+  return `${reason} acknowledged`;
+}
+
+/** @type {Record<string, string>} */
+const ACTIONS = { delete: "Delete", drain: "Drain", resume: "Resume", rollBack: "Roll back", uncordon: "Uncordon" };
+
+/** @param {Fix} fix @param {string} reason */
+function fixButton({ action, object, field }, reason) {
   const anchor = (/** @type {string} */ text, /** @type {string | undefined} */ href) => h("a", { class: "button", href }, text);
   if (action === "edit") return anchor(`Edit ${field && field !== "spec" ? field : object.kind}`, addressOf(object, "yaml", { field }));
   if (action === "create") return anchor(`Create ${object.kind}`, link(["create"], { kind: object.kind, ns: object.namespace, name: object.name }));
   const kind = findKind(object.kind, object.group);
+  if (action === "acknowledge") return kind && button("Acknowledge", () => attempt(() => acknowledge(kind, object, reason)), { class: "plain" });
   if (!ACTIONS[action] || !kind) return anchor(`Open ${object.kind}`, addressOf(object));
   const run = async () =>
     actionsOf(kind, await json(path(kind, object.namespace, object.name)))
@@ -96,7 +119,7 @@ function cardContent(problem, excerpt) {
       h(
         "h2",
         null,
-        h("a", { href: addressOf(object) }, `${object.kind} ${object.namespace ? `${object.namespace}/` : ""}${object.name}`),
+        h("a", { href: isClusterPart(object) ? link(["system"]) : addressOf(object) }, `${object.kind} ${object.namespace ? `${object.namespace}/` : ""}${object.name}`),
         ` ${problem.summary}`,
       ),
       h("p", { class: "quiet" }, badge(problem.reason, tone), " ", problem.detail, problem.since && [" · ", since(problem.since)]),
@@ -114,7 +137,7 @@ function cardContent(problem, excerpt) {
       "div",
       { class: "remedy" },
       h("p", null, prose(problem.remedy)),
-      h("div", { class: "actions" }, logs && h("a", { class: "button", href: logs }, "View log"), problem.fixes.map(fixButton)),
+      h("div", { class: "actions" }, logs && h("a", { class: "button", href: logs }, "View log"), problem.fixes.map((fix) => fixButton(fix, problem.reason))),
     ),
   ];
 }

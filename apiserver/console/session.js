@@ -2,7 +2,7 @@
 // URL, and never in a cookie, which the browser would also send for other sites and to other ports of the host.
 
 /** How to get the next OIDC token, and when. @typedef {{ endpoint: string, revocation?: string, client: string, issuer: string, refresh: string, due: number }} Renewal */
-/** `id` is the same in all tabs that share a login. @typedef {{ id: string, token: string, renewal?: Renewal }} Session */
+/** `id` is the same in all tabs that share a login. @typedef {{ id: string, token: string, renewal?: Renewal, namespace?: string }} Session */
 
 const KEY = "session";
 /** How long a new tab waits for the others before it shows the login form, in milliseconds. A later answer still counts. */
@@ -19,7 +19,7 @@ export const person = {
   name: "",
   /** @type {string[]} */
   groups: [],
-  /** The namespace of a service account. */
+  /** The namespace of the kubeconfig's context, or of a service account. */
   namespace: "",
 };
 
@@ -86,14 +86,14 @@ export async function identify() {
   }
   person.name = user.username;
   person.groups = user.groups ?? [];
-  person.namespace = /^system:serviceaccount:([^:]+):/.exec(user.username)?.[1] ?? "";
+  person.namespace = session?.namespace ?? /^system:serviceaccount:([^:]+):/.exec(user.username)?.[1] ?? "";
   return true;
 }
 
-/** @param {string} token @param {Renewal} [renewal] */
-export async function logIn(token, renewal) {
+/** @param {string} token @param {Renewal} [renewal] @param {string} [namespace] */
+export async function logIn(token, renewal, namespace) {
   if (!/^[!-~]+$/.test(token.trim())) return false;
-  store({ id: crypto.getRandomValues(new Uint32Array(2)).join(), token: token.trim(), renewal });
+  store({ id: crypto.getRandomValues(new Uint32Array(2)).join(), token: token.trim(), renewal, namespace });
   return identify();
 }
 
@@ -119,5 +119,8 @@ export async function followLink() {
   const code = location.hash.replace("#login=", "");
   history.replaceState(null, "", `${location.pathname}#/`);
   const answer = await fetch("session", { method: "POST", body: code });
-  return answer.ok && logIn((await answer.json()).token);
+  if (!answer.ok) return false;
+  const { token, namespace } = await answer.json();
+  // A context without a namespace has this one.
+  return logIn(token, undefined, namespace === "default" ? undefined : namespace);
 }

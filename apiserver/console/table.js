@@ -16,6 +16,14 @@ const keyOf = ({ metadata }) => `${metadata.namespace ?? ""}/${metadata.name}`;
 /** @param {string} time @returns {[string, number]} */
 const age = (time) => [ago(time), -Date.parse(time)];
 
+/** @param {any} row @param {number} at @param {string} column */
+function cellText(row, at, column) {
+  const text = row.cells[at];
+  // The containers of an evicted pod can exit with 0, which the API server prints as "Completed".
+  if (column === "Status" && text === "Completed" && row.conditions?.[0]?.reason === "Failed") return "Failed";
+  return text === "<none>" ? "–" : text;
+}
+
 /**
  * @param {import("./api.js").Kind} kind
  * @param {{ namespaces: string[], labelSelector?: string, fieldSelector?: string, isWide?: boolean, sort?: string, sorted?: (by: string) => void,
@@ -57,7 +65,7 @@ export function liveTable(kind, { namespaces, labelSelector, fieldSelector, isWi
       if (priority && !isWide && !(hasUsage && name === "Node")) return [];
       /** @type {Column["value"]} */
       const value = (row) =>
-        name === "Age" ? age(row.object.metadata.creationTimestamp) : isEvents && name === "Last Seen" ? age(eventTime(row.object)) : [row.cells[at]];
+        name === "Age" ? age(row.object.metadata.creationTimestamp) : isEvents && name === "Last Seen" ? age(eventTime(row.object)) : [cellText(row, at, name)];
       return [{ name, description, value }];
     });
     // The first column is the link.

@@ -44,4 +44,4 @@ export function size(bytes) {
 }
 
 /** @param {number} cores */
-export const cores = (cores) => (cores >= 10 || cores === 0 ? cores.toFixed(0) : cores >= 1 ? cores.toFixed(1) : `${Math.round(cores * 1000)}m`);
+export const cores = (cores) => (cores >= 10 ? cores.toFixed(0) : cores >= 1 ? cores.toFixed(1) : `${Math.round(cores * 1000)}m`);

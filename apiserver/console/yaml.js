@@ -84,11 +84,27 @@ export function documents(text) {
   return found.filter((document) => /^\s*[^\s#]/m.test(document.text));
 }
 
+/** A JSON value as YAML, for display. @param {any} value @returns {string} */
+export function toYaml(value) {
+  const isNested = (/** @type {any} */ inner) => inner !== null && typeof inner === "object" && Object.keys(inner).length > 0;
+  const indent = (/** @type {any} */ inner) => toYaml(inner).replaceAll("\n", "\n  ");
+  if (!isNested(value)) {
+    const isPlain = typeof value === "string" && /^[a-z/][\w./@:-]*\w$/i.test(value) && !/^(true|false|null|yes|no|on|off)$/i.test(value);
+    return isPlain ? value : JSON.stringify(value);
+  }
+  if (Array.isArray(value)) return value.map((item) => `- ${indent(item)}`).join("\n");
+  const field = (/** @type {[string, any]} */ [key, inner]) => {
+    if (!isNested(inner)) return `${key}: ${toYaml(inner)}`;
+    return Array.isArray(inner) ? `${key}:\n${toYaml(inner)}` : `${key}:\n  ${indent(inner)}`;
+  };
+  return Object.entries(value).map(field).join("\n");
+}
+
 /** What decides a manifest's URL. The API server checks that the two agree. @param {string} text */
 export function headOf(text) {
   try {
     const { apiVersion = "", kind = "", metadata } = JSON.parse(text);
-    return { apiVersion: String(apiVersion), kind: String(kind), namespace: String(metadata?.namespace ?? "") };
+    return { apiVersion: String(apiVersion), kind: String(kind), namespace: String(metadata?.namespace ?? ""), name: String(metadata?.name ?? "") };
   } catch {
     const entries = read(text);
     const value = (/** @type {string} */ field) => entries.find(({ keys }) => keys.join(".") === field)?.value.replace(/["']/g, "") ?? "";
@@ -96,6 +112,7 @@ export function headOf(text) {
       apiVersion: value("apiVersion"),
       kind: value("kind"),
       namespace: /\bnamespace: *([\w-]+)/.exec(value("metadata"))?.[1] ?? value("metadata.namespace"),
+      name: /\bname: *([\w.:-]+)/.exec(value("metadata"))?.[1] ?? value("metadata.name"),
     };
   }
 }

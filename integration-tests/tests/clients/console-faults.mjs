@@ -3,12 +3,15 @@
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
+import { readFileSync } from "node:fs";
+import { dirname, join } from "node:path";
 import { promisify } from "node:util";
 import {
   IMAGE,
   api,
   apply,
   card,
+  certify,
   check,
   defineKind,
   eventually,
@@ -46,6 +49,14 @@ const webhook = {
   sideEffects: "None",
   admissionReviewVersions: ["v1"],
 };
+
+const otherName = certify("other", 90, "DNS:other.example");
+/** Unusual states that are no faults: a slow start, and a working port that is not declared. */
+const HEALTHY = [
+  deployment("slow-start", { startupProbe: { ...probe, periodSeconds: 10, failureThreshold: 360 } }),
+  deployment("second-port", { ports: [{ containerPort: 9090 }] }),
+  service("second-port"),
+];
 
 /** The fault, the object that its card names, what else the card says, and the objects that make the fault. */
 const FAULTS = [
@@ -289,6 +300,55 @@ const FAULTS = [
       spec: { maxReplicas: 3, scaleTargetRef: { apiVersion: "apps/v1", kind: "Deployment", name: "gone" } },
     }),
   ],
+  [
+    "host of another namespace",
+    "Ingress limited/taken",
+    /rejected by keelson-gateway: HostTaken.*belongs to another namespace/s,
+    limited.service("web", "web", 8080, { type: "ExternalName", externalName: "web.shop.svc.cluster.local" }),
+    limited.ingress("taken", "web", 80, { rules: [{ ...ingress("web").spec.rules[0] }] }),
+  ],
+  [
+    "application listens on loopback",
+    "Service shop/loopback",
+    /refuse connections.*Ingress loopback.*not only on 127.0.0.1/s,
+    deployment("loopback", { ...HTTP, ...shell("exec httpd -f -p 127.0.0.1:8080") }),
+    service("loopback"),
+    ingress("loopback"),
+  ],
+  [
+    "certificate for another host",
+    "Ingress shop/mismatch",
+    /not valid for mismatch.shop.example.*other.example/s,
+    object("v1", "Secret", "other", {
+      type: "kubernetes.io/tls",
+      stringData: { "tls.crt": readFileSync(otherName.certificate, "utf8"), "tls.key": readFileSync(otherName.key, "utf8") },
+    }),
+    ingress("mismatch", "web", 80, { tls: [{ hosts: ["mismatch.shop.example"], secretName: "other" }] }),
+  ],
+  [
+    "eviction loop",
+    "Deployment shop/spill",
+    /pods? evicted in the last 10 minutes.*exceeds the limit/s,
+    deployment(
+      "spill",
+      { ...shell("trap 'exit 0' TERM; sleep 15; head -c 3000000 /dev/zero >/data/file; sleep 9999 & wait"), volumeMounts: [{ name: "data", mountPath: "/data" }] },
+      { volumes: [{ name: "data", emptyDir: { sizeLimit: "1Mi" } }] },
+    ),
+  ],
+  [
+    "forbidden sysctl",
+    "Deployment shop/tuned",
+    /SysctlForbidden.*kernel.msgmax/s,
+    deployment("tuned", {}, { securityContext: { sysctls: [{ name: "kernel.msgmax", value: "65536" }] } }),
+  ],
+  [
+    "CronJob behind a hung Job",
+    "CronJob shop/hung",
+    /missed at least 3 runs.*Job hung-\d+ is still active/s,
+    object("batch/v1", "CronJob", "hung", {
+      spec: { schedule: "@every 10s", concurrencyPolicy: "Forbid", jobTemplate: { spec: job("hung", "sleep 9999").spec } },
+    }),
+  ],
   ["finalizer", "Namespace stuck", /stuck in Terminating.*shop.example\/hold/s],
   [
     "custom resource",
@@ -341,12 +401,41 @@ const tests = {
     await check(page, "healthy");
   },
 
+  async "a working Ingress is green"(page) {
+    await visit(page, "object/networking.k8s.io/ingresses/shop/web");
+    await eventually(async () => assert.equal(await page.locator(".chain .reached").count(), 4));
+    await check(page, "chain-green");
+  },
+
+  async "stopped daemons are found, and their Ingresses are not green"(page) {
+    const pids = ["kube-proxy", "keelson-gateway"].map((daemon) =>
+      Number.parseInt(readFileSync(join(dirname(process.env.KUBECONFIG), `../nodes/node-1/run/${daemon}.pid`), "utf8"), 10),
+    );
+    try {
+      for (const pid of pids) process.kill(pid, "SIGSTOP");
+      await page.locator(".chain .broken", { hasText: /^Ingress.*NoGateway/ }).waitFor({ timeout: SLOW });
+      await check(page, "chain-no-gateway");
+      assert.match(await why("ing/web -n shop"), /^CRITICAL NoGateway/m);
+      await visit(page, "system");
+      await card(page, "Node node-1 has a kube-proxy that is not running").waitFor({ timeout: SLOW });
+      await card(page, "Node node-1 has a gateway that is not running").waitFor();
+      await check(page, "system-failing");
+      assert.match(await why("node node-1"), /^kubelet +healthy\nkube-proxy +failing.*KubeProxyDown/s);
+      assert.doesNotMatch(await why("cluster"), /Add a selector/);
+    } finally {
+      for (const pid of pids) process.kill(pid, "SIGCONT");
+    }
+    await visit(page, "");
+    await page.getByText("No problems found.").waitFor({ timeout: SLOW });
+  },
+
   async "setup: the faults are made"(page) {
     defineKind("Database");
     apply(node("dead"));
     await reportReady("dead");
     kubectl("delete namespace stuck --wait=false");
-    apply(FAULTS.flatMap((fault) => fault.slice(3)));
+    apply(FAULTS.flatMap((fault) => fault.slice(3)), HEALTHY);
+    await visit(page, "");
     await page.reload();
   },
 
@@ -373,6 +462,12 @@ const tests = {
     }
     assert.match(await why("pvc uploads -n shop"), /^CRITICAL StorageClassNotFound/);
     assert.equal(await why("service plain -n shop"), "No problems found.\n");
+    assert.match(await why("cj/hung -n shop"), /^WARNING MissedSchedule/);
+    assert.match(await why("httproute api -n shop"), /^CRITICAL GatewayNotFound/);
+    assert.match(await why("databases.shop.example/orders -n shop"), /^WARNING NotReady/);
+    assert.match(await why("request http://loopback.shop.example/"), /Ingress shop\/loopback.*CRITICAL ConnectionRefused/s);
+    assert.match(await why("clusterrole/system:node"), /in what could be checked.*no checks for this kind/s);
+    await assert.rejects(why("nokind/web"), /no kind "nokind"/);
     await assert.rejects(why("deployment absent -n shop"), /not found/);
     await assert.rejects(why("cluster -n absent"), /not found/);
   },
@@ -383,12 +478,27 @@ const tests = {
       ["port", /^Service.*Has no port 8080/],
       ["search", /^Endpoints.*selector matches no pods/],
       ["storefront", /^Endpoints.*Wrong targetPort 3000/],
+      ["loopback", /^Pods.*Connection refused/],
+      ["mismatch", /^Ingress.*CertificateMismatch/],
       ["checkout", /^Pods.*No pod is ready/],
     ]) {
       await visit(page, `object/networking.k8s.io/ingresses/shop/${name}`);
       await page.locator(".chain .broken", { hasText: broken }).waitFor();
     }
     await check(page, "chain");
+    await visit(page, "object/networking.k8s.io/ingresses/limited/taken");
+    await page.locator(".chain .broken", { hasText: /^Ingress.*Rejected/ }).waitFor();
+    await check(page, "chain-rejected");
+  },
+
+  async "a TLS Secret shows its names, and a list its evicted pods"(page) {
+    await visit(page, "object/core/secrets/shop/other");
+    await page.getByText(/Valid until 20.*DNS names: other.example/).waitFor();
+    await check(page, "tls-secret");
+    await visit(page, "list/core/pods?ns=shop&labels=app%3Dspill");
+    await page.locator("[role=gridcell].bad", { hasText: "Failed" }).first().waitFor();
+    assert.equal(await page.getByRole("gridcell", { name: "Completed" }).count(), 0);
+    await check(page, "evicted");
   },
 
   async "noise hides no fault"(page) {
@@ -440,6 +550,15 @@ const tests = {
     await page.keyboard.press(":");
     await page.keyboard.type("pods pod-9999");
     await page.getByRole("option", { name: /pod-9999/ }).click();
+  },
+
+  async "an acknowledged warning is hidden"(page) {
+    await visit(page, "?ns=shop");
+    await press(card(page, "PodDisruptionBudget shop/web"), "Acknowledge");
+    await check(page, "acknowledge");
+    await press(page.getByRole("dialog"), "Acknowledge");
+    await page.getByText("1 warning hidden by the annotation").waitFor({ timeout: SLOW });
+    assert.equal(await why("pdb/web -n shop"), "No problems found.\nAcknowledged warnings: 1.\n");
   },
 
   async "a card's button leads to the fix, and the card goes"(page) {

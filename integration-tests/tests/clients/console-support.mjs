@@ -7,8 +7,9 @@
 
 import assert from "node:assert/strict";
 import { execFileSync, spawn } from "node:child_process";
-import { readFileSync } from "node:fs";
+import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { Agent, request } from "node:https";
+import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import { createInterface } from "node:readline";
 import axe from "axe-core";
@@ -79,6 +80,18 @@ export function manifests(namespace) {
 
 export const shell = (script) => ({ command: ["sh", "-c", script] });
 
+export const folder = mkdtempSync(join(tmpdir(), "console-"));
+process.on("exit", () => rmSync(folder, { recursive: true, force: true }));
+
+/** The files of a self-signed certificate and its key. */
+export function certify(name, days, hosts) {
+  const [key, certificate] = ["key", "crt"].map((end) => join(folder, `${name}.${end}`));
+  const subject = ["-subj", `/CN=${name}`, "-addext", `subjectAltName=${hosts}`, "-addext", "basicConstraints=critical,CA:FALSE"];
+  writeFileSync(join(folder, "openssl.cnf"), "[req]\ndistinguished_name=name\n[name]\n");
+  execFileSync("openssl", ["req", "-config", join(folder, "openssl.cnf"), "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", String(days), ...subject, "-keyout", key, "-out", certificate], { stdio: "ignore" });
+  return { key, certificate };
+}
+
 export function defineKind(kind) {
   const plural = `${kind.toLowerCase()}s`;
   const schema = { openAPIV3Schema: { type: "object", "x-kubernetes-preserve-unknown-fields": true } };
@@ -94,9 +107,14 @@ export function defineKind(kind) {
   kubectl(`wait --for=condition=Established crd/${plural}.shop.example`);
 }
 
-const proxy = spawn(process.env.KEELSON, ["console", "--no-browser"], { stdio: ["ignore", "pipe", "inherit"] });
-process.on("exit", () => proxy.kill());
-export const link = await new Promise((resolve) => createInterface({ input: proxy.stdout }).once("line", resolve));
+/** Starts `keelson console`, and returns its link. */
+export function startConsole(...flags) {
+  const proxy = spawn(process.env.KEELSON, ["console", "--no-browser", ...flags], { stdio: ["ignore", "pipe", "inherit"] });
+  process.on("exit", () => proxy.kill());
+  return new Promise((resolve) => createInterface({ input: proxy.stdout }).once("line", resolve));
+}
+
+export const link = await startConsole();
 export const browser = await chromium.launch({
   executablePath: execFileSync("sh", ["-c", "command -v chromium"], { encoding: "utf8" }).trim(),
   args: ["--disable-gpu", "--disable-quic", "--disable-background-networking", "--no-first-run", ...(process.getuid() === 0 ? ["--no-sandbox"] : [])],

@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { readFileSync } from "node:fs";
 import { dirname, join } from "node:path";
-import { IMAGE, apply, check, defineKind, eventually, kubectl, link, manifests, pause, press, run, shell, visit } from "./console-support.mjs";
+import { IMAGE, apiServer, apply, check, defineKind, eventually, folder, kubectl, link, manifests, open, pause, press, run, shell, startConsole, visit } from "./console-support.mjs";
 
 const { object, template, deployment, service, ingress, claim } = manifests("team");
 const selector = { matchLabels: { app: "web" } };
@@ -54,8 +54,9 @@ const VIEWS = {
   policy: ["object/networking.k8s.io/networkpolicies/team/web", /All pods in all namespaces.*8080\/TCP/],
   quota: ["object/core/resourcequotas/team/pods", /Used.*pods\d+40/],
   claim: ["object/core/persistentvolumeclaims/team/data", /standard.*1Gi/],
-  cronjob: ["object/batch/cronjobs/team/nightly", /0 3 1 1 \*.*No jobs found/],
-  node: ["object/core/nodes/-/node-1", /Allocatable.*MemoryPressure.*Running.*Allocated resources/],
+  cronjob: ["object/batch/cronjobs/team/nightly", /0 3 1 1 \*.*Keeps up to 3 successful.*No jobs found/],
+  node: ["object/core/nodes/-/node-1", /kubeletHealthy.*keelson-gatewayHealthy.*Allocated resources.*Running.*memory=[\d.]+ GiB.*MemoryPressure/],
+  system: ["system", /datastoreHealthy0 % of.*backupsOff.*cluster CAHealthy.*node-1HealthyHealthyHealthy.*node-1Healthy/],
 };
 
 const logLines = (page) => page.locator(".log > div:not(.marker)").allTextContents();
@@ -212,6 +213,107 @@ const tests = {
     await press(page, "Reveal");
     await page.getByText("correct horse").waitFor();
     await check(page, "secret");
+  },
+
+  async "a Secret's value is changed without YAML"(page) {
+    await press(page, "Change");
+    await page.getByLabel("New value").fill("zwölf\nlines");
+    await check(page, "secret-change");
+    await press(page, "Save");
+    await page.getByText("password changed").waitFor();
+    assert.equal(Buffer.from(kubectl("get secret login -n team -o jsonpath={.data.password}"), "base64").toString(), "zwölf\nlines");
+  },
+
+  async "an existing object is updated only after a confirmation"(page) {
+    const stored = () => kubectl("get configmap again -n team -o jsonpath={.data}");
+    kubectl("create configmap again -n team --from-literal=a=1 --from-literal=b=1");
+    await visit(page, "create?ns=team");
+    await editorText(page).fill('apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: again\ndata:\n  a: "2"\n');
+    await press(page, "Create");
+    await press(page, "Cancel");
+    assert.equal(stored(), '{"a":"1","b":"1"}');
+    await press(page, "Create");
+    await page.getByRole("dialog").getByText("ConfigMap again").waitFor();
+    await check(page, "update");
+    await press(page, "Update");
+    await page.getByText("ConfigMap again updated").waitFor();
+    assert.equal(stored(), '{"a":"2","b":"1"}');
+  },
+
+  async "a name finds its objects, and opening one keeps the selected namespaces"(page) {
+    for (const [place, title] of [
+      ["", "Overview"],
+      ["?ns=team,default", "Overview of team, default"],
+    ]) {
+      await visit(page, place);
+      await page.getByRole("heading", { name: title, exact: true }).waitFor();
+      await page.keyboard.press(":");
+      await page.keyboard.type("web");
+      for (const kind of ["Deployment", "Service", "Ingress"]) await page.getByRole("option", { name: `web ${kind} in team` }).waitFor();
+      await check(page, "search");
+      await page.keyboard.press("Enter");
+      await page.getByRole("button", { name: "Scale" }).waitFor();
+      await page.getByRole("link", { name: "Overview", exact: true }).click();
+      await page.getByRole("heading", { name: title, exact: true }).waitFor();
+    }
+  },
+
+  async "a tenant starts in the kubeconfig's namespace, or is asked once"() {
+    // An account of another namespace, so that its name gives no hint.
+    kubectl("create serviceaccount tenant -n kube-public");
+    kubectl("create rolebinding tenant --clusterrole=admin --serviceaccount=kube-public:tenant -n team");
+    const token = kubectl("create token tenant -n kube-public").trim();
+    const config = `--kubeconfig=${join(folder, "tenant")}`;
+    kubectl(`config ${config} set-cluster c --server=${apiServer} --certificate-authority=${join(dirname(process.env.KUBECONFIG), "ca.crt")}`);
+    kubectl(`config ${config} set-credentials u --token=${token}`);
+    kubectl(`config ${config} set-context team --cluster=c --user=u --namespace=team`);
+    const page = await open({ ignoreHTTPSErrors: true });
+    const overview = page.getByRole("heading", { name: "Overview of team" });
+    await page.goto(await startConsole(config, "--context=team"));
+    await overview.waitFor();
+    await page.getByText("Pods ready").waitFor();
+    await eventually(async () => assert.doesNotMatch(await page.locator("main").textContent(), /Checking|permission denied/));
+    await check(page, "tenant");
+
+    await page.goto(`${apiServer}/console/`);
+    await page.getByLabel("Bearer token").fill(token);
+    await press(page, "Log in");
+    const field = page.getByRole("combobox", { name: "Namespace", exact: true });
+    await field.fill("kube-system");
+    await press(page, "Open");
+    await page.getByText("You do not have permission to list pods in kube-system.").waitFor();
+    await check(page, "choose-namespace");
+    await field.fill("team");
+    await press(page, "Open");
+    await overview.waitFor();
+    await page.goto(`${apiServer}/console/`);
+    await overview.waitFor();
+    await page.context().close();
+
+    const why = (...words) => execFileSync(process.env.KEELSON, ["why", config, "--context=team", ...words], { encoding: "utf8" });
+    apply(object("v1", "Pod", "huge", template("huge", { resources: { requests: { cpu: "500" } } })));
+    await eventually(() => assert.match(why("pod/huge"), /not scheduled: 0\/1.*no node has enough free cpu/s));
+    kubectl("delete pod huge -n team");
+    assert.match(why("request", "http://web.team.example/"), /^Not checked: the gateway's routing.*Ingress team\/web has this host:\nNo problems found/s);
+  },
+
+  async "a drain warns of pods whose volume is on the node"(page) {
+    const volumes = [{ name: "data", persistentVolumeClaim: { claimName: "local" } }];
+    apply(claim("local", "standard"), deployment("tied", {}, { volumes }));
+    kubectl("wait --for=condition=Available deployment/tied -n team --timeout=180s");
+    await visit(page, "object/core/nodes/-/node-1");
+    await press(page, "Drain");
+    await page.getByText(/stay down until you uncordon it: team\/tied-[\w-]+$/).waitFor();
+    await check(page, "drain");
+    await press(page, "Cancel");
+    kubectl("cordon node-1");
+    kubectl("delete pod -n team -l app=tied --wait=false");
+    await visit(page, "");
+    await page.getByText("1 cordoned").waitFor();
+    await page.getByRole("button", { name: "Uncordon" }).waitFor();
+    await check(page, "cordoned");
+    await press(page, "Uncordon");
+    await page.getByText("node-1 uncordoned").waitFor();
   },
 
   async "a kind defined after login has its columns and conditions"(page) {

@@ -4,12 +4,11 @@
 import assert from "node:assert/strict";
 import { execFileSync, spawn } from "node:child_process";
 import { createHash, createSign, createPublicKey } from "node:crypto";
-import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { readFileSync, writeFileSync } from "node:fs";
 import { createServer } from "node:http";
 import { createServer as createSecureServer, get } from "node:https";
-import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
-import { api, apiServer, browser, card, check, errors, eventually, kubectl, link, open, pause, press, run, visit } from "./console-support.mjs";
+import { api, apiServer, browser, card, certify, check, errors, eventually, folder, kubectl, link, open, pause, press, run, visit } from "./console-support.mjs";
 
 const POD = (name, command) => ({
   apiVersion: "v1",
@@ -23,15 +22,6 @@ kubectl("create -f -", JSON.stringify(POD("crash", "echo the disk is gone; exit 
 kubectl("create deployment web --image=keelson.dev/web:1 --replicas=2 -n console");
 kubectl("expose deployment web --port=80 --target-port=8080 -n console");
 kubectl("wait --for=condition=Ready pod/talk -n console --timeout=90s");
-const folder = mkdtempSync(join(tmpdir(), "console-"));
-/** A certificate that believes itself, and its key. */
-function certify(name, days, hosts) {
-  const [key, certificate] = ["key", "crt"].map((end) => join(folder, `${name}.${end}`));
-  const subject = ["-subj", `/CN=${name}`, "-addext", `subjectAltName=${hosts}`, "-addext", "basicConstraints=critical,CA:FALSE"];
-  writeFileSync(join(folder, "openssl.cnf"), "[req]\ndistinguished_name=name\n[name]\n");
-  execFileSync("openssl", ["req", "-config", join(folder, "openssl.cnf"), "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", String(days), ...subject, "-keyout", key, "-out", certificate], { stdio: "ignore" });
-  return { key, certificate };
-}
 const shop = certify("shop", 5, "DNS:shop.example");
 kubectl(`create secret tls shop --cert=${shop.certificate} --key=${shop.key} -n console`);
 const webhook = {
@@ -469,7 +459,8 @@ const views = {
     kubectl("rollout status deployment/web -n console --timeout=90s");
     const dialog = page.getByRole("dialog");
     await page.getByRole("button", { name: "Roll back" }).click();
-    await dialog.waitFor();
+    await dialog.getByText(/- +- name: VERSION/).waitFor();
+    await check(page, "rollback");
     kubectl("set env deployment/web -n console VERSION=2");
     await dialog.getByRole("button", { name: "Roll back" }).click();
     await page.getByText("The pod template of web has changed").waitFor();
@@ -681,7 +672,7 @@ const views = {
     await page.getByRole("heading", { name: "Overview of console" }).waitFor();
     await card(page, "Pod console/crash").waitFor();
     await page.getByText(/Not checked: .*secrets.*permission denied/).waitFor();
-    await page.getByRole("link", { name: "Nodes", exact: true }).waitFor({ state: "detached" });
+    for (const name of ["Nodes", "Namespaces", "System"]) await page.getByRole("link", { name, exact: true }).waitFor({ state: "detached" });
     await check(page, "guest");
     await page.getByRole("link", { name: "Pods", exact: true }).click();
     await page.getByRole("gridcell", { name: "talk", exact: true }).dblclick();
@@ -710,5 +701,4 @@ const exitCode = await run(views);
 guest.close();
 kubectl("delete validatingwebhookconfiguration policy");
 kubectl("delete namespace console --wait=false");
-rmSync(folder, { recursive: true });
 process.exit(exitCode);

@@ -217,7 +217,7 @@ impl ConsoleProxy {
         }
     }
 
-    /// Exchanges the one-time code for the session token.
+    /// Exchanges the one-time code for the session token and the namespace of the kubeconfig's context.
     async fn log_in(&self, request: Request<Incoming>) -> Response<Body> {
         let body = Limited::new(request.into_body(), 1000).collect().await;
         let given = body.map(|body| body.to_bytes()).unwrap_or_default();
@@ -229,7 +229,8 @@ impl ConsoleProxy {
             return error_response(StatusCode::FORBIDDEN, "this link is invalid or has already been used");
         }
         *code = None;
-        let mut response = Response::new(full_body(json!({ "token": self.token }).to_string()));
+        let session = json!({"token": self.token, "namespace": self.api.namespace});
+        let mut response = Response::new(full_body(session.to_string()));
         let kind = HeaderValue::from_static("application/json");
         response.headers_mut().insert(header::CONTENT_TYPE, kind);
         response
