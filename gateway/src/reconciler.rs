@@ -159,7 +159,7 @@ impl GatewayReconciler {
         loop {
             tokio::select! {
                 () = self.news.wait_for_rules() => {}
-                _ = reminders.tick() => reported.retain(|problem| !problem.is_rejection()),
+                _ = reminders.tick() => reported.retain(|problem| !problem.loses_traffic()),
                 _ = sweeps.tick() => {
                     self.sweep(is_checkpoint_stale);
                     continue;

@@ -25,6 +25,11 @@ impl IngressProblem {
         [Rejection::ObjectLimit.reason(), Rejection::Panic.reason()].contains(&self.reason)
     }
 
+    /// These events are repeated, because the diagnosis has no other sign of the problem.
+    pub(crate) fn loses_traffic(&self) -> bool {
+        self.is_rejection() || ["AccessControl", "BadPattern", "HostNotAllowed", "HostTaken"].contains(&self.reason)
+    }
+
     pub(crate) fn in_config_map(name: &str, message: String) -> Self {
         Self {
             ingress: ObjectKey::new(hostnames::NAMESPACE, name),
