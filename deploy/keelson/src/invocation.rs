@@ -1,7 +1,7 @@
 //! The complete command line: the subcommands, and `--output` on those that report. It cannot be a global flag, because
 //! other subcommands name a file with it.
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use clap::{Arg, ArgMatches, Command, CommandFactory, FromArgMatches};
 
 use crate::Cli;
@@ -80,5 +80,13 @@ pub fn print_completion(shell: clap_complete::Shell) -> Result<()> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Invocation::command(), "keelson", &mut script);
     output::line(String::from_utf8(script)?.trim_end());
+    Ok(())
+}
+
+pub fn print_help(subcommand: &str) -> Result<()> {
+    let mut command = Invocation::command();
+    command.build();
+    let subcommand = command.find_subcommand_mut(subcommand).context("no such command")?;
+    output::line(subcommand.render_long_help());
     Ok(())
 }

@@ -33,6 +33,7 @@ fn programs_run_on_the_glibc_of_rhel_9() {
 fn exit_codes_tell_failures_from_usage_errors() {
     for (arguments, code) in [
         ("--version", 0),
+        ("why help", 0),
         ("ingress check missing.yaml", 1),
         ("status -o xml", 2),
         ("nonsense", 2),

@@ -57,6 +57,10 @@ impl<'a> Question<'a> {
 }
 
 pub fn why(arguments: &WhyArguments) -> Result<()> {
+    // Release 0.2.0 had subcommands, and so this one.
+    if arguments.subject == "help" {
+        return crate::invocation::print_help("why");
+    }
     let question = Question::parse(&arguments.subject, arguments.name.as_deref())?;
     let api = arguments.kubeconfig.client()?;
     output::line(block_on(answer(&api, &question, arguments.namespace.as_deref()))??.trim_end());
