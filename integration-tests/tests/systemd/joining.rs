@@ -159,7 +159,7 @@ fn nodes_join_with_a_token_and_reset_cleanly() {
         token.starts_with(&format!("keelson join {SECOND}:6443 --token ")),
         "{token}"
     );
-    let status = keelson(&one, "status").expect("all is well");
+    let status = integration_tests::poll("all to be well", || keelson(&one, "status"));
     for part in [
         "one at 192.0.2.1, control plane and node",
         " leader",

@@ -112,7 +112,9 @@ async fn candidates(
                         format!("has a {daemon} that is not working"),
                     )
                     .detail(&error.message)
-                    .remedy(format!("Run `systemctl status {daemon}` on the node."))
+                    .remedy(format!(
+                        "Run `systemctl status {daemon}` on the node. If it runs, a firewall may reject port {port}."
+                    ))
                     .fix(FixAction::Open),
                 );
                 Component::new(daemon, Health::Failing, &error.message)

@@ -307,7 +307,7 @@ async fn kube_proxy_is_judged_by_its_heartbeat() {
         ("+keelson-0.3.0", json!([proxy(30)]), ""),
         ("+keelson-0.3.0", json!([proxy(90)]), "KubeProxyDown"),
         ("+keelson-0.3.0", json!([failing]), "KubeProxyFailing"),
-        ("+keelson-0.3.0", json!([kubelet(1)]), "KubeProxyDown"),
+        ("+keelson-0.3.0", json!([kubelet(1)]), "NoKubeProxyHeartbeat"),
         // The node's clock is behind, or the API was down.
         ("+keelson-0.3.0", json!([proxy(900), kubelet(890)]), ""),
         // The node has just become ready.

@@ -35,6 +35,14 @@ const MAX_CLOCK_SKEW_SECONDS: i64 = 120;
 const LEASE_RENEWAL_WAIT: Duration = Duration::from_secs(12);
 /// Problems of the diagnosis that the sections on members, nodes and backups already show, from what this host knows.
 const REPORTED_ELSEWHERE: [&str; 3] = ["APIServerUnreachable", "NodeNotReady", "BackupsFailing"];
+/// Problems that are printed but not counted. From another node, they look like a gateway that was disabled, a firewall
+/// or an older kube-proxy. `keelson status` on their own node fails for a stopped unit.
+const INCONCLUSIVE: [&str; 4] = [
+    "ControllerManagerDown",
+    "GatewayDown",
+    "NoKubeProxyHeartbeat",
+    "SchedulerDown",
+];
 
 /// The prefix of the systemd status text of a daemon with a persistent failure.
 const FAILURE_STATUS_PREFIX: &str = "fails: ";
@@ -373,7 +381,8 @@ async fn report_diagnosis(nodes: &NodeList, machine: &NodeDescription) -> usize 
         output::line(format_args!("\n{}", problems::printable(&lines).trim_end()));
     }
     report_store_usage(&diagnosis);
-    found.len() + diagnosis.omitted
+    let certain = found.iter().filter(|problem| !INCONCLUSIVE.contains(&problem.reason));
+    certain.count() + diagnosis.omitted
 }
 
 /// Whether no other section shows the problem. A gateway that is disabled on this node has left its Lease behind.
@@ -510,7 +519,7 @@ mod tests {
     }
 
     #[test]
-    fn dead_daemon_fails_the_status_unless_it_was_disabled_here() {
+    fn dead_daemon_is_shown_unless_it_was_disabled_here() {
         for (reason, node_without_gateway, expected) in [
             ("KubeProxyDown", Some("one"), true),
             ("GatewayDown", None, true),

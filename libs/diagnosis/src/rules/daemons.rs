@@ -75,20 +75,22 @@ fn proxy(node: &Value, heartbeats: &Heartbeats, accepts_heartbeats: bool) -> (Co
         return unknown("This node or an API server runs a release without heartbeats.");
     }
     let ready_seconds = node.condition("Ready")["lastTransitionTime"].age(heartbeats.clock(node));
-    let down = || {
-        Problem::critical(
+    let problem = match heartbeats.of(PROXY, node) {
+        Heartbeat::Current(_) => return (Component::new(PROXY, Health::Healthy, ""), None),
+        Heartbeat::Missing if ready_seconds <= FIRST_HEARTBEAT_SECONDS => return unknown("No heartbeat yet."),
+        Heartbeat::Missing => Problem::warning(
+            ObjectRef::of(node),
+            "NoKubeProxyHeartbeat",
+            "has no heartbeat from kube-proxy",
+        )
+        .detail("It is not running, or it is upstream's or older than 0.3.0."),
+        Heartbeat::Expired(lease) => Problem::critical(
             ObjectRef::of(node),
             "KubeProxyDown",
             "has a kube-proxy that is not running",
         )
-    };
-    let problem = match heartbeats.of(PROXY, node) {
-        Heartbeat::Current(_) => return (Component::new(PROXY, Health::Healthy, ""), None),
-        Heartbeat::Missing if ready_seconds <= FIRST_HEARTBEAT_SECONDS => return unknown("No heartbeat yet."),
-        Heartbeat::Missing => down().detail("It has sent no heartbeat."),
-        Heartbeat::Expired(lease) => down()
-            .detail("Its heartbeat has stopped. Pods on the node may have no DNS, and miss changes of Services.")
-            .since(&lease["spec"]["renewTime"]),
+        .detail("Its heartbeat has stopped. Pods on the node may have no DNS, and miss changes of Services.")
+        .since(&lease["spec"]["renewTime"]),
         Heartbeat::Failing(text) => Problem::critical(
             ObjectRef::of(node),
             "KubeProxyFailing",

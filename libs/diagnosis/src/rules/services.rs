@@ -15,6 +15,8 @@ use crate::snapshot::Snapshot;
 use crate::{FixAction, ObjectRef, Problem};
 
 /// How many pods of a Service are examined. Replicas are alike, and the work must not grow with Services × pods.
+/// Their usual servers log an HTTP request as an attack, or block its sender.
+const NON_HTTP_PORTS: [i64; 11] = [22, 25, 1433, 1521, 3306, 5432, 5672, 6379, 9092, 11211, 27017];
 const SAMPLE: usize = 20;
 
 fn selected<'a>(snapshot: &'a Snapshot, service: &'a Value) -> impl Iterator<Item = &'a Pod> {
@@ -252,12 +254,13 @@ fn ports<'a>(
         let is_likely_wrong = !is_declared
             && pod.ports().next().is_some()
             && (!routes.is_empty() || service["spec"]["clusterIP"] != "None");
+        let is_http_candidate = is_likely_wrong && !NON_HTTP_PORTS.contains(&number);
         if port["protocol"] != "TCP" {
             // Only a TCP port can be tested.
             if is_likely_wrong {
                 findings.add(mismatch());
             }
-        } else if (is_likely_wrong || !routes.is_empty()) && !pod.probes_port(number) {
+        } else if (is_http_candidate || !routes.is_empty()) && !pod.probes_port(number) {
             first.budget.spend(INVOLVEMENT_STEPS);
             let mut problem = mismatch().critical_if(true);
             problem.summary = format!("has targetPort {number}, where its pods refuse connections");
