@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use daemon::Shutdown;
 use daemon::config::ConfigError;
-use daemon::tls::{ClientStream, ClientTls};
+use daemon::health::{ApiActivity, DaemonStatus};
+use daemon::tls::{ClientStream, ClientTls, ServerTls};
 use hyper_util::rt::TokioIo;
 use proto::cluster::cluster_client::ClusterClient;
 use rustls::ClientConfig;
@@ -84,6 +85,15 @@ impl Config {
         self.tls.reload_on_change(shutdown.clone());
         daemon::spawn(servers::follow(client.clone(), self.servers.clone(), shutdown));
     }
+
+    /// The health of a daemon that works through `client`, which was passed to [`Config::keep_current`].
+    pub fn daemon_status(&self, client: &Client, serving_tls: Option<Arc<ServerTls>>) -> DaemonStatus {
+        DaemonStatus {
+            api: Some(client.activity.clone()),
+            client_tls: self.tls.clone(),
+            serving_tls,
+        }
+    }
 }
 
 /// A client of the API servers. Clones share the connections.
@@ -92,6 +102,7 @@ pub struct Client {
     lanes: Arc<ConnectionPool>,
     /// Opens further connections; `None` for an in-process server.
     opener: Option<Arc<Connector>>,
+    pub(crate) activity: Arc<ApiActivity>,
 }
 
 #[derive(Debug)]
@@ -170,11 +181,13 @@ impl Client {
             .keep_alive_while_idle(timeout.ping_while_idle)
             .initial_stream_window_size(1 << 20)
             .initial_connection_window_size(16 << 20);
+        let activity = Arc::new(ApiActivity::default());
         let servers = Arc::new(ServerList {
             addresses: config.servers,
             connect: timeout.connect,
             next: AtomicUsize::new(0),
             current: ActiveConnections::default(),
+            activity: activity.clone(),
         });
         let opener = Connector {
             endpoint,
@@ -186,6 +199,7 @@ impl Client {
         Ok(Self {
             lanes: Arc::new(ConnectionPool::new(opener.open())),
             opener: Some(Arc::new(opener)),
+            activity,
         })
     }
 
@@ -194,6 +208,7 @@ impl Client {
         Self {
             lanes: Arc::new(ConnectionPool::new(Channel::in_process(server))),
             opener: None,
+            activity: Arc::default(),
         }
     }
 
@@ -242,6 +257,7 @@ pub(crate) struct ServerList {
     connect: Duration,
     next: AtomicUsize,
     current: ActiveConnections,
+    pub(crate) activity: Arc<ApiActivity>,
 }
 
 impl ServerList {

@@ -208,6 +208,10 @@ impl tower::Service<http::Request<Body>> for Channel {
             if let Some((listener, path, begun)) = heard {
                 listener.on_response(path.rsplit('/').next().unwrap_or_default(), status, begun.elapsed());
             }
+            // A REST call has only an HTTP status.
+            if status == Some(Code::Ok) && answer.as_ref().is_ok_and(|answer| answer.status().is_success()) {
+                servers.activity.record_successful_call();
+            }
             if status == Some(Code::Unavailable) {
                 servers.fail_over(lane);
             }

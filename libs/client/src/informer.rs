@@ -15,6 +15,7 @@ use api::{Object, ObjectKey};
 use daemon::Shutdown;
 use daemon::backoff::Backoff;
 use daemon::failure_log::FailureLog;
+use daemon::health::InformerActivity;
 use parking_lot::RwLock;
 use proto::cluster as pb;
 use tokio::sync::watch;
@@ -62,6 +63,7 @@ pub struct Informer<T> {
     fallback: Option<Fallback<T>>,
     indexes: Vec<(&'static str, IndexFn<T>)>,
     handlers: Vec<Handler<T>>,
+    affects_health: bool,
 }
 
 impl<K: Object> Informer<K> {
@@ -106,7 +108,7 @@ impl<T: AsRef<ObjectMeta> + Send + Sync + 'static> Informer<T> {
 }
 
 impl Informer<PartialObject> {
-    /// Watches only the metadata of any resource.
+    /// Watches only the metadata of any resource. That may be a user's, so the informer is [`Informer::best_effort`].
     pub fn partial(dynamic: &DynamicApi, params: &ListParams) -> Self {
         let reading = ObjectDecoder {
             decode: |bytes| codec::meta_without_managed_fields(bytes).map(|metadata| PartialObject { metadata }),
@@ -114,7 +116,7 @@ impl Informer<PartialObject> {
             identify: ObjectIdentity::from_message,
             keep: None,
         };
-        Self::from_source(dynamic.source(params), reading)
+        Self::from_source(dynamic.source(params), reading).best_effort()
     }
 }
 
@@ -126,6 +128,7 @@ impl<T: Send + Sync + 'static> Informer<T> {
             fallback: None,
             indexes: Vec::new(),
             handlers: Vec::new(),
+            affects_health: true,
         }
     }
 
@@ -140,6 +143,12 @@ impl<T: Send + Sync + 'static> Informer<T> {
     /// counts as synced.
     pub fn optional(mut self) -> Self {
         self.source.is_optional = true;
+        self
+    }
+
+    /// Leaves the informer out of the daemon's health, because a user's object can make it fail.
+    pub fn best_effort(mut self) -> Self {
+        self.affects_health = false;
         self
     }
 
@@ -170,7 +179,9 @@ impl<T: Send + Sync + 'static> Informer<T> {
             is_doubtful: false,
             undecodable: HashMap::new(),
         };
+        let track = || self.source.client.activity.track_informer(self.source.name());
         let follower = Reflector {
+            activity: self.affects_health.then(track),
             source: self.source,
             mirror: Box::new(mirror),
             failed_watches: 0,
@@ -194,6 +205,7 @@ trait ReflectorStore: Send {
 struct Reflector {
     source: ListWatch,
     mirror: Box<dyn ReflectorStore>,
+    activity: Option<Arc<InformerActivity>>,
     /// Accepted watches that failed since the last event. Failures to connect do not count, or all daemons would relist
     /// after each restart of an API server.
     failed_watches: u32,
@@ -262,13 +274,24 @@ impl Reflector {
                 resource_version: String::new(),
             };
             self.mirror.replace(&nothing)?;
+            self.confirm();
         }
-        self.mirror.replace(&listed?)
+        self.mirror.replace(&listed?)?;
+        self.confirm();
+        Ok(())
+    }
+
+    fn confirm(&self) {
+        if let Some(activity) = &self.activity {
+            activity.confirm();
+        }
     }
 
     /// Applies events until the watch ends.
     async fn watch(&mut self, backoff: &mut Backoff) -> Result<()> {
         let stream = self.source.watch(self.mirror.revision()).await?;
+        // Missed events follow at once, but the first bookmark only after a minute.
+        self.confirm();
         let outcome = self.apply_events(stream, backoff).await;
         match &outcome {
             Err(error) if recovery_action(error) == RecoveryAction::TryAgain => self.record_failed_watch(error),
@@ -284,6 +307,7 @@ impl Reflector {
                 self.failed_watches = 0;
                 backoff.reset();
             }
+            self.confirm();
         }
         Ok(())
     }

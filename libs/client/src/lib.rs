@@ -33,3 +33,6 @@ pub use informer::Informer;
 pub use rest::ResourcePath;
 pub use store::{Cache, Event};
 pub use typed::{Api, Binding, DeleteParams, ListParams, ObjectList, Patch, Propagation};
+
+/// On the Lease of a node's kube-proxy or gateway: why that daemon does not do its job.
+pub const PROBLEM_ANNOTATION: &str = "keelson.dev/problem";

@@ -8,6 +8,7 @@ use std::process::ExitCode;
 
 use crate::config::ConfigError;
 use crate::journal::{self, JournalWriter};
+use crate::watchdog::{self, WATCHDOG};
 use crate::{Shutdown, files, notify, zpages};
 
 /// Logging options.
@@ -160,7 +161,9 @@ where
             stopping.cancelled().await;
             notify::stopping();
         });
-        main(shutdown).await
+        crate::spawn(WATCHDOG.monitor());
+        // It has this thread to itself, so the executor keeps running when it blocks.
+        watchdog::supervise("main", Box::pin(main(shutdown))).await
     });
     // Blocking threads may be stuck in a read; everything important has been awaited.
     runtime.shutdown_background();

@@ -5,16 +5,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use parking_lot::Mutex;
+
+use crate::weak_list::WeakList;
 
 /// The number of distinct errors remembered; further ones are logged every time.
 const MAX_REMEMBERED_ERRORS: usize = 16;
 
 /// All recurring tasks of this process.
-static REGISTRY: Mutex<Vec<Weak<Mutex<FailureLogState>>>> = Mutex::new(Vec::new());
+static REGISTRY: WeakList<Mutex<FailureLogState>> = WeakList::new();
 
 /// A recurring task, and its failures since its last success.
 #[derive(Debug)]
@@ -54,17 +56,12 @@ pub(crate) struct TaskStatus {
 impl FailureLog {
     /// `what` names the task, and `remedy` says what an operator should check when it fails.
     pub fn new(what: &'static str, remedy: &'static str) -> Self {
-        let state = Arc::new(Mutex::new(FailureLogState {
+        let state = REGISTRY.add(Mutex::new(FailureLogState {
             what,
             told: BTreeSet::new(),
             went_well: None,
             fails: None,
         }));
-        let mut all = REGISTRY.lock();
-        if all.len() == all.capacity() {
-            all.retain(|state| state.strong_count() > 0);
-        }
-        all.push(Arc::downgrade(&state));
         Self { what, remedy, state }
     }
 
@@ -114,9 +111,8 @@ impl FailureLog {
 /// The status of every task, by name.
 pub(crate) fn task_statuses() -> BTreeMap<&'static str, TaskStatus> {
     let mut found: BTreeMap<&'static str, TaskStatus> = BTreeMap::new();
-    let states: Vec<Arc<Mutex<FailureLogState>>> = REGISTRY.lock().iter().filter_map(Weak::upgrade).collect();
     let mut of_failing: BTreeMap<&'static str, Option<SystemTime>> = BTreeMap::new();
-    for state in states {
+    for state in REGISTRY.live() {
         let state = state.lock();
         let faring = found.entry(state.what).or_default();
         faring.went_well = faring.went_well.max(state.went_well);

@@ -1,10 +1,23 @@
 //! Named health checks behind `/healthz`, `/livez` and `/readyz`, with the same responses as Kubernetes components.
+//!
+//! [`DaemonStatus`] provides the checks that all daemons share.
+
+mod activity;
+mod metrics;
+mod plans;
+mod status;
+mod verdicts;
 
 use std::fmt::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-type HealthCheck = Arc<dyn Fn() -> Result<(), String> + Send + Sync>;
+pub use activity::{ApiActivity, InformerActivity};
+pub use plans::PlanLog;
+pub use status::DaemonStatus;
+
+/// Returns what it observed, which may be empty, or why it failed.
+type HealthCheck = Arc<dyn Fn() -> Result<String, String> + Send + Sync>;
 
 /// The endpoints that a check applies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -13,6 +26,18 @@ pub enum HealthScope {
     Live,
     /// Readiness only: a failure is expected to pass.
     Ready,
+    /// Listed under readiness, but fails only its own path. For daemons that load balancers probe: a fault that all
+    /// nodes share, such as an API outage, must not take them all out of service.
+    Advisory,
+}
+
+/// Whether a request is for [`HealthChecks::details`], which needs authorization.
+pub fn asks_for_details(path: &str, query: &str) -> bool {
+    path == "/readyz" && has_parameter(query, "details")
+}
+
+fn has_parameter(query: &str, name: &str) -> bool {
+    query.split('&').any(|pair| pair.split('=').next() == Some(name))
 }
 
 /// The health checks of a process. Clones share them; add all checks before cloning.
@@ -52,7 +77,37 @@ impl HealthChecks {
         scope: HealthScope,
         check: impl Fn() -> Result<(), String> + Send + Sync + 'static,
     ) {
+        self.add_with_details(name, scope, move || check().map(|()| String::new()));
+    }
+
+    fn add_with_details(
+        &mut self,
+        name: &str,
+        scope: HealthScope,
+        check: impl Fn() -> Result<String, String> + Send + Sync + 'static,
+    ) {
         self.checks.push((name.to_owned(), scope, Arc::new(check)));
+    }
+
+    /// The status code of `/readyz`, and a body with what each check observed. Only for authorized clients.
+    pub fn details(&self) -> (u16, String) {
+        let mut text = String::new();
+        let mut is_ready = true;
+        for (name, scope, check) in &self.checks {
+            let _ = match check() {
+                Ok(details) if details.is_empty() => writeln!(text, "[+]{name} ok"),
+                Ok(details) => writeln!(text, "[+]{name} ok: {details}"),
+                Err(reason) => {
+                    is_ready &= *scope == HealthScope::Advisory;
+                    writeln!(text, "[-]{name} failed: {}", crate::tasks::single_line(&reason))
+                }
+            };
+        }
+        if is_ready {
+            (200, text + "readyz check passed\n")
+        } else {
+            (500, text + "readyz check failed\n")
+        }
     }
 
     /// Every path that [`HealthChecks::respond`] serves.
@@ -95,9 +150,7 @@ impl HealthChecks {
             .split('&')
             .filter_map(|pair| pair.strip_prefix("exclude="))
             .collect();
-        let verbose = query
-            .split('&')
-            .any(|pair| pair == "verbose" || pair.starts_with("verbose="));
+        let verbose = has_parameter(query, "verbose");
         let mut text = String::new();
         let mut failed = false;
         let mut found = false;
@@ -114,7 +167,7 @@ impl HealthChecks {
             );
         }
         for (name, scope, check) in &self.checks {
-            if single.is_some_and(|wanted| wanted != name) || (!ready && *scope == HealthScope::Ready) {
+            if single.is_some_and(|wanted| wanted != name) || (!ready && *scope != HealthScope::Live) {
                 continue;
             }
             found = true;
@@ -123,11 +176,11 @@ impl HealthChecks {
                 continue;
             }
             match check() {
-                Ok(()) => {
+                Ok(_) => {
                     let _ = writeln!(text, "[+]{name} ok");
                 }
                 Err(reason) => {
-                    failed = true;
+                    failed |= *scope != HealthScope::Advisory || single.is_some();
                     tracing::debug!(check = %name, %reason, "health check failed");
                     let _ = writeln!(text, "[-]{name} failed: reason withheld");
                 }
@@ -165,6 +218,38 @@ mod tests {
             health.respond("/livez", "verbose").unwrap().1,
             "[+]ping ok\nlivez check passed\n"
         );
+    }
+
+    #[test]
+    fn advisory_check_fails_only_its_own_path() {
+        let mut health = HealthChecks::new();
+        health.add("api-server", HealthScope::Advisory, || Err("refused".into()));
+        for (path, code) in [
+            ("/readyz", 200),
+            ("/readyz/api-server", 500),
+            ("/healthz", 200),
+            ("/healthz/api-server", 404),
+        ] {
+            assert_eq!(health.respond(path, "").unwrap().0, code, "{path}");
+        }
+        let (_, text) = health.respond("/readyz", "verbose").unwrap();
+        assert!(text.contains("[-]api-server failed: reason withheld\n"), "{text}");
+    }
+
+    #[test]
+    fn only_the_details_show_what_checks_observed() {
+        let mut health = HealthChecks::new();
+        health.add_with_details("age", HealthScope::Live, || Ok("3s".into()));
+        health.add("api-server", HealthScope::Advisory, || Err("refused".into()));
+        let expected =
+            "[+]ping ok\n[+]shutdown ok\n[+]age ok: 3s\n[-]api-server failed: refused\nreadyz check passed\n";
+        assert_eq!(health.details(), (200, expected.to_owned()));
+        for path in ["/readyz", "/healthz"] {
+            let (_, text) = health.respond(path, "verbose&details").unwrap();
+            assert!(text.contains("[+]age ok\n") && !text.contains("refused"), "{text}");
+        }
+        health.drain();
+        assert_eq!(health.details().0, 500);
     }
 
     #[test]

@@ -31,7 +31,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use crate::access::{AccessTarget, EndpointAuthorizer};
 use crate::bad_request::{ErrorBodyStream, plain_error_body};
 use crate::coalesce::{CoalescingPoller, CoalescingStream};
-use crate::health::HealthChecks;
+use crate::health::{HealthChecks, asks_for_details};
 use crate::tls::{CertificateIdentity, ServerTls};
 use crate::{Shutdown, metrics, tasks, zpages};
 
@@ -379,6 +379,13 @@ impl AdminServer {
             return Some(health);
         }
         let path = request.uri.path();
+        if asks_for_details(path, request.uri.query().unwrap_or("")) {
+            // Both pages show the errors of tasks.
+            if let Err(refusal) = self.authorize_path(request, TASKS_PATH).await {
+                return Some(refusal);
+            }
+            return Some(health_response(self.health.details()));
+        }
         if !["/metrics", "/metrics/slis", TASKS_PATH]
             .into_iter()
             .chain(zpages::paths())
@@ -397,11 +404,13 @@ impl AdminServer {
         }))
     }
 
-    /// Handles a health request; `None` for any other path.
+    /// Handles a health request that needs no authorization; `None` for any other request.
     pub fn handle_health(&self, uri: &Uri) -> Option<AdminResponse> {
-        let (code, body) = self.health.respond(uri.path(), uri.query().unwrap_or(""))?;
-        let status = StatusCode::from_u16(code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-        Some(text_response(status, body))
+        let query = uri.query().unwrap_or("");
+        if asks_for_details(uri.path(), query) {
+            return None;
+        }
+        self.health.respond(uri.path(), query).map(health_response)
     }
 
     /// The identity of a valid client certificate.
@@ -416,7 +425,11 @@ impl AdminServer {
     ///
     /// The response for a denied request.
     pub async fn authorize(&self, request: &Parts) -> Result<(), AdminResponse> {
-        let target = AccessTarget::Path(request.uri.path().to_owned());
+        self.authorize_path(request, request.uri.path()).await
+    }
+
+    async fn authorize_path(&self, request: &Parts, path: &str) -> Result<(), AdminResponse> {
+        let target = AccessTarget::Path(path.to_owned());
         let outcome = self.access.check(self.identity(request), request, &[target]).await;
         outcome.map_err(|refusal| text_response(refusal.status, refusal.message + "\n"))?;
         match request.method == Method::GET {
@@ -424,6 +437,11 @@ impl AdminServer {
             false => Err(text_response(StatusCode::METHOD_NOT_ALLOWED, "method not allowed\n")),
         }
     }
+}
+
+fn health_response((code, body): (u16, String)) -> AdminResponse {
+    let status = StatusCode::from_u16(code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    text_response(status, body)
 }
 
 /// The `Accept` header, or nothing.

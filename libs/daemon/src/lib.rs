@@ -30,6 +30,8 @@ mod task;
 pub mod tasks;
 pub mod text;
 pub mod tls;
+pub mod watchdog;
+mod weak_list;
 pub mod zpages;
 
 pub use shutdown::Shutdown;

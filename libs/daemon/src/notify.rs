@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use sd_notify::NotifyState;
 
+use crate::watchdog::WATCHDOG;
 use crate::{Shutdown, tasks};
 
 /// How often the status text for `systemctl status` is updated.
@@ -83,10 +84,7 @@ fn watchdog_period() -> Option<Duration> {
     (for_us && micros > 1).then(|| Duration::from_micros(micros / 2))
 }
 
-/// Runs on the same executor as the daemon's work, so that systemd notices when it is stuck.
 async fn feed_watchdog(period: Duration, shutdown: Shutdown) {
-    let mut ticks = tokio::time::interval(period);
-    while shutdown.run_until(ticks.tick()).await.is_some() {
-        send(&[NotifyState::Watchdog]);
-    }
+    let feeding = WATCHDOG.feed(period, || send(&[NotifyState::Watchdog]));
+    shutdown.run_until(feeding).await;
 }

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::future::Future;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
@@ -17,12 +18,13 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::backoff::Backoff;
 use crate::failure_log::{self, FailureStreak, TaskStatus};
+use crate::watchdog;
 
 /// The initial and maximum delay before restarting a task that panicked.
 const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
 /// Shorter failures are left out of the status line, since most are transient.
-const PERSISTENT_FAILURE_THRESHOLD: Duration = Duration::from_secs(10);
+pub(crate) const PERSISTENT_FAILURE_THRESHOLD: Duration = Duration::from_secs(10);
 /// The maximum length of an error in the status line.
 const MAX_ERROR_CHARS: usize = 300;
 
@@ -66,13 +68,14 @@ impl Drop for TaskRegistration {
 }
 
 /// Spawns a task that the daemon cannot work without. If it panics, the process exits with status 1 and systemd
-/// restarts it; otherwise the daemon would look healthy while broken.
+/// restarts it; otherwise the daemon would look healthy while broken. If it blocks, the [`watchdog`] does the same.
 pub fn spawn_critical<T: Send + 'static>(
     name: &'static str,
     task: impl Future<Output = T> + Send + 'static,
 ) -> JoinHandle<T> {
     let listed = TaskRegistration::new(name);
-    let task = AbortOnDropHandle::new(crate::spawn(task));
+    let task: Pin<Box<dyn Future<Output = T> + Send>> = Box::pin(task);
+    let task = AbortOnDropHandle::new(crate::spawn(watchdog::supervise(name, task)));
     crate::spawn(async move {
         let _listed = listed;
         match task.await {
@@ -137,10 +140,13 @@ fn format_status_line(work: &BTreeMap<&'static str, TaskStatus>, now: SystemTime
         0 => String::new(),
         more => format!(" (and {more} more: /debug/tasks)"),
     };
-    // A newline would start another field in systemd's protocol.
-    let error = fails.error.chars().map(|c| if c.is_control() { ' ' } else { c });
-    let error: String = error.take(MAX_ERROR_CHARS).collect();
-    format!("fails: {what}: {error}{more}")
+    format!("fails: {what}: {}{more}", single_line(&fails.error))
+}
+
+/// Shortens an error to one line. A newline would start another field in systemd's protocol.
+pub(crate) fn single_line(error: &str) -> String {
+    let chars = error.chars().map(|c| if c.is_control() { ' ' } else { c });
+    chars.take(MAX_ERROR_CHARS).collect()
 }
 
 fn render(running: &[TaskRecord], work: &BTreeMap<&'static str, TaskStatus>, now: SystemTime) -> String {

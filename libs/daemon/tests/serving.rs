@@ -151,6 +151,10 @@ async fn serves_health_to_all_and_metrics_to_trusted_certificates() {
 
     let answer = get(theirs.clone(), port, "/readyz").await;
     assert!(answer.starts_with("HTTP/1.1 200") && answer.ends_with("ok"), "{answer}");
+    for (client, code) in [(&theirs, 401), (&ours, 403)] {
+        let answer = get(client.clone(), port, "/readyz?details").await;
+        assert!(answer.starts_with(&format!("HTTP/1.1 {code}")), "{answer}");
+    }
     assert!(get(theirs, port, "/metrics").await.starts_with("HTTP/1.1 401"));
     let metrics = get(ours.clone(), port, "/metrics").await;
     assert!(metrics.contains("process_cpu_seconds_total"), "{metrics}");

@@ -314,3 +314,24 @@ async fn failing_watch_causes_a_relist_but_an_outage_does_not() {
         shutdown.request();
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn informer_ages_only_while_it_cannot_follow_its_resource() {
+    const HOUR: std::time::Duration = std::time::Duration::from_secs(3600);
+    let cases: [(fn(Informer<ConfigMap>) -> Informer<ConfigMap>, Option<bool>); 3] = [
+        (|informer| informer, Some(true)),
+        (Informer::optional, Some(false)),
+        (Informer::best_effort, None),
+    ];
+    for (configure, is_stale) in cases {
+        let status = tonic::Status::with_details(tonic::Code::Unknown, "", api::Error::no_such_path().encode().into());
+        let server = tower::service_fn(move |_| std::future::ready(Ok(status.clone().into_http())));
+        let client = Client::in_process(crate::InProcessServer::new(server));
+        let shutdown = Shutdown::new();
+        let _cache = configure(Informer::new(&client, &ListParams::default())).start(&shutdown);
+        tokio::time::sleep(HOUR).await;
+        let age = client.activity.informer_ages().remove("configmaps");
+        assert_eq!(age.map(|age| age >= HOUR), is_stale);
+        shutdown.request();
+    }
+}

@@ -1,0 +1,72 @@
+//! The health checks and metrics that all daemons share.
+
+use std::sync::Arc;
+
+use jiff::Timestamp;
+use prometheus::Registry;
+
+use super::metrics::StatusCollector;
+use super::verdicts::{Snapshot, Verdict};
+use super::{ApiActivity, HealthChecks, HealthScope, plans};
+use crate::tls::{ClientTls, ServerTls};
+use crate::watchdog::WATCHDOG;
+
+/// Whether a daemon does its job. Plans and stalled tasks are those of the whole process.
+#[derive(Clone, Debug)]
+pub struct DaemonStatus {
+    /// `None` for kube-apiserver.
+    pub api: Option<Arc<ApiActivity>>,
+    pub client_tls: Arc<ClientTls>,
+    pub serving_tls: Option<Arc<ServerTls>>,
+}
+
+impl DaemonStatus {
+    /// The standard checks. Only a stuck task fails liveness; the others get `scope`.
+    pub fn checks(&self, scope: HealthScope) -> HealthChecks {
+        let mut health = HealthChecks::new();
+        let checks: [(&str, HealthScope, fn(&Snapshot) -> Verdict); 5] = [
+            ("main-loop", HealthScope::Live, Snapshot::main_loop),
+            ("api-server", scope, Snapshot::api_server),
+            ("informers", scope, Snapshot::informers),
+            ("plan", scope, Snapshot::plan),
+            ("certificates", scope, Snapshot::certificates),
+        ];
+        for (name, scope, decide) in checks {
+            let status = self.clone();
+            health.add_with_details(name, scope, move || decide(&status.snapshot()));
+        }
+        health
+    }
+
+    pub fn register_metrics(&self, registry: &Registry) {
+        match StatusCollector::new(self.clone()) {
+            Ok(collector) => crate::metrics::register(registry, collector),
+            Err(error) => tracing::error!(%error, "cannot create the health metrics"),
+        }
+    }
+
+    /// Why the daemon does not do its job, as one short line for its Lease.
+    pub fn problem(&self) -> Option<String> {
+        self.snapshot().problem()
+    }
+
+    pub(super) fn snapshot(&self) -> Snapshot {
+        let expiries = [
+            ("client", self.client_tls.valid_until()),
+            ("serving", self.serving_tls.as_ref().and_then(|tls| tls.valid_until())),
+        ];
+        let certificates = expiries
+            .into_iter()
+            .filter_map(|(usage, expiry)| Some((usage, Timestamp::from_second(expiry?).ok()?)));
+        let api = self.api.as_deref();
+        Snapshot {
+            now: Timestamp::now(),
+            call_age: api.map(ApiActivity::call_age),
+            reachable_for: api.map(ApiActivity::reachable_for).unwrap_or_default(),
+            informer_ages: api.map(ApiActivity::informer_ages).unwrap_or_default(),
+            plans: plans::statuses(),
+            stall: WATCHDOG.longest_stall(),
+            certificates: certificates.collect(),
+        }
+    }
+}
