@@ -2,8 +2,8 @@
 //! pods. Also limits the other identities on a worker, kube-proxy and the gateway.
 //! Source: `plugin/pkg/admission/noderestriction`.
 
-use access::authz::gateway;
 use access::authz::node::node_of;
+use access::authz::{gateway, kube_proxy};
 use api::{At, Error};
 use async_trait::async_trait;
 use registry::admission::{AdmissionOperation, AdmissionRequest};
@@ -18,7 +18,6 @@ const KUBELET_SIGNERS: [&str; 2] = [
     "kubernetes.io/kubelet-serving",
     "kubernetes.io/kube-apiserver-client-kubelet",
 ];
-const KUBE_PROXY_USER: &str = "system:kube-proxy";
 /// The gateways wait this long for a silent leader, also after a stolen node has lost its access.
 const MAX_GATEWAY_LEASE_SECONDS: i64 = 300;
 const API_SERVER_LABEL: &str = "/metadata/labels/apiserver.kubernetes.io~1identity";
@@ -51,7 +50,7 @@ pub(super) struct NodeRestriction;
 #[async_trait]
 impl AdmissionPlugin for NodeRestriction {
     fn applies(&self, request: &AdmissionRequest<'_>) -> bool {
-        node_of(request.user).is_some() || gateway::is_gateway(request.user) || request.user.name == KUBE_PROXY_USER
+        node_of(request.user).is_some() || gateway::is_gateway(request.user) || kube_proxy::is_kube_proxy(request.user)
     }
 
     async fn validate(&self, cx: &PluginContext, request: &AdmissionRequest<'_>, object: &Value) -> Result<(), Error> {
@@ -62,7 +61,7 @@ impl AdmissionPlugin for NodeRestriction {
             ));
         }
         check_finalizers(request, object)?;
-        if request.user.name == KUBE_PROXY_USER {
+        if kube_proxy::is_kube_proxy(request.user) {
             kube_proxy_lease(request, object)?;
         }
         if gateway::is_gateway(request.user) {
@@ -114,17 +113,22 @@ fn check_finalizers(request: &AdmissionRequest<'_>, object: &Value) -> Result<()
     Ok(())
 }
 
-/// RBAC cannot grant names by prefix.
+/// RBAC cannot grant names by prefix, and the authorizer cannot see the name on create.
 fn kube_proxy_lease(request: &AdmissionRequest<'_>, object: &Value) -> Result<(), Error> {
-    let is_public_lease = request.attributes.resource == "leases" && request.attributes.namespace == "kube-public";
+    if request.attributes.resource != "leases" {
+        return Ok(());
+    }
     let name = text(request.old.unwrap_or(object), "/metadata/name");
-    if is_public_lease && !name.starts_with("address-") && !name.starts_with("node-") {
-        return Err(forbidden(
+    match request.attributes.namespace.as_str() {
+        "kube-public" if !name.starts_with("address-") && !name.starts_with("node-") => Err(forbidden(
             request,
             "kube-proxy can only write the leases address-* and node-*",
-        ));
+        )),
+        "kube-system" if !kube_proxy::is_heartbeat(name) => {
+            Err(forbidden(request, "kube-proxy can only write the leases kube-proxy-*"))
+        }
+        _ => Ok(()),
     }
-    Ok(())
 }
 
 async fn pod(cx: &PluginContext, node: &str, request: &AdmissionRequest<'_>, object: &Value) -> Result<(), Error> {

@@ -53,6 +53,7 @@ async fn worker_cannot_label_a_lease_as_an_api_server() {
         (GATEWAY, "kube-system", "keelson-gateway-one"),
         (KUBELET, "kube-node-lease", "one"),
         (PROXY, "kube-public", "node-one"),
+        (PROXY, "kube-system", "kube-proxy-one"),
     ] {
         let worker = client(&server, identity);
         let leases = format!("/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases");
@@ -158,6 +159,25 @@ async fn kube_proxy_cannot_delete_other_leases_with_their_collection() {
         .call(Method::DELETE, leases, "", Value::Null)
         .await;
     assert_eq!(admin.get(&format!("{leases}/operator")).await.0, 200);
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn kube_proxy_creates_only_heartbeats_beside_the_control_plane_leases() {
+    let (server, _) = TestApiServer::start().await;
+    let proxy = client(&server, PROXY);
+    let leases = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
+    for (name, code) in [
+        ("kube-proxy-one", 201),
+        ("kube-scheduler", 403),
+        ("keelson-gateway-one", 403),
+    ] {
+        assert_eq!(
+            proxy.create(leases, json!({"metadata": {"name": name}})).await.0,
+            code,
+            "{name}"
+        );
+    }
     server.stop().await;
 }
 

@@ -8,6 +8,7 @@ pub mod escalation;
 mod feed;
 pub mod gateway;
 pub(crate) mod graph;
+pub mod kube_proxy;
 pub mod node;
 pub(crate) mod rbac;
 pub mod review;
@@ -112,6 +113,9 @@ impl Authorizers {
             ChainedAuthorizer::Node if gateway::is_gateway(user) && gateway::allows(attributes) => {
                 AuthorizationDecision::Allow(String::new())
             }
+            ChainedAuthorizer::Node if kube_proxy::is_kube_proxy(user) && kube_proxy::allows(attributes) => {
+                AuthorizationDecision::Allow(String::new())
+            }
             ChainedAuthorizer::Node => {
                 let first = self.node.decide(user, attributes);
                 if !matches!(&first, AuthorizationDecision::NoOpinion(reason) if !reason.is_empty()) {
@@ -150,7 +154,10 @@ impl Authorizers {
                     },
                 ]),
                 ChainedAuthorizer::AlwaysDeny => {}
-                ChainedAuthorizer::Node if node::node_of(user).is_none() && !gateway::is_gateway(user) => {}
+                ChainedAuthorizer::Node
+                    if node::node_of(user).is_none()
+                        && !gateway::is_gateway(user)
+                        && !kube_proxy::is_kube_proxy(user) => {}
                 ChainedAuthorizer::Node | ChainedAuthorizer::Webhook(_) => {
                     let name = link.name();
                     out.incomplete = true;

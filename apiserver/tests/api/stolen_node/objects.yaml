@@ -103,6 +103,9 @@
 - path: /apis/coordination.k8s.io/v1/namespaces/kube-system/leases
   object: {metadata: {name: keelson-gateway-NODE}}
   changes: *lease
+- path: /apis/coordination.k8s.io/v1/namespaces/kube-system/leases
+  object: {metadata: {name: kube-proxy-NODE}}
+  changes: *lease
 - path: /apis/networking.k8s.io/v1/namespaces/default/ingresses
   object: {metadata: {name: NODE}, spec: {defaultBackend: {service: {name: a, port: {number: 80}}}}}
   changes:

@@ -45,8 +45,9 @@ async fn rules_of(admin: &TestClient, kind: &str) -> Vec<Value> {
 }
 
 async fn discover(admin: &TestClient) -> Vec<ServedResource> {
-    let mut rules =
-        vec![json!({"resources": ["leases"], "resourceNames": ["keelson-gateway", "keelson-gateway-other"]})];
+    let mut rules = vec![
+        json!({"resources": ["leases"], "resourceNames": ["keelson-gateway", "keelson-gateway-other", "kube-proxy-other"]}),
+    ];
     let role_rules = rules_of(admin, "roles").await;
     rules.extend(role_rules.clone());
     rules.extend(rules_of(admin, "clusterroles").await);
