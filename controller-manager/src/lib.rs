@@ -30,7 +30,7 @@ use client::Client;
 use client::leader::{self, LeaderConfig, Leadership};
 use daemon::Shutdown;
 use daemon::cli::RestartRequired;
-use daemon::health::HealthChecks;
+use daemon::health::HealthScope;
 use daemon::http::AdminServer;
 use daemon::tls::{ClientAuth, ServerTls, TlsFiles};
 use prometheus::{IntGaugeVec, Opts, Registry};
@@ -57,7 +57,7 @@ async fn serve_until(config: Config, listener: TcpListener, shutdown: Shutdown) 
     target.keep_current(&client, shutdown.clone());
     let admin = daemon::tasks::spawn_critical(
         "pages",
-        admin_server(&config, &registry, &client)?.serve(listener, shutdown.clone()),
+        admin_server(&config, &registry, &target, &client)?.serve(listener, shutdown.clone()),
     );
     daemon::notify::ready(&shutdown);
 
@@ -76,7 +76,12 @@ async fn serve_until(config: Config, listener: TcpListener, shutdown: Shutdown) 
     outcome
 }
 
-fn admin_server(config: &Config, registry: &Registry, client: &Client) -> anyhow::Result<AdminServer> {
+fn admin_server(
+    config: &Config,
+    registry: &Registry,
+    target: &client::Config,
+    client: &Client,
+) -> anyhow::Result<AdminServer> {
     let serving = &config.serving;
     let files = TlsFiles {
         certificate: serving.tls_cert_file.clone(),
@@ -84,8 +89,10 @@ fn admin_server(config: &Config, registry: &Registry, client: &Client) -> anyhow
         ca: serving.client_ca_file.clone(),
     };
     let tls = ServerTls::load_with_options(files, ClientAuth::Requested, config.tls.clone())?;
+    let status = target.daemon_status(client, Some(tls.clone()));
+    status.register_metrics(registry);
     Ok(AdminServer {
-        health: HealthChecks::new(),
+        health: status.checks(HealthScope::Ready),
         metrics: registry.clone(),
         tls,
         access: client::reviews::delegated_access(client),

@@ -27,7 +27,9 @@ use api::storagemigration::v1::StorageVersionMigration;
 use api::{Object, ObjectKey};
 use client::{Cache, Client, Event, EventRecorder, Informer, ListParams};
 use controller::{Action, Error, Queue, QueueKey, WorkqueueMetrics};
-use daemon::Shutdown;
+use daemon::health::PlanLog;
+use daemon::{Shutdown, watchdog};
+use futures_util::TryFutureExt as _;
 use futures_util::future::BoxFuture;
 use tokio::task::JoinSet;
 
@@ -306,6 +308,7 @@ pub struct ControllerSetup {
     /// Reports exhausted write budgets. A separate recorder, because a stuck object has exhausted its event rate limit
     /// with its controller.
     budget_events: EventRecorder,
+    reconciled: Arc<PlanLog>,
     tasks: Vec<ControllerTask>,
 }
 
@@ -320,6 +323,7 @@ impl ControllerSetup {
             shutdown,
             heartbeats: Arc::default(),
             metrics,
+            reconciled: Arc::new(PlanLog::for_successes("reconcile objects")),
             tasks: Vec::new(),
         }
     }
@@ -347,8 +351,13 @@ impl ControllerSetup {
         R: Future<Output = Result<Action, Error>> + Send + 'static,
     {
         let token = self.shutdown.token();
+        let reconciled = self.reconciled.clone();
         self.task(move |caches| {
             let reconcile = make(caches);
+            let reconcile = move |key| {
+                let reconciled = reconciled.clone();
+                reconcile(key).inspect_ok(move |_| reconciled.succeeded())
+            };
             controller::run(name, queue, workers, reconcile, token)
         });
     }
@@ -373,7 +382,8 @@ impl ControllerSetup {
             return Ok(());
         }
         tracing::info!(controllers = self.tasks.len(), "caches synced, starting controllers");
-        let mut tasks: JoinSet<()> = self.tasks.into_iter().map(|task| task(caches.clone())).collect();
+        let supervised = |task: ControllerTask| watchdog::supervise("controller", task(caches.clone()));
+        let mut tasks: JoinSet<()> = self.tasks.into_iter().map(supervised).collect();
         let mut failure = None;
         while let Some(outcome) = tasks.join_next().await {
             if let Err(error) = outcome {

@@ -58,7 +58,7 @@ use arc_swap::ArcSwap;
 use client::{Client, EventRecorder};
 use daemon::Shutdown;
 use daemon::config::ConfigError;
-use daemon::health::{HealthChecks, HealthScope};
+use daemon::health::HealthScope;
 use daemon::http::{AdminResponse, AdminServer};
 use daemon::tls::{ClientAuth, ServerTls};
 use http::request::Parts;
@@ -116,16 +116,19 @@ async fn serve_until(config: Config, admin: Option<TcpListener>, shutdown: Shutd
     let (leads, is_leading) = watch::channel(false);
     let (taken, addresses) = (BindFailures::default(), Arc::default());
 
-    let mut health = HealthChecks::new();
+    let files = config.tls.clone().filter(|_| admin.is_some());
+    let tls = files.map(|files| ServerTls::load(files, ClientAuth::Requested));
+    let tls = tls.transpose().map_err(|error| ConfigError::Usage(error.to_string()))?;
+    let status = target.daemon_status(&client, tls.clone());
+    status.register_metrics(&registry);
+    let mut health = status.checks(HealthScope::Advisory);
     let has_plan = new_plans.clone();
     health.add("routes", HealthScope::Ready, move || match *has_plan.borrow() {
         0 => Err("routes have not been loaded yet".to_owned()),
         _ => Ok(()),
     });
-    let admin = match (&config.tls, admin) {
-        (Some(files), Some(listener)) => {
-            let tls = ServerTls::load(files.clone(), ClientAuth::Requested)
-                .map_err(|error| ConfigError::Usage(error.to_string()))?;
+    let admin = match (tls, admin) {
+        (Some(tls), Some(listener)) => {
             let admin = AdminServer {
                 health,
                 metrics: registry,
@@ -175,6 +178,7 @@ async fn serve_until(config: Config, admin: Option<TcpListener>, shutdown: Shutd
         statuses: new_statuses,
         budget,
         leads,
+        health: status,
     };
     let front = SocketManager {
         address: config.address,

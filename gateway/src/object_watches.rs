@@ -110,6 +110,7 @@ impl<K: Object> ObjectWatches<K> {
         let ending = self.shutdown.child();
         let params = ListParams::namespace(&key.namespace).fields(&format!("metadata.name={}", key.name));
         let cache = Informer::<K>::new(&self.client, &params)
+            .best_effort()
             .on_event(move |_| news.rules_changed())
             .start(&ending);
         let watch = ObjectWatch {

@@ -12,7 +12,7 @@ use api::networking::v1::Ingress;
 use arc_swap::ArcSwap;
 use client::{EventRecorder, EventType};
 use daemon::Shutdown;
-use daemon::failure_log::FailureLog;
+use daemon::health::PlanLog;
 use nginx::settings;
 
 use futures_util::FutureExt as _;
@@ -152,7 +152,7 @@ impl GatewayReconciler {
         let mut objects_timeout = FIRST_OBJECTS_TIMEOUT;
         let mut reminders = tokio::time::interval(REJECTION_EVENT_INTERVAL);
         let mut sweeps = tokio::time::interval(SWEEP_INTERVAL);
-        let failures = FailureLog::new(
+        let failures = PlanLog::new(
             "update the routes",
             "the previous ones stay active; report this bug with the log",
         );
@@ -168,6 +168,7 @@ impl GatewayReconciler {
             tokio::time::sleep(DEBOUNCE).await;
             // This rebuild includes the changes of the delay.
             self.news.wait_for_rules().now_or_never();
+            let _attempt = failures.attempt();
             match self.rebuild(subscribers, &mut reported, objects_timeout).await {
                 Ok(()) => failures.succeeded(),
                 Err(error) => failures.failed(&error),

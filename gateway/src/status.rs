@@ -1,7 +1,7 @@
 //! Publishes the gateways' addresses and the statuses of Ingresses, Gateways and routes. Each gateway maintains a Lease
 //! with its addresses; an elected leader writes the statuses.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,6 +14,7 @@ use client::leader::{self, LeaderConfig};
 use client::{Api, Client, Event, Informer, ListParams, ResourcePath};
 use daemon::Shutdown;
 use daemon::failure_log::FailureLog;
+use daemon::health::DaemonStatus;
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::watch;
@@ -55,6 +56,7 @@ pub(crate) struct GatewayStatusWriter {
     pub budget: StatusBudget,
     /// Publishes whether this gateway is the leader.
     pub leads: watch::Sender<bool>,
+    pub health: DaemonStatus,
 }
 
 /// Each Lease's addresses and last renewal, by this node's clock.
@@ -126,12 +128,17 @@ impl GatewayStatusWriter {
         let name = format!("{SERVICE_NAME}-{}", self.host);
         let taken: Vec<String> = self.taken.lock().keys().map(ToString::to_string).collect();
         let own: Vec<String> = self.own.iter().map(ToString::to_string).collect();
+        let mut annotations = BTreeMap::from([(PORTS_TAKEN_ANNOTATION.to_owned(), taken.join(", "))]);
+        // The Lease is renewed regardless: its expiry would move traffic off a node whose last routes still work.
+        if let Some(problem) = self.health.problem() {
+            annotations.insert(client::PROBLEM_ANNOTATION.to_owned(), problem);
+        }
         let mut lease = Lease {
             metadata: ObjectMeta {
                 namespace: Some(LEASE_NAMESPACE.to_owned()),
                 name: Some(name.clone()),
                 labels: Some([(GATEWAY_LEASE_LABEL.to_owned(), "true".to_owned())].into()),
-                annotations: Some([(PORTS_TAKEN_ANNOTATION.to_owned(), taken.join(", "))].into()),
+                annotations: Some(annotations),
                 ..ObjectMeta::default()
             },
             spec: Some(LeaseSpec {

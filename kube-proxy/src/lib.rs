@@ -5,8 +5,8 @@
 //! keeps the host's other firewalls open for that traffic ([`tables`], [`firewall`]), and announces virtual IPs
 //! together with the other nodes ([`addresses`]). It probes those nodes, and avoids the unreachable ones ([`peers`]).
 //!
-//! It writes no API objects except events, the Leases of those IPs and its Node's WireGuard key, never reads back its nftables
-//! tables, and leaves everything in place when it stops.
+//! It writes no API objects except events, the Leases of those IPs, its own Lease ([`heartbeat`]) and its Node's
+//! WireGuard key, never reads back its nftables tables, and leaves everything in place when it stops.
 
 pub mod addresses;
 mod cache;
@@ -18,6 +18,7 @@ pub mod firewall;
 #[cfg(test)]
 mod growth_tests;
 mod health_check;
+mod heartbeat;
 mod metrics;
 mod netfilter;
 mod netlink;
@@ -44,8 +45,7 @@ use anyhow::Context;
 use client::Client;
 use daemon::Shutdown;
 use daemon::config::ConfigError;
-use daemon::failure_log::FailureLog;
-use daemon::health::{HealthChecks, HealthScope};
+use daemon::health::{DaemonStatus, HealthChecks, HealthScope, PlanLog};
 use daemon::http::AdminServer;
 use daemon::tls::{ClientAuth, ServerTls};
 
@@ -80,13 +80,15 @@ async fn serve_until(config: Config, admin: TcpListener, shutdown: Shutdown) -> 
     let dns_metrics = dns::DnsMetrics::new(&registry).context("register metrics")?;
     let peer_metrics = peers::PeerMetrics::new(&registry).context("register metrics")?;
     let status = RuleSyncStatus::default();
-    let health = health(&status);
     let tls = ServerTls::load(config.tls.clone(), ClientAuth::Requested)
         .map_err(|error| ConfigError::Usage(error.to_string()))?;
     tls.reload_on_change(shutdown.clone());
     let target = client::Config::from_kubeconfig(&config.kubeconfig)?.user_agent("kube-proxy");
     let client = Client::new(target.clone())?;
     target.keep_current(&client, shutdown.clone());
+    let daemon_status = target.daemon_status(&client, Some(tls.clone()));
+    daemon_status.register_metrics(&registry);
+    let health = health(&daemon_status, &status);
     let access = client::reviews::delegated_access(&client).with_node_user(format!("system:node:{}", config.node_name));
     let wakes = Arc::new(SyncSignals::default());
     let state = config.state.as_deref();
@@ -104,6 +106,15 @@ async fn serve_until(config: Config, admin: TcpListener, shutdown: Shutdown) -> 
     let kernel = NetlinkClient::open()?;
     let tables = NftTableWatcher::default();
 
+    let heartbeat = heartbeat::Heartbeat {
+        leases: client.api(),
+        nodes: caches.nodes.clone(),
+        node_name: config.node_name.clone(),
+        health: daemon_status,
+        rules: status.clone(),
+    };
+    // Its own task, so that it can report that the one with the sync loops is blocked.
+    daemon::tasks::spawn_critical("heartbeat", heartbeat.run(shutdown.clone()));
     let answers = node_health::run(
         config.healthz_address,
         config.node_name.clone(),
@@ -194,8 +205,8 @@ async fn serve_until(config: Config, admin: TcpListener, shutdown: Shutdown) -> 
     served
 }
 
-fn health(status: &RuleSyncStatus) -> HealthChecks {
-    let mut health = HealthChecks::new();
+fn health(daemon: &DaemonStatus, status: &RuleSyncStatus) -> HealthChecks {
+    let mut health = daemon.checks(HealthScope::Advisory);
     let (once, last) = (status.clone(), status.clone());
     health.add("rules", HealthScope::Ready, move || once.ready());
     health.add("sync", HealthScope::Live, move || last.last_sync_result());
@@ -224,7 +235,7 @@ async fn serve_dns(
             synced.closed().await;
         }
     });
-    let trouble = FailureLog::new("serve DNS", "check what else listens on port 53 of this node");
+    let trouble = PlanLog::new("serve DNS", "check what else listens on port 53 of this node");
     while !shutdown.is_requested() {
         let serve = async {
             kernel.add_loopback_addresses(&network.dns_addresses).await?;

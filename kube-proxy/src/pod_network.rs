@@ -7,6 +7,7 @@ use std::time::Duration;
 use daemon::Shutdown;
 use daemon::backoff::Backoff;
 use daemon::failure_log::FailureLog;
+use daemon::health::PlanLog;
 use ipnet::IpNet;
 use rtnetlink::MulticastGroup;
 use rtnetlink::sys::protocols::NETLINK_ROUTE;
@@ -53,7 +54,7 @@ pub(crate) async fn run(
     shutdown: Shutdown,
 ) {
     let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
-    let trouble = FailureLog::new(
+    let trouble = PlanLog::new(
         "set up the pod network",
         "check that the host's network is up and that no other routes conflict",
     );
@@ -75,7 +76,9 @@ pub(crate) async fn run(
     }
     loop {
         news.drain();
+        let attempt = trouble.attempt();
         let done = network.sync().await;
+        drop(attempt);
         let has_failed = done.is_err();
         match done {
             Ok(()) => trouble.succeeded(),

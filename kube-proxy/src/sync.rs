@@ -10,7 +10,7 @@ use api::Object;
 use client::EventRecorder;
 use daemon::Shutdown;
 use daemon::backoff::Backoff;
-use daemon::failure_log::FailureLog;
+use daemon::health::PlanLog;
 use tokio::time::Instant;
 
 use crate::cache::{NodeNetworkInfo, ProxyCaches, SyncSignals, node_network_info};
@@ -128,7 +128,7 @@ impl ServiceRuleSyncer {
     pub(crate) async fn run(mut self, events: EventRecorder, shutdown: Shutdown) {
         let mut rejections = RejectionReporter::new(events);
         let mut backoff = Backoff::new(INITIAL_BACKOFF, self.config.sync_period);
-        let trouble = FailureLog::new("apply the service rules", SYNC_REMEDY);
+        let trouble = PlanLog::new("apply the service rules", SYNC_REMEDY);
         if shutdown.run_until(self.caches.usable()).await.is_none() {
             return;
         }
@@ -137,7 +137,9 @@ impl ServiceRuleSyncer {
         }
         loop {
             let began = Instant::now();
+            let attempt = trouble.attempt();
             let done = self.sync(&mut rejections).await;
+            drop(attempt);
             self.status.set(done.is_ok());
             match &done {
                 Ok(()) => trouble.succeeded(),

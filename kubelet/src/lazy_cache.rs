@@ -34,7 +34,8 @@ impl<K: Object> LazyCache<K> {
         let cache = self.cache.get_or_init(|| {
             let changes = self.changes.clone();
             let informer = Informer::<K>::new(&self.client, params).on_event(move |_| changes.send_replace(()));
-            informer.start(&self.shutdown)
+            // A pod can ask for a kind that the API server does not serve.
+            informer.best_effort().start(&self.shutdown)
         });
         match tokio::time::timeout(SYNC_TIMEOUT, cache.synced()).await {
             Ok(_) => Ok(cache),

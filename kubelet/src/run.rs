@@ -45,7 +45,7 @@ use api::features::Feature;
 use client::{Client, EventRecorder, Informer, ListParams};
 use daemon::config::ConfigError;
 use daemon::failure_log::FailureLog;
-use daemon::health::{HealthChecks, HealthScope};
+use daemon::health::{HealthScope, PlanLog};
 use daemon::http::AdminServer;
 use daemon::tls::{ClientAuth, ServerTls, TlsFiles, TlsOptions};
 use daemon::{Shutdown, tasks};
@@ -105,7 +105,7 @@ async fn serve_until(
     let client = Client::with_listener(config.clone(), Some(Arc::new(metrics.client.clone())))?;
     config.keep_current(&client, shutdown.clone());
     let relist = Arc::new(Relister::default());
-    let admin = admin(&settings, figures, relist.clone(), &client)?;
+    let admin = admin(&settings, figures, relist.clone(), &config, &client)?;
     if settings.file.healthz_port > 0 {
         let address = (settings.file.healthz_bind_address, settings.file.healthz_port).into();
         tasks::spawn_critical(
@@ -213,6 +213,7 @@ async fn serve_until(
     let deps = Arc::new(PodWorkerDeps {
         pinning: pinning.clone(),
         pods_api: Arc::default(),
+        synced: PlanLog::for_successes("sync pods"),
         credential_providers: CredentialProviders::new(settings.credential_providers.clone()),
         runtime: runtime.clone(),
         images: images.clone(),
@@ -592,6 +593,7 @@ fn admin(
     settings: &KubeletSettings,
     metrics: prometheus::Registry,
     relist: Arc<Relister>,
+    target: &client::Config,
     client: &Client,
 ) -> anyhow::Result<AdminServer> {
     let (mut certificate, mut key) = (
@@ -617,7 +619,9 @@ fn admin(
         .map_err(ConfigError::Usage)?
         .with_groups(&settings.file.tls_curve_preferences);
     let tls = ServerTls::load_with_options(files, ClientAuth::Requested, options)?;
-    let mut health = HealthChecks::new();
+    let status = target.daemon_status(client, Some(tls.clone()));
+    status.register_metrics(&metrics);
+    let mut health = status.checks(HealthScope::Ready);
     health.add("pleg", HealthScope::Ready, move || relist.healthy());
     let (authentication, authorization) = (&settings.file.authentication, &settings.file.authorization);
     Ok(AdminServer {

@@ -9,6 +9,7 @@ use api::resource::v1::ResourceClaim;
 use client::{Binding, Cache, Client, EventRecorder, EventType};
 use daemon::Shutdown;
 use daemon::failure_log::FailureLog;
+use daemon::health::PlanLog;
 use isolation::KeyedSemaphore;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::Instant;
@@ -64,6 +65,7 @@ pub(crate) struct Binder {
     pub extenders: Arc<ExtenderClient>,
     /// Suppresses repeated logging of binding failures.
     pub trouble: FailureLog,
+    pub scheduled: PlanLog,
 }
 
 impl Binder {
@@ -231,6 +233,7 @@ impl Binder {
         let outcome = match outcome {
             Ok(()) => {
                 self.trouble.succeeded();
+                self.scheduled.succeeded();
                 self.metrics
                     .scheduled(order.queued.attempts, Instant::now() - order.queued.since);
                 let message = format!("Successfully assigned {key} to {}", order.node);

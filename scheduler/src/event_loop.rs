@@ -7,6 +7,7 @@ use api::Object;
 use client::{Client, EventRecorder};
 use daemon::Shutdown;
 use daemon::failure_log::FailureLog;
+use daemon::health::PlanLog;
 use isolation::KeyedSemaphore;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -93,6 +94,7 @@ impl SchedulerLoop {
             device_claims: caches.device_claims.clone(),
             extenders: extenders.clone(),
             trouble: FailureLog::new("bind pods to their nodes", API_REMEDY),
+            scheduled: PlanLog::for_successes("schedule pods"),
         });
         let binder_task = daemon::tasks::spawn_critical("binder", binder.clone().run(bindings));
         daemon::tasks::spawn_critical(

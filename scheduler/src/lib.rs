@@ -54,7 +54,7 @@ use api::storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, StorageClass};
 use client::leader::{self, LeaderConfig};
 use client::{Cache, Client, Event, Informer, ListParams};
 use daemon::cli::RestartRequired;
-use daemon::health::{HealthChecks, HealthScope};
+use daemon::health::HealthScope;
 use daemon::http::AdminServer;
 use daemon::tls::{ClientAuth, ServerTls, TlsFiles};
 use daemon::{Shutdown, notify};
@@ -88,18 +88,20 @@ async fn serve_until(config: Config, listener: TcpListener, shutdown: Shutdown) 
     // their channel is unbounded.
     let (inputs, heard) = mpsc::unbounded_channel();
     let sources = InformerCaches::start(&client, &inputs, &shutdown);
-    let mut health = HealthChecks::new();
-    let followed = sources.clone();
-    health.add("informer-sync", HealthScope::Ready, move || {
-        let synced = followed.have_synced();
-        synced.then_some(()).ok_or_else(|| "caches have not synced".to_owned())
-    });
     let files = TlsFiles {
         certificate: config.serving.tls_cert_file.clone(),
         key: config.serving.tls_private_key_file.clone(),
         ca: config.serving.client_ca_file.clone(),
     };
     let tls = ServerTls::load_with_options(files, ClientAuth::Requested, config.tls.clone())?;
+    let status = target.daemon_status(&client, Some(tls.clone()));
+    status.register_metrics(&registry);
+    let mut health = status.checks(HealthScope::Ready);
+    let followed = sources.clone();
+    health.add("informer-sync", HealthScope::Ready, move || {
+        let synced = followed.have_synced();
+        synced.then_some(()).ok_or_else(|| "caches have not synced".to_owned())
+    });
     let admin = AdminServer {
         health,
         metrics: registry,

@@ -9,7 +9,7 @@ use api::networking::v1::NetworkPolicy;
 use client::{Cache, Client, Event, EventRecorder, Informer, ListParams};
 use daemon::Shutdown;
 use daemon::backoff::Backoff;
-use daemon::failure_log::FailureLog;
+use daemon::health::PlanLog;
 use ipnet::IpNet;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -57,7 +57,7 @@ pub async fn run(
     let mut current: Option<PolicySet> = None;
     let mut loaded = LoadedTable::new(tables, TABLE, supported_families());
     let mut backoff = Backoff::new(INITIAL_BACKOFF, config.sync_period);
-    let trouble = FailureLog::new(
+    let trouble = PlanLog::new(
         "apply network policies",
         "check that the nftables package is installed, and see the kernel's error",
     );
@@ -77,6 +77,8 @@ pub async fn run(
             }
             selected = Some((pods, namespaces));
         }
+        // Only from here on, because the wait above lasts as long as an API outage.
+        let attempt = trouble.attempt();
         let around = node_topology(&config, &nodes.list());
         // Until the plan is computed, it may depend on any pod.
         *reach.lock() = PeerScope::All;
@@ -101,6 +103,7 @@ pub async fn run(
             None => reload(&wanted, &supported_families(), &config.network.dns_addresses),
         };
         let done = run_nft(&text).await;
+        drop(attempt);
         match &done {
             Ok(()) => trouble.succeeded(),
             Err(error) => trouble.failed(&crate::error_chain(error)),

@@ -72,6 +72,7 @@ pub use admitted::AdmittedPods;
 use api::Object as _;
 use api::core::v1::Pod;
 use daemon::failure_log::FailureLog;
+use daemon::health::PlanLog;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use status_writer::PodStatusWriter;
@@ -148,6 +149,7 @@ pub struct PodWorkerDeps {
     pub network_ready: watch::Receiver<bool>,
     pub subnets: PodSubnets,
     pub admission: PodAdmitter,
+    pub synced: PlanLog,
 }
 
 impl PodWorkerDeps {

@@ -194,6 +194,7 @@ impl PodWorker {
                 }
             };
             timer.observe_duration();
+            self.deps.synced.succeeded();
             match next {
                 SyncOutcome::Again => {}
                 SyncOutcome::Wait(until) => self.wait(until).await,

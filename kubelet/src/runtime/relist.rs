@@ -6,7 +6,7 @@
 use super::CriClient;
 use super::model::ObservedContainerState;
 use crate::metrics::Metrics;
-use daemon::failure_log::FailureLog;
+use daemon::health::PlanLog;
 use parking_lot::Mutex;
 use proto::cri;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -97,13 +97,14 @@ impl Relister {
         stop: CancellationToken,
     ) {
         let mut seen = RuntimeListing::default();
-        let trouble = FailureLog::new("list containers", "check that the container runtime is running");
+        let trouble = PlanLog::new("list containers", "check that the container runtime is running");
         let mut begun: Option<Instant> = None;
         loop {
             if let Some(before) = begun.replace(Instant::now()) {
                 metrics.relist_interval.observe(before.elapsed().as_secs_f64());
             }
             let timer = metrics.relist.start_timer();
+            let attempt = trouble.attempt();
             match tokio::try_join!(runtime.list_sandboxes(None), runtime.list_containers(None)) {
                 Ok((sandboxes, containers)) => {
                     trouble.succeeded();
@@ -116,6 +117,7 @@ impl Relister {
                 }
                 Err(error) => trouble.failed(&error),
             }
+            drop(attempt);
             timer.observe_duration();
             tokio::select! {
                 () = self.wake.notified() => {}

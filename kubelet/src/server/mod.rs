@@ -109,8 +109,8 @@ async fn handle_request(request: Request<Incoming>, admin: &AdminServer, node: A
     }
 }
 
-/// The endpoints other than health.
-const ENDPOINTS: [&str; 12] = [
+/// The endpoints that need authorization. `/readyz` does so only with its details.
+const ENDPOINTS: [&str; 13] = [
     "/configz",
     daemon::http::TASKS_PATH,
     "/metrics",
@@ -120,6 +120,7 @@ const ENDPOINTS: [&str; 12] = [
     "/metrics/slis",
     "/pods",
     "/pods/",
+    "/readyz",
     "/runningpods",
     "/runningpods/",
     "/stats/summary",

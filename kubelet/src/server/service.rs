@@ -212,6 +212,10 @@ impl NodeService {
                     Err(message) => (400, plain(), message.into_bytes()),
                 });
             }
+            _ if daemon::health::asks_for_details(path, query) => {
+                let (status, text) = self.admin.health.details();
+                return Ok((u32::from(status), plain(), text.into_bytes()));
+            }
             "/configz" => {
                 let shown = serde_json::json!({"kubeletconfig": self.config});
                 return Ok((200, json(), shown.to_string().into_bytes()));

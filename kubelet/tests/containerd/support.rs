@@ -297,6 +297,7 @@ impl TestKubelet {
             images: ImagePuller::new(runtime.clone(), 2, root, Default::default()),
             pinning: Arc::new(pinning),
             pods_api: Arc::default(),
+            synced: daemon::health::PlanLog::for_successes("sync pods"),
             credential_providers: Default::default(),
             volumes: Arc::new(NodeVolumes::new(
                 root,
