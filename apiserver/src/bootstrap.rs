@@ -24,6 +24,7 @@ use types::options::{DeleteOptions, WriteOptions};
 
 use crate::config::{Config, DefaultObjects, StorageBackend};
 use crate::flow_schemas;
+use crate::health::{StartupProgress, StartupStep};
 use crate::server_leases::{self, LEASES, ServerLeases};
 
 const NAMESPACES: &[&str] = &["default", "kube-system", "kube-public", "kube-node-lease"];
@@ -57,10 +58,16 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) type Gvr = (&'static str, &'static str, &'static str);
 
 /// Creates missing objects, retrying until done. Returns `false` on shutdown.
-pub(crate) async fn run(registry: &Arc<Registry>, config: &Config, leases: &ServerLeases, shutdown: &Shutdown) -> bool {
+pub(crate) async fn run(
+    registry: &Arc<Registry>,
+    config: &Config,
+    leases: &ServerLeases,
+    progress: &StartupProgress,
+    shutdown: &Shutdown,
+) -> bool {
     let boot = Bootstrap { registry, config };
     loop {
-        match boot.once(leases).await {
+        match boot.once(leases, progress).await {
             Ok(()) => return true,
             Err(error) => tracing::warn!(%error, "cluster is not set up yet"),
         }
@@ -201,7 +208,7 @@ pub(crate) struct Bootstrap<'a> {
 }
 
 impl Bootstrap<'_> {
-    async fn once(&self, leases: &ServerLeases) -> Result<(), Error> {
+    async fn once(&self, leases: &ServerLeases, progress: &StartupProgress) -> Result<(), Error> {
         for default in roles::defaults().into_iter().filter(|d| d.namespace.is_empty()) {
             self.reconcile_role(default).await?;
         }
@@ -213,14 +220,17 @@ impl Bootstrap<'_> {
             }
             self.ensure(("", "v1", "namespaces"), namespace).await?;
         }
+        progress.finish(StartupStep::Namespaces);
         for default in roles::defaults().into_iter().filter(|d| !d.namespace.is_empty()) {
             self.reconcile_role(default).await?;
         }
+        progress.finish(StartupStep::Roles);
         for (name, value, description) in PRIORITIES {
             let class = json!({"metadata": {"name": name}, "value": value, "description": description});
             self.ensure(("scheduling.k8s.io", "v1", "priorityclasses"), class)
                 .await?;
         }
+        progress.finish(StartupStep::PriorityClasses);
         self.ensure_administrators().await?;
         if !self.config.skipped_objects.contains(&DefaultObjects::StorageClass) {
             self.default_storage().await?;
@@ -229,12 +239,15 @@ impl Bootstrap<'_> {
         allocators::ensure_service_cidr(&**self.registry.store(), &self.config.service_cidrs).await?;
         allocators::ensure_node_ports(&**self.registry.store(), self.config.node_ports).await?;
         self.report(allocators::repair(&**self.registry.store()).await?).await;
+        progress.finish(StartupStep::ServiceAllocations);
         self.ensure_kubernetes_service().await?;
         if !self.config.skipped_objects.contains(&DefaultObjects::Dns) {
             self.reconcile(("", "v1", "services"), self.dns_service(), with_missing_labels)
                 .await?;
         }
-        self.endpoints(leases).await
+        self.endpoints(leases).await?;
+        progress.finish(StartupStep::KubernetesService);
+        Ok(())
     }
 
     /// Labels this server's node as a control plane node. Returns whether the node exists.

@@ -18,7 +18,7 @@ use admission::webhook::AdmissionWebhooks;
 use admission::{AdmissionChain, PluginContext as AdmissionContext};
 use anyhow::Context;
 use daemon::config::{ConfigError, parse_duration_flag};
-use daemon::health::{HealthChecks, HealthScope};
+use daemon::health::DaemonStatus;
 use daemon::http::ServerLimits;
 use daemon::tls::{ClientAuth, ClientTls, ServerTls};
 use daemon::{Shutdown, critical};
@@ -48,6 +48,7 @@ pub mod encryption;
 mod external_signer;
 mod flow_schemas;
 mod gateway_api;
+mod health;
 mod peer_refresh;
 mod reviews;
 mod server_leases;
@@ -59,39 +60,12 @@ mod virtual_address;
 use config::{Config, StorageBackend};
 use encryption::EncryptionKeys;
 use encryption::config::EncryptionSource;
+use health::{StartupProgress, StartupStep};
 use reviews::ReviewHandler;
 use server_leases::ServerLeases;
 
 /// Writes the store revision into an object's `resourceVersion`.
 const STAMP: RevisionStamper = api::codec::set_resource_version;
-/// Upstream's names of the post-start health checks.
-const POST_START_CHECKS: &[&str] = &[
-    "poststarthook/start-apiserver-admission-initializer",
-    "poststarthook/generic-apiserver-start-informers",
-    "poststarthook/priority-and-fairness-config-consumer",
-    "poststarthook/priority-and-fairness-filter",
-    "poststarthook/storage-object-count-tracker-hook",
-    "poststarthook/storage-readiness",
-    "poststarthook/start-apiextensions-informers",
-    "poststarthook/start-apiextensions-controllers",
-    "poststarthook/crd-informer-synced",
-    "poststarthook/start-system-namespaces-controller",
-    "poststarthook/start-cluster-authentication-info-controller",
-    "poststarthook/start-service-ip-repair-controllers",
-    "poststarthook/rbac/bootstrap-roles",
-    "poststarthook/scheduling/bootstrap-system-priority-classes",
-    "poststarthook/priority-and-fairness-config-producer",
-    "poststarthook/bootstrap-controller",
-    "poststarthook/start-kube-aggregator-informers",
-    "poststarthook/apiservice-status-local-available-controller",
-    "poststarthook/apiservice-status-remote-available-controller",
-    "poststarthook/apiservice-registration-controller",
-    "poststarthook/apiservice-discovery-controller",
-    "poststarthook/kube-apiserver-autoregistration",
-    "autoregister-completion",
-    "poststarthook/apiservice-openapi-controller",
-    "poststarthook/apiservice-openapiv3-controller",
-];
 /// The file in the data directory with which `keelson init` lets one start create a cluster.
 const BOOTSTRAP_REQUEST_FILE: &str = "bootstrap";
 /// How long a stopping server tries to remove itself from the endpoints.
@@ -122,6 +96,12 @@ async fn serve_until(config: Config, listener: std::net::TcpListener, shutdown: 
     peer.reload_on_change(shutdown.clone());
     let connect = tls_channels(peer.api_server_config(&["h2"])?);
     let metrics = ServerMetrics::new(daemon::metrics::registry())?;
+    let status = DaemonStatus {
+        api: None,
+        client_tls: peer.clone(),
+        serving_tls: Some(tls.clone()),
+    };
+    status.register_metrics(&metrics.registry);
     let encryption = load_encryption(&config, &metrics).await?;
     let keys = encryption.as_ref().map(|(keys, _)| keys.clone());
     let vault: Arc<dyn Vault> = match &keys {
@@ -189,7 +169,7 @@ async fn serve_until(config: Config, listener: std::net::TcpListener, shutdown: 
     if let Some(raft) = &raft {
         services = services.with(raft.service());
     }
-    let started = Arc::new(AtomicBool::new(false));
+    let progress = StartupProgress::default();
     let aggregator =
         Arc::new(Aggregator::new(config.aggregation.clone(), outgoing.clone())?.with_metrics(&metrics.registry)?);
     if config.aggregation.peer_ca.is_some() {
@@ -219,8 +199,8 @@ async fn serve_until(config: Config, listener: std::net::TcpListener, shutdown: 
                 .with_metrics(&metrics.registry)?,
         ),
         auditor: config.audit.start(&outgoing, &metrics.registry, &shutdown)?,
-        started: started.clone(),
-        health: health(raft.clone(), started, kms),
+        started: Arc::new(AtomicBool::new(false)),
+        health: health::checks(raft.clone(), &progress, kms),
         peers: peers::PeerProxy::new(&metrics.registry)?,
         metrics,
         flow: flow.clone(),
@@ -261,8 +241,11 @@ async fn serve_until(config: Config, listener: std::net::TcpListener, shutdown: 
 
     let leases = Arc::new(ServerLeases::default());
     tokio::select! {
-        () = start(&state, &config, &authorizers, &leases, raft.as_deref(), &shutdown) => {}
+        () = start(&state, &config, &authorizers, &leases, raft.as_deref(), &progress, &shutdown) => {}
         why = wait_for_store_failure(raft.as_deref()) => anyhow::bail!("the store has stopped: {why}"),
+    }
+    if let Some(raft) = raft.clone() {
+        critical::spawn("Raft probe", health::probe_raft(raft, shutdown.clone()));
     }
     if let Some(bounded) = bounded {
         bounded.enforce();
@@ -306,6 +289,7 @@ async fn start(
     authorizers: &Authorizers,
     leases: &Arc<ServerLeases>,
     raft: Option<&RaftStore>,
+    progress: &StartupProgress,
     shutdown: &Shutdown,
 ) {
     let registry = &state.registry;
@@ -317,15 +301,18 @@ async fn start(
             tracing::info!(%error, "waiting for the store");
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
+        progress.finish(StartupStep::Store);
         while let Err(error) = authorizers.start(registry.store().clone(), shutdown.clone()).await {
             tracing::warn!(%error, "waiting for roles");
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
+        progress.finish(StartupStep::AuthorizerCaches);
         while let Err(error) = registry::crd_controller::start(registry.clone(), shutdown.clone()).await {
             tracing::warn!(%error, "waiting for CRDs");
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
-        let done = bootstrap::run(registry, config, leases, shutdown).await;
+        progress.finish(StartupStep::CustomResources);
+        let done = bootstrap::run(registry, config, leases, progress, shutdown).await;
         while let Err(error) = authorizers.catch_up(&**registry.store()).await {
             tracing::warn!(%error, "waiting for the default roles");
             tokio::time::sleep(Duration::from_millis(200)).await;
@@ -336,6 +323,7 @@ async fn start(
         return;
     }
     state.started.store(true, Ordering::Relaxed);
+    progress.finish(StartupStep::Complete);
     daemon::notify::ready(shutdown);
     tracing::info!(address = %config.advertise, "serving");
     critical::spawn(
@@ -419,31 +407,6 @@ async fn load_encryption(
         anyhow::Ok((keys, source))
     });
     made.await.context("read the encryption configuration")?.map(Some)
-}
-
-fn health(
-    raft: Option<Arc<RaftStore>>,
-    started: Arc<AtomicBool>,
-    kms: Arc<parking_lot::Mutex<Result<(), String>>>,
-) -> HealthChecks {
-    // Upstream's check names, which monitors query individually.
-    let mut health = HealthChecks::new();
-    health.add("kms-providers", HealthScope::Ready, move || kms.lock().clone());
-    health.add("log", HealthScope::Live, || Ok(()));
-    if let Some(raft) = raft {
-        let store = raft.clone();
-        health.add("etcd", HealthScope::Live, move || store.running());
-        health.add("etcd-readiness", HealthScope::Ready, move || raft.health());
-    }
-    let steps = POST_START_CHECKS.iter().map(|name| (*name, HealthScope::Live));
-    for (name, scope) in std::iter::once(("informer-sync", HealthScope::Ready)).chain(steps) {
-        let started = started.clone();
-        health.add(name, scope, move || match started.load(Ordering::Relaxed) {
-            true => Ok(()),
-            false => Err("the cluster is not set up yet".into()),
-        });
-    }
-    health
 }
 
 /// Opens the store. Also returns the concrete Raft store, for its gRPC service, health checks and shutdown.

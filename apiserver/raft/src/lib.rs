@@ -365,6 +365,11 @@ impl RaftStore {
         state.as_ref().copied().map_err(ToString::to_string)
     }
 
+    /// Completes when Raft's main loop has handled a message, or has stopped. It needs no leader and no other member.
+    pub async fn ping(&self) {
+        _ = self.node.raft.with_raft_state(|_| ()).await;
+    }
+
     /// Waits until Raft stops on its own, as it does on a disk failure, and returns the reason. Only a restart recovers
     /// from this.
     pub async fn failed(&self) -> String {
