@@ -32,7 +32,7 @@ OLD_KUBECTL = "binary(=cluster) & test(old_kubectl)"
 CLUSTERS = any_of(
     OLD_KUBECTL,
     "binary(=cluster) & test(three_node_cluster)",
-    "binary(=cluster) & test(/^worst_objects::/)",
+    "binary(=cluster) & test(/^(health|worst_objects)::/)",
     "binary(=clients) - test(=console_works_in_chromium)",
 )
 DIFFERENTIAL_API = "binary(=differential) & test(/^(api|encodings)::/)"

@@ -10,6 +10,39 @@ groups:
         annotations:
           summary: '{{ $labels.job }} on {{ $labels.instance }} is down.'
 
+      - alert: KeelsonDaemonCutOff
+        expr: keelson_api_call_age_seconds > 60
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.job }} on {{ $labels.instance }} has had no successful API call for {{ $value | humanizeDuration }}.'
+
+      # All caches of a daemon that is cut off are stale, which needs no further alerts.
+      - alert: KeelsonCacheStale
+        expr: keelson_informer_age_seconds > 180 unless on (job, instance) keelson_api_call_age_seconds > 60
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'The cache of {{ $labels.resource }} in {{ $labels.job }} on {{ $labels.instance }} has had no update for {{ $value | humanizeDuration }}.'
+
+      - alert: KeelsonPlanFails
+        expr: keelson_plan_failing_seconds > 60
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.job }} on {{ $labels.instance }} has been unable to {{ $labels.task }} for {{ $value | humanizeDuration }}.'
+
+      - alert: KeelsonTaskStalled
+        expr: keelson_task_stalled_seconds >= 60
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'A task of {{ $labels.job }} on {{ $labels.instance }} has made no progress for {{ $value | humanizeDuration }}.'
+
       - alert: KeelsonStoreWithoutLeader
         expr: max(keelson_raft_has_leader) == 0
         for: 30s
@@ -110,13 +143,16 @@ groups:
         annotations:
           summary: '{{ $labels.job }} on {{ $labels.instance }} has used {{ $value | humanizePercentage }} of its file descriptors.'
 
+      # Older kubelets have only the second metric.
       - alert: KeelsonCertificateEnds
-        expr: kubelet_certificate_manager_client_ttl_seconds < 14 * 86400
+        expr: >-
+          keelson_certificate_expiration_timestamp_seconds - time() < 14 * 86400
+          or on (job, instance) kubelet_certificate_manager_client_ttl_seconds < 14 * 86400
         for: 1h
         labels:
           severity: warning
         annotations:
-          summary: 'The certificate of the kubelet on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.'
+          summary: 'A certificate of {{ $labels.job }} on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.'
 
       - alert: KeelsonVolumeFull
         expr: kubelet_volume_stats_available_bytes / kubelet_volume_stats_capacity_bytes < 0.05

@@ -16,3 +16,29 @@ tests:
         exp_samples:
           - {labels: '{secret="1-of-6-days"}', value: 1}
           - {labels: '{secret="older-gateway"}', value: 1}
+  - interval: 1m
+    input_series:
+      - {series: 'keelson_api_call_age_seconds{instance="cut-off"}', values: 0+60x70}
+      - {series: 'keelson_informer_age_seconds{instance="cut-off", resource="pods"}', values: 0+60x70}
+      - {series: 'keelson_api_call_age_seconds{instance="forbidden"}', values: 9+0x70}
+      - {series: 'keelson_informer_age_seconds{instance="forbidden", resource="pods"}', values: 0+60x70}
+      - {series: 'keelson_api_call_age_seconds{instance="idle"}', values: 9+0x70}
+      - {series: 'keelson_informer_age_seconds{instance="idle", resource="pods"}', values: 59+0x70}
+      - {series: 'keelson_plan_failing_seconds{instance="idle"}', values: 0+0x70}
+      - {series: 'keelson_task_stalled_seconds{instance="idle"}', values: 0+0x70}
+      - {series: 'keelson_certificate_expiration_timestamp_seconds{instance="idle"}', values: 2592000+0x70}
+      - {series: 'keelson_plan_failing_seconds{instance="failing"}', values: 0+60x70}
+      - {series: 'keelson_task_stalled_seconds{instance="stalled"}', values: 0+60x70}
+      - {series: 'keelson_certificate_expiration_timestamp_seconds{instance="expiring", usage="client"}', values: 86400+0x70}
+      - {series: 'kubelet_certificate_manager_client_ttl_seconds{instance="expiring"}', values: 86400-60x70}
+      - {series: 'kubelet_certificate_manager_client_ttl_seconds{instance="older-kubelet"}', values: 86400-60x70}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 65m
+        exp_samples:
+          - {labels: '{alertname="KeelsonDaemonCutOff", instance="cut-off"}', value: 1}
+          - {labels: '{alertname="KeelsonCacheStale", instance="forbidden"}', value: 1}
+          - {labels: '{alertname="KeelsonPlanFails", instance="failing"}', value: 1}
+          - {labels: '{alertname="KeelsonTaskStalled", instance="stalled"}', value: 1}
+          - {labels: '{alertname="KeelsonCertificateEnds", instance="expiring"}', value: 1}
+          - {labels: '{alertname="KeelsonCertificateEnds", instance="older-kubelet"}', value: 1}

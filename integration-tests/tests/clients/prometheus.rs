@@ -21,7 +21,7 @@ impl Drop for PrometheusProcess {
 }
 
 #[test]
-fn prometheus_works_with_the_certificate_alert() {
+fn prometheus_works_with_the_alert_rules() {
     let promtool = testing::tool("prometheus").join("usr/bin/promtool");
     let output = Command::new(promtool)
         .args(["test", "rules", "tests/clients/alerts-test.yaml"])

@@ -7,6 +7,7 @@ mod acme;
 mod configured;
 mod dead_nodes;
 mod gateway;
+mod health;
 mod inspect;
 mod load_balancing;
 mod members;
