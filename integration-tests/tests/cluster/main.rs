@@ -8,6 +8,7 @@ mod check;
 mod configured;
 mod dead_nodes;
 mod gateway;
+mod health;
 mod inspect;
 mod load_balancing;
 mod members;
