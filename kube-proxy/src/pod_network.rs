@@ -70,6 +70,10 @@ pub(crate) async fn run(
             "route the pod CIDRs of all nodes",
             "remove that node and join it again, or correct clusterCIDR",
         ),
+        rejected_routes: FailureLog::new(
+            "route to the pods of all nodes",
+            "check the other nodes' addresses, and that no other routes conflict",
+        ),
     };
     if shutdown.run_until(network.caches.usable()).await.is_none() {
         return;
@@ -79,9 +83,9 @@ pub(crate) async fn run(
         let attempt = trouble.attempt();
         let done = network.sync().await;
         drop(attempt);
-        let has_failed = done.is_err();
+        let has_failed = !matches!(done, Ok(Routes::Complete));
         match done {
-            Ok(()) => trouble.succeeded(),
+            Ok(_) => trouble.succeeded(),
             Err(error) => trouble.failed(&format!("{error:#}")),
         }
         let wait = async {
@@ -123,17 +127,25 @@ struct PodNetworkReconciler {
     /// The last logged outcome of writing the CNI configuration.
     told: Option<CniWriteOutcome>,
     ignored_cidrs: FailureLog,
+    /// Apart from the plan's failures, so that one node cannot make every kube-proxy unhealthy.
+    rejected_routes: FailureLog,
+}
+
+enum Routes {
+    Complete,
+    /// The kernel rejected some.
+    Incomplete,
 }
 
 impl PodNetworkReconciler {
-    async fn sync(&mut self) -> anyhow::Result<()> {
+    async fn sync(&mut self) -> anyhow::Result<Routes> {
         let config = Arc::clone(&self.config);
         let network = &config.network;
         self.kernel.add_loopback_addresses(&network.dns_addresses).await?;
         // Nothing to do until the controller assigns a pod CIDR, which triggers another sync.
         let own = self.caches.node(&config.node_name).map(|node| node_network_info(&node));
         let Some(own) = own.filter(|own| !own.pod_cidrs.is_empty()) else {
-            return Ok(());
+            return Ok(Routes::Complete);
         };
         let has = |ipv6| own.pod_cidrs.iter().any(|cidr| cidr.addr().is_ipv6() == ipv6);
         let uplinks = self.kernel.devices_with(&own.addresses).await?;
@@ -174,7 +186,8 @@ impl PodNetworkReconciler {
             self.log_cni_outcome(written);
         }
         if network.mode == NetworkMode::None {
-            return Ok(self.kernel.remove_routes().await?);
+            self.kernel.remove_routes().await?;
+            return Ok(Routes::Complete);
         }
 
         let (device, unused) = match self.mesh {
@@ -194,7 +207,13 @@ impl PodNetworkReconciler {
         if let Some(mesh) = self.mesh.as_mut().filter(|_| self.caches.fallback().is_none()) {
             mesh.publish(&config, &own).await?;
         }
-        Ok(routed?)
+        if let Err(error) = routed {
+            self.rejected_routes
+                .failed(&format!("{:#}", anyhow::Error::from(error)));
+            return Ok(Routes::Incomplete);
+        }
+        self.rejected_routes.succeeded();
+        Ok(Routes::Complete)
     }
 
     async fn underlay_mtu(&self, own: &NodeNetworkInfo, peers: &[PeerNode]) -> anyhow::Result<Option<u32>> {
