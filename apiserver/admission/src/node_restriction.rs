@@ -127,6 +127,11 @@ fn kube_proxy_lease(request: &AdmissionRequest<'_>, object: &Value) -> Result<()
         "kube-system" if !kube_proxy::is_heartbeat(name) => {
             Err(forbidden(request, "kube-proxy can only write the leases kube-proxy-*"))
         }
+        // Gateways are found by this label, and get traffic at the addresses in their Leases.
+        "kube-system" if object.at("/metadata/labels/keelson.dev~1gateway").is_some() => Err(forbidden(
+            request,
+            "kube-proxy cannot set the label keelson.dev/gateway",
+        )),
         _ => Ok(()),
     }
 }

@@ -178,6 +178,8 @@ async fn kube_proxy_creates_only_heartbeats_beside_the_control_plane_leases() {
             "{name}"
         );
     }
+    let as_gateway = json!({"metadata": {"name": "kube-proxy-two", "labels": {"keelson.dev/gateway": "true"}}});
+    assert_eq!(proxy.create(leases, as_gateway).await.0, 403);
     server.stop().await;
 }
 
