@@ -476,11 +476,13 @@ async fn backend_port_is_tested_unless_a_readiness_probe_does_so() {
 
 #[tokio::test]
 async fn working_undeclared_port_is_no_problem() {
-    for (response, expected) in [
-        (json!("ok"), ""),
-        (json!({"code": 503, "message": REFUSED}), "WrongTargetPort"),
+    for (port, response, expected) in [
+        (9090, json!("ok"), ""),
+        (9090, json!({"code": 503, "message": REFUSED}), "WrongTargetPort"),
+        // MySQL's port gets no request.
+        (3306, json!({"code": 503, "message": REFUSED}), ""),
     ] {
-        let mut cluster = routed(9090);
+        let mut cluster = routed(port);
         cluster["ingresses"] = Value::Null;
         cluster["keelson-port-check"] = response;
         assert_eq!(outcome(Check::Resources, cluster).await, expected);

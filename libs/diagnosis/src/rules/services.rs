@@ -15,9 +15,9 @@ use crate::snapshot::Snapshot;
 use crate::{FixAction, ObjectRef, Problem};
 
 /// How many pods of a Service are examined. Replicas are alike, and the work must not grow with Services × pods.
+const SAMPLE: usize = 20;
 /// Their usual servers log an HTTP request as an attack, or block its sender.
 const NON_HTTP_PORTS: [i64; 11] = [22, 25, 1433, 1521, 3306, 5432, 5672, 6379, 9092, 11211, 27017];
-const SAMPLE: usize = 20;
 
 fn selected<'a>(snapshot: &'a Snapshot, service: &'a Value) -> impl Iterator<Item = &'a Pod> {
     let selector = service["spec"]["selector"].pairs();
