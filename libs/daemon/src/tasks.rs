@@ -27,6 +27,8 @@ const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration:
 pub(crate) const PERSISTENT_FAILURE_THRESHOLD: Duration = Duration::from_secs(10);
 /// The maximum length of an error in the status line.
 const MAX_ERROR_CHARS: usize = 300;
+/// More than one, so that a permanent failure hides no later one. systemd drops a notification above 4 KiB.
+const MAX_FAILURES_SHOWN: usize = 3;
 
 static RUNNING_TASKS: Mutex<BTreeMap<u64, TaskRecord>> = Mutex::new(BTreeMap::new());
 
@@ -133,14 +135,16 @@ fn format_status_line(work: &BTreeMap<&'static str, TaskStatus>, now: SystemTime
         .filter(|(_, fails)| since(fails) >= PERSISTENT_FAILURE_THRESHOLD)
         .collect();
     lasting.sort_by_key(|(_, fails)| fails.since);
-    let Some((what, fails)) = lasting.first() else {
+    if lasting.is_empty() {
         return String::new();
-    };
-    let more = match lasting.len() - 1 {
+    }
+    let describe = |(what, fails): &(&str, &FailureStreak)| format!("{what}: {}", single_line(&fails.error));
+    let shown = Vec::from_iter(lasting.iter().take(MAX_FAILURES_SHOWN).map(describe));
+    let more = match lasting.len() - shown.len() {
         0 => String::new(),
         more => format!(" (and {more} more: /debug/tasks)"),
     };
-    format!("fails: {what}: {}{more}", single_line(&fails.error))
+    format!("fails: {}{more}", shown.join(" | "))
 }
 
 /// Shortens an error to one line. A newline would start another field in systemd's protocol.
@@ -313,7 +317,10 @@ mod tests {
             format_status_line(&work, at(100)),
             "fails: renew the lease: refused READY=0"
         );
-        let both = "fails: renew the lease: refused READY=0 (and 1 more: /debug/tasks)";
+        let both = "fails: renew the lease: refused READY=0 | rotate logs: full";
         assert_eq!(format_status_line(&work, at(105)), both);
+        work.extend([("mount", failing(96, "busy")), ("pull", failing(97, "denied"))]);
+        let all = format!("{both} | mount: busy (and 1 more: /debug/tasks)");
+        assert_eq!(format_status_line(&work, at(200)), all);
     }
 }
