@@ -195,8 +195,10 @@ pub fn deserialize_lenient<T: DeserializeOwned>(value: Value) -> Result<T, Strin
 fn parse_yaml(text: &str) -> Result<Value, String> {
     let options = serde_saphyr::options! { legacy_octal_numbers: true };
     let text = strip_trailing_separators(text);
-    serde_saphyr::from_str_with_options(text, options)
-        .map_err(|error| first_line(&error.to_string()) + &unstructured::codec::no_break_space_hint(text))
+    serde_saphyr::from_str_with_options(text, options).map_err(|error| {
+        first_line(&error.render_with_formatter(&serde_saphyr::UserMessageFormatter))
+            + &unstructured::codec::no_break_space_hint(text)
+    })
 }
 
 /// Strips trailing `---` lines, which start no document.
