@@ -103,7 +103,6 @@ async fn serve_until(config: Config, admin: TcpListener, shutdown: Shutdown) -> 
             snapshot::run_writer(&caches, &wakes, state, &shutdown).await;
         }
     };
-    let kernel = NetlinkClient::open()?;
     let tables = NftTableWatcher::default();
 
     let heartbeat = heartbeat::Heartbeat {
@@ -126,7 +125,7 @@ async fn serve_until(config: Config, admin: TcpListener, shutdown: Shutdown) -> 
         Arc::clone(&config),
         caches.clone(),
         Arc::clone(&wakes),
-        kernel.clone(),
+        NetlinkClient::open()?,
         tables.clone(),
         metrics,
         status,
@@ -137,7 +136,7 @@ async fn serve_until(config: Config, admin: TcpListener, shutdown: Shutdown) -> 
         Arc::clone(&config),
         caches.clone(),
         Arc::clone(&wakes),
-        kernel.clone(),
+        NetlinkClient::open()?,
         shutdown.clone(),
     );
     let addresses = addresses::run(
@@ -146,7 +145,7 @@ async fn serve_until(config: Config, admin: TcpListener, shutdown: Shutdown) -> 
         client.clone(),
         caches.clone(),
         Arc::clone(&wakes),
-        kernel.clone(),
+        NetlinkClient::open()?,
         shutdown.clone(),
     );
     let policies = policy::run(
@@ -162,7 +161,7 @@ async fn serve_until(config: Config, admin: TcpListener, shutdown: Shutdown) -> 
         Arc::clone(&config),
         caches.clone(),
         Arc::clone(&wakes),
-        kernel.clone(),
+        NetlinkClient::open()?,
         peer_metrics,
         shutdown.clone(),
     );
@@ -170,7 +169,7 @@ async fn serve_until(config: Config, admin: TcpListener, shutdown: Shutdown) -> 
     let names = serve_dns(
         Arc::clone(&config),
         caches.clone(),
-        kernel,
+        NetlinkClient::open()?,
         dns_sockets,
         dns_metrics,
         shutdown.clone(),

@@ -49,8 +49,9 @@ fn netlink_error(what: impl Into<String>) -> impl FnOnce(rtnetlink::Error) -> Ne
     move |source| NetworkError::Refused { what, source }
 }
 
-/// A netlink connection to the network namespace that it was opened in.
-#[derive(Clone, Debug)]
+/// A netlink connection to the network namespace that it was opened in. Each task needs its own, because the kernel
+/// refuses a second dump on a socket with EBUSY.
+#[derive(Debug)]
 pub struct NetlinkClient {
     handle: Handle,
 }
