@@ -599,8 +599,8 @@ mod tests {
         let pods = many(1);
         let mut slices = Vec::new();
         converge(&service(), &pods, &mut slices);
-        let deletion = SliceChange::Delete(slices[0].clone());
-        assert!(!applies_after_failure(&deletion, &pods));
+        let deletion = SliceChange::Delete(Arc::new(slices.remove(0)));
+        assert!(!applies_after_failure(&deletion, &[cached(&pods[0])]));
         assert!(applies_after_failure(&deletion, &[]));
     }
 
