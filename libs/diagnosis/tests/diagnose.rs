@@ -336,7 +336,7 @@ async fn dead_kube_proxy_shows_in_the_namespaces_of_its_pods() {
     let cluster = with_daemons(json!([lease("keelson-gateway-one", 1, json!({}))]));
     let found = report(Check::Resources, "shop", cluster).await.problems;
     let [problem] = &found[..] else { panic!("{found:?}") };
-    assert_eq!((problem.reason, problem.affected_pods), ("KubeProxyDown", 1));
+    assert_eq!((problem.reason, problem.affected_pods), ("NoKubeProxyHeartbeat", 1));
 }
 
 #[tokio::test]
