@@ -73,7 +73,8 @@ fn status_reports_host_problems() {
 
     eprintln!("--- the disk is full, also for an API server that starts");
     // Otherwise DiskPressure would fail the status for five more minutes.
-    shell("echo 'evictionPressureTransitionPeriod: 1s' >>/etc/kubernetes/kubelet.yaml; systemctl restart kubelet");
+    shell(r#"sed -i '1s/^{/{"evictionPressureTransitionPeriod": "1s",/' /etc/kubernetes/kubelet.yaml"#);
+    shell("grep evictionPressure /etc/kubernetes/kubelet.yaml; systemctl restart kubelet");
     shell("cat /dev/zero >/var/lib/ballast || true; systemctl restart --no-block kube-apiserver");
     status_says("has 0% free, and below 15% the node accepts no pods: free up disk space");
     shell("rm /var/lib/ballast");

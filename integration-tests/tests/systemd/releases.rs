@@ -110,8 +110,7 @@ fn upgrade_and_roll_back(release: &Path) {
 
     eprintln!("--- an operator edits a flag and a key by hand");
     one.sh("sed -i 's/_ARGS=/_ARGS=--event-ttl=2h /' /etc/kubernetes/kube-apiserver.env");
-    // The first releases wrote JSON.
-    two.sh(r#"sed -i -e '1s/^{/{"containerLogMaxFiles": 9,/;t' -e '1icontainerLogMaxFiles: 9' /etc/kubernetes/kubelet.yaml"#);
+    two.sh(r#"sed -i '1s/^{/{"containerLogMaxFiles": 9,/' /etc/kubernetes/kubelet.yaml"#);
 
     one.write("/root/custom.json", CUSTOM.as_bytes());
     kubectl(&one, "apply -f /root/custom.json");
