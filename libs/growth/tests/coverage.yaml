@@ -101,6 +101,7 @@ annotations:
   - gateway.keelson.dev/undecodable
   - keelson.dev/load-balancer-pool
   - keelson.dev/recycled-claim
+  Only its first 100 items are compared: [keelson.dev/acknowledged]
   Each item causes one removal from a map:
   - gateway.keelson.dev/infrastructure-annotations
   - gateway.keelson.dev/infrastructure-labels
@@ -119,6 +120,7 @@ annotations:
   - keelson.dev/ingress-class
   - keelson.dev/off-link-addresses
   - keelson.dev/ports-taken
+  - keelson.dev/problem
   - keelson.dev/storage-class
   - keelson.dev/tracks-volume-creation
   - keelson.dev/volumes
@@ -129,6 +131,7 @@ annotations:
   - keelson.dev/VolumeCreated
   - keelson.dev/gateway
   - keelson.dev/gateway=true
+  - keelson.dev/kube-proxy
   - keelson.dev/load-balancer
   - keelson.dev/namespace
   - keelson.dev/node
