@@ -33,7 +33,7 @@ sed -i 's,LOGIN,./login,; s/$/\r/; 1s/^/\xef\xbb\xbf/' plugin/config"#;
 
 const THROUGH_CONSOLE: &str = r#"mkfifo link; timeout 60 keelson console --no-browser --kubeconfig jane.kubeconfig >link 2>&1 &
 trap "kill $!" EXIT; read -r link <link; proxy=${link%/console/*}
-token=$(curl -s --noproxy '*' -d "${link#*=}" $proxy/console/session | cut -d'"' -f4)
+token=$(curl -s --noproxy '*' -d "${link#*=}" $proxy/console/session | sed 's/.*"token":"\([^"]*\).*/\1/')
 curl -s --noproxy '*' -H "Authorization: Bearer $token" $proxy/api/v1/nodes"#;
 
 /// Runs a script as the administrator, in the cluster's directory.
