@@ -82,7 +82,7 @@ impl AdmissionPlugin for NodeRestriction {
             )),
             ("", "persistentvolumeclaims", "status") => claim_status(node, request, object),
             ("", "persistentvolumeclaims", _) => Err(forbidden(request, "may only update PVC status")),
-            ("", "persistentvolumes", "status") => copy_result(node, request, object),
+            ("", "persistentvolumes", "status") => volume_report(node, request, object),
             ("", "nodes", _) => {
                 own_node(node, request, object)?;
                 node_addresses::check(cx, node, request, object).await
@@ -488,11 +488,21 @@ fn claim_status(node: &str, request: &AdmissionRequest<'_>, claim: &Value) -> Re
     }
 }
 
-/// A kubelet reports the result of a clone or snapshot in two annotations of its PersistentVolume.
-fn copy_result(node: &str, request: &AdmissionRequest<'_>, volume: &Value) -> Result<(), Error> {
+/// A kubelet reports its work on a local volume in annotations of the PersistentVolume.
+fn volume_report(node: &str, request: &AdmissionRequest<'_>, volume: &Value) -> Result<(), Error> {
+    // The authorizer may not know yet that the volume has moved.
+    if volume["metadata"]["labels"]["keelson.dev/node"] != node {
+        return Err(forbidden(request, format!("the volume is not on node {node:?}")));
+    }
     let rest = |volume: &Value| {
         let mut rest = volume.clone();
-        let annotations = serde_json::json!({"keelson.dev/copied-at": null, "keelson.dev/copy-error": null});
+        let annotations = serde_json::json!({
+            "keelson.dev/backup-status": null,
+            "keelson.dev/copied-at": null,
+            "keelson.dev/copy-error": null,
+            "keelson.dev/move-status": null,
+            "keelson.dev/restore-status": null,
+        });
         let metadata = serde_json::json!({"resourceVersion": null, "managedFields": null, "annotations": annotations});
         api::patch::merge_patch(&mut rest["metadata"], &metadata);
         rest
@@ -501,7 +511,7 @@ fn copy_result(node: &str, request: &AdmissionRequest<'_>, volume: &Value) -> Re
         true => Ok(()),
         false => Err(forbidden(
             request,
-            format!("node {node:?} can only report the result of a copy"),
+            format!("node {node:?} can only report the result of a copy, backup, restore or move"),
         )),
     }
 }
@@ -656,7 +666,11 @@ mod tests {
             subresource: "status",
             ..Default::default()
         };
-        let old = json!({"metadata": {"name": "b", "annotations": {"keelson.dev/copy-source": "a"}}});
+        let old = json!({"metadata": {
+            "name": "b",
+            "labels": {"keelson.dev/node": "x"},
+            "annotations": {"keelson.dev/copy-source": "a"},
+        }});
         for (patch, allowed) in [
             (
                 json!({"metadata": {"annotations": {"keelson.dev/copied-at": "now"}}}),

@@ -313,6 +313,41 @@ async fn updates_are_refused_with_upstreams_causes() {
     assert!(failures.is_empty(), "{failures:#?}");
 }
 
+#[tokio::test]
+async fn only_a_volume_of_the_built_in_provisioner_can_change_its_node() {
+    let volume = |provisioner: &str, label: &str, host: &str| {
+        let on_host = json!({"key": "kubernetes.io/hostname", "operator": "In", "values": [host]});
+        json!({
+            "metadata": {
+                "name": "a",
+                "labels": {"keelson.dev/node": label},
+                "annotations": {"pv.kubernetes.io/provisioned-by": provisioner},
+            },
+            "spec": {
+                "capacity": {"storage": "1Gi"},
+                "accessModes": ["ReadWriteOnce"],
+                "local": {"path": format!("/{host}/a")},
+                "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [on_host]}]}},
+            },
+        })
+    };
+    let built_in = "keelson.dev/node-folder";
+    for (old_provisioner, new_provisioner, label, errors) in [
+        (built_in, built_in, "n2", 0),
+        (built_in, built_in, "n1", 2),
+        ("other", "other", "n2", 2),
+        ("other", built_in, "n2", 2),
+    ] {
+        let old = volume(old_provisioner, "n1", "n1");
+        let found = causes("persistentvolumes", Some(old), volume(new_provisioner, label, "n2")).await;
+        assert_eq!(
+            found.len(),
+            errors,
+            "{old_provisioner} {new_provisioner} {label}: {found:?}"
+        );
+    }
+}
+
 #[test]
 fn stored_versions_default_to_the_storage_version() {
     for (stored, expected) in [(json!([]), "v2"), (json!(["v1"]), "v1")] {

@@ -270,6 +270,10 @@ fn update(root: &FieldCursor<'_>, old: &Value, errors: &mut ErrorList) {
     {
         remove(csi, "controllerExpandSecretRef");
     }
+    let is_relocation = is_relocation(root.value, old);
+    if is_relocation {
+        new["local"]["path"] = before["local"]["path"].clone();
+    }
     // A source without fields is still a source.
     let is_changed = |kind: &&str| {
         !semantically_equal(&new[*kind], &before[*kind]) || new[*kind].is_null() != before[*kind].is_null()
@@ -282,7 +286,8 @@ fn update(root: &FieldCursor<'_>, old: &Value, errors: &mut ErrorList) {
     }
     FieldCursor::root("volumeMode", spec.get("volumeMode").value).immutable(errors, &before["volumeMode"]);
     let affinity = spec.get("nodeAffinity");
-    if !before["nodeAffinity"].is_null()
+    if !is_relocation
+        && !before["nodeAffinity"].is_null()
         && !semantically_equal(&stable_labels(affinity.value), &stable_labels(&before["nodeAffinity"]))
     {
         errors.push(api::FieldError::invalid(
@@ -295,6 +300,19 @@ fn update(root: &FieldCursor<'_>, old: &Value, errors: &mut ErrorList) {
     if !class.exists() && !before["volumeAttributesClassName"].is_null() {
         class.forbidden(errors, "update from non-nil value to nil is forbidden");
     }
+}
+
+/// Whether an update assigns a volume of the built-in provisioner to another node. A move or a restore changes the
+/// node, the path and the affinity in one write, so that the volume is on exactly one node at any time.
+fn is_relocation(new: &Value, old: &Value) -> bool {
+    let node_of = |volume: &'_ Value| {
+        let metadata = &volume["metadata"];
+        let is_built_in = metadata["annotations"]["pv.kubernetes.io/provisioned-by"] == "keelson.dev/node-folder"
+            && volume["spec"]["local"].is_object();
+        let node = metadata["labels"]["keelson.dev/node"].as_str();
+        node.filter(|_| is_built_in).map(str::to_owned)
+    };
+    matches!((node_of(old), node_of(new)), (Some(from), Some(to)) if from != to)
 }
 
 /// Replaces node labels with their newer names.

@@ -108,6 +108,9 @@ annotations:
   Read only from cluster-scoped objects or in system namespaces:
   - keelson.dev/address
   - keelson.dev/administrators
+  - keelson.dev/backup-policy
+  - keelson.dev/backup-status
+  - keelson.dev/backup-verification
   - keelson.dev/bundle-version
   - keelson.dev/copied-at
   - keelson.dev/copies-volumes
@@ -118,9 +121,12 @@ annotations:
   - keelson.dev/enforce-dra-authorization
   - keelson.dev/gateway-class
   - keelson.dev/ingress-class
+  - keelson.dev/move
   - keelson.dev/off-link-addresses
   - keelson.dev/ports-taken
   - keelson.dev/problem
+  - keelson.dev/restore
+  - keelson.dev/restore-status
   - keelson.dev/storage-class
   - keelson.dev/tracks-volume-creation
   - keelson.dev/volumes

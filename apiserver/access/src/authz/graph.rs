@@ -13,6 +13,8 @@ type ReferencedObject = (&'static str, String, String);
 type NamespacedKey = (String, String);
 
 const CLAIMS: &str = "persistentvolumeclaims";
+const PROVISIONED_BY: &str = "/metadata/annotations/pv.kubernetes.io~1provisioned-by";
+const LOCAL_PROVISIONER: &str = "keelson.dev/node-folder";
 const MIRROR: &str = "/metadata/annotations/kubernetes.io~1config.mirror";
 
 /// Which pods are bound to which node, and which objects each pod references.
@@ -26,8 +28,8 @@ pub(crate) struct NodeGraph {
     volumes: HashMap<String, (NamespacedKey, BTreeSet<NamespacedKey>)>,
     /// The volumes that need a Secret.
     needed_by: HashMap<NamespacedKey, BTreeSet<String>>,
-    /// The node of a clone or snapshot of the built-in provisioner.
-    copies: HashMap<String, String>,
+    /// The node of a volume of the built-in provisioner.
+    local_volumes: HashMap<String, String>,
     /// The node of a VolumeAttachment.
     attachments: HashMap<String, String>,
     /// The node of a ResourceSlice.
@@ -83,12 +85,12 @@ impl NodeGraph {
     }
 
     pub(crate) fn set_volume(&mut self, name: &str, volume: Option<&Value>) {
-        match volume.filter(|it| it.at("/metadata/annotations/keelson.dev~1copy-source").is_some()) {
-            Some(copy) => self.copies.insert(
+        match volume.filter(|volume| text(volume, PROVISIONED_BY) == LOCAL_PROVISIONER) {
+            Some(volume) => self.local_volumes.insert(
                 name.to_owned(),
-                text(copy, "/metadata/labels/keelson.dev~1node").to_owned(),
+                text(volume, "/metadata/labels/keelson.dev~1node").to_owned(),
             ),
-            None => self.copies.remove(name),
+            None => self.local_volumes.remove(name),
         };
         for secret in self.volumes.remove(name).into_iter().flat_map(|(_, secrets)| secrets) {
             if let Some(volumes) = self.needed_by.get_mut(&secret) {
@@ -148,8 +150,8 @@ impl NodeGraph {
         }
     }
 
-    pub(crate) fn has_copy(&self, node: &str, volume: &str) -> bool {
-        self.copies.get(volume).is_some_and(|owner| owner == node)
+    pub(crate) fn has_local_volume(&self, node: &str, volume: &str) -> bool {
+        self.local_volumes.get(volume).is_some_and(|owner| owner == node)
     }
 
     /// Whether a pod on the node uses the volume through a PVC.

@@ -54,9 +54,10 @@ impl NodeAuthorizer {
             };
         };
         let denied = match (a.is_resource, a.group.as_str(), a.resource.as_str()) {
+            (true, "", "secrets") if gets_own_backup_credentials(node, a) => Ok(()),
             (true, "", "secrets" | "configmaps") => self.read(node, a),
             (true, "", "persistentvolumeclaims") if a.subresource == "status" => self.claim_status(node, a),
-            (true, "", "persistentvolumes") if is_of_own_volumes(node, a) || self.reports_copy(node, a) => Ok(()),
+            (true, "", "persistentvolumes") if is_of_own_volumes(node, a) || self.reports_on_volume(node, a) => Ok(()),
             (true, "", "persistentvolumeclaims" | "persistentvolumes")
             | (true, "storage.k8s.io", "volumeattachments")
             | (true, "resource.k8s.io", "resourceclaims") => self.get(node, a),
@@ -111,9 +112,9 @@ impl NodeAuthorizer {
         self.related(node, a)
     }
 
-    /// Admission limits the change to the result of the copy.
-    fn reports_copy(&self, node: &str, a: &RequestAttributes) -> bool {
-        a.verb == "patch" && a.subresource == "status" && self.graph.read().has_copy(node, &a.name)
+    /// Admission limits the change to the results of copies, backups, restores and moves.
+    fn reports_on_volume(&self, node: &str, a: &RequestAttributes) -> bool {
+        a.verb == "patch" && a.subresource == "status" && self.graph.read().has_local_volume(node, &a.name)
     }
 
     fn claim_status(&self, node: &str, a: &RequestAttributes) -> NodeCheck {
@@ -201,6 +202,14 @@ fn is_of_own_volumes(node: &str, a: &RequestAttributes) -> bool {
     matches!(a.verb.as_str(), "list" | "watch" | "deletecollection")
         && a.subresource.is_empty()
         && selector.exact("keelson.dev/node") == Some(node)
+}
+
+/// kube-controller-manager puts only the passwords of the node's own volumes in this Secret.
+fn gets_own_backup_credentials(node: &str, a: &RequestAttributes) -> bool {
+    a.verb == "get"
+        && a.subresource.is_empty()
+        && a.namespace == "kube-system"
+        && a.name.strip_prefix("keelson-volume-backup-") == Some(node)
 }
 
 /// A kubelet may request its own Node before it exists. Admission restricts which Node it can write.
@@ -460,16 +469,46 @@ mod tests {
     }
 
     #[test]
-    fn node_may_patch_only_the_status_of_its_own_copies() {
-        let authorizer = authorizer();
-        let source = "keelson.dev/copy-source";
-        for (node, annotation, subresource, allowed) in [
-            ("n1", source, "status", true),
-            ("n1", "other", "status", false),
-            ("n1", source, "", false),
-            ("n2", source, "status", false),
+    fn node_may_get_only_its_own_backup_credentials() {
+        let user = UserInfo {
+            name: "system:node:n1".into(),
+            groups: vec!["system:nodes".into()],
+            ..UserInfo::default()
+        };
+        for (verb, namespace, name, allowed) in [
+            ("get", "kube-system", "keelson-volume-backup-n1", true),
+            ("update", "kube-system", "keelson-volume-backup-n1", false),
+            ("get", "kube-system", "keelson-volume-backup-n10", false),
+            ("get", "kube-system", "keelson-volume-backups", false),
+            ("get", "default", "keelson-volume-backup-n1", false),
         ] {
-            let volume = serde_json::json!({"metadata": {"labels": {"keelson.dev/node": node}, "annotations": {annotation: "a"}}});
+            let attributes = RequestAttributes {
+                verb: verb.into(),
+                is_resource: true,
+                resource: "secrets".into(),
+                namespace: namespace.into(),
+                name: name.into(),
+                ..RequestAttributes::default()
+            };
+            let decision = authorizer().decide(&user, &attributes);
+            assert_eq!(decision.is_allowed(), allowed, "{verb} {namespace}/{name}");
+        }
+    }
+
+    #[test]
+    fn node_may_patch_only_the_status_of_its_own_local_volumes() {
+        let authorizer = authorizer();
+        let built_in = "keelson.dev/node-folder";
+        for (node, provisioner, subresource, allowed) in [
+            ("n1", built_in, "status", true),
+            ("n1", "other", "status", false),
+            ("n1", built_in, "", false),
+            ("n2", built_in, "status", false),
+        ] {
+            let volume = serde_json::json!({"metadata": {
+                "labels": {"keelson.dev/node": node},
+                "annotations": {"pv.kubernetes.io/provisioned-by": provisioner},
+            }});
             authorizer.update(|graph| graph.set_volume("b", Some(&volume)));
             let attributes = RequestAttributes {
                 verb: "patch".into(),

@@ -26,12 +26,22 @@
   object: {metadata: {name: NODE}}
 - path: /api/v1/persistentvolumes
   object:
-    metadata: {name: NODE, labels: {keelson.dev/node: NODE}, annotations: {keelson.dev/copy-source: a}}
+    metadata:
+      name: NODE
+      labels: {keelson.dev/node: NODE}
+      annotations: {keelson.dev/copy-source: a, pv.kubernetes.io/provisioned-by: keelson.dev/node-folder}
     spec: {capacity: {storage: 1Gi}, accessModes: [ReadWriteOnce], hostPath: {path: /a}, claimRef: {namespace: default, name: NODE}}
   changes:
+    metadata:annotations:keelson.dev/backup-policy: a
+    metadata:annotations:keelson.dev/backup-status: a
+    metadata:annotations:keelson.dev/backup-verification: a
     metadata:annotations:keelson.dev/copied-at: a
     metadata:annotations:keelson.dev/copy-error: a
     metadata:annotations:keelson.dev/copy-source: b
+    metadata:annotations:keelson.dev/move: a
+    metadata:annotations:keelson.dev/move-status: a
+    metadata:annotations:keelson.dev/restore: a
+    metadata:annotations:keelson.dev/restore-status: a
     spec:claimRef: {name: a}
     status:phase: Released
 - path: /api/v1/namespaces/default/persistentvolumeclaims

@@ -1,0 +1,71 @@
+//! The state of a volume's backups.
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use crate::{JsonAnnotation, Progress};
+
+/// Written by kube-controller-manager on each volume that should be backed up.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct BackupPolicy {
+    pub interval_seconds: u64,
+    /// When backups were enabled for this volume.
+    pub since: Timestamp,
+}
+
+impl JsonAnnotation for BackupPolicy {
+    const KEY: &'static str = "keelson.dev/backup-policy";
+}
+
+/// Written by the kubelet.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct BackupStatus {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_good: Option<CompletedBackup>,
+    /// Why the last attempt failed, with the remedy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+    /// Set while a backup runs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub progress: Option<Progress>,
+    /// The volume's directory or file does not exist. Without `last_good`, no pod may have used it yet.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_no_data: bool,
+    /// The last manual request that was attempted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub request: Option<String>,
+}
+
+impl JsonAnnotation for BackupStatus {
+    const KEY: &'static str = "keelson.dev/backup-status";
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct CompletedBackup {
+    /// The instant whose data the backup has.
+    pub time: Timestamp,
+    /// The ID of the restic snapshot.
+    pub snapshot: String,
+    /// The size of the volume's files.
+    pub bytes: u64,
+    /// The repository's path below the backup location.
+    pub repository: String,
+    /// The last backup that read every file, whatever its size and modification time.
+    pub last_full_read: Timestamp,
+}
+
+/// Written by `keelson volume verify`, which the daily backup runs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Verification {
+    pub time: Timestamp,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+}
+
+impl JsonAnnotation for Verification {
+    const KEY: &'static str = "keelson.dev/backup-verification";
+}

@@ -1,0 +1,63 @@
+//! A request to replace a volume's data with a backup, and its result.
+
+use std::collections::BTreeMap;
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use crate::{JsonAnnotation, Progress};
+
+/// Written by `keelson volume restore`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct RestoreRequest {
+    /// Unique, so that a request is carried out only once.
+    pub id: String,
+    /// The repository's path below the backup location.
+    pub repository: String,
+    /// The ID of the restic snapshot.
+    pub snapshot: String,
+    pub taken_at: Timestamp,
+    /// The size of the snapshot's files.
+    pub bytes: u64,
+}
+
+impl JsonAnnotation for RestoreRequest {
+    const KEY: &'static str = "keelson.dev/restore";
+}
+
+/// Written by the kubelet.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct RestoreStatus {
+    /// The ID of the request.
+    pub id: String,
+    pub is_complete: bool,
+    /// Why the last attempt failed, with the remedy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub progress: Option<Progress>,
+}
+
+impl JsonAnnotation for RestoreStatus {
+    const KEY: &'static str = "keelson.dev/restore-status";
+}
+
+impl RestoreRequest {
+    pub fn is_completed_by(&self, status: Option<&RestoreStatus>) -> bool {
+        status.is_some_and(|status| status.id == self.id && status.is_complete)
+    }
+
+    /// The volume's unfinished restore.
+    pub fn pending(annotations: &BTreeMap<String, String>) -> Option<Self> {
+        let status = RestoreStatus::from_annotations(annotations);
+        Self::from_annotations(annotations).filter(|request| !request.is_completed_by(status.as_ref()))
+    }
+
+    /// As [`Self::pending`], for a volume in JSON form.
+    pub fn pending_in_object(volume: &serde_json::Value) -> Option<Self> {
+        let status = RestoreStatus::from_object(volume);
+        Self::from_object(volume).filter(|request| !request.is_completed_by(status.as_ref()))
+    }
+}
