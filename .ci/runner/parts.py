@@ -32,7 +32,7 @@ OLD_KUBECTL = "binary(=cluster) & test(old_kubectl)"
 CLUSTERS = any_of(
     OLD_KUBECTL,
     "binary(=cluster) & test(three_node_cluster)",
-    "binary(=cluster) & test(/^(check|health|worst_objects)::/)",
+    "binary(=cluster) & test(/^(check|health|volume_backups|worst_objects)::/)",
     "binary(=clients) - test(=console_works_in_chromium)",
 )
 DIFFERENTIAL_API = "binary(=differential) & test(/^(api|encodings)::/)"
@@ -67,6 +67,8 @@ FULL: dict[str, Part] = {
             "coredns",
             "manual-software",
             "portmap",
+            "age",
+            "s3-client",
             "s3-server",
             "systemd-resolved",
             "containerd-2",
@@ -119,6 +121,7 @@ UNIT = Part(
 
 # The names that KEELSON_SKIP accepts, and the tests that each one leaves out.
 SKIPPABLE: dict[str, str] = {
+    "age": "binary(=systemd) & test(/^volume_backup::/)",
     "ansible": "test(=clients_work_unchanged)",
     "arm64-toolchain": f"{PLATFORMS} & test(arm64)",
     "containerd": "binary(=containerd) | binary(=local) | binary(=cluster) | binary(=clients) | binary(=chaos)",
@@ -154,7 +157,8 @@ SKIPPABLE: dict[str, str] = {
     "release-65358c8": "test(release_65358c8_)",
     "release-d361a4c": UPGRADE,
     "release-f2230b6": "test(release_f2230b6_)",
-    "s3-server": "binary(=systemd) & test(/^(s3|cluster_services|manual::tutorial)::/)",
+    "s3-client": "binary(=systemd) & test(/^volume_backup::/)",
+    "s3-server": "binary(=systemd) & test(/^(s3|cluster_services|volume_backup|manual::tutorial)::/)",
     "systemd-resolved": "test(/^node_network::dns_/)",
     "tinyproxy": "test(/^acme::orders::.*proxy|^cluster_services::/)",
 }

@@ -144,6 +144,7 @@ def release(commit: str) -> Tool:
 
 
 TOOLS: dict[str, Tool] = {
+    "age": debian("age"),
     "ansible": python("ansible==12.2.0 kubernetes==35.0.0"),
     "arm64-toolchain": Tool(
         '"$REPOSITORY/deploy/packages/arm64-toolchain" .', sources="deploy/packages/arm64-toolchain"
@@ -263,6 +264,7 @@ TOOLS: dict[str, Tool] = {
     # websocket-client has Debian 12's version, whose Origin header begins with http://.
     "python-clients": python("kubernetes==35.0.0 websocket-client==1.2.3 pyte==0.8.2"),
     "python-linters": python("ruff==0.16.9 mypy==1.18.2"),
+    "s3-client": conda("minio-client=2025.08.13.08.35.41"),
     "s3-server": conda("minio-server=2025.01.20.14.49.07"),
     "socket-relay": go_program("socketrelay"),
     "systemd-resolved": debian("systemd-resolved"),

@@ -38,14 +38,14 @@ use crate::config::Config;
 use crate::controllers::device_taint_eviction::{POOL_INDEX, pool_name};
 use crate::controllers::ingress_informers::IngressInformers;
 use crate::controllers::node_heartbeats::NodeHeartbeats;
-use crate::controllers::{attach_detach, trust_bundle_publisher};
+use crate::controllers::{attach_detach, persistent_volume, trust_bundle_publisher};
 use crate::label_index::{self, LABEL};
 use crate::{custom_resources, ownership, pods};
 
 /// The index by [`ownership::index`].
 pub(crate) const OWNER: &str = "owner";
 pub(crate) const NAMESPACE: &str = "namespace";
-/// The index of pods by node.
+/// The index of pods and volumes by node.
 pub(crate) const NODE: &str = "node";
 
 /// A handle to a cache that exists once the informers have started. Event handlers use this; reconcilers get the caches
@@ -271,7 +271,14 @@ informers! {
     resource_claim_templates: ResourceClaimTemplate = |shared: SharedInformer<ResourceClaimTemplate>, _: &Client| shared;
     persistent_volume_claims: PersistentVolumeClaim = |shared: SharedInformer<PersistentVolumeClaim>, _: &Client| shared.by_namespace();
     storage_classes: StorageClass = |shared: SharedInformer<StorageClass>, _: &Client| shared;
-    persistent_volumes: PersistentVolume = |shared: SharedInformer<PersistentVolume>, _: &Client| shared;
+    persistent_volumes: PersistentVolume = |shared: SharedInformer<PersistentVolume>, _: &Client| {
+        shared.index(NODE, |volume| Vec::from_iter(persistent_volume::copy::node_of(volume).map(String::from)))
+    };
+    /// The settings of volume backups, and the nodes' credentials.
+    volume_backup_secrets: Secret = |_, client: &Client| {
+        let of_type = format!("type={}", volume_backup::secrets::TYPE);
+        SharedInformer::new(client, &ListParams::namespace(volume_backup::secrets::NAMESPACE).fields(&of_type))
+    };
     csi_drivers: CSIDriver = |shared: SharedInformer<CSIDriver>, _: &Client| shared;
     volume_attachments: VolumeAttachment = |shared: SharedInformer<VolumeAttachment>, _: &Client| {
         let volume = |attachment: &VolumeAttachment| attachment.spec.source.persistent_volume_name.clone();

@@ -91,6 +91,7 @@ Summary: Kubernetes for systemd hosts: node agent
 Requires: (containerd or containerd.io), (runc or crun), (container-selinux if selinux-policy)
 # RHEL 10 has neither.
 Recommends: (containernetworking-plugins or kubernetes-cni)
+Recommends: restic
 Conflicts: kubelet, kubernetes-node
 %daemon kubelet kubelet
 

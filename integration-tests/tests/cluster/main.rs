@@ -22,6 +22,7 @@ mod snapshots;
 mod storage;
 mod streams;
 mod usage;
+mod volume_backups;
 mod workloads;
 mod worst_objects;
 

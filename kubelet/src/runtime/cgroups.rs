@@ -189,6 +189,11 @@ impl CgroupManager {
         self.driver_path(&self.plain_qos_path(qos))
     }
 
+    /// The cgroup of the kubelet's helper processes, which compete with BestEffort pods.
+    pub(crate) fn background_path(&self) -> PathBuf {
+        self.qos_path(QosClass::BestEffort).join("keelson-background")
+    }
+
     pub fn pod_path(&self, pod: &Pod) -> PathBuf {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let path = self.plain_qos_path(resources::qos(pod)).join(format!("pod{uid}"));

@@ -53,7 +53,7 @@ pub enum VolumeError {
     Elsewhere(String),
     /// A volume of the built-in provisioner whose data is missing.
     #[error(
-        "the data of PersistentVolume {volume} is missing: {} does not exist on this node. Mount its disk or restore it from a backup. To start with an empty volume instead, run `{command} {}` on the node, or delete the PersistentVolumeClaim",
+        "the data of PersistentVolume {volume} is missing: {} does not exist on this node. Mount its disk, or restore it from a backup with `keelson volume restore`. To start with an empty volume instead, run `{command} {}` on the node, or delete the PersistentVolumeClaim",
         .path.display(), .path.display()
     )]
     Lost {
@@ -63,6 +63,8 @@ pub enum VolumeError {
         /// Creates an empty volume, with the path as its last argument.
         command: &'static str,
     },
+    #[error("PersistentVolume {0} is being restored from a backup; `keelson volume list` shows the progress")]
+    BeingRestored(String),
     /// The volume's creation could not be recorded in the PVC.
     #[error("cannot record the volume's creation in the status of PersistentVolumeClaim {claim}: {source}")]
     Unrecorded { claim: String, source: ClusterApiError },

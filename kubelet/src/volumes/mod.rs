@@ -4,6 +4,7 @@
 //! `manager` schedules the work, `source` classifies a volume, and `set_up` creates it.
 
 pub(crate) mod atomic;
+mod backup;
 mod bind;
 mod command;
 pub mod copy;

@@ -12,6 +12,7 @@ use crate::runtime::resources::units;
 use api::Object as _;
 use api::core::v1::{LocalVolumeSource, PersistentVolume, PersistentVolumeClaim, Pod};
 use jiff::Timestamp;
+use local_volumes::restore::RestoreRequest;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
@@ -27,6 +28,9 @@ impl NodeVolumes {
         let spec = volume.spec.clone().unwrap_or_default();
         let target = self.volume_directory(pod.uid(), "local-volume", volume.name());
         if let Some(own) = ProvisionedVolume::from_volume(volume) {
+            if RestoreRequest::pending(volume.annotations()).is_some() {
+                return Err(VolumeError::BeingRestored(volume.name().to_owned()));
+            }
             // A running pod keeps its mount, even if the path has changed since.
             let mounted = target.clone();
             if !access(&own.path, move |source| {

@@ -13,7 +13,7 @@ use api::Object;
 use api::core::v1::PersistentVolume;
 use client::Event;
 
-use super::{copy, loop_devices, quota};
+use super::{backup, copy, loop_devices, quota};
 use crate::walk;
 
 /// The annotation that marks these volumes.
@@ -120,6 +120,7 @@ impl ProvisionedVolume {
     /// On I/O errors.
     pub fn remove(&self) -> io::Result<()> {
         copy::remove_staging(&self.path)?;
+        backup::remove_work_files(&self.path)?;
         let removed = match self.is_device {
             true => loop_devices::detach_all(&self.path).and_then(|()| std::fs::remove_file(&self.path)),
             false => quota::release(&self.path).and_then(|()| walk::remove(&self.path)),

@@ -1,4 +1,4 @@
-//! Applies the sizes of the built-in provisioner's volumes, starts their copies and removes released ones.
+//! Applies the sizes of the built-in provisioner's volumes, starts their copies, backups and restores, and removes released ones.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -16,6 +16,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::NodeVolumes;
+use super::backup::BackupTasks;
 use super::copy::jobs::CopyJobs;
 use super::provisioned::{ProvisionedVolume, leftover_data, should_reclaim};
 use crate::isolation::{Unfinished, on_own_thread};
@@ -44,6 +45,13 @@ pub(crate) async fn run(
             leftover_data(event).into_iter().for_each(|own| drop(sender.send(own)));
         })
         .start(&shutdown);
+    let mut backups = BackupTasks::new(
+        client.clone(),
+        &node,
+        mounted.clone(),
+        copies.copier(),
+        shutdown.token(),
+    );
     let remover = Arc::new(Remover {
         client,
         of_node,
@@ -57,6 +65,7 @@ pub(crate) async fn run(
         deleted.extend(std::iter::from_fn(|| deletions.try_recv().ok()));
         let listed = volumes.list();
         copies.sync(&listed, &volumes, |name| operations.is_running(name));
+        backups.sync(&listed, &volumes);
         deleted.retain(|own| !listed.iter().any(|volume| own.path.ends_with(volume.name())));
         let mut goals: Vec<_> = deleted.iter().map(|own| (own.clone(), Goal::Removed)).collect();
         for volume in &listed {
@@ -75,7 +84,10 @@ pub(crate) async fn run(
             let operation = operations.of_volume(&path);
             if goal != Goal::Removed {
                 operation.advance(&path, goal, apply_size(own)).await;
-            } else if !copies.uses(&path) && operation.advance(&path, goal, remover.clone().remove(own)).await {
+            } else if !copies.uses(&path)
+                && !backups.uses(&path)
+                && operation.advance(&path, goal, remover.clone().remove(own)).await
+            {
                 deleted.retain(|own| own.path != path);
             }
         }

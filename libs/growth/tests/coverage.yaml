@@ -93,12 +93,15 @@ fields:
 # The daemons' constants under keelson.dev/. The gateway's tests take ingress-nginx's annotations from their table.
 annotations:
   Grown by the gateway's test ingress_spec: [gateway.keelson.dev/shared-with]
+  Limited to 16 KiB before it is parsed: [backup.keelson.dev/after, backup.keelson.dev/before]
   Only compared as a whole:
+  - backup.keelson.dev/container
   - gateway.keelson.dev/acme
   - gateway.keelson.dev/acme-server
   - gateway.keelson.dev/gateway
   - gateway.keelson.dev/proxy-protocol
   - gateway.keelson.dev/undecodable
+  - keelson.dev/backup
   - keelson.dev/load-balancer-pool
   - keelson.dev/recycled-claim
   Only its first 100 items are compared: [keelson.dev/acknowledged]
@@ -109,6 +112,7 @@ annotations:
   - keelson.dev/address
   - keelson.dev/administrators
   - keelson.dev/backup-policy
+  - keelson.dev/backup-request
   - keelson.dev/backup-status
   - keelson.dev/backup-verification
   - keelson.dev/bundle-version
@@ -127,6 +131,7 @@ annotations:
   - keelson.dev/problem
   - keelson.dev/restore
   - keelson.dev/restore-status
+  - keelson.dev/restores-volumes
   - keelson.dev/storage-class
   - keelson.dev/tracks-volume-creation
   - keelson.dev/volumes
@@ -146,4 +151,5 @@ annotations:
   - keelson.dev/nodeports//
   - keelson.dev/pause:1
   - keelson.dev/snapshot-protection
+  - keelson.dev/volume-backup
   - node.keelson.dev/lost

@@ -11,7 +11,7 @@ use super::config_store::{self, ConcurrentChange, NodeReport, Revision, StoredCo
 use super::lease::{self, RolloutLease};
 use super::nodes::{self, ClusterNode};
 use super::workloads::{Baseline, OBSERVATION_PERIOD, OVERRIDE_ADVICE, ReadyReplicas, WorkloadsFlag, has_condition};
-use super::{config_history, config_objects, config_sealed};
+use super::{config_history, config_objects, config_sealed, volume_backups};
 use crate::config::ClusterConfig;
 use crate::config::nodes::NodeSettings;
 use crate::config::render::{Document, GENERATED_DIR, HostEnvironment, NodeDescription, NodeFiles};
@@ -117,7 +117,8 @@ impl<'a> Rollout<'a> {
             .load_into(self.api, old.clone())
             .await
             .is_ok_and(|current| current == new);
-        let new = new.without_sealed_keys();
+        let with_sealed_keys = new;
+        let new = with_sealed_keys.without_sealed_keys();
         if self
             .stored
             .next
@@ -150,6 +151,10 @@ impl<'a> Rollout<'a> {
             }
         }
         retry(API_TIMEOUT, async || self.update_objects(&old, &new).await).await?;
+        retry(API_TIMEOUT, async || {
+            volume_backups::publish(self.api, &with_sealed_keys, volume_backups::KEY_FILE.as_ref()).await
+        })
+        .await?;
         let next = self.stored.next.take().context("no change is in progress")?;
         let previous = std::mem::replace(&mut self.stored.current, next.clone());
         let origin = format!("applied at {:.0} by {}", jiff::Timestamp::now(), lease::operator());

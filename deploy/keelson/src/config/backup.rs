@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::rules::Problems;
 use super::schema::yaml_file;
+use super::volume_backup::{self, VolumeBackupSettings};
 use super::{ClusterConfig, HttpProxy};
 
 pub const DEFAULT_BACKUP_DIR: &str = "/var/backups/keelson";
@@ -46,6 +47,8 @@ pub struct BackupSettings {
     /// The S3 endpoint and credentials, or the path of their file.
     #[schemars(transform = yaml_file)]
     pub s3_config: Option<S3Settings>,
+    /// Also back up the data of local volumes, with restic.
+    pub volumes: Option<VolumeBackupSettings>,
 }
 
 impl Default for BackupSettings {
@@ -57,6 +60,7 @@ impl Default for BackupSettings {
             passphrase_file: None,
             s3: None,
             s3_config: None,
+            volumes: None,
         }
     }
 }
@@ -131,6 +135,7 @@ pub(super) fn check(config: &ClusterConfig, problems: &mut Problems) {
     if let Some(Err(message)) = backup.s3.as_deref().map(S3Url::from_str) {
         problems.require(false, "backup.s3", message);
     }
+    volume_backup::check(config, problems);
 }
 
 /// `s3://BUCKET/PREFIX`.

@@ -63,6 +63,20 @@ pub fn losses(old: &ClusterConfig, new: &ClusterConfig) -> Vec<String> {
             "the daily backups of the key `backup` end",
         ),
     ];
+    match (old.volume_backups(), new.volume_backups()) {
+        (Some(_), None) => cases.push((true, "volumes are no longer backed up")),
+        (Some(was), Some(is)) => cases.extend([
+            (
+                is.retention().all < was.retention().all || is.retention().daily < was.retention().daily,
+                "the next daily run deletes the backups of volumes that the shorter retention does not cover",
+            ),
+            (
+                location_of(old) != location_of(new),
+                "the existing backups of volumes stay in the old location, where `keelson volume restore` does not look",
+            ),
+        ]),
+        (None, _) => (),
+    }
     if let (Some(old), Some(new)) = (&old.backup, &new.backup) {
         cases.extend([
             (
@@ -81,6 +95,12 @@ pub fn losses(old: &ClusterConfig, new: &ClusterConfig) -> Vec<String> {
     }
     cases.retain(|(applies, _)| *applies);
     cases.into_iter().map(|(_, text)| text.to_owned()).collect()
+}
+
+fn location_of(config: &ClusterConfig) -> Option<String> {
+    config
+        .volume_backup_destination()
+        .map(|destination| destination.base_url())
 }
 
 fn flatten(key: String, value: Value, leaves: &mut BTreeMap<String, Value>) {

@@ -27,6 +27,7 @@ pub mod rules;
 pub mod schema;
 #[cfg(test)]
 mod tests;
+pub mod volume_backup;
 
 pub use http_proxy::HttpProxy;
 pub use model::*;

@@ -25,7 +25,10 @@ pub fn differences(file: &ClusterConfig) -> impl Iterator<Item = &'static str> {
     [
         (!file.hosts.is_empty(), "hosts: the nodes get local addresses"),
         (file.proxy.is_some(), "proxy: not used"),
-        (file.backup.is_some(), "backup: not used"),
+        (
+            file.backup.is_some(),
+            "backup: only volumes are backed up, and none of their backups expire",
+        ),
         (file.fencing.is_some(), "fencing: not used"),
         (
             !file.manifests.is_empty(),

@@ -19,7 +19,7 @@ use super::daemons::LocalNodeFiles;
 use super::process::{self, RunningDaemon};
 use super::{config, daemons, egress, enter, network};
 use crate::cluster::api::ApiClient;
-use crate::cluster::config_objects;
+use crate::cluster::{config_objects, volume_backups};
 use crate::config::ClusterConfig;
 use crate::config::nodes::NodeSettings;
 use crate::pki;
@@ -359,6 +359,7 @@ impl ClusterStartup {
                 let settings = NodeSettings::new(config, &host.name, host.is_control_plane());
                 config_objects::update_node(&self.api, &host.name, &NodeSettings::default(), &settings).await?;
             }
+            volume_backups::publish(&self.api, config, &self.cluster.dir.join("volume-backups.key")).await?;
             config_objects::update(&self.api, &ClusterConfig::default(), config).await
         })
         .await?;

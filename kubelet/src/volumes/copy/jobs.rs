@@ -73,6 +73,10 @@ impl CopyJobs {
         }
     }
 
+    pub(crate) fn copier(&self) -> Arc<Copier> {
+        self.copier.clone()
+    }
+
     /// Starts the missing jobs for `listed`, and cancels those that are no longer wanted. A job waits while
     /// its source `is_busy`, because it would copy what is left of a volume that is being removed.
     pub(crate) fn sync(
@@ -148,7 +152,8 @@ fn check_source(target: &PersistentVolume, source: &PersistentVolume) -> Option<
     (is_intact && claim.uid.as_ref() == target.annotations().get(SOURCE_CLAIM)).then_some((path, claim))
 }
 
-struct Copier {
+/// Copies volumes for clones, snapshots and backups.
+pub(crate) struct Copier {
     client: Client,
     pods: Cache<Pod>,
     cgroups: CgroupManager,
@@ -199,7 +204,7 @@ impl Copier {
         cancel: &CancellationToken,
     ) -> anyhow::Result<()> {
         let namespace = volume.labels().get(NAMESPACE).cloned();
-        let slot = async { (self.namespaces.acquire(namespace).await, self.slots.acquire().await) };
+        let slot = self.wait_for_slot(namespace);
         let _slot = cancel.run_until_cancelled(slot).await.context("cancelled")?;
         let key = ObjectKey::new("", pending_source(volume).unwrap_or_default());
         let find = || {
@@ -208,17 +213,45 @@ impl Copier {
         };
         let (source, claim) = find()?;
         let target = ProvisionedVolume::from_volume(volume).context("not a volume of the built-in provisioner")?;
-        let (copier, cancel) = (self.clone(), cancel.clone());
-        tokio::task::spawn_blocking(move || {
-            super::create(&source, &target, &copier.eviction, &cancel, || copier.pause(&claim))
-        })
-        .await??;
+        self.copy_data(source, target, claim, cancel).await?;
         find().map(drop)
     }
 
-    /// Pauses the pods that can write to the PVC.
-    fn pause(&self, claim: &ObjectReference) -> Vec<FrozenCgroup> {
-        let is_writer = |pod: &&Arc<Pod>| {
+    pub(in crate::volumes) async fn wait_for_slot(&self, namespace: Option<String>) -> impl Send + use<'_> {
+        (self.namespaces.acquire(namespace).await, self.slots.acquire().await)
+    }
+
+    /// The caller holds a slot for the claim's namespace.
+    pub(in crate::volumes) async fn copy_data(
+        self: &Arc<Self>,
+        source: PathBuf,
+        target: ProvisionedVolume,
+        claim: ObjectReference,
+        cancel: &CancellationToken,
+    ) -> std::io::Result<()> {
+        let copier = self.clone();
+        let cancel = cancel.clone();
+        tokio::task::spawn_blocking(move || {
+            super::create(&source, &target, &copier.eviction, &cancel, || copier.pause(&claim))
+        })
+        .await?
+    }
+
+    pub(in crate::volumes) fn cgroups(&self) -> &CgroupManager {
+        &self.cgroups
+    }
+
+    pub(in crate::volumes) fn disk_thresholds(&self) -> &DiskThresholds {
+        &self.eviction
+    }
+
+    pub(in crate::volumes) async fn pods_synced(&self) {
+        self.pods.synced().await;
+    }
+
+    /// The pods that can write to the PVC.
+    pub(in crate::volumes) fn writers_of(&self, claim: &ObjectReference) -> Vec<Arc<Pod>> {
+        let is_writer = |pod: &Arc<Pod>| {
             let mut volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
             let writable = PodVolumeSource::Claim {
                 name: claim.name.clone().unwrap_or_default(),
@@ -227,6 +260,10 @@ impl Copier {
             pod.metadata.namespace == claim.namespace
                 && volumes.any(|it| PodVolumeSource::classify(pod, it) == writable)
         };
+        self.pods.list().into_iter().filter(is_writer).collect()
+    }
+
+    fn pause(&self, claim: &ObjectReference) -> Vec<FrozenCgroup> {
         let freeze = |pod: &Arc<Pod>| {
             let cgroup = self.cgroups.pod_path(pod);
             // A pod that is not running has no cgroup.
@@ -239,7 +276,7 @@ impl Copier {
                 .inspect_err(|error| tracing::warn!(%error, pod = %pod.key(), "cannot pause a pod"))
                 .ok()
         };
-        self.pods.list().iter().filter(is_writer).filter_map(freeze).collect()
+        self.writers_of(claim).iter().filter_map(freeze).collect()
     }
 }
 

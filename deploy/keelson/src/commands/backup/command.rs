@@ -75,12 +75,18 @@ impl BackupSource {
 pub fn run(arguments: BackupArguments) -> Result<()> {
     match arguments.command {
         None => {
+            // The run that applies new settings deletes nothing, and an operator waits for it.
+            let is_daily_run = schedule::is_service() && !configured::is_first_run().unwrap_or(false);
             let attempt = || choose_job(arguments.take.clone())?.map(take_backup).transpose();
             let Some(outcome) = schedule::retry_while_api_is_down(attempt).transpose() else {
                 return Ok(());
             };
             schedule::record_run(&outcome);
-            outcome.map(drop)
+            outcome?;
+            if is_daily_run {
+                configured::maintain_volume_backups()?;
+            }
+            Ok(())
         }
         Some(BackupCommand::Check(source)) => {
             let contents = source.with_file(|file| archive::read(file, source.passphrase()?.as_ref(), |_| Ok(())))?;
@@ -104,6 +110,7 @@ fn choose_job(arguments: TakeArguments) -> Result<Option<BackupJob>> {
         let is_obsolete = is_service && configured::has_enabled_timer();
         return (!is_obsolete).then(|| arguments.into_job()).transpose();
     };
+    configured::publish_volume_settings()?;
     if !is_service || configured::is_first_run()? {
         return Ok(Some(BackupJob { keep: None, ..job }));
     }

@@ -10,7 +10,9 @@ use super::record::{self, BackupRecord};
 use super::s3::S3Folder;
 use super::schedule;
 use super::take::{self, BackupJob};
-use crate::cluster::nodes;
+use crate::cluster::api::ApiClient;
+use crate::cluster::{nodes, volume_backups};
+use crate::commands::volume;
 use crate::config::ClusterConfig;
 use crate::config::backup::{BackupSettings, S3Settings};
 use crate::node::services;
@@ -31,15 +33,40 @@ fn job_for(settings: BackupSettings, config: &ClusterConfig) -> BackupJob {
 
 /// `None` if the configuration has no such key, or this is no control plane node.
 pub(super) fn job() -> Result<Option<BackupJob>> {
+    let job = |(_, config): (_, ClusterConfig)| Some(job_for(config.backup.clone()?, &config));
+    Ok(load()?.and_then(job))
+}
+
+/// The configuration with its key `backup`. `None` if this is no control plane node.
+fn load() -> Result<Option<(ApiClient, ClusterConfig)>> {
     let Ok((nodes, _)) = take::load_local_control_plane() else {
         return Ok(None);
     };
     let api = nodes.api()?;
-    block_on(async {
+    let config = block_on(async {
         let revision = services::current_revision(&api, is_set()).await?;
-        let settings: Option<BackupSettings> = revision.sealed.backup.load(&api).await?;
-        Ok(settings.map(|settings| job_for(settings, &revision.config)))
-    })?
+        anyhow::Ok(ClusterConfig {
+            backup: revision.sealed.backup.load(&api).await?,
+            ..revision.config
+        })
+    })??;
+    Ok(Some((api, config)))
+}
+
+/// Repairs the Secret of the volume backups, and saves their key on this node, so that the next backup contains it.
+pub(super) fn publish_volume_settings() -> Result<()> {
+    let Some((api, config)) = load()?.filter(|(_, config)| config.volume_backups().is_some()) else {
+        return Ok(());
+    };
+    block_on(volume_backups::publish(
+        &api,
+        &config,
+        volume_backups::KEY_FILE.as_ref(),
+    ))?
+}
+
+pub(super) fn maintain_volume_backups() -> Result<()> {
+    load()?.map_or(Ok(()), |(api, config)| volume::maintenance::run(&api, &config))
 }
 
 /// As far as this node knows without the API.
@@ -64,7 +91,8 @@ pub fn check_destination(config: &ClusterConfig) -> Result<()> {
     tempfile::tempfile_in(closest).with_context(|| format!("backup.folder: cannot write to {}", closest.display()))?;
     remote
         .context("backup.s3Config")?
-        .map_or(Ok(()), |remote| remote.list().map(drop).context("backup.s3"))
+        .map_or(Ok(()), |remote| remote.list().map(drop).context("backup.s3"))?;
+    volume::check_access(config)
 }
 
 /// Also protects the backups that `keelson backup enable` has set up.
@@ -155,6 +183,17 @@ pub fn start() -> Result<()> {
         output::line(
             "warning: the backups contain the cluster's private keys and are not encrypted; set backup.passphraseFile",
         );
+    }
+    if let Some(volumes) = load()?.as_ref().and_then(|(_, config)| config.volume_backups()) {
+        output::line(format_args!(
+            "volumes are backed up every {}, the first time within 10 minutes; see `keelson volume list`",
+            volumes.interval
+        ));
+        if job.remote.is_ok_and(|remote| remote.is_some()) && volumes.s3_key.is_none() {
+            output::line(
+                "warning: nodes with volumes get the S3 key, and can delete all backups with it; set backup.volumes.s3Key",
+            );
+        }
     }
     Ok(())
 }

@@ -20,4 +20,5 @@ mod take;
 
 pub use command::{BackupArguments, run};
 pub use restore::{RestoreArguments, restore};
+pub use s3::S3Client;
 pub use schedule::{SERVICE, own_settings};

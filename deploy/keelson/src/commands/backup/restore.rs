@@ -222,7 +222,7 @@ fn finish(contents: &BackupContents, mode: &RestoreMode) -> Result<()> {
     if *mode == RestoreMode::Replace {
         output::line(
             "a backup does not contain these; put back those that the old host had:
-  volume data (see `kubectl get pv -o wide`)
+  volume data (if it has backups, add the other nodes and run `keelson volume restore --lost`)
   images from `keelson image load`
   drop-ins from `systemctl edit`, such as the backup schedule
   /etc/keelson/release-key.asc, without which upgrades check no signatures",

@@ -17,7 +17,7 @@ use crate::system::{block_on, host, output};
 use crate::{node, pki};
 
 pub const SERVICE: &str = "keelson-backup.service";
-/// About half of the unit's time limit in all.
+/// About half an hour in all.
 const RETRY_DELAY_SECONDS: [u64; 8] = [5, 15, 30, 60, 120, 300, 600, 600];
 /// Environment file with extra flags for the service.
 const ENV_FILE: &str = "/etc/kubernetes/keelson-backup.env";

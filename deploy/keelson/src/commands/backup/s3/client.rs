@@ -32,7 +32,7 @@ const BASE_TIMEOUT: Duration = Duration::from_secs(30);
 const MIN_BYTES_PER_SECOND: u64 = 100_000;
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
-pub(super) struct S3Client {
+pub struct S3Client {
     bucket: Bucket,
     credentials: Credentials,
     tls: ClientConfig,
@@ -40,7 +40,7 @@ pub(super) struct S3Client {
 }
 
 impl S3Client {
-    pub(super) fn new(settings: S3Settings, bucket: &str) -> Result<Self> {
+    pub fn new(settings: S3Settings, bucket: &str) -> Result<Self> {
         let roots = match &settings.ca_file {
             None => system_roots(),
             Some(pem) => {
@@ -66,20 +66,51 @@ impl S3Client {
 
     /// The objects directly under `prefix`, without it, and their sizes.
     pub(super) async fn list(&self, prefix: &str) -> Result<Vec<(String, u64)>> {
+        let object = |entry: Node<'_, '_>| {
+            let name = child_text(entry, "Key")?.strip_prefix(prefix)?;
+            Some((name.to_owned(), child_text(entry, "Size")?.parse().ok()?))
+        };
+        self.list_entries(prefix, Some("/"), object).await
+    }
+
+    /// The names that have objects below them, directly under `prefix`.
+    pub async fn subdirectories(&self, prefix: &str) -> Result<Vec<String>> {
+        let name = |entry: Node<'_, '_>| {
+            let name = child_text(entry, "Prefix")?.strip_prefix(prefix)?;
+            Some(name.trim_end_matches('/').to_owned())
+        };
+        self.list_entries(prefix, Some("/"), name).await
+    }
+
+    /// The keys of all objects under `prefix`, at any depth.
+    pub async fn keys_below(&self, prefix: &str) -> Result<Vec<String>> {
+        let key = |entry: Node<'_, '_>| {
+            // A URL would resolve `..`, and so name an object outside the prefix.
+            let is_inside = |key: &&str| key.starts_with(prefix) && !key.contains("..");
+            child_text(entry, "Key").filter(is_inside).map(String::from)
+        };
+        self.list_entries(prefix, None, key).await
+    }
+
+    async fn list_entries<T>(
+        &self,
+        prefix: &str,
+        delimiter: Option<&str>,
+        read_entry: impl Fn(Node<'_, '_>) -> Option<T>,
+    ) -> Result<Vec<T>> {
         let mut objects = Vec::new();
         let mut action = self.bucket.list_objects_v2(Some(&self.credentials));
         action.with_prefix(prefix);
-        action.with_delimiter("/");
+        if let Some(delimiter) = delimiter {
+            action.with_delimiter(delimiter);
+        }
         // Our keys need no encoding.
         action.query_mut().remove("encoding-type");
         loop {
             let body = self.send(action.clone(), Bytes::new()).await?.into_body();
             let page = parse_xml(&body).filter(|page| page.root_element().has_tag_name("ListBucketResult"));
             let page = page.context("the response is not an S3 listing; check the endpoint and its port")?;
-            objects.extend(page.root_element().children().filter_map(|entry| {
-                let name = child_text(entry, "Key")?.strip_prefix(prefix)?;
-                Some((name.to_owned(), child_text(entry, "Size")?.parse().ok()?))
-            }));
+            objects.extend(page.root_element().children().filter_map(&read_entry));
             let Some(token) = child_text(page.root_element(), "NextContinuationToken") else {
                 return Ok(objects);
             };
@@ -156,7 +187,7 @@ impl S3Client {
     }
 
     /// Returns whether a versioned bucket has only hidden the object.
-    pub(super) async fn delete(&self, key: &str) -> Result<bool> {
+    pub async fn delete(&self, key: &str) -> Result<bool> {
         let response = self
             .send(self.bucket.delete_object(Some(&self.credentials), key), Bytes::new())
             .await?;

@@ -14,7 +14,7 @@ use crate::config::HttpProxy;
 use crate::config::backup::{S3Settings, S3Url};
 use crate::node::files;
 use crate::system::{block_on, output};
-use client::S3Client;
+pub use client::S3Client;
 
 const DOWNLOAD_CHUNK_BYTES: u64 = 8 << 20;
 /// `/tmp` is often in memory.

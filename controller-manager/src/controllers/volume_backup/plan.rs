@@ -1,0 +1,213 @@
+//! Plans the backups of one node's volumes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use api::Object as _;
+use api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim};
+use jiff::Timestamp;
+use local_volumes::JsonAnnotation as _;
+use local_volumes::backup::BackupPolicy;
+use local_volumes::restore::RestoreRequest;
+use volume_backup::RepositoryPath;
+use volume_backup::secrets::{NodeCredentials, Settings};
+
+/// `true` or `false`, on a claim or else its namespace.
+const OPT_OUT_ANNOTATION: &str = "keelson.dev/backup";
+/// Keeps a node's Secret below the size limit, so that one tenant's claims cannot stop the backups of the others.
+const MAX_PASSWORDS_PER_NODE: usize = 5000;
+
+pub(super) struct ClusterSettings {
+    pub settings: Settings,
+    pub master_key: String,
+}
+
+pub(super) struct ObservedVolume {
+    pub volume: Arc<PersistentVolume>,
+    /// The claim with the name in the volume's `claimRef`.
+    pub claim: Option<Arc<PersistentVolumeClaim>>,
+    pub namespace: Option<Arc<Namespace>>,
+}
+
+pub(super) struct NodePlan {
+    /// `None` if the node needs no access to the backups.
+    pub credentials: Option<NodeCredentials>,
+    pub policy_changes: Vec<(Arc<PersistentVolume>, Option<BackupPolicy>)>,
+}
+
+/// `None` if the annotation is missing. Any value but `false` keeps the backups on.
+pub(super) fn wants_backups(annotations: &BTreeMap<String, String>) -> Option<bool> {
+    let value = annotations.get(OPT_OUT_ANNOTATION)?;
+    Some(!value.trim().eq_ignore_ascii_case("false"))
+}
+
+/// Only the volume's side proves a binding, and neither a tenant nor a node can write it.
+pub(super) fn repository_of(volume: &PersistentVolume) -> Option<RepositoryPath> {
+    let claim = volume.spec.as_ref()?.claim_ref.as_ref()?;
+    RepositoryPath::new(claim.namespace.as_ref()?, claim.name.as_ref()?, claim.uid.as_ref()?)
+}
+
+impl ObservedVolume {
+    /// The repository, if the volume should be backed up.
+    fn backup_repository(&self) -> Option<RepositoryPath> {
+        let repository = repository_of(&self.volume)?;
+        let claim = self.claim.as_ref().filter(|claim| claim.uid() == repository.uid)?;
+        let is_bound = self.volume.status.as_ref()?.phase.as_deref() == Some("Bound");
+        let is_ephemeral = claim.controller().is_some_and(|owner| owner.kind == "Pod");
+        let namespace_wants = || wants_backups(self.namespace.as_ref()?.annotations());
+        let is_wanted = wants_backups(claim.annotations())
+            .or(is_ephemeral.then_some(false))
+            .or_else(namespace_wants)
+            .unwrap_or(true);
+        (is_bound && is_wanted).then_some(repository)
+    }
+
+    fn restore_repository(&self) -> Option<RepositoryPath> {
+        let request = RestoreRequest::pending(self.volume.annotations())?;
+        request.repository.parse().ok()
+    }
+}
+
+pub(super) fn plan(cluster: Option<&ClusterSettings>, mut volumes: Vec<ObservedVolume>, now: Timestamp) -> NodePlan {
+    volumes.sort_by_cached_key(|observed| {
+        let created = observed.volume.metadata.creation_timestamp.as_ref();
+        (created.map(|time| time.0), observed.volume.name().to_owned())
+    });
+    let mut repositories = Vec::new();
+    let mut policy_changes = Vec::new();
+    for observed in &volumes {
+        let repository = observed.backup_repository();
+        let current = BackupPolicy::from_annotations(observed.volume.annotations());
+        let wanted = cluster.filter(|_| repository.is_some()).map(|cluster| BackupPolicy {
+            interval_seconds: cluster.settings.interval_seconds,
+            since: current.as_ref().map_or(now, |policy| policy.since),
+        });
+        if wanted != current {
+            policy_changes.push((observed.volume.clone(), wanted));
+        }
+        repositories.extend(repository);
+    }
+    repositories.truncate(MAX_PASSWORDS_PER_NODE);
+    repositories.extend(volumes.iter().filter_map(ObservedVolume::restore_repository));
+    let credentials = cluster
+        .filter(|_| !repositories.is_empty())
+        .map(|cluster| NodeCredentials {
+            destination: cluster.settings.destination.clone(),
+            passwords: repositories
+                .iter()
+                .map(|repository| (repository.uid.clone(), repository.password(&cluster.master_key)))
+                .collect(),
+        });
+    NodePlan {
+        credentials,
+        policy_changes,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+    use volume_backup::Destination;
+
+    use super::*;
+
+    fn cluster() -> ClusterSettings {
+        ClusterSettings {
+            settings: Settings {
+                destination: Destination::Directory("/backups".into()),
+                interval_seconds: 60,
+            },
+            master_key: "key".into(),
+        }
+    }
+
+    /// Each argument is merged into a plain bound volume, its claim and its namespace.
+    fn observed(volume: Value, claim: Value, namespace: Value) -> ObservedVolume {
+        let merged = |mut object: Value, patch: Value| {
+            api::patch::merge_patch(&mut object, &patch);
+            object
+        };
+        let bound = json!({
+            "spec": {"claimRef": {"namespace": "shop", "name": "data", "uid": "1"}},
+            "status": {"phase": "Bound"},
+        });
+        let claim = merged(json!({"metadata": {"uid": "1"}}), claim);
+        ObservedVolume {
+            volume: Arc::new(PersistentVolume::from_value(merged(bound, volume)).unwrap()),
+            claim: Some(Arc::new(PersistentVolumeClaim::from_value(claim).unwrap())),
+            namespace: Some(Arc::new(Namespace::from_value(namespace).unwrap())),
+        }
+    }
+
+    fn annotated(key: &str, value: &str) -> Value {
+        json!({"metadata": {"annotations": {key: value}}})
+    }
+
+    fn password_uids(plan: &NodePlan) -> Vec<&str> {
+        let passwords = plan.credentials.iter().flat_map(|credentials| &credentials.passwords);
+        passwords.map(|(uid, _)| uid.as_str()).collect()
+    }
+
+    #[test]
+    fn bound_volumes_are_backed_up_unless_they_opt_out() {
+        let plain = || json!({});
+        let opt = |value| annotated(OPT_OUT_ANNOTATION, value);
+        let owner = json!({"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "2", "controller": true});
+        let ephemeral = json!({"metadata": {"ownerReferences": [owner]}});
+        let released = json!({"status": {"phase": "Released"}});
+        let snapshot = json!({"spec": {"claimRef": {"namespace": null, "uid": null}}});
+        let successor = json!({"metadata": {"uid": "2"}});
+        for (case, volume, claim, namespace, expected) in [
+            ("plain", plain(), plain(), plain(), true),
+            ("claim opts out", plain(), opt(" False"), plain(), false),
+            ("namespace opts out", plain(), plain(), opt("false"), false),
+            ("claim overrides it", plain(), opt("true"), opt("false"), true),
+            ("typo", plain(), opt("flase"), plain(), true),
+            ("ephemeral", plain(), ephemeral, opt("true"), false),
+            ("released", released, plain(), plain(), false),
+            ("snapshot", snapshot, plain(), plain(), false),
+            ("another claim of that name", plain(), successor, plain(), false),
+        ] {
+            let volumes = vec![observed(volume, claim, namespace)];
+            let plan = plan(Some(&cluster()), volumes, Timestamp::UNIX_EPOCH);
+            assert_eq!(plan.policy_changes.len(), usize::from(expected), "{case}");
+            assert_eq!(password_uids(&plan), &["1"][..usize::from(expected)], "{case}");
+        }
+    }
+
+    #[test]
+    fn policy_keeps_its_start_and_ends_with_the_settings() {
+        let policy = |interval_seconds| BackupPolicy {
+            interval_seconds,
+            since: Timestamp::UNIX_EPOCH,
+        };
+        let changes = |cluster: Option<&ClusterSettings>, current: BackupPolicy| {
+            let volume = observed(annotated(BackupPolicy::KEY, &current.to_text()), json!({}), json!({}));
+            let plan = plan(cluster, vec![volume], Timestamp::MAX);
+            assert_eq!(plan.credentials.is_some(), cluster.is_some());
+            Vec::from_iter(plan.policy_changes.into_iter().map(|(_, policy)| policy))
+        };
+        assert_eq!(changes(Some(&cluster()), policy(60)), []);
+        assert_eq!(changes(Some(&cluster()), policy(5)), [Some(policy(60))]);
+        assert_eq!(changes(None, policy(60)), [None]);
+    }
+
+    #[test]
+    fn node_has_the_password_of_another_repository_only_during_its_restore() {
+        let request = json!({
+            "id": "a", "repository": "shop/old/9", "snapshot": "00", "takenAt": "2026-01-01T00:00:00Z", "bytes": 1,
+        });
+        for (status, expected) in [
+            (json!({"id": "earlier", "isComplete": true}), &["1", "9"][..]),
+            (json!({"id": "a", "isComplete": true}), &["1"]),
+        ] {
+            let annotations = json!({
+                RestoreRequest::KEY: request.to_string(),
+                local_volumes::restore::RestoreStatus::KEY: status.to_string(),
+            });
+            let volume = observed(json!({"metadata": {"annotations": annotations}}), json!({}), json!({}));
+            let plan = plan(Some(&cluster()), vec![volume], Timestamp::UNIX_EPOCH);
+            assert_eq!(password_uids(&plan), expected);
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! The Secret through which the key `backup.volumes` reaches kube-controller-manager and the nodes.
+
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use serde_json::{Value, json};
+use volume_backup::Destination;
+use volume_backup::secrets::{self, MASTER_KEY, SETTINGS_KEY, Settings};
+
+use super::api::ApiClient;
+use super::config_store::{SECRETS, random_hex};
+use crate::config::ClusterConfig;
+use crate::pki;
+
+/// A copy of the master key. Backups contain it as a plain file, so that volumes can be restored without Keelson.
+pub const KEY_FILE: &str = "/var/lib/keelson/cluster/volume-backups.key";
+
+pub struct VolumeBackupAccess {
+    pub destination: Destination,
+    pub master_key: String,
+}
+
+async fn read_secret(api: &ApiClient) -> Result<Value> {
+    api.get_optional(&format!("{SECRETS}/{}", secrets::CLUSTER_SECRET))
+        .await
+}
+
+fn text_of(secret: &Value, key: &str) -> Option<String> {
+    let bytes = BASE64_STANDARD.decode(secret["data"][key].as_str()?).ok()?;
+    String::from_utf8(bytes).ok().filter(|text| !text.is_empty())
+}
+
+/// With the nodes' S3 key.
+pub async fn read(api: &ApiClient) -> Result<VolumeBackupAccess> {
+    let secret = read_secret(api).await?;
+    let (settings, master_key) = text_of(&secret, SETTINGS_KEY)
+        .zip(text_of(&secret, MASTER_KEY))
+        .context("volume backups are off; add backup.volumes to the cluster configuration")?;
+    // The parser's error could quote a secret.
+    let settings: Option<Settings> = serde_json::from_str(&settings).ok();
+    let settings = settings.context("the settings of volume backups are from a newer release; upgrade this host")?;
+    Ok(VolumeBackupAccess {
+        destination: settings.destination,
+        master_key,
+    })
+}
+
+/// Makes the Secret and `key_file` follow `config`, which has its sealed keys. The master key is never replaced or
+/// removed, because the existing repositories depend on it.
+pub async fn publish(api: &ApiClient, config: &ClusterConfig, key_file: &Path) -> Result<()> {
+    let secret = read_secret(api).await?;
+    let settings = config.volume_backup_settings();
+    if settings.is_none() && secret.is_null() {
+        return Ok(());
+    }
+    let saved_key = std::fs::read_to_string(key_file).ok();
+    let master_key = match text_of(&secret, MASTER_KEY).or_else(|| saved_key.clone()) {
+        Some(key) => key,
+        None => random_hex::<32>()?,
+    };
+    if let Some(Destination::Directory(directory)) = settings.as_ref().map(|settings| &settings.destination) {
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(directory);
+        created.with_context(|| format!("cannot create {directory}"))?;
+    }
+    let settings = settings.map(|settings| BASE64_STANDARD.encode(json!(settings).to_string()));
+    let patch = json!({
+        "metadata": {"resourceVersion": secret["metadata"]["resourceVersion"]},
+        "type": secrets::TYPE,
+        "data": {MASTER_KEY: BASE64_STANDARD.encode(&master_key), SETTINGS_KEY: settings},
+    });
+    api.upsert(SECRETS, secrets::CLUSTER_SECRET, patch).await?;
+    if saved_key.as_ref() != Some(&master_key) {
+        pki::write_private(key_file, master_key.as_bytes())?;
+    }
+    Ok(())
+}

@@ -1,0 +1,36 @@
+//! Sizes, ages and progress for people to read.
+
+use jiff::Timestamp;
+use local_volumes::Progress;
+
+pub(super) fn size(bytes: u64) -> String {
+    let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
+    match units.into_iter().find(|(shift, _)| bytes >> shift > 0) {
+        Some((shift, unit)) => format!("{:.1} {unit}", bytes as f64 / (1u64 << shift) as f64),
+        None => format!("{bytes} B"),
+    }
+}
+
+pub(super) fn age(time: Timestamp, now: Timestamp) -> String {
+    let seconds = now.duration_since(time).as_secs();
+    match seconds {
+        ..-60 => "in the future".to_owned(),
+        -60..120 => format!("{} seconds old", seconds.max(0)),
+        120..7200 => format!("{} minutes old", seconds / 60),
+        7200..172_800 => format!("{} hours old", seconds / 3600),
+        172_800.. => format!("{} days old", seconds / 86_400),
+    }
+}
+
+pub(super) fn progress(progress: Progress) -> String {
+    if progress.total_bytes == 0 {
+        return "preparing".to_owned();
+    }
+    format!("{} of {}", size(progress.done_bytes), size(progress.total_bytes))
+}
+
+/// Text that a node wrote.
+pub(super) fn untrusted(text: &str) -> String {
+    let printable = text.chars().map(|c| if c.is_control() { ' ' } else { c });
+    printable.take(1000).collect()
+}

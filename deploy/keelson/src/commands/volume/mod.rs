@@ -1,0 +1,54 @@
+//! `keelson volume`: the volumes of the built-in provisioner.
+
+mod backup;
+mod claims;
+mod format;
+pub mod maintenance;
+mod repositories;
+mod restore;
+mod retention;
+mod verify;
+
+use anyhow::Result;
+
+use crate::cluster::kubeconfig::KubeconfigFlags;
+pub use repositories::check_access;
+
+#[derive(clap::Args)]
+pub struct VolumeArguments {
+    #[command(subcommand)]
+    command: VolumeCommand,
+    #[command(flatten)]
+    kubeconfig: KubeconfigFlags,
+}
+
+#[derive(clap::Subcommand)]
+enum VolumeCommand {
+    /// Back up a volume now, and wait for the result.
+    Backup {
+        /// The PersistentVolumeClaim, as NAMESPACE/NAME or NAME.
+        claim: String,
+    },
+    /// List the backups of a claim, or else all claims that have backups, deleted ones included.
+    Backups {
+        /// The PersistentVolumeClaim, as NAMESPACE/NAME or NAME.
+        claim: Option<String>,
+    },
+    /// Restore a claim from a backup, in place or as a new claim, or restore all lost volumes.
+    Restore(restore::RestoreArguments),
+    /// Read all backups of a claim, and check that they are intact.
+    Verify {
+        /// The PersistentVolumeClaim, as NAMESPACE/NAME or NAME.
+        claim: String,
+    },
+}
+
+pub fn run(arguments: &VolumeArguments) -> Result<()> {
+    let api = arguments.kubeconfig.client()?;
+    match &arguments.command {
+        VolumeCommand::Backup { claim } => backup::back_up_now(&api, claim),
+        VolumeCommand::Backups { claim } => backup::list(&api, claim.as_deref()),
+        VolumeCommand::Restore(arguments) => restore::run(&api, arguments),
+        VolumeCommand::Verify { claim } => verify::run(&api, claim),
+    }
+}

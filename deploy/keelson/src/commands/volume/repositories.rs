@@ -1,0 +1,219 @@
+//! The restic repositories in the backup location.
+
+use std::io::ErrorKind;
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use tempfile::TempDir;
+use volume_backup::{Destination, RepositoryPath, Restic, ResticError, Snapshot, VolumeDescription};
+
+use super::claims::ClaimName;
+use crate::cluster::api::ApiClient;
+use crate::cluster::volume_backups::{self, VolumeBackupAccess};
+use crate::commands::backup::S3Client;
+use crate::config::backup::S3Settings;
+use crate::config::{ClusterConfig, HttpProxy};
+use crate::system::{block_on, host, output};
+
+/// `/tmp` is often in memory.
+const SCRATCH_PARENT: &str = "/var/tmp";
+
+/// A backup that can be restored.
+#[derive(Clone, Debug)]
+pub(super) struct RestorePoint {
+    pub repository: RepositoryPath,
+    pub snapshot: Snapshot,
+    pub volume: VolumeDescription,
+}
+
+pub(super) struct Repositories {
+    access: VolumeBackupAccess,
+}
+
+/// Removes restic's cache when it is dropped.
+pub(super) struct OpenRepository {
+    pub restic: Restic,
+    _scratch: TempDir,
+}
+
+impl Repositories {
+    pub(super) fn new(access: VolumeBackupAccess) -> Self {
+        Self { access }
+    }
+
+    pub(super) fn of_cluster(api: &ApiClient) -> Result<Self> {
+        Ok(Self::new(block_on(volume_backups::read(api))??))
+    }
+
+    pub(super) fn url(&self, path: &RepositoryPath) -> String {
+        self.access.destination.url(path)
+    }
+
+    pub(super) fn open(&self, path: &RepositoryPath) -> Result<OpenRepository> {
+        let parent = std::env::var_os("TMPDIR").unwrap_or(SCRATCH_PARENT.into());
+        let mut builder = tempfile::Builder::new();
+        builder.permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700));
+        let scratch = builder.prefix("keelson-restic-").tempdir_in(parent)?;
+        let password = path.password(&self.access.master_key);
+        Ok(OpenRepository {
+            restic: Restic::new(&self.access.destination, path, &password, scratch.path())?,
+            _scratch: scratch,
+        })
+    }
+
+    pub(super) fn all(&self) -> Result<Vec<RepositoryPath>> {
+        let mut paths = Vec::new();
+        for namespace in self.subdirectories("")? {
+            for name in self.subdirectories(&format!("{namespace}/"))? {
+                let namespace = namespace.clone();
+                paths.extend(self.of_claim(&ClaimName { namespace, name })?);
+            }
+        }
+        Ok(paths)
+    }
+
+    /// One for each claim that has had this name.
+    pub(super) fn of_claim(&self, claim: &ClaimName) -> Result<Vec<RepositoryPath>> {
+        let uids = self.subdirectories(&format!("{claim}/"))?;
+        let path = |uid: &String| RepositoryPath::new(&claim.namespace, &claim.name, uid);
+        Ok(uids.iter().filter_map(path).collect())
+    }
+
+    /// Oldest first. Empty if the repository does not exist.
+    pub(super) fn points_in(&self, path: &RepositoryPath) -> Result<Vec<RestorePoint>> {
+        let snapshots = match self.open(path)?.restic.snapshots() {
+            Err(ResticError::NoRepository) => Vec::new(),
+            snapshots => snapshots.with_context(|| self.url(path))?,
+        };
+        let point = |snapshot: Snapshot| {
+            Some(RestorePoint {
+                repository: path.clone(),
+                volume: snapshot.volume()?,
+                snapshot,
+            })
+        };
+        Ok(snapshots.into_iter().filter_map(point).collect())
+    }
+
+    /// Oldest first. A repository that cannot be read is an error only if it is `current`'s or the only one.
+    pub(super) fn points_of(&self, claim: &ClaimName, current: Option<&RepositoryPath>) -> Result<Vec<RestorePoint>> {
+        let paths = self.of_claim(claim)?;
+        let mut points = Vec::new();
+        for path in &paths {
+            match self.points_in(path) {
+                Ok(found) => points.extend(found),
+                Err(error) if current == Some(path) || paths.len() == 1 => return Err(error),
+                Err(error) => output::line(format_args!("warning: {error:#}")),
+            }
+        }
+        points.sort_by_key(|point| point.snapshot.time);
+        Ok(points)
+    }
+
+    pub(super) fn delete(&self, path: &RepositoryPath) -> Result<()> {
+        match &self.access.destination {
+            Destination::Directory(directory) => delete_directory(&Path::new(directory).join(path.to_string())),
+            Destination::S3(s3) => {
+                let client = s3_client(s3)?;
+                block_on(async {
+                    let mut keys = client.keys_below(&format!("{}{path}/", s3.prefix)).await?;
+                    // Last, so that the next run can still open the repository after an interruption.
+                    keys.sort_by_key(|key| key.contains("/keys/") || key.ends_with("/config"));
+                    for key in keys {
+                        client.delete(&key).await?;
+                    }
+                    Ok(())
+                })?
+            }
+        }
+    }
+
+    /// `parent` is empty or ends with a slash.
+    fn subdirectories(&self, parent: &str) -> Result<Vec<String>> {
+        let mut names = match &self.access.destination {
+            Destination::Directory(directory) => {
+                ensure!(
+                    Path::new(directory).is_dir(),
+                    "{directory} does not exist on this host; mount the shared storage of backup.folder"
+                );
+                list_directory(&Path::new(directory).join(parent))?
+            }
+            Destination::S3(s3) => {
+                let prefix = format!("{}{parent}", s3.prefix);
+                let listed = block_on(s3_client(s3)?.subdirectories(&prefix))?;
+                listed.with_context(|| format!("cannot list s3://{}/{prefix}", s3.bucket))?
+            }
+        };
+        names.retain(|name| RepositoryPath::is_segment(name));
+        names.sort();
+        Ok(names)
+    }
+}
+
+/// Leaves out symbolic links, which a node could have put there.
+fn list_directory(directory: &Path) -> Result<Vec<String>> {
+    let entries = match std::fs::read_dir(directory) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries.with_context(|| format!("cannot read {}", directory.display()))?,
+    };
+    let mut names = Vec::new();
+    for entry in entries {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() {
+            names.extend(entry.file_name().into_string());
+        }
+    }
+    Ok(names)
+}
+
+fn delete_directory(repository: &Path) -> Result<()> {
+    // The data first, so that the next run can still open the repository after an interruption.
+    for directory in [&repository.join("data"), repository] {
+        match std::fs::remove_dir_all(directory) {
+            Err(error) if error.kind() == ErrorKind::NotFound => (),
+            removed => removed.with_context(|| format!("cannot remove {}", directory.display()))?,
+        }
+    }
+    // Those of the claim's name and of the namespace, if they are empty now.
+    for parent in repository.ancestors().skip(1).take(2) {
+        let _ = std::fs::remove_dir(parent);
+    }
+    Ok(())
+}
+
+fn s3_client(s3: &volume_backup::S3Destination) -> Result<S3Client> {
+    let settings = S3Settings {
+        endpoint: s3.endpoint.clone(),
+        region: s3.region.clone(),
+        access_key_id: s3.access_key_id.clone(),
+        secret_access_key: s3.secret_access_key.clone(),
+        ca_file: s3.ca.clone(),
+        virtual_hosted_style: s3.virtual_hosted_style,
+        keep_all: false,
+        proxy: s3.proxy_url.clone().map(|url| HttpProxy {
+            url,
+            no_proxy: s3.no_proxy.clone(),
+        }),
+    };
+    S3Client::new(settings, &s3.bucket)
+}
+
+/// Refuses settings with which no volume could be backed up.
+pub fn check_access(config: &ClusterConfig) -> Result<()> {
+    let Some(settings) = config.volume_backup_settings() else {
+        return Ok(());
+    };
+    ensure!(
+        host::find_program("restic").is_some(),
+        "backup.volumes: restic is not installed; install the package restic on every node"
+    );
+    if let Destination::S3(s3) = &settings.destination {
+        block_on(s3_client(s3)?.subdirectories(&s3.prefix))?.with_context(|| {
+            format!(
+                "backup.volumes: the nodes' key cannot list s3://{}/{}",
+                s3.bucket, s3.prefix
+            )
+        })?;
+    }
+    Ok(())
+}

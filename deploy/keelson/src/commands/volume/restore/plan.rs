@@ -1,0 +1,268 @@
+//! What a restore will do, and how that is put to the operator.
+
+use anyhow::{Result, ensure};
+use jiff::{SignedDuration, Timestamp};
+use local_volumes::backup::BackupStatus;
+use serde_json::Value;
+use volume_backup::{RepositoryPath, Snapshot};
+
+use super::placement::{Location, Placement};
+use crate::cluster::workloads::controller;
+use crate::commands::volume::claims::{ClaimName, LocalVolume};
+use crate::commands::volume::format;
+use crate::commands::volume::repositories::RestorePoint;
+
+/// A kubelet creates an empty volume only under the name `pvc-UID`, so no pod can start on this one without its data.
+pub(super) const RESTORED_VOLUME_PREFIX: &str = "pvc-restored-";
+/// A backup that is further in the future would otherwise be the newest for ever.
+const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_hours(1);
+
+pub(super) fn is_restored_volume_name(name: &str) -> bool {
+    name.strip_prefix(RESTORED_VOLUME_PREFIX).is_some_and(Snapshot::is_id)
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum PointChoice<'a> {
+    /// A prefix of the ID.
+    Id(&'a str),
+    Newest {
+        before: Option<Timestamp>,
+    },
+}
+
+/// `points` are sorted by time. Those in `own`, the repository of the claim that now has the name, come first.
+pub(super) fn choose_point<'a>(
+    points: &'a [RestorePoint],
+    own: Option<&RepositoryPath>,
+    choice: PointChoice<'_>,
+    now: Timestamp,
+) -> Option<&'a RestorePoint> {
+    let is_match = |point: &&RestorePoint| match choice {
+        PointChoice::Id(id) => Snapshot::is_id(id) && point.snapshot.id.starts_with(&id.to_ascii_lowercase()),
+        PointChoice::Newest { before } => point.snapshot.time <= before.unwrap_or(now + MAX_CLOCK_SKEW),
+    };
+    let matching = || points.iter().filter(is_match);
+    matching()
+        .rfind(|point| Some(&point.repository) == own)
+        .or_else(|| matching().next_back())
+}
+
+pub(super) fn check_fits(volume: &LocalVolume, point: &RestorePoint) -> Result<()> {
+    let claim = volume.claim();
+    let spec = &volume.object["spec"];
+    ensure!(
+        volume.object["metadata"]["annotations"][local_volumes::MOVE].is_null(),
+        "{claim} is being moved; finish or cancel the move first"
+    );
+    ensure!(
+        (spec["volumeMode"] == "Block") == point.volume.is_block,
+        "the backup has volumeMode {}, unlike {claim}; restore it with --as",
+        point.volume.volume_mode()
+    );
+    let capacity = spec["capacity"]["storage"].as_str().unwrap_or_default();
+    let capacity = capacity
+        .parse::<api::quantity::Quantity>()
+        .map_or(0, |quantity| quantity.as_i64());
+    ensure!(
+        i128::from(capacity) >= i128::from(point.volume.capacity_bytes),
+        "the backup is of a volume of {}, which is larger than {claim}; expand the claim, or restore it with --as",
+        format::size(point.volume.capacity_bytes)
+    );
+    Ok(())
+}
+
+pub(super) enum Target {
+    Existing(Box<LocalVolume>),
+    New {
+        claim: ClaimName,
+        class: Value,
+        /// The volume that the claim names, if an interrupted restore has created the claim already.
+        reserved_volume: Option<String>,
+    },
+}
+
+pub(super) struct Restore {
+    pub point: RestorePoint,
+    pub location: Location,
+    pub target: Target,
+}
+
+impl Restore {
+    pub(super) fn claim(&self) -> ClaimName {
+        match &self.target {
+            Target::Existing(volume) => volume.claim(),
+            Target::New { claim, .. } => claim.clone(),
+        }
+    }
+
+    pub(super) fn overwrites(&self) -> bool {
+        matches!(self.target, Target::Existing(_))
+    }
+
+    /// A pod that waits for missing data on the right node can go on waiting. Any other may have the old data mounted.
+    pub(super) fn must_delete(&self, pod: &Value) -> bool {
+        let Target::Existing(volume) = &self.target else {
+            return false;
+        };
+        let has_no_data = volume
+            .annotation::<BackupStatus>()
+            .is_some_and(|status| status.has_no_data);
+        let mut containers = pod["status"]["containerStatuses"].as_array().into_iter().flatten();
+        let is_running = containers.any(|container| container["state"]["running"].is_object());
+        match pod["spec"]["nodeName"].as_str() {
+            Some(node) if node == self.location.node => node == volume.node && (is_running || !has_no_data),
+            node => node.is_some(),
+        }
+    }
+
+    pub(super) fn describe(&self, pods: &[Value], placement: &Placement, now: Timestamp) -> String {
+        let snapshot = &self.point.snapshot;
+        let node = &self.location.node;
+        let mut lines = vec![format!(
+            "{}: restore backup {} from {:.0} ({}, {}) on {node}",
+            self.claim(),
+            snapshot.short_id(),
+            snapshot.time,
+            format::age(snapshot.time, now),
+            format::size(self.point.volume.used_bytes),
+        )];
+        match &self.target {
+            Target::New { .. } => lines.push(format!(
+                "creates the claim, with {} of StorageClass {}",
+                format::size(self.point.volume.capacity_bytes),
+                self.point.volume.class
+            )),
+            Target::Existing(volume) => lines.extend(describe_old_data(volume, node, placement)),
+        }
+        for pod in pods.iter().filter(|pod| self.must_delete(pod)) {
+            let name = pod["metadata"]["name"].as_str().unwrap_or_default();
+            lines.push(match controller(pod) {
+                Some(_) => format!("deletes the pod {name}; its replacement waits for the data"),
+                None => format!("deletes the pod {name}, which no controller will replace"),
+            });
+        }
+        lines.join("\n  ")
+    }
+}
+
+fn describe_old_data(volume: &LocalVolume, target_node: &str, placement: &Placement) -> Vec<String> {
+    let old_node = &volume.node;
+    let path = volume.object["spec"]["local"]["path"].as_str().unwrap_or_default();
+    let has_no_data = volume
+        .annotation::<BackupStatus>()
+        .is_some_and(|status| status.has_no_data);
+    let mut lines = Vec::new();
+    if has_no_data && placement.is_ready(old_node) {
+        lines.push(format!(
+            "{path} is missing on {old_node}; if its disk is only not mounted, mount it instead"
+        ));
+    } else if old_node == target_node {
+        lines.push("deletes the volume's present data, including everything written since that backup".to_owned());
+    } else {
+        lines.push(format!(
+            "abandons everything written since that backup; {path} on {old_node} stays until you delete it"
+        ));
+    }
+    if placement.exists(old_node) && !placement.is_ready(old_node) {
+        lines.push(format!(
+            "{old_node} is not Ready: make sure that it is powered off, or its pods may run twice"
+        ));
+    }
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use volume_backup::VolumeDescription;
+
+    use super::*;
+
+    fn hour(hour: i64) -> Timestamp {
+        Timestamp::UNIX_EPOCH + SignedDuration::from_hours(hour)
+    }
+
+    fn repository(uid: &str) -> RepositoryPath {
+        RepositoryPath::new("shop", "data", uid).unwrap()
+    }
+
+    fn point(id: &str, uid: &str, time: i64) -> RestorePoint {
+        RestorePoint {
+            repository: repository(uid),
+            snapshot: Snapshot {
+                id: id.repeat(64),
+                time: hour(time),
+                tags: None,
+            },
+            volume: VolumeDescription {
+                capacity_bytes: 2048,
+                used_bytes: 1,
+                is_block: false,
+                class: "standard".into(),
+                access_mode: "ReadWriteOnce".into(),
+            },
+        }
+    }
+
+    #[test]
+    fn backup_is_chosen_by_id_or_time() {
+        let points = [
+            point("a", "old", 1),
+            point("b", "own", 2),
+            point("c", "old", 3),
+            point("d", "own", 900),
+        ];
+        let newest = |before: Option<i64>| PointChoice::Newest {
+            before: before.map(hour),
+        };
+        for (own, choice, expected) in [
+            (Some("own"), newest(None), "b"),
+            (None, newest(None), "c"),
+            (Some("new"), newest(None), "c"),
+            (Some("own"), newest(Some(1)), "a"),
+            (Some("own"), newest(Some(0)), ""),
+            (Some("own"), PointChoice::Id("CCCCCCCC"), "c"),
+            (Some("own"), PointChoice::Id("dddddddd"), "d"),
+            (Some("own"), PointChoice::Id(""), ""),
+        ] {
+            let chosen = choose_point(&points, own.map(repository).as_ref(), choice, hour(10));
+            assert_eq!(
+                chosen.map_or("", |point| &point.snapshot.id[..1]),
+                expected,
+                "{choice:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn backup_must_fit_the_volume() {
+        for (patch, expected) in [
+            (serde_json::json!({}), ""),
+            (
+                serde_json::json!({"spec": {"capacity": {"storage": "1Ki"}}}),
+                "larger than",
+            ),
+            (
+                serde_json::json!({"spec": {"volumeMode": "Block"}}),
+                "volumeMode Filesystem",
+            ),
+            (
+                serde_json::json!({"metadata": {"annotations": {local_volumes::MOVE: "{}"}}}),
+                "being moved",
+            ),
+        ] {
+            let mut object = serde_json::json!({"spec": {"capacity": {"storage": "2Ki"}}});
+            api::patch::merge_patch(&mut object, &patch);
+            let volume = LocalVolume {
+                object,
+                name: "pvc-1".into(),
+                node: "a".into(),
+                repository: repository("own"),
+            };
+            let error = check_fits(&volume, &point("a", "own", 1))
+                .err()
+                .map(|error| error.to_string());
+            assert_eq!(error.is_some(), !expected.is_empty(), "{patch}");
+            assert!(error.unwrap_or_default().contains(expected), "{patch}");
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! Checks that a repository is intact, and records the result in the PersistentVolume.
+
+use anyhow::{Context, Result, bail};
+use jiff::Timestamp;
+use local_volumes::JsonAnnotation as _;
+use local_volumes::backup::Verification;
+use volume_backup::{Restic, ResticError, TRANSFER_STALL_LIMIT};
+
+use super::claims::{ClaimName, LocalVolume};
+use super::repositories::Repositories;
+use crate::cluster::api::ApiClient;
+use crate::system::{block_on, output};
+
+/// The daily checks read all data within this many days.
+const DATA_SUBSETS: i64 = 30;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Depth {
+    AllData,
+    /// The structure, and today's part of the data.
+    Daily,
+}
+
+pub(super) fn run(api: &ApiClient, claim: &str) -> Result<()> {
+    let claim = ClaimName::parse(claim, &api.namespace)?;
+    let volume = block_on(LocalVolume::of_claim(api, &claim))??;
+    let repository = Repositories::of_cluster(api)?.open(&volume.repository)?;
+    output::line(format_args!("{claim}: reading {}", repository.restic.url()));
+    let outcome = match check(&repository.restic, Depth::AllData) {
+        Err(ResticError::NoRepository) => {
+            bail!("{claim} has no backups; take one with `keelson volume backup {claim}`")
+        }
+        // These say nothing about the repository.
+        Err(error @ (ResticError::Locked(_) | ResticError::NotInstalled | ResticError::Io(_))) => {
+            return Err(error.into());
+        }
+        outcome => outcome,
+    };
+    record(api, &volume, outcome.as_ref().err())?;
+    outcome.with_context(|| format!("the backups of {claim} failed verification"))?;
+    output::line(format_args!("{claim}: the backups are intact"));
+    Ok(())
+}
+
+pub(super) fn check(restic: &Restic, depth: Depth) -> Result<(), ResticError> {
+    let today = Timestamp::now().as_second() / 86_400;
+    let data = match depth {
+        Depth::AllData => "--read-data".to_owned(),
+        Depth::Daily => format!("--read-data-subset={}/{DATA_SUBSETS}", today % DATA_SUBSETS + 1),
+    };
+    restic.without_stale_locks(|| {
+        restic
+            .output(&["check", "--quiet", &data], TRANSFER_STALL_LIMIT)
+            .map(drop)
+    })
+}
+
+pub(super) fn record(api: &ApiClient, volume: &LocalVolume, error: Option<&ResticError>) -> Result<()> {
+    let verification = Verification {
+        time: Timestamp::now(),
+        error: error.map(ToString::to_string),
+    };
+    block_on(volume.annotate(api, Verification::KEY, &verification.to_text()))?
+}

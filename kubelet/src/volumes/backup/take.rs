@@ -1,0 +1,234 @@
+//! Takes one backup: copies the volume as it is at one instant, and uploads the copy.
+
+use std::io::{self, BufRead as _, BufReader, Read};
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::{Context as _, bail, ensure};
+use api::core::v1::{ObjectReference, PersistentVolume};
+use jiff::Timestamp;
+use local_volumes::Progress;
+use local_volumes::backup::CompletedBackup;
+use serde::Deserialize;
+use volume_backup::{
+    DATA_NAME, Destination, PROBE_STALL_LIMIT, Restic, ResticError, TRANSFER_STALL_LIMIT, VolumeDescription, process,
+};
+
+use super::hooks::{self, Phase};
+use super::task::Job;
+use super::{RepositoryAccess, confine, schedule};
+use crate::isolation::on_own_thread;
+use crate::stats::dir_usage::{self, DiskUsage};
+use crate::volumes::copy::reserve::DiskReserve;
+use crate::volumes::provisioned::ProvisionedVolume;
+
+pub(super) struct BackupRequest {
+    pub volume: Arc<PersistentVolume>,
+    pub claim: ObjectReference,
+    pub access: RepositoryAccess,
+    /// The last good backup, in any repository.
+    pub last_good: Option<CompletedBackup>,
+    pub is_manual: bool,
+}
+
+pub(super) struct BackupOutcome {
+    pub backup: CompletedBackup,
+    /// The backup is good, but the application may still be waiting for its `after` hook.
+    pub hook_error: Option<anyhow::Error>,
+}
+
+pub(super) async fn take(job: &Job, request: BackupRequest) -> anyhow::Result<BackupOutcome> {
+    let context = &job.context;
+    let slot = async {
+        let namespace = request.access.path.namespace.clone();
+        let namespace_turn = context.backup_namespaces.acquire(namespace).await;
+        (namespace_turn, super::acquire(&context.backup_slots).await)
+    };
+    let _slot = job.cancel.run_until_cancelled(slot).await.context("cancelled")?;
+    job.set_progress(Progress::default());
+
+    let request = Arc::new(request);
+    // First, so that no pod is paused for a backup that cannot be stored.
+    let restic = on_thread(job, &request, open_repository).await?;
+    let hook_error = copy_between_hooks(job, &request).await?;
+    let time = Timestamp::now();
+    let backup = on_thread(job, &request, move |job, request| upload(job, request, &restic, time)).await?;
+    Ok(BackupOutcome { backup, hook_error })
+}
+
+async fn on_thread<T: Send + 'static>(
+    job: &Job,
+    request: &Arc<BackupRequest>,
+    work: impl FnOnce(&Job, &BackupRequest) -> anyhow::Result<T> + Send + 'static,
+) -> anyhow::Result<T> {
+    let job = job.clone();
+    let request = request.clone();
+    on_own_thread(move || work(&job, &request)).await?
+}
+
+impl BackupRequest {
+    fn previous_in(&self, restic: &Restic) -> Option<&CompletedBackup> {
+        self.last_good.as_ref().filter(|last| last.repository == restic.url())
+    }
+}
+
+fn open_repository(job: &Job, request: &BackupRequest) -> anyhow::Result<Restic> {
+    let restic = job.prepare(&request.access)?;
+    match restic.probe() {
+        Err(ResticError::NoRepository) => (),
+        probed => return Ok(probed.map(|()| restic)?),
+    }
+    let path = &request.access.path;
+    if let Destination::Directory(directory) = &request.access.destination {
+        ensure!(
+            Path::new(directory).is_dir(),
+            "{directory} does not exist on this node; mount the shared storage of backup.folder"
+        );
+    }
+    if request.previous_in(&restic).is_some() && !request.is_manual {
+        bail!(
+            "the repository {} has disappeared with its backups; put it back, or start a new one with `keelson volume backup {}/{}`",
+            restic.url(),
+            path.namespace,
+            path.claim
+        );
+    }
+    restic.output(&["init"], PROBE_STALL_LIMIT)?;
+    Ok(restic)
+}
+
+/// Returns the error of an `after` hook.
+async fn copy_between_hooks(job: &Job, request: &BackupRequest) -> anyhow::Result<Option<anyhow::Error>> {
+    let copier = &job.context.copier;
+    let slot = copier.wait_for_slot(request.claim.namespace.clone());
+    let _slot = job.cancel.run_until_cancelled(slot).await.context("cancelled")?;
+
+    let mut pods = copier.writers_of(&request.claim);
+    pods.retain(|pod| hooks::has_hooks(pod));
+    if !pods.is_empty() {
+        let marker = job.files.hook_marker();
+        on_own_thread(move || std::fs::write(marker, "")).await??;
+    }
+    let copy = async {
+        hooks::run(&job.context.volumes, &pods, Phase::Before).await?;
+        let target = ProvisionedVolume {
+            path: job.files.data(),
+            ..job.volume.clone()
+        };
+        let copied = copier.copy_data(job.volume.path.clone(), target, request.claim.clone(), &job.cancel);
+        copied.await.context("cannot copy the volume")
+    };
+    let copied = copy.await;
+    // Also after a failure, because the first hook may have locked a database.
+    let resumed = finish_hooks(job, &request.claim).await;
+    copied.map(|()| resumed.err())
+}
+
+/// Runs the `after` hooks if they are outstanding, as when the kubelet was killed during a backup.
+pub(super) async fn finish_hooks(job: &Job, claim: &ObjectReference) -> anyhow::Result<()> {
+    let marker = job.files.hook_marker();
+    let checked = marker.clone();
+    if !on_own_thread(move || checked.exists()).await? {
+        return Ok(());
+    }
+    let pods = job.context.copier.writers_of(claim);
+    let outcome = hooks::run(&job.context.volumes, &pods, Phase::After).await;
+    on_own_thread(move || std::fs::remove_file(marker)).await??;
+    outcome
+}
+
+fn upload(job: &Job, request: &BackupRequest, restic: &Restic, time: Timestamp) -> anyhow::Result<CompletedBackup> {
+    let previous = request.previous_in(restic);
+    let is_full_read = schedule::needs_full_read(previous, time);
+    let tags = describe(job, &request.volume).tags();
+    let command = || {
+        // Every file of the copy is new, so only its size and modification time can show that it is unchanged.
+        let mut command = restic.command(&["backup", "--json", "--host=keelson", "--ignore-inode", "--ignore-ctime"]);
+        command.arg(format!("--time={}", time.strftime("%Y-%m-%d %H:%M:%S")));
+        command.args(tags.iter().map(|tag| format!("--tag={tag}")));
+        command.args(is_full_read.then_some("--force"));
+        command.arg(DATA_NAME).current_dir(job.files.directory());
+        confine::run_as_best_effort(&mut command, job.context.copier.cgroups());
+        command
+    };
+
+    let directory = job.files.directory();
+    let thresholds = job.context.copier.disk_thresholds();
+    let mut reserves = vec![(directory.as_path(), DiskReserve::new(&directory, thresholds)?)];
+    if let Destination::Directory(path) = &request.access.destination {
+        reserves.push((path.as_ref(), DiskReserve::new(path.as_ref(), thresholds)?));
+    }
+    let mut watch = |_| {
+        for (path, reserve) in &reserves {
+            let with_path = |error| io::Error::other(format!("{}: {error}", path.display()));
+            reserve.check(DiskUsage::default()).map_err(with_path)?;
+        }
+        job.check_cancelled()
+    };
+    watch(0)?;
+    let summary = restic.without_stale_locks(|| {
+        process::run(command(), TRANSFER_STALL_LIMIT, &mut watch, |output| {
+            read_messages(output, |progress| job.set_progress(progress))
+        })
+    })?;
+    let (snapshot, bytes) = summary.context("restic reported no snapshot")?;
+    Ok(CompletedBackup {
+        time,
+        snapshot,
+        bytes,
+        repository: restic.url().to_owned(),
+        last_full_read: previous
+            .filter(|_| !is_full_read)
+            .map_or(time, |previous| previous.last_full_read),
+    })
+}
+
+fn describe(job: &Job, volume: &PersistentVolume) -> VolumeDescription {
+    let spec = volume.spec.clone().unwrap_or_default();
+    let access_mode = spec.access_modes.into_iter().flatten().next();
+    VolumeDescription {
+        capacity_bytes: job.volume.size,
+        used_bytes: dir_usage::measure(&job.files.data()).bytes,
+        is_block: job.volume.is_device,
+        class: spec.storage_class_name.unwrap_or_default(),
+        access_mode: access_mode.unwrap_or_default(),
+    }
+}
+
+/// A line of `restic backup --json`.
+#[derive(Deserialize)]
+#[serde(tag = "message_type", rename_all = "snake_case")]
+enum BackupMessage {
+    Status {
+        #[serde(default)]
+        bytes_done: u64,
+        #[serde(default)]
+        total_bytes: u64,
+    },
+    Summary {
+        snapshot_id: String,
+        total_bytes_processed: u64,
+    },
+}
+
+/// Returns the snapshot's ID and size.
+fn read_messages(output: impl Read, on_progress: impl Fn(Progress)) -> io::Result<Option<(String, u64)>> {
+    let mut summary = None;
+    for line in BufReader::new(output).split(b'\n') {
+        match serde_json::from_slice(&line?) {
+            Ok(BackupMessage::Status {
+                bytes_done,
+                total_bytes,
+            }) => on_progress(Progress {
+                done_bytes: bytes_done,
+                total_bytes,
+            }),
+            Ok(BackupMessage::Summary {
+                snapshot_id,
+                total_bytes_processed,
+            }) => summary = Some((snapshot_id, total_bytes_processed)),
+            Err(_) => (),
+        }
+    }
+    Ok(summary)
+}

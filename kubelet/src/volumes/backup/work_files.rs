@@ -1,0 +1,101 @@
+//! The files that backups and restores keep next to a volume, on its file system. No pod can reach them.
+
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+
+use crate::volumes::provisioned::ProvisionedVolume;
+use crate::volumes::quota;
+use crate::{state_file, walk};
+
+/// How many restores are remembered.
+const MAX_RESTORE_IDS: usize = 100;
+
+#[derive(Clone)]
+pub(super) struct WorkFiles {
+    volume: PathBuf,
+}
+
+impl WorkFiles {
+    pub(super) fn of(volume: &Path) -> Self {
+        Self {
+            volume: volume.to_owned(),
+        }
+    }
+
+    fn sibling(&self, suffix: &str) -> PathBuf {
+        let name = self.volume.file_name().unwrap_or_default().display();
+        self.volume.with_file_name(format!(".{name}.{suffix}"))
+    }
+
+    /// Exists while a job runs. Its path is the same for every backup, because restic finds the previous one by it.
+    pub(super) fn directory(&self) -> PathBuf {
+        self.sibling("backup")
+    }
+
+    /// The copy that is backed up, or the data that is being restored.
+    pub(super) fn data(&self) -> PathBuf {
+        self.directory().join(volume_backup::DATA_NAME)
+    }
+
+    /// restic's cache and temporary files.
+    pub(super) fn scratch(&self) -> PathBuf {
+        self.directory().join("restic")
+    }
+
+    /// Exists from before the first hook of a backup until after the last.
+    pub(super) fn hook_marker(&self) -> PathBuf {
+        self.sibling("hooks")
+    }
+
+    pub(super) fn create_directory(&self, volume: &ProvisionedVolume) -> io::Result<()> {
+        self.remove_directory()?;
+        volume.create_parent()?;
+        for directory in [self.directory(), self.scratch()] {
+            DirBuilder::new().mode(0o700).create(directory)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn remove_directory(&self) -> io::Result<()> {
+        let data = self.data();
+        if !self.directory().try_exists()? {
+            return Ok(());
+        }
+        crate::volumes::copy::remove_staging(&data)?;
+        // A damaged backup may have put a symbolic link there.
+        if data.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()) {
+            quota::release(&data)?;
+        }
+        walk::remove(&self.directory())
+    }
+
+    /// A cluster that is restored from its own backup can ask again for a restore that has long been completed, which
+    /// would discard everything written since.
+    pub(super) fn was_restored_by(&self, request_id: &str) -> bool {
+        let ids: Vec<String> = state_file::read(&self.sibling("restores"));
+        ids.iter().any(|id| id == request_id)
+    }
+
+    pub(super) fn record_restore(&self, request_id: &str) -> io::Result<()> {
+        let path = self.sibling("restores");
+        let mut ids: Vec<String> = state_file::read(&path);
+        ids.insert(0, request_id.to_owned());
+        ids.truncate(MAX_RESTORE_IDS);
+        state_file::write_synced(&path, &ids)
+    }
+}
+
+/// Called when the volume itself is removed.
+pub(in crate::volumes) fn remove_all(volume: &Path) -> io::Result<()> {
+    let files = WorkFiles::of(volume);
+    files.remove_directory()?;
+    for path in [files.hook_marker(), files.sibling("restores")] {
+        match fs::remove_file(path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => (),
+        }
+    }
+    Ok(())
+}

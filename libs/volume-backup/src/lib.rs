@@ -1,0 +1,22 @@
+//! Backups of local volumes with restic: the settings and passwords that the control plane hands to nodes, and the
+//! calls of the program.
+//!
+//! Each PersistentVolumeClaim has a repository and a password of its own, so that a node can read only the backups of
+//! volumes that it has held.
+
+mod error;
+pub mod process;
+mod repository;
+mod restic;
+pub mod secrets;
+mod snapshot;
+
+pub use error::ResticError;
+pub use repository::{Destination, RepositoryPath, S3Destination};
+pub use restic::{PROBE_STALL_LIMIT, Restic, TRANSFER_STALL_LIMIT};
+pub use snapshot::{DATA_NAME, Snapshot, VolumeDescription};
+
+/// A new value of this PersistentVolume annotation asks the kubelet for a backup now.
+pub const REQUEST_ANNOTATION: &str = "keelson.dev/backup-request";
+/// The Node annotation of a kubelet that restores volumes. An older one would mount the data that is being replaced.
+pub const RESTORE_SUPPORT_ANNOTATION: &str = "keelson.dev/restores-volumes";
