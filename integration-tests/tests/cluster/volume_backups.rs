@@ -324,6 +324,7 @@ fn faults_of_the_repository(fixture: &Fixture) {
     fixture.assert_fails(&backup, "free some space");
     on_node(&format!("umount {packs}"));
     assert_eq!(fixture.backup_ids(DATA).len(), count);
+    fixture.volume(&backup);
     fixture.volume(&format!("verify {DATA}"));
 
     eprintln!("--- a damaged repository");

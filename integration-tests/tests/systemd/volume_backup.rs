@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::cluster_apply::{boot, two_hosts_file};
+use crate::cluster_apply::{boot_with, two_hosts_file};
 use crate::cluster_config::{assert_fails, examples, run, wait_for};
 use crate::machine::Machine;
 use crate::packages::MarkedBuilds;
@@ -93,7 +93,7 @@ fn assert_balances_agree(server: &Machine) -> i64 {
 fn database_is_restored_after_the_loss_of_every_host() {
     let builds = MarkedBuilds::with_binaries(&["old"]);
     copy_tools(&builds);
-    let (workstation, mut hosts) = boot("volumes", &builds, 3);
+    let (workstation, mut hosts) = boot_with(Machine::with_disk, "volumes", &builds, 3);
     let fresh = hosts.pop().expect("a third host");
     let (alpha, beta) = (&hosts[0], &hosts[1]);
     let (files, commands) = examples(PAGE);

@@ -36,6 +36,8 @@ impl Restic {
             ("RESTIC_PROGRESS_FPS", "1".to_owned()),
             ("TZ", "UTC".to_owned()),
         ];
+        // `restic check` does not create it.
+        std::fs::create_dir_all(scratch.join("cache"))?;
         let mut options = Vec::new();
         if let Destination::S3(s3) = destination {
             environment.extend([

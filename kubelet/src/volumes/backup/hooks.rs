@@ -101,7 +101,11 @@ async fn run_in_pod(volumes: &NodeVolumes, pod: &Pod, phase: Phase) -> anyhow::R
     let result = volumes.runtime.exec(&container.id, &command, TIMEOUT).await?;
     let stderr = String::from_utf8_lossy(&result.stderr);
     let stderr: String = stderr.trim().chars().take(MAX_OUTPUT_CHARS).collect();
-    ensure!(result.exit_code == 0, "exit code {}: {stderr:?}", result.exit_code);
+    ensure!(
+        result.exit_code == 0,
+        "exit code {}, standard error {stderr:?}",
+        result.exit_code
+    );
     Ok(())
 }
 
