@@ -170,6 +170,15 @@ fn enter_same_mount(parent: &OwnedFd, name: &OsStr) -> nix::Result<OwnedFd> {
 ///
 /// On I/O errors; a missing path is not an error.
 pub(crate) fn remove(path: &Path) -> io::Result<()> {
+    remove_while(path, &|| true)
+}
+
+/// As [`remove`], but asks `is_wanted` before it removes each entry of a directory.
+///
+/// # Errors
+///
+/// On I/O errors, and with [`io::ErrorKind::Interrupted`] once `is_wanted` returns false.
+pub(crate) fn remove_while(path: &Path, is_wanted: &dyn Fn() -> bool) -> io::Result<()> {
     let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
         return Ok(());
     };
@@ -185,6 +194,9 @@ pub(crate) fn remove(path: &Path) -> io::Result<()> {
     }
     let inner = enter(&parent, name, MountHandling::Refuse)?;
     visit_all(inner, MountHandling::Refuse, &mut |found| {
+        if !is_wanted() {
+            return Err(io::ErrorKind::Interrupted.into());
+        }
         let how = match found.is_dir() {
             true => UnlinkatFlags::RemoveDir,
             false => UnlinkatFlags::NoRemoveDir,

@@ -1,5 +1,5 @@
-//! Expands PVCs that request more than their capacity. Node-local directories are expanded immediately, other `local`
-//! volumes by their kubelet, and the rest is left to an external controller.
+//! Expands PVCs that request more than their capacity. The built-in provisioners' volumes are expanded immediately, other
+//! `local` volumes by their kubelet, and the rest is left to an external controller.
 
 use std::sync::Arc;
 
@@ -51,7 +51,7 @@ pub(crate) fn plan(claim: &PersistentVolumeClaim, volume: Option<&PersistentVolu
     let is_ours = volume
         .annotations()
         .get(PROVISIONED_BY)
-        .is_some_and(|by| by == PROVISIONER);
+        .is_some_and(|by| by == PROVISIONER || by == local_volumes::nfs::PROVISIONER);
     if let Some(local) = volume.spec.as_ref().filter(|spec| spec.local.is_some() && !is_ours) {
         let mut conditions = status.iter().flat_map(|status| status.conditions.iter().flatten());
         return match bytes(local.capacity.as_ref().and_then(|it| it.get(STORAGE))) >= bytes(Some(wanted)) {

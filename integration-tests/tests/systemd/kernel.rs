@@ -101,11 +101,12 @@ fn boot_cluster() -> VirtualMachine {
     run(Command::new(build_dir().join("keelson"))
         .args(["image", "build-web", "--output"])
         .arg(image));
-    fs::write(
-        directory.path().join("network_storage.sh"),
-        include_str!("network_storage.sh"),
-    )
-    .expect("write the script");
+    for (name, script) in [
+        ("network_storage.sh", include_str!("network_storage.sh")),
+        ("shared_volumes.sh", include_str!("shared_volumes.sh")),
+    ] {
+        fs::write(directory.path().join(name), script).expect("write the script");
+    }
     let mut machine = VirtualMachine::boot(directory.path());
 
     eprintln!("--- the machine has swap, and becomes a cluster");
@@ -190,6 +191,27 @@ fn pods_use_iscsi_and_nfs_servers() {
     ] {
         eprintln!("--- {step}");
         machine.run(&format!("bash /usr/local/bin/network_storage.sh {step}"));
+    }
+}
+
+#[test]
+#[ignore = "takes up to twenty minutes; make test-full PART=kernel"]
+fn storage_class_provisions_directories_on_an_nfs_server() {
+    let mut machine = boot_cluster();
+    for step in [
+        "start_server",
+        "invalid_requests_are_refused",
+        "missing_mount_helper_is_reported",
+        "pods_share_a_new_directory",
+        "root_squash_is_explained",
+        "claim_is_expanded",
+        "lost_directory_is_not_replaced",
+        "deletion_resumes_after_an_outage_and_a_kill",
+        "retained_directory_stays",
+        "squashed_deletion_is_explained",
+    ] {
+        eprintln!("--- {step}");
+        machine.run(&format!("bash /usr/local/bin/shared_volumes.sh {step}"));
     }
 }
 

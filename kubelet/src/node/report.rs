@@ -362,6 +362,7 @@ impl NodeStatusReporter {
             annotations: Some(
                 [
                     provisioned::node_annotation(&self.settings.root),
+                    (local_volumes::nfs::SUPPORTED.to_owned(), "true".to_owned()),
                     (creation::TRACKED.to_owned(), "true".to_owned()),
                     (copy::jobs::SUPPORTED.to_owned(), "true".to_owned()),
                 ]

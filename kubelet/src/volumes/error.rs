@@ -72,7 +72,7 @@ pub enum VolumeError {
     MissingSubPath(PathBuf),
     #[error("volume \"{0}\" is not defined in the pod")]
     NoVolume(String),
-    /// mount(8) failed; holds its output.
+    /// mount(8) or an operation on an NFS server failed; holds the whole message.
     #[error("{0}")]
     Mount(String),
     #[error("unsupported volume type: {0}")]

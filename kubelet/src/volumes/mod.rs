@@ -22,6 +22,7 @@ pub(crate) mod manager;
 mod medium;
 pub(crate) mod nested;
 mod nfs;
+mod nfs_directory;
 mod on_node;
 mod path_checkpoint;
 mod payload;

@@ -20,6 +20,7 @@ const MOUNT_TIMEOUT: Duration = Duration::from_secs(300);
 pub(super) struct NfsMountSpec {
     source: String,
     options: Vec<String>,
+    writes_mtab: bool,
 }
 
 impl NfsMountSpec {
@@ -37,7 +38,14 @@ impl NfsMountSpec {
         Self {
             source: format!("{server}:{}", source.path),
             options,
+            writes_mtab: true,
         }
+    }
+
+    /// For a mount that umount(8) will never see, whose entry in /run/mount/utab would stay.
+    pub(super) fn without_mtab(mut self) -> Self {
+        self.writes_mtab = false;
+        self
     }
 
     /// `None` if it is not an NFS volume.
@@ -52,6 +60,9 @@ impl NfsMountSpec {
 
     fn arguments(&self, target: &Path) -> Vec<String> {
         let mut arguments = vec!["-t".to_owned(), "nfs".to_owned()];
+        if !self.writes_mtab {
+            arguments.push("-n".to_owned());
+        }
         if !self.options.is_empty() {
             arguments.extend(["-o".to_owned(), self.options.join(",")]);
         }
@@ -70,18 +81,23 @@ impl NfsMountSpec {
             }
             Ok(is_there)
         });
-        if is_there.await? {
-            return Ok(target);
+        if !is_there.await? {
+            self.run_mount(&target).await?;
         }
-        let arguments = self.arguments(&target);
+        Ok(target)
+    }
+
+    /// Runs mount(8) in the mount namespace of the thread that first polls the future.
+    pub(super) async fn run_mount(&self, target: &Path) -> Result<(), VolumeError> {
+        let arguments = self.arguments(target);
         let mut command = Command::new("mount");
         command.args(&arguments).stdin(Stdio::null()).kill_on_drop(true);
         let output = tokio::time::timeout(MOUNT_TIMEOUT, command.output())
             .await
             .unwrap_or_else(|elapsed| Err(elapsed.into()))
-            .map_err(super::io_error("run mount for", &target))?;
+            .map_err(super::io_error("run mount for", target))?;
         if output.status.success() {
-            return Ok(target);
+            return Ok(());
         }
         let said = [output.stdout, output.stderr].concat();
         let has_helper = HELPERS.iter().any(|helper| Path::new(helper).exists());

@@ -44,6 +44,7 @@ pub(crate) async fn run(
             leftover_data(event).into_iter().for_each(|own| drop(sender.send(own)));
         })
         .start(&shutdown);
+    super::nfs_directory::removal::start(&client, &node, &mounted, &volumes, &shutdown);
     let remover = Arc::new(Remover {
         client,
         of_node,

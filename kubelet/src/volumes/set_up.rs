@@ -254,7 +254,9 @@ impl NodeVolumes {
         if let Some(export) = nfs::NfsMountSpec::persistent(&volume, read_only) {
             let uid = pod.metadata.uid.as_deref().unwrap_or_default();
             let name = volume.metadata.name.as_deref().unwrap_or_default();
-            return export.mount(self.nfs_directory(uid, name)).await.map(permanent);
+            let target = self.nfs_directory(uid, name);
+            let mounted = self.mount_nfs_volume(pod, &claim, &volume, &export, target).await;
+            return mounted.map(permanent);
         }
         if volume.spec.as_ref().is_some_and(predicates::attachment::is_san) {
             return self.set_up_san(pod, &volume, read_only).await.map(permanent);

@@ -122,9 +122,11 @@ annotations:
   - keelson.dev/gateway-class
   - keelson.dev/ingress-class
   - keelson.dev/move
+  - keelson.dev/nfs-directory-mode
   - keelson.dev/off-link-addresses
   - keelson.dev/ports-taken
   - keelson.dev/problem
+  - keelson.dev/provisions-nfs
   - keelson.dev/restore
   - keelson.dev/restore-status
   - keelson.dev/storage-class
@@ -140,6 +142,7 @@ annotations:
   - keelson.dev/kube-proxy
   - keelson.dev/load-balancer
   - keelson.dev/namespace
+  - keelson.dev/nfs
   - keelson.dev/node
   - keelson.dev/node-folder
   - keelson.dev/nodeportrange//current

@@ -6,6 +6,7 @@ use api::Object;
 use api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use api::storage::v1::StorageClass;
 use client::EventType;
+use local_volumes::nfs;
 use predicates::volume::{class_of_claim, find_best_match, has_explicit_class, is_bound_or_reserved_for, mismatch};
 
 use super::{BIND_COMPLETED, SELECTED_NODE, copy, local_provisioner};
@@ -43,6 +44,8 @@ pub(crate) enum ClaimAction {
     SetClass(String),
     /// Provision a volume on the node that the scheduler selected, or on that of its data source.
     Provision,
+    /// Provision a subdirectory on the class's NFS server.
+    ProvisionNfs,
     /// Hand the PVC to this external provisioner.
     Ask(String),
     /// Stay pending.
@@ -163,6 +166,7 @@ fn plan_unbound(observed: &ClaimState<'_>) -> ClaimAction {
         }
         (name, None) => failed(format!("storageclass.storage.k8s.io {name:?} not found")),
         (_, Some(class)) if class.provisioner == local_provisioner::PROVISIONER => ClaimAction::Provision,
+        (_, Some(class)) if class.provisioner == nfs::PROVISIONER => ClaimAction::ProvisionNfs,
         (_, Some(class)) if class.provisioner.starts_with("kubernetes.io/") => {
             failed(format!("no volume plugin matched name: {}", class.provisioner))
         }

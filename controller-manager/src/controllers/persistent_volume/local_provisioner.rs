@@ -29,7 +29,7 @@ const KEELSON_VERSION_MARKER: &str = "keelson";
 pub(super) const NODE_LABEL: &str = "keelson.dev/node";
 /// Set on a node whose kubelet records in the PVC that it created a volume. On a volume, it tells the kubelet that no
 /// such record means no data yet.
-const TRACKS_CREATION_ANNOTATION: &str = "keelson.dev/tracks-volume-creation";
+pub(super) const TRACKS_CREATION_ANNOTATION: &str = "keelson.dev/tracks-volume-creation";
 
 /// A volume on `node`, pre-bound to the PVC.
 ///

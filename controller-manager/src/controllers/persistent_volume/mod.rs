@@ -7,6 +7,8 @@
 mod claim;
 pub(crate) mod copy;
 mod local_provisioner;
+mod nfs_deletion;
+mod nfs_provisioner;
 mod recycle;
 mod volume;
 
@@ -46,6 +48,8 @@ const PROVISIONER_ANNOTATIONS: [&str; 2] = [
 const VOLUME_IN_USE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Retry interval for a PVC whose data source is not ready.
 const DATA_SOURCE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// Retry interval for a PVC that the NFS provisioner refused, which an upgrade of a node can change.
+const NFS_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
 
 pub(crate) fn start(setup: &mut ControllerSetup) {
@@ -126,6 +130,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             events: recorder,
             claims: caches.persistent_volume_claims,
             volumes: caches.persistent_volumes,
+            nodes: caches.nodes,
             pods: caches.pods,
         });
         move |key: ObjectKey| {
@@ -202,7 +207,8 @@ impl ClaimController {
                 Some(source) => return self.provision_copy(&claim, class, source).await,
                 None => self.provision(&claim, class).await?,
             },
-            (ClaimAction::Provision, None) => {}
+            (ClaimAction::ProvisionNfs, Some(class)) => return self.provision_nfs(&claim, class).await,
+            (ClaimAction::Provision | ClaimAction::ProvisionNfs, None) => {}
             (ClaimAction::Wait(notice), _) => {
                 self.set_phase(&claim, "Pending", None).await?;
                 self.record_event(&claim, notice);
@@ -384,7 +390,25 @@ impl ClaimController {
                 return Ok(());
             }
         };
-        match self.client.api::<PersistentVolume>().create(&volume).await {
+        self.create_volume(claim, &volume).await
+    }
+
+    async fn provision_nfs(&self, claim: &PersistentVolumeClaim, class: &StorageClass) -> Result<Action, Error> {
+        match nfs_provisioner::volume(claim, class, &self.nodes.list()) {
+            Ok(volume) => {
+                self.create_volume(claim, &volume).await?;
+                Ok(Action::Done)
+            }
+            Err(message) => {
+                self.events
+                    .event(claim, EventType::Warning, "ProvisioningFailed", message);
+                Ok(Action::RequeueAfter(NFS_RETRY_INTERVAL))
+            }
+        }
+    }
+
+    async fn create_volume(&self, claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Result<(), Error> {
+        match self.client.api::<PersistentVolume>().create(volume).await {
             Ok(_) => {
                 let message = format!("Successfully provisioned volume {}", volume.name());
                 self.events
@@ -404,6 +428,7 @@ struct VolumeController {
     events: EventRecorder,
     claims: Cache<PersistentVolumeClaim>,
     volumes: Cache<PersistentVolume>,
+    nodes: Cache<Node>,
     pods: Cache<CachedPod>,
 }
 
@@ -412,6 +437,16 @@ impl VolumeController {
         let Some(volume) = self.volumes.get(&ObjectKey::new("", name)) else {
             return Ok(Action::Done);
         };
+        let mut action = Action::Done;
+        if nfs_deletion::is_nfs_directory(&volume) {
+            if self.assign_nfs_deletion(&volume).await? {
+                // The write requeues the volume.
+                return Ok(Action::Done);
+            }
+            if nfs_deletion::is_due(&volume) {
+                action = Action::RequeueAfter(nfs_deletion::CHECK_INTERVAL);
+            }
+        }
         let claim = self.bound_claim(&volume).await?;
         match volume::plan(&volume, claim.as_deref()) {
             volume::VolumeAction::Phase(phase) => drop(self.set_phase(&volume, phase, "").await?),
@@ -425,7 +460,30 @@ impl VolumeController {
                 }
             }
         }
-        Ok(Action::Done)
+        Ok(action)
+    }
+
+    /// Labels the volume with the node that is to delete it, if any. Returns whether that changed.
+    async fn assign_nfs_deletion(&self, volume: &PersistentVolume) -> Result<bool, Error> {
+        let nodes;
+        let mut node = None;
+        if nfs_deletion::is_due(volume) {
+            nodes = self.nodes.list();
+            node = nfs_deletion::choose_node(volume, &nodes, Timestamp::now());
+            if node.is_none() {
+                let message =
+                    "no ready node can remove the NFS directory: start or upgrade a node that can use this volume";
+                self.events
+                    .event(volume, EventType::Warning, "VolumeFailedDelete", message);
+            }
+        }
+        let Some(assigned) = nfs_deletion::assigned_to(volume, node) else {
+            return Ok(false);
+        };
+        let doing = format!("assign the deletion of PersistentVolume {}", volume.name());
+        let api = self.client.api::<PersistentVolume>();
+        api.update(&assigned).await.map_err(Error::client(doing))?;
+        Ok(true)
     }
 
     /// The PVC that the volume is bound to. A volume is released only once the API server confirms that the PVC is

@@ -59,7 +59,7 @@ pub(crate) fn plan(volume: &PersistentVolume, claim: Option<&PersistentVolumeCla
     }
 }
 
-fn policy(volume: &PersistentVolume) -> &str {
+pub(super) fn policy(volume: &PersistentVolume) -> &str {
     let spec = volume.spec.as_ref();
     let policy = spec.and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
     policy.unwrap_or("Retain")

@@ -61,7 +61,10 @@ pub fn print_local(name: Option<&str>, directory: &Path) {
 fn list_own(name: &str) -> Result<Vec<Value>> {
     let api = super::client_as("kubelet")?;
     // The only list that a kubelet may read.
-    block_on(api.list(VOLUMES_PATH, &format!("keelson.dev/node={name}")))?
+    let mut volumes = block_on(api.list(VOLUMES_PATH, &format!("keelson.dev/node={name}")))??;
+    // An NFS volume has the label while this node deletes it.
+    volumes.retain(|volume| volume["spec"]["nfs"].is_null());
+    Ok(volumes)
 }
 
 /// The volumes that have been claimed, and whose node affinity allows this node and no other.
