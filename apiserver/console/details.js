@@ -15,6 +15,7 @@ import { relatedSection } from "./relations.js";
 import { podQuery, selectorText } from "./selectors.js";
 import { conditionTone } from "./status.js";
 import { liveTable } from "./table.js";
+import { volumeSection } from "./volumes.js";
 import { badge, each, facts, note, objectChip, section, since, tableSection } from "./widgets.js";
 import { cores, many, quantity, size } from "./words.js";
 
@@ -217,7 +218,8 @@ export function detailsView(kind, thing, signal) {
     redraw(rest, description.template && [conditions, description.template]);
   };
   const figures = usage(kind, thing, signal);
-  const body = isNode ? [figures, pods, summary, rules] : [summary, data, rules, pods, figures];
+  const volumes = volumeSection(kind, thing, signal);
+  const body = isNode ? [figures, pods, volumes, summary, rules] : [volumes, summary, data, rules, pods, figures];
   const parts = [cards.element, chain?.element, components, body, rest, children(kind, thing, signal)];
   return {
     element: h(

@@ -17,6 +17,7 @@ import { openPalette } from "./palette.js";
 import { forgetPrometheus } from "./past.js";
 import { adjust, groupOf, link, read, selectedNamespaces } from "./places.js";
 import { currentRenewal, findSession, followLink, identify, logOut, person, sessionEvents } from "./session.js";
+import { volumesView } from "./volumes.js";
 import { releaseAll, workspaceMenu } from "./workspace.js";
 
 const SHORTCUTS = [
@@ -81,6 +82,7 @@ async function show() {
   else if (type === "object" && name) put(content, objectView(place, signal));
   else if (type === "create") put(content, createView(place));
   else if (type === "system") put(content, systemView(signal));
+  else if (type === "volumes") put(content, volumesView(signal));
   else if (!type && !ns && home === undefined) put(content, askForHome(setHome));
   else put(content, type === "kinds" ? kindsView() : overview(signal));
   content.scrollTop = 0;

@@ -56,6 +56,7 @@ export function drawMenu(parts, ns) {
         null,
         entry("overview", "Overview", link([], { ns }), parts.length === 0),
         !access.denied?.includes("nodes") && entry("system", "System", link(["system"], { ns }), parts[0] === "system"),
+        !access.denied?.includes("persistentvolumes") && entry("PersistentVolumeClaim", "Volumes", link(["volumes"], { ns }), parts[0] === "volumes"),
       ),
       Object.entries(GROUPS).map(group),
       h("ul", null, entry("kinds", "All kinds", link(["kinds"], { ns }), parts[0] === "kinds")),

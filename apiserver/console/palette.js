@@ -80,6 +80,7 @@ export function openPalette(namespaces) {
   const entries = [
     { text: "overview", hint: "problems and capacity", link: link([], { ns }) },
     { text: "system", hint: "daemons, datastore and backups", link: link(["system"], { ns }) },
+    { text: "volumes", hint: "usage and backups", link: link(["volumes"], { ns }) },
     { text: "kinds", hint: "all of them", link: link(["kinds"], { ns }) },
     ...allKinds().filter(mayList).flatMap((kind) => {
       const to = toList(kind, { ns: kind.namespaced ? ns : undefined });

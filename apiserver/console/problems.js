@@ -17,11 +17,11 @@ import { counted } from "./words.js";
  *   affects: Reference[], affectedPods: number, affectedOthers: number, log?: LogRef, fixes: Fix[] }} Problem
  */
 /** @typedef {{ name: string, object?: Reference, health: string, detail: string }} Component */
-/** @typedef {{ problems: Problem[], omitted: number, acknowledged?: number, components?: Component[], unchecked: { what: string, why: string }[], tallies: Record<string, { healthy: number, total: number }> }} Report */
+/** @typedef {{ problems: Problem[], omitted: number, acknowledged?: number, components?: Component[], volumes?: any[], unchecked: { what: string, why: string }[], tallies: Record<string, { healthy: number, total: number }> }} Report */
 /** @typedef {{ check: string, namespace?: string, kind?: string, name?: string }} Question */
 
 /** Seconds between runs of each check. @type {Record<string, number>} */
-const INTERVALS = { resources: 4, nodes: 8, "custom-resources": 8, "control-plane": 15, certificates: 600 };
+const INTERVALS = { resources: 4, nodes: 8, volumes: 8, "custom-resources": 8, "control-plane": 15, certificates: 600 };
 const LOG_LINES = 4;
 const ACKNOWLEDGED = "keelson.dev/acknowledged";
 

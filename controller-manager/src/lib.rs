@@ -21,6 +21,7 @@ mod replacement_backoff;
 mod selecting;
 mod semantic;
 pub mod setup;
+mod volume_metrics;
 
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -65,7 +66,7 @@ async fn serve_until(config: Config, listener: TcpListener, shutdown: Shutdown) 
     let outcome = match config.leader_election {
         Some(election) => run_with_leader_election(client, config, election, metrics, &registry, &shutdown).await,
         None => {
-            controllers(client, config, metrics, Arc::default(), shutdown.clone())
+            controllers(client, config, metrics, &registry, Arc::default(), shutdown.clone())
                 .start()
                 .await
         }
@@ -103,6 +104,7 @@ fn controllers(
     client: Client,
     config: Arc<Config>,
     metrics: controller::WorkqueueMetrics,
+    registry: &Registry,
     heartbeats: Arc<NodeHeartbeats>,
     shutdown: Shutdown,
 ) -> ControllerSetup {
@@ -110,6 +112,7 @@ fn controllers(
     let mut setup = ControllerSetup::new(client, config, metrics, shutdown);
     setup.heartbeats = heartbeats;
     controllers::start(&mut setup, &names);
+    volume_metrics::start(&mut setup, registry);
     setup
 }
 
@@ -147,9 +150,16 @@ async fn run_with_leader_election(
         status.set(1);
         tracing::info!("leading");
         let work = async {
-            worked = controllers(client, config, metrics, heartbeats.unwrap_or_default(), term.clone())
-                .start()
-                .await;
+            worked = controllers(
+                client,
+                config,
+                metrics,
+                registry,
+                heartbeats.unwrap_or_default(),
+                term.clone(),
+            )
+            .start()
+            .await;
             term.request();
         };
         let end = async {

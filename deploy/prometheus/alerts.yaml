@@ -162,6 +162,64 @@ groups:
         annotations:
           summary: 'PersistentVolumeClaim {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} has {{ $value | humanizePercentage }} of its capacity free.'
 
+      - alert: KeelsonVolumeNodeMissing
+        expr: keelson_volume_node_missing == 1
+        for: 15m
+        labels:
+          severity: critical
+        annotations:
+          summary: 'The data of PersistentVolumeClaim {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} is on {{ $labels.node }}, which is not in the cluster.'
+
+      - alert: KeelsonVolumeDataMissing
+        expr: keelson_volume_data_missing == 1
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: 'The data of PersistentVolumeClaim {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} is missing on {{ $labels.node }}.'
+
+      - alert: KeelsonVolumeBackupFails
+        expr: keelson_volume_backup_failed == 1
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'The backups of PersistentVolumeClaim {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} fail.'
+
+      - alert: KeelsonVolumeBackupOverdue
+        expr: time() - keelson_volume_backup_deadline_timestamp_seconds > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'A good backup of PersistentVolumeClaim {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} is overdue by {{ $value | humanizeDuration }}.'
+
+      - alert: KeelsonVolumeVerificationFails
+        expr: keelson_volume_verification_failed == 1
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: 'The backups of PersistentVolumeClaim {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} failed verification.'
+
+      - alert: KeelsonVolumeVerificationOverdue
+        expr: time() - keelson_volume_verification_deadline_timestamp_seconds > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'The backups of PersistentVolumeClaim {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} were not verified in the last 3 days.'
+
+      - alert: KeelsonVolumeRestoreStuck
+        expr: >-
+          keelson_volume_restore_failed == 1
+          or (keelson_volume_restore_pending == 1 unless delta(keelson_volume_restore_progress_ratio[15m]) > 0)
+        for: 15m
+        labels:
+          severity: critical
+        annotations:
+          summary: 'The restore of PersistentVolumeClaim {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} fails or makes no progress.'
+
       # A node may run without a gateway on purpose.
       - alert: KeelsonGatewayDown
         expr: up{job="keelson-gateway"} == 0 and max_over_time(up{job="keelson-gateway"}[6h]) == 1

@@ -104,6 +104,7 @@ files! {
     "templates.js": SCRIPT,
     "terminal.js": SCRIPT,
     "time.js": SCRIPT,
+    "volumes.js": SCRIPT,
     "webhooks.js": SCRIPT,
     "widgets.js": SCRIPT,
     "words.js": SCRIPT,

@@ -20,6 +20,7 @@ const REPORTS: &[(&str, &[&str])] = &[
     ("token create", &[]),
     ("token list", &["tokens"]),
     ("user list", &["users"]),
+    ("volume list", &["volumes", "problems", "unchecked"]),
     ("why", &[]),
 ];
 const FORMAT: &str = "output-format";

@@ -22,7 +22,7 @@ VERSION = "2.34.0"
 CREDENTIALS = "/var/run/secrets/kubernetes.io/serviceaccount"
 PORTS = {"kube-controller-manager": 10257, "kube-scheduler": 10259, "kube-proxy": 10249, "keelson-gateway": 10254}
 # These have no series until something fails, or until a feature is used that this cluster lacks.
-WITHOUT_SERIES = re.compile(r'code=~"5\.\."|kubelet_evictions|_errors_total|keelson_backup_|gateway_')
+WITHOUT_SERIES = re.compile(r'code=~"5\.\."|kubelet_evictions|_errors_total|keelson_backup_|keelson_volume_|gateway_')
 
 
 def install(cluster: Cluster) -> None:

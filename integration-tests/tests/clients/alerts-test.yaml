@@ -42,3 +42,36 @@ tests:
           - {labels: '{alertname="KeelsonTaskStalled", instance="stalled"}', value: 1}
           - {labels: '{alertname="KeelsonCertificateEnds", instance="expiring"}', value: 1}
           - {labels: '{alertname="KeelsonCertificateEnds", instance="older-kubelet"}', value: 1}
+  - interval: 1m
+    input_series:
+      - {series: 'keelson_volume_node_missing{persistentvolume="healthy"}', values: 0+0x70}
+      - {series: 'keelson_volume_data_missing{persistentvolume="healthy"}', values: 0+0x70}
+      - {series: 'keelson_volume_backup_failed{persistentvolume="healthy"}', values: 0+0x55 1+0x14}
+      - {series: 'keelson_volume_backup_deadline_timestamp_seconds{persistentvolume="healthy"}', values: 3600+60x70}
+      - {series: 'keelson_volume_verification_failed{persistentvolume="healthy"}', values: 0+0x70}
+      - {series: 'keelson_volume_verification_deadline_timestamp_seconds{persistentvolume="healthy"}', values: 86400+0x70}
+      - {series: 'keelson_volume_restore_pending{persistentvolume="healthy"}', values: 0+0x70}
+      - {series: 'keelson_volume_node_missing{persistentvolume="lost"}', values: 1+0x70}
+      - {series: 'keelson_volume_data_missing{persistentvolume="wiped"}', values: 1+0x70}
+      - {series: 'keelson_volume_backup_failed{persistentvolume="failing"}', values: 1+0x70}
+      - {series: 'keelson_volume_backup_deadline_timestamp_seconds{persistentvolume="late"}', values: 600+0x70}
+      - {series: 'keelson_volume_verification_failed{persistentvolume="damaged"}', values: 1+0x70}
+      - {series: 'keelson_volume_verification_deadline_timestamp_seconds{persistentvolume="late"}', values: 600+0x70}
+      - {series: 'keelson_volume_restore_pending{persistentvolume="restoring"}', values: 1+0x70}
+      - {series: 'keelson_volume_restore_progress_ratio{persistentvolume="restoring"}', values: 0+0.01x70}
+      - {series: 'keelson_volume_restore_pending{persistentvolume="stalled"}', values: 1+0x70}
+      - {series: 'keelson_volume_restore_progress_ratio{persistentvolume="stalled"}', values: 0.5+0x70}
+      - {series: 'keelson_volume_restore_pending{persistentvolume="failing"}', values: 1+0x70}
+      - {series: 'keelson_volume_restore_failed{persistentvolume="failing"}', values: 1+0x70}
+    promql_expr_test:
+      - expr: count by (alertname, persistentvolume) (ALERTS{alertstate="firing"})
+        eval_time: 65m
+        exp_samples:
+          - {labels: '{alertname="KeelsonVolumeNodeMissing", persistentvolume="lost"}', value: 1}
+          - {labels: '{alertname="KeelsonVolumeDataMissing", persistentvolume="wiped"}', value: 1}
+          - {labels: '{alertname="KeelsonVolumeBackupFails", persistentvolume="failing"}', value: 1}
+          - {labels: '{alertname="KeelsonVolumeBackupOverdue", persistentvolume="late"}', value: 1}
+          - {labels: '{alertname="KeelsonVolumeVerificationFails", persistentvolume="damaged"}', value: 1}
+          - {labels: '{alertname="KeelsonVolumeVerificationOverdue", persistentvolume="late"}', value: 1}
+          - {labels: '{alertname="KeelsonVolumeRestoreStuck", persistentvolume="stalled"}', value: 1}
+          - {labels: '{alertname="KeelsonVolumeRestoreStuck", persistentvolume="failing"}', value: 1}

@@ -29,6 +29,11 @@ fn console_workflows_work_in_chromium() {
 }
 
 #[test]
+fn volumes_are_visible_in_chromium_the_command_and_the_metrics() {
+    console("console-volumes.mjs");
+}
+
+#[test]
 fn chromium_logs_in_to_django_behind_an_ingress() {
     require_programs(&["node", "chromium"]);
     login::django(&start_cluster());

@@ -94,6 +94,9 @@ fn check_dashboard(port: u16) {
         "Evictions",
         "Container runtime errors",
         "Volumes nearly full",
+        "Age of volume backups",
+        "Volumes at risk",
+        "Running backups and restores",
     ];
     for panel in panels.iter().filter(|panel| panel["type"] != "row") {
         let title = panel["title"].as_str().expect("a title");

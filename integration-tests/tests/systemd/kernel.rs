@@ -205,6 +205,7 @@ fn storage_class_provisions_directories_on_an_nfs_server() {
         "pods_share_a_new_directory",
         "root_squash_is_explained",
         "claim_is_expanded",
+        "status_lists_the_volumes",
         "lost_directory_is_not_replaced",
         "deletion_resumes_after_an_outage_and_a_kill",
         "retained_directory_stays",

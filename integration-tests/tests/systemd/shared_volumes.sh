@@ -116,6 +116,12 @@ claim_is_expanded() {
     eventually has_field pvc/files .status.capacity.storage 2Gi
 }
 
+status_lists_the_volumes() {
+    # Other sections may report the slowness of the VM.
+    keelson status > /tmp/status || true
+    grep -E 'default/files +NFS 127.0.0.1 +2.0 GiB .* not backed up +ok' /tmp/status
+}
+
 lost_directory_is_not_replaced() {
     local directory
     directory=/srv/nfs/default-files-$(volume_of files)

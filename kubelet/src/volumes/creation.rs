@@ -8,7 +8,7 @@ use api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use jiff::{SignedDuration, Timestamp};
 
 /// The type of the claim's condition.
-pub const CONDITION: &str = "keelson.dev/VolumeCreated";
+pub const CONDITION: &str = local_volumes::state::CREATED_CONDITION;
 /// On a Node, indicates that its kubelet writes the condition. The provisioner copies it to new volumes; on those, a
 /// missing condition proves that they were never used.
 pub const TRACKED: &str = "keelson.dev/tracks-volume-creation";

@@ -151,6 +151,7 @@ impl Findings {
             tallies,
             acknowledged,
             components,
+            volumes: Vec::new(),
         }
     }
 }

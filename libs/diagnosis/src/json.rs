@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use serde_json::Value;
 
-pub(crate) trait Json {
+pub trait Json {
     fn text(&self) -> &str;
     fn items(&self) -> &[Value];
     fn number(&self) -> i64;

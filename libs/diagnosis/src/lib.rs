@@ -22,17 +22,20 @@ mod rules;
 mod selector;
 mod snapshot;
 mod source;
+mod volumes;
 
 use jiff::Timestamp;
 
 pub use backups::BackupRecord;
 use budget::CancelOnDrop;
 use findings::Findings;
+pub use json::Json;
 pub use report::{Component, Fix, FixAction, Health, LogRef, ObjectRef, Problem, Report, Severity, Tally, Unchecked};
 pub use selector::volume_fits_node;
 use snapshot::Snapshot;
 use source::Reader;
 pub use source::{Get, Permit, ReadError, Source};
+pub use volumes::{VolumeStateLabel, VolumeSummary, VolumeUsage};
 
 const GATEWAY: &str = "keelson-gateway";
 
@@ -43,6 +46,8 @@ pub enum Check {
     Resources,
     /// The part of `Resources` that no tenant can cause: nodes and their daemons.
     Nodes,
+    /// The part of `Resources` about the data of volumes, and [`Report::volumes`]. Not to be combined with those two.
+    Volumes,
     CustomResources,
     /// The daemons of the control plane, the datastore and backups.
     ControlPlane,
@@ -78,6 +83,7 @@ impl Check {
         match name {
             "resources" => Some(Self::Resources),
             "nodes" => Some(Self::Nodes),
+            "volumes" => Some(Self::Volumes),
             "custom-resources" => Some(Self::CustomResources),
             "control-plane" => Some(Self::ControlPlane),
             "certificates" => Some(Self::Certificates),
@@ -129,13 +135,24 @@ pub async fn diagnose(source: &dyn Source, scope: &Scope<'_>, now: Timestamp) ->
         None
     };
     if let Some(snapshot) = snapshot {
-        match evaluate(snapshot, &reader, source.permit()).await {
+        match evaluate(snapshot, rules::evaluate, &reader, source.permit()).await {
             Ok((found, suspects)) => {
                 findings = found;
                 ports::verify(&reader, scope, suspects, &mut findings).await;
             }
             Err(error) => reader.unchecked("resources", &error.to_string()),
         }
+    }
+    let mut volumes = Vec::new();
+    if scope.checks.contains(&Check::Volumes) {
+        let snapshot = Snapshot::read_volumes(&reader, now).await;
+        volumes = volumes::list(&snapshot, scope);
+        let ready_nodes = volumes::usage::ready_nodes(&snapshot);
+        match evaluate(snapshot, rules::evaluate_volumes, &reader, source.permit()).await {
+            Ok(found) => findings = found,
+            Err(error) => reader.unchecked("volumes", &error.to_string()),
+        }
+        volumes::usage::fill(&reader, &ready_nodes, &mut volumes).await;
     }
     if scope.checks.contains(&Check::CustomResources) {
         custom::check(&reader, &mut findings).await;
@@ -149,20 +166,24 @@ pub async fn diagnose(source: &dyn Source, scope: &Scope<'_>, now: Timestamp) ->
     if scope.checks.contains(&Check::Certificates) {
         certificates::check(&reader, scope, now, &mut findings).await;
     }
-    findings.into_report(scope, reader.into_unchecked())
+    Report {
+        volumes,
+        ..findings.into_report(scope, reader.into_unchecked())
+    }
 }
 
 /// Runs the rules on another thread. Dropping the future stops them.
-async fn evaluate(
+async fn evaluate<T: Send + 'static>(
     snapshot: Snapshot,
+    rules: fn(&Snapshot) -> T,
     reader: &Reader<'_>,
     permit: Option<Permit>,
-) -> Result<(Findings, Vec<ports::SuspectPort>), tokio::task::JoinError> {
+) -> Result<T, tokio::task::JoinError> {
     let budgets = snapshot.budgets.clone();
     let _cancel = CancelOnDrop(budgets.clone());
     let task = tokio::task::spawn_blocking(move || {
         let _permit = permit;
-        rules::evaluate(&snapshot)
+        rules(&snapshot)
     });
     let result = task.await;
     for namespace in budgets.exhausted() {

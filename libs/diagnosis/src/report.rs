@@ -6,6 +6,7 @@ use std::fmt;
 use serde::Serialize;
 use serde_json::Value;
 
+use crate::VolumeSummary;
 use crate::json::Json;
 
 /// Messages are written by tenants and can have any length.
@@ -25,6 +26,9 @@ pub struct Report {
     pub acknowledged: usize,
     /// Those of the scope's object. Without one, all that were checked, except with `Check::Resources`.
     pub components: Vec<Component>,
+    /// Only with `Check::Volumes`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<VolumeSummary>,
 }
 
 /// The state of a daemon, the datastore, the backups or a certificate.

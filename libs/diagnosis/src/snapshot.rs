@@ -21,6 +21,8 @@ const ADMISSION: &str = "admissionregistration.k8s.io/v1";
 
 pub(crate) const NODES: Collection<'_> = Collection::cluster("v1", "Node", "nodes");
 pub(crate) const INGRESSES: Collection<'_> = Collection::namespaced(NETWORKING, "Ingress", "ingresses");
+const CLAIMS: Collection<'_> = Collection::namespaced("v1", "PersistentVolumeClaim", "persistentvolumeclaims");
+const VOLUMES: Collection<'_> = Collection::cluster("v1", "PersistentVolume", "persistentvolumes");
 pub(crate) const WEBHOOKS: [Collection<'_>; 2] = [
     Collection::cluster(
         ADMISSION,
@@ -55,7 +57,7 @@ const ALWAYS: &[Collection<'_>] = &[
     // The endpoints of a Service with a selector follow from the pods.
     Collection::namespaced("discovery.k8s.io/v1", "EndpointSlice", "endpointslices")
         .filtered("labelSelector=endpointslice.kubernetes.io/managed-by%21%3Dendpointslice-controller.k8s.io"),
-    Collection::namespaced("v1", "PersistentVolumeClaim", "persistentvolumeclaims"),
+    CLAIMS,
     Collection::namespaced(NETWORKING, "NetworkPolicy", "networkpolicies"),
     Collection::namespaced(GATEWAY_API, "Gateway", "gateways"),
     Collection::namespaced(GATEWAY_API, "HTTPRoute", "httproutes"),
@@ -69,7 +71,7 @@ const WHOLE_CLUSTER: &[Collection<'_>] = &[
     WEBHOOKS[1],
     Collection::cluster("apiregistration.k8s.io/v1", "APIService", "apiservices"),
     Collection::cluster("v1", "Namespace", "namespaces").filtered("fieldSelector=status.phase%3DTerminating"),
-    Collection::cluster("v1", "PersistentVolume", "persistentvolumes"),
+    VOLUMES,
 ];
 
 /// Repeated events are rate-limited, so a current failure may have been reported this long ago.
@@ -139,12 +141,25 @@ impl Snapshot {
             None
         };
         Self {
+            heartbeats,
+            ..Self::with_objects(objects, reader, now)
+        }
+    }
+
+    /// Only the volumes, their claims and the nodes.
+    pub async fn read_volumes(reader: &Reader<'_>, now: Timestamp) -> Self {
+        let objects = read_objects(reader, vec![NODES, CLAIMS, VOLUMES.required()]).await;
+        Self::with_objects(objects, reader, now)
+    }
+
+    fn with_objects(objects: Objects, reader: &Reader<'_>, now: Timestamp) -> Self {
+        Self {
             now,
             namespace: reader.namespace.into(),
             objects,
             pods: BTreeMap::new(),
             has_all_pods: false,
-            heartbeats,
+            heartbeats: None,
             budgets: Budgets::default(),
             warnings: HashMap::new(),
         }
@@ -162,6 +177,10 @@ impl Snapshot {
             &[]
         };
         objects.extend(read_objects(reader, [ALWAYS, more].concat()).await);
+        let has_claims = objects.get(CLAIMS.kind).is_some_and(|claims| !claims.is_empty());
+        if has_claims && !reader.namespace.is_empty() {
+            objects.extend(read_objects(reader, vec![VOLUMES]).await);
+        }
 
         let mut pods: BTreeMap<String, Vec<Pod>> = BTreeMap::new();
         let mut keep =

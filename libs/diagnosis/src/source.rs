@@ -88,6 +88,8 @@ pub(crate) struct Collection<'a> {
     pub filter: &'a str,
     /// If not empty, the only namespace to read, whatever the scope.
     namespace: &'a str,
+    /// Whether a failure to read it is reported even if the scope is a namespace.
+    is_required: bool,
 }
 
 impl<'a> Collection<'a> {
@@ -99,6 +101,7 @@ impl<'a> Collection<'a> {
             is_namespaced: true,
             filter: "",
             namespace: "",
+            is_required: false,
         }
     }
 
@@ -111,6 +114,13 @@ impl<'a> Collection<'a> {
 
     pub const fn always_in(self, namespace: &'a str) -> Self {
         Self { namespace, ..self }
+    }
+
+    pub const fn required(self) -> Self {
+        Self {
+            is_required: true,
+            ..self
+        }
     }
 
     pub const fn filtered(self, filter: &'a str) -> Self {
@@ -235,7 +245,7 @@ impl<'a> Reader<'a> {
             return true;
         }
         // For a namespace, cluster-scoped objects only refine a cause: the symptom shows without them.
-        if collection.is_namespaced || self.namespace.is_empty() {
+        if collection.is_namespaced || collection.is_required || self.namespace.is_empty() {
             self.failed(collection.plural, &error);
         }
         false

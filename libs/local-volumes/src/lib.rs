@@ -4,6 +4,7 @@
 pub mod backup;
 pub mod nfs;
 pub mod restore;
+pub mod state;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

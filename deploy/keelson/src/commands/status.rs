@@ -209,6 +209,7 @@ async fn report_cluster(register: &mut NodeList, machine: &NodeDescription) -> u
                 + report_diagnosis(register, machine).await
                 + report_backups(register).await;
             if let Ok(api) = register.api() {
+                problems += super::volume::list::report_status(&api).await;
                 problems += super::fencing::report_status(&api).await;
             }
             report_dra_authorization(register).await;

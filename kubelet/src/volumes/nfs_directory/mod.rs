@@ -19,7 +19,7 @@ use super::source::mount_options;
 use super::{NodeVolumes, VolumeError, blocking, creation};
 use crate::walk;
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub(super) struct NfsDirectory {
     /// The directory of the StorageClass.
     parent: NFSVolumeSource,

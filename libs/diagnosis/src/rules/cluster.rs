@@ -8,7 +8,7 @@ use crate::json::{Json, listed};
 use crate::snapshot::{Snapshot, WEBHOOKS};
 use crate::{FixAction, ObjectRef, Problem};
 
-pub(super) fn is_down(node: &Value) -> bool {
+pub(crate) fn is_down(node: &Value) -> bool {
     node.condition("Ready")["status"] != "True"
 }
 

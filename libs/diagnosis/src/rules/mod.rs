@@ -1,17 +1,18 @@
 //! The rules. Causes run before their symptoms, so that a symptom joins its cause instead of becoming a problem.
 
-mod cluster;
+pub(crate) mod cluster;
 mod containers;
 mod cron_jobs;
 mod daemons;
 mod failed_pods;
+mod local_volumes;
 mod network_policies;
 mod pods;
 mod rejections;
 mod routes;
 mod scheduling;
 mod services;
-mod storage;
+pub(crate) mod storage;
 mod workloads;
 
 use crate::findings::Findings;
@@ -28,6 +29,7 @@ pub(crate) fn evaluate(snapshot: &Snapshot) -> (Findings, Vec<SuspectPort>) {
     let mut findings = Findings::new(snapshot.budgets.clone());
     cluster::nodes(snapshot, &mut findings);
     storage::check(snapshot, &mut findings);
+    local_volumes::data(snapshot, &mut findings);
     let serving = pods::serving_workloads(snapshot);
     pods::check(snapshot, &serving, &mut findings);
     failed_pods::check(snapshot, &serving, &mut findings);
@@ -40,13 +42,31 @@ pub(crate) fn evaluate(snapshot: &Snapshot) -> (Findings, Vec<SuspectPort>) {
     let mut suspects = services::check(snapshot, &backends, &mut findings);
     cluster::extensions(snapshot, &mut findings);
     cluster::deletions(snapshot, &mut findings);
+    local_volumes::backups(snapshot, &mut findings);
     tally(snapshot, &mut findings);
     suspects.retain(|suspect| !snapshot.budgets.is_exhausted(&suspect.pod.namespace));
+    (finish(snapshot, findings), suspects)
+}
+
+/// Only the rules about the data of volumes.
+pub(crate) fn evaluate_volumes(snapshot: &Snapshot) -> Findings {
+    let mut findings = Findings::new(snapshot.budgets.clone());
+    for claim in snapshot.all("PersistentVolumeClaim") {
+        if let Some(problem) = storage::without_node(snapshot, claim) {
+            findings.add(problem);
+        }
+    }
+    local_volumes::data(snapshot, &mut findings);
+    local_volumes::backups(snapshot, &mut findings);
+    finish(snapshot, findings)
+}
+
+fn finish(snapshot: &Snapshot, findings: Findings) -> Findings {
     let acknowledge = |problem: Problem| match snapshot.find(&problem.object) {
         Some(object) => problem.about(object),
         None => problem,
     };
-    (findings.without_incomplete(acknowledge), suspects)
+    findings.without_incomplete(acknowledge)
 }
 
 fn tally(snapshot: &Snapshot, findings: &mut Findings) {

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::{PROGRESS_SECONDS, REACTION_SECONDS};
+use super::{PROGRESS_SECONDS, REACTION_SECONDS, local_volumes};
 use crate::findings::Findings;
 use crate::json::{Json, listed};
 use crate::snapshot::Snapshot;
@@ -45,6 +45,11 @@ pub(super) fn node_of_claim<'a>(snapshot: &'a Snapshot, claim: &'a Value) -> Opt
     let Some(volume) = snapshot.get("PersistentVolume", "", claim["spec"]["volumeName"].as_str()?) else {
         return claim["metadata"]["annotations"]["volume.kubernetes.io/selected-node"].as_str();
     };
+    node_of_volume(volume)
+}
+
+/// The only node that can use a volume.
+pub(crate) fn node_of_volume(volume: &Value) -> Option<&str> {
     let [term] = volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"].items() else {
         return None;
     };
@@ -61,12 +66,25 @@ pub(super) fn node_of_claim<'a>(snapshot: &'a Snapshot, claim: &'a Value) -> Opt
     node.as_str()
 }
 
-fn without_node(snapshot: &Snapshot, claim: &Value) -> Option<Problem> {
+/// Whether no node satisfies a volume's node affinity.
+pub(crate) fn lacks_node(snapshot: &Snapshot, volume: &Value) -> bool {
+    let terms = volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"].items();
+    if terms.is_empty() || !snapshot.knows("Node") {
+        return false;
+    }
+    let fits = |node: &Value| volume_fits_node(volume, node);
+    // The usual case needs no search.
+    let named = node_of_volume(volume).and_then(|name| snapshot.get("Node", "", name));
+    !named.is_some_and(fits) && !snapshot.all("Node").any(fits)
+}
+
+pub(super) fn without_node(snapshot: &Snapshot, claim: &Value) -> Option<Problem> {
     let volume = snapshot.get("PersistentVolume", "", claim["spec"]["volumeName"].text())?;
     let term = volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"].get(0)?;
-    if !snapshot.knows("Node") || snapshot.all("Node").any(|node| volume_fits_node(volume, node)) {
+    if !lacks_node(snapshot, volume) {
         return None;
     }
+    let remedy = local_volumes::remedy_for_lost_node(snapshot, volume);
     let expressions = term["matchExpressions"]
         .items()
         .iter()
@@ -86,9 +104,9 @@ fn without_node(snapshot: &Snapshot, claim: &Value) -> Option<Problem> {
             "No node matches the node affinity of PersistentVolume {}.",
             volume.name()
         ))
-        .remedy(
+        .remedy(remedy.as_deref().unwrap_or(
             "Join that host again under the same name. To start with an empty volume, delete the claim and its pod.",
-        )
+        ))
         .fix(FixAction::Open),
     )
 }

@@ -1,5 +1,7 @@
 //! States that are hard to hold still in a real cluster. The console's browser tests make the common faults for real.
 
+mod volumes;
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use diagnosis::{Check, FixAction, Get, Health, ReadError, Report, Scope, Severity, Source, diagnose};

@@ -1,0 +1,194 @@
+//! The list of volumes that `keelson volume list`, `keelson status` and the console show.
+
+pub(crate) mod usage;
+
+use jiff::Timestamp;
+use local_volumes::state::{CREATED_CONDITION, VolumeState};
+use local_volumes::{NODE_LABEL, PROVISIONED_BY, PROVISIONER, Progress};
+use serde::Serialize;
+use serde_json::Value;
+use unstructured::quantity::Quantity;
+
+use crate::json::Json;
+use crate::report::shortened;
+use crate::rules::storage::{lacks_node, node_of_volume};
+use crate::snapshot::Snapshot;
+use crate::{Scope, Severity};
+
+/// A PersistentVolume. Text from nodes is only in the report's problems.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct VolumeSummary {
+    pub name: String,
+    /// With `claim`, empty if it was never claimed.
+    pub namespace: String,
+    pub claim: String,
+    pub phase: String,
+    pub storage_class: String,
+    /// `None` unless it is tied to one node.
+    pub node: Option<String>,
+    pub nfs_server: Option<String>,
+    pub capacity_bytes: u64,
+    /// `None` unless a pod has it mounted and its node has responded.
+    pub usage: Option<VolumeUsage>,
+    pub backups_enabled: bool,
+    pub last_good_backup: Option<Timestamp>,
+    /// The size of the files in that backup.
+    pub backup_bytes: Option<u64>,
+    pub backup_progress: Option<Progress>,
+    pub restore_progress: Option<Progress>,
+    /// What is happening to it and what is wrong with it. Empty if nothing is.
+    pub states: Vec<VolumeStateLabel>,
+}
+
+#[derive(Clone, Copy, Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct VolumeUsage {
+    pub used_bytes: u64,
+    pub total_bytes: u64,
+    /// The numbers are those of a file system that the volume shares with others, because it has no quota.
+    pub shared: bool,
+}
+
+#[derive(Debug, Serialize)]
+pub struct VolumeStateLabel {
+    pub text: String,
+    /// `None` if it is no problem.
+    pub severity: Option<Severity>,
+}
+
+pub(crate) fn is_local(volume: &Value) -> bool {
+    volume["metadata"]["annotations"][PROVISIONED_BY] == PROVISIONER
+}
+
+/// The built-in provisioner stores a snapshot as a PersistentVolume.
+pub(crate) fn is_snapshot(volume: &Value) -> bool {
+    is_local(volume) && volume.name().starts_with("snapshot-")
+}
+
+/// The claim that is bound to a volume, as opposed to a later one with the same name.
+pub(crate) fn claim_of<'a>(snapshot: &'a Snapshot, volume: &Value) -> Option<&'a Value> {
+    let reference = &volume["spec"]["claimRef"];
+    let claim = snapshot.get(
+        "PersistentVolumeClaim",
+        reference["namespace"].text(),
+        reference["name"].text(),
+    )?;
+    (claim["metadata"]["uid"] == reference["uid"]).then_some(claim)
+}
+
+pub(crate) fn state_of(snapshot: &Snapshot, volume: &Value) -> VolumeState {
+    let created = claim_of(snapshot, volume).map(|claim| claim.condition(CREATED_CONDITION));
+    let first_use = created.and_then(|created| created["lastTransitionTime"].text().parse().ok());
+    VolumeState::read(&|key| volume["metadata"]["annotations"][key].as_str(), first_use)
+}
+
+/// The volumes in the scope, by namespace and claim.
+pub(crate) fn list(snapshot: &Snapshot, scope: &Scope<'_>) -> Vec<VolumeSummary> {
+    let volumes = snapshot.all("PersistentVolume").filter(|volume| !is_snapshot(volume));
+    let mut volumes: Vec<VolumeSummary> = volumes
+        .filter(|volume| is_in_scope(snapshot, volume, scope))
+        .map(|volume| summarize(snapshot, volume))
+        .collect();
+    volumes.sort_by(|a, b| (&a.namespace, &a.claim).cmp(&(&b.namespace, &b.claim)));
+    volumes
+}
+
+fn is_in_scope(snapshot: &Snapshot, volume: &Value, scope: &Scope<'_>) -> bool {
+    if !scope.namespace.is_empty() && volume["spec"]["claimRef"]["namespace"] != scope.namespace {
+        return false;
+    }
+    match scope.object {
+        None => true,
+        Some(("PersistentVolume", name)) => volume.name() == name,
+        Some(("PersistentVolumeClaim", name)) => claim_of(snapshot, volume).is_some_and(|claim| claim.name() == name),
+        Some(("Node", name)) => node_name(volume) == Some(name),
+        Some(_) => false,
+    }
+}
+
+/// The affinity names a host, which need not be the Node's name.
+fn node_name(volume: &Value) -> Option<&str> {
+    let label = volume["metadata"]["labels"][NODE_LABEL].as_str();
+    label.filter(|_| is_local(volume)).or_else(|| node_of_volume(volume))
+}
+
+fn summarize(snapshot: &Snapshot, volume: &Value) -> VolumeSummary {
+    let spec = &volume["spec"];
+    let state = state_of(snapshot, volume);
+    let last_good = state.status.last_good.as_ref();
+    let capacity = Quantity::parse(spec["capacity"]["storage"].text()).map_or(0, |size| size.as_i64());
+    VolumeSummary {
+        name: volume.name().to_owned(),
+        namespace: shortened(spec["claimRef"]["namespace"].text()),
+        claim: shortened(spec["claimRef"]["name"].text()),
+        phase: shortened(volume["status"]["phase"].text()),
+        storage_class: spec["storageClassName"].text().to_owned(),
+        node: node_name(volume).map(shortened),
+        nfs_server: spec["nfs"]["server"].as_str().map(shortened),
+        capacity_bytes: u64::try_from(capacity).unwrap_or(0),
+        usage: None,
+        backups_enabled: state.policy.is_some(),
+        last_good_backup: last_good.map(|backup| backup.time),
+        backup_bytes: last_good.map(|backup| backup.bytes),
+        backup_progress: state.status.progress,
+        restore_progress: state.restore.as_ref().and_then(|restore| restore.progress),
+        states: labels(snapshot, volume, &state),
+    }
+}
+
+fn labels(snapshot: &Snapshot, volume: &Value, state: &VolumeState) -> Vec<VolumeStateLabel> {
+    let mut labels = Vec::new();
+    let mut add = |text: &str, severity| {
+        labels.push(VolumeStateLabel {
+            text: text.to_owned(),
+            severity,
+        });
+    };
+    let critical = Some(Severity::Critical);
+    let warning = Some(Severity::Warning);
+    let has_passed = |deadline: Option<Timestamp>| deadline.is_some_and(|deadline| deadline < snapshot.now);
+
+    let phase = volume["status"]["phase"].text();
+    if !matches!(phase, "Bound" | "") {
+        add(&phase.to_lowercase(), warning.filter(|_| phase == "Failed"));
+    }
+    if lacks_node(snapshot, volume) {
+        add("node missing", critical);
+    }
+    if state.is_data_missing() {
+        add("data missing", critical);
+    }
+    if state.is_moving {
+        add("moving", None);
+    }
+    if let Some(restore) = &state.restore {
+        match (&restore.error, restore.progress) {
+            (Some(_), _) => add("restore failing", critical),
+            (None, Some(progress)) => add(&with_percent("restoring", progress), None),
+            (None, None) => add("restore pending", None),
+        }
+    }
+    if let Some(progress) = state.status.progress {
+        add(&with_percent("backing up", progress), None);
+    }
+    if state.backup_error().is_some() {
+        add("backup failed", warning);
+    }
+    if has_passed(state.backup_deadline()) {
+        add("backup overdue", warning);
+    }
+    if state.verification_error().is_some() {
+        add("verification failed", critical);
+    } else if has_passed(state.verification_deadline()) {
+        add("verification overdue", warning);
+    }
+    labels
+}
+
+pub(crate) fn with_percent(activity: &str, progress: Progress) -> String {
+    match progress.ratio() {
+        Some(ratio) => format!("{activity} {}%", (100.0 * ratio).floor()),
+        None => activity.to_owned(),
+    }
+}

@@ -1,0 +1,120 @@
+//! What a volume's annotations say as a whole. The diagnosis and the metrics both use it, so that they agree.
+
+use jiff::{SignedDuration, Timestamp};
+
+use crate::backup::{BackupPolicy, BackupStatus, Verification};
+use crate::restore::{RestoreRequest, RestoreStatus};
+use crate::{JsonAnnotation, MOVE, Progress};
+
+/// The condition of a PersistentVolumeClaim whose volume a pod has mounted.
+pub const CREATED_CONDITION: &str = "keelson.dev/VolumeCreated";
+const MIN_BACKUP_GRACE: SignedDuration = SignedDuration::from_hours(1);
+const MAX_VERIFICATION_AGE: SignedDuration = SignedDuration::from_hours(3 * 24);
+
+#[derive(Clone, Debug)]
+pub struct VolumeState {
+    pub policy: Option<BackupPolicy>,
+    /// It stays when backups are turned off, and is then out of date.
+    pub status: BackupStatus,
+    pub verification: Option<Verification>,
+    pub restore: Option<PendingRestore>,
+    pub is_moving: bool,
+    first_use: Option<Timestamp>,
+}
+
+#[derive(Clone, Debug)]
+pub struct PendingRestore {
+    pub request: RestoreRequest,
+    pub error: Option<String>,
+    pub progress: Option<Progress>,
+}
+
+impl VolumeState {
+    /// `first_use` is the time of the claim's [`CREATED_CONDITION`].
+    pub fn read<'a>(annotation: &dyn Fn(&str) -> Option<&'a str>, first_use: Option<Timestamp>) -> Self {
+        let restore_status = RestoreStatus::parse(annotation(RestoreStatus::KEY));
+        let request = RestoreRequest::parse(annotation(RestoreRequest::KEY));
+        let request = request.filter(|request| !request.is_completed_by(restore_status.as_ref()));
+        let restore = request.map(|request| {
+            // The status may still be that of an earlier request.
+            let status = restore_status.filter(|status| status.id == request.id);
+            let status = status.unwrap_or_default();
+            PendingRestore {
+                request,
+                error: status.error,
+                progress: status.progress,
+            }
+        });
+        Self {
+            policy: BackupPolicy::parse(annotation(BackupPolicy::KEY)),
+            status: BackupStatus::parse(annotation(BackupStatus::KEY)).unwrap_or_default(),
+            verification: Verification::parse(annotation(Verification::KEY)),
+            restore,
+            is_moving: annotation(MOVE).is_some(),
+            first_use,
+        }
+    }
+
+    /// Whether the volume has never had data to back up.
+    pub fn is_unused(&self) -> bool {
+        self.status.has_no_data && self.status.last_good.is_none() && self.first_use.is_none()
+    }
+
+    /// Whether the node has lost data that was backed up, and no restore is under way.
+    pub fn is_data_missing(&self) -> bool {
+        self.policy.is_some() && self.status.has_no_data && self.status.last_good.is_some() && self.restore.is_none()
+    }
+
+    /// The policy, unless no backup can be expected of the volume now.
+    fn active_policy(&self) -> Option<&BackupPolicy> {
+        let has_data = !self.is_unused() && !self.is_data_missing() && self.restore.is_none();
+        self.policy.as_ref().filter(|_| has_data)
+    }
+
+    /// Why the last attempt failed.
+    pub fn backup_error(&self) -> Option<&str> {
+        self.active_policy()?;
+        self.status.error.as_deref()
+    }
+
+    /// When the volume counts as overdue, unless it gets another good backup.
+    pub fn backup_deadline(&self) -> Option<Timestamp> {
+        let policy = self.active_policy()?;
+        let start = match &self.status.last_good {
+            Some(backup) => backup.time,
+            None => self.first_chance(policy),
+        };
+        let seconds = i64::try_from(policy.interval_seconds.saturating_mul(2)).unwrap_or(i64::MAX);
+        start
+            .checked_add(SignedDuration::from_secs(seconds).max(MIN_BACKUP_GRACE))
+            .ok()
+    }
+
+    pub fn verification_error(&self) -> Option<&str> {
+        self.policy.as_ref()?;
+        self.verification.as_ref()?.error.as_deref()
+    }
+
+    /// When the volume's backups count as unverified.
+    pub fn verification_deadline(&self) -> Option<Timestamp> {
+        let policy = self.policy.as_ref()?;
+        self.status.last_good.as_ref()?;
+        let start = match &self.verification {
+            Some(verification) => verification.time,
+            None => self.first_chance(policy),
+        };
+        start.checked_add(MAX_VERIFICATION_AGE).ok()
+    }
+
+    /// The earliest time at which a backup could have been taken.
+    fn first_chance(&self, policy: &BackupPolicy) -> Timestamp {
+        self.first_use.map_or(policy.since, |time| time.max(policy.since))
+    }
+}
+
+impl Progress {
+    /// From 0 to 1; `None` if the total is unknown.
+    pub fn ratio(self) -> Option<f64> {
+        (self.total_bytes > 0).then(|| (self.done_bytes as f64 / self.total_bytes as f64).min(1.0))
+    }
+}
