@@ -60,7 +60,7 @@ const tests = {
     await page.goto(link);
     await eventually(() => assert.match(keelson("volume", "list"), /^shop\/uploads +node-1 +1.0 GiB +disk: .* not backed up +ok$/m), 180000);
     const text = keelson("volume", "list", "--namespace", "shop");
-    assert.match(text, /^shop\/orders +silent .* restoring 40%$/m);
+    assert.match(text, /^shop\/orders +silent .* node not ready, restoring 40%$/m);
     assert.match(text, /^shop\/archive +removed .* node missing$/m);
     assert.match(text, /^shop\/shared +NFS 127.0.0.1 +5.0 GiB +- /m);
     assert.match(text, /Node silent reported: <img.* \[2J forged$/m);

@@ -11,6 +11,7 @@ use unstructured::quantity::Quantity;
 
 use crate::json::Json;
 use crate::report::shortened;
+use crate::rules::cluster::is_down;
 use crate::rules::storage::{lacks_node, node_of_volume};
 use crate::snapshot::Snapshot;
 use crate::{Scope, Severity};
@@ -155,6 +156,10 @@ fn labels(snapshot: &Snapshot, volume: &Value, state: &VolumeState) -> Vec<Volum
     }
     if lacks_node(snapshot, volume) {
         add("node missing", critical);
+    }
+    let node = node_name(volume).and_then(|name| snapshot.get("Node", "", name));
+    if node.is_some_and(is_down) {
+        add("node not ready", warning);
     }
     if state.is_data_missing() {
         add("data missing", critical);

@@ -175,7 +175,7 @@ async fn restore_explains_a_waiting_pod_and_a_failed_backup_does_not() {
     let failed = json!({"backup-policy": policy(HOUR, 60), "backup-status": {"error": "denied"}});
     for (annotations, expected) in [
         (json!({"restore": restore()}), vec![("VolumeRestorePending", 1)]),
-        (failed, vec![("VolumeBackupFailed", 0), ("PodNotReady", 1)]),
+        (failed, vec![("VolumeBackupFailed", 0), ("PodNotReady", 0)]),
     ] {
         let mut waiting = pod(false, json!({"state": {"waiting": {"reason": "ContainerCreating"}}}));
         waiting["spec"]["volumes"] = json!([{"persistentVolumeClaim": {"claimName": "web"}}]);
