@@ -7,9 +7,10 @@ use std::sync::Arc;
 use api::quantity::Quantity;
 
 use crate::cluster::ClusterCache;
-use crate::framework::{CycleContext, FilterVerdict};
+use crate::framework::{CycleContext, Filter as _, FilterVerdict};
 use crate::isolate::isolate;
 use crate::node::NodeInfo;
+use crate::plugins::{CORDON_TAINT, NodeUnschedulable};
 use crate::pod::PodInfo;
 use crate::profile::SchedulingProfile;
 
@@ -53,6 +54,10 @@ fn explain_filters(cycle: CycleContext<'_>, profile: &SchedulingProfile) -> Stri
     {
         return format!("{} cannot run on any node: {why}\n  {}\n", pod.key, filter.remedy());
     }
+    let reports_cordons = checks
+        .iter()
+        .any(|(filter, _)| filter.name() == NodeUnschedulable.name());
+    let cordon_taint = format!("{{{CORDON_TAINT}: }}");
     let (mut groups, mut fitting) = (BTreeMap::<String, RejectionGroup<'_>>::new(), 0);
     for node in nodes {
         let mut reasons = BTreeSet::new();
@@ -61,6 +66,10 @@ fn explain_filters(cycle: CycleContext<'_>, profile: &SchedulingProfile) -> Stri
                 continue;
             };
             for why in why {
+                // One `kubectl uncordon` removes both reasons.
+                if reports_cordons && node.is_unschedulable && why.ends_with(&cordon_taint) {
+                    continue;
+                }
                 let group = groups.entry(why.clone().into_owned()).or_default();
                 (group.plugin, group.remedy) = (filter.name(), filter.remedy());
                 group.nodes.push(node);
@@ -152,6 +161,27 @@ fn describe_headroom(why: &str, pod: &PodInfo, nodes: &[&NodeInfo]) -> String {
 mod tests {
     use super::*;
     use crate::testing::{node, pod};
+
+    #[test]
+    fn cordon_is_one_reason_and_hides_no_other_taint() {
+        let mut cluster = ClusterCache::default();
+        let plain = node("plain").taint(CORDON_TAINT, "", "NoSchedule");
+        let tainted = node("tainted")
+            .taint(CORDON_TAINT, "", "NoSchedule")
+            .taint("team", "red", "NoSchedule");
+        for builder in [plain, tainted] {
+            let mut cordoned = Arc::unwrap_or_clone(builder.build());
+            cordoned.spec.get_or_insert_default().unschedulable = Some(true);
+            cluster.put_node(Arc::new(cordoned));
+        }
+        let text = explain(&pod("web").info(), &SchedulingProfile::default(), &mut cluster);
+        assert!(text.contains("2          1  node(s) were unschedulable"), "{text}");
+        assert!(
+            text.contains("1          0  node(s) had untolerated taint {team: red}"),
+            "{text}"
+        );
+        assert!(!text.contains(CORDON_TAINT), "{text}");
+    }
 
     #[test]
     fn reasons_are_grouped_and_closest_fit_is_listed_first() {

@@ -7,6 +7,9 @@ use crate::framework::{ClusterEvent, ClusterEventKind, CycleContext, Filter, Fil
 use crate::node::NodeInfo;
 use crate::pod::PodInfo;
 
+/// The taint that kube-controller-manager gives a cordoned node.
+pub(crate) const CORDON_TAINT: &str = "node.kubernetes.io/unschedulable";
+
 #[derive(Debug)]
 pub struct NodeUnschedulable;
 
@@ -19,7 +22,7 @@ impl Filter for NodeUnschedulable {
 
     fn prepare<'a>(&self, cycle: CycleContext<'a>) -> Option<Box<dyn NodeCheck + 'a>> {
         let cordon = api::core::v1::Taint {
-            key: "node.kubernetes.io/unschedulable".to_owned(),
+            key: CORDON_TAINT.to_owned(),
             effect: "NoSchedule".to_owned(),
             ..Default::default()
         };

@@ -3,6 +3,7 @@
 use api::core::v1::{Taint, Toleration};
 use predicates::node::tolerates;
 
+use super::CORDON_TAINT;
 use crate::cluster::ClusterCache;
 use crate::framework::{
     ClusterEvent, ClusterEventKind, CycleContext, Filter, FilterVerdict, NodeCheck, NodeScore, Scorer,
@@ -51,7 +52,9 @@ impl Filter for TaintToleration {
 impl NodeCheck for Tolerations<'_> {
     fn check(&self, node: &NodeInfo) -> FilterVerdict {
         let repels = |taint: &&Taint| taint.effect == "NoSchedule" || taint.effect == "NoExecute";
-        match node.taints().iter().filter(repels).find(|taint| !self.cover(taint)) {
+        let untolerated = node.taints().iter().filter(repels).filter(|taint| !self.cover(taint));
+        // NodeUnschedulable reports a cordon, so its taint should not hide another.
+        match untolerated.min_by_key(|taint| node.is_unschedulable && taint.key == CORDON_TAINT) {
             None => FilterVerdict::Fits,
             Some(taint) => FilterVerdict::Unresolvable(
                 format!(
