@@ -33,6 +33,8 @@ const WARNING_SINCE_FLAG: &str = "--since=-1h";
 const MAX_CLOCK_SKEW_SECONDS: i64 = 120;
 /// Kubelets renew every ten seconds by default.
 const LEASE_RENEWAL_WAIT: Duration = Duration::from_secs(12);
+/// After an API outage, a kubelet can renew its Lease this much earlier than kube-proxy, which then looks stopped.
+const HEARTBEAT_RECOVERY_WAIT: Duration = Duration::from_secs(20);
 /// Problems of the diagnosis that the sections on members, nodes and backups already show, from what this host knows.
 const REPORTED_ELSEWHERE: [&str; 3] = ["APIServerUnreachable", "NodeNotReady", "BackupsFailing"];
 /// Problems that are printed but not counted. From another node, they look like a gateway that was disabled, a firewall
@@ -355,7 +357,10 @@ async fn report_diagnosis(nodes: &NodeList, machine: &NodeDescription) -> usize 
         checks: &[Check::Nodes, Check::ControlPlane],
         object: None,
     };
-    let diagnosis = match async { problems::diagnose(&nodes.api()?, &scope).await }.await {
+    let diagnose = async || problems::diagnose(&nodes.api()?, &scope).await;
+    let is_proxy_down = |report: &Report| report.problems.iter().any(|problem| problem.reason == "KubeProxyDown");
+    let is_final = |result: &Result<Report>| !result.as_ref().is_ok_and(is_proxy_down);
+    let diagnosis = match super::check::poll(HEARTBEAT_RECOVERY_WAIT, diagnose, is_final).await {
         Ok(diagnosis) => diagnosis,
         Err(error) => {
             output::line(format_args!("\ndaemons of the other nodes: unknown: {error:#}"));
