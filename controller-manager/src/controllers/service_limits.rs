@@ -1,7 +1,7 @@
 //! Gives a condition to the Services that exceed kube-proxy's limits. A namespace's Services share a budget, so they
 //! are reconciled together.
 
-use api::core::v1::Service;
+use api::core::v1::{Namespace, Service};
 use api::discovery::v1::EndpointSlice;
 use api::{Object, ObjectKey};
 use client::{Cache, Client, Event};
@@ -12,6 +12,13 @@ use crate::setup::{ControllerSetup, NAMESPACE};
 
 const CONDITION: &str = "ProxyRulesRejected";
 const WORKERS: usize = 2;
+/// On the namespace kube-system, with the value `false` if kube-proxy does not implement Services.
+const SERVICE_PROXY_ANNOTATION: &str = "keelson.dev/service-proxy";
+
+fn turns_limits_off(namespace: &Namespace) -> bool {
+    let annotation = namespace.annotations().get(SERVICE_PROXY_ANNOTATION);
+    namespace.name() == "kube-system" && annotation.is_some_and(|value| value == "false")
+}
 
 fn namespace_key(event: &Event<impl Object>) -> ObjectKey {
     ObjectKey::new(event.object().namespace(), "services")
@@ -30,14 +37,26 @@ pub(super) fn start(setup: &mut ControllerSetup) {
             waking.add(namespace_key(event));
         }
     });
+    let waking = queue.clone();
+    let namespaces = setup.informers.namespaces.lazy_cache();
+    setup.informers.namespaces.on_event(move |event| {
+        if matches!(event, Event::Updated { old, new } if turns_limits_off(old) != turns_limits_off(new)) {
+            for namespace in namespaces.list() {
+                waking.add(ObjectKey::new(namespace.name(), "services"));
+            }
+        }
+    });
     let client = setup.client.clone();
     setup.run("service_limits", queue, WORKERS, move |caches| {
         move |key: ObjectKey| {
+            let kube_system = caches.namespaces.get(&ObjectKey::new("", "kube-system"));
+            let has_limits = !kube_system.is_some_and(|namespace| turns_limits_off(&namespace));
             reconcile(
                 client.clone(),
                 caches.services.clone(),
                 caches.endpoint_slices.clone(),
                 key.namespace,
+                has_limits,
             )
         }
     });
@@ -48,6 +67,7 @@ async fn reconcile(
     services: Cache<Service>,
     slices: Cache<EndpointSlice>,
     namespace: String,
+    has_limits: bool,
 ) -> Result<Action, Error> {
     let services = services.by_index(NAMESPACE, &namespace);
     let rejected = services::admit(&services, &slices.by_index(NAMESPACE, &namespace)).rejected;
@@ -55,6 +75,7 @@ async fn reconcile(
     for service in &services {
         let cause = rejected
             .get(&service.key())
+            .filter(|_| has_limits)
             .map(|rejection| rejection.describe(services::COUNTED_PARTS));
         let message = cause.map(|cause| format!("{}: {cause}", services::REJECTION_EFFECT));
         outcome = outcome.and(write_limit_condition(&client, service, CONDITION, message.as_deref()).await);

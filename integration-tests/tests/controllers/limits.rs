@@ -199,6 +199,10 @@ fn service_above_the_proxy_limit_has_a_condition() {
     kubectl.run_with("create --validate=false -f -", &list([service, slice]));
     let reason = r#"{.status.conditions[?(@.type=="ProxyRulesRejected")].reason}"#;
     wait_for_field(&kubectl, "service/web", reason, "LimitExceeded");
+    kubectl.run("annotate namespace kube-system keelson.dev/service-proxy=false");
+    wait_for_field(&kubectl, "service/web", "{.metadata.name}{.status.conditions}", "web");
+    kubectl.run("annotate namespace kube-system keelson.dev/service-proxy-");
+    wait_for_field(&kubectl, "service/web", reason, "LimitExceeded");
     kubectl.run(r#"patch endpointslice web --type=merge -p '{"endpoints": []}'"#);
     wait_for_field(&kubectl, "service/web", "{.metadata.name}{.status.conditions}", "web");
 }

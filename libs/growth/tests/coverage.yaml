@@ -129,6 +129,7 @@ annotations:
   - keelson.dev/provisions-nfs
   - keelson.dev/restore
   - keelson.dev/restore-status
+  - keelson.dev/service-proxy
   - keelson.dev/storage-class
   - keelson.dev/tracks-volume-creation
   - keelson.dev/volumes

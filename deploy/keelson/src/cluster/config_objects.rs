@@ -89,6 +89,12 @@ pub async fn update(api: &ApiClient, old: &ClusterConfig, new: &ClusterConfig) -
         )
         .await?;
     }
+    if !was.service_proxy || !is.service_proxy {
+        // Tells kube-controller-manager that kube-proxy's limits do not apply. A flag would break a rollback.
+        let value = (!is.service_proxy).then_some("false");
+        let patch = json!({"metadata": {"annotations": {"keelson.dev/service-proxy": value}}});
+        api.patch(KUBE_SYSTEM, &patch).await?;
+    }
     if (was.dns, was.service_proxy, was.pod_network) != (is.dns, is.service_proxy, is.pod_network) {
         update_dns_service(api, new).await?;
     }
