@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use diagnosis::Json;
 use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -56,8 +57,8 @@ struct CheckRun<'a> {
     config: &'a ClusterConfig,
     skip: &'a [OptionalCheck],
     probe_timeout: Duration,
-    /// The names of the selected nodes.
-    nodes: Vec<&'a str>,
+    /// The selected Nodes.
+    nodes: &'a [Value],
     cluster_size: usize,
     results: &'a Results,
 }
@@ -84,7 +85,7 @@ async fn check_and_clean_up(api: &ApiClient, arguments: &CheckArguments) -> Resu
     let nodes = api.list("/api/v1/nodes", "").await?;
     let cluster_size = nodes.len();
     let nodes = select_nodes(nodes, &arguments.nodes)?;
-    // It only improves the advice, and a user may lack the permission to read it.
+    // A user may lack the permission to read it. The advice, and whether the gateway is tested, then follow the defaults.
     let stored = StoredConfig::read(&api).await.ok().flatten();
     let config = stored.map(|stored| stored.current.config).unwrap_or_default();
 
@@ -105,12 +106,12 @@ async fn check_and_clean_up(api: &ApiClient, arguments: &CheckArguments) -> Resu
         config: &config,
         skip: &arguments.skip,
         probe_timeout: Duration::from_secs(arguments.timeout.into()),
-        nodes: nodes.iter().map(name_of).collect(),
+        nodes: &nodes,
         cluster_size,
         results: &results,
     };
     let outcome = tokio::select! {
-        outcome = run_checks(&run, &nodes) => outcome,
+        outcome = run_checks(&run) => outcome,
         () = interrupted() => Err(anyhow::anyhow!("interrupted")),
         _ = hangup.recv() => Err(anyhow::anyhow!("interrupted")),
     };
@@ -124,12 +125,12 @@ async fn check_and_clean_up(api: &ApiClient, arguments: &CheckArguments) -> Resu
     Ok(())
 }
 
-async fn run_checks(run: &CheckRun<'_>, nodes: &[Value]) -> Result<()> {
-    let pods = pods::start(run, nodes).await?;
+async fn run_checks(run: &CheckRun<'_>) -> Result<()> {
+    let pods = pods::start(run).await?;
     run.results.print(Check::Pods);
     ensure!(!pods.is_empty(), "no pod runs, so nothing else was tested");
     let with_pod = BTreeSet::from_iter(pods.iter().map(|pod| pod.node.as_str()));
-    for node in run.nodes.iter().filter(|node| !with_pod.contains(*node)) {
+    for node in run.nodes.iter().map(Json::name).filter(|node| !with_pod.contains(node)) {
         for check in Check::ON_EACH_NODE {
             run.results.record(check, node, Verdict::skipped("no pod runs there"));
         }
@@ -151,24 +152,12 @@ async fn run_checks(run: &CheckRun<'_>, nodes: &[Value]) -> Result<()> {
 
 fn select_nodes(mut nodes: Vec<Value>, names: &[String]) -> Result<Vec<Value>> {
     for name in names {
-        let exists = nodes.iter().any(|node| name_of(node) == name);
+        let exists = nodes.iter().any(|node| node.name() == name);
         ensure!(exists, "node {name:?} not found; see `kubectl get nodes`");
     }
-    nodes.retain(|node| names.is_empty() || names.iter().any(|name| name == name_of(node)));
+    nodes.retain(|node| names.is_empty() || names.iter().any(|name| name == node.name()));
     ensure!(!nodes.is_empty(), "the cluster has no nodes");
     Ok(nodes)
-}
-
-fn name_of(object: &Value) -> &str {
-    text(&object["metadata"]["name"])
-}
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
-
-fn items(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
 }
 
 /// Returns the first state that is final, or the last one at the timeout.

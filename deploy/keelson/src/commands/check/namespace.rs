@@ -1,11 +1,12 @@
 //! The namespace that holds every object of a run.
 
 use anyhow::{Result, ensure};
+use diagnosis::Json;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
 use super::results::{Check, Verdict};
-use super::{CheckRun, name_of, poll, text};
+use super::{CheckRun, poll};
 use crate::cluster::api::ApiClient;
 use crate::system::output;
 
@@ -20,20 +21,20 @@ pub async fn create(api: &ApiClient) -> Result<String> {
     let earlier = api.list(NAMESPACES, LABEL).await?;
     let metadata = json!({"generateName": NAME_PREFIX, "labels": {LABEL: "true"}});
     let own = api.create(NAMESPACES, &json!({"metadata": metadata})).await?;
-    output::line(format_args!("testing in the temporary namespace {}", name_of(&own)));
+    output::line(format_args!("testing in the temporary namespace {}", own.name()));
     for namespace in earlier.iter().filter(|namespace| is_abandoned(namespace, &own)) {
-        let name = name_of(namespace);
+        let name = namespace.name();
         output::line(format_args!("deleting the namespace {name}, left by an earlier run"));
         if let Err(error) = api.delete(&format!("{NAMESPACES}/{name}")).await {
             output::line(format_args!("warning: cannot delete it: {error:#}"));
         }
     }
-    Ok(name_of(&own).to_owned())
+    Ok(own.name().to_owned())
 }
 
 /// Both times are the API server's, so this host's clock does not matter.
 fn is_abandoned(namespace: &Value, own: &Value) -> bool {
-    let created = |object: &Value| text(&object["metadata"]["creationTimestamp"]).parse::<Timestamp>();
+    let created = |object: &Value| object["metadata"]["creationTimestamp"].text().parse::<Timestamp>();
     let (Ok(then), Ok(now)) = (created(namespace), created(own)) else {
         return false;
     };

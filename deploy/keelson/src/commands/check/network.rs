@@ -5,13 +5,14 @@ use std::net::IpAddr;
 
 use anyhow::{Context, Result};
 use check_pod::OPEN_PORT;
+use diagnosis::Json;
 use futures_util::{StreamExt, stream};
 use serde_json::{Value, json};
 
 use super::pods::{self, CheckPod, NAME_LABEL};
 use super::probes::{self, PlannedProbe, Targets};
 use super::results::{Check, Verdict};
-use super::{CONCURRENCY, CheckRun, OptionalCheck, items, name_of, text};
+use super::{CONCURRENCY, CheckRun, OptionalCheck};
 
 /// Of the Service, the Ingress and the NetworkPolicy.
 const NAME: &str = "check";
@@ -127,8 +128,8 @@ async fn create_service(run: &CheckRun<'_>, backend: &CheckPod) -> Result<Value>
 }
 
 fn cluster_ips(service: &Value) -> Vec<IpAddr> {
-    let addresses = items(&service["spec"]["clusterIPs"]).iter();
-    addresses.filter_map(|address| text(address).parse().ok()).collect()
+    let addresses = service["spec"]["clusterIPs"].items().iter();
+    addresses.filter_map(|address| address.text().parse().ok()).collect()
 }
 
 enum Ingress {
@@ -152,11 +153,10 @@ async fn create_ingress(run: &CheckRun<'_>, host: &str) -> Result<Ingress> {
     };
     let backend = json!({"service": {"name": NAME, "port": {"number": probes::SERVICE_PORT}}});
     let rule = json!({"host": host, "http": {"paths": [{"path": "/", "pathType": "Prefix", "backend": backend}]}});
-    let ingress = json!({"metadata": {"name": NAME}, "spec": {"ingressClassName": name_of(class), "rules": [rule]}});
+    let ingress = json!({"metadata": {"name": NAME}, "spec": {"ingressClassName": class.name(), "rules": [rule]}});
     let created = run.api.create(&run.path(NETWORKING, "ingresses"), &ingress).await;
     created.context("cannot create an Ingress")?;
-    let nodes = run.api.list("/api/v1/nodes", "").await?;
-    let nodes = crate::cluster::nodes::parse_nodes(&json!({"items": nodes}), &Value::Null);
+    let nodes = crate::cluster::nodes::parse_nodes(&json!({"items": run.nodes}), &Value::Null);
     Ok(Ingress::Created(
         nodes.into_iter().map(|node| (node.name, node.address)).collect(),
     ))

@@ -5,12 +5,13 @@ use std::net::IpAddr;
 
 use anyhow::{Result, ensure};
 use check_pod::{Outcome, Probe, Task};
+use diagnosis::Json;
 use futures_util::{StreamExt, stream};
 use serde_json::{Value, json};
 
 use super::namespace::MAX_RUN_TIME;
 use super::results::{Check, Verdict};
-use super::{CONCURRENCY, CheckRun, items, name_of, poll, text};
+use super::{CONCURRENCY, CheckRun, poll};
 use crate::cluster::exec;
 
 /// Its value is the pod's name.
@@ -62,7 +63,7 @@ pub fn manifest(name: &str, nodes: &[&str], task: &Task) -> Value {
 }
 
 /// Returns the pods that run.
-pub async fn start(run: &CheckRun<'_>, nodes: &[Value]) -> Result<Vec<CheckPod>> {
+pub async fn start(run: &CheckRun<'_>) -> Result<Vec<CheckPod>> {
     let account = run.path("v1", "serviceaccounts/default");
     let account = poll(run.probe_timeout, async || run.api.get(&account).await, Result::is_ok).await;
     if let Err(error) = account {
@@ -72,13 +73,13 @@ pub async fn start(run: &CheckRun<'_>, nodes: &[Value]) -> Result<Vec<CheckPod>>
     }
 
     let mut ready = Vec::new();
-    for node in nodes {
-        let condition = condition(node, "Ready");
+    for node in run.nodes {
+        let condition = node.condition("Ready");
         if condition["status"] == "True" {
-            ready.push(name_of(node));
+            ready.push(node.name());
         } else {
-            let cause = format!("the node is not Ready. {}", text(&condition["message"]));
-            run.results.record(Check::Pods, name_of(node), Verdict::failed(cause));
+            let cause = format!("the node is not Ready. {}", condition["message"].text());
+            run.results.record(Check::Pods, node.name(), Verdict::failed(cause));
         }
     }
     // The network checks need two pods.
@@ -105,7 +106,7 @@ pub async fn start(run: &CheckRun<'_>, nodes: &[Value]) -> Result<Vec<CheckPod>>
         have_settled,
     )
     .await?;
-    let listed = BTreeMap::from_iter(listed.iter().map(|pod| (name_of(pod), pod)));
+    let listed = BTreeMap::from_iter(listed.iter().map(|pod| (pod.name(), pod)));
     let events = warning_events(run).await;
     let mut running = Vec::new();
     for (name, node) in nodes_by_pod {
@@ -114,18 +115,12 @@ pub async fn start(run: &CheckRun<'_>, nodes: &[Value]) -> Result<Vec<CheckPod>>
         let is_running = verdict == Verdict::Passed;
         run.results.record(Check::Pods, &node, verdict);
         if is_running {
-            let addresses = items(&pod["status"]["podIPs"]).iter();
-            let addresses = addresses.filter_map(|entry| text(&entry["ip"]).parse().ok()).collect();
+            let addresses = pod["status"]["podIPs"].items().iter();
+            let addresses = addresses.filter_map(|entry| entry["ip"].text().parse().ok()).collect();
             running.push(CheckPod { name, node, addresses });
         }
     }
     Ok(running)
-}
-
-fn condition<'a>(object: &'a Value, kind: &str) -> &'a Value {
-    let mut conditions = items(&object["status"]["conditions"]).iter();
-    let found = conditions.find(|condition| condition["type"] == kind);
-    found.unwrap_or(&Value::Null)
 }
 
 fn container_state(pod: &Value) -> &Value {
@@ -145,7 +140,7 @@ fn has_settled(pod: &Value) -> bool {
 }
 
 fn judge_start(pod: &Value, events: &[Value]) -> Verdict {
-    let image = text(&pod["spec"]["containers"][0]["image"]);
+    let image = pod["spec"]["containers"][0]["image"].text();
     if is_running(pod) {
         Verdict::Passed
     } else if !pod.is_null() && image != check_pod::IMAGE {
@@ -170,15 +165,15 @@ pub fn explain(pod: &Value, events: &[Value]) -> String {
     let state = container_state(pod);
     let event = events
         .iter()
-        .rfind(|event| event["involvedObject"]["name"] == name_of(pod));
+        .rfind(|event| event["involvedObject"]["name"] == pod.name());
     let messages = [
         &pod["status"]["message"],
         &state["terminated"]["message"],
         &state["waiting"]["message"],
-        &condition(pod, "PodScheduled")["message"],
+        &pod.condition("PodScheduled")["message"],
         event.map_or(&Value::Null, |event| &event["message"]),
     ];
-    if let Some(message) = messages.into_iter().map(text).find(|message| !message.is_empty()) {
+    if let Some(message) = messages.into_iter().map(Json::text).find(|message| !message.is_empty()) {
         return message.to_owned();
     }
     let cause = if pod.is_null() {

@@ -2,11 +2,12 @@
 
 use anyhow::Result;
 use check_pod::Task;
+use diagnosis::Json;
 use serde_json::{Value, json};
 
 use super::pods::{self, CheckPod};
 use super::results::{Check, Verdict};
-use super::{CheckRun, OptionalCheck, name_of, poll, text};
+use super::{CheckRun, OptionalCheck, poll};
 
 /// Of the claim, and of the pod that mounts it.
 const NAME: &str = "volume";
@@ -51,7 +52,7 @@ async fn write(run: &CheckRun<'_>, pods: &[CheckPod]) -> Result<Verdict> {
 
     let path = run.path("v1", &format!("pods/{NAME}"));
     let has_ended = |pod: &Result<Value>| {
-        let phase = pod.as_ref().map(|pod| text(&pod["status"]["phase"]));
+        let phase = pod.as_ref().map(|pod| pod["status"]["phase"].text());
         matches!(phase, Ok("Succeeded" | "Failed"))
     };
     let pod = poll(run.start_timeout(), async || run.api.get(&path).await, has_ended).await?;
@@ -68,10 +69,10 @@ async fn write(run: &CheckRun<'_>, pods: &[CheckPod]) -> Result<Verdict> {
 fn choose_class<'a>(classes: &'a [Value], volumes: &[Value]) -> Result<&'a str, String> {
     let is_default = |class: &&Value| class["metadata"]["annotations"][DEFAULT_CLASS_ANNOTATION] == "true";
     let defaults = classes.iter().filter(is_default);
-    let Some(class) = defaults.max_by_key(|class| text(&class["metadata"]["creationTimestamp"])) else {
+    let Some(class) = defaults.max_by_key(|class| class["metadata"]["creationTimestamp"].text()) else {
         return Err("there is no default StorageClass".into());
     };
-    let name = name_of(class);
+    let name = class.name();
     if class["provisioner"] == "kubernetes.io/no-provisioner" || class["reclaimPolicy"] != "Delete" {
         return Err(format!(
             "the StorageClass {name} does not create and delete its volumes"
@@ -83,7 +84,7 @@ fn choose_class<'a>(classes: &'a [Value], volumes: &[Value]) -> Result<&'a str, 
         has_class && volume["spec"]["claimRef"].is_null()
     };
     match volumes.iter().find(is_unclaimed) {
-        Some(volume) => Err(format!("a claim could bind the existing volume {}", name_of(volume))),
+        Some(volume) => Err(format!("a claim could bind the existing volume {}", volume.name())),
         None => Ok(name),
     }
 }
