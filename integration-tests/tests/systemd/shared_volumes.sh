@@ -61,7 +61,8 @@ start_server() {
 /srv/squashed 127.0.0.1(rw,root_squash,no_subtree_check)
 END
     # The grace period after each start would only slow the test down.
-    printf '[nfsd]\ngrace-time=10\nlease-time=10\n' > /etc/nfs.conf
+    mkdir -p /etc/nfs.conf.d
+    printf '[nfsd]\ngrace-time=10\nlease-time=10\n' > /etc/nfs.conf.d/grace.conf
     systemctl restart nfs-server
     {
         class shared 'path: /srv/nfs' 'allowVolumeExpansion: true, mountOptions: [hard, noexec]'
