@@ -109,7 +109,7 @@ fn abandoned_diagnosis_is_cancelled_and_keeps_its_permit_until_it_stops() {
         let budgets = snapshot.budgets.clone();
         let permit = Arc::new(());
         assert!(
-            crate::evaluate(snapshot, &reader, Some(permit.clone()))
+            crate::evaluate(snapshot, rules::evaluate, &reader, Some(permit.clone()))
                 .now_or_never()
                 .is_none()
         );
