@@ -21,6 +21,7 @@ const REPORTS: &[(&str, &[&str])] = &[
     ("token list", &["tokens"]),
     ("user list", &["users"]),
     ("volume backups", &["backups", "repositories"]),
+    ("volume list", &["volumes", "problems", "unchecked"]),
     ("why", &[]),
 ];
 const FORMAT: &str = "output-format";

@@ -52,6 +52,7 @@ pub(crate) async fn run(
         copies.copier(),
         shutdown.token(),
     );
+    super::nfs_directory::removal::start(&client, &node, &mounted, &volumes, &shutdown);
     let remover = Arc::new(Remover {
         client,
         of_node,

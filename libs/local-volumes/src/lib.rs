@@ -2,7 +2,9 @@
 //! the built-in provisioner. Requests and results are JSON annotations of the PersistentVolume.
 
 pub mod backup;
+pub mod nfs;
 pub mod restore;
+pub mod state;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

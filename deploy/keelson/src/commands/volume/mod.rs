@@ -1,4 +1,4 @@
-//! `keelson volume`: the volumes of the built-in provisioner.
+//! `keelson volume`: persistent volumes and their data.
 
 mod backup;
 mod claims;
@@ -8,11 +8,13 @@ mod repositories;
 mod restore;
 mod retention;
 mod verify;
+pub(super) mod list;
 
 use anyhow::Result;
 
 use crate::cluster::kubeconfig::KubeconfigFlags;
 pub use repositories::check_access;
+use crate::system::block_on;
 
 #[derive(clap::Args)]
 pub struct VolumeArguments {
@@ -41,6 +43,8 @@ enum VolumeCommand {
         /// The PersistentVolumeClaim, as NAMESPACE/NAME or NAME.
         claim: String,
     },
+    /// List the volumes with their node, usage, last good backup and state.
+    List(list::ListArguments),
 }
 
 pub fn run(arguments: &VolumeArguments) -> Result<()> {
@@ -50,5 +54,6 @@ pub fn run(arguments: &VolumeArguments) -> Result<()> {
         VolumeCommand::Backups { claim } => backup::list(&api, claim.as_deref()),
         VolumeCommand::Restore(arguments) => restore::run(&api, arguments),
         VolumeCommand::Verify { claim } => verify::run(&api, claim),
+        VolumeCommand::List(arguments) => block_on(list::run(&api, arguments))?,
     }
 }
