@@ -169,7 +169,11 @@ impl Scheduler {
             }
             SchedulerInput::Volume(event) => {
                 self.cluster.volumes_mut().on_volume_event(&event);
-                self.requeue_on(ClusterEvent::Volume, now);
+                // Each futile attempt would double the backoff of the pod that waits for the move.
+                let volume = event.object();
+                if !crate::volumes::is_held_by_move(volume) && !local_volumes::moves::is_helper(volume.annotations()) {
+                    self.requeue_on(ClusterEvent::Volume, now);
+                }
             }
             SchedulerInput::Class(event) => {
                 self.cluster.volumes_mut().on_class_event(&event);

@@ -22,6 +22,11 @@ const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 /// The provisioner of classes with statically provisioned volumes.
 const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 
+/// A pod that is bound during the last steps of a move would stay on the node that its volume leaves.
+pub(crate) fn is_held_by_move(volume: &PersistentVolume) -> bool {
+    local_volumes::moves::holds_pods(volume.annotations())
+}
+
 /// A write that is required before a pod can be bound.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VolumeBindingStep {
@@ -319,7 +324,14 @@ impl VolumeCache {
                     claim.name()
                 )
             };
-            needs.bound.push(self.volumes.get(name).ok_or_else(missing)?);
+            let volume = self.volumes.get(name).ok_or_else(missing)?;
+            if is_held_by_move(volume) {
+                return Err(format!(
+                    "persistentvolumeclaim {:?} is being moved to another node",
+                    claim.name()
+                ));
+            }
+            needs.bound.push(volume);
             return Ok(());
         }
         let class = self.classes.get(class_of_claim(claim));

@@ -122,6 +122,9 @@ annotations:
   - keelson.dev/gateway-class
   - keelson.dev/ingress-class
   - keelson.dev/move
+  - keelson.dev/move-order
+  - keelson.dev/move-status
+  - keelson.dev/moves-volumes
   - keelson.dev/off-link-addresses
   - keelson.dev/ports-taken
   - keelson.dev/problem

@@ -2,6 +2,7 @@
 //! the built-in provisioner. Requests and results are JSON annotations of the PersistentVolume.
 
 pub mod backup;
+pub mod moves;
 pub mod restore;
 
 use serde::de::DeserializeOwned;
