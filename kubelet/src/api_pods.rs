@@ -12,6 +12,7 @@ use crate::pods::status_writer::PodStatusWriter;
 use crate::runtime::cgroups::CgroupManager;
 use crate::volumes::copy::jobs::CopyJobs;
 use crate::volumes::copy::reserve::DiskThresholds;
+use crate::volumes::moves::VolumeMover;
 use crate::volumes::{NodeVolumes, reconciler};
 use api::Object as _;
 use api::core::v1::{Node, Pod, Service};
@@ -39,6 +40,8 @@ pub(crate) struct ApiPodSource {
     pub volumes: Arc<NodeVolumes>,
     pub cgroups: CgroupManager,
     pub disk_thresholds: DiskThresholds,
+    /// Authenticates this node to the kubelet from which it receives a volume.
+    pub own_certificate: Arc<daemon::tls::ClientTls>,
     /// The garbage collector, started once all pods are known.
     pub collector: Arc<GarbageCollector>,
     pub shutdown: Shutdown,
@@ -74,6 +77,12 @@ impl ApiPodSource {
         if !self.is_ready {
             daemon::notify::ready(&self.shutdown);
         }
+        let mover = VolumeMover::new(
+            self.client.clone(),
+            self.own_certificate,
+            self.volumes.clone(),
+            self.disk_thresholds.clone(),
+        );
         let copies = CopyJobs::new(
             self.client.clone(),
             cache.clone(),
@@ -86,6 +95,7 @@ impl ApiPodSource {
             self.node,
             self.volumes,
             copies,
+            mover,
             self.shutdown.clone(),
         );
         tasks::spawn_critical("the node's volumes", looking_after);

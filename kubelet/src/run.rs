@@ -365,6 +365,7 @@ async fn serve_until(
             volumes: volumes.clone(),
             cgroups: deps.cgroups.clone(),
             disk_thresholds: disk_thresholds(&settings, &runtime).await,
+            own_certificate: own_certificate.clone(),
             collector,
             shutdown: shutdown.clone(),
             is_ready: settings.has_static_pod_source(),

@@ -364,6 +364,7 @@ impl NodeStatusReporter {
                     provisioned::node_annotation(&self.settings.root),
                     (creation::TRACKED.to_owned(), "true".to_owned()),
                     (copy::jobs::SUPPORTED.to_owned(), "true".to_owned()),
+                    (local_volumes::moves::SUPPORTED.to_owned(), "true".to_owned()),
                 ]
                 .into(),
             ),

@@ -2,7 +2,8 @@
 //! `/metrics/cadvisor`, `/metrics/probes`, `/metrics/slis`, `/stats/summary`), `/pods`, `/runningpods`, `/configz`,
 //! `/logs/`, `/checkpoint`, and the gRPC Node service for kube-apiserver.
 //!
-//! HTTP endpoints are authorized as subresources of the node; only API servers may call the Node service.
+//! HTTP endpoints are authorized as subresources of the node; only API servers may call the Node service, and only
+//! the target of a volume's move may read it below `/volume-moves/`.
 
 mod attributes;
 pub(crate) mod certificate;
@@ -16,6 +17,7 @@ mod reachability;
 mod service;
 
 use crate::config::{KubeletAuthentication, KubeletAuthorization, KubeletAuthorizationMode};
+use crate::volumes::moves;
 use api::features::Feature;
 use bytes::Bytes;
 use client::Client;
@@ -80,6 +82,9 @@ pub(crate) async fn serve(
 
 async fn handle_request(request: Request<Incoming>, admin: &AdminServer, node: Arc<NodeService>) -> Response<Body> {
     let path = request.uri().path();
+    if node.is_enabled && path.starts_with(moves::PATH_PREFIX) {
+        return moves::serve(request, &admin.tls, &node.volumes).map(Body::new);
+    }
     if !path.starts_with("/keelson.node.v1.Node/") {
         // Health endpoints need no authentication.
         let answer = match admin.handle_health(request.uri()) {

@@ -51,6 +51,8 @@ pub enum VolumeError {
     /// The volume's node affinity excludes this node.
     #[error("persistentvolume \"{0}\" is not for this node: no matching NodeSelectorTerms")]
     Elsewhere(String),
+    #[error("PersistentVolume {0} is being moved to another node: wait, or run `keelson volume move --cancel`")]
+    Moving(String),
     /// A volume of the built-in provisioner whose data is missing.
     #[error(
         "the data of PersistentVolume {volume} is missing: {} does not exist on this node. Mount its disk or restore it from a backup. To start with an empty volume instead, run `{command} {}` on the node, or delete the PersistentVolumeClaim",

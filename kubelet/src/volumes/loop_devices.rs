@@ -53,6 +53,11 @@ pub(super) fn release(root: &Path, pod: &Path) -> Result<(), VolumeError> {
     Ok(())
 }
 
+/// Whether the pod whose directory is `pod` uses the file.
+pub(super) fn is_used_by(pod: &Path, file: &Path) -> bool {
+    links(pod).iter().any(|(_, linked)| linked == file)
+}
+
 /// Whether any pod uses the file.
 pub(super) fn is_used(root: &Path, file: &Path) -> bool {
     let _turn = LOOP_DEVICE_LOCK.lock();

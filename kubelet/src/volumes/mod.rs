@@ -20,6 +20,7 @@ mod local;
 mod loop_devices;
 pub(crate) mod manager;
 mod medium;
+pub(crate) mod moves;
 pub(crate) mod nested;
 mod nfs;
 mod on_node;
@@ -73,6 +74,8 @@ pub struct NodeVolumes {
     csi: csi::CsiVolumes,
     /// The pod UID and path of each persistent volume in use.
     given: Mutex<BTreeSet<(String, PathBuf)>>,
+    fences: moves::MountFences,
+    pub(crate) outgoing: moves::OutgoingMoves,
     /// Keyed by pod UID.
     places: Mutex<HashMap<String, VolumePaths>>,
     payloads: payload_budget::PayloadBudget,
@@ -94,6 +97,8 @@ impl NodeVolumes {
             certificates: Default::default(),
             runtime,
             given: Mutex::default(),
+            fences: Default::default(),
+            outgoing: Default::default(),
             places: Mutex::default(),
             payloads: Default::default(),
             usage_calls: KeyedSemaphore::default(),

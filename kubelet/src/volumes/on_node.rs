@@ -27,6 +27,7 @@ impl NodeVolumes {
         let spec = volume.spec.clone().unwrap_or_default();
         let target = self.volume_directory(pod.uid(), "local-volume", volume.name());
         if let Some(own) = ProvisionedVolume::from_volume(volume) {
+            self.admit_mount(pod, volume, &own, &target).await?;
             // A running pod keeps its mount, even if the path has changed since.
             let mounted = target.clone();
             if !access(&own.path, move |source| {

@@ -120,6 +120,7 @@ impl ProvisionedVolume {
     /// On I/O errors.
     pub fn remove(&self) -> io::Result<()> {
         copy::remove_staging(&self.path)?;
+        super::moves::remove_record(&self.path)?;
         let removed = match self.is_device {
             true => loop_devices::detach_all(&self.path).and_then(|()| std::fs::remove_file(&self.path)),
             false => quota::release(&self.path).and_then(|()| walk::remove(&self.path)),
@@ -139,7 +140,9 @@ fn is_deletable(volume: &PersistentVolume) -> bool {
 
 pub(super) fn should_reclaim(volume: &PersistentVolume) -> bool {
     let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref());
-    phase == Some("Released") && is_deletable(volume)
+    // A move needs the PersistentVolume until it has ordered the removal of the other node's copy.
+    let is_moving = volume.annotations().contains_key(local_volumes::MOVE);
+    phase == Some("Released") && is_deletable(volume) && !is_moving
 }
 
 /// The data left by an explicitly deleted volume. One that vanished otherwise, as after restoring an old backup, keeps

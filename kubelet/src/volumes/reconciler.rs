@@ -17,6 +17,7 @@ use tokio::time::Instant;
 
 use super::NodeVolumes;
 use super::copy::jobs::CopyJobs;
+use super::moves::VolumeMover;
 use super::provisioned::{ProvisionedVolume, leftover_data, should_reclaim};
 use crate::isolation::{Unfinished, on_own_thread};
 
@@ -34,6 +35,7 @@ pub(crate) async fn run(
     node: String,
     mounted: Arc<NodeVolumes>,
     mut copies: CopyJobs,
+    mover: VolumeMover,
     shutdown: Shutdown,
 ) {
     let of_node = ListParams::default().labels(&format!("{NODE_LABEL}={node}"));
@@ -43,7 +45,9 @@ pub(crate) async fn run(
             // The receiver is gone at shutdown.
             leftover_data(event).into_iter().for_each(|own| drop(sender.send(own)));
         })
+        .on_event(mover.waker())
         .start(&shutdown);
+    mover.start(volumes.clone(), &shutdown);
     let remover = Arc::new(Remover {
         client,
         of_node,

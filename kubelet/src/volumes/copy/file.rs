@@ -6,19 +6,21 @@ use nix::sys::stat::{UtimensatFlags, utimensat};
 use nix::sys::time::TimeSpec;
 use nix::unistd::{Whence, lseek};
 use std::ffi::{CStr, CString};
-use std::fs::{File, Metadata};
+use std::fs::{File, Metadata, Permissions};
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::{FileExt as _, MetadataExt as _, lchown};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _, lchown};
 use std::path::Path;
 
 /// How much is copied between two checks.
 pub(super) const CHUNK_SIZE: u64 = 16 << 20;
 /// The kernel's limit for an extended attribute, and for the list of their names.
 const MAX_XATTR_SIZE: usize = 64 << 10;
+/// Bounds the memory that the extended attributes of a tenant's file can take.
+const MAX_TOTAL_XATTR_SIZE: usize = 16 << 20;
 
 /// Starts writeback, after which the next write through a memory mapping updates the file's change time.
-pub(super) fn flush(file: &File) -> io::Result<()> {
+pub(in crate::volumes) fn flush(file: &File) -> io::Result<()> {
     let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
     // SAFETY: the call takes no pointers.
     Errno::result(unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, flags) })?;
@@ -39,7 +41,7 @@ pub(super) fn supports_reflinks(directory: &Path) -> io::Result<bool> {
 }
 
 /// The start and the length of the next chunk between `offset` and `size` that is not a hole.
-fn next_chunk(file: &File, offset: u64, size: u64) -> io::Result<Option<(u64, u64)>> {
+pub(in crate::volumes) fn next_chunk(file: &File, offset: u64, size: u64) -> io::Result<Option<(u64, u64)>> {
     if offset >= size {
         return Ok(None);
     }
@@ -92,46 +94,102 @@ pub(super) fn has_contents(original: &File, copy: &File, check: &dyn Fn() -> io:
     Ok(true)
 }
 
-/// `from` and `to` have the same file type. A change of owner clears setuid bits and capabilities, so it comes first.
-pub(super) fn copy_metadata(from: &Path, to: &Path, metadata: &Metadata) -> io::Result<()> {
-    lchown(to, Some(metadata.uid()), Some(metadata.gid()))?;
-    if !metadata.is_symlink() {
-        let text = |path: &Path| CString::new(path.as_os_str().as_encoded_bytes());
-        copy_xattrs(&text(from)?, &text(to)?)?;
-        std::fs::set_permissions(to, metadata.permissions())?;
-    }
-    let accessed = TimeSpec::new(metadata.atime(), metadata.atime_nsec());
-    let modified = TimeSpec::new(metadata.mtime(), metadata.mtime_nsec());
-    Ok(utimensat(
-        AT_FDCWD,
-        to,
-        &accessed,
-        &modified,
-        UtimensatFlags::NoFollowSymlink,
-    )?)
+/// What a copy keeps of a file besides its contents.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::volumes) struct FileAttributes {
+    pub uid: u32,
+    pub gid: u32,
+    /// With the file type.
+    pub mode: u32,
+    pub accessed: TimeSpec,
+    pub modified: TimeSpec,
+    pub xattrs: Vec<(CString, Vec<u8>)>,
 }
 
-fn copy_xattrs(from: &CStr, to: &CStr) -> nix::Result<()> {
-    let mut buffer = vec![0; MAX_XATTR_SIZE];
-    // A new file inherits its directory's default ACL, which the original may not have.
-    for name in xattr_names(to, &mut buffer)? {
-        // SAFETY: both are valid C strings.
-        Errno::result(unsafe { libc::removexattr(to.as_ptr(), name.as_ptr()) })?;
+impl FileAttributes {
+    pub(in crate::volumes) fn read(path: &Path, metadata: &Metadata) -> io::Result<Self> {
+        let mut attributes = Self::without_xattrs(metadata);
+        if !metadata.is_symlink() {
+            attributes.xattrs = read_xattrs(&c_path(path)?)?;
+        }
+        Ok(attributes)
     }
-    for name in xattr_names(from, &mut buffer)? {
+
+    pub(in crate::volumes) fn without_xattrs(metadata: &Metadata) -> Self {
+        Self {
+            uid: metadata.uid(),
+            gid: metadata.gid(),
+            mode: metadata.mode(),
+            accessed: TimeSpec::new(metadata.atime(), metadata.atime_nsec()),
+            modified: TimeSpec::new(metadata.mtime(), metadata.mtime_nsec()),
+            xattrs: Vec::new(),
+        }
+    }
+
+    pub(in crate::volumes) fn file_type(&self) -> u32 {
+        self.mode & libc::S_IFMT
+    }
+
+    /// `path` has the same file type. A change of owner clears setuid bits and capabilities, so it comes first.
+    pub(in crate::volumes) fn apply(&self, path: &Path) -> io::Result<()> {
+        lchown(path, Some(self.uid), Some(self.gid))?;
+        if self.file_type() != libc::S_IFLNK {
+            replace_xattrs(&c_path(path)?, &self.xattrs)?;
+            std::fs::set_permissions(path, Permissions::from_mode(self.mode))?;
+        }
+        let flags = UtimensatFlags::NoFollowSymlink;
+        Ok(utimensat(AT_FDCWD, path, &self.accessed, &self.modified, flags)?)
+    }
+}
+
+/// `from` and `to` have the same file type.
+pub(super) fn copy_metadata(from: &Path, to: &Path, metadata: &Metadata) -> io::Result<()> {
+    FileAttributes::read(from, metadata)?.apply(to)
+}
+
+fn c_path(path: &Path) -> io::Result<CString> {
+    Ok(CString::new(path.as_os_str().as_encoded_bytes())?)
+}
+
+fn read_xattrs(path: &CStr) -> nix::Result<Vec<(CString, Vec<u8>)>> {
+    let mut buffer = vec![0; MAX_XATTR_SIZE];
+    let mut xattrs = Vec::new();
+    let mut total_size = 0;
+    for name in xattr_names(path, &mut buffer)? {
         // SAFETY: the strings are valid, and the call writes at most the buffer's length.
-        let size = unsafe { libc::getxattr(from.as_ptr(), name.as_ptr(), buffer.as_mut_ptr().cast(), buffer.len()) };
+        let size = unsafe { libc::getxattr(path.as_ptr(), name.as_ptr(), buffer.as_mut_ptr().cast(), buffer.len()) };
         let size = match Errno::result(size) {
             Err(Errno::ENODATA) => continue,
             size => size?.cast_unsigned(),
         };
-        // SAFETY: the strings are valid, and the buffer holds `size` bytes.
-        Errno::result(unsafe { libc::setxattr(to.as_ptr(), name.as_ptr(), buffer.as_ptr().cast(), size, 0) })?;
+        total_size += size;
+        if total_size > MAX_TOTAL_XATTR_SIZE {
+            return Err(Errno::E2BIG);
+        }
+        xattrs.push((name, buffer[..size].to_vec()));
+    }
+    Ok(xattrs)
+}
+
+fn replace_xattrs(path: &CStr, xattrs: &[(CString, Vec<u8>)]) -> nix::Result<()> {
+    // A new file inherits its directory's default ACL, which the original may not have.
+    for name in xattr_names(path, &mut vec![0; MAX_XATTR_SIZE])? {
+        // SAFETY: both are valid C strings.
+        Errno::result(unsafe { libc::removexattr(path.as_ptr(), name.as_ptr()) })?;
+    }
+    for (name, value) in xattrs {
+        // SAFETY: the strings are valid, and the call reads only the value's length.
+        Errno::result(unsafe { libc::setxattr(path.as_ptr(), name.as_ptr(), value.as_ptr().cast(), value.len(), 0) })?;
     }
     Ok(())
 }
 
-/// Omits the labels of security modules, which the runtime sets for each pod, and XFS's aliases of the ACLs.
+/// False for the labels of security modules, which the runtime sets for each pod, and XFS's aliases of the ACLs.
+pub(in crate::volumes) fn is_copied_xattr(name: &[u8]) -> bool {
+    let is_omitted = name.is_empty() || name.starts_with(b"security.") || name.starts_with(b"trusted.SGI_");
+    name == b"security.capability" || !is_omitted
+}
+
 fn xattr_names(path: &CStr, buffer: &mut [u8]) -> nix::Result<Vec<CString>> {
     // SAFETY: the string is valid, and the call writes at most the buffer's length.
     let size = match Errno::result(unsafe { libc::listxattr(path.as_ptr(), buffer.as_mut_ptr().cast(), buffer.len()) })
@@ -139,9 +197,7 @@ fn xattr_names(path: &CStr, buffer: &mut [u8]) -> nix::Result<Vec<CString>> {
         Err(Errno::EOPNOTSUPP) => 0,
         size => size?.cast_unsigned(),
     };
-    let is_omitted =
-        |name: &[u8]| name.is_empty() || name.starts_with(b"security.") || name.starts_with(b"trusted.SGI_");
     let names = buffer[..size].split(|byte| *byte == 0);
-    let names = names.filter(|name| *name == b"security.capability" || !is_omitted(name));
+    let names = names.filter(|name| is_copied_xattr(name));
     Ok(names.filter_map(|name| CString::new(name).ok()).collect())
 }

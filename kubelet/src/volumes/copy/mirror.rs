@@ -15,6 +15,7 @@ use nix::errno::Errno;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, open, openat2, readlinkat};
 use nix::sys::stat::{Mode, SFlag, mknod};
 use std::collections::{HashMap, HashSet};
+use std::ffi::OsStr;
 use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::fd::AsRawFd;
@@ -24,17 +25,17 @@ use std::time::Duration;
 
 /// File times come from a clock that ticks at least every 10 ms. A file that changed more recently than this can change
 /// again without getting a new time.
-pub(super) const SETTLE_TIME: Duration = Duration::from_millis(25);
+pub(in crate::volumes) const SETTLE_TIME: Duration = Duration::from_millis(25);
 /// How long a write is assumed to take at most: twice the time after which the kernel gives up on a disk request.
-const MAX_WRITE_TIME: Duration = Duration::from_secs(60);
+pub(in crate::volumes) const MAX_WRITE_TIME: Duration = Duration::from_secs(60);
 /// These bound the descriptors and the memory that a tenant's volume can take.
-pub(super) const MAX_DEPTH: usize = 256;
-const MAX_FILES: usize = 3_000_000;
-const PATH_FLAGS: OFlag = OFlag::O_PATH.union(OFlag::O_CLOEXEC);
+pub(in crate::volumes) const MAX_DEPTH: usize = 256;
+pub(in crate::volumes) const MAX_FILES: usize = 3_000_000;
+pub(in crate::volumes) const PATH_FLAGS: OFlag = OFlag::O_PATH.union(OFlag::O_CLOEXEC);
 
 /// Differs after any change to a file's contents or metadata.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct FileVersion {
+pub(in crate::volumes) struct FileVersion {
     device: u64,
     inode: u64,
     size: u64,
@@ -43,7 +44,7 @@ struct FileVersion {
 
 impl FileVersion {
     /// `None` if the file has not settled.
-    fn of(metadata: &Metadata) -> Option<Self> {
+    pub(in crate::volumes) fn of(metadata: &Metadata) -> Option<Self> {
         let changed = (metadata.ctime(), metadata.ctime_nsec());
         // Some file systems store whole seconds.
         let margin = SETTLE_TIME + Duration::from_secs((changed.1 == 0).into());
@@ -56,7 +57,7 @@ impl FileVersion {
     }
 }
 
-fn changed_within(metadata: &Metadata, period: Duration) -> bool {
+pub(in crate::volumes) fn changed_within(metadata: &Metadata, period: Duration) -> bool {
     let changed = i128::from(metadata.ctime()) * 1_000_000_000 + i128::from(metadata.ctime_nsec());
     jiff::Timestamp::now().as_nanosecond().abs_diff(changed) < period.as_nanos()
 }
@@ -194,15 +195,12 @@ impl<'a> Mirror<'a> {
         }
         let directory = walk::open_root(target)?;
         let target = descriptor_path(&directory);
-        let how = OpenHow::new()
-            .flags(PATH_FLAGS | OFlag::O_NOFOLLOW)
-            .resolve(ResolveFlag::RESOLVE_NO_XDEV);
         for entry in fs::read_dir(descriptor_path(source))? {
             let name = entry?.file_name();
-            match openat2(source, name.as_os_str(), how) {
+            match open_entry(source, &name) {
                 Ok(entry) => {
                     self.position.push(&name);
-                    self.update(&entry.into(), &target.join(&name), depth + 1)?;
+                    self.update(&entry, &target.join(&name), depth + 1)?;
                     self.position.pop();
                 }
                 Err(Errno::ENOENT) => self.changes += 1,
@@ -213,7 +211,7 @@ impl<'a> Mirror<'a> {
         }
         for entry in fs::read_dir(&target)? {
             let entry = entry?;
-            match openat2(source, entry.file_name().as_os_str(), how) {
+            match open_entry(source, &entry.file_name()) {
                 Ok(_) => {}
                 Err(Errno::ENOENT | Errno::EXDEV) => {
                     self.changes += 1;
@@ -226,7 +224,15 @@ impl<'a> Mirror<'a> {
     }
 }
 
-fn open_contents(source: &File) -> io::Result<File> {
+/// Opens a directory's entry as a path, without following a symlink. Fails with `EXDEV` for a mount point.
+pub(in crate::volumes) fn open_entry(directory: &File, name: &OsStr) -> nix::Result<File> {
+    let how = OpenHow::new()
+        .flags(PATH_FLAGS | OFlag::O_NOFOLLOW)
+        .resolve(ResolveFlag::RESOLVE_NO_XDEV);
+    openat2(directory, name, how).map(File::from)
+}
+
+pub(in crate::volumes) fn open_contents(source: &File) -> io::Result<File> {
     // A lease on the file must not block the kubelet.
     File::options()
         .read(true)
@@ -234,12 +240,12 @@ fn open_contents(source: &File) -> io::Result<File> {
         .open(descriptor_path(source))
 }
 
-fn too_large() -> io::Error {
+pub(in crate::volumes) fn too_large() -> io::Error {
     io::Error::other(format!(
         "the volume has more than {MAX_FILES} files or {MAX_DEPTH} levels of directories"
     ))
 }
 
-fn descriptor_path(descriptor: &impl AsRawFd) -> PathBuf {
+pub(in crate::volumes) fn descriptor_path(descriptor: &impl AsRawFd) -> PathBuf {
     format!("/proc/self/fd/{}", descriptor.as_raw_fd()).into()
 }

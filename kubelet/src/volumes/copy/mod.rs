@@ -3,13 +3,13 @@
 //!
 //! A copy is built in a staging directory and renamed when it is durable, so a volume that exists is complete.
 
-mod file;
+pub(super) mod file;
 mod freezer;
 pub(crate) mod jobs;
-mod mirror;
+pub(super) mod mirror;
 pub(crate) mod reserve;
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;
 
 use super::provisioned::ProvisionedVolume;
 use super::quota;
@@ -51,7 +51,7 @@ pub(crate) fn create<P>(
 }
 
 /// Adds the operation and its path to a bare system error.
-fn cannot(operation: &str, path: &Path) -> impl FnOnce(io::Error) -> io::Error {
+pub(super) fn cannot(operation: &str, path: &Path) -> impl FnOnce(io::Error) -> io::Error {
     move |error| {
         if error.raw_os_error().is_none() {
             return error;

@@ -20,13 +20,13 @@ pub(crate) struct DiskThresholds {
     pub image_fs: PathBuf,
 }
 
-pub(super) struct DiskReserve<'a> {
+pub(in crate::volumes) struct DiskReserve<'a> {
     directory: &'a Path,
     reserved: DiskUsage,
 }
 
 impl<'a> DiskReserve<'a> {
-    pub(super) fn new(directory: &'a Path, eviction: &DiskThresholds) -> io::Result<Self> {
+    pub(in crate::volumes) fn new(directory: &'a Path, eviction: &DiskThresholds) -> io::Result<Self> {
         let space = FsSpace::read(directory)?;
         let mut reserved = DiskUsage {
             bytes: MAX_RESERVE.min(space.total / 10),
@@ -59,7 +59,7 @@ impl<'a> DiskReserve<'a> {
     }
 
     /// Fails unless `needed` is free in addition to the reserve.
-    pub(super) fn check(&self, needed: DiskUsage) -> io::Result<()> {
+    pub(in crate::volumes) fn check(&self, needed: DiskUsage) -> io::Result<()> {
         let space = FsSpace::read(self.directory)?;
         let required = self.reserved + needed;
         let shortage = if space.available < required.bytes {

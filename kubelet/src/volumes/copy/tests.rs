@@ -11,10 +11,10 @@ const DESCRIBE: &str = r"find . -printf '%p %y %m %U:%G %n %T@ %l\n' | sort; fin
     find . ! -type l | sort | xargs getfattr -d -m -";
 
 /// A directory that has the volume `source`, on a file system of its own.
-struct Disk(tempfile::TempDir);
+pub(in crate::volumes) struct Disk(pub tempfile::TempDir);
 
 impl Disk {
-    fn new(kind: &str) -> Self {
+    pub(in crate::volumes) fn new(kind: &str) -> Self {
         testing::require_root();
         testing::require_programs(&[&format!("mkfs.{kind}"), "getfattr", "setfacl"]);
         let disk = Self(tempfile::tempdir().unwrap());
@@ -24,7 +24,7 @@ impl Disk {
         disk
     }
 
-    fn sh(&self, script: &str) -> String {
+    pub(in crate::volumes) fn sh(&self, script: &str) -> String {
         let output = Command::new("sh")
             .args(["-ec", script])
             .current_dir(&self.0)
@@ -34,7 +34,7 @@ impl Disk {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    fn describe(&self, directory: &str) -> String {
+    pub(in crate::volumes) fn describe(&self, directory: &str) -> String {
         self.sh(&format!("cd {directory}; {DESCRIBE}"))
     }
 
