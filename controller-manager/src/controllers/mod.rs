@@ -67,6 +67,7 @@ pub(crate) mod ttl;
 pub(crate) mod ttl_after_finished;
 pub(crate) mod volume_attributes_class;
 pub(crate) mod volume_expander;
+mod volume_move;
 #[cfg(test)]
 mod workload_growth_tests;
 
@@ -137,7 +138,7 @@ pub(crate) const ALIASES: [(&str, &str); 41] = [
 ];
 
 /// Each controller's name and start function.
-const CONTROLLERS: [(&str, fn(&mut ControllerSetup)); 49] = [
+const CONTROLLERS: [(&str, fn(&mut ControllerSetup)); 50] = [
     ("namespace-controller", namespace::start),
     ("serviceaccount-controller", service_account::start),
     ("serviceaccount-token-controller", token_secrets::start),
@@ -181,6 +182,7 @@ const CONTROLLERS: [(&str, fn(&mut ControllerSetup)); 49] = [
     ("persistentvolume-attach-detach-controller", attach_detach::start),
     ("persistentvolume-expander-controller", volume_expander::start),
     ("local-snapshot-controller", local_snapshot::start),
+    ("volume-move-controller", volume_move::start),
     ("ephemeral-volume-controller", ephemeral_volume::start),
     (
         "persistentvolumeclaim-protection-controller",

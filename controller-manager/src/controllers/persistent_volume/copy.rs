@@ -12,7 +12,7 @@ use super::{PROVISIONED_BY, PROVISIONER};
 
 /// Set on a Node whose kubelet copies volumes.
 const SUPPORTED: &str = "keelson.dev/copies-volumes";
-const SOURCE: &str = "keelson.dev/copy-source";
+pub(crate) const SOURCE: &str = "keelson.dev/copy-source";
 const SOURCE_CLAIM: &str = "keelson.dev/copy-source-claim";
 pub(crate) const COPIED_AT: &str = "keelson.dev/copied-at";
 pub(crate) const ERROR: &str = "keelson.dev/copy-error";

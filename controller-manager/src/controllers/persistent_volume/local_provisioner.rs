@@ -79,12 +79,7 @@ pub(super) fn named_volume(
     {
         return Err(format!("StorageClass {}: unknown parameter {unknown:?}", class.name()));
     }
-    let of_class = class
-        .parameters
-        .as_ref()
-        .and_then(|parameters| parameters.get(ROOT_PARAMETER));
-    let root = of_class.or_else(|| node.annotations().get(ROOT_ANNOTATION));
-    let root = root.map_or(DEFAULT_ROOT, |root| root.trim_end_matches('/'));
+    let root = volumes_directory(Some(class), node);
     if !root.starts_with('/') {
         return Err(format!(
             "StorageClass {}: path: expected an absolute path",
@@ -107,16 +102,6 @@ pub(super) fn named_volume(
             node.name()
         ));
     }
-    let host = node.labels().get(HOSTNAME).map_or(node.name(), String::as_str);
-    let here = NodeSelectorRequirement {
-        key: HOSTNAME.into(),
-        operator: "In".into(),
-        values: Some(vec![host.to_owned()]),
-    };
-    let term = NodeSelectorTerm {
-        match_expressions: Some(vec![here]),
-        ..Default::default()
-    };
     let tracked = node
         .annotations()
         .get(TRACKS_CREATION_ANNOTATION)
@@ -143,15 +128,36 @@ pub(super) fn named_volume(
                 path: format!("{root}/{name}"),
                 ..Default::default()
             }),
-            node_affinity: Some(VolumeNodeAffinity {
-                required: Some(NodeSelector {
-                    node_selector_terms: vec![term],
-                }),
-            }),
+            node_affinity: Some(node_affinity(node)),
             ..Default::default()
         }),
         status: None,
     })
+}
+
+/// The parent directory of the class's volumes on the node.
+pub(crate) fn volumes_directory<'a>(class: Option<&'a StorageClass>, node: &'a Node) -> &'a str {
+    let of_class = class.and_then(|class| class.parameters.as_ref()?.get(ROOT_PARAMETER));
+    let root = of_class.or_else(|| node.annotations().get(ROOT_ANNOTATION));
+    root.map_or(DEFAULT_ROOT, |root| root.trim_end_matches('/'))
+}
+
+pub(crate) fn node_affinity(node: &Node) -> VolumeNodeAffinity {
+    let host = node.labels().get(HOSTNAME).map_or(node.name(), String::as_str);
+    let here = NodeSelectorRequirement {
+        key: HOSTNAME.into(),
+        operator: "In".into(),
+        values: Some(vec![host.to_owned()]),
+    };
+    let term = NodeSelectorTerm {
+        match_expressions: Some(vec![here]),
+        ..Default::default()
+    };
+    VolumeNodeAffinity {
+        required: Some(NodeSelector {
+            node_selector_terms: vec![term],
+        }),
+    }
 }
 
 /// The `claimRef` for a PVC.

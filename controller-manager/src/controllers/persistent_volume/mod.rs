@@ -6,7 +6,7 @@
 
 mod claim;
 pub(crate) mod copy;
-mod local_provisioner;
+pub(crate) mod local_provisioner;
 mod recycle;
 mod volume;
 
