@@ -72,6 +72,8 @@ enum Command {
     Token(token::TokenCommand),
     /// Give colleagues expiring kubeconfigs, and revoke them.
     User(user::UserArguments),
+    /// Work with the volumes of the default StorageClass.
+    Volume(commands::volume::VolumeArguments),
     /// Show the status of this node and its cluster: daemons, API servers, nodes, certificates and warnings.
     Status,
     /// Test the cluster end to end with temporary pods: network, Services, DNS, NetworkPolicy, volumes and more.
@@ -119,6 +121,7 @@ fn main() -> ExitCode {
         Command::VirtualAddress(arguments) => virtual_address::virtual_address(&arguments),
         Command::Token(command) => token::token(&command),
         Command::User(arguments) => user::run(&arguments),
+        Command::Volume(arguments) => commands::volume::run(&arguments),
         Command::Status => status::status(),
         Command::Check(arguments) => commands::check::run(&arguments),
         Command::Reset(arguments) => reset::reset(&arguments),

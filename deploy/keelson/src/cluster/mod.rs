@@ -20,4 +20,5 @@ pub mod sealed;
 pub mod token;
 pub mod token_secrets;
 mod transport;
+pub mod volume_move;
 pub mod workloads;

@@ -23,4 +23,5 @@ pub mod token;
 pub mod upgrade;
 pub mod user;
 pub mod virtual_address;
+pub mod volume;
 pub mod why;

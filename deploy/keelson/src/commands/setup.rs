@@ -116,6 +116,9 @@ pub enum NodeCommand {
         /// Continue even if it has volumes that no other node can use.
         #[arg(long)]
         abandon_volumes: bool,
+        /// First move its volumes of the default StorageClass to this node, one pod at a time.
+        #[arg(long, value_name = "NODE", value_parser = node_name, conflicts_with = "force")]
+        move_volumes_to: Option<String>,
         /// List those volumes and change nothing.
         #[arg(long)]
         dry_run: bool,
@@ -305,6 +308,7 @@ pub fn node(command: &NodeCommand) -> Result<()> {
             name,
             force,
             abandon_volumes,
+            move_volumes_to,
             dry_run,
             timeout,
         } => {
@@ -315,7 +319,12 @@ pub fn node(command: &NodeCommand) -> Result<()> {
                 "{name} is this node; use `keelson reset` to remove it from the cluster"
             );
             let api = register.api()?;
-            block_on(node_volumes::check_removal(&api, name, *abandon_volumes || *force))??;
+            let may_abandon = *abandon_volumes || *force;
+            if let Some(target) = move_volumes_to {
+                block_on(node_volumes::move_away(&api, name, target, may_abandon, *dry_run))??;
+            } else {
+                block_on(node_volumes::check_removal(&api, name, may_abandon))??;
+            }
             if *dry_run {
                 return block_on(removal::ensure_known(&api, name))?;
             }

@@ -1,33 +1,92 @@
-//! Names the volumes that a node takes with it when it leaves the cluster.
+//! Names the volumes that a node takes with it when it leaves the cluster, and moves them away.
 
 use std::path::Path;
 
 use anyhow::{Result, ensure};
 use diagnosis::volume_fits_node;
+use local_volumes::JsonAnnotation as _;
+use local_volumes::moves::MoveOrder;
 use serde_json::{Value, json};
 
 use crate::cluster::api::ApiClient;
+use crate::cluster::volume_move::{self, ClusterObjects, MoveOptions};
 use crate::system::{block_on, output};
 
 const VOLUMES_PATH: &str = "/api/v1/persistentvolumes";
 
 /// Prints the volumes that only this node can use. If there are any, fails unless they `may_be_abandoned`.
 pub async fn check_removal(api: &ApiClient, name: &str, may_be_abandoned: bool) -> Result<()> {
-    let volumes = api.list(VOLUMES_PATH, "").await?;
+    let tied = list_tied(api, name).await?;
+    check_abandoned(name, &tied, may_be_abandoned, "add --move-volumes-to NODE")
+}
+
+/// Moves the node's volumes to `target`. Fails before the first move if one is refused, or if other volumes would be
+/// left that may not be abandoned.
+pub async fn move_away(api: &ApiClient, name: &str, target: &str, may_abandon: bool, is_dry_run: bool) -> Result<()> {
+    ensure!(name != target, "--move-volumes-to must name another node");
+    let tied = list_tied(api, name).await?;
+    let objects = ClusterObjects::read(api).await?;
+    let mut movable = Vec::new();
+    let mut others = Vec::new();
+    for volume in &tied {
+        let volume_name = volume["metadata"]["name"].as_str().unwrap_or_default();
+        match objects.volume(volume_name) {
+            // The drain deletes it with its pod.
+            Some(found) if objects.is_ephemeral(found) => {}
+            Some(found) if volume_move::is_movable(found) => movable.push(volume_name),
+            _ => others.push(volume.clone()),
+        }
+    }
+    check_abandoned(name, &others, may_abandon, "they cannot be moved: delete them")?;
+    // `keelson apply` checks a removal before it joins the new nodes.
+    if is_dry_run && objects.node(target).is_none() {
+        let count = movable.len();
+        output::line(format_args!(
+            "{count} volume(s) would move to {target}, which is not a node yet"
+        ));
+        return Ok(());
+    }
+    let options = MoveOptions {
+        target,
+        evicts_bare_pods: true,
+    };
+    for next in volume_move::plan(&objects, &movable, options)? {
+        output::line(&next);
+        if !is_dry_run {
+            let request = volume_move::start(api, &next).await?;
+            volume_move::follow(api, &request).await?;
+        }
+    }
+    // A pod may have got a new volume on the node meanwhile.
+    let mut left = list_tied(api, name).await?;
+    left.retain(|volume| {
+        !tied
+            .iter()
+            .any(|known| known["metadata"]["name"] == volume["metadata"]["name"])
+    });
+    check_abandoned(name, &left, may_abandon, "run this command again")
+}
+
+async fn list_tied(api: &ApiClient, name: &str) -> Result<Vec<Value>> {
+    let mut volumes = api.list(VOLUMES_PATH, "").await?;
+    volumes.retain(|volume| MoveOrder::from_object(volume).is_none());
     let nodes = api.list("/api/v1/nodes", "").await?;
-    let tied = tied_to(name, &volumes, &nodes);
+    Ok(tied_to(name, &volumes, &nodes).into_iter().cloned().collect())
+}
+
+fn check_abandoned(name: &str, tied: &[Value], may_be_abandoned: bool, remedy: &str) -> Result<()> {
     if tied.is_empty() {
         return Ok(());
     }
     output::line(format_args!(
         "only {name} has these volumes; without it, their pods cannot start:"
     ));
-    for volume in &tied {
+    for volume in tied {
         output::line(format_args!("  {}", describe(volume)));
     }
     ensure!(
         may_be_abandoned,
-        "{name} has {} volume(s); copy their data and delete them, or add --abandon-volumes",
+        "{name} has {} volume(s); {remedy}, or add --abandon-volumes",
         tied.len()
     );
     Ok(())
@@ -48,7 +107,9 @@ pub fn print_local(name: Option<&str>, directory: &Path) {
     let mut lines = Vec::from_iter(volumes.iter().map(describe));
     for entry in directory.read_dir().into_iter().flatten().flatten() {
         let path = entry.path().display().to_string();
-        if entry.file_name() != "lost+found" && !volumes.iter().any(|volume| volume["spec"]["local"]["path"] == path) {
+        // A move leaves its record as a symlink to nothing.
+        let has_data = entry.file_name() != "lost+found" && entry.path().exists();
+        if has_data && !volumes.iter().any(|volume| volume["spec"]["local"]["path"] == path) {
             lines.push(path);
         }
     }

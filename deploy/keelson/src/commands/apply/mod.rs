@@ -39,6 +39,9 @@ pub struct ApplyArguments {
     /// Remove the nodes even if they have volumes that no other node can use.
     #[arg(long, requires = "remove")]
     abandon_volumes: bool,
+    /// First move the removed nodes' volumes of the default StorageClass to this node.
+    #[arg(long, value_name = "NODE", value_parser = crate::pki::node_name, requires = "remove")]
+    move_volumes_to: Option<String>,
     /// Write the admin kubeconfig to this file, replacing it.
     #[arg(long, value_name = "FILE")]
     write_kubeconfig: Option<PathBuf>,

@@ -237,6 +237,19 @@ impl Run<'_> {
         } else {
             ""
         };
+        if let Some(target) = &self.arguments.move_volumes_to {
+            ensure!(
+                self.config.host(target).is_some(),
+                "--move-volumes-to {target}: the file has no such host"
+            );
+            ensure!(
+                self.leader.has_flag("keelson node remove", "--move-volumes-to")?,
+                "--move-volumes-to: the cluster's release cannot move volumes; upgrade it first"
+            );
+            return Ok(Some(format!(
+                "keelson node remove {name} --move-volumes-to {target} {flag}"
+            )));
+        }
         let is_checked = self.leader.has_flag("keelson node remove", "--abandon-volumes")?;
         Ok(is_checked.then(|| format!("keelson node remove {name} {flag}")))
     }
