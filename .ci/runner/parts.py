@@ -32,7 +32,7 @@ OLD_KUBECTL = "binary(=cluster) & test(old_kubectl)"
 CLUSTERS = any_of(
     OLD_KUBECTL,
     "binary(=cluster) & test(three_node_cluster)",
-    "binary(=cluster) & test(/^(check|health|worst_objects)::/)",
+    "binary(=cluster) & test(/^(check|health|volume_moves|worst_objects)::/)",
     "binary(=clients) - test(=console_works_in_chromium)",
 )
 DIFFERENTIAL_API = "binary(=differential) & test(/^(api|encodings)::/)"
@@ -54,7 +54,19 @@ UNIT_TESTS_WITH_REQUIREMENTS = "test(/_as_root$/)"
 FULL: dict[str, Part] = {
     "clusters": Part(
         CLUSTERS,
-        ("old-kubectl", "playwright", "django", "python-clients", "javascript-client", "ansible", "k9s", "prometheus"),
+        (
+            "old-kubectl",
+            "playwright",
+            "django",
+            "python-clients",
+            "javascript-client",
+            "ansible",
+            "k9s",
+            "prometheus",
+            # The PostgreSQL image, and the root file system from which it is built.
+            "debian-host",
+            "manual-software",
+        ),
     ),
     "systemd": Part(
         SYSTEMD,

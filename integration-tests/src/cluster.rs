@@ -138,6 +138,14 @@ impl Cluster {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
+    /// `keelson volume` as the cluster administrator, not yet started.
+    pub fn volume_command(&self, arguments: &[&str]) -> Command {
+        let mut keelson = Command::new(&self.keelson);
+        keelson.arg("volume").args(arguments);
+        keelson.arg("--kubeconfig").arg(self.dir().join("pki/admin.kubeconfig"));
+        keelson
+    }
+
     fn run(&self, arguments: &[&str]) -> Output {
         let (command, rest) = arguments.split_first().expect("a command");
         let mut keelson = Command::new(&self.keelson);

@@ -17,11 +17,13 @@ mod node_pods;
 mod node_restrictions;
 mod node_suite;
 mod objects;
+mod postgres;
 mod restarts;
 mod snapshots;
 mod storage;
 mod streams;
 mod usage;
+mod volume_moves;
 mod workloads;
 mod worst_objects;
 

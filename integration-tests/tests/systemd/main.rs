@@ -34,6 +34,7 @@ mod rotation;
 mod s3;
 mod traffic;
 mod virtual_machine;
+mod volume_move;
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -70,6 +70,7 @@ const TESTED_SEPARATELY: &[&str] = &[
     crate::cluster_apply::PAGE,
     crate::fencing::PAGE,
     crate::reboot::PAGE,
+    crate::volume_move::PAGE,
     tasks::AUDIT,
     tasks::ENCRYPTION,
     tasks::RUNTIME_CLASS,

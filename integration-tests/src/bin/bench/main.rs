@@ -28,6 +28,7 @@ mod requests;
 mod scale;
 mod scheduling;
 mod server;
+mod volume_move;
 mod watchers;
 mod webhook;
 mod workloads;
@@ -100,6 +101,10 @@ fn main() -> ExitCode {
         // Only on request, because upstream takes six minutes for each failure.
         if chosen.iter().any(|name| name == "failover") {
             failover::measure()?;
+        }
+        // Only on request, because it needs three times the volume's size in disk space.
+        if chosen.iter().any(|name| name == "volume-move") {
+            volume_move::measure()?;
         }
         for figure in gateway::BENCHMARKS.into_iter().filter(|figure| wants(figure)) {
             isolated::measure(figure)?;

@@ -51,7 +51,7 @@ write_image miniflux.tar miniflux/miniflux:2.2.6 \
     '{"User": "65534", "Env": ["LISTEN_ADDR=0.0.0.0:8080"], "Cmd": ["/usr/bin/miniflux"]}'
 
 postgresql=/usr/lib/postgresql/15
-add_programs "$postgresql"/bin/{initdb,pg_dump,pg_isready,pg_restore,postgres} "$postgresql"/lib/{dict_snowball,hstore,plpgsql}.so
+add_programs "$postgresql"/bin/{initdb,pg_dump,pg_isready,pg_restore,pgbench,postgres,psql} "$postgresql"/lib/{dict_snowball,hstore,plpgsql}.so
 mkdir -p layer/{bin,etc,usr/share,var/run}
 mkdir -m 1777 layer/{tmp,var/run/postgresql}
 cp -a unpacked/usr/share/postgresql "$host_root/usr/share/zoneinfo" layer/usr/share
