@@ -248,6 +248,7 @@ impl Scenario {
         eventually("the copy is in place", || target_directory.join(&self.volume).exists());
         self.kill_participants("switched", command, self.target);
         assert_eq!(self.pod("spec.nodeName"), "");
+        self.assert_mount_is_refused();
 
         self.close_gates(4);
         self.wait_for("pvc-", "move-status", "Installed");
@@ -264,6 +265,23 @@ impl Scenario {
         assert_eq!(claim_uid(), uid);
         let size = self.kubectl("-n moves exec db-0 -c shell -- sh -c 'wc -c < /dev/disk'");
         assert_eq!(size.trim(), (128 << 20).to_string());
+    }
+
+    /// The kubelet must not rely on the scheduler.
+    fn assert_mount_is_refused(&self) {
+        let mount = json!({"name": "data", "mountPath": "/data"});
+        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "early"}, "spec": {
+            "nodeName": self.target,
+            "containers": [{"name": "c", "image": "keelson.dev/web:1", "volumeMounts": [mount]}],
+            "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data-db-0"}}],
+        }});
+        let kubectl = self.cluster.kubectl();
+        kubectl.run_with("create -n moves --validate=false -f -", &pod.to_string());
+        eventually("the mount fails", || {
+            let events = self.kubectl("get -n moves events --field-selector involvedObject.name=early");
+            events.contains("is being moved")
+        });
+        self.kubectl("delete -n moves pod early");
     }
 
     fn assert_moved(&self) {

@@ -81,7 +81,7 @@ pub(super) async fn until_ended(api: &ApiClient, request: &MoveRequest, prints: 
                 "waiting for kube-controller-manager; check that it runs and is upgraded",
                 "",
             );
-        } else if prints {
+        } else if prints && current.cancel.is_none() {
             let (step, detail) = describe(current.phase, &statuses);
             printer.print(&step, &detail);
         }
