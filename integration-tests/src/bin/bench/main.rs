@@ -102,7 +102,7 @@ fn main() -> ExitCode {
         if chosen.iter().any(|name| name == "failover") {
             failover::measure()?;
         }
-        // Only on request, because it needs three times the volume's size in disk space.
+        // Only on request, because it needs twice the volume's size in disk space.
         if chosen.iter().any(|name| name == "volume-move") {
             volume_move::measure()?;
         }
