@@ -68,6 +68,7 @@ pub(crate) mod ttl_after_finished;
 pub(crate) mod volume_attributes_class;
 mod volume_backup;
 pub(crate) mod volume_expander;
+mod volume_move;
 #[cfg(test)]
 mod workload_growth_tests;
 
@@ -138,7 +139,7 @@ pub(crate) const ALIASES: [(&str, &str); 41] = [
 ];
 
 /// Each controller's name and start function.
-const CONTROLLERS: [(&str, fn(&mut ControllerSetup)); 50] = [
+const CONTROLLERS: [(&str, fn(&mut ControllerSetup)); 51] = [
     ("namespace-controller", namespace::start),
     ("serviceaccount-controller", service_account::start),
     ("serviceaccount-token-controller", token_secrets::start),
@@ -183,6 +184,7 @@ const CONTROLLERS: [(&str, fn(&mut ControllerSetup)); 50] = [
     ("persistentvolume-expander-controller", volume_expander::start),
     ("local-snapshot-controller", local_snapshot::start),
     ("volume-backup-controller", volume_backup::start),
+    ("volume-move-controller", volume_move::start),
     ("ephemeral-volume-controller", ephemeral_volume::start),
     (
         "persistentvolumeclaim-protection-controller",

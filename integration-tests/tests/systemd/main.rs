@@ -35,6 +35,7 @@ mod s3;
 mod traffic;
 mod virtual_machine;
 mod volume_backup;
+mod volume_move;
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -71,6 +71,7 @@ const TESTED_SEPARATELY: &[&str] = &[
     crate::fencing::PAGE,
     crate::reboot::PAGE,
     crate::volume_backup::PAGE,
+    crate::volume_move::PAGE,
     tasks::AUDIT,
     tasks::ENCRYPTION,
     tasks::RUNTIME_CLASS,

@@ -31,6 +31,7 @@ impl NodeVolumes {
             if RestoreRequest::pending(volume.annotations()).is_some() {
                 return Err(VolumeError::BeingRestored(volume.name().to_owned()));
             }
+            self.admit_mount(pod, volume, &own, &target).await?;
             // A running pod keeps its mount, even if the path has changed since.
             let mounted = target.clone();
             if !access(&own.path, move |source| {

@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use super::NodeVolumes;
 use super::backup::BackupTasks;
 use super::copy::jobs::CopyJobs;
+use super::moves::VolumeMover;
 use super::provisioned::{ProvisionedVolume, leftover_data, should_reclaim};
 use crate::isolation::{Unfinished, on_own_thread};
 
@@ -35,6 +36,7 @@ pub(crate) async fn run(
     node: String,
     mounted: Arc<NodeVolumes>,
     mut copies: CopyJobs,
+    mover: VolumeMover,
     shutdown: Shutdown,
 ) {
     let of_node = ListParams::default().labels(&format!("{NODE_LABEL}={node}"));
@@ -44,6 +46,7 @@ pub(crate) async fn run(
             // The receiver is gone at shutdown.
             leftover_data(event).into_iter().for_each(|own| drop(sender.send(own)));
         })
+        .on_event(mover.waker())
         .start(&shutdown);
     let mut backups = BackupTasks::new(
         client.clone(),
@@ -53,6 +56,7 @@ pub(crate) async fn run(
         shutdown.token(),
     );
     super::nfs_directory::removal::start(&client, &node, &mounted, &volumes, &shutdown);
+    mover.start(volumes.clone(), &shutdown);
     let remover = Arc::new(Remover {
         client,
         of_node,

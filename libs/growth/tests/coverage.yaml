@@ -127,6 +127,9 @@ annotations:
   - keelson.dev/ingress-class
   - keelson.dev/move
   - keelson.dev/nfs-directory-mode
+  - keelson.dev/move-order
+  - keelson.dev/move-status
+  - keelson.dev/moves-volumes
   - keelson.dev/off-link-addresses
   - keelson.dev/ports-taken
   - keelson.dev/problem

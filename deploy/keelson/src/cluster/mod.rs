@@ -21,4 +21,5 @@ pub mod token;
 pub mod token_secrets;
 mod transport;
 pub mod volume_backups;
+pub mod volume_move;
 pub mod workloads;

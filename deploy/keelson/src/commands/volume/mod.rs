@@ -3,18 +3,19 @@
 mod backup;
 mod claims;
 mod format;
+pub(super) mod list;
 pub mod maintenance;
+mod relocate;
 mod repositories;
 mod restore;
 mod retention;
 mod verify;
-pub(super) mod list;
 
 use anyhow::Result;
 
 use crate::cluster::kubeconfig::KubeconfigFlags;
-pub use repositories::check_access;
 use crate::system::block_on;
+pub use repositories::check_access;
 
 #[derive(clap::Args)]
 pub struct VolumeArguments {
@@ -45,6 +46,8 @@ enum VolumeCommand {
     },
     /// List the volumes with their node, usage, last good backup and state.
     List(list::ListArguments),
+    /// Move a claim's volume to another node, and stop its pods only for the last changes.
+    Move(relocate::MoveArguments),
 }
 
 pub fn run(arguments: &VolumeArguments) -> Result<()> {
@@ -55,5 +58,6 @@ pub fn run(arguments: &VolumeArguments) -> Result<()> {
         VolumeCommand::Restore(arguments) => restore::run(&api, arguments),
         VolumeCommand::Verify { claim } => verify::run(&api, claim),
         VolumeCommand::List(arguments) => block_on(list::run(&api, arguments))?,
+        VolumeCommand::Move(arguments) => relocate::run(&api, arguments),
     }
 }
