@@ -6,6 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use md5::{Digest as _, Md5};
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+use subtle::ConstantTimeEq as _;
 
 /// About a second for each check. Every further step doubles it.
 pub(crate) const MAX_BCRYPT_COST: u32 = 14;
@@ -40,8 +41,7 @@ impl HtpasswdUsers {
         } else {
             return bcrypt::verify(password, hash).unwrap_or(false);
         };
-        // Compare in constant time.
-        made.len() == hash.len() && made.bytes().zip(hash.bytes()).fold(0, |all, (a, b)| all | (a ^ b)) == 0
+        made.as_bytes().ct_eq(hash.as_bytes()).into()
     }
 }
 

@@ -8,6 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use serde_json::Value;
 use store::{ReadAt, Store};
+use subtle::ConstantTimeEq as _;
 use types::access::UserInfo;
 use types::field::text;
 
@@ -65,7 +66,8 @@ fn validate_token(object: &Value, id: &str, secret: &str, now: Timestamp) -> Res
         return Err("the secret is being deleted");
     }
     let stored = data("token-secret");
-    if !constant_time_eq(stored.as_bytes(), secret.as_bytes()) || data("token-id") != id {
+    let secret_matches: bool = stored.as_bytes().ct_eq(secret.as_bytes()).into();
+    if !secret_matches || data("token-id") != id {
         return Err("the secret part is wrong");
     }
     let expiration = data("expiration");
@@ -92,10 +94,6 @@ fn validate_token(object: &Value, id: &str, secret: &str, now: Timestamp) -> Res
         groups,
         ..UserInfo::default()
     })
-}
-
-fn constant_time_eq(a: &[u8], b: &[u8]) -> bool {
-    a.len() == b.len() && a.iter().zip(b).fold(0, |all, (x, y)| all | (x ^ y)) == 0
 }
 
 #[cfg(test)]

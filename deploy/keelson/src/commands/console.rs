@@ -21,6 +21,7 @@ use hyper::{HeaderMap, Method, Request, Response, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
 use nix::sys::signal::{SigSet, Signal};
 use serde_json::json;
+use subtle::ConstantTimeEq as _;
 use tokio::net::TcpListener;
 
 use crate::cluster::api::{ApiClient, Body, full_body};
@@ -198,7 +199,7 @@ impl ConsoleProxy {
         let of_socket = shown
             .next()
             .and_then(|text| String::from_utf8(URL_SAFE_NO_PAD.decode(text).ok()?).ok());
-        let is_known = |token: &str| constant_time_eq(token, &self.token);
+        let is_known = |token: &str| bool::from(token.as_bytes().ct_eq(self.token.as_bytes()));
         match bearer.is_some_and(is_known) || of_socket.is_some_and(|token| is_known(&token)) {
             true => ConsoleCaller::Known,
             false => ConsoleCaller::Anybody,
@@ -222,9 +223,7 @@ impl ConsoleProxy {
         let body = Limited::new(request.into_body(), 1000).collect().await;
         let given = body.map(|body| body.to_bytes()).unwrap_or_default();
         let mut code = self.code.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        let is_right = code
-            .as_ref()
-            .is_some_and(|code| constant_time_eq(&String::from_utf8_lossy(&given), code));
+        let is_right = code.as_ref().is_some_and(|code| given.ct_eq(code.as_bytes()).into());
         if !is_right {
             return error_response(StatusCode::FORBIDDEN, "this link is invalid or has already been used");
         }
@@ -299,12 +298,6 @@ fn decide_action(caller: &ConsoleCaller, method: &Method, path: &str) -> ProxyAc
         ),
         _ => ProxyAction::PassOn,
     }
-}
-
-/// Compares in constant time.
-fn constant_time_eq(one: &str, other: &str) -> bool {
-    let differences = one.bytes().zip(other.bytes()).fold(0, |sum, (a, b)| sum | (a ^ b));
-    one.len() == other.len() && differences == 0
 }
 
 /// Extracts the `Accept` header from a WebSocket's query string.
