@@ -1,7 +1,6 @@
 //! Upstream's Pods API `v1alpha1`: agents on the node read its pods with their current status, also while the API server
 //! is unreachable.
 
-use crate::devices::wire::Empty;
 use crate::plugin::{self, unary};
 use api::Object as _;
 use api::core::v1::Pod;
@@ -9,7 +8,10 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
 use http::{Request, Response};
 use hyper::body::Incoming;
-use prost::Message;
+use kubelet_proto::pods::{
+    EventType, GetPodRequest, GetPodResponse, ListPodsRequest, ListPodsResponse, WatchPodsEvent, WatchPodsRequest,
+    method,
+};
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -22,32 +24,6 @@ use tonic::body::Body;
 
 /// Protobuf messages by UID.
 type EncodedPods = BTreeMap<String, Bytes>;
-
-const ADDED: i32 = 1;
-const MODIFIED: i32 = 2;
-const DELETED: i32 = 3;
-const INITIAL_SYNC_COMPLETE: i32 = 4;
-
-#[derive(Message)]
-struct GetPodRequest {
-    #[prost(string, tag = "1")]
-    uid: String,
-}
-
-/// With one pod, this is also the encoding of `GetPodResponse`.
-#[derive(Message)]
-struct ListPodsResponse {
-    #[prost(bytes = "bytes", repeated, tag = "1")]
-    pods: Vec<Bytes>,
-}
-
-#[derive(Message)]
-struct WatchPodsEvent {
-    #[prost(int32, tag = "1")]
-    kind: i32,
-    #[prost(bytes = "bytes", tag = "2")]
-    pod: Bytes,
-}
 
 #[derive(Debug, Default)]
 pub struct PodsApi {
@@ -90,24 +66,22 @@ impl PodsApi {
             return Status::failed_precondition("the kubelet has not loaded its pods yet").into_http();
         }
         match request.uri().path() {
-            "/v1alpha1.Pods/ListPods" => {
+            method::LIST_PODS => {
                 let pods = self.pods.borrow().values().cloned().collect();
-                unary(request, |Empty {}| Ok(ListPodsResponse { pods })).await
+                unary(request, |ListPodsRequest {}| Ok(ListPodsResponse { pods })).await
             }
-            "/v1alpha1.Pods/GetPod" => {
-                let get = |GetPodRequest { uid }| match self.pods.borrow().get(&uid) {
-                    Some(pod) => Ok(ListPodsResponse {
-                        pods: vec![pod.clone()],
-                    }),
+            method::GET_POD => {
+                let get = |GetPodRequest { pod_uid: uid }| match self.pods.borrow().get(&uid) {
+                    Some(pod) => Ok(GetPodResponse { pod: pod.clone() }),
                     None => Err(Status::not_found(format!("pod with UID {uid} not found"))),
                 };
                 unary(request, get).await
             }
-            "/v1alpha1.Pods/WatchPods" => {
-                let watch = tower::service_fn(|_: tonic::Request<Empty>| {
+            method::WATCH_PODS => {
+                let watch = tower::service_fn(|_: tonic::Request<WatchPodsRequest>| {
                     std::future::ready(Ok(tonic::Response::new(events(self.pods.subscribe()).map(Ok).boxed())))
                 });
-                let codec = tonic_prost::ProstCodec::<WatchPodsEvent, Empty>::default();
+                let codec = tonic_prost::ProstCodec::<WatchPodsEvent, WatchPodsRequest>::default();
                 tonic::server::Grpc::new(codec).server_streaming(watch, request).await
             }
             _ => Status::unimplemented("unknown method").into_http(),
@@ -120,7 +94,7 @@ fn events(mut pods: watch::Receiver<EncodedPods>) -> impl Stream<Item = WatchPod
     let seen = pods.borrow_and_update().clone();
     let mut initial = changes(&EncodedPods::new(), &seen);
     initial.push(WatchPodsEvent {
-        kind: INITIAL_SYNC_COMPLETE,
+        r#type: EventType::InitialSyncComplete.into(),
         pod: Bytes::new(),
     });
     let later = stream::unfold((pods, seen), |(mut pods, seen)| async move {
@@ -135,13 +109,16 @@ fn changes(old: &EncodedPods, new: &EncodedPods) -> Vec<WatchPodsEvent> {
     let deleted = old
         .iter()
         .filter(|(uid, _)| !new.contains_key(*uid))
-        .map(|(_, pod)| (DELETED, pod));
+        .map(|(_, pod)| (EventType::Deleted, pod));
     let others = new.iter().filter_map(|(uid, pod)| match old.get(uid) {
-        None => Some((ADDED, pod)),
-        Some(before) => (before != pod).then_some((MODIFIED, pod)),
+        None => Some((EventType::Added, pod)),
+        Some(before) => (before != pod).then_some((EventType::Modified, pod)),
     });
     deleted
         .chain(others)
-        .map(|(kind, pod)| WatchPodsEvent { kind, pod: pod.clone() })
+        .map(|(kind, pod)| WatchPodsEvent {
+            r#type: kind.into(),
+            pod: pod.clone(),
+        })
         .collect()
 }

@@ -1,7 +1,7 @@
 //! The checkpoint of device allocations, so that a restarted kubelet does not allocate a device twice. Device selection
 //! is pure.
 
-use super::wire::ContainerAllocateResponse;
+use kubelet_proto::device_plugin::ContainerAllocateResponse;
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

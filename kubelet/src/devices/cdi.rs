@@ -4,7 +4,7 @@
 //! everything that CRI can express is resolved here, and only devices that need more (such as hooks) are left to the
 //! runtime.
 
-use super::wire::{CdiDevice, ContainerAllocateResponse, DeviceMount, DeviceSpec};
+use kubelet_proto::device_plugin::{CdiDevice, ContainerAllocateResponse, DeviceSpec, Mount as DeviceMount};
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -169,7 +169,7 @@ impl CdiRegistry {
         mut needs: ContainerAllocateResponse,
         runtime: &str,
     ) -> Result<ContainerAllocateResponse, CdiError> {
-        let names = std::mem::take(&mut needs.named);
+        let names = std::mem::take(&mut needs.cdi_devices);
         if names.is_empty() {
             return Ok(needs);
         }
@@ -187,7 +187,7 @@ impl CdiRegistry {
                 if !supports_cdi(runtime) {
                     return Err(CdiError::NeedsRuntime(name));
                 }
-                needs.named.push(CdiDevice { name });
+                needs.cdi_devices.push(CdiDevice { name });
                 continue;
             }
             // A spec's common edits are applied only once.
@@ -264,7 +264,7 @@ containerEdits:
             name: (*name).to_owned(),
         });
         ContainerAllocateResponse {
-            named: named.collect(),
+            cdi_devices: named.collect(),
             ..ContainerAllocateResponse::default()
         }
     }
@@ -292,7 +292,7 @@ containerEdits:
             ),
             ("/dev/dri/card0", "rw")
         );
-        assert!(needs.mounts.len() == 1 && needs.mounts[0].read_only && needs.named.is_empty());
+        assert!(needs.mounts.len() == 1 && needs.mounts[0].read_only && needs.cdi_devices.is_empty());
 
         let hooked = || named(&["example.com/gpu=hooked"]);
         assert_eq!(

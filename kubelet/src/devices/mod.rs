@@ -6,7 +6,6 @@ pub mod cdi;
 pub mod pod_resources;
 mod registration;
 mod upstream_checkpoint;
-pub mod wire;
 
 use crate::isolation::KeyedSemaphore;
 use crate::pinning::{NumaDevice, NumaSet};
@@ -16,6 +15,11 @@ use crate::state_file;
 use allocations::{DeviceAllocation, DeviceCheckpoint, DeviceOwner};
 use api::core::v1::{Container, Pod, ResourceHealth, ResourceStatus};
 use api::meta::Quantity;
+use kubelet_proto::device_plugin::{
+    AllocateRequest, AllocateResponse, ContainerAllocateRequest, ContainerAllocateResponse,
+    ContainerPreferredAllocationRequest, Device, DevicePluginOptions, PreStartContainerRequest,
+    PreStartContainerResponse, PreferredAllocationRequest, PreferredAllocationResponse, TopologyInfo, method,
+};
 use parking_lot::Mutex;
 use proto::cri;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,11 +27,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tonic::Status;
-use wire::{
-    AllocateResponse, ContainerAllocateResponse, ContainerDeviceIdLists, ContainerPreferredAllocationRequest,
-    DeviceIds, DevicePluginOptions, Empty, PluginDevice, PreferredAllocationRequest, TopologyInfo, method,
-};
 
+/// The only version of the device plugin API that the kubelet supports.
+pub const API_VERSION: &str = "v1beta1";
 /// The socket directory, under the kubelet's root.
 const PLUGIN_DIR: &str = "device-plugins";
 const CHECKPOINT_FILE: &str = "given.json";
@@ -126,11 +128,16 @@ impl DeviceManager {
         for (name, allocation) in self.reserve(pod, container, nodes).await? {
             let (socket, options) = self.plugin(&name)?;
             all.push(allocation.response());
-            if options.prepares {
+            if options.pre_start_required {
                 let prepared = socket
-                    .call(method::PRE_START_CONTAINER, DeviceIds { ids: allocation.ids })
+                    .call(
+                        method::PRE_START_CONTAINER,
+                        PreStartContainerRequest {
+                            devices_ids: allocation.ids,
+                        },
+                    )
                     .await;
-                let _: Empty = prepared.map_err(|status| DeviceError::Plugin {
+                let _: PreStartContainerResponse = prepared.map_err(|status| DeviceError::Plugin {
                     resource: name,
                     status: Box::new(status),
                 })?;
@@ -202,15 +209,18 @@ impl DeviceManager {
                         available: free.len(),
                     });
                 }
-                let ids = match options.prefers {
+                let ids = match options.get_preferred_allocation_available {
                     true => preferred_allocation(&socket, &free, count).await.map_err(refused)?,
                     false => free.into_iter().take(count).collect(),
                 };
-                let request = ContainerDeviceIdLists {
-                    containers: vec![DeviceIds { ids: ids.clone() }],
+                let request = AllocateRequest {
+                    container_requests: vec![ContainerAllocateRequest {
+                        devices_ids: ids.clone(),
+                    }],
                 };
                 let answer: AllocateResponse = socket.call(method::ALLOCATE, request).await.map_err(refused)?;
-                let grant = DeviceAllocation::new(ids, &answer.containers.into_iter().next().unwrap_or_default());
+                let grant =
+                    DeviceAllocation::new(ids, &answer.container_responses.into_iter().next().unwrap_or_default());
                 self.update_checkpoint(|given| given.insert(owner, name, grant.clone()));
                 grant
             }
@@ -308,10 +318,10 @@ impl DeviceManager {
         }
     }
 
-    fn update_devices(&self, name: &str, number: u64, devices: Vec<PluginDevice>) {
+    fn update_devices(&self, name: &str, number: u64, devices: Vec<Device>) {
         let mut plugins = self.plugins.lock();
         if let Some(plugin) = plugins.get_mut(name).filter(|plugin| plugin.number == number) {
-            let known = |device: PluginDevice| {
+            let known = |device: Device| {
                 let known = DeviceState {
                     is_usable: device.health == "Healthy",
                     topology: device.topology,
@@ -348,18 +358,23 @@ impl DevicePlugin {
     }
 }
 
-/// The plugin's preferred devices among `available_devices`. An invalid response is ignored.
+/// The plugin's preferred devices among `free`. An invalid response is ignored.
 async fn preferred_allocation(socket: &PluginClient, free: &[String], count: usize) -> Result<Vec<String>, Status> {
     let choice = ContainerPreferredAllocationRequest {
-        available: free.to_vec(),
-        included: Vec::new(),
-        size: i32::try_from(count).unwrap_or(i32::MAX),
+        available_device_i_ds: free.to_vec(),
+        must_include_device_i_ds: Vec::new(),
+        allocation_size: i32::try_from(count).unwrap_or(i32::MAX),
     };
     let request = PreferredAllocationRequest {
-        containers: vec![choice],
+        container_requests: vec![choice],
     };
-    let answer: ContainerDeviceIdLists = socket.call(method::GET_PREFERRED_ALLOCATION, request).await?;
-    let ids = answer.containers.into_iter().next().unwrap_or_default().ids;
+    let answer: PreferredAllocationResponse = socket.call(method::GET_PREFERRED_ALLOCATION, request).await?;
+    let ids = answer
+        .container_responses
+        .into_iter()
+        .next()
+        .unwrap_or_default()
+        .device_i_ds;
     let different: BTreeSet<&String> = ids.iter().filter(|id| free.contains(id)).collect();
     match different.len() == count && ids.len() == count {
         true => Ok(ids),
@@ -388,7 +403,7 @@ pub(crate) fn apply_to_container_config(config: &mut cri::ContainerConfig, given
             }));
         config.annotations.extend(needs.annotations);
         let named = needs
-            .named
+            .cdi_devices
             .into_iter()
             .map(|device| cri::CdiDevice { name: device.name });
         config.cdi_devices.extend(named);

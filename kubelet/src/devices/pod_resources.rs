@@ -1,7 +1,6 @@
 //! Upstream's pod resources API `v1`, for device monitoring agents.
 
 use super::DeviceManager;
-use super::wire::{CdiDevice, Empty, NumaNode, TopologyInfo};
 use crate::config::cpus::CpuSet;
 use crate::dra::ClaimedDevices;
 use crate::pinning::{MemoryAmounts, NumaSet};
@@ -12,7 +11,12 @@ use api::Object as _;
 use api::core::v1::Pod;
 use http::{Request, Response};
 use hyper::body::Incoming;
-use prost::Message;
+use kubelet_proto::device_plugin;
+use kubelet_proto::pod_resources::{
+    AllocatableResourcesRequest, AllocatableResourcesResponse, CdiDevice, ClaimResource, ContainerDevices,
+    ContainerMemory, ContainerResources, DynamicResource, GetPodResourcesRequest, GetPodResourcesResponse,
+    ListPodResourcesRequest, ListPodResourcesResponse, NumaNode, PodResources, TopologyInfo, method,
+};
 use std::path::Path;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
@@ -22,120 +26,11 @@ use tonic::body::Body;
 /// Relative to the kubelet's root directory.
 const SOCKET: &str = "pod-resources/kubelet.sock";
 
-/// gRPC method paths.
-pub mod method {
-    pub const LIST: &str = "/v1.PodResourcesLister/List";
-    pub const ALLOCATABLE: &str = "/v1.PodResourcesLister/GetAllocatableResources";
-    pub const GET: &str = "/v1.PodResourcesLister/Get";
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct ListPodResourcesResponse {
-    /// Pods that have not terminated.
-    #[prost(message, repeated, tag = "1")]
-    pub pods: Vec<PodResources>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct GetPodResourcesRequest {
-    #[prost(string, tag = "1")]
-    pub name: String,
-    #[prost(string, tag = "2")]
-    pub namespace: String,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct GetPodResourcesResponse {
-    #[prost(message, optional, tag = "1")]
-    pub pod: Option<PodResources>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct PodResources {
-    #[prost(string, tag = "1")]
-    pub name: String,
-    #[prost(string, tag = "2")]
-    pub namespace: String,
-    /// Sidecars first.
-    #[prost(message, repeated, tag = "3")]
-    pub containers: Vec<ContainerResources>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct ContainerResources {
-    #[prost(string, tag = "1")]
-    pub name: String,
-    #[prost(message, repeated, tag = "2")]
-    pub devices: Vec<ContainerDevices>,
-    /// Its exclusive CPUs.
-    #[prost(int64, repeated, tag = "3")]
-    pub cpus: Vec<i64>,
-    #[prost(message, repeated, tag = "4")]
-    pub memory: Vec<ContainerMemory>,
-    #[prost(message, repeated, tag = "5")]
-    pub claims: Vec<DynamicResource>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct DynamicResource {
-    #[prost(string, tag = "2")]
-    pub name: String,
-    #[prost(string, tag = "3")]
-    pub namespace: String,
-    #[prost(message, repeated, tag = "4")]
-    pub devices: Vec<ClaimResource>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct ClaimResource {
-    #[prost(message, repeated, tag = "1")]
-    pub named: Vec<CdiDevice>,
-    #[prost(string, tag = "2")]
-    pub driver: String,
-    #[prost(string, tag = "3")]
-    pub pool: String,
-    #[prost(string, tag = "4")]
-    pub device: String,
-    #[prost(string, optional, tag = "5")]
-    pub share_id: Option<String>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct AllocatableResourcesResponse {
-    /// Includes devices that are already allocated.
-    #[prost(message, repeated, tag = "1")]
-    pub devices: Vec<ContainerDevices>,
-    #[prost(int64, repeated, tag = "2")]
-    pub cpus: Vec<i64>,
-    #[prost(message, repeated, tag = "3")]
-    pub memory: Vec<ContainerMemory>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct ContainerMemory {
-    #[prost(string, tag = "1")]
-    pub resource: String,
-    #[prost(uint64, tag = "2")]
-    pub size: u64,
-    #[prost(message, optional, tag = "3")]
-    pub topology: Option<TopologyInfo>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct ContainerDevices {
-    #[prost(string, tag = "1")]
-    pub resource: String,
-    /// A single ID. As upstream, a device on several NUMA nodes is listed once for each.
-    #[prost(string, repeated, tag = "2")]
-    pub ids: Vec<String>,
-    #[prost(message, optional, tag = "3")]
-    pub topology: Option<TopologyInfo>,
-}
-
-fn device_entries(resource: &str, id: &str, topology: Option<&TopologyInfo>) -> Vec<ContainerDevices> {
+/// As upstream, a device on several NUMA nodes is listed once for each.
+fn device_entries(resource: &str, id: &str, topology: Option<&device_plugin::TopologyInfo>) -> Vec<ContainerDevices> {
     let one = |topology| ContainerDevices {
-        resource: resource.to_owned(),
-        ids: vec![id.to_owned()],
+        resource_name: resource.to_owned(),
+        device_ids: vec![id.to_owned()],
         topology,
     };
     match topology {
@@ -143,7 +38,11 @@ fn device_entries(resource: &str, id: &str, topology: Option<&TopologyInfo>) -> 
         Some(topology) => {
             let nodes = topology.nodes.iter();
             nodes
-                .map(|node| one(Some(TopologyInfo { nodes: vec![*node] })))
+                .map(|node| {
+                    one(Some(TopologyInfo {
+                        nodes: vec![NumaNode { id: node.id }],
+                    }))
+                })
                 .collect()
         }
     }
@@ -177,7 +76,7 @@ impl DeviceManager {
 fn memory_entries(amounts: &MemoryAmounts, nodes: &NumaSet) -> Vec<ContainerMemory> {
     let nodes: Vec<_> = nodes.iter().map(|id| NumaNode { id: (*id).into() }).collect();
     let entry = |(resource, bytes): (&String, &i64)| ContainerMemory {
-        resource: resource.clone(),
+        memory_type: resource.clone(),
         size: bytes.unsigned_abs(),
         topology: Some(TopologyInfo { nodes: nodes.clone() }),
     };
@@ -190,16 +89,20 @@ fn cpu_ids(cpus: CpuSet) -> Vec<i64> {
 
 fn dynamic_resource(namespace: &str, claimed: ClaimedDevices) -> DynamicResource {
     let devices = claimed.devices.into_iter().map(|(driver, device)| ClaimResource {
-        named: device.named.into_iter().map(|name| CdiDevice { name }).collect(),
-        driver,
-        pool: device.pool,
-        device: device.device,
+        cdi_devices: device
+            .cdi_device_ids
+            .into_iter()
+            .map(|name| CdiDevice { name })
+            .collect(),
+        driver_name: driver,
+        pool_name: device.pool_name,
+        device_name: device.device_name,
         share_id: device.share_id,
     });
     DynamicResource {
-        name: claimed.claim,
-        namespace: namespace.to_owned(),
-        devices: devices.collect(),
+        claim_name: claimed.claim,
+        claim_namespace: namespace.to_owned(),
+        claim_resources: devices.collect(),
     }
 }
 
@@ -216,8 +119,8 @@ fn resources(deps: &PodWorkerDeps, pod: &Pod) -> PodResources {
                 name: container.name.clone(),
                 devices: deps.devices.container_devices(pod.uid(), &container.name),
                 memory: memory_entries(&assigned.memory, &assigned.nodes),
-                cpus: cpu_ids(assigned.cpus),
-                claims: claims
+                cpu_ids: cpu_ids(assigned.cpus),
+                dynamic_resources: claims
                     .map(|claimed| dynamic_resource(pod.namespace(), claimed))
                     .collect(),
             }
@@ -226,6 +129,7 @@ fn resources(deps: &PodWorkerDeps, pod: &Pod) -> PodResources {
         name: pod.name().to_owned(),
         namespace: pod.namespace().to_owned(),
         containers: containers.collect(),
+        ..Default::default()
     }
 }
 
@@ -250,17 +154,24 @@ async fn handle_request(request: Request<Incoming>, deps: &PodWorkerDeps) -> Res
     match request.uri().path() {
         method::LIST => {
             let pods = pods.iter().map(|pod| resources(deps, pod)).collect();
-            unary(request, |Empty {}| Ok(ListPodResourcesResponse { pods })).await
+            unary(request, |ListPodResourcesRequest {}| {
+                Ok(ListPodResourcesResponse { pod_resources: pods })
+            })
+            .await
         }
-        method::ALLOCATABLE => {
+        method::GET_ALLOCATABLE_RESOURCES => {
             let (devices, cpus) = (deps.devices.allocatable(), cpu_ids(deps.pinning.allocatable_cpus()));
             let memory = deps
                 .pinning
                 .allocatable_memory()
                 .flat_map(|(id, amounts)| memory_entries(amounts, &[id].into()))
                 .collect();
-            unary(request, |Empty {}| {
-                Ok(AllocatableResourcesResponse { devices, cpus, memory })
+            unary(request, |AllocatableResourcesRequest {}| {
+                Ok(AllocatableResourcesResponse {
+                    devices,
+                    cpu_ids: cpus,
+                    memory,
+                })
             })
             .await
         }
@@ -276,12 +187,17 @@ fn get_pod_resources(
 ) -> Result<GetPodResourcesResponse, Status> {
     let is_it = |pod: &&Arc<Pod>| {
         let meta = &pod.metadata;
-        meta.name.as_ref() == Some(&asked.name) && meta.namespace.as_ref() == Some(&asked.namespace)
+        meta.name.as_ref() == Some(&asked.pod_name) && meta.namespace.as_ref() == Some(&asked.pod_namespace)
     };
-    let missing = || Status::unknown(format!("pod {} in namespace {} not found", asked.name, asked.namespace));
+    let missing = || {
+        Status::unknown(format!(
+            "pod {} in namespace {} not found",
+            asked.pod_name, asked.pod_namespace
+        ))
+    };
     let pod = pods.iter().find(is_it).ok_or_else(missing)?;
     Ok(GetPodResourcesResponse {
-        pod: Some(resources(deps, pod)),
+        pod_resources: Some(resources(deps, pod)),
     })
 }
 
@@ -291,42 +207,15 @@ mod tests {
 
     #[test]
     fn device_is_listed_once_per_numa_node() {
-        let topology = |ids: &[i64]| TopologyInfo {
-            nodes: ids.iter().map(|id| NumaNode { id: *id }).collect(),
+        let topology = |ids: &[i64]| device_plugin::TopologyInfo {
+            nodes: ids.iter().map(|id| device_plugin::NumaNode { id: *id }).collect(),
         };
-        let places = |told: Option<TopologyInfo>| {
+        let places = |told: Option<device_plugin::TopologyInfo>| {
             let told = device_entries("example.com/gpu", "a", told.as_ref());
             let place = |one: ContainerDevices| one.topology.map(|topology| topology.nodes[0].id);
             told.into_iter().map(place).collect::<Vec<_>>()
         };
         assert_eq!(places(None), [None]);
         assert_eq!(places(Some(topology(&[0, 1]))), [Some(0), Some(1)]);
-    }
-
-    #[test]
-    fn field_numbers_match_upstream() {
-        let device = device_entries(
-            "r",
-            "a",
-            Some(&TopologyInfo {
-                nodes: vec![NumaNode { id: 1 }],
-            }),
-        )
-        .remove(0);
-        let container = ContainerResources {
-            name: "c".into(),
-            devices: vec![device],
-            ..Default::default()
-        };
-        let pod = PodResources {
-            name: "p".into(),
-            namespace: "n".into(),
-            containers: vec![container],
-        };
-        // Field 3 of a device is its topology, whose field 1 lists the nodes, each with its ID in field 1.
-        let device = [b"\x0a\x01r\x12\x01a\x1a\x04\x0a\x02\x08\x01".as_slice()].concat();
-        let container = [b"\x0a\x01c\x12\x0c".as_slice(), &device].concat();
-        let expected = [b"\x0a\x01p\x12\x01n\x1a\x11".as_slice(), &container].concat();
-        assert_eq!(pod.encode_to_vec(), expected);
     }
 }

@@ -1,10 +1,10 @@
 //! The device plugin registration socket. Plugins watch for it and register whenever it is recreated.
 
-use super::wire::{DevicePluginOptions, Empty, ListAndWatchResponse, RegisterRequest, VERSION, method};
-use super::{DeviceManager, DevicePlugin};
+use super::{API_VERSION, DeviceManager, DevicePlugin};
 use crate::plugin::{self, PluginClient};
 use http::{Request, Response};
 use hyper::body::Incoming;
+use kubelet_proto::device_plugin::{DevicePluginOptions, Empty, ListAndWatchResponse, RegisterRequest, method};
 use std::collections::BTreeMap;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
@@ -39,7 +39,7 @@ impl DeviceManager {
     fn register(self: &Arc<Self>, asked: RegisterRequest, stop: &CancellationToken) -> Result<(), Status> {
         validate_registration(&asked).map_err(Status::invalid_argument)?;
         let socket = PluginClient::new(&self.directory.join(&asked.endpoint))?;
-        self.add_plugin(asked.resource, socket, asked.options.unwrap_or_default(), stop);
+        self.add_plugin(asked.resource_name, socket, asked.options.unwrap_or_default(), stop);
         Ok(())
     }
 
@@ -55,15 +55,15 @@ impl DeviceManager {
         versions: &[String],
         stop: &CancellationToken,
     ) -> Result<Result<(), String>, Status> {
-        if !versions.iter().any(|version| version == VERSION) {
+        if !versions.iter().any(|version| version == API_VERSION) {
             return Ok(Err(format!(
-                "none of the versions {versions:?} is supported by kubelet. Supported version is {VERSION:?}"
+                "none of the versions {versions:?} is supported by kubelet. Supported version is {API_VERSION:?}"
             )));
         }
         if !is_extended_resource(resource) {
             return Ok(Err(format!("the ResourceName {resource:?} is invalid")));
         }
-        let options: DevicePluginOptions = socket.call(method::GET_OPTIONS, Empty {}).await?;
+        let options: DevicePluginOptions = socket.call(method::GET_DEVICE_PLUGIN_OPTIONS, Empty {}).await?;
         self.add_plugin(resource.to_owned(), socket, options, stop);
         Ok(Ok(()))
     }
@@ -146,12 +146,12 @@ fn validate_registration(asked: &RegisterRequest) -> Result<(), String> {
         .file_name()
         .is_some_and(|name| name == asked.endpoint.as_str());
     match () {
-        () if asked.version != VERSION => Err(format!(
-            "requested API version {:?} is not supported by kubelet. Supported version is {VERSION:?}",
+        () if asked.version != API_VERSION => Err(format!(
+            "requested API version {:?} is not supported by kubelet. Supported version is {API_VERSION:?}",
             asked.version
         )),
-        () if !is_extended_resource(&asked.resource) => {
-            Err(format!("the ResourceName {:?} is invalid", asked.resource))
+        () if !is_extended_resource(&asked.resource_name) => {
+            Err(format!("the ResourceName {:?} is invalid", asked.resource_name))
         }
         () if !is_file => Err(format!(
             "the endpoint {:?} is not the name of a socket beside {SOCKET}",
@@ -186,23 +186,23 @@ mod tests {
         let asked = |version: &str, resource: &str, endpoint: &str| {
             let asked = RegisterRequest {
                 version: version.into(),
-                resource: resource.into(),
+                resource_name: resource.into(),
                 endpoint: endpoint.into(),
                 options: None,
             };
             validate_registration(&asked).err().unwrap_or_default()
         };
-        assert_eq!(asked(VERSION, "example.com/gpu", "gpu.sock"), "");
+        assert_eq!(asked(API_VERSION, "example.com/gpu", "gpu.sock"), "");
         assert!(asked("v1", "example.com/gpu", "gpu.sock").starts_with("requested API version"));
         for resource in ["cpu", "kubernetes.io/gpu", "node.kubernetes.io/gpu", "example.com/"] {
             assert!(
-                asked(VERSION, resource, "gpu.sock").contains("is invalid"),
+                asked(API_VERSION, resource, "gpu.sock").contains("is invalid"),
                 "{resource}"
             );
         }
         for endpoint in ["", "../gpu.sock", "/run/gpu.sock"] {
             assert!(
-                asked(VERSION, "example.com/gpu", endpoint).contains("endpoint"),
+                asked(API_VERSION, "example.com/gpu", endpoint).contains("endpoint"),
                 "{endpoint}"
             );
         }

@@ -1,10 +1,10 @@
 //! Reads the device allocations of upstream's kubelet, whose containers this kubelet adopts.
 
 use super::allocations::{DeviceAllocation, DeviceCheckpoint};
-use super::wire::ContainerAllocateResponse;
 use anyhow::Result;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use kubelet_proto::device_plugin::ContainerAllocateResponse;
 use prost::Message as _;
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,7 +1,7 @@
 //! The registered DRA drivers. During a rolling update a driver has two instances, each with its own socket.
 
 use super::health::DriverHealth;
-use super::wire::{DraApiVersion, HEALTH_VERSIONS, VERSIONS};
+use super::versions::{DraApiVersion, HEALTH_VERSIONS, VERSIONS};
 use super::{DraError, DraManager};
 use crate::plugin::PluginClient;
 use api::features::Feature;

@@ -1,9 +1,8 @@
 //! The health of a DRA driver's devices, from its `DRAResourceHealth` stream.
 
-use super::wire::{DeviceHealth, NodeWatchResourcesResponse};
-use crate::devices::wire::Empty;
 use crate::plugin::PluginClient;
 use daemon::backoff::Backoff;
+use kubelet_proto::dra_health::{DeviceHealth, HealthStatus, NodeWatchResourcesRequest, NodeWatchResourcesResponse};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -70,7 +69,9 @@ impl DriverHealth {
     }
 
     async fn follow(&self, socket: &PluginClient, method: &'static str) -> Result<(), Status> {
-        let mut stream = socket.stream::<_, NodeWatchResourcesResponse>(method, Empty {}).await?;
+        let mut stream = socket
+            .stream::<_, NodeWatchResourcesResponse>(method, NodeWatchResourcesRequest {})
+            .await?;
         loop {
             let expiry = self.reports.lock().values().map(|(_, expiry)| *expiry).min();
             let expiry = expiry.unwrap_or_else(|| Instant::now() + DEFAULT_TIMEOUT);
@@ -88,22 +89,22 @@ impl DriverHealth {
     fn update(&self, devices: Vec<DeviceHealth>, now: Instant) {
         let (mut reports, mut has_changed) = (self.reports.lock(), false);
         for device in devices {
-            let timeout = u32::try_from(device.timeout_seconds)
+            let timeout = u32::try_from(device.health_check_timeout_seconds)
                 .ok()
                 .filter(|seconds| *seconds > 0);
             let expiry = now + timeout.map_or(DEFAULT_TIMEOUT, |seconds| Duration::from_secs(seconds.into()));
+            let health = match device.health() {
+                HealthStatus::Healthy => "Healthy",
+                HealthStatus::Unhealthy => "Unhealthy",
+                HealthStatus::Unknown => "Unknown",
+            };
             let mut message = device.message;
             if message.len() > MAX_MESSAGE_BYTES {
                 let end = (0..=MAX_MESSAGE_BYTES - 3).rfind(|end| message.is_char_boundary(*end));
                 message.replace_range(end.unwrap_or(0).., "...");
             }
-            let health = match device.health {
-                1 => "Healthy",
-                2 => "Unhealthy",
-                _ => "Unknown",
-            };
             let (id, report) = (device.device.unwrap_or_default(), HealthReport { health, message });
-            let before = reports.insert((id.pool, id.device), (report.clone(), expiry));
+            let before = reports.insert((id.pool_name, id.device_name), (report.clone(), expiry));
             has_changed |= before.is_none_or(|(before, _)| before != report);
         }
         let count = reports.len();
@@ -116,8 +117,8 @@ impl DriverHealth {
 
 #[cfg(test)]
 mod tests {
-    use super::super::wire::DeviceIdentifier;
     use super::*;
+    use kubelet_proto::dra_health::DeviceIdentifier;
 
     #[test]
     fn reports_expire_and_only_changes_are_signalled() {
@@ -125,11 +126,12 @@ mod tests {
         let (health, start) = (DriverHealth::new(sender), Instant::now());
         let report = DeviceHealth {
             device: Some(DeviceIdentifier {
-                pool: "p".into(),
-                device: "d".into(),
+                pool_name: "p".into(),
+                device_name: "d".into(),
             }),
-            health: 2,
-            timeout_seconds: 10,
+            health: HealthStatus::Unhealthy.into(),
+            last_updated_time: 0,
+            health_check_timeout_seconds: 10,
             message: "é".repeat(1000),
         };
         for (second, reports, expected) in [

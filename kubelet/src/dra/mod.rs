@@ -5,16 +5,20 @@ pub(crate) mod drivers;
 pub(crate) mod extended;
 mod health;
 mod prepared;
-pub mod wire;
+pub mod versions;
 
 use crate::cluster::{ClusterApi, ClusterApiError};
-use crate::devices::wire::{CdiDevice as Device, ContainerAllocateResponse};
 use crate::isolation::KeyedSemaphore;
 use crate::state_file;
 use api::Object as _;
 use api::core::v1::{Container, Pod, ResourceHealth, ResourceStatus};
 use api::features::Feature;
 use drivers::DriverInstance;
+use kubelet_proto::device_plugin::{CdiDevice, ContainerAllocateResponse};
+use kubelet_proto::dra::{
+    Device, NodePrepareResourcesRequest, NodePrepareResourcesResponse, NodeUnprepareResourcesRequest,
+    NodeUnprepareResourcesResponse,
+};
 use parking_lot::Mutex;
 use predicates::claim::{self, PodClaimRef};
 use prepared::{ClaimCheckpoint, ClaimInfo};
@@ -23,7 +27,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Weak;
 use tokio::sync::watch;
 use tonic::Status;
-use wire::{NodeResourcesRequest as Request, NodeUnprepareResourcesResponse};
 
 const FILE: &str = "claims.json";
 
@@ -52,7 +55,7 @@ pub(crate) struct ClaimedDevices {
     /// Its name in `allocatedResourcesStatus`; `None` for an extended resource.
     reference: Option<String>,
     /// Each with its driver.
-    pub devices: Vec<(String, wire::Device)>,
+    pub devices: Vec<(String, Device)>,
 }
 
 #[derive(Debug)]
@@ -152,10 +155,10 @@ impl DraManager {
 
     async fn prepare_one(&self, uid: &str, entry: &ClaimInfo, name: &str) -> Result<(), DraError> {
         let driver = self.driver(name)?;
-        let request = Request {
+        let request = NodePrepareResourcesRequest {
             claims: vec![entry.to_wire(uid)],
         };
-        let answer: Result<wire::NodePrepareResourcesResponse, Status> =
+        let answer: Result<NodePrepareResourcesResponse, Status> =
             driver.socket.call(driver.version.prepare, request).await;
         let mut answer =
             answer.map_err(|status| DraError::Driver(format!("NodePrepareResources: {}", status.message())))?;
@@ -214,24 +217,24 @@ impl DraManager {
             .flat_map(|it| it.devices);
         let mut seen = BTreeSet::new();
         let names = devices
-            .flat_map(|(_, device)| device.named)
+            .flat_map(|(_, device)| device.cdi_device_ids)
             .filter(|name| seen.insert(name.clone()));
         ContainerAllocateResponse {
-            named: names.map(|name| Device { name }).collect(),
+            cdi_devices: names.map(|name| CdiDevice { name }).collect(),
             ..ContainerAllocateResponse::default()
         }
     }
 
     /// The entries of a container's `allocatedResourcesStatus` for its claims.
     pub(crate) fn container_health(&self, pod: &Pod, container: &Container) -> Vec<ResourceStatus> {
-        let health = |(driver, device): (String, wire::Device)| {
+        let health = |(driver, device): (String, Device)| {
             let report = self
                 .driver(&driver)
-                .map(|it| it.health.get(&device.pool, &device.device));
-            let (report, id) = (report.unwrap_or_default(), device.named.first().cloned());
+                .map(|it| it.health.get(&device.pool_name, &device.device_name));
+            let (report, id) = (report.unwrap_or_default(), device.cdi_device_ids.first().cloned());
             let has_message = !report.message.is_empty() && Feature::ResourceHealthStatusMessage.enabled();
             ResourceHealth {
-                resource_id: id.unwrap_or_else(|| format!("{driver}/{}/{}", device.pool, device.device)),
+                resource_id: id.unwrap_or_else(|| format!("{driver}/{}/{}", device.pool_name, device.device_name)),
                 health: Some(report.health.to_owned()),
                 message: has_message.then_some(report.message),
             }
@@ -278,7 +281,7 @@ impl DraManager {
 
     async fn unprepare(&self, uid: &str, entry: &ClaimInfo, name: &str) -> Result<(), DraError> {
         let driver = self.driver(name)?;
-        let request = Request {
+        let request = NodeUnprepareResourcesRequest {
             claims: vec![entry.to_wire(uid)],
         };
         let answer: Result<NodeUnprepareResourcesResponse, Status> =

@@ -1,8 +1,8 @@
 //! The checkpoint of prepared ResourceClaims and the pods that use them. Drivers must be told to unprepare a claim
 //! after its last pod, even across a kubelet restart.
 
-use super::wire::{Claim, Device};
 use api::resource::v1::ResourceClaim;
+use kubelet_proto::dra::{Claim, Device};
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -57,7 +57,7 @@ impl ClaimInfo {
         let devices = devices.filter_map(|(driver, it)| Some((driver.clone(), Device::decode(it.as_slice()).ok()?)));
         let is_for = |(_, device): &(String, Device)| {
             let of = |name: &String| name == request || name.split_once('/').is_some_and(|(main, _)| main == request);
-            request.is_empty() || device.requests.is_empty() || device.requests.iter().any(of)
+            request.is_empty() || device.request_names.is_empty() || device.request_names.iter().any(of)
         };
         devices.filter(is_for).collect()
     }

@@ -9,7 +9,6 @@ use super::worker::PodWorker;
 use crate::backoff::RestartBackoff;
 use crate::devices;
 use crate::devices::cdi::CdiError;
-use crate::devices::wire::ContainerAllocateResponse;
 use crate::env;
 use crate::isolation::on_own_thread;
 use crate::logs::links;
@@ -22,6 +21,7 @@ use crate::runtime::userns;
 use crate::volumes::supplemental_groups;
 use api::core::v1::{Container, EphemeralContainer};
 use jiff::{SignedDuration, Timestamp};
+use kubelet_proto::device_plugin::ContainerAllocateResponse;
 use proto::cri;
 use std::collections::HashSet;
 use std::path::Path;
@@ -218,7 +218,7 @@ impl PodWorker {
         let resolved = given.into_iter().map(|needs| self.deps.cdi.resolve(needs, runtime));
         let resolved: Vec<_> = resolved.collect::<Result<_, _>>()?;
         // Such a runtime would start the container without the device.
-        if let Some(device) = resolved.iter().find_map(|needs| needs.named.first())
+        if let Some(device) = resolved.iter().find_map(|needs| needs.cdi_devices.first())
             && self.deps.runtime.has_cdi_disabled().await
         {
             return Err(CdiError::NeedsRuntime(device.name.clone()));

@@ -10,13 +10,18 @@ use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use kubelet::dra::wire::{
-    Device, DeviceHealth, DeviceIdentifier, HEALTH_VERSIONS, NodePrepareResourceResponse, NodePrepareResourcesResponse,
-    NodeResourcesRequest, NodeUnprepareResourceResponse, NodeUnprepareResourcesResponse, NodeWatchResourcesResponse,
-    VERSIONS,
-};
+use kubelet::dra::versions::{HEALTH_VERSIONS, VERSIONS};
 use kubelet::volumes::csi::drivers;
-use kubelet::volumes::csi::wire::{Empty, PluginInfo, RegistrationStatus, method};
+use kubelet_proto::dra::{
+    Claim, Device, NodePrepareResourceResponse, NodePrepareResourcesRequest, NodePrepareResourcesResponse,
+    NodeUnprepareResourceResponse, NodeUnprepareResourcesRequest, NodeUnprepareResourcesResponse,
+};
+use kubelet_proto::dra_health::{
+    DeviceHealth, DeviceIdentifier, HealthStatus, NodeWatchResourcesRequest, NodeWatchResourcesResponse,
+};
+use kubelet_proto::plugin_registration::{
+    InfoRequest, PluginInfo, RegistrationStatus, RegistrationStatusResponse, method,
+};
 use parking_lot::Mutex;
 use serde_json::json;
 use std::convert::Infallible;
@@ -34,41 +39,41 @@ type DraCallLog = Arc<Mutex<Vec<String>>>;
 async fn answer(request: Request<Incoming>, calls: &DraCallLog) -> Response<Body> {
     let [newest, _] = VERSIONS;
     let path = request.uri().path().to_owned();
-    let note = |what: &str, asked: &NodeResourcesRequest| {
-        let names = asked.claims.iter().map(|claim| format!("{what} {}", claim.name));
+    let note = |what: &str, claims: &[Claim]| {
+        let names = claims.iter().map(|claim| format!("{what} {}", claim.name));
         calls.lock().extend(names);
     };
     if path == method::GET_INFO {
         let info = PluginInfo {
-            kind: "DRAPlugin".into(),
+            r#type: "DRAPlugin".into(),
             name: NAME.into(),
             endpoint: String::new(),
-            versions: [newest.name, HEALTH_VERSIONS[0].0].map(str::to_owned).into(),
+            supported_versions: [newest.name, HEALTH_VERSIONS[0].0].map(str::to_owned).into(),
         };
-        return unary(request, |_: Empty| Ok(info.clone())).await;
+        return unary(request, |_: InfoRequest| Ok(info.clone())).await;
     }
-    if path == method::NOTIFY {
+    if path == method::NOTIFY_REGISTRATION_STATUS {
         let hear = |status: RegistrationStatus| {
-            calls.lock().push(format!("registered {}", status.is_registered));
-            Ok(Empty {})
+            calls.lock().push(format!("registered {}", status.plugin_registered));
+            Ok(RegistrationStatusResponse {})
         };
         return unary(request, hear).await;
     }
     if path == HEALTH_VERSIONS[0].1 {
         // The device fails once the test says so.
         let calls = calls.clone();
-        let service = tower::service_fn(move |_: tonic::Request<Empty>| {
+        let service = tower::service_fn(move |_: tonic::Request<NodeWatchResourcesRequest>| {
             let reports = futures_util::stream::unfold(calls.clone(), |calls| async move {
                 tokio::time::sleep(std::time::Duration::from_millis(50)).await;
                 let device = DeviceHealth {
                     device: Some(DeviceIdentifier {
-                        pool: "node".into(),
-                        device: "one".into(),
+                        pool_name: "node".into(),
+                        device_name: "one".into(),
                     }),
                     health: if calls.lock().iter().any(|call| call == "fail") {
-                        2
+                        HealthStatus::Unhealthy.into()
                     } else {
-                        1
+                        HealthStatus::Healthy.into()
                     },
                     ..Default::default()
                 };
@@ -79,17 +84,17 @@ async fn answer(request: Request<Incoming>, calls: &DraCallLog) -> Response<Body
             });
             async { Ok::<_, Status>(tonic::Response::new(reports)) }
         });
-        let codec = tonic_prost::ProstCodec::<NodeWatchResourcesResponse, Empty>::default();
+        let codec = tonic_prost::ProstCodec::<NodeWatchResourcesResponse, NodeWatchResourcesRequest>::default();
         return tonic::server::Grpc::new(codec).server_streaming(service, request).await;
     }
     if path == newest.prepare {
-        let prepare = |asked: NodeResourcesRequest| {
-            note("prepare", &asked);
+        let prepare = |asked: NodePrepareResourcesRequest| {
+            note("prepare", &asked.claims);
             let device = |name: &str| Device {
-                requests: vec![name.to_owned()],
-                pool: "node".into(),
-                device: name.into(),
-                named: vec![format!("example.com/toy={name}")],
+                request_names: vec![name.to_owned()],
+                pool_name: "node".into(),
+                device_name: name.into(),
+                cdi_device_ids: vec![format!("example.com/toy={name}")],
                 share_id: Some("share".into()),
             };
             let prepared = NodePrepareResourceResponse {
@@ -104,8 +109,8 @@ async fn answer(request: Request<Incoming>, calls: &DraCallLog) -> Response<Body
         return unary(request, prepare).await;
     }
     if path == newest.unprepare {
-        let unprepare = |asked: NodeResourcesRequest| {
-            note("unprepare", &asked);
+        let unprepare = |asked: NodeUnprepareResourcesRequest| {
+            note("unprepare", &asked.claims);
             let claims = asked
                 .claims
                 .into_iter()

@@ -10,12 +10,19 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use kubelet::volumes::csi::drivers;
-use kubelet::volumes::csi::wire::{
-    CsiVolumeUsage, Empty, NodeExpandVolumeRequest, NodeGetCapabilitiesResponse, NodeGetInfoResponse,
-    NodeGetVolumeStatsRequest, NodeGetVolumeStatsResponse, NodePublishVolumeRequest, NodeServiceCapability,
-    NodeServiceCapabilityRpc, NodeStageVolumeRequest, NodeTeardownRequest, PluginInfo, RegistrationStatus,
-    VolumeCapability, capability, method, unit,
+use kubelet_proto::csi::node_service_capability::rpc::Type as NodeCapability;
+use kubelet_proto::csi::node_service_capability::{self, Rpc};
+use kubelet_proto::csi::volume_capability::AccessType;
+use kubelet_proto::csi::volume_usage::Unit;
+use kubelet_proto::csi::{
+    NodeExpandVolumeRequest, NodeExpandVolumeResponse, NodeGetCapabilitiesRequest, NodeGetCapabilitiesResponse,
+    NodeGetInfoRequest, NodeGetInfoResponse, NodeGetVolumeStatsRequest, NodeGetVolumeStatsResponse,
+    NodePublishVolumeRequest, NodePublishVolumeResponse, NodeServiceCapability, NodeStageVolumeRequest,
+    NodeStageVolumeResponse, NodeUnpublishVolumeRequest, NodeUnpublishVolumeResponse, NodeUnstageVolumeRequest,
+    NodeUnstageVolumeResponse, VolumeCapability, VolumeUsage, method,
 };
+use kubelet_proto::plugin_registration::method::{GET_INFO, NOTIFY_REGISTRATION_STATUS};
+use kubelet_proto::plugin_registration::{InfoRequest, PluginInfo, RegistrationStatus, RegistrationStatusResponse};
 use parking_lot::Mutex;
 use prost::Message;
 use serde_json::json;
@@ -61,43 +68,47 @@ impl FakeCsiDriver {
         failure.map_or(Ok(()), |(_, code)| Err(Status::new(code, "injected")))
     }
 
-    fn stage(&mut self, asked: NodeStageVolumeRequest) -> Result<Empty, Status> {
-        let path = Path::new(&asked.staging_path);
+    fn stage(&mut self, asked: NodeStageVolumeRequest) -> Result<NodeStageVolumeResponse, Status> {
+        let path = Path::new(&asked.staging_target_path);
         self.require(
-            method::STAGE,
+            method::NODE_STAGE_VOLUME,
             &[
-                (!asked.volume.is_empty(), "volume_id is required"),
+                (!asked.volume_id.is_empty(), "volume_id is required"),
                 (path.is_absolute() && path.is_dir(), "staging_target_path is a folder"),
                 (
                     path.with_file_name("vol_data.json").exists(),
                     "upstream's kubelet could unstage the volume",
                 ),
                 (
-                    is_valid_capability(asked.capability.as_ref()),
+                    is_valid_capability(asked.volume_capability.as_ref()),
                     "volume_capability is required",
                 ),
             ],
         )?;
-        self.staged.insert((asked.volume, asked.staging_path));
-        Ok(Empty {})
+        self.staged.insert((asked.volume_id, asked.staging_target_path));
+        Ok(NodeStageVolumeResponse {})
     }
 
-    fn publish(&mut self, asked: NodePublishVolumeRequest) -> Result<Empty, Status> {
+    fn publish(&mut self, asked: NodePublishVolumeRequest) -> Result<NodePublishVolumeResponse, Status> {
         let path = Path::new(&asked.target_path);
-        let is_ephemeral = asked.context.get("csi.storage.k8s.io/ephemeral").map(String::as_str) == Some("true");
+        let is_ephemeral = asked
+            .volume_context
+            .get("csi.storage.k8s.io/ephemeral")
+            .map(String::as_str)
+            == Some("true");
         let is_staged = self
             .staged
-            .contains(&(asked.volume.clone(), asked.staging_path.clone()));
+            .contains(&(asked.volume_id.clone(), asked.staging_target_path.clone()));
         self.require(
-            method::PUBLISH,
+            method::NODE_PUBLISH_VOLUME,
             &[
-                (!asked.volume.is_empty(), "volume_id is required"),
+                (!asked.volume_id.is_empty(), "volume_id is required"),
                 (
                     path.parent().is_some_and(Path::is_dir),
                     "the folder of target_path exists",
                 ),
                 (
-                    is_valid_capability(asked.capability.as_ref()),
+                    is_valid_capability(asked.volume_capability.as_ref()),
                     "volume_capability is required",
                 ),
                 (
@@ -106,90 +117,98 @@ impl FakeCsiDriver {
                 ),
             ],
         )?;
-        if asked.capability.is_some_and(|capability| capability.block.is_some()) {
+        if asked
+            .volume_capability
+            .is_some_and(|capability| matches!(capability.access_type, Some(AccessType::Block(_))))
+        {
             use nix::sys::stat::{Mode, SFlag, makedev, mknod};
             mknod(path, SFlag::S_IFBLK, Mode::S_IRUSR, makedev(7, 0)).map_err(std::io::Error::from)?;
-            self.published.insert(asked.target_path, asked.volume);
-            return Ok(Empty {});
+            self.published.insert(asked.target_path, asked.volume_id);
+            return Ok(NodePublishVolumeResponse {});
         }
         std::fs::create_dir_all(path)?;
         let reader = asked
-            .context
+            .volume_context
             .get("csi.storage.k8s.io/pod.name")
             .cloned()
             .unwrap_or_default();
         let password = asked.secrets.get("password").cloned().unwrap_or_default();
-        let size = asked.context.get("size").cloned().unwrap_or_default();
+        let size = asked.volume_context.get("size").cloned().unwrap_or_default();
         std::fs::write(path.join("text"), format!("{size}{password} for {reader}"))?;
-        self.published.insert(asked.target_path, asked.volume);
-        Ok(Empty {})
+        self.published.insert(asked.target_path, asked.volume_id);
+        Ok(NodePublishVolumeResponse {})
     }
 
-    fn unpublish(&mut self, asked: NodeTeardownRequest) -> Result<Empty, Status> {
-        let pod = asked.path.split("/volumes/").next().unwrap_or_default();
+    fn unpublish(&mut self, asked: NodeUnpublishVolumeRequest) -> Result<NodeUnpublishVolumeResponse, Status> {
+        let pod = asked.target_path.split("/volumes/").next().unwrap_or_default();
         let mounts = std::fs::read_to_string("/proc/self/mountinfo")?;
         let is_bound = mounts.contains(&format!("{pod}/volume-subpaths/"));
         self.require(
-            method::UNPUBLISH,
+            method::NODE_UNPUBLISH_VOLUME,
             &[
-                (!asked.volume.is_empty(), "volume_id is required"),
+                (!asked.volume_id.is_empty(), "volume_id is required"),
                 (!is_bound, "no part of it is mounted elsewhere"),
             ],
         )?;
-        if self.published.remove(&asked.path).is_some() {
-            match Path::new(&asked.path).is_dir() {
-                true => std::fs::remove_dir_all(&asked.path)?,
-                false => std::fs::remove_file(&asked.path)?,
+        if self.published.remove(&asked.target_path).is_some() {
+            match Path::new(&asked.target_path).is_dir() {
+                true => std::fs::remove_dir_all(&asked.target_path)?,
+                false => std::fs::remove_file(&asked.target_path)?,
             }
         }
-        Ok(Empty {})
+        Ok(NodeUnpublishVolumeResponse {})
     }
 
-    fn expand(&mut self, asked: NodeExpandVolumeRequest) -> Result<Empty, Status> {
-        let is_there = self.published.get(&asked.path) == Some(&asked.volume);
-        let is_staged = self.staged.contains(&(asked.volume.clone(), asked.staging_path));
+    fn expand(&mut self, asked: NodeExpandVolumeRequest) -> Result<NodeExpandVolumeResponse, Status> {
+        let is_there = self.published.get(&asked.volume_path) == Some(&asked.volume_id);
+        let is_staged = self
+            .staged
+            .contains(&(asked.volume_id.clone(), asked.staging_target_path));
         self.require(
-            method::EXPAND,
+            method::NODE_EXPAND_VOLUME,
             &[
                 (is_there, "volume_path is where the volume is published"),
                 (is_staged, "staging_target_path is where it was staged"),
                 (
-                    is_valid_capability(asked.capability.as_ref()),
+                    is_valid_capability(asked.volume_capability.as_ref()),
                     "volume_capability tells how",
                 ),
             ],
         )?;
-        let size = asked.size.map_or(0, |size| size.required);
-        self.sizes.insert(asked.volume, size);
-        Ok(Empty {})
+        let size = asked.capacity_range.map_or(0, |size| size.required_bytes);
+        self.sizes.insert(asked.volume_id, size);
+        Ok(NodeExpandVolumeResponse { capacity_bytes: size })
     }
 
     fn stats(&mut self, asked: &NodeGetVolumeStatsRequest) -> Result<NodeGetVolumeStatsResponse, Status> {
-        let is_there = self.published.get(&asked.path) == Some(&asked.volume);
+        let is_there = self.published.get(&asked.volume_path) == Some(&asked.volume_id);
         self.require(
-            method::STATS,
+            method::NODE_GET_VOLUME_STATS,
             &[(is_there, "volume_path is where the volume is published")],
         )?;
-        let usage = CsiVolumeUsage {
+        let usage = VolumeUsage {
             available: 3,
             total: 10,
             used: 7,
-            unit: unit::BYTES,
+            unit: Unit::Bytes.into(),
         };
         Ok(NodeGetVolumeStatsResponse { usage: vec![usage] })
     }
 
-    fn unstage(&mut self, asked: NodeTeardownRequest) -> Result<Empty, Status> {
-        let is_used = self.published.values().any(|volume| *volume == asked.volume);
-        self.require(method::UNSTAGE, &[(!is_used, "the volume is published no more")])?;
-        self.staged.remove(&(asked.volume, asked.path));
-        Ok(Empty {})
+    fn unstage(&mut self, asked: NodeUnstageVolumeRequest) -> Result<NodeUnstageVolumeResponse, Status> {
+        let is_used = self.published.values().any(|volume| *volume == asked.volume_id);
+        self.require(
+            method::NODE_UNSTAGE_VOLUME,
+            &[(!is_used, "the volume is published no more")],
+        )?;
+        self.staged.remove(&(asked.volume_id, asked.staging_target_path));
+        Ok(NodeUnstageVolumeResponse {})
     }
 }
 
 fn is_valid_capability(capability: Option<&VolumeCapability>) -> bool {
-    let access = capability.and_then(|capability| capability.access.as_ref());
-    capability.is_some_and(|capability| capability.mount.is_some() != capability.block.is_some())
+    let access = capability.and_then(|capability| capability.access_mode.as_ref());
+    capability.is_some_and(|capability| capability.access_type.is_some())
         && access.is_some_and(|access| access.mode != 0)
 }
 
@@ -208,49 +227,58 @@ where
 
 async fn answer(request: Request<Incoming>, driver: &Mutex<FakeCsiDriver>, endpoint: &str) -> Response<Body> {
     match request.uri().path() {
-        method::GET_INFO => {
+        GET_INFO => {
             let info = PluginInfo {
-                kind: "CSIPlugin".into(),
+                r#type: "CSIPlugin".into(),
                 name: NAME.into(),
                 endpoint: endpoint.into(),
-                versions: vec!["1.0.0".into()],
+                supported_versions: vec!["1.0.0".into()],
             };
-            unary(request, |_: Empty| Ok(info.clone())).await
+            unary(request, |_: InfoRequest| Ok(info.clone())).await
         }
-        method::NOTIFY => {
+        NOTIFY_REGISTRATION_STATUS => {
             let hear = |status: RegistrationStatus| {
-                driver.lock().is_registered = status.is_registered;
-                Ok(Empty {})
+                driver.lock().is_registered = status.plugin_registered;
+                Ok(RegistrationStatusResponse {})
             };
             unary(request, hear).await
         }
-        method::CAPABILITIES => {
-            let can = |kind| NodeServiceCapability {
-                rpc: Some(NodeServiceCapabilityRpc { kind }),
+        method::NODE_GET_CAPABILITIES => {
+            let can = |kind: NodeCapability| NodeServiceCapability {
+                r#type: Some(node_service_capability::Type::Rpc(Rpc { r#type: kind.into() })),
             };
-            let all = vec![can(capability::STAGE), can(capability::STATS), can(capability::EXPAND)];
-            unary(request, |_: Empty| Ok(NodeGetCapabilitiesResponse { all: all.clone() })).await
+            let all = vec![
+                can(NodeCapability::StageUnstageVolume),
+                can(NodeCapability::GetVolumeStats),
+                can(NodeCapability::ExpandVolume),
+            ];
+            unary(request, |_: NodeGetCapabilitiesRequest| {
+                Ok(NodeGetCapabilitiesResponse {
+                    capabilities: all.clone(),
+                })
+            })
+            .await
         }
-        method::NODE_INFO => {
+        method::NODE_GET_INFO => {
             let info = NodeGetInfoResponse {
                 node_id: "id-of-node-1".into(),
-                max_volumes: driver.lock().max_volumes,
+                max_volumes_per_node: driver.lock().max_volumes,
                 ..Default::default()
             };
-            unary(request, |_: Empty| Ok(info.clone())).await
+            unary(request, |_: NodeGetInfoRequest| Ok(info.clone())).await
         }
-        method::STAGE => unary(request, |asked| driver.lock().stage(asked)).await,
-        method::PUBLISH => {
+        method::NODE_STAGE_VOLUME => unary(request, |asked| driver.lock().stage(asked)).await,
+        method::NODE_PUBLISH_VOLUME => {
             if driver.lock().hangs {
                 driver.lock().calls.push("hangs");
                 std::future::pending::<()>().await;
             }
             unary(request, |asked| driver.lock().publish(asked)).await
         }
-        method::UNPUBLISH => unary(request, |asked| driver.lock().unpublish(asked)).await,
-        method::EXPAND => unary(request, |asked| driver.lock().expand(asked)).await,
-        method::UNSTAGE => unary(request, |asked| driver.lock().unstage(asked)).await,
-        method::STATS => unary(request, |asked| driver.lock().stats(&asked)).await,
+        method::NODE_UNPUBLISH_VOLUME => unary(request, |asked| driver.lock().unpublish(asked)).await,
+        method::NODE_EXPAND_VOLUME => unary(request, |asked| driver.lock().expand(asked)).await,
+        method::NODE_UNSTAGE_VOLUME => unary(request, |asked| driver.lock().unstage(asked)).await,
+        method::NODE_GET_VOLUME_STATS => unary(request, |asked| driver.lock().stats(&asked)).await,
         _ => Status::unimplemented("no such call").into_http(),
     }
 }
@@ -401,7 +429,7 @@ async fn only_uncertain_staging_is_undone(
         ("refused", Code::InvalidArgument, false),
         ("late", Code::DeadlineExceeded, true),
     ] {
-        driver.lock().failure = Some((method::STAGE, code));
+        driver.lock().failure = Some((method::NODE_STAGE_VOLUME, code));
         driver.lock().calls.clear();
         node.apply(sleeper(name, claimed)?);
         let reason = format!("{code:?} desc = injected");
@@ -435,7 +463,7 @@ async fn failed_unstaging_outlives_the_pod(
     };
     let deps = node.deps.clone();
     let retries = tokio::spawn(async move { deps.volumes.csi().retry_unstaging().await });
-    driver.lock().failure = Some((method::UNSTAGE, Code::Internal));
+    driver.lock().failure = Some((method::NODE_UNSTAGE_VOLUME, Code::Internal));
     for name in ["first", "second"] {
         driver.lock().calls.clear();
         node.apply(sleeper(name, claimed)?);

@@ -7,14 +7,15 @@ use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use kubelet::devices::pod_resources::{
+use kubelet::devices::{self, API_VERSION};
+use kubelet::plugin::PluginClient;
+use kubelet_proto::device_plugin::{
+    AllocateRequest, AllocateResponse, ContainerAllocateResponse, Device, DevicePluginOptions, DeviceSpec, Empty,
+    ListAndWatchResponse, NumaNode, RegisterRequest, TopologyInfo, method,
+};
+use kubelet_proto::pod_resources::{
     self, AllocatableResourcesResponse, ContainerDevices, GetPodResourcesRequest, GetPodResourcesResponse, PodResources,
 };
-use kubelet::devices::wire::{
-    AllocateResponse, ContainerAllocateResponse, ContainerDeviceIdLists, DevicePluginOptions, DeviceSpec as DeviceNode,
-    Empty, ListAndWatchResponse, NumaNode, PluginDevice, RegisterRequest, TopologyInfo, VERSION, method,
-};
-use kubelet::plugin::PluginClient;
 use serde_json::json;
 use std::convert::Infallible;
 use std::path::Path;
@@ -30,7 +31,7 @@ async fn answer(request: Request<Incoming>) -> Response<Body> {
     match request.uri().path() {
         method::LIST_AND_WATCH => {
             let service = tower::service_fn(|_: tonic::Request<Empty>| async {
-                let device = |id: &str, health: &str| PluginDevice {
+                let device = |id: &str, health: &str| Device {
                     id: id.into(),
                     health: health.into(),
                     topology: Some(TopologyInfo {
@@ -44,7 +45,7 @@ async fn answer(request: Request<Incoming>) -> Response<Body> {
             let codec = tonic_prost::ProstCodec::<ListAndWatchResponse, Empty>::default();
             tonic::server::Grpc::new(codec).server_streaming(service, request).await
         }
-        method::GET_OPTIONS => {
+        method::GET_DEVICE_PLUGIN_OPTIONS => {
             let service = tower::service_fn(|_: tonic::Request<Empty>| async {
                 Ok::<_, Status>(tonic::Response::new(DevicePluginOptions::default()))
             });
@@ -52,21 +53,23 @@ async fn answer(request: Request<Incoming>) -> Response<Body> {
             tonic::server::Grpc::new(codec).unary(service, request).await
         }
         method::ALLOCATE => {
-            let service = tower::service_fn(|asked: tonic::Request<ContainerDeviceIdLists>| async {
+            let service = tower::service_fn(|asked: tonic::Request<AllocateRequest>| async {
                 let needs = |ids: &[String]| ContainerAllocateResponse {
                     envs: [("TOY".to_owned(), ids.join(","))].into(),
-                    devices: vec![DeviceNode {
+                    devices: vec![DeviceSpec {
                         container_path: "/dev/toy".into(),
                         host_path: "/dev/null".into(),
                         permissions: "rw".into(),
                     }],
                     ..Default::default()
                 };
-                let containers = asked.into_inner().containers;
-                let containers = containers.iter().map(|one| needs(&one.ids)).collect();
-                Ok::<_, Status>(tonic::Response::new(AllocateResponse { containers }))
+                let containers = asked.into_inner().container_requests;
+                let containers = containers.iter().map(|one| needs(&one.devices_ids)).collect();
+                Ok::<_, Status>(tonic::Response::new(AllocateResponse {
+                    container_responses: containers,
+                }))
             });
-            let codec = tonic_prost::ProstCodec::<AllocateResponse, ContainerDeviceIdLists>::default();
+            let codec = tonic_prost::ProstCodec::<AllocateResponse, AllocateRequest>::default();
             tonic::server::Grpc::new(codec).unary(service, request).await
         }
         _ => Status::unimplemented("no such call").into_http(),
@@ -98,9 +101,9 @@ async fn register(node: &TestKubelet) -> anyhow::Result<()> {
         serve(&plugin)?;
     }
     let asked = RegisterRequest {
-        version: VERSION.into(),
+        version: API_VERSION.into(),
         endpoint: "toy.sock".into(),
-        resource: RESOURCE.into(),
+        resource_name: RESOURCE.into(),
         options: None,
     };
     let _: Empty = PluginClient::new(&socket)?.call(method::REGISTER, asked).await?;
@@ -121,7 +124,7 @@ fn pod_with_device(name: &str, command: &str) -> anyhow::Result<Pod> {
 
 /// The pod resources API reports the allocations.
 async fn check_pod_resources_api(node: &TestKubelet) -> anyhow::Result<()> {
-    tokio::spawn(pod_resources::serve(node.deps.clone(), node.token()));
+    tokio::spawn(devices::pod_resources::serve(node.deps.clone(), node.token()));
     let path = node.deps.node.root.join("pod-resources/kubelet.sock");
     node.eventually("socket", || path.exists()).await?;
     let socket = PluginClient::new(&path)?;
@@ -130,26 +133,31 @@ async fn check_pod_resources_api(node: &TestKubelet) -> anyhow::Result<()> {
         assert!(
             devices
                 .iter()
-                .all(|device| device.resource == RESOURCE && near(device) == Some(1))
+                .all(|device| device.resource_name == RESOURCE && near(device) == Some(1))
         );
-        devices.iter().map(|device| device.ids.join(",")).collect::<Vec<_>>()
+        devices
+            .iter()
+            .map(|device| device.device_ids.join(","))
+            .collect::<Vec<_>>()
     };
     let has = |pod: &PodResources| (pod.name.clone(), ids(&pod.containers[0].devices));
 
     let all: pod_resources::ListPodResourcesResponse = socket.call(pod_resources::method::LIST, Empty {}).await?;
     let expected = ("keeps".to_owned(), vec!["a".to_owned()]);
     assert_eq!(
-        all.pods.iter().map(has).collect::<Vec<_>>(),
+        all.pod_resources.iter().map(has).collect::<Vec<_>>(),
         std::slice::from_ref(&expected)
     );
-    let free: AllocatableResourcesResponse = socket.call(pod_resources::method::ALLOCATABLE, Empty {}).await?;
+    let free: AllocatableResourcesResponse = socket
+        .call(pod_resources::method::GET_ALLOCATABLE_RESOURCES, Empty {})
+        .await?;
     assert_eq!(ids(&free.devices), ["a", "b"]);
     let which = |name: &str| GetPodResourcesRequest {
-        name: name.into(),
-        namespace: "default".into(),
+        pod_name: name.into(),
+        pod_namespace: "default".into(),
     };
     let one: GetPodResourcesResponse = socket.call(pod_resources::method::GET, which("keeps")).await?;
-    assert_eq!(one.pod.as_ref().map(has), Some(expected));
+    assert_eq!(one.pod_resources.as_ref().map(has), Some(expected));
     let missing = socket
         .call::<_, GetPodResourcesResponse>(pod_resources::method::GET, which("nobody"))
         .await;
@@ -201,7 +209,7 @@ async fn containers_get_the_requested_devices() -> anyhow::Result<()> {
         .await?;
     assert!(refused.is_err_and(|problem| problem.starts_with("none of the versions")));
     let taken = devices
-        .register_discovered("example.com/late", socket, &[VERSION.into()], &stop)
+        .register_discovered("example.com/late", socket, &[API_VERSION.into()], &stop)
         .await?;
     assert_eq!(taken, Ok(()));
     let is_there = || {

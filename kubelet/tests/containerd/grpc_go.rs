@@ -1,7 +1,8 @@
 //! Real grpc-go clients on every Unix socket that the kubelet serves.
 
-use kubelet::devices::pod_resources;
-use kubelet::devices::wire::{RegisterRequest, VERSION, method};
+use kubelet::devices::{API_VERSION, pod_resources};
+use kubelet_proto::device_plugin::{RegisterRequest, method};
+use kubelet_proto::pod_resources::method::LIST;
 use prost::Message as _;
 use tokio::process::Command;
 
@@ -19,8 +20,8 @@ async fn clients_that_send_the_socket_path_as_authority_are_served() -> anyhow::
     for authority in ["default", "raw", "scheme"] {
         let resource = format!("example.com/{authority}");
         let registration = RegisterRequest {
-            version: VERSION.into(),
-            resource: resource.clone(),
+            version: API_VERSION.into(),
+            resource_name: resource.clone(),
             endpoint: "gpu.sock".into(),
             options: None,
         };
@@ -32,7 +33,7 @@ async fn clients_that_send_the_socket_path_as_authority_are_served() -> anyhow::
         // Every second call gets a different response, which shows that `:path` is still decoded correctly.
         for (socket, method, request) in [
             ("device-plugins/kubelet.sock", method::REGISTER, registration.as_str()),
-            ("pod-resources/kubelet.sock", pod_resources::method::LIST, ""),
+            ("pod-resources/kubelet.sock", LIST, ""),
         ] {
             let calls = [method, request, "/v1.Unknown/Call", ""].repeat(CALLS / 2);
             let output = Command::new(&client)

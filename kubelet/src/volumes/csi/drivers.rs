@@ -1,7 +1,6 @@
 //! The plugin watcher for CSI drivers, DRA drivers and device plugins: queries each socket in `plugins_registry`, and
 //! keeps the plugin registered while its socket exists.
 
-use super::wire::{Empty, NodeGetCapabilitiesResponse, NodeGetInfoResponse, PluginInfo, RegistrationStatus, method};
 use crate::cluster::{ClusterApi, ClusterApiError};
 use crate::devices::DeviceManager;
 use crate::dra::DraManager;
@@ -13,6 +12,13 @@ use api::storage::v1::{CSIDriverSpec, CSINodeDriver, VolumeNodeResources};
 use daemon::failure_log::FailureLog;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use kubelet_proto::csi::node_service_capability::rpc::Type as NodeCapability;
+use kubelet_proto::csi::{
+    NodeGetCapabilitiesRequest, NodeGetCapabilitiesResponse, NodeGetInfoRequest, NodeGetInfoResponse, method,
+    node_service_capability,
+};
+use kubelet_proto::plugin_registration::method::{GET_INFO, NOTIFY_REGISTRATION_STATUS};
+use kubelet_proto::plugin_registration::{InfoRequest, PluginInfo, RegistrationStatus, RegistrationStatusResponse};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
@@ -38,15 +44,14 @@ const DEVICE_PLUGIN_TYPE: &str = "DevicePlugin";
 #[derive(Clone, Debug)]
 pub(super) struct RegisteredCsiDriver {
     pub socket: PluginClient,
-    /// Values from `wire::capability`.
-    pub capabilities: BTreeSet<i32>,
+    pub capabilities: BTreeSet<NodeCapability>,
     info: NodeGetInfoResponse,
     /// When to check whether its volume limit is due for an update.
     update_at: Instant,
 }
 
 impl RegisteredCsiDriver {
-    pub(super) fn has_capability(&self, capability: i32) -> bool {
+    pub(super) fn has_capability(&self, capability: NodeCapability) -> bool {
         self.capabilities.contains(&capability)
     }
 }
@@ -162,7 +167,7 @@ impl CsiDriverRegistry {
         (claims, devices, stop): (&DraManager, &Arc<DeviceManager>, &CancellationToken),
     ) -> Result<RegistrationOutcome, Status> {
         let socket = PluginClient::new(path)?;
-        let info: PluginInfo = socket.call(method::GET_INFO, Empty {}).await?;
+        let info: PluginInfo = socket.call(GET_INFO, InfoRequest {}).await?;
         if let Some(problem) = rejection_reason(&info) {
             tracing::warn!(socket = %path.display(), problem, "rejected plugin registration");
             notify(&socket, problem);
@@ -172,12 +177,12 @@ impl CsiDriverRegistry {
             "" => socket.clone(),
             endpoint => PluginClient::new(Path::new(endpoint.trim_start_matches("unix://")))?,
         };
-        let taken = match info.kind.as_str() {
+        let taken = match info.r#type.as_str() {
             DRA_PLUGIN_TYPE => claims
-                .register(&info.name, driver.clone(), &info.versions)
+                .register(&info.name, driver.clone(), &info.supported_versions)
                 .map(|instance| RegistrationOutcome::Devices { _instance: instance }),
             DEVICE_PLUGIN_TYPE => devices
-                .register_discovered(&info.name, driver.clone(), &info.versions, stop)
+                .register_discovered(&info.name, driver.clone(), &info.supported_versions, stop)
                 .await?
                 .map(|()| RegistrationOutcome::Plugin),
             _ => Ok(RegistrationOutcome::Refused),
@@ -194,16 +199,23 @@ impl CsiDriverRegistry {
                 return Ok(RegistrationOutcome::Refused);
             }
         }
-        let capabilities: NodeGetCapabilitiesResponse = driver.call(method::CAPABILITIES, Empty {}).await?;
-        let node: NodeGetInfoResponse = driver.call(method::NODE_INFO, Empty {}).await?;
+        let capabilities: NodeGetCapabilitiesResponse = driver
+            .call(method::NODE_GET_CAPABILITIES, NodeGetCapabilitiesRequest {})
+            .await?;
+        let node: NodeGetInfoResponse = driver.call(method::NODE_GET_INFO, NodeGetInfoRequest {}).await?;
         if node.node_id.is_empty() {
             return Err(Status::invalid_argument("NodeGetInfo returned no node_id"));
         }
         tracing::info!(driver = info.name, "registered CSI driver");
-        let kinds = capabilities.all.iter().filter_map(|one| one.rpc.as_ref());
+        let kinds = capabilities
+            .capabilities
+            .iter()
+            .filter_map(|capability| capability.r#type);
         let driver = RegisteredCsiDriver {
             socket: driver,
-            capabilities: kinds.map(|rpc| rpc.kind).collect(),
+            capabilities: kinds
+                .map(|node_service_capability::Type::Rpc(rpc)| rpc.r#type())
+                .collect(),
             info: node,
             update_at: Instant::now() + MIN_UPDATE_PERIOD,
         };
@@ -226,7 +238,7 @@ impl CsiDriverRegistry {
                 let period = update_period(&cluster.csi_driver(name).await.ok()??.spec)?;
                 let info = driver
                     .socket
-                    .call::<_, NodeGetInfoResponse>(method::NODE_INFO, Empty {})
+                    .call::<_, NodeGetInfoResponse>(method::NODE_GET_INFO, NodeGetInfoRequest {})
                     .await;
                 let info = info.inspect_err(|status| tracing::debug!(%status, name, "cannot update a volume limit"));
                 Some((period, info.ok()))
@@ -235,7 +247,8 @@ impl CsiDriverRegistry {
             let (period, info) = update.unwrap_or((UPDATE_PERIOD_POLL, None));
             if let Some(driver) = self.0.lock().get_mut(name) {
                 driver.update_at = Instant::now() + period;
-                driver.info.max_volumes = info.map_or(driver.info.max_volumes, |info| info.max_volumes);
+                driver.info.max_volumes_per_node =
+                    info.map_or(driver.info.max_volumes_per_node, |info| info.max_volumes_per_node);
             }
         }
     }
@@ -255,7 +268,9 @@ impl CsiDriverRegistry {
 
     fn topology_labels(&self) -> BTreeMap<String, String> {
         let all = self.0.lock();
-        let topologies = all.values().filter_map(|driver| driver.info.topology.as_ref());
+        let topologies = all
+            .values()
+            .filter_map(|driver| driver.info.accessible_topology.as_ref());
         topologies.flat_map(|topology| topology.segments.clone()).collect()
     }
 }
@@ -284,12 +299,15 @@ async fn paced_write(
 /// Sends the registration status. A registrar that does not receive it retries.
 fn notify(socket: &PluginClient, error: String) {
     let status = RegistrationStatus {
-        is_registered: error.is_empty(),
+        plugin_registered: error.is_empty(),
         error,
     };
     let socket = socket.clone();
     daemon::spawn(async move {
-        if let Err(status) = socket.call::<_, Empty>(method::NOTIFY, status).await {
+        if let Err(status) = socket
+            .call::<_, RegistrationStatusResponse>(NOTIFY_REGISTRATION_STATUS, status)
+            .await
+        {
             tracing::debug!(%status, "cannot notify a driver of its registration");
         }
     });
@@ -298,22 +316,22 @@ fn notify(socket: &PluginClient, error: String) {
 fn rejection_reason(info: &PluginInfo) -> Option<String> {
     let is_first = |version: &String| version.trim_start_matches('v').split('.').next() == Some("1");
     match () {
-        () if [DRA_PLUGIN_TYPE, DEVICE_PLUGIN_TYPE].contains(&info.kind.as_str()) && !info.name.is_empty() => None,
-        () if ![CSI_PLUGIN_TYPE, DRA_PLUGIN_TYPE, DEVICE_PLUGIN_TYPE].contains(&info.kind.as_str()) => {
-            Some(format!("no handler registered for plugin type: {}", info.kind))
+        () if [DRA_PLUGIN_TYPE, DEVICE_PLUGIN_TYPE].contains(&info.r#type.as_str()) && !info.name.is_empty() => None,
+        () if ![CSI_PLUGIN_TYPE, DRA_PLUGIN_TYPE, DEVICE_PLUGIN_TYPE].contains(&info.r#type.as_str()) => {
+            Some(format!("no handler registered for plugin type: {}", info.r#type))
         }
         () if info.name.is_empty() => Some("the driver has no name".to_owned()),
-        () if !info.versions.iter().any(is_first) => Some(format!(
+        () if !info.supported_versions.iter().any(is_first) => Some(format!(
             "none of the versions {:?} is supported: expected 1.x",
-            info.versions
+            info.supported_versions
         )),
         () => None,
     }
 }
 
 fn to_csi_node_driver(name: &str, info: &NodeGetInfoResponse) -> CSINodeDriver {
-    let topology = info.topology.as_ref().map(|topology| &topology.segments);
-    let count = i32::try_from(info.max_volumes).ok().filter(|count| *count > 0);
+    let topology = info.accessible_topology.as_ref().map(|topology| &topology.segments);
+    let count = i32::try_from(info.max_volumes_per_node).ok().filter(|count| *count > 0);
     CSINodeDriver {
         name: name.to_owned(),
         node_id: info.node_id.clone(),
@@ -336,15 +354,15 @@ fn sockets(directory: &Path) -> BTreeSet<PluginSocketId> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::wire::CsiTopology;
     use super::*;
+    use kubelet_proto::csi::Topology;
 
     #[test]
     fn only_csi_v1_drivers_are_accepted() {
         let info = |kind: &str, name: &str, version: &str| PluginInfo {
-            kind: kind.into(),
+            r#type: kind.into(),
             name: name.into(),
-            versions: vec![version.into()],
+            supported_versions: vec![version.into()],
             ..Default::default()
         };
         for (info, expected) in [
@@ -364,12 +382,12 @@ mod tests {
     #[test]
     fn csi_node_entry_has_limit_and_topology() {
         let segments = [("zone".to_owned(), "a".to_owned())].into();
-        let info = |max_volumes: i64, topology: Option<CsiTopology>| NodeGetInfoResponse {
+        let info = |max_volumes: i64, topology: Option<Topology>| NodeGetInfoResponse {
             node_id: "n".into(),
-            max_volumes,
-            topology,
+            max_volumes_per_node: max_volumes,
+            accessible_topology: topology,
         };
-        let full = to_csi_node_driver("d", &info(7, Some(CsiTopology { segments })));
+        let full = to_csi_node_driver("d", &info(7, Some(Topology { segments })));
         assert_eq!(full.topology_keys, Some(vec!["zone".to_owned()]));
         assert_eq!(full.allocatable.and_then(|allocatable| allocatable.count), Some(7));
         let bare = to_csi_node_driver("d", &info(0, None));

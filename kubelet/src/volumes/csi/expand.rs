@@ -1,10 +1,11 @@
 //! Node expansion of CSI volumes: the driver grows the file system, and the PVC status is updated.
 
 use super::spec::CsiVolumeSpec;
-use super::wire::{CapacityRange, Empty, NodeExpandVolumeRequest, capability, method};
 use super::{CsiVolumes, VolumeError, driver_error, text};
 use api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use api::meta::Quantity;
+use kubelet_proto::csi::node_service_capability::rpc::Type as NodeCapability;
+use kubelet_proto::csi::{CapacityRange, NodeExpandVolumeRequest, NodeExpandVolumeResponse, method};
 use std::path::Path;
 
 /// The size to grow a PVC's file system to, if a resize is pending.
@@ -38,25 +39,28 @@ impl CsiVolumes {
             return Ok(());
         };
         let driver = self.driver(&wanted.driver)?;
-        if driver.has_capability(capability::EXPAND) {
+        if driver.has_capability(NodeCapability::ExpandVolume) {
             let staging = self.staging_path(&wanted.driver, &wanted.handle);
             let _turn = self.volume_locks.acquire(staging.clone()).await;
             let bytes = api::quantity::Quantity::parse(&size.0).map_or(0, |size| size.as_i64());
             let request = NodeExpandVolumeRequest {
-                volume: wanted.handle.clone(),
-                path: text(target),
-                size: Some(CapacityRange { required: bytes }),
-                staging_path: if driver.has_capability(capability::STAGE) {
+                volume_id: wanted.handle.clone(),
+                volume_path: text(target),
+                capacity_range: Some(CapacityRange {
+                    required_bytes: bytes,
+                    limit_bytes: 0,
+                }),
+                staging_target_path: if driver.has_capability(NodeCapability::StageUnstageVolume) {
                     text(&staging)
                 } else {
                     String::new()
                 },
-                capability: Some(wanted.capability(&driver, None)),
+                volume_capability: Some(wanted.capability(&driver, None)),
                 secrets: self.secrets(wanted.expand_secret.as_ref()).await?,
             };
-            let _: Empty = driver
+            let _: NodeExpandVolumeResponse = driver
                 .socket
-                .call(method::EXPAND, request)
+                .call(method::NODE_EXPAND_VOLUME, request)
                 .await
                 .map_err(driver_error)?;
         }

@@ -9,7 +9,6 @@ mod selinux;
 mod spec;
 mod staging;
 mod usage;
-pub mod wire;
 
 use super::local;
 use super::source::PodVolumeSource;
@@ -20,6 +19,12 @@ use crate::isolation::KeyedSemaphore;
 use api::core::v1::{CSIVolumeSource, PersistentVolume, Pod, ServiceAccountTokenProjection};
 use api::storage::v1::{CSIDriverSpec, VolumeAttachment};
 use drivers::{CsiDriverRegistry, RegisteredCsiDriver};
+use kubelet_proto::csi::node_service_capability::rpc::Type as NodeCapability;
+use kubelet_proto::csi::volume_capability::AccessType;
+use kubelet_proto::csi::{
+    NodePublishVolumeRequest, NodePublishVolumeResponse, NodeStageVolumeRequest, NodeUnpublishVolumeRequest,
+    NodeUnpublishVolumeResponse, method,
+};
 use parking_lot::Mutex;
 use predicates::attachment;
 use records::{CsiVolumeRecord, PLUGIN_DIR, STAGING_DIR};
@@ -29,7 +34,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::Notify;
 use tonic::Status;
-use wire::{Empty, NodePublishVolumeRequest, NodeStageVolumeRequest, NodeTeardownRequest, capability, method};
 
 pub use records::in_use;
 
@@ -157,8 +161,10 @@ impl CsiVolumes {
         let mut capability = wanted.capability(&driver, group);
         let context = self.mount_context(pod, wanted, object.as_ref(), &directory);
         let selinux_context = context.map_err(VolumeError::Driver)?;
-        if let Some((mount, context)) = capability.mount.as_mut().zip(selinux_context.as_ref()) {
-            mount.flags.push(format!("context=\"{context}\""));
+        if let Some(AccessType::Mount(mount)) = &mut capability.access_type
+            && let Some(context) = &selinux_context
+        {
+            mount.mount_flags.push(format!("context=\"{context}\""));
         }
         let record = CsiVolumeRecord {
             name: wanted.name.clone(),
@@ -175,15 +181,15 @@ impl CsiVolumes {
             true => self.publish_context(uid, wanted, object.as_ref()).await?,
             false => BTreeMap::new(),
         };
-        let is_staged = driver.has_capability(capability::STAGE) && !wanted.is_ephemeral;
+        let is_staged = driver.has_capability(NodeCapability::StageUnstageVolume) && !wanted.is_ephemeral;
         if is_staged && !self.staged.lock().contains(&staging) {
             let request = NodeStageVolumeRequest {
-                volume: wanted.handle.clone(),
+                volume_id: wanted.handle.clone(),
                 publish_context: publish_context.clone(),
-                staging_path: text(&staging),
-                capability: Some(capability.clone()),
+                staging_target_path: text(&staging),
+                volume_capability: Some(capability.clone()),
                 secrets: self.secrets(wanted.stage_secret.as_ref()).await?,
-                context: wanted.attributes.clone(),
+                volume_context: wanted.attributes.clone(),
             };
             self.stage(&driver, request, record).await?;
         }
@@ -192,24 +198,27 @@ impl CsiVolumes {
             && fs_group::has_started(pod)
             && blocking(move || Ok(super::bind::is_mounted(&mount_point).unwrap_or(false))).await?;
         let mut request = NodePublishVolumeRequest {
-            volume: wanted.handle.clone(),
+            volume_id: wanted.handle.clone(),
             publish_context,
-            staging_path: if is_staged { text(&staging) } else { String::new() },
+            staging_target_path: if is_staged { text(&staging) } else { String::new() },
             target_path: text(&target),
-            capability: Some(capability),
-            read_only: wanted.read_only,
+            volume_capability: Some(capability),
+            readonly: wanted.read_only,
             secrets: self.secrets(wanted.publish_secret.as_ref()).await?,
-            context: wanted.attributes.clone(),
+            volume_context: wanted.attributes.clone(),
         };
         if let Some(object) = &object {
             self.add_pod_context(pod, wanted, object, tokens, &mut request).await?;
         }
-        let _: Empty = driver
+        let _: NodePublishVolumeResponse = driver
             .socket
-            .call(method::PUBLISH, request)
+            .call(method::NODE_PUBLISH_VOLUME, request)
             .await
             .map_err(driver_error)?;
-        if !is_in_use && !driver.has_capability(capability::MOUNT_GROUP) && wanted.needs_fs_group(object.as_ref()) {
+        if !is_in_use
+            && !driver.has_capability(NodeCapability::VolumeMountGroup)
+            && wanted.needs_fs_group(object.as_ref())
+        {
             let pod_folder = self.root.join("pods").join(uid);
             fs_group::apply_once(pod, &pod_folder, &wanted.name, &target).await?;
         }
@@ -228,7 +237,7 @@ impl CsiVolumes {
         request: &mut NodePublishVolumeRequest,
     ) -> Result<(), VolumeError> {
         if object.pod_info_on_mount == Some(true) {
-            request.context.extend(pod_info(pod, wanted.is_ephemeral));
+            request.volume_context.extend(pod_info(pod, wanted.is_ephemeral));
         }
         let mut granted = serde_json::Map::new();
         for asked in object.token_requests.iter().flatten() {
@@ -246,7 +255,7 @@ impl CsiVolumes {
         if !granted.is_empty() {
             let place = match object.service_account_token_in_secrets {
                 Some(true) => &mut request.secrets,
-                _ => &mut request.context,
+                _ => &mut request.volume_context,
             };
             let key = "csi.storage.k8s.io/serviceAccount.tokens";
             place.insert(key.to_owned(), serde_json::Value::Object(granted).to_string());
@@ -263,13 +272,13 @@ impl CsiVolumes {
             let staging = self.staging_path(&record.driver_name, &record.volume_handle);
             let _turn = self.volume_locks.acquire(staging.clone()).await;
             let target = place.join("mount");
-            let request = NodeTeardownRequest {
-                volume: record.volume_handle.clone(),
-                path: text(&target),
+            let request = NodeUnpublishVolumeRequest {
+                volume_id: record.volume_handle.clone(),
+                target_path: text(&target),
             };
-            let _: Empty = driver
+            let _: NodeUnpublishVolumeResponse = driver
                 .socket
-                .call(method::UNPUBLISH, request)
+                .call(method::NODE_UNPUBLISH_VOLUME, request)
                 .await
                 .map_err(driver_error)?;
             self.published.lock().remove(&target);

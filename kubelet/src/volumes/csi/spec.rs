@@ -1,10 +1,13 @@
 //! A CSI volume's specification, and the request fields derived from it. Pure.
 
 use super::drivers::RegisteredCsiDriver;
-use super::wire::{CsiAccessMode, Empty, MountVolume, VolumeCapability, capability};
 use crate::volumes::bind::BindMountOptions;
 use api::core::v1::{CSIVolumeSource, PersistentVolume, Pod, SecretReference};
 use api::storage::v1::CSIDriverSpec;
+use kubelet_proto::csi::VolumeCapability;
+use kubelet_proto::csi::node_service_capability::rpc::Type as NodeCapability;
+use kubelet_proto::csi::volume_capability::access_mode::Mode;
+use kubelet_proto::csi::volume_capability::{AccessMode, AccessType, BlockVolume, MountVolume};
 use predicates::attachment::hashed_name;
 use std::collections::BTreeMap;
 
@@ -84,19 +87,24 @@ impl CsiVolumeSpec {
 
     /// The capability to request. The group is passed only to drivers that apply it themselves.
     pub(super) fn capability(&self, driver: &RegisteredCsiDriver, group: Option<u32>) -> VolumeCapability {
-        let group = group.filter(|_| driver.has_capability(capability::MOUNT_GROUP));
-        let tells_apart = driver.has_capability(capability::SINGLE_NODE_MULTI_WRITER);
-        let mount = MountVolume {
-            fs_type: self.fs_type.clone(),
-            flags: self.flags.clone(),
-            group: group.map(|group| group.to_string()).unwrap_or_default(),
+        let group = group.filter(|_| driver.has_capability(NodeCapability::VolumeMountGroup));
+        let has_multi_writer = driver.has_capability(NodeCapability::SingleNodeMultiWriter);
+        let access_type = if self.is_device {
+            AccessType::Block(BlockVolume {})
+        } else {
+            AccessType::Mount(MountVolume {
+                fs_type: self.fs_type.clone(),
+                mount_flags: self.flags.clone(),
+                volume_mount_group: group.map(|group| group.to_string()).unwrap_or_default(),
+            })
         };
+        let mode = csi_access_mode(
+            self.modes.first().map_or("ReadWriteOnce", String::as_str),
+            has_multi_writer,
+        );
         VolumeCapability {
-            block: self.is_device.then_some(Empty {}),
-            mount: (!self.is_device).then_some(mount),
-            access: Some(CsiAccessMode {
-                mode: csi_access_mode(self.modes.first().map_or("ReadWriteOnce", String::as_str), tells_apart),
-            }),
+            access_type: Some(access_type),
+            access_mode: Some(AccessMode { mode: mode.into() }),
         }
     }
 
@@ -133,13 +141,13 @@ impl CsiVolumeSpec {
 }
 
 /// The CSI enum value of an access mode.
-fn csi_access_mode(name: &str, tells_apart: bool) -> i32 {
-    match (name, tells_apart) {
-        ("ReadOnlyMany", _) => 3,
-        ("ReadWriteMany", _) => 5,
-        ("ReadWriteOncePod", true) => 6,
-        (_, true) => 7,
-        (_, false) => 1,
+fn csi_access_mode(name: &str, has_multi_writer: bool) -> Mode {
+    match (name, has_multi_writer) {
+        ("ReadOnlyMany", _) => Mode::MultiNodeReaderOnly,
+        ("ReadWriteMany", _) => Mode::MultiNodeMultiWriter,
+        ("ReadWriteOncePod", true) => Mode::SingleNodeSingleWriter,
+        (_, true) => Mode::SingleNodeMultiWriter,
+        (_, false) => Mode::SingleNodeWriter,
     }
 }
 
@@ -171,7 +179,7 @@ mod tests {
             ("ReadWriteOncePod", 1, 6),
         ] {
             assert_eq!(
-                (csi_access_mode(name, false), csi_access_mode(name, true)),
+                (csi_access_mode(name, false) as i32, csi_access_mode(name, true) as i32),
                 (old, new),
                 "{name}"
             );

@@ -5,10 +5,13 @@
 //! the volume attached until a retry succeeds.
 
 use super::records::{self, CsiVolumeRecord};
-use super::wire::{Empty, NodeStageVolumeRequest, NodeTeardownRequest, capability, method};
 use super::{CsiVolumes, RegisteredCsiDriver, VolumeError, blocking, driver_error, local, text};
 use daemon::backoff::Backoff;
 use daemon::failure_log::FailureLog;
+use kubelet_proto::csi::node_service_capability::rpc::Type as NodeCapability;
+use kubelet_proto::csi::{
+    NodeStageVolumeRequest, NodeStageVolumeResponse, NodeUnstageVolumeRequest, NodeUnstageVolumeResponse, method,
+};
 use std::error::Error as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -25,7 +28,7 @@ impl CsiVolumes {
         request: NodeStageVolumeRequest,
         record: CsiVolumeRecord,
     ) -> Result<(), VolumeError> {
-        let staging = PathBuf::from(&request.staging_path);
+        let staging = PathBuf::from(&request.staging_target_path);
         let is_first_attempt = !may_be_staged(&staging).await?;
         let place = staging.clone();
         blocking(move || {
@@ -33,7 +36,11 @@ impl CsiVolumes {
             records::write(&parent(&place), &record)
         })
         .await?;
-        if let Err(status) = driver.socket.call::<_, Empty>(method::STAGE, request).await {
+        if let Err(status) = driver
+            .socket
+            .call::<_, NodeStageVolumeResponse>(method::NODE_STAGE_VOLUME, request)
+            .await
+        {
             if is_first_attempt && is_final(&status) {
                 remove_directories(staging).await?;
             }
@@ -62,14 +69,14 @@ impl CsiVolumes {
         let staging = self.staging_path(&record.driver_name, &record.volume_handle);
         // A call that fails may still have unmounted the volume, so the next pod stages it again.
         self.staged.lock().remove(&staging);
-        if driver.has_capability(capability::STAGE) && may_be_staged(&staging).await? {
-            let request = NodeTeardownRequest {
-                volume: record.volume_handle.clone(),
-                path: text(&staging),
+        if driver.has_capability(NodeCapability::StageUnstageVolume) && may_be_staged(&staging).await? {
+            let request = NodeUnstageVolumeRequest {
+                volume_id: record.volume_handle.clone(),
+                staging_target_path: text(&staging),
             };
-            let _: Empty = driver
+            let _: NodeUnstageVolumeResponse = driver
                 .socket
-                .call(method::UNSTAGE, request)
+                .call(method::NODE_UNSTAGE_VOLUME, request)
                 .await
                 .map_err(driver_error)?;
         }
