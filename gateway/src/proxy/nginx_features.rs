@@ -11,10 +11,10 @@ use nginx::annotations::AffinityCookie;
 use nginx::settings::GzipSettings;
 use nginx::variables::{Template, Variable};
 
-use super::{
-    BODY_TOO_LARGE, HttpProxy, MALFORMED_BODY, PreparedRequest, ProxyError, ProxyResponse, RoutingOutcome,
-    prepare_for_client,
-};
+use super::forward::prepare_for_client;
+use super::request::PreparedRequest;
+use super::responses::{BODY_TOO_LARGE, MALFORMED_BODY, ProxyError};
+use super::{HttpProxy, ProxyResponse, RoutingOutcome};
 use crate::actions::{HeaderEdits, RouteAction};
 use crate::body::{IncomingBody, RetryableBody};
 use crate::buffering::{self, BufferError};
