@@ -15,7 +15,7 @@ use reachability::UnreachableNodes;
 use sha2::{Digest as _, Sha256};
 
 use crate::frontend::ProxyProtocolVersion;
-use crate::services::ServicePortRef;
+use crate::services::{PortSelector, ServicePortRef};
 
 /// How long an endpoint is ejected after a failed connection.
 const CONNECT_FAILURE_EJECTION: Duration = Duration::from_secs(5);
@@ -239,15 +239,13 @@ pub(crate) fn find_service_port<'a>(service: &'a Service, port: &ServicePortRef)
     if spec.type_.as_deref() == Some("ExternalName") {
         return Err("a service of type ExternalName can only be the backend of an Ingress, with allow-external-name-services in the ConfigMap kube-system/gateway-nginx".to_owned());
     }
-    let matching = spec.ports.iter().flatten().filter(|one| match &port.port {
-        Ok(number) => one.port == *number,
-        Err(name) => name.is_empty() || one.name.as_ref() == Some(name),
-    });
+    let matching = spec.ports.iter().flatten().filter(|listed| port.port.matches(listed));
     let protocol = if port.is_udp { "UDP" } else { "TCP" };
     let wanted = matching.min_by_key(|one| one.protocol.as_deref().unwrap_or("TCP") != protocol);
     wanted.ok_or_else(|| match &port.port {
-        Ok(number) => format!("the service has no port {number}"),
-        Err(name) => format!("the service has no port named {name}"),
+        PortSelector::Number(number) => format!("the service has no port {number}"),
+        PortSelector::Name(name) => format!("the service has no port named {name}"),
+        PortSelector::First => "the service has no ports".to_owned(),
     })
 }
 
@@ -315,7 +313,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn tcp(port: Result<i32, String>) -> ServicePortRef {
+    fn tcp(port: PortSelector) -> ServicePortRef {
         ServicePortRef::tcp(api::ObjectKey::new("shop", "web"), port)
     }
 
@@ -353,7 +351,12 @@ mod tests {
             ([gone.clone(), leaving], &["10.0.0.1:8080"]),
             ([gone.clone(), gone], &[]),
         ] {
-            let backend = resolve(&[slice(conditions)], &tcp(Ok(80)), &NodeTopology::default()).unwrap();
+            let backend = resolve(
+                &[slice(conditions)],
+                &tcp(PortSelector::Number(80)),
+                &NodeTopology::default(),
+            )
+            .unwrap();
             let found: Vec<String> = backend.all.iter().map(ToString::to_string).collect();
             assert_eq!(found, expected);
         }
@@ -362,15 +365,25 @@ mod tests {
     #[test]
     fn a_port_is_found_by_number_or_name() {
         let all = [slice([json!({}), json!({})])];
-        let named = resolve(&all, &tcp(Err("rpc".to_owned())), &NodeTopology::default()).unwrap();
+        let named = resolve(
+            &all,
+            &tcp(PortSelector::Name("rpc".to_owned())),
+            &NodeTopology::default(),
+        )
+        .unwrap();
         assert!(named.is_http2 && named.all[0].port() == 9000);
-        let missing = resolve(&all, &tcp(Ok(81)), &NodeTopology::default()).unwrap_err();
+        let missing = resolve(&all, &tcp(PortSelector::Number(81)), &NodeTopology::default()).unwrap_err();
         assert_eq!(missing, "the service has no port 81");
     }
 
     #[test]
     fn round_robin_puts_ejected_endpoints_last() {
-        let backend = resolve(&[slice([json!({}), json!({})])], &tcp(Ok(80)), &NodeTopology::default()).unwrap();
+        let backend = resolve(
+            &[slice([json!({}), json!({})])],
+            &tcp(PortSelector::Number(80)),
+            &NodeTopology::default(),
+        )
+        .unwrap();
         let resting = OutlierEjection::default();
         let (first, second) = (backend.choose(&resting, 3), backend.choose(&resting, 3));
         assert_eq!((first[0], first[1]), (second[1], second[0]));
@@ -408,7 +421,7 @@ mod tests {
             ([zone("here"), json!({})], 2),
             ([node("own"), node("other")], 1),
         ] {
-            let found = resolve(&slice(hints.clone()), &tcp(Ok(80)), &place).unwrap();
+            let found = resolve(&slice(hints.clone()), &tcp(PortSelector::Number(80)), &place).unwrap();
             assert_eq!(found.all.len(), expected, "{hints:?}");
         }
     }

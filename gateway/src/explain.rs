@@ -233,7 +233,7 @@ fn describe_backend(choice: &WeightedBackend, sum: u32) -> String {
     if let Some((name, number)) = &slot.target.external_name {
         return format!("  {part}service {}: external name {name} port {number}\n", port.service);
     }
-    let number = port.port.as_ref().map_or_else(Clone::clone, ToString::to_string);
+    let number = &port.port;
     let endpoints = slot.endpoints.load();
     if let Some(error) = &endpoints.error {
         return format!("  {part}service {} port {number}, returns 503: {error}\n", port.service);

@@ -187,7 +187,7 @@ mod tests {
         let port = ServicePortRef {
             is_udp: false,
             service: key("new"),
-            port: Ok(80),
+            port: crate::services::PortSelector::Number(80),
         };
         let mut action = RouteAction::for_owner(Arc::new(stays));
         action.choices.push(WeightedBackend {

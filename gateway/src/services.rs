@@ -2,12 +2,14 @@
 //! changes do not rebuild the rules.
 
 use std::collections::{HashMap, HashSet};
+use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use api::ObjectKey;
+use api::core::v1::ServicePort;
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use reachability::UnreachableNodes;
@@ -19,18 +21,47 @@ use crate::pool::ConnectionPool;
 /// How long the addresses of an external name are cached.
 const DNS_CACHE_TTL: Duration = Duration::from_secs(10);
 
+/// Selects one of a Service's ports.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum PortSelector {
+    Number(i32),
+    Name(String),
+    /// For annotations that name a Service without a port.
+    First,
+}
+
+impl PortSelector {
+    pub(crate) fn matches(&self, port: &ServicePort) -> bool {
+        match self {
+            Self::Number(number) => port.port == *number,
+            Self::Name(name) => port.name.as_ref() == Some(name),
+            Self::First => true,
+        }
+    }
+}
+
+/// The port as the route's author wrote it.
+impl fmt::Display for PortSelector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Number(number) => number.fmt(f),
+            Self::Name(name) => name.fmt(f),
+            Self::First => Ok(()),
+        }
+    }
+}
+
 /// A reference to a Service port.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ServicePortRef {
     pub service: ObjectKey,
-    /// `Ok` is a port number, `Err` a port name. An empty name selects the first port.
-    pub port: Result<i32, String>,
+    pub port: PortSelector,
     /// A Service may have the same port number for TCP and UDP.
     pub is_udp: bool,
 }
 
 impl ServicePortRef {
-    pub(crate) fn tcp(service: ObjectKey, port: Result<i32, String>) -> Self {
+    pub(crate) fn tcp(service: ObjectKey, port: PortSelector) -> Self {
         Self {
             service,
             port,

@@ -61,9 +61,7 @@ impl RequestVariables<'_> {
             Variable::Namespace => action.owner.key.namespace.clone(),
             Variable::IngressName => action.owner.key.name.clone(),
             Variable::ServiceName => backend().map(|port| port.service.name.clone()).unwrap_or_default(),
-            Variable::ServicePort => backend()
-                .map(|port| port.port.as_ref().map_or_else(Clone::clone, ToString::to_string))
-                .unwrap_or_default(),
+            Variable::ServicePort => backend().map(|port| port.port.to_string()).unwrap_or_default(),
             Variable::Header(name) => request
                 .headers
                 .get(name)

@@ -13,7 +13,7 @@ use super::policies::BackendTlsPolicies;
 use super::{ClusterLookups, GatewayApiObjects, TranslationCaches};
 use crate::costs;
 use crate::endpoints::find_service_port;
-use crate::services::{BackendHandle, BackendTarget, BackendTlsConfig, ServicePortRef};
+use crate::services::{BackendHandle, BackendTarget, BackendTlsConfig, PortSelector, ServicePortRef};
 use crate::tls::BackendVerification;
 
 /// Why a backend cannot be resolved, for the `ResolvedRefs` condition.
@@ -97,7 +97,7 @@ impl BackendResolver<'_> {
         };
         let reference = ServicePortRef {
             service: key.clone(),
-            port: Ok(i32::from(number)),
+            port: PortSelector::Number(i32::from(number)),
             is_udp: speaks == BackendProtocol::Udp,
         };
         let port = match find_service_port(&service, &reference) {

@@ -24,7 +24,7 @@ use crate::costs;
 use crate::htpasswd::{HtpasswdUsers, MAX_BCRYPT_COST};
 use crate::patterns::{Anchoring, PatternCache};
 use crate::pool::ConnectionPool;
-use crate::services::{BackendRegistry, ServicePortRef};
+use crate::services::{BackendRegistry, PortSelector, ServicePortRef};
 use crate::tls::TlsConfigCache;
 
 /// As many as a request may have.
@@ -234,7 +234,7 @@ fn apply_forwarding(
     extras.hash_by = annotations.hash_by.as_deref().map(Template::parse);
     let first_port = |namespace: &str, name: &str| {
         means.backend(
-            ServicePortRef::tcp(ObjectKey::new(namespace, name), Err(String::new())),
+            ServicePortRef::tcp(ObjectKey::new(namespace, name), PortSelector::First),
             NginxBackendProtocol::Http,
             None,
         )
@@ -436,7 +436,11 @@ fn build_external_auth(
                 NginxBackendProtocol::Http
             };
             return means
-                .backend(ServicePortRef::tcp(service, Ok(port.into())), protocol, None)
+                .backend(
+                    ServicePortRef::tcp(service, PortSelector::Number(port.into())),
+                    protocol,
+                    None,
+                )
                 .map(AuthBackend::Service);
         }
         // An https URL must never be contacted without TLS: not after an error, and not over the connections of

@@ -7,7 +7,7 @@ use api::core::v1::ServiceSpec;
 use nginx::annotations::NginxBackendProtocol::{self, Grpc, Grpcs, Https};
 
 use super::annotations::IngressBuildContext;
-use crate::services::{BackendHandle, BackendTarget, BackendTlsConfig, ServicePortRef};
+use crate::services::{BackendHandle, BackendTarget, BackendTlsConfig, PortSelector, ServicePortRef};
 
 /// The Service for a name such as `web.shop.svc.cluster.local`, which the node's resolver does not know.
 pub(super) fn cluster_service(host: &str) -> Option<ObjectKey> {
@@ -18,20 +18,21 @@ pub(super) fn cluster_service(host: &str) -> Option<ObjectKey> {
 }
 
 /// The host and port of an ExternalName Service, which need not list the port.
-fn external_name(spec: &ServiceSpec, port: &Result<i32, String>) -> Option<(String, u16)> {
+fn external_name(spec: &ServiceSpec, port: &PortSelector) -> Option<(String, u16)> {
     let name = spec
         .external_name
         .as_ref()
         .filter(|_| spec.type_.as_deref() == Some("ExternalName"))?;
-    let listed = spec.ports.iter().flatten().find(|listed| match port {
-        Ok(number) => listed.port == *number,
-        Err(name) => name.is_empty() || listed.name.as_ref() == Some(name),
-    });
+    let listed = spec.ports.iter().flatten().find(|listed| port.matches(listed));
     let number = listed.map(|listed| match listed.target_port {
         Some(api::meta::IntOrString::Int(target)) if target > 0 => target,
         _ => listed.port,
     });
-    Some((name.clone(), number.or(port.clone().ok())?.try_into().ok()?))
+    let number = match (number, port) {
+        (Some(number), _) | (None, &PortSelector::Number(number)) => number,
+        (None, _) => return None,
+    };
+    Some((name.clone(), number.try_into().ok()?))
 }
 
 impl IngressBuildContext<'_> {
@@ -49,7 +50,7 @@ impl IngressBuildContext<'_> {
         if let Some((name, number)) = external {
             server_name.clone_from(&name);
             match cluster_service(&name) {
-                Some(service) => target.port = ServicePortRef::tcp(service, Ok(number.into())),
+                Some(service) => target.port = ServicePortRef::tcp(service, PortSelector::Number(number.into())),
                 None => target.external_name = Some((name, number)),
             }
         }

@@ -18,7 +18,7 @@ use crate::costs::{self, charged};
 use crate::patterns::Anchoring;
 use crate::rule_groups::Rank;
 use crate::rules::PathMatcher;
-use crate::services::ServicePortRef;
+use crate::services::{PortSelector, ServicePortRef};
 
 pub(super) struct CompiledIngress<'a> {
     pub ingress: &'a Ingress,
@@ -429,8 +429,8 @@ pub(super) fn backend_port(backend: &IngressBackend, namespace: &str) -> Option<
         is_udp: false,
         service: ObjectKey::new(namespace, service.name.clone()),
         port: match named {
-            Some(name) => Err(name),
-            None => Ok(port.number?),
+            Some(name) => PortSelector::Name(name),
+            None => PortSelector::Number(port.number?),
         },
     })
 }

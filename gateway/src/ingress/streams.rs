@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use api::ObjectKey;
+use nginx::streams::StreamPort;
 use nginx::streams::{self, StreamService};
 
 use super::{INGRESS_SERVICE, IngressProblem};
@@ -11,7 +12,7 @@ use crate::actions::{RouteFilters, RouteOwner, WeightedBackend};
 use crate::cluster_view::ClusterView;
 use crate::gateways::ServiceAllocation;
 use crate::plan::{PortConfig, RoutingPlan, SocketKey, StreamBackends};
-use crate::services::{BackendRegistry, BackendTarget, ServicePortRef};
+use crate::services::{BackendRegistry, BackendTarget, PortSelector, ServicePortRef};
 
 /// The valid entries with their ConfigMaps, by the port that clients connect to, and the errors of the others.
 pub(crate) fn entries(
@@ -54,7 +55,10 @@ pub(crate) fn add_to_plan(
     for (socket, (map, entry)) in entries {
         let backend = ServicePortRef {
             service: ObjectKey::new(entry.namespace, entry.name),
-            port: entry.service_port,
+            port: match entry.service_port {
+                StreamPort::Number(number) => PortSelector::Number(number),
+                StreamPort::Name(name) => PortSelector::Name(name),
+            },
             is_udp: socket.is_udp,
         };
         if let Some(error) = known.port_error(&backend) {

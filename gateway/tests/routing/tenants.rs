@@ -284,7 +284,7 @@ fn endpoint_cannot_reach_node_loopback_through_another_address_type() {
             &slices,
             &gateway::services::ServicePortRef {
                 service: api::ObjectKey::new("shop", "web"),
-                port: Ok(80),
+                port: gateway::services::PortSelector::Number(80),
                 is_udp: false,
             },
             &gateway::endpoints::NodeTopology::default(),

@@ -9,9 +9,15 @@ pub struct StreamService {
     pub port: u16,
     pub namespace: String,
     pub name: String,
-    /// `Ok` is a port number, `Err` a port name.
-    pub service_port: Result<i32, String>,
+    pub service_port: StreamPort,
     pub sends_proxy_protocol: bool,
+}
+
+/// A port of the Service, as the entry names it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StreamPort {
+    Number(i32),
+    Name(String),
 }
 
 /// Parses an entry such as `22: git/shell:22`.
@@ -37,22 +43,32 @@ pub fn parse(key: &str, value: &str, is_udp: bool) -> Result<StreamService, Stri
     if [namespace, name, service_port].contains(&"") {
         return Err(invalid());
     }
+    let service_port = match service_port.parse() {
+        Ok(number) => StreamPort::Number(number),
+        Err(_) => StreamPort::Name(service_port.to_owned()),
+    };
     Ok(StreamService {
         port,
         namespace: namespace.to_owned(),
         name: name.to_owned(),
-        service_port: service_port.parse().map_err(|_| service_port.to_owned()),
+        service_port,
         sends_proxy_protocol,
     })
 }
 
 #[cfg(test)]
 mod tests {
+    use super::StreamPort;
+
     #[test]
     fn entries_are_parsed_or_rejected() {
         for (key, value, expected) in [
-            ("22", "git/shell:2222", Some((Ok(2222), false))),
-            ("22", "git/shell:ssh::PROXY", Some((Err("ssh".to_owned()), true))),
+            ("22", "git/shell:2222", Some((StreamPort::Number(2222), false))),
+            (
+                "22",
+                "git/shell:ssh::PROXY",
+                Some((StreamPort::Name("ssh".to_owned()), true)),
+            ),
             ("22", "git/shell:22:PROXY", None),
             ("22", "shell:22", None),
             ("22", "git/shell:", None),
