@@ -47,6 +47,7 @@ mod run;
 pub mod runtime;
 mod server;
 pub mod shutdown;
+mod startup;
 mod state_file;
 pub mod stats;
 mod streams;

@@ -44,6 +44,10 @@ impl HttpProxy {
         let upgrade = hop_headers::wants_upgrade(request.headers()).then(|| hyper::upgrade::on(&mut request));
         let cors = responses::cors_policy(&backend.filters).map(|policy| (policy, request.headers().clone()));
 
+        // Remove these before the gateway adds its own headers, which may have the same names.
+        for name in &grant.reserved {
+            request.headers_mut().remove(name);
+        }
         let is_http2 = endpoints.is_http2 || service.target.is_http2;
         if action.buffering != RequestBuffering::Off && !is_http2 && request.body().size_hint().exact().is_none() {
             Box::pin(nginx_features::buffer_body(&mut request, action)).await?;

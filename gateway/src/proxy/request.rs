@@ -33,10 +33,6 @@ impl PreparedRequest {
     ) -> Result<(Self, Option<String>), ProxyError> {
         let action = &route.rule.action;
         let (mut parts, body) = request.into_parts();
-        // Remove these before the gateway adds its own headers, which may have the same names.
-        for name in &grant.reserved {
-            parts.headers.remove(name);
-        }
         set_forwarding_headers(&mut parts.headers, &parts.uri, route);
         let mut hash_key = None;
         if let Some(extras) = &action.extras {

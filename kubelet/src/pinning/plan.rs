@@ -105,8 +105,10 @@ impl PinningPlanner {
             };
             let mut cpus = CpuSet::new();
             // The CPUs of an init container that has exited go to the containers after it.
-            for pool in [&(&reusable & &local), &local, &free.cpus] {
-                cpus.extend(self.choose_cpus(&(pool - &cpus), count - cpus.len()));
+            let reusable_local = &reusable & &local;
+            for pool in [&reusable_local, &local, &free.cpus] {
+                let remaining = pool - &cpus;
+                cpus.extend(self.choose_cpus(&remaining, count - cpus.len()));
             }
             // With a strict reservation, the other containers would have no CPU left.
             let takes_all = self.policy.strict_reservation && count > 0 && (&free.cpus - &reusable).is_subset(&cpus);
