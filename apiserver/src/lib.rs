@@ -363,7 +363,8 @@ async fn start(
         critical::spawn("resources of other API servers", refresh);
     }
     if state.flow.is_fair() {
-        let (flow, registry) = (state.flow.clone(), registry.clone());
+        let flow = state.flow.clone();
+        let registry = registry.clone();
         critical::spawn(
             "flow schemas",
             flow_schemas::run(flow, registry, config.clone(), shutdown.clone()),
@@ -396,7 +397,8 @@ async fn load_encryption(
     if config.storage == StorageBackend::Memory {
         return Ok(None);
     }
-    let (settings, registry) = (config.encryption.clone(), metrics.registry.clone());
+    let settings = config.encryption.clone();
+    let registry = metrics.registry.clone();
     let made = tokio::task::spawn_blocking(move || {
         let source = EncryptionSource::read(
             settings.encryption_provider_config,

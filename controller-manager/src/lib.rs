@@ -131,7 +131,8 @@ async fn run_with_leader_election(
     let status = status.with_label_values(&[NAME]);
 
     // The election outlives the controllers: another manager may start only after this one's last write.
-    let (term, resigning) = (Shutdown::new(), Shutdown::new());
+    let term = Shutdown::new();
+    let resigning = Shutdown::new();
     let periods = LeaderConfig {
         lease_duration: election.lease_duration,
         renew_deadline: election.renew_deadline,
@@ -142,7 +143,8 @@ async fn run_with_leader_election(
     let standby = config.fast_failover.then(|| StandbyHeartbeats::watch(&client));
     let acquired = shutdown.run_until(leadership.acquired()).await == Some(true);
     let heartbeats = standby.map(|standby| standby.take_over(config.node_monitor_grace_period));
-    let (mut lost, mut worked) = (false, Ok(()));
+    let mut lost = false;
+    let mut worked = Ok(());
     if acquired {
         status.set(1);
         tracing::info!("leading");

@@ -114,7 +114,8 @@ async fn serve_until(config: Config, admin: Option<TcpListener>, shutdown: Shutd
     let (plans, new_plans) = watch::channel(0);
     let (statuses, new_statuses) = watch::channel(Arc::default());
     let (leads, is_leading) = watch::channel(false);
-    let (taken, addresses) = (BindFailures::default(), Arc::default());
+    let taken = BindFailures::default();
+    let addresses = Arc::default();
 
     let files = config.tls.clone().filter(|_| admin.is_some());
     let tls = files.map(|files| ServerTls::load(files, ClientAuth::Requested));
@@ -186,9 +187,10 @@ async fn serve_until(config: Config, admin: Option<TcpListener>, shutdown: Shutd
         proxy,
         taken,
         inherited,
-        proxy_peers: match config.uses_proxy_protocol {
-            true => config.trusted_proxies,
-            false => Vec::new(),
+        proxy_peers: if config.uses_proxy_protocol {
+            config.trusted_proxies
+        } else {
+            Vec::new()
         },
         timeout: config.drain,
     };

@@ -116,12 +116,11 @@ impl Planner {
             place: &|gateway| {
                 let service = known.gateway_service(gateway);
                 let service = service.as_deref();
-                match has_pool {
-                    true => GatewayExposure::Pool(service.map(ServiceAllocation::load_balancer).unwrap_or_default()),
-                    false => {
-                        let nodes = self.addresses.lock().iter().cloned().collect();
-                        GatewayExposure::Nodes(nodes, service.map(ServiceAllocation::cluster_ip))
-                    }
+                if has_pool {
+                    GatewayExposure::Pool(service.map(ServiceAllocation::load_balancer).unwrap_or_default())
+                } else {
+                    let nodes = self.addresses.lock().iter().cloned().collect();
+                    GatewayExposure::Nodes(nodes, service.map(ServiceAllocation::cluster_ip))
                 }
             },
         };

@@ -98,7 +98,8 @@ pub(crate) fn write(dir: &Path, conflist: &Value) -> Result<CniWriteOutcome, Cni
     let is_first = |name: &&str| others.first().is_none_or(|other| dir.join(name) < *other);
     let [usual, early] = FILE_NAMES;
     let name = FILE_NAMES.into_iter().find(is_first).unwrap_or(usual);
-    let (path, old) = (dir.join(name), dir.join(if name == usual { early } else { usual }));
+    let path = dir.join(name);
+    let old = dir.join(if name == usual { early } else { usual });
     let found = read(&path);
     let wanted = with_chained_plugins(conflist, &found.clone().or_else(|| read(&old)).unwrap_or_default());
     // Compared as JSON, because whoever adds a plugin also reformats the file. The runtime cannot read a BOM.
@@ -226,10 +227,8 @@ mod tests {
     fn file_is_rewritten_only_on_change() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path().join("net.d");
-        let (one, two) = (
-            conflist(&cidrs(&["10.244.1.0/24"]), None),
-            conflist(&cidrs(&["10.244.2.0/24"]), None),
-        );
+        let one = conflist(&cidrs(&["10.244.1.0/24"]), None);
+        let two = conflist(&cidrs(&["10.244.2.0/24"]), None);
         assert_eq!(write(&dir, &one).unwrap(), CniWriteOutcome::Now);
         assert_eq!(write(&dir, &one).unwrap(), CniWriteOutcome::Before);
         assert_eq!(write(&dir, &two).unwrap(), CniWriteOutcome::Now);

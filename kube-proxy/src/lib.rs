@@ -206,7 +206,8 @@ async fn serve_until(config: Config, admin: TcpListener, shutdown: Shutdown) -> 
 
 fn health(daemon: &DaemonStatus, status: &RuleSyncStatus) -> HealthChecks {
     let mut health = daemon.checks(HealthScope::Advisory);
-    let (once, last) = (status.clone(), status.clone());
+    let once = status.clone();
+    let last = status.clone();
     health.add("rules", HealthScope::Ready, move || once.ready());
     health.add("sync", HealthScope::Live, move || last.last_sync_result());
     health
@@ -226,7 +227,8 @@ async fn serve_dns(
         return;
     }
     let (synced, known) = watch::channel(false);
-    let (waiting, ends) = (caches.clone(), shutdown.clone());
+    let waiting = caches.clone();
+    let ends = shutdown.clone();
     daemon::tasks::spawn_critical("initial cache sync", async move {
         if ends.run_until(waiting.synced()).await.is_some() {
             synced.send_replace(true);

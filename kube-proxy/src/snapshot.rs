@@ -55,7 +55,8 @@ pub(crate) fn boot_id() -> Vec<u8> {
 /// `None` before Linux 5.14.
 fn network_namespace_cookie() -> Option<[u8; 8]> {
     let socket = UnixDatagram::unbound().ok()?;
-    let (mut cookie, mut length) = ([0u8; 8], 8);
+    let mut cookie = [0u8; 8];
+    let mut length = 8;
     // SAFETY: the buffer is live and has the given length.
     let status = unsafe {
         libc::getsockopt(
@@ -174,7 +175,8 @@ pub(crate) async fn run_writer(
     );
     loop {
         let is_last = shutdown.is_requested();
-        let (caches, path) = (caches.clone(), directory.join(FILE_NAME));
+        let caches = caches.clone();
+        let path = directory.join(FILE_NAME);
         let write = tokio::task::spawn_blocking(move || {
             let content = encode(
                 &caches.services.list(),

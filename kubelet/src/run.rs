@@ -537,7 +537,9 @@ async fn disk_thresholds(settings: &KubeletSettings, runtime: &CriClient) -> Dis
 /// Serves device plugin registration, the pod resources API and the Pods API.
 fn serve_sockets(deps: &Arc<PodWorkerDeps>, stop: &CancellationToken) {
     if Feature::PodsAPI.enabled() {
-        let (api, root, stop) = (deps.pods_api.clone(), deps.node.root.clone(), stop.clone());
+        let api = deps.pods_api.clone();
+        let root = deps.node.root.clone();
+        let stop = stop.clone();
         tasks::spawn_critical("Pods API", async move {
             if let Err(error) = api.serve(&root, stop).await {
                 tracing::error!(%error, "cannot serve the Pods API");
@@ -545,7 +547,8 @@ fn serve_sockets(deps: &Arc<PodWorkerDeps>, stop: &CancellationToken) {
         });
     }
     tasks::spawn_critical("device plugins", {
-        let (devices, stop) = (deps.devices.clone(), stop.clone());
+        let devices = deps.devices.clone();
+        let stop = stop.clone();
         async move {
             if let Err(error) = devices.serve(stop).await {
                 tracing::error!(%error, "cannot serve device plugin registration");
@@ -553,7 +556,8 @@ fn serve_sockets(deps: &Arc<PodWorkerDeps>, stop: &CancellationToken) {
         }
     });
     tasks::spawn_critical("pod resources API", {
-        let (deps, stop) = (deps.clone(), stop.clone());
+        let deps = deps.clone();
+        let stop = stop.clone();
         async move {
             if let Err(error) = pod_resources::serve(deps, stop).await {
                 tracing::error!(%error, "cannot serve the pod resources API");

@@ -113,9 +113,10 @@ impl std::fmt::Display for FitError {
             let omitted = reasons.split_off(MAX_LISTED_REASONS).len();
             reasons.push(format!("and {omitted} more reasons"));
         }
-        match reasons.is_empty() {
-            true => f.write_str("."),
-            false => write!(f, ": {}.", reasons.join(", ")),
+        if reasons.is_empty() {
+            f.write_str(".")
+        } else {
+            write!(f, ": {}.", reasons.join(", "))
         }
     }
 }
@@ -209,9 +210,10 @@ impl NodePicker {
         let candidates = named.as_ref().map(|(_, (some, _))| some);
         let count = candidates.map_or(nodes.len(), Vec::len);
         let wanted = num_feasible_nodes_to_find(nodes.len(), self.percentage);
-        let next = match named.is_some() {
-            true => &mut self.next_named,
-            false => &mut self.next_start,
+        let next = if named.is_some() {
+            &mut self.next_named
+        } else {
+            &mut self.next_start
         };
         let start = next.checked_rem(count).unwrap_or(0);
         while search.looked_at < count && search.feasible.len() < wanted {

@@ -70,7 +70,8 @@ impl SchedulerLoop {
         shutdown: &Shutdown,
     ) -> anyhow::Result<Self> {
         let named = config.profiles.iter().map(|profile| {
-            let (name, percentage) = (&profile.scheduler_name, profile.percentage_of_nodes_to_score);
+            let name = &profile.scheduler_name;
+            let percentage = profile.percentage_of_nodes_to_score;
             let placer = NodePicker::new(SchedulingProfile::new(&profile.settings), percentage);
             tracing::info!(name, profile = ?placer.profile(), "scheduling");
             (name.clone(), placer)
@@ -194,7 +195,8 @@ impl SchedulerLoop {
                 self.binder.submit(BindRequest { queued, node, reserved });
             }
             SchedulingDecision::Consult { pod, question, number } => {
-                let (extenders, inputs) = (self.extenders.clone(), self.inputs.clone());
+                let extenders = self.extenders.clone();
+                let inputs = self.inputs.clone();
                 daemon::spawn(async move {
                     let answer = extenders.query(&pod, question).await;
                     // Fails only if the scheduler has stopped.
@@ -215,7 +217,8 @@ impl SchedulerLoop {
                 }
                 if let Some(preemption) = preemption {
                     tracing::info!(pod = %queued.pod.key, node = preemption.node, pods = preemption.victims.len(), "preempting lower-priority pods");
-                    let (preemptor, pod) = (self.preemptor.clone(), queued.pod.clone());
+                    let preemptor = self.preemptor.clone();
+                    let pod = queued.pod.clone();
                     daemon::spawn(async move { preemptor.preempt(&pod, &preemption).await });
                 }
                 self.metrics.unschedulable();

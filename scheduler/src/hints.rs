@@ -26,9 +26,10 @@ impl QueueingHint<'_> {
     /// Whether the event can affect pods rejected by these plugins.
     pub(crate) fn concerns(&self, by: &RejectingPlugins) -> bool {
         let mut filters = self.placers.profiles().flat_map(|profile| &profile.filters);
-        match by.is_empty() {
-            true => self.change.kind() == ClusterEventKind::Node,
-            false => by.contains(EXTENDER) || filters.any(|filter| self.is_for(&**filter, by)),
+        if by.is_empty() {
+            self.change.kind() == ClusterEventKind::Node
+        } else {
+            by.contains(EXTENDER) || filters.any(|filter| self.is_for(&**filter, by))
         }
     }
 
@@ -222,7 +223,8 @@ mod tests {
             ),
             ("", pod("p"), pod("other"), Is::Removed, false),
         ] {
-            let (waiting, other) = (waiting.info(), other.info());
+            let waiting = waiting.info();
+            let other = other.info();
             let changed = match &is {
                 Is::Changed(_) => "changed",
                 Is::Placed => "placed",
@@ -333,7 +335,9 @@ mod tests {
                 false,
             ),
         ] {
-            let (waiting, old, new) = (waiting.info(), old.map(NodeBuilder::info), new.info());
+            let waiting = waiting.info();
+            let old = old.map(NodeBuilder::info);
+            let new = new.info();
             let change = ClusterEvent::Node {
                 old: old.as_ref(),
                 new: &new,
@@ -348,7 +352,8 @@ mod tests {
 
     #[test]
     fn volume_events_requeue_only_pods_waiting_for_volumes() {
-        let (own, others) = (ObjectKey::new("default", "c"), ObjectKey::new("default", "d"));
+        let own = ObjectKey::new("default", "c");
+        let others = ObjectKey::new("default", "d");
         let waiting = pod("p").claim("c").info();
         for (by, change, expected) in [
             ("VolumeBinding", ClusterEvent::Claim(&own), true),

@@ -297,7 +297,8 @@ impl Scheduler {
     /// status.
     fn sync_nomination(&mut self, old: Option<&Arc<PodInfo>>, pod: &Arc<PodInfo>, now: Instant) {
         let told = |pod: &Arc<PodInfo>| pod.wishes.as_ref().and_then(|wishes| wishes.told.nominated.clone());
-        let (old, new) = (old.and_then(told), told(pod));
+        let old = old.and_then(told);
+        let new = told(pod);
         self.nominees.update_pod(pod, &mut self.cluster);
         let known = self.nominees.node_of(&pod.key);
         if old == new || (known.is_some() && known != old.as_deref()) {
@@ -379,7 +380,8 @@ impl Scheduler {
                 if relevant && (self.queue.has_rejected() || self.consultation.is_some()) {
                     let old = event.previous().map(|old| NodeInfo::new(old.clone(), 0));
                     let new = NodeInfo::new(node.clone(), 0);
-                    let (old, new) = (old.as_ref(), &new);
+                    let old = old.as_ref();
+                    let new = &new;
                     self.requeue_on(ClusterEvent::Node { old, new }, now);
                     self.retry_nominated(new.name(), now);
                 }
@@ -491,7 +493,8 @@ impl Scheduler {
         added: impl Fn(&NodeInfo) -> i64,
         now: Instant,
     ) -> SchedulingDecision {
-        let (pod, cluster) = (&queued.pod, &self.cluster);
+        let pod = &queued.pod;
+        let cluster = &self.cluster;
         let placer = self.placers.for_pod(pod);
         let node = placer
             .choose_with(CycleContext { pod, cluster, asked }, feasible, added)
@@ -540,9 +543,10 @@ impl Scheduler {
         has_changed: bool,
         now: Instant,
     ) -> SchedulingDecision {
-        match has_changed {
-            true => self.queue.retry_later(queued.clone(), now),
-            false => self.queue.reject(queued.clone(), why.rejected_by.clone(), now),
+        if has_changed {
+            self.queue.retry_later(queued.clone(), now)
+        } else {
+            self.queue.reject(queued.clone(), why.rejected_by.clone(), now)
         }
         let rejected_by_devices = why.rejected_by.contains("DynamicResources");
         let pod = &queued.pod;
@@ -618,11 +622,13 @@ impl Scheduler {
             }
             self.nominees.apply_for(&queued.pod, &mut self.cluster);
             let profile = self.placers.profile_of(&queued.pod);
-            let (tries, seconds) = (queued.attempts, (now - queued.since).as_secs());
+            let tries = queued.attempts;
+            let seconds = (now - queued.since).as_secs();
             let verdicts = verdicts::explain(&queued.pod, profile, &mut self.cluster);
-            let others = match self.extenders.iter().any(|it| it.is_interested(&queued.pod)) {
-                true => "\nExtenders also apply to this pod; see its events for their responses.\n",
-                false => "",
+            let others = if self.extenders.iter().any(|it| it.is_interested(&queued.pod)) {
+                "\nExtenders also apply to this pod; see its events for their responses.\n"
+            } else {
+                ""
             };
             return Some(format!(
                 "{verdicts}{others}\nScheduling attempts: {tries} in {seconds} s.\n"

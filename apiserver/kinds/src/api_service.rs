@@ -105,9 +105,12 @@ impl Strategy for ApiService {
 }
 
 fn validate(root: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (spec, metadata) = (root.get("spec"), root.get("metadata"));
-    let (group, version) = (spec.get("group"), spec.get("version"));
-    let (name, wanted) = (metadata.get("name"), format!("{}.{}", version.str(), group.str()));
+    let spec = root.get("spec");
+    let metadata = root.get("metadata");
+    let group = spec.get("group");
+    let version = spec.get("version");
+    let name = metadata.get("name");
+    let wanted = format!("{}.{}", version.str(), group.str());
     if !name.is_empty() && name.str() != wanted {
         name.invalid(errors, format!("must be `spec.version+\".\"+spec.group`: {wanted:?}"));
     }
@@ -119,17 +122,16 @@ fn validate(root: &FieldCursor<'_>, errors: &mut ErrorList) {
     }
     version.invalid_all(errors, api::names::dns1035_label(version.str()));
     for (field, max) in [("groupPriorityMinimum", 20000), ("versionPriority", 1000)] {
-        let (field, zero) = (spec.get(field), Value::from(0));
+        let field = spec.get(field);
+        let zero = Value::from(0);
         if !(1..=max).contains(&field.int().unwrap_or(0)) {
             let shown = if field.exists() { field } else { field.with_value(&zero) };
             shown.invalid(errors, format!("must be positive and less than {max}"));
         }
     }
-    let (service, bundle, insecure) = (
-        spec.get("service"),
-        spec.get("caBundle"),
-        spec.get("insecureSkipTLSVerify"),
-    );
+    let service = spec.get("service");
+    let bundle = spec.get("caBundle");
+    let insecure = spec.get("insecureSkipTLSVerify");
     if !service.exists() {
         if !bundle.is_empty() {
             bundle.invalid(errors, "local APIServices may not have a caBundle");

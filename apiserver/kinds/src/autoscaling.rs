@@ -94,7 +94,8 @@ fn fill_behavior(behavior: &mut Value) {
 
 fn validate(root: &FieldCursor<'_>, errors: &mut ErrorList) {
     let spec = root.get("spec");
-    let (least, most) = (spec.get("minReplicas"), spec.get("maxReplicas"));
+    let least = spec.get("minReplicas");
+    let most = spec.get("maxReplicas");
     let lowest = if Feature::HPAScaleToZero.enabled() { 0 } else { 1 };
     if least.int().is_some_and(|n| n < lowest) {
         least.invalid(errors, format!("must be greater than or equal to {lowest}"));
@@ -199,7 +200,8 @@ fn source(name: &str, source: &FieldCursor<'_>, errors: &mut ErrorList) {
             }
         }
         _ => {
-            let (resource, container) = (source.get("name"), source.get("container"));
+            let resource = source.get("name");
+            let container = source.get("container");
             if resource.is_empty() {
                 resource.required(errors, "must specify a resource name");
             } else if name == "containerResource" {
@@ -215,11 +217,9 @@ fn source(name: &str, source: &FieldCursor<'_>, errors: &mut ErrorList) {
         }
     }
     metric_target(&target, errors);
-    let (value, average, share) = (
-        target.get("value"),
-        target.get("averageValue"),
-        target.get("averageUtilization"),
-    );
+    let value = target.get("value");
+    let average = target.get("averageValue");
+    let share = target.get("averageUtilization");
     match name {
         "object" if !value.exists() && !average.exists() => {
             average.required(errors, "must set either a target value or averageValue")
@@ -243,7 +243,8 @@ fn source(name: &str, source: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 fn metric_target(target: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (kind, share) = (target.get("type"), target.get("averageUtilization"));
+    let kind = target.get("type");
+    let share = target.get("averageUtilization");
     if kind.is_empty() {
         kind.required(errors, "must specify a metric target type");
     }
@@ -266,11 +267,9 @@ fn scaling_rules(rules: &FieldCursor<'_>, errors: &mut ErrorList) {
     if !rules.exists() {
         return;
     }
-    let (window, policies, tolerance) = (
-        rules.get("stabilizationWindowSeconds"),
-        rules.get("policies"),
-        rules.get("tolerance"),
-    );
+    let window = rules.get("stabilizationWindowSeconds");
+    let policies = rules.get("policies");
+    let tolerance = rules.get("tolerance");
     if window.number() < 0 {
         window.invalid(errors, "must be greater than or equal to zero");
     }
@@ -284,7 +283,8 @@ fn scaling_rules(rules: &FieldCursor<'_>, errors: &mut ErrorList) {
         policies.required(errors, "must specify at least one Policy");
     }
     for policy in policies.items() {
-        let (value, period) = (policy.get("value"), policy.get("periodSeconds"));
+        let value = policy.get("value");
+        let period = policy.get("periodSeconds");
         policy.get("type").one_of(errors, &["Percent", "Pods"]);
         for field in [value, period].into_iter().filter(|f| f.number() <= 0) {
             field.invalid_as(errors, field.number(), NOT_POSITIVE);

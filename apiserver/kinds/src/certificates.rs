@@ -118,7 +118,8 @@ impl Strategy for SigningRequest {
             }
         }
         for kind in DECISIONS.iter().filter(|_| cx.subresource != "approval") {
-            let (before, now) = (of_type(old, kind), of_type(new, kind));
+            let before = of_type(old, kind);
+            let now = of_type(new, kind);
             let verb = match now.len().cmp(&before.len()) {
                 Ordering::Greater => "add",
                 Ordering::Equal if now != before => "modify",
@@ -178,7 +179,9 @@ fn of_type<'a>(object: &'a Value, kind: &str) -> Vec<&'a Value> {
 /// Validates the whole request. Errors already present in the old object are tolerated.
 fn validate_csr(root: &FieldCursor<'_>, old: &Value, errors: &mut ErrorList) {
     let spec = root.get("spec");
-    let (request, usages, signer) = (spec.get("request"), spec.get("usages"), spec.get("signerName"));
+    let request = spec.get("request");
+    let usages = spec.get("usages");
+    let signer = spec.get("signerName");
     if let Some(fault) = request_error(request.str()) {
         request.invalid_as(errors, request.value.clone(), fault);
     }
@@ -247,7 +250,8 @@ fn validate_conditions(conditions: &FieldCursor<'_>, old: &Value, errors: &mut E
     let both = DECISIONS.iter().all(|kind| condition(old, kind).is_some());
     let mut seen = std::collections::HashSet::new();
     for one in conditions.items() {
-        let (kind, value) = (one.get("type"), one.get("status"));
+        let kind = one.get("type");
+        let value = one.get("status");
         if kind.is_empty() {
             kind.required(errors, "");
         }

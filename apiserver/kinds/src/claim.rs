@@ -39,7 +39,8 @@ pub(crate) static CLAIM: SimpleStrategy = SimpleStrategy {
     validate_status: status,
     warnings: |root, _| {
         let mut warnings = Vec::new();
-        let (metadata, spec) = (root.get("metadata"), root.get("spec"));
+        let metadata = root.get("metadata");
+        let spec = root.get("spec");
         let annotations = metadata.get("annotations");
         let class = annotations.key(CLASS_ANNOTATION);
         if class.exists() {
@@ -184,10 +185,12 @@ fn storage(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 fn data_sources(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (source, reference) = (spec.get("dataSource"), spec.get("dataSourceRef"));
+    let source = spec.get("dataSource");
+    let reference = spec.get("dataSourceRef");
     for field in [source, reference].into_iter().filter(FieldCursor::exists) {
         field.require(errors, &["name", "kind"]);
-        let (group, kind) = (field.get("apiGroup"), field.get("kind"));
+        let group = field.get("apiGroup");
+        let kind = field.get("kind");
         if group.is_empty() && kind.str() != "PersistentVolumeClaim" {
             field.invalid_as(
                 errors,
@@ -217,8 +220,10 @@ fn data_sources(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 fn update(root: &FieldCursor<'_>, old: &Value, errors: &mut ErrorList) {
-    let (spec, before) = (root.get("spec"), &old["spec"]);
-    let (mut kept, mut was) = (spec.value.clone(), before.clone());
+    let spec = root.get("spec");
+    let before = &old["spec"];
+    let mut kept = spec.value.clone();
+    let mut was = before.clone();
     if text(before, "/volumeName").is_empty() {
         restore(&mut was, &kept, "volumeName");
     }
@@ -244,10 +249,8 @@ fn update(root: &FieldCursor<'_>, old: &Value, errors: &mut ErrorList) {
         ));
     }
     FieldCursor::root("volumeMode", spec.get("volumeMode").value).immutable(errors, &before["volumeMode"]);
-    let (class, was) = (
-        spec.get("volumeAttributesClassName"),
-        &before["volumeAttributesClassName"],
-    );
+    let class = spec.get("volumeAttributesClassName");
+    let was = &before["volumeAttributesClassName"];
     if !was.is_null() && class.value != was {
         if !class.exists() {
             class.forbidden(errors, "update from non-nil value to nil is forbidden");
@@ -260,11 +263,10 @@ fn update(root: &FieldCursor<'_>, old: &Value, errors: &mut ErrorList) {
 /// `storageClassName` may be set if it was unset, but must match the annotation if there is one.
 fn class_name(root: &FieldCursor<'_>, old: &Value, kept: &mut Value, errors: &mut ErrorList) {
     let annotation = |claim: &Value| claim["metadata"]["annotations"].get(CLASS_ANNOTATION).cloned();
-    let (was, is) = (annotation(old), annotation(root.value));
-    let (before, now) = (
-        &old["spec"]["storageClassName"],
-        &root.value["spec"]["storageClassName"],
-    );
+    let was = annotation(old);
+    let is = annotation(root.value);
+    let before = &old["spec"]["storageClassName"];
+    let now = &root.value["spec"]["storageClassName"];
     let upgraded = before.is_null() && was.as_ref() == Some(now) && (is.is_none() || is == was);
     if !upgraded && was != is {
         let path = format!("metadata.annotations.{CLASS_ANNOTATION}");
@@ -282,10 +284,8 @@ fn status(root: &FieldCursor<'_>, _old: &Value, errors: &mut ErrorList) {
             amount.invalid_as(errors, amount_read.as_i64(), "must be a valid resource quantity");
         }
     }
-    let (states, shown) = (
-        status.get("allocatedResourceStatuses"),
-        status.get("allocatedResourceStatus"),
-    );
+    let states = status.get("allocatedResourceStatuses");
+    let shown = status.get("allocatedResourceStatus");
     for (name, state) in states.entries() {
         resource_key(&shown, name, errors);
         if !RESIZE_STATES.contains(&state.str()) {
@@ -304,7 +304,8 @@ fn status(root: &FieldCursor<'_>, _old: &Value, errors: &mut ErrorList) {
 /// Must be `storage` or an extended resource.
 fn resource_key(place: &FieldCursor<'_>, name: &str, errors: &mut ErrorList) -> bool {
     let shown = json!(name);
-    let (place, before) = (place.with_value(&shown), errors.len());
+    let place = place.with_value(&shown);
+    let before = errors.len();
     place.check(errors, names::qualified_name);
     if errors.len() == before && resource_names::is_native(name) && name != "storage" {
         place.not_supported(errors, &["storage"]);

@@ -108,7 +108,8 @@ pub(crate) fn conditions(list: &FieldCursor<'_>, errors: &mut ErrorList) {
         if condition.get("lastTransitionTime").is_empty() {
             condition.get("lastTransitionTime").required(errors, "must be set");
         }
-        let (reason, message) = (condition.get("reason"), condition.get("message"));
+        let reason = condition.get("reason");
+        let message = condition.get("message");
         let bytes = reason.str().as_bytes();
         let fine = bytes.iter().all(|b| b.is_ascii_alphanumeric() || b"_,:".contains(b))
             && bytes.first().is_some_and(u8::is_ascii_alphabetic)

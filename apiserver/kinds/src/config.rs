@@ -14,7 +14,8 @@ const IMMUTABLE: &str = "field is immutable when `immutable` is set";
 
 pub(crate) static CONFIG_MAP: SimpleStrategy = SimpleStrategy {
     validate: |root, errors| {
-        let (data, binary) = (root.get("data"), root.get("binaryData"));
+        let data = root.get("data");
+        let binary = root.get("binaryData");
         for (key, entry) in data.entries() {
             config_key(key, &entry, errors);
             if binary.key(key).exists() {

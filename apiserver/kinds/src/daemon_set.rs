@@ -101,7 +101,8 @@ fn set_template_generation(object: &mut Value, count: i64) {
 
 fn validate(root: &FieldCursor<'_>, errors: &mut ErrorList) {
     let spec = root.get("spec");
-    let (selector, template) = (spec.get("selector"), spec.get("template"));
+    let selector = spec.get("selector");
+    let template = spec.get("template");
     label_selector(&selector, errors);
     if workload::is_valid_selector(&selector) {
         workload::selected(&template, selector.value, errors);
@@ -120,7 +121,8 @@ fn strategy(strategy: &FieldCursor<'_>, errors: &mut ErrorList) {
         "OnDelete" => {}
         "RollingUpdate" if !rolling.exists() => rolling.required(errors, ""),
         "RollingUpdate" => {
-            let (unavailable, surge) = (rolling.get("maxUnavailable"), rolling.get("maxSurge"));
+            let unavailable = rolling.get("maxUnavailable");
+            let surge = rolling.get("maxSurge");
             int_or_percent(&unavailable, errors);
             int_or_percent(&surge, errors);
             workload::at_most_all(&unavailable, errors);

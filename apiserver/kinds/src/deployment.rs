@@ -112,7 +112,8 @@ fn strategy(strategy: &FieldCursor<'_>, errors: &mut ErrorList) {
 
 /// `maxUnavailable` and `maxSurge` may not both be zero.
 fn rolling_update(rolling: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (unavailable, surge) = (rolling.get("maxUnavailable"), rolling.get("maxSurge"));
+    let unavailable = rolling.get("maxUnavailable");
+    let surge = rolling.get("maxSurge");
     int_or_percent(&unavailable, errors);
     int_or_percent(&surge, errors);
     if !workload::is_nonzero(&unavailable) && !workload::is_nonzero(&surge) {

@@ -78,7 +78,9 @@ mod tests {
 
     #[test]
     fn new_effect_resets_an_unchanged_time() {
-        let (then, chosen, now) = ("2030-01-01T00:00:00Z", "2030-01-02T00:00:00Z", "2030-01-03T00:00:00Z");
+        let then = "2030-01-01T00:00:00Z";
+        let chosen = "2030-01-02T00:00:00Z";
+        let now = "2030-01-03T00:00:00Z";
         let rule = |effect: &str, time: &str| json!({"spec": {"taint": {"effect": effect, "timeAdded": time}}});
         for (effect, sent, expected) in [
             ("None", then, then),

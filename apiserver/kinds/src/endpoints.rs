@@ -95,7 +95,8 @@ fn shortened(items: &[String], count: usize, none: &str) -> String {
 
 fn addresses(object: &Value) -> String {
     // Every address is paired with every port, which can make hundreds of millions of pairs.
-    let (mut first, mut count) = (Vec::new(), 0);
+    let mut first = Vec::new();
+    let mut count = 0;
     for subset in list(object, "/subsets") {
         let hosts = list(subset, "/addresses");
         let ports = list(subset, "/ports");
@@ -146,7 +147,8 @@ fn drop_topology(slice: &mut Value) {
 fn validate_endpoints(root: &FieldCursor<'_>, errors: &mut ErrorList) {
     let subsets = root.get("subsets");
     for subset in subsets.items() {
-        let (ready, waiting) = (subset.get("addresses"), subset.get("notReadyAddresses"));
+        let ready = subset.get("addresses");
+        let waiting = subset.get("notReadyAddresses");
         if ready.is_empty() && waiting.is_empty() {
             subset.required(errors, "must specify `addresses` or `notReadyAddresses`");
         }
@@ -210,7 +212,9 @@ fn warn_slice(root: &FieldCursor<'_>, old: Option<&Value>) -> Vec<String> {
 fn validate_slice(root: &FieldCursor<'_>, errors: &mut ErrorList) {
     const MAX_ENDPOINTS: usize = 1000;
     const MAX_PORTS: usize = 20_000;
-    let (kind, endpoints, ports) = (root.get("addressType"), root.get("endpoints"), root.get("ports"));
+    let kind = root.get("addressType");
+    let endpoints = root.get("endpoints");
+    let ports = root.get("ports");
     kind.required_one_of(errors, values("EndpointSlice", "addressType"));
     endpoints.too_many(errors, MAX_ENDPOINTS);
     if endpoints.len() <= MAX_ENDPOINTS {

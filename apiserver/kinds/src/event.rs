@@ -172,8 +172,10 @@ fn component_and_host(source: &Value) -> String {
 }
 
 fn validate_common(cx: &WriteContext<'_>, root: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (involved, metadata) = (root.get("involvedObject"), root.get("metadata"));
-    let (namespace, own) = (involved.get("namespace"), metadata.get("namespace"));
+    let involved = root.get("involvedObject");
+    let metadata = root.get("metadata");
+    let namespace = involved.get("namespace");
+    let own = metadata.get("namespace");
     let own = own.str();
     let elsewhere = match (root.get("eventTime").is_empty(), namespace.is_empty()) {
         (true, true) => !matches!(own, "" | "default"),
@@ -242,9 +244,10 @@ impl<'a> EventTimes<'a> {
                 .unwrap_or_default()
         };
         let first = pick(&["/firstTimestamp", "/eventTime"]);
-        let last = match event["series"].is_object() {
-            true => text(event, "/series/lastObservedTime"),
-            false => pick(&["/lastTimestamp", "/firstTimestamp", "/eventTime"]),
+        let last = if event["series"].is_object() {
+            text(event, "/series/lastObservedTime")
+        } else {
+            pick(&["/lastTimestamp", "/firstTimestamp", "/eventTime"])
         };
         let count = [number(event, "/series/count"), number(event, "/count"), 1]
             .into_iter()

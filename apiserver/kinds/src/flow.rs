@@ -146,7 +146,8 @@ fn fixed_schema(name: &str) -> Option<Value> {
 }
 
 fn schema(root: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (metadata, spec) = (root.get("metadata"), root.get("spec"));
+    let metadata = root.get("metadata");
+    let spec = root.get("spec");
     let name = metadata.get("name");
     let precedence = spec.get("matchingPrecedence");
     if precedence.number() <= 0 {
@@ -180,11 +181,9 @@ fn schema(root: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 fn schema_rule(rule: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (subjects, resources, urls) = (
-        rule.get("subjects"),
-        rule.get("resourceRules"),
-        rule.get("nonResourceRules"),
-    );
+    let subjects = rule.get("subjects");
+    let resources = rule.get("resourceRules");
+    let urls = rule.get("nonResourceRules");
     if subjects.is_empty() {
         subjects.required(errors, "subjects must contain at least one value");
     }
@@ -223,7 +222,8 @@ fn subject(subject: &FieldCursor<'_>, errors: &mut ErrorList) {
     };
     let part = subject.get(own);
     if part.exists() {
-        let (name, namespace) = (part.get("name"), part.get("namespace"));
+        let name = part.get("name");
+        let namespace = part.get("namespace");
         if name.is_empty() {
             name.required(errors, "");
         } else if *own == "serviceAccount" && name.str() != "*" {
@@ -311,9 +311,12 @@ fn url(path: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 fn level(root: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (metadata, spec) = (root.get("metadata"), root.get("spec"));
+    let metadata = root.get("metadata");
+    let spec = root.get("spec");
     let name = metadata.get("name");
-    let (kind, limited, exempt) = (spec.get("type"), spec.get("limited"), spec.get("exempt"));
+    let kind = spec.get("type");
+    let limited = spec.get("limited");
+    let exempt = spec.get("exempt");
     if (name.str() == "exempt") != (kind.str() == "Exempt") {
         kind.invalid(errors, "type must be 'Exempt' if and only if name is 'exempt'");
     }
@@ -382,7 +385,8 @@ fn limits(limited: &FieldCursor<'_>, errors: &mut ErrorList) {
     let nominal = limited.get("nominalConcurrencyShares");
     not_negative(&nominal, "must be a non-negative integer", errors);
     let response = limited.get("limitResponse");
-    let (kind, queuing) = (response.get("type"), response.get("queuing"));
+    let kind = response.get("type");
+    let queuing = response.get("queuing");
     match kind.str() {
         "Reject" if queuing.exists() => {
             queuing.forbidden(errors, "must be nil if limited.limitResponse.type is not Limited");
@@ -405,11 +409,9 @@ fn limits(limited: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 fn queues(queuing: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (length, queues, hand) = (
-        queuing.get("queueLengthLimit"),
-        queuing.get("queues"),
-        queuing.get("handSize"),
-    );
+    let length = queuing.get("queueLengthLimit");
+    let queues = queuing.get("queues");
+    let hand = queuing.get("handSize");
     for field in [length, queues] {
         if field.number() <= 0 {
             field.invalid_as(errors, field.number(), "must be positive");
@@ -418,7 +420,8 @@ fn queues(queuing: &FieldCursor<'_>, errors: &mut ErrorList) {
     if queues.number() > MAX_QUEUES {
         queues.invalid(errors, format!("must not be greater than {MAX_QUEUES}"));
     }
-    let (deck, size) = (queues.number(), hand.number());
+    let deck = queues.number();
+    let size = hand.number();
     if size <= 0 {
         hand.invalid_as(errors, size, "must be positive");
     } else if size > deck {

@@ -38,7 +38,8 @@ mod tests {
     fn update_keeps_but_cannot_add_a_refused_value() {
         let _gate = Feature::StrictIPCIDRValidation.set_for_test(true);
         let validate = |addresses: &[&str]| {
-            let (addresses, mut errors) = (json!(addresses), ErrorList::new());
+            let addresses = json!(addresses);
+            let mut errors = ErrorList::new();
             let list = FieldCursor::root("ips", &addresses);
             list.items().for_each(|address| ip::ip(&address, &mut errors));
             errors

@@ -111,7 +111,9 @@ fn hosts(object: &Value) -> String {
 
 fn validate(root: &FieldCursor<'_>, errors: &mut ErrorList) {
     let spec = root.get("spec");
-    let (rules, backend, tls) = (spec.get("rules"), spec.get("defaultBackend"), spec.get("tls"));
+    let rules = spec.get("rules");
+    let backend = spec.get("defaultBackend");
+    let tls = spec.get("tls");
     if rules.is_empty() && !backend.exists() {
         spec.invalid_as(
             errors,
@@ -160,7 +162,8 @@ fn dns_name(host: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 fn rule(rule: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (host, http) = (rule.get("host"), rule.get("http"));
+    let host = rule.get("host");
+    let http = rule.get("http");
     if !host.is_empty() {
         if ip::parse(host.str()).is_some() {
             host.invalid(errors, "must be a DNS name, not an IP address");
@@ -175,7 +178,8 @@ fn rule(rule: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 fn path(entry: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (kind, path) = (entry.get("pathType"), entry.get("path"));
+    let kind = entry.get("pathType");
+    let path = entry.get("path");
     if !kind.exists() {
         return kind.required(errors, "pathType must be specified");
     }
@@ -203,7 +207,8 @@ fn path(entry: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 fn backend(backend: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (service, resource) = (backend.get("service"), backend.get("resource"));
+    let service = backend.get("service");
+    let resource = backend.get("resource");
     match (service.exists(), resource.exists()) {
         (true, true) => backend.invalid_as(errors, "", "cannot set both resource and service backends"),
         (false, true) => reference(&resource, errors),
@@ -213,7 +218,8 @@ fn backend(backend: &FieldCursor<'_>, errors: &mut ErrorList) {
                 .get("name")
                 .required_check(errors, crate::service::validate_name);
             let port = service.get("port");
-            let (name, number) = (port.get("name"), port.get("number"));
+            let name = port.get("name");
+            let number = port.get("number");
             match (name.is_empty(), number.number() == 0) {
                 (false, false) => backend.invalid_as(errors, "", "cannot set both port name & port number"),
                 (false, true) => name.check(errors, names::port_name),
@@ -242,7 +248,8 @@ fn reference(target: &FieldCursor<'_>, errors: &mut ErrorList) {
 
 fn class(root: &FieldCursor<'_>, errors: &mut ErrorList) {
     let spec = root.get("spec");
-    let (controller, parameters) = (spec.get("controller"), spec.get("parameters"));
+    let controller = spec.get("controller");
+    let parameters = spec.get("parameters");
     if controller.str().len() > CONTROLLER_LIMIT {
         controller.too_long(errors, CONTROLLER_LIMIT);
     }
@@ -251,7 +258,8 @@ fn class(root: &FieldCursor<'_>, errors: &mut ErrorList) {
         return;
     }
     reference(&parameters, errors);
-    let (scope, namespace) = (parameters.get("scope"), parameters.get("namespace"));
+    let scope = parameters.get("scope");
+    let namespace = parameters.get("namespace");
     match (scope.str(), namespace.exists()) {
         _ if !scope.exists() => scope.required(errors, ""),
         ("Namespace", false) => namespace.required(errors, "`parameters.scope` is set to 'Namespace'"),

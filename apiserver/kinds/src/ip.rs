@@ -263,7 +263,8 @@ mod tests {
             ("::ffff:224.0.0.1", Some("link-local multicast")),
             ("::ffff:0.0.0.0", Some("unspecified")),
         ] {
-            let (value, mut errors) = (json!(text), ErrorList::default());
+            let value = json!(text);
+            let mut errors = ErrorList::default();
             not_special(&FieldCursor::root("f", &value), &mut errors);
             let found = errors.first().map(|error| error.to_string());
             assert_eq!(found.is_some(), fault.is_some(), "{text}: {found:?}");

@@ -176,11 +176,9 @@ fn policy(root: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 fn policy_peer(peer: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (pods, namespaces, block) = (
-        peer.get("podSelector"),
-        peer.get("namespaceSelector"),
-        peer.get("ipBlock"),
-    );
+    let pods = peer.get("podSelector");
+    let namespaces = peer.get("namespaceSelector");
+    let block = peer.get("ipBlock");
     label_selector(&pods, errors);
     label_selector(&namespaces, errors);
     if block.exists() {
@@ -215,7 +213,8 @@ fn ip_block(block: &FieldCursor<'_>, errors: &mut ErrorList) {
 
 fn policy_port(port: &FieldCursor<'_>, errors: &mut ErrorList) {
     port.get("protocol").one_of_if_set(errors, &["TCP", "UDP", "SCTP"]);
-    let (first, last) = (port.get("port"), port.get("endPort"));
+    let first = port.get("port");
+    let last = port.get("endPort");
     match first.value {
         Value::Null if last.exists() => last.invalid(errors, "may not be specified when `port` is not specified"),
         Value::Null => {}

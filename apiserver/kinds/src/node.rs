@@ -31,7 +31,8 @@ pub(crate) static NODE: SimpleStrategy = SimpleStrategy {
         }
     },
     validate: |root, errors| {
-        let (spec, metadata) = (root.get("spec"), root.get("metadata"));
+        let spec = root.get("spec");
+        let metadata = root.get("metadata");
         // Upstream reports taint errors under `metadata`.
         let taint_list = metadata.get("taints").with_value(&root.value["spec"]["taints"]);
         taints(&taint_list, errors);
@@ -162,7 +163,9 @@ fn sync_pod_cidrs(spec: &mut Value) {
 fn taints(taints: &FieldCursor<'_>, errors: &mut ErrorList) {
     let mut seen = std::collections::HashSet::new();
     for taint in taints.items() {
-        let (key, value, effect) = (taint.get("key"), taint.get("value"), taint.get("effect"));
+        let key = taint.get("key");
+        let value = taint.get("value");
+        let effect = taint.get("effect");
         key.check(errors, names::qualified_name);
         let faults = names::label_value(value.str());
         if !faults.is_empty() {
@@ -224,10 +227,12 @@ fn validate_status(root: &FieldCursor<'_>, errors: &mut ErrorList) {
 /// Rules for both node and status updates.
 fn validate_common_update(root: &FieldCursor<'_>, old: &Value, errors: &mut ErrorList) {
     const CIDR: &str = "node updates may not change podCIDR except from \"\" to valid";
-    let (spec, status) = (root.get("spec"), root.get("status"));
+    let spec = root.get("spec");
+    let status = root.get("status");
     let addresses = status.get("addresses");
     addresses.unique(errors, "");
-    let (before, now) = (list(old, "/spec/podCIDRs"), list(spec.value, "/podCIDRs"));
+    let before = list(old, "/spec/podCIDRs");
+    let now = list(spec.value, "/podCIDRs");
     if !before.is_empty() {
         let changed = if before.len() == now.len() {
             before.iter().zip(now).filter(|(a, b)| a != b).count()
@@ -241,9 +246,10 @@ fn validate_common_update(root: &FieldCursor<'_>, old: &Value, errors: &mut Erro
     let provider = text(old, "/spec/providerID");
     if !provider.is_empty() && spec.get("providerID").str() != provider {
         let id = spec.get("providerID");
-        match id.is_empty() {
-            true => id.invalid_as(errors, Value::Null, "field cannot be cleared once set"),
-            false => id.invalid_as(errors, Value::Null, "field cannot be modified once set"),
+        if id.is_empty() {
+            id.invalid_as(errors, Value::Null, "field cannot be cleared once set")
+        } else {
+            id.invalid_as(errors, Value::Null, "field cannot be modified once set")
         }
     }
 }

@@ -14,7 +14,8 @@ pub(crate) static DISRUPTION_BUDGET: SimpleStrategy = SimpleStrategy {
     name: api::names::path_segment,
     validate: |root, errors| {
         let spec = root.get("spec");
-        let (least, most) = (spec.get("minAvailable"), spec.get("maxUnavailable"));
+        let least = spec.get("minAvailable");
+        let most = spec.get("maxUnavailable");
         if least.exists() && most.exists() {
             spec.invalid(errors, "minAvailable and maxUnavailable cannot be both set");
         }
@@ -75,7 +76,8 @@ pub(crate) static PRIORITY_CLASS: SimpleStrategy = SimpleStrategy {
     default: |object| default(object, "preemptionPolicy", "PreemptLowerPriority"),
     validate: |root, errors| {
         let metadata = root.get("metadata");
-        let (name, value) = (metadata.get("name"), root.get("value"));
+        let name = metadata.get("name");
+        let value = root.get("value");
         if name.str().starts_with("system-") {
             if let Some(fault) = system_class_error(root) {
                 name.forbidden(

@@ -92,7 +92,8 @@ pub(crate) static RESOURCE_QUOTA: SimpleStrategy = SimpleStrategy {
     ],
     row: |object, now| {
         let hard = object.at("/status/hard").and_then(Value::as_object);
-        let (mut requests, mut limits) = (Vec::new(), Vec::new());
+        let mut requests = Vec::new();
+        let mut limits = Vec::new();
         for (name, most) in hard.into_iter().flatten() {
             let used = object["status"]["used"].get(name);
             let used = used.map_or_else(|| "0".to_owned(), int_or_string);

@@ -121,12 +121,10 @@ pub(crate) fn created_row(object: &Value, _now: jiff::Timestamp) -> Vec<Value> {
 
 fn rules(rules: &FieldCursor<'_>, cluster: bool, errors: &mut ErrorList) {
     for rule in rules.items() {
-        let (verbs, urls, groups, resources) = (
-            rule.get("verbs"),
-            rule.get("nonResourceURLs"),
-            rule.get("apiGroups"),
-            rule.get("resources"),
-        );
+        let verbs = rule.get("verbs");
+        let urls = rule.get("nonResourceURLs");
+        let groups = rule.get("apiGroups");
+        let resources = rule.get("resources");
         if verbs.is_empty() {
             verbs.required(errors, "verbs must contain at least one value");
         }
@@ -153,7 +151,9 @@ fn rules(rules: &FieldCursor<'_>, cluster: bool, errors: &mut ErrorList) {
 
 fn binding(root: &FieldCursor<'_>, namespaced: bool, errors: &mut ErrorList) {
     let role = root.get("roleRef");
-    let (group, kind, name) = (role.get("apiGroup"), role.get("kind"), role.get("name"));
+    let group = role.get("apiGroup");
+    let kind = role.get("kind");
+    let name = role.get("name");
     if group.str() != GROUP {
         group.not_supported(errors, &[GROUP]);
     }
@@ -171,12 +171,10 @@ fn binding(root: &FieldCursor<'_>, namespaced: bool, errors: &mut ErrorList) {
         name.invalid_all(errors, api::names::path_segment(name.str()))
     }
     for subject in root.get("subjects").items() {
-        let (kind, group, name, namespace) = (
-            subject.get("kind"),
-            subject.get("apiGroup"),
-            subject.get("name"),
-            subject.get("namespace"),
-        );
+        let kind = subject.get("kind");
+        let group = subject.get("apiGroup");
+        let name = subject.get("name");
+        let namespace = subject.get("namespace");
         if name.is_empty() {
             name.required(errors, "");
         }

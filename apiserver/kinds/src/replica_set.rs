@@ -94,7 +94,8 @@ fn fill(object: &mut Value, controller: bool) {
 fn validate_controller(root: &FieldCursor<'_>, errors: &mut ErrorList) {
     let spec = root.get("spec");
     spec.get("minReadySeconds").non_negative(errors);
-    let (selector, template) = (spec.get("selector"), spec.get("template"));
+    let selector = spec.get("selector");
+    let template = spec.get("template");
     if selector.is_empty() {
         selector.required(errors, "");
     }

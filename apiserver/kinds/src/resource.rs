@@ -197,7 +197,8 @@ pub(crate) fn unique(list: &FieldCursor<'_>, errors: &mut ErrorList) {
 fn request(request: &FieldCursor<'_>, budget: &mut CompileBudget, errors: &mut ErrorList) {
     const ONE: &str = "exactly one of `exactly` or `firstAvailable` is required";
     request.get("name").check(errors, names::dns1123_label);
-    let (exactly, alternatives) = (request.get("exactly"), request.get("firstAvailable"));
+    let exactly = request.get("exactly");
+    let alternatives = request.get("firstAvailable");
     match (exactly.exists(), !alternatives.is_empty()) {
         (false, false) => request.required(errors, ONE),
         (true, true) => request.invalid_as(errors, Value::Null, format!("{ONE}, but multiple fields are set")),
@@ -220,7 +221,8 @@ fn exact_request(request: &FieldCursor<'_>, budget: &mut CompileBudget, errors: 
         .get("deviceClassName")
         .required_check(errors, names::dns1123_subdomain);
     selectors(&request.get("selectors"), budget, errors);
-    let (mode, count) = (request.get("allocationMode"), request.get("count"));
+    let mode = request.get("allocationMode");
+    let count = request.get("count");
     match mode.str() {
         "All" if count.number() != 0 => {
             count.invalid(errors, "must not be specified when allocationMode is 'All'");
@@ -260,7 +262,8 @@ pub(crate) fn effect(effect: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 fn device_toleration(toleration: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (operator, value) = (toleration.get("operator"), toleration.get("value"));
+    let operator = toleration.get("operator");
+    let value = toleration.get("value");
     toleration.get("key").check_if_set(errors, names::qualified_name);
     match operator.str() {
         "Exists" if !value.is_empty() => value.invalid(errors, "must be empty for operator `Exists`"),
@@ -276,7 +279,8 @@ fn device_toleration(toleration: &FieldCursor<'_>, errors: &mut ErrorList) {
 
 fn constraint(constraint: &FieldCursor<'_>, known: &Requests<'_>, errors: &mut ErrorList) {
     references(&constraint.get("requests"), known, errors);
-    let (matching, distinct) = (constraint.get("matchAttribute"), constraint.get("distinctAttribute"));
+    let matching = constraint.get("matchAttribute");
+    let distinct = constraint.get("distinctAttribute");
     let attribute = if matching.exists() { matching } else { distinct };
     if !attribute.exists() {
         return constraint.required(
@@ -402,7 +406,8 @@ fn device_id(device: &Value) -> String {
 fn drop_deallocated_devices(new: &mut Value, old: &Value) {
     let allocated =
         |claim: &Value| Vec::from_iter(list(claim, "/status/allocation/devices/results").iter().map(device_id));
-    let (before, now) = (allocated(old), allocated(new));
+    let before = allocated(old);
+    let now = allocated(new);
     if let Some(Value::Array(devices)) = new.at_mut("/status/devices") {
         devices.retain(|device| now.contains(&device_id(device)) || !before.contains(&device_id(device)));
     }
@@ -419,9 +424,11 @@ fn share_id(id: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 fn status(root: &FieldCursor<'_>, old: &Value, errors: &mut ErrorList) {
-    let (spec, status) = (root.get("spec"), root.get("status"));
+    let spec = root.get("spec");
+    let status = root.get("status");
     let known = requests(&spec.value["devices"]);
-    let (consumers, allocation) = (status.get("reservedFor"), status.get("allocation"));
+    let consumers = status.get("reservedFor");
+    let allocation = status.get("allocation");
     if check_max_items(&consumers, MAX_CONSUMERS, errors) {
         for one in consumers.items() {
             one.require(errors, &["resource", "name", "uid"]);
@@ -502,7 +509,8 @@ fn device_status(device: &FieldCursor<'_>, allocated: &[String], errors: &mut Er
 
 fn allocation_result(allocation: &FieldCursor<'_>, known: &Requests<'_>, errors: &mut ErrorList) {
     let devices = allocation.get("devices");
-    let (results, configs) = (devices.get("results"), devices.get("config"));
+    let results = devices.get("results");
+    let configs = devices.get("config");
     if check_max_items(&results, MAX_ITEMS, errors) {
         for result in results.items() {
             reference(&result.get("request"), known, errors);
@@ -531,7 +539,8 @@ fn allocation_result(allocation: &FieldCursor<'_>, known: &Requests<'_>, errors:
 /// Validates `bindingConditions` and `bindingFailureConditions`.
 pub(crate) fn binding_conditions(device: &FieldCursor<'_>, errors: &mut ErrorList) {
     const LIMIT: usize = 4;
-    let (good, bad) = (device.get("bindingConditions"), device.get("bindingFailureConditions"));
+    let good = device.get("bindingConditions");
+    let bad = device.get("bindingFailureConditions");
     for list in [good, bad] {
         if check_max_items(&list, LIMIT, errors) {
             for name in list.items() {
@@ -624,7 +633,8 @@ mod tests {
             let what = format!("{old} to {new}");
             for (rules, wrap) in [(&CLAIM, false), (&CLAIM_TEMPLATE, true)] {
                 let object = |spec: Value| json!({"spec": if wrap { json!({"spec": spec}) } else { spec }});
-                let (before, mut after) = (object(spec(old.clone())), object(spec(new.clone())));
+                let before = object(spec(old.clone()));
+                let mut after = object(spec(new.clone()));
                 (rules.default)(&mut after);
                 let mut errors = ErrorList::new();
                 (rules.validate_update)(&FieldCursor::root("", &after), &before, &mut errors);

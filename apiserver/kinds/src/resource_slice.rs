@@ -73,7 +73,8 @@ fn validate(root: &FieldCursor<'_>, errors: &mut ErrorList) {
     driver_name(&spec.get("driver"), errors);
     let pool = spec.get("pool");
     pool_name(&pool.get("name"), errors);
-    let (count, generation) = (pool.get("resourceSliceCount"), pool.get("generation"));
+    let count = pool.get("resourceSliceCount");
+    let generation = pool.get("generation");
     if count.number() <= 0 {
         count.invalid_as(errors, count.number(), "must be greater than zero");
     }
@@ -100,7 +101,8 @@ fn validate(root: &FieldCursor<'_>, errors: &mut ErrorList) {
             format!("{ONE}, but multiple fields are set"),
         ),
     }
-    let (devices, counters) = (spec.get("devices"), spec.get("sharedCounters"));
+    let devices = spec.get("devices");
+    let counters = spec.get("sharedCounters");
     if !devices.is_empty() && !counters.is_empty() {
         spec.invalid_as(errors, "", "only one of `sharedCounters` or `devices` is allowed");
     }
@@ -128,7 +130,8 @@ fn validate(root: &FieldCursor<'_>, errors: &mut ErrorList) {
 /// Validates the node selection and returns the names of the fields that are set.
 fn node(place: &FieldCursor<'_>, empty: &str, errors: &mut ErrorList) -> Vec<&'static str> {
     let mut given = Vec::new();
-    let (name, selector) = (place.get("nodeName"), place.get("nodeSelector"));
+    let name = place.get("nodeName");
+    let selector = place.get("nodeSelector");
     if name.exists() {
         if name.is_empty() {
             name.invalid(errors, empty);
@@ -169,7 +172,8 @@ fn counter_names(counters: &FieldCursor<'_>, errors: &mut ErrorList) {
 fn device(device: &FieldCursor<'_>, own_nodes: bool, errors: &mut ErrorList) {
     const NODES: &str = "exactly one of `nodeName`, `nodeSelector`, or `allNodes` is required when `perDeviceNodeSelection` is set to true in the ResourceSlice spec";
     device.get("name").check(errors, names::dns1123_label);
-    let (attributes, capacity) = (device.get("attributes"), device.get("capacity"));
+    let attributes = device.get("attributes");
+    let capacity = device.get("capacity");
     let properties = attributes.len() + capacity.len();
     if properties > PROPERTIES {
         device.invalid_as(
@@ -242,7 +246,8 @@ fn consumed(sets: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 fn attribute(attribute: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (string, version) = (attribute.get("string"), attribute.get("version"));
+    let string = attribute.get("string");
+    let version = attribute.get("version");
     if string.str().len() > VALUE {
         string.too_long(errors, VALUE);
     }
@@ -279,11 +284,9 @@ fn is_version(text: &str) -> bool {
 
 /// Validates the policy for how much of a capacity one request may consume.
 fn request_policy(policy: &FieldCursor<'_>, most: Option<Quantity>, errors: &mut ErrorList) {
-    let (values, range, preset) = (
-        policy.get("validValues"),
-        policy.get("validRange"),
-        policy.get("default"),
-    );
+    let values = policy.get("validValues");
+    let range = policy.get("validRange");
+    let preset = policy.get("default");
     if !values.is_empty() && range.exists() {
         return policy.forbidden(
             errors,

@@ -157,7 +157,8 @@ fn fill(object: &mut Value) {
 
 fn validate(root: &FieldCursor<'_>, errors: &mut ErrorList) {
     let spec = root.get("spec");
-    let (policy, strategy) = (spec.get("podManagementPolicy"), spec.get("updateStrategy"));
+    let policy = spec.get("podManagementPolicy");
+    let strategy = spec.get("updateStrategy");
     match policy.str() {
         "" => policy.required(errors, ""),
         "OrderedReady" | "Parallel" => {}
@@ -173,10 +174,12 @@ fn validate(root: &FieldCursor<'_>, errors: &mut ErrorList) {
     spec.get("minReadySeconds").non_negative(errors);
     ordinals.get("start").non_negative(errors);
     workload::selector(&spec, "statefulset", errors);
-    let (template, selector) = (spec.get("template"), spec.get("selector"));
-    match workload::is_valid_selector(&selector) {
-        true => workload::selected(&template, selector.value, errors),
-        false => selector.invalid(errors, ""),
+    let template = spec.get("template");
+    let selector = spec.get("selector");
+    if workload::is_valid_selector(&selector) {
+        workload::selected(&template, selector.value, errors)
+    } else {
+        selector.invalid(errors, "")
     }
     workload::runs_forever(&template, "StatefulSet", errors);
 }

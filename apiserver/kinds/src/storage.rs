@@ -94,11 +94,14 @@ pub(crate) static ATTACHMENT: SimpleStrategy = SimpleStrategy {
     kept_by_status: &["spec", "metadata"],
     validate: |root, errors| {
         let spec = root.get("spec");
-        let (attacher, source, node) = (spec.get("attacher"), spec.get("source"), spec.get("nodeName"));
+        let attacher = spec.get("attacher");
+        let source = spec.get("source");
+        let node = spec.get("nodeName");
         if attacher.is_empty() {
             attacher.required(errors, "");
         }
-        let (inline, volume) = (source.get("inlineVolumeSpec"), source.get("persistentVolumeName"));
+        let inline = source.get("inlineVolumeSpec");
+        let volume = source.get("persistentVolumeName");
         match (inline.exists(), volume.exists()) {
             (false, false) => source.required(errors, ONE_SOURCE),
             (true, true) => source.forbidden(errors, ONE_SOURCE),
@@ -161,7 +164,9 @@ pub(crate) static CSI_NODE: SimpleStrategy = SimpleStrategy {
         let drivers = spec.get("drivers");
         let mut seen = HashSet::new();
         for driver in drivers.items() {
-            let (name, id, keys) = (driver.get("name"), driver.get("nodeID"), driver.get("topologyKeys"));
+            let name = driver.get("name");
+            let id = driver.get("nodeID");
+            let keys = driver.get("topologyKeys");
             driver_name(&name, errors);
             if id.is_empty() {
                 id.required(errors, "");
@@ -374,7 +379,8 @@ pub(crate) static CAPACITY: SimpleStrategy = SimpleStrategy {
             root.get(name).immutable(errors, &old[name]);
         }
         // An empty selector matches all nodes, a missing one none.
-        let (topology, before) = (root.get("nodeTopology"), &old["nodeTopology"]);
+        let topology = root.get("nodeTopology");
+        let before = &old["nodeTopology"];
         if semantically_equal(topology.value, before) && topology.exists() == before.is_null() {
             topology.invalid_as(errors, topology.value.clone(), IMMUTABLE);
         }
@@ -405,7 +411,8 @@ fn attachment_status(status: &FieldCursor<'_>, errors: &mut ErrorList) {
     }
     for name in ["attachError", "detachError"] {
         let error = status.get(name);
-        let (message, code) = (error.get("message"), error.get("errorCode"));
+        let message = error.get("message");
+        let code = error.get("errorCode");
         if message.str().len() > MESSAGE {
             message.too_long(errors, MESSAGE);
         }
@@ -471,7 +478,8 @@ fn topologies(terms: &FieldCursor<'_>, errors: &mut ErrorList) {
         let expressions = term.get("matchLabelExpressions");
         let mut shape = BTreeMap::new();
         for expression in expressions.items() {
-            let (key, values) = (expression.get("key"), expression.get("values"));
+            let key = expression.get("key");
+            let values = expression.get("values");
             if values.is_empty() {
                 values.required(errors, "");
             }

@@ -41,7 +41,8 @@ fn is(migration: &Value, kind: &str) -> bool {
 fn validate(root: &FieldCursor<'_>, errors: &mut ErrorList) {
     let spec = root.get("spec");
     let target = spec.get("resource");
-    let (group, resource) = (target.get("group"), target.get("resource"));
+    let group = target.get("group");
+    let resource = target.get("resource");
     if resource.is_empty() {
         resource.required(errors, "resource is required to be set");
     }
@@ -57,7 +58,8 @@ fn validate(root: &FieldCursor<'_>, errors: &mut ErrorList) {
 
 fn validate_status(root: &FieldCursor<'_>, old: &Value, errors: &mut ErrorList) {
     let status = root.get("status");
-    let (version, list) = (status.get("resourceVersion"), status.get("conditions"));
+    let version = status.get("resourceVersion");
+    let list = status.get("conditions");
     if version.str().starts_with('0') || !version.str().bytes().all(|byte| byte.is_ascii_digit()) {
         version.invalid(
             errors,
@@ -95,7 +97,8 @@ mod tests {
             let condition = |kind| json!({"type": kind, "status": "True", "reason": "R", "lastTransitionTime": "2030-01-01T00:00:00Z"});
             json!({"status": {"resourceVersion": version, "conditions": Vec::from_iter(kinds.iter().map(condition))}})
         };
-        let (version, conditions) = (Some("status.resourceVersion"), Some("status.conditions"));
+        let version = Some("status.resourceVersion");
+        let conditions = Some("status.conditions");
         for (old, new, expected) in [
             (migration("", &[]), migration("7", &["Running"]), None),
             (migration("7", &["Running"]), migration("7", &["Succeeded"]), None),

@@ -18,8 +18,10 @@ pub(crate) static TRUST_BUNDLE: SimpleStrategy = SimpleStrategy {
     // The rule depends on the signer, so `validate` applies it.
     name: |_| Vec::new(),
     validate: |root, errors| {
-        let (metadata, spec) = (root.get("metadata"), root.get("spec"));
-        let (name, signer) = (metadata.get("name"), spec.get("signerName"));
+        let metadata = root.get("metadata");
+        let spec = root.get("spec");
+        let name = metadata.get("name");
+        let signer = spec.get("signerName");
         if !name.is_empty() {
             name.invalid_all(errors, validate_name(name.str(), signer.str()));
         }
@@ -30,7 +32,8 @@ pub(crate) static TRUST_BUNDLE: SimpleStrategy = SimpleStrategy {
     validate_create: |root, errors| anchors(&root.get("spec").get("trustBundle"), errors),
     validate_update: |root, old, errors| {
         let spec = root.get("spec");
-        let (signer, bundle) = (spec.get("signerName"), spec.get("trustBundle"));
+        let signer = spec.get("signerName");
+        let bundle = spec.get("trustBundle");
         // A stored bundle stays valid even if a later version parses certificates more strictly.
         if bundle.str() != text(old, "/spec/trustBundle") {
             anchors(&bundle, errors);
@@ -49,9 +52,10 @@ pub(crate) static TRUST_BUNDLE: SimpleStrategy = SimpleStrategy {
 /// With a signer, a name starts with the signer's name, with `/` replaced by `:`.
 fn validate_name(name: &str, signer: &str) -> Vec<String> {
     if signer.is_empty() {
-        return match name.contains(':') {
-            true => vec!["ClusterTrustBundle without signer name must not have \":\" in its name".to_owned()],
-            false => names::dns1123_subdomain(name),
+        return if name.contains(':') {
+            vec!["ClusterTrustBundle without signer name must not have \":\" in its name".to_owned()]
+        } else {
+            names::dns1123_subdomain(name)
         };
     }
     let prefix = format!("{}:", signer.replace('/', ":"));

@@ -132,7 +132,8 @@ pub(crate) fn access_modes(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 fn validate(root: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (metadata, spec) = (root.get("metadata"), root.get("spec"));
+    let metadata = root.get("metadata");
+    let spec = root.get("spec");
     capacity(&spec.get("capacity"), errors);
     spec_of(&spec, metadata.get("name").str(), errors);
 }
@@ -140,7 +141,8 @@ fn validate(root: &FieldCursor<'_>, errors: &mut ErrorList) {
 /// Validates a VolumeAttachment's inline volume: CSI only, without the fields used for claim binding.
 pub(crate) fn inline_spec(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     const CONTEXT: &str = "be specified in the context of inline volumes";
-    let (claim, affinity) = (spec.get("claimRef"), spec.get("nodeAffinity"));
+    let claim = spec.get("claimRef");
+    let affinity = spec.get("nodeAffinity");
     let given = [spec.get("capacity"), spec.get("storageClassName")]
         .into_iter()
         .filter(|field| !field.is_empty());
@@ -177,7 +179,8 @@ pub(crate) fn inline_spec(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
 fn spec_of(spec: &FieldCursor<'_>, name: &str, errors: &mut ErrorList) {
     spec.require(errors, &["accessModes"]);
     access_modes(spec, errors);
-    let (policy, affinity) = (spec.get("persistentVolumeReclaimPolicy"), spec.get("nodeAffinity"));
+    let policy = spec.get("persistentVolumeReclaimPolicy");
+    let affinity = spec.get("nodeAffinity");
     if !policy.is_empty() {
         policy.one_of(errors, values("PersistentVolumeSpec", "persistentVolumeReclaimPolicy"));
     }
@@ -262,7 +265,8 @@ fn source(spec: &FieldCursor<'_>, name: &str, errors: &mut ErrorList) {
 }
 
 fn update(root: &FieldCursor<'_>, old: &Value, errors: &mut ErrorList) {
-    let (spec, before) = (root.get("spec"), &old["spec"]);
+    let spec = root.get("spec");
+    let before = &old["spec"];
     let mut new = spec.value.clone();
     if before["csi"].is_object()
         && before["csi"]["controllerExpandSecretRef"].is_null()
@@ -356,7 +360,8 @@ fn warnings(root: &FieldCursor<'_>) -> Vec<String> {
         ("flocker", "flocker", "deprecated in v1.22, non-functional in v1.25+"),
     ];
     let mut warnings = Vec::new();
-    let (metadata, spec) = (root.get("metadata"), root.get("spec"));
+    let metadata = root.get("metadata");
+    let spec = root.get("spec");
     let annotations = metadata.get("annotations");
     for (key, message) in [
         (CLASS_ANNOTATION, CLASS_ANNOTATION_WARNING),

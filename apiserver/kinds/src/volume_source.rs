@@ -117,8 +117,11 @@ fn secret(reference: &FieldCursor<'_>, with_namespace: bool, errors: &mut ErrorL
 }
 
 fn iscsi(source: &FieldCursor<'_>, holder: SourceOwner<'_>, errors: &mut ErrorList) {
-    let (portal, name, lun) = (source.get("targetPortal"), source.get("iqn"), source.get("lun"));
-    let (initiator, reference) = (source.get("initiatorName"), source.get("secretRef"));
+    let portal = source.get("targetPortal");
+    let name = source.get("iqn");
+    let lun = source.get("lun");
+    let initiator = source.get("initiatorName");
+    let reference = source.get("secretRef");
     source.require(errors, &["targetPortal"]);
     if let SourceOwner::Volume(volume) = holder
         && initiator.exists()
@@ -147,7 +150,8 @@ fn iscsi(source: &FieldCursor<'_>, holder: SourceOwner<'_>, errors: &mut ErrorLi
 /// Validates the combined length of a pod volume's name and iSCSI portal.
 pub(crate) fn iscsi_portal(volume: &FieldCursor<'_>, errors: &mut ErrorList) {
     let source = volume.get("iscsi");
-    let (name, portal) = (volume.get("name"), source.get("targetPortal"));
+    let name = volume.get("name");
+    let portal = source.get("targetPortal");
     if source.get("initiatorName").exists() && name.str().len() + 1 + portal.str().len() > PORTAL_LIMIT {
         name.invalid_as(errors, name.str(), PORTAL);
     }
@@ -204,7 +208,8 @@ fn glusterfs(source: &FieldCursor<'_>, in_volume: bool, errors: &mut ErrorList) 
 }
 
 fn flocker(source: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (name, id) = (source.get("datasetName"), source.get("datasetUUID"));
+    let name = source.get("datasetName");
+    let id = source.get("datasetUUID");
     match (name.is_empty(), id.is_empty()) {
         (true, true) => source.required(errors, "one of datasetName and datasetUUID is required"),
         (false, false) => source.invalid_as(
@@ -221,7 +226,8 @@ fn flocker(source: &FieldCursor<'_>, errors: &mut ErrorList) {
 
 fn quobyte(source: &FieldCursor<'_>, errors: &mut ErrorList) {
     const TENANT_LIMIT: usize = 65;
-    let (registry, tenant) = (source.get("registry"), source.get("tenant"));
+    let registry = source.get("registry");
+    let tenant = source.get("tenant");
     if registry.is_empty() {
         registry.required(errors, PAIRS);
     } else if tenant.str().len() >= TENANT_LIMIT {
@@ -235,7 +241,9 @@ fn quobyte(source: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 fn fibre_channel(source: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (targets, ids, lun) = (source.get("targetWWNs"), source.get("wwids"), source.get("lun"));
+    let targets = source.get("targetWWNs");
+    let ids = source.get("wwids");
+    let lun = source.get("lun");
     match (targets.is_empty(), ids.is_empty()) {
         (true, true) => targets.required(errors, "must specify either targetWWNs or wwids, but not both"),
         (false, false) => targets.invalid(errors, "targetWWNs and wwids can not be specified simultaneously"),
@@ -264,7 +272,8 @@ fn azure_disk(source: &FieldCursor<'_>, errors: &mut ErrorList) {
     source
         .get("cachingMode")
         .one_of_if_set(errors, values("AzureDiskVolumeSource", "cachingMode"));
-    let (kind, uri) = (source.get("kind"), source.get("diskURI"));
+    let kind = source.get("kind");
+    let uri = source.get("diskURI");
     kind.one_of_if_set(errors, values("AzureDiskVolumeSource", "kind"));
     if !kind.exists() {
         return;

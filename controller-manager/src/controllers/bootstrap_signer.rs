@@ -33,7 +33,8 @@ fn sign(content: &str, id: &str, secret: &str) -> String {
 /// The ID and secret of a token that may sign.
 fn signing_token(secret: &Secret, now: Timestamp) -> Option<(&str, &str)> {
     let text = |key: &str| std::str::from_utf8(&secret.data.as_ref()?.get(key)?.0).ok();
-    let (id, key) = (text("token-id")?, text("token-secret")?);
+    let id = text("token-id")?;
+    let key = text("token-secret")?;
     let is_over = token_cleaner::plan(secret, now).is_some_and(|left| left.is_zero());
     let is_named = secret.name().strip_prefix("bootstrap-token-") == Some(id);
     let may_sign = text("usage-bootstrap-signing") == Some("true");
@@ -61,9 +62,12 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     setup.informers.bootstrap_tokens.on_event(move |_| waking.add(key()));
     let client = setup.client.clone();
     setup.run("bootstrap_signer_queue", queue, 1, move |caches| {
-        let (infos, tokens) = (caches.cluster_info, caches.bootstrap_tokens);
+        let infos = caches.cluster_info;
+        let tokens = caches.bootstrap_tokens;
         move |key| {
-            let (client, infos, tokens) = (client.clone(), infos.clone(), tokens.clone());
+            let client = client.clone();
+            let infos = infos.clone();
+            let tokens = tokens.clone();
             async move { reconcile(&client, &infos, &tokens, key).await }
         }
     });

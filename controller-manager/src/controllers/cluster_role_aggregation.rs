@@ -39,7 +39,8 @@ pub(crate) fn plan(role: &ClusterRole, all: &[Arc<ClusterRole>]) -> Option<Clust
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue("cluster_role_aggregation");
     setup.informers.cluster_roles.on_event(enqueue(&queue));
-    let (waking, roles) = (queue.clone(), setup.informers.cluster_roles.lazy_cache());
+    let waking = queue.clone();
+    let roles = setup.informers.cluster_roles.lazy_cache();
     setup.informers.cluster_roles.on_event(move |_| {
         let roles = roles.list();
         let aggregated = roles.iter().filter(|role| role.aggregation_rule.is_some());

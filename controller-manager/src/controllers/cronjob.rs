@@ -278,9 +278,10 @@ fn job(cron: &CronJob, spec: &CronJobSpec, name: String, time: Timestamp, zone: 
     let template = spec.job_template.metadata.clone().unwrap_or_default();
     let mut annotations = template.annotations.unwrap_or_default();
     let local = time.to_zoned(zone.clone());
-    let shown = match local.offset().is_zero() {
-        true => local.strftime("%Y-%m-%dT%H:%M:%SZ").to_string(),
-        false => local.strftime("%Y-%m-%dT%H:%M:%S%:z").to_string(),
+    let shown = if local.offset().is_zero() {
+        local.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
+    } else {
+        local.strftime("%Y-%m-%dT%H:%M:%S%:z").to_string()
     };
     annotations.insert(SCHEDULED_TIMESTAMP_ANNOTATION.into(), shown);
     Job {
@@ -316,7 +317,8 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue("cronjob");
     setup.informers.cron_jobs.on_event(enqueue(&queue));
     setup.informers.jobs.on_event(enqueue_owner::<Job, CronJob>(&queue));
-    let (client, events) = (setup.client.clone(), setup.events("cronjob-controller"));
+    let client = setup.client.clone();
+    let events = setup.events("cronjob-controller");
     let workers = setup.config.concurrent_cron_job_syncs;
     setup.run("cronjob", queue, workers, move |caches| {
         let controller = Arc::new(CronJobController {

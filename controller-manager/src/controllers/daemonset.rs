@@ -92,9 +92,10 @@ fn is_affected_by(node: &Node, set: &DaemonSet, has_pod: bool) -> bool {
     let spec = set.spec.template.spec.as_ref();
     let (should_run, may_stay) = spec.map_or((true, true), |spec| node_should_run_daemon_pod(spec, node));
     let has_misscheduled = set.status.as_ref().is_some_and(|status| status.number_misscheduled > 0);
-    match has_pod {
-        true => !may_stay || has_misscheduled,
-        false => should_run,
+    if has_pod {
+        !may_stay || has_misscheduled
+    } else {
+        should_run
     }
 }
 
@@ -185,12 +186,15 @@ pub(crate) fn plan(observed: &DaemonSetState<'_>, now: Timestamp) -> DaemonSetPl
     let status = &mut plan.status;
     status.observed_generation = observed.set.metadata.generation;
     status.collision_count = observed.set.status.as_ref().and_then(|status| status.collision_count);
-    let (mut ready, mut updated, mut available) = (0, 0, 0);
+    let mut ready = 0;
+    let mut updated = 0;
+    let mut available = 0;
     let mut current: Vec<(&Arc<CachedPod>, bool)> = Vec::new();
     let surges = max_surge(&spec, 1) > 0;
     // Nodes with only an old pod, and whether it is available; and the number of nodes whose surge pod is not
     // available yet.
-    let (mut waiting, mut surging) = (Vec::new(), 0);
+    let mut waiting = Vec::new();
+    let mut surging = 0;
     for node in observed.nodes {
         let here = by_node.remove(node.name()).unwrap_or_default();
         let (should_run, may_stay) = node_should_run_daemon_pod(&pod_spec, node);
@@ -216,9 +220,10 @@ pub(crate) fn plan(observed: &DaemonSetState<'_>, now: Timestamp) -> DaemonSetPl
         }
         let serves = |pod: &CachedPod| pods::availability(pod, minimum, now) == PodAvailability::Available;
         let pair = SurgePair::from_pods(&live, observed);
-        plan.delete.extend(match surges {
-            true => pair.surplus(&live, serves),
-            false => live.iter().skip(1).map(|pod| (*pod).clone()).collect(),
+        plan.delete.extend(if surges {
+            pair.surplus(&live, serves)
+        } else {
+            live.iter().skip(1).map(|pod| (*pod).clone()).collect()
         });
         if !should_run {
             status.number_misscheduled += i32::from(!live.is_empty());
@@ -378,12 +383,14 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
         }
     });
     let sets = setup.informers.daemon_sets.lazy_cache();
-    let (waking, owners) = (queue.clone(), sets.clone());
+    let waking = queue.clone();
+    let owners = sets.clone();
     setup
         .informers
         .pods
         .on_event(move |event| wake_owners(event, &owners, |key| waking.add(key)));
-    let (waking, pods) = (queue.clone(), setup.informers.pods.lazy_cache());
+    let waking = queue.clone();
+    let pods = setup.informers.pods.lazy_cache();
     setup.informers.nodes.on_event(move |event| {
         let node = event.object();
         let taints = |node: &Node| node.spec.as_ref().and_then(|spec| spec.taints.clone());
@@ -406,12 +413,14 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             .filter(|set| is_counted_anew(set) || is_affected_by(node, set, has_pod(set)));
         concerned.for_each(|set| waking.add(set.key()));
     });
-    let (waking, owners) = (queue.clone(), setup.informers.daemon_sets.lazy_cache());
+    let waking = queue.clone();
+    let owners = setup.informers.daemon_sets.lazy_cache();
     setup
         .informers
         .revisions
         .on_event(move |event| wake_owners(event, &owners, |key| waking.add(key)));
-    let (client, events) = (setup.client.clone(), setup.events("daemonset-controller"));
+    let client = setup.client.clone();
+    let events = setup.events("daemonset-controller");
     let workers = setup.config.concurrent_daemonset_syncs;
     setup.run("daemonset", queue, workers, move |caches| {
         let daemons = Arc::new(DaemonSetController {
@@ -483,7 +492,8 @@ impl DaemonSetController {
             plan
         };
         for pod in &plan.ended {
-            let (key, node) = (pod.key(), pods::node(pod));
+            let key = pod.key();
+            let node = pods::node(pod);
             let (kind, reason, message) = match pods::phase(pod) {
                 "Succeeded" => (
                     EventType::Normal,
@@ -642,7 +652,8 @@ mod tests {
                 ("node.kubernetes.io/unreachable", "NoExecute"),
             ],
         );
-        let (fit, taken) = (node("n1", &[]), node("n1", &[("team", "NoExecute")]));
+        let fit = node("n1", &[]);
+        let taken = node("n1", &[("team", "NoExecute")]);
         let mut miscounted = set();
         miscounted.status.get_or_insert_default().number_misscheduled = 1;
         for (node, set, has_pod, expected) in [
@@ -672,7 +683,8 @@ mod tests {
 
     #[test]
     fn repeatedly_failing_pod_is_replaced_with_backoff() {
-        let (set, nodes) = (set(), [node("n1", &[]), node("n2", &[])]);
+        let set = set();
+        let nodes = [node("n1", &[]), node("n2", &[])];
         let mut failures = FailedPodBackoff::default();
         let at = Instant::now();
         failures.record_replacements(&set, ["n1", "n2"].into_iter(), at);

@@ -65,7 +65,8 @@ mod tests {
 
     #[test]
     fn backoff_doubles_with_each_failure() {
-        let (set, mut failures) = (DaemonSet::default(), FailedPodBackoff::default());
+        let set = DaemonSet::default();
+        let mut failures = FailedPodBackoff::default();
         let mut now = Instant::now();
         assert_eq!(failures.remaining(&set, "n", now), None);
         for seconds in [1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 900, 900] {
@@ -84,7 +85,8 @@ mod tests {
 
     #[test]
     fn new_template_resets_backoff() {
-        let (mut set, mut failures) = (DaemonSet::default(), FailedPodBackoff::default());
+        let mut set = DaemonSet::default();
+        let mut failures = FailedPodBackoff::default();
         failures.record_replacements(&set, ["n"].into_iter(), Instant::now());
         set.metadata.generation = Some(2);
         assert_eq!(failures.remaining(&set, "n", Instant::now()), None);

@@ -186,7 +186,8 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     let informers = &mut setup.informers;
     informers.budgets.on_event(enqueue(&queue));
     let budgets = informers.budgets.lazy_cache();
-    let (waking, known) = (queue.clone(), budgets.clone());
+    let waking = queue.clone();
+    let known = budgets.clone();
     informers
         .pods
         .on_event(move |event| enqueue_for_pod(event, &known, &waking));
@@ -194,7 +195,8 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     enqueue_on_scale(&mut informers.replica_sets, &budgets, &queue);
     enqueue_on_scale(&mut informers.replication_controllers, &budgets, &queue);
     enqueue_on_scale(&mut informers.stateful_sets, &budgets, &queue);
-    let (client, events) = (setup.client.clone(), setup.events("controllermanager"));
+    let client = setup.client.clone();
+    let events = setup.events("controllermanager");
     setup.run("disruption", queue, 2, move |caches| {
         let budgets = Arc::new(DisruptionController { client, events, caches });
         move |key| {
@@ -223,7 +225,8 @@ fn enqueue_on_scale<K: Object>(
     budgets: &LazyCache<PodDisruptionBudget>,
     queue: &Queue<ObjectKey>,
 ) {
-    let (budgets, queue) = (budgets.clone(), queue.clone());
+    let budgets = budgets.clone();
+    let queue = queue.clone();
     informer.on_event(move |event| {
         // Ignore status-only updates, which keep the generation.
         if !matches!(event, Event::Updated { old, new } if old.metadata().generation == new.metadata().generation) {
@@ -275,7 +278,8 @@ impl DisruptionController {
 
     /// Sums the desired replicas of the pods' controllers, counting each once. Pods without a controller are ignored.
     async fn expected_pod_count(&self, pods: &[Arc<CachedPod>]) -> Result<ExpectedPodCount, Error> {
-        let (mut seen, mut total) = (HashSet::new(), 0i32);
+        let mut seen = HashSet::new();
+        let mut total = 0i32;
         for pod in pods {
             let Some(owner) = pod.controller() else { continue };
             if seen.contains(&owner.uid) {
@@ -392,7 +396,8 @@ mod tests {
 
     #[test]
     fn healthy_pods_above_minimum_may_be_disrupted() {
-        let (int, text) = (IntOrString::Int, |text: &str| IntOrString::String(text.into()));
+        let int = IntOrString::Int;
+        let text = |text: &str| IntOrString::String(text.into());
         // budget, ready, unready, wanted by controllers; desired, allowed
         let cases = [
             (budget(Some(int(2)), None), (3, 0, 3), (2, 1)),
@@ -428,16 +433,15 @@ mod tests {
 
     #[test]
     fn ineffective_budget_gets_an_event() {
-        let (number, share) = (
-            budget(Some(IntOrString::Int(1)), None),
-            budget(None, Some(IntOrString::Int(1))),
-        );
+        let number = budget(Some(IntOrString::Int(1)), None);
+        let share = budget(None, Some(IntOrString::Int(1)));
         let mut controlled = pod("controlled", "Running");
         controlled.metadata.owner_references = Some(vec![OwnerReference {
             controller: Some(true),
             ..Default::default()
         }]);
-        let (bare, controlled) = (vec![cached(&pod("bare", "Running"))], vec![cached(&controlled)]);
+        let bare = vec![cached(&pod("bare", "Running"))];
+        let controlled = vec![cached(&controlled)];
         for (budget, pods, expected) in [
             (&number, &vec![], Some("NoPods")),
             (&number, &bare, None),

@@ -181,7 +181,8 @@ fn ports(service: &Service, pod: &CachedPod) -> Ports {
 }
 
 fn endpoint(service: &Service, pod: &CachedPod, node: &Node, addresses: Vec<String>) -> Endpoint {
-    let (serving, terminating) = (pods::is_ready(pod), pod.is_deleting());
+    let serving = pods::is_ready(pod);
+    let terminating = pod.is_deleting();
     let ready = service_pods::publishes_not_ready(service) || (serving && !terminating);
     Endpoint {
         addresses,
@@ -341,11 +342,9 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             waking.add(ObjectKey::new(slice.namespace(), service.clone()));
         }
     });
-    let (waking, pods, services) = (
-        queue.clone(),
-        setup.informers.pods.lazy_cache(),
-        setup.informers.services.lazy_cache(),
-    );
+    let waking = queue.clone();
+    let pods = setup.informers.pods.lazy_cache();
+    let services = setup.informers.services.lazy_cache();
     setup.informers.nodes.on_event(move |event| {
         if !matches!(event, Event::Updated { old, new } if topology_hints::weight(old) == topology_hints::weight(new)) {
             let concerned = services
@@ -438,9 +437,10 @@ impl EndpointSliceController {
         let names: std::collections::BTreeSet<&str> = pods.iter().map(|pod| pods::node(pod)).collect();
         let node = |name: &str| Some((name.to_owned(), self.nodes.get(&ObjectKey::new("", name))?));
         let nodes: HashMap<_, _> = names.into_iter().filter_map(node).collect();
-        let zones = match topology_hints::is_requested(&service) {
-            true => topology_hints::zone_cpus(self.nodes.list().iter().map(|node| &**node)),
-            false => ZoneCpus::new(),
+        let zones = if topology_hints::is_requested(&service) {
+            topology_hints::zone_cpus(self.nodes.list().iter().map(|node| &**node))
+        } else {
+            ZoneCpus::new()
         };
         let changes = plan(&EndpointSliceState {
             zones,
@@ -606,12 +606,13 @@ mod tests {
 
     #[test]
     fn hints_follow_traffic_distribution() {
-        let (mut service, node) = (service(), |zone: Option<&str>| {
+        let mut service = service();
+        let node = |zone: Option<&str>| {
             let labels = zone.map(|zone| [(ZONE.to_owned(), zone.to_owned())].into());
             let mut node = Node::default();
             (node.metadata.name, node.metadata.labels) = (Some("n".into()), labels);
             node
-        });
+        };
         for (distribution, zone, expected) in [
             (None, Some("a"), json!(null)),
             (Some("PreferClose"), Some("a"), json!({"forZones": [{"name": "a"}]})),
@@ -691,7 +692,8 @@ mod tests {
 
     #[test]
     fn slices_hold_100_endpoints_and_change_minimally() {
-        let (service, mut slices) = (service(), Vec::new());
+        let service = service();
+        let mut slices = Vec::new();
         converge(&service, &many(250), &mut slices);
         assert_eq!(sizes(&slices), [100, 100, 50]);
         assert_eq!(
@@ -715,7 +717,8 @@ mod tests {
     fn different_ports_need_different_slices() {
         let mut other = backend("b", "10.244.0.3", true);
         other.spec.as_mut().unwrap().containers[0].ports.as_mut().unwrap()[0].container_port = 9090;
-        let (service, mut slices) = (service(), Vec::new());
+        let service = service();
+        let mut slices = Vec::new();
         converge(
             &service,
             &[backend("a", "10.244.0.2", true), other.clone()],
@@ -744,7 +747,8 @@ mod tests {
 
     #[test]
     fn address_reused_by_another_pod_is_a_new_endpoint() {
-        let (service, mut slices) = (service(), Vec::new());
+        let service = service();
+        let mut slices = Vec::new();
         converge(&service, &[backend("a", "10.244.0.2", true)], &mut slices);
         converge(&service, &[backend("b", "10.244.0.2", true)], &mut slices);
         assert_eq!(
@@ -760,7 +764,8 @@ mod tests {
 
     #[test]
     fn slices_of_removed_ip_family_are_deleted() {
-        let (mut service, mut slices) = (service(), Vec::new());
+        let mut service = service();
+        let mut slices = Vec::new();
         converge(&service, &[backend("a", "10.244.0.2", true)], &mut slices);
         service.spec.as_mut().unwrap().ip_families = Some(vec!["IPv6".into()]);
         converge(&service, &[backend("a", "fd00::2", true)], &mut slices);

@@ -59,9 +59,10 @@ pub(crate) fn plan(
     mut allowance: Allowance,
 ) -> MirrorPlan {
     let mut plan = MirrorPlan::default();
-    let groups = match is_mirrored(endpoints, service) {
-        true => groups(endpoints.subsets.as_deref().unwrap_or_default(), &mut plan),
-        false => Vec::new(),
+    let groups = if is_mirrored(endpoints, service) {
+        groups(endpoints.subsets.as_deref().unwrap_or_default(), &mut plan)
+    } else {
+        Vec::new()
     };
     let mut left: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for slice in slices.iter().filter(|slice| !slice.is_deleting()) {
@@ -238,10 +239,8 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             waking.add(ObjectKey::new(slice.namespace(), name.clone()));
         }
     });
-    let (client, events) = (
-        setup.client.clone(),
-        setup.events("endpoint-slice-mirroring-controller"),
-    );
+    let client = setup.client.clone();
+    let events = setup.events("endpoint-slice-mirroring-controller");
     let usage = NamespaceUsage::tracking(&mut setup.informers.endpoint_slices, endpoint_budget::slice_cost);
     let workers = setup.config.concurrent_service_endpoint_syncs;
     setup.run("endpoint_slice_mirroring", queue, workers, move |caches| {
@@ -421,7 +420,8 @@ mod tests {
 
     #[test]
     fn unchanged_slice_is_not_written() {
-        let (service, first) = (without_selector(), endpoints(&["10.0.0.2"], &[]));
+        let service = without_selector();
+        let first = endpoints(&["10.0.0.2"], &[]);
         let slices = applied(&plan(&first, Some(&service), &[]));
         assert_eq!(plan(&first, Some(&service), &slices), MirrorPlan::default());
         let next = plan(&endpoints(&["10.0.0.9"], &[]), Some(&service), &slices);
@@ -441,7 +441,8 @@ mod tests {
         skipped.metadata.labels = Some([(SKIP_MIRROR_LABEL.to_owned(), "true".to_owned())].into());
         let mut lock = plain.clone();
         lock.metadata.annotations = Some([(LEADER_ANNOTATION.to_owned(), "{}".to_owned())].into());
-        let (selecting, other) = (service(), without_selector());
+        let selecting = service();
+        let other = without_selector();
         for (endpoints, service) in [
             (&plain, None),
             (&plain, Some(&selecting)),

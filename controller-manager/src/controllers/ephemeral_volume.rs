@@ -66,7 +66,8 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             wake(event);
         }
     });
-    let (client, events) = (setup.client.clone(), setup.events("ephemeral-volume-controller"));
+    let client = setup.client.clone();
+    let events = setup.events("ephemeral-volume-controller");
     setup.run("ephemeral_volume", queue, 2, move |caches| {
         let maker = Arc::new(EphemeralVolumeController {
             client,

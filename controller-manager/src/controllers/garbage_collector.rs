@@ -122,7 +122,8 @@ impl MonitoredResources {
 
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue: Queue<ObjectId> = setup.queue("garbage_collector");
-    let (client, shutdown) = (setup.client.clone(), setup.shutdown.clone());
+    let client = setup.client.clone();
+    let shutdown = setup.shutdown.clone();
     let events = setup.events("garbage-collector-controller");
     let workers = setup.config.concurrent_gc_syncs;
     let watched = MonitorManager {
@@ -198,7 +199,8 @@ impl MonitorManager {
     fn handle_crd_event(&self, event: &Event<CustomResourceDefinition>) {
         let definition = event.object();
         let now = resource(definition).filter(|_| !matches!(event, Event::Deleted(_)));
-        let (group, plural) = (&definition.spec.group, &definition.spec.names.plural);
+        let group = &definition.spec.group;
+        let plural = &definition.spec.names.plural;
         let before = self.kinds.get(group, plural);
         match (&before, &now) {
             (Some(before), Some(now)) if before.info.version == now.version && before.info.kind == now.kind => return,
@@ -232,7 +234,9 @@ impl MonitorManager {
     fn watch(&self, info: ResourceInfo) {
         let resource = GroupVersionResource::new(&*info.group, &*info.version, &*info.resource);
         let dynamic = self.client.dynamic(&resource);
-        let (queue, kinds, of) = (self.queue.clone(), self.kinds.clone(), info.clone());
+        let queue = self.queue.clone();
+        let kinds = self.kinds.clone();
+        let of = info.clone();
         let informer = Informer::partial(&dynamic, &ListParams::default())
             .transform(strip_labels_and_annotations)
             .index(OWNER, |object: &PartialObject| {

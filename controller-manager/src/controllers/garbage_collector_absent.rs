@@ -63,7 +63,9 @@ mod tests {
 
     #[test]
     fn not_found_result_is_scoped_to_location_and_expires() {
-        let (mut absent, now, valid) = (AbsentOwnerCache::default(), Instant::now(), Duration::from_secs(10));
+        let mut absent = AbsentOwnerCache::default();
+        let now = Instant::now();
+        let valid = Duration::from_secs(10);
         absent.record_not_found("uid", "a", now, valid);
         assert!(absent.was_not_found("uid", &"a", now + Duration::from_secs(9), valid));
         assert!(

@@ -78,10 +78,8 @@ pub(crate) fn plan<I: Clone>(
         return Vec::new();
     }
     let in_state = |wanted: OwnerState| owners.iter().filter(move |(_, state)| *state == wanted);
-    let (solid, waiting) = (
-        in_state(OwnerState::Solid).count(),
-        in_state(OwnerState::Waiting).count(),
-    );
+    let solid = in_state(OwnerState::Solid).count();
+    let waiting = in_state(OwnerState::Waiting).count();
     if owners.is_empty() || (solid > 0 && solid == owners.len()) {
         return Vec::new();
     }

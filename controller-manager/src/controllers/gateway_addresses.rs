@@ -93,9 +93,10 @@ pub(crate) fn service_name(gateway: &str) -> String {
 }
 
 fn port_name_and_protocol((port, is_udp): ServicePortKey) -> (String, &'static str) {
-    match is_udp {
-        false => (format!("tcp-{port}"), "TCP"),
-        true => (format!("udp-{port}"), "UDP"),
+    if is_udp {
+        (format!("udp-{port}"), "UDP")
+    } else {
+        (format!("tcp-{port}"), "TCP")
     }
 }
 
@@ -319,7 +320,8 @@ impl GatewayState {
             address: addresses.find(|address| has_pool && address.parse::<IpAddr>().is_ok()),
             ports: ports
                 .flat_map(|listener| {
-                    let (is_udp, is_both) = (listener.protocol == "UDP", listener.protocol == "HTTPS");
+                    let is_udp = listener.protocol == "UDP";
+                    let is_both = listener.protocol == "HTTPS";
                     // HTTP/3 uses UDP.
                     [(listener.port, is_udp), (listener.port, is_udp || is_both)]
                 })
@@ -386,25 +388,28 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     let client = setup.client.clone();
     let entrances = setup.entrances.caches();
     let [by_class, by_lease, by_pool] = [(); 3].map(|()| {
-        let (queue, entrances) = (queue.clone(), entrances.clone());
+        let queue = queue.clone();
+        let entrances = entrances.clone();
         move || all_keys(&entrances).into_iter().for_each(|key| queue.add(key))
     });
     let [by_ingress, by_ingress_class, by_tcp, by_udp] = [(); 4].map(|()| {
         let queue = queue.clone();
         move || queue.add(ObjectKey::new(INGRESS_SERVICE.0, ""))
     });
-    let (by_gateway, by_set) = (queue.clone(), queue.clone());
+    let by_gateway = queue.clone();
+    let by_set = queue.clone();
     let following = &mut setup.entrances;
     following.ingresses.on_event(move |_| by_ingress());
     following.ingress_classes.on_event(move |_| by_ingress_class());
     following.gateways.on_event(move |event| {
         let gateway = event.object();
-        match event
+        if event
             .previous()
             .is_some_and(|old| old.metadata.generation == gateway.metadata.generation)
         {
-            true => by_gateway.add(gateway.key()),
-            false => by_gateway.add_urgent(gateway.key()),
+            by_gateway.add(gateway.key())
+        } else {
+            by_gateway.add_urgent(gateway.key())
         }
     });
     following.classes.on_event(move |_| by_class());
@@ -585,10 +590,8 @@ mod tests {
 
     #[test]
     fn a_stored_service_without_labels_needs_no_update() {
-        let (wanted, key) = (
-            DesiredGatewayService::default(),
-            ObjectKey::new(INGRESS_SERVICE.0, INGRESS_SERVICE.1),
-        );
+        let wanted = DesiredGatewayService::default();
+        let key = ObjectKey::new(INGRESS_SERVICE.0, INGRESS_SERVICE.1);
         let mut stored = service(&wanted, &key, None);
         stored.metadata.labels = None;
         assert!(is_same_service(&stored, &service(&wanted, &key, Some(&stored))));
@@ -669,7 +672,8 @@ mod tests {
             let text = json!({"metadata": {"name": "front"}, "spec": spec, "status": status}).to_string();
             CustomObject::<GatewaySpec>::read(text.as_bytes()).unwrap()
         };
-        let (plain, displaced) = (gateway(json!({}), "Accepted"), gateway(json!({}), "PortUnavailable"));
+        let plain = gateway(json!({}), "Accepted");
+        let displaced = gateway(json!({}), "PortUnavailable");
         let labelled = gateway(json!({"infrastructure": {"labels": {"team": "a"}}}), "Accepted");
         let key = ObjectKey::new("shop", "gateway-front");
         let mut outside = service(&DesiredGatewayService::default(), &key, None);

@@ -37,11 +37,9 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     let sources = watch(setup, move || changed.add(ObjectKey::new(NAMESPACE, LEDGER_CONFIG_MAP)));
     // Reconcile once even in an empty cluster, so that later hosts count as new.
     queue.add(ObjectKey::new(NAMESPACE, LEDGER_CONFIG_MAP));
-    let (client, shutdown, events) = (
-        setup.client.clone(),
-        setup.shutdown.clone(),
-        setup.events("host-owners"),
-    );
+    let client = setup.client.clone();
+    let shutdown = setup.shutdown.clone();
+    let events = setup.events("host-owners");
     setup.run("host-owners", queue, 1, move |_| {
         let recorder = Arc::new(HostOwnersController {
             client,
@@ -85,7 +83,8 @@ pub(crate) fn watch(
     handler: impl Fn() + Clone + Send + Sync + 'static,
 ) -> OwnershipCaches {
     let routes = ["httproutes", "grpcroutes", "tlsroutes"].map(|name| {
-        let (resource, handler) = (GroupVersionResource::new(GROUP, "v1", name), handler.clone());
+        let resource = GroupVersionResource::new(GROUP, "v1", name);
+        let handler = handler.clone();
         let informer = Informer::custom(&setup.client, &resource, &ListParams::default());
         let on_event = move |event: &Event<CustomObject<RouteSpec>>| {
             // Most updates change only the status or rules, and each reconcile scans all hosts.
@@ -99,7 +98,8 @@ pub(crate) fn watch(
     });
     let [policy, ledger] = [POLICY_CONFIG_MAP, LEDGER_CONFIG_MAP].map(|name| {
         let params = ListParams::namespace(NAMESPACE).fields(&format!("metadata.name={name}"));
-        let (informer, handler) = (Informer::<ConfigMap>::new(&setup.client, &params), handler.clone());
+        let informer = Informer::<ConfigMap>::new(&setup.client, &params);
+        let handler = handler.clone();
         informer.on_event(move |_| handler()).start(&setup.shutdown)
     });
     setup.entrances.on_change(handler.clone());
@@ -137,7 +137,8 @@ impl OwnershipSnapshot {
         for routes in &sources.routes {
             routes.synced().await;
         }
-        let (ingresses, classes) = (known.ingresses.list(), known.ingress_classes.list());
+        let ingresses = known.ingresses.list();
+        let classes = known.ingress_classes.list();
         let served = ingresses.iter().filter(|ingress| is_served(ingress, &classes));
         let mut claims = claims::of_ingresses(served);
         let ingress_claims = claims.len();
@@ -211,7 +212,8 @@ fn gateway_claims(sources: &OwnershipCaches) -> Vec<HostClaim> {
     let classes = known.classes.list();
     let classes = classes.iter().filter(|class| class.spec.controller_name == CONTROLLER);
     let classes: BTreeSet<&str> = classes.filter_map(|class| class.metadata.name.as_deref()).collect();
-    let (mut gateways, sets) = (known.gateways.list(), known.sets.list());
+    let mut gateways = known.gateways.list();
+    let sets = known.sets.list();
     gateways.retain(|gateway| classes.contains(gateway.spec.gateway_class_name.as_str()));
     let routes: Vec<_> = sources.routes.iter().flat_map(Cache::list).collect();
     claims::of_gateway_api(

@@ -115,7 +115,8 @@ fn collect_secret_names(value: &Value, names: &mut HashSet<String>) {
 }
 
 pub(crate) fn start(setup: &mut ControllerSetup) {
-    let (client, shutdown) = (setup.client.clone(), setup.shutdown.clone());
+    let client = setup.client.clone();
+    let shutdown = setup.shutdown.clone();
     let period = setup.config.legacy_token_clean_up_period;
     let queue = setup.queue("legacy_token_cleaner");
     queue.add(ObjectKey::new("", "sweep"));
@@ -185,7 +186,8 @@ impl LegacyTokenCleaner {
     }
 
     async fn apply(&self, secret: &Secret, end: CleanupAction, now: Timestamp) -> Result<(), Error> {
-        let (api, key) = (self.client.api::<Secret>(), secret.key());
+        let api = self.client.api::<Secret>();
+        let key = secret.key();
         tracing::info!(secret = %key, ?end, "cleaning up unused legacy service account token");
         let outcome = match end {
             CleanupAction::Mark => {

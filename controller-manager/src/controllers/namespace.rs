@@ -236,7 +236,8 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             waking.add(namespace.key());
         }
     });
-    let (waking, namespaces) = (queue.clone(), setup.informers.namespaces.lazy_cache());
+    let waking = queue.clone();
+    let namespaces = setup.informers.namespaces.lazy_cache();
     setup.informers.pods.on_event(move |event| {
         // Pods usually take longest to go.
         let key = ObjectKey::new("", event.object().namespace());
@@ -294,7 +295,8 @@ impl NamespaceController {
             Err(error) => return Err(Error::client(format!("read namespace {key}"))(error)),
         };
         let contents = self.delete_contents(&key.name).await;
-        let (mut action, mut version) = (Action::Done, None);
+        let mut action = Action::Done;
+        let mut version = None;
         for change in plan(&namespace, &contents, Timestamp::now()) {
             match change {
                 NamespaceChange::Status(written) => {
@@ -398,7 +400,8 @@ impl NamespaceController {
     ) -> (String, client::Result<Vec<Vec<String>>>) {
         let name = format!("{}.{}", info.resource, info.group);
         let resource = GroupVersionResource::new(&*info.group, &*info.version, &*info.resource);
-        let (dynamic, all) = (self.client.dynamic(&resource), ListParams::namespace(namespace));
+        let dynamic = self.client.dynamic(&resource);
+        let all = ListParams::namespace(namespace);
         let round = async {
             if dynamic.list(&all).await?.items.is_empty() {
                 return Ok(Vec::new());

@@ -38,7 +38,8 @@ mod tests {
 
     #[test]
     fn backoff_grows_until_something_is_removed() {
-        let (mut sweeps, start) = (SweepBackoff::default(), Instant::now());
+        let mut sweeps = SweepBackoff::default();
+        let start = Instant::now();
         for (second, objects, pause) in [(0, 2, 0), (10, 2, 5), (600, 2, 60), (660, 1, 0), (664, 1, 2)] {
             let now = start + Duration::from_secs(second);
             assert_eq!(sweeps.delay("team", ("uid".into(), objects, 0), now).as_secs(), pause);

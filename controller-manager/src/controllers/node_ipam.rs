@@ -121,7 +121,8 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     }
     let queue = setup.queue("node_ipam");
     let owners = Arc::new(Mutex::new(LastOwners::new()));
-    let (recorded, pools) = (owners.clone(), setup.config.pools.clone());
+    let recorded = owners.clone();
+    let pools = setup.config.pools.clone();
     setup.informers.nodes.on_event(move |event| {
         let node = event.object();
         if event
@@ -137,7 +138,8 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
         }
     });
     setup.informers.nodes.on_event(enqueue(&queue));
-    let (client, events) = (setup.client.clone(), setup.events("cidrAllocator"));
+    let client = setup.client.clone();
+    let events = setup.events("cidrAllocator");
     let pools = setup.config.pools.clone();
     // One worker, so that two nodes cannot get the same range.
     setup.run("node_ipam", queue, 1, move |caches| {

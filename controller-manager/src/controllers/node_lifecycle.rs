@@ -240,7 +240,8 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     if has_fast_failover {
         fast_failover::start(setup, queue.clone());
     }
-    let (waking, beats) = (queue.clone(), heartbeats.clone());
+    let waking = queue.clone();
+    let beats = heartbeats.clone();
     setup.informers.leases.on_event(move |event| {
         if matches!(event, Event::Deleted(_)) {
             return;
@@ -253,20 +254,24 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             waking.add(ObjectKey::new("", lease.name()));
         }
     });
-    let (waking, beats) = (queue.clone(), heartbeats.clone());
+    let waking = queue.clone();
+    let beats = heartbeats.clone();
     setup
         .informers
         .nodes
         .on_event(move |event| handle_node_event(event, &beats, &waking));
-    let (client, events) = (setup.client.clone(), setup.events("node-controller"));
+    let client = setup.client.clone();
+    let events = setup.events("node-controller");
     let telling = events.clone();
     setup
         .informers
         .nodes
         .on_event(move |event| record_node_event(event, &telling));
-    let (grace, pace) = (setup.config.node_monitor_grace_period, setup.config.eviction_pace);
+    let grace = setup.config.node_monitor_grace_period;
+    let pace = setup.config.eviction_pace;
     setup.run("node_lifecycle_controller", queue, 8, move |caches| {
-        let (nodes, pods) = (caches.nodes, caches.pods);
+        let nodes = caches.nodes;
+        let pods = caches.pods;
         let lifecycle = Arc::new(NodeLifecycleController {
             client,
             events,
@@ -338,9 +343,10 @@ impl NodeLifecycleController {
         let silence = liveness.silence;
         let alive = silence < self.grace && !liveness.is_lost();
         let is_well = alive && is_ready(&node);
-        let (spared, next) = match is_well {
-            true => (false, None),
-            false => self.should_defer_eviction(&node, Now::read().monotonic),
+        let (spared, next) = if is_well {
+            (false, None)
+        } else {
+            self.should_defer_eviction(&node, Now::read().monotonic)
         };
         let observed = NodeHealthState {
             node: &node,
@@ -352,7 +358,9 @@ impl NodeLifecycleController {
         if is_well {
             self.unready.lock().remove(&key.name);
         }
-        let (mut action, mut version, mut marked) = (Action::Done, node.resource_version().to_owned(), Ok(()));
+        let mut action = Action::Done;
+        let mut version = node.resource_version().to_owned();
+        let mut marked = Ok(());
         for change in plan(observed, now) {
             match change {
                 NodeChange::Taints(taints) => self.write_taints(&node, &version, taints).await?,
@@ -682,7 +690,8 @@ mod tests {
 
     #[test]
     fn nodes_failing_together_are_evaluated_together() {
-        let (beats, grace) = (NodeHeartbeats::default(), Duration::from_secs(50));
+        let beats = NodeHeartbeats::default();
+        let grace = Duration::from_secs(50);
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let nodes: Vec<_> = (0..5)

@@ -176,7 +176,8 @@ mod tests {
 
     #[test]
     fn eviction_rate_depends_on_unhealthy_fraction() {
-        let (pace, seconds) = (EvictionRates::default(), |seconds| Some(Duration::from_secs(seconds)));
+        let pace = EvictionRates::default();
+        let seconds = |seconds| Some(Duration::from_secs(seconds));
         for (nodes, silent, expected) in [
             (1, 1, seconds(10)),
             (3, 2, seconds(10)),
@@ -194,7 +195,9 @@ mod tests {
 
     #[test]
     fn zones_are_evicted_node_by_node() {
-        let (mut zones, pace, now) = (ZoneEvictionLimiter::default(), EvictionRates::default(), Instant::now());
+        let mut zones = ZoneEvictionLimiter::default();
+        let pace = EvictionRates::default();
+        let now = Instant::now();
         let nodes = [
             node("a1", "a", false),
             node("a2", "a", false),
@@ -221,7 +224,9 @@ mod tests {
 
     #[test]
     fn no_eviction_while_no_node_is_healthy() {
-        let (mut zones, pace, now) = (ZoneEvictionLimiter::default(), EvictionRates::default(), Instant::now());
+        let mut zones = ZoneEvictionLimiter::default();
+        let pace = EvictionRates::default();
+        let now = Instant::now();
         let mut well = Node::clone(&node("b1", "b", true));
         let silent = [node("a1", "a", false), node("a2", "a", false)];
         assert_eq!(zones.try_acquire(&silent[0], counter(&silent), &pace, now), Err(None));
@@ -239,7 +244,9 @@ mod tests {
 
     #[test]
     fn nodes_in_an_outage_share_one_count() {
-        let (mut zones, rates, now) = (ZoneEvictionLimiter::default(), EvictionRates::default(), Instant::now());
+        let mut zones = ZoneEvictionLimiter::default();
+        let rates = EvictionRates::default();
+        let now = Instant::now();
         let nodes: Vec<_> = (0..100)
             .map(|number| node(&format!("n{number}"), "a", number == 0))
             .collect();
@@ -265,7 +272,9 @@ mod tests {
 
     #[test]
     fn cached_counts_do_not_permit_an_eviction() {
-        let (mut zones, rates, now) = (ZoneEvictionLimiter::default(), EvictionRates::default(), Instant::now());
+        let mut zones = ZoneEvictionLimiter::default();
+        let rates = EvictionRates::default();
+        let now = Instant::now();
         let [up, down] = [true, false].map(|ready| [node("a1", "a", false), node("a2", "a", ready)]);
         zones.health(counter(&up), now);
         assert_eq!(

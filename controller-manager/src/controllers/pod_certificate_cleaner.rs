@@ -30,7 +30,8 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     let client = setup.client.clone();
     setup.run("podcertificaterequest_cleaner", queue, 1, move |caches| {
         move |key| {
-            let (client, requests) = (client.clone(), caches.pod_certificate_requests.clone());
+            let client = client.clone();
+            let requests = caches.pod_certificate_requests.clone();
             async move { reconcile(&client, &requests, key).await }
         }
     });
@@ -44,10 +45,8 @@ async fn reconcile(client: &Client, requests: &Cache<PodCertificateRequest>, key
     if !left.is_zero() {
         return Ok(Action::RequeueAfter(left));
     }
-    let (api, how) = (
-        client.api::<PodCertificateRequest>(),
-        DeleteParams::default().uid(request.uid()),
-    );
+    let api = client.api::<PodCertificateRequest>();
+    let how = DeleteParams::default().uid(request.uid());
     match api.delete(&key.namespace, &key.name, &how).await {
         Err(error) if !error.is_not_found() => Err(Error::client(format!("delete PodCertificateRequest {key}"))(error)),
         _ => Ok(Action::Done),

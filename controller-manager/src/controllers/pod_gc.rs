@@ -94,7 +94,8 @@ pub(crate) fn has_out_of_service_taint(node: &Node) -> bool {
 }
 
 pub(crate) fn start(setup: &mut ControllerSetup) {
-    let (client, shutdown) = (setup.client.clone(), setup.shutdown.clone());
+    let client = setup.client.clone();
+    let shutdown = setup.shutdown.clone();
     let threshold = setup.config.terminated_pod_gc_threshold;
     let queue = setup.queue("pod_gc");
     // A StatefulSet's replacement waits for these deletions, so they do not wait for the next sweep.
@@ -104,7 +105,8 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             sweeps.add(sweep_key());
         }
     });
-    let (sweeps, nodes) = (queue.clone(), setup.informers.nodes.lazy_cache());
+    let sweeps = queue.clone();
+    let nodes = setup.informers.nodes.lazy_cache();
     setup.informers.pods.on_event(move |event| {
         let pod = event.object();
         let node = || nodes.get(&ObjectKey::new("", pods::node(pod)));

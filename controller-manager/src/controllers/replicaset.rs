@@ -171,13 +171,15 @@ replicated!(
 pub(crate) fn start<K: Replicated>(setup: &mut ControllerSetup, workers: usize) {
     let queue = setup.queue(K::QUEUE);
     K::informer(&mut setup.informers).on_event(enqueue(&queue));
-    let (waking, owners) = (queue.clone(), K::informer(&mut setup.informers).lazy_cache());
+    let waking = queue.clone();
+    let owners = K::informer(&mut setup.informers).lazy_cache();
     setup
         .informers
         .pods
         .on_event(move |event| wake_owners(event, &owners, |key| waking.add(key)));
     requeue_failed_on_policy_change::<K>(&mut setup.informers, &queue);
-    let (client, events) = (setup.client.clone(), setup.events(K::COMPONENT));
+    let client = setup.client.clone();
+    let events = setup.events(K::COMPONENT);
     setup.run(K::QUEUE, queue, workers, move |caches| {
         let control = PodControl::new(client.clone(), events, caches.pods.clone());
         let objects = K::cache(&caches);
@@ -197,7 +199,8 @@ pub(crate) fn start<K: Replicated>(setup: &mut ControllerSetup, workers: usize) 
 /// Retries rejected pods without waiting for the back-off when a ResourceQuota or the namespace's Pod Security labels
 /// change.
 fn requeue_failed_on_policy_change<K: Replicated>(informers: &mut Informers, queue: &Queue<ObjectKey>) {
-    let (queue, objects) = (queue.clone(), K::informer(informers).lazy_cache());
+    let queue = queue.clone();
+    let objects = K::informer(informers).lazy_cache();
     let wake = move |namespace: &str| {
         let objects = objects.by_index(NAMESPACE, namespace);
         let refused = objects.iter().filter(|object| object.has_failure());
@@ -263,7 +266,8 @@ impl<K: Replicated> ReplicaController<K> {
     }
 
     async fn apply(&self, object: &K, changes: Vec<ReplicaChange>) -> Result<Action, Error> {
-        let (mut wait, mut failed) = (None, None);
+        let mut wait = None;
+        let mut failed = None;
         for change in changes {
             match change {
                 ReplicaChange::Create(count) => {

@@ -218,7 +218,8 @@ fn start_pods(setup: &mut ControllerSetup) {
     let owners = enqueue_owner::<ResourceClaim, Pod>(&queue);
     setup.informers.resource_claims.on_event(owners);
     // A template may be created after its pods.
-    let (waking, pods) = (queue.clone(), setup.informers.pods.lazy_cache());
+    let waking = queue.clone();
+    let pods = setup.informers.pods.lazy_cache();
     setup.informers.resource_claim_templates.on_event(move |event| {
         let template = event.object();
         let waits = |pod: &Arc<CachedPod>| {
@@ -231,7 +232,8 @@ fn start_pods(setup: &mut ControllerSetup) {
             .filter(|pod| pod.claims_devices && waits(pod))
             .for_each(|pod| waking.add(pod.key()));
     });
-    let (client, events) = (setup.client.clone(), setup.events("resource_claim"));
+    let client = setup.client.clone();
+    let events = setup.events("resource_claim");
     setup.run("resource_claim_pods", queue, 2, move |caches| {
         let maker = Arc::new(PodClaimController {
             client,
@@ -336,7 +338,8 @@ impl PodClaimController {
 fn start_claims(setup: &mut ControllerSetup) {
     let queue = setup.queue("resource_claim");
     setup.informers.resource_claims.on_event(enqueue(&queue));
-    let (waking, claims) = (queue.clone(), setup.informers.resource_claims.lazy_cache());
+    let waking = queue.clone();
+    let claims = setup.informers.resource_claims.lazy_cache();
     setup.informers.pods.on_event(move |event| {
         let pod = event.object();
         if !matches!(event, client::Event::Deleted(_)) && !is_done(pod) {
@@ -409,9 +412,10 @@ impl ResourceClaimController {
                 let pod = self
                     .pods
                     .get(&ObjectKey::new(key.namespace.as_str(), owner.name.as_str()))?;
-                Some(match pod.uid() != owner.uid || is_done(&pod) {
-                    true => ConsumerState::Done,
-                    false => ConsumerState::Alive,
+                Some(if pod.uid() != owner.uid || is_done(&pod) {
+                    ConsumerState::Done
+                } else {
+                    ConsumerState::Alive
                 })
             });
         let change = plan_claim(

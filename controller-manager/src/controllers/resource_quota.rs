@@ -56,8 +56,12 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
         let quotas = late.by_index(NAMESPACE, namespace);
         quotas.iter().for_each(|quota| queue.add_urgent(quota.key()));
     };
-    let (pods, claims, services) = (queue.clone(), queue.clone(), queue.clone());
-    let (late_pods, late_claims, late_services) = (late.clone(), late.clone(), late.clone());
+    let pods = queue.clone();
+    let claims = queue.clone();
+    let services = queue.clone();
+    let late_pods = late.clone();
+    let late_claims = late.clone();
+    let late_services = late.clone();
     setup.informers.pods.on_event(move |event| {
         let pod = event.object();
         if late_pods.by_index(NAMESPACE, pod.namespace()).is_empty() {
@@ -88,7 +92,8 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             wake(&services, &late_services, event.object().namespace());
         }
     });
-    let (devices, late_devices) = (queue.clone(), late.clone());
+    let devices = queue.clone();
+    let late_devices = late.clone();
     setup.informers.resource_claims.on_event(move |event| {
         if releases_quota(event, |_| false) {
             wake(&devices, &late_devices, event.object().namespace());
@@ -104,7 +109,9 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
         .informers
         .device_classes
         .on_event(move |_| late.list().iter().for_each(|quota| classes.add(quota.key())));
-    let (client, shutdown, workers) = (setup.client.clone(), setup.shutdown.clone(), queue.clone());
+    let client = setup.client.clone();
+    let shutdown = setup.shutdown.clone();
+    let workers = queue.clone();
     setup.run("resourcequota_primary", queue, 5, move |caches| {
         let counter = Arc::new(ResourceQuotaController {
             client,
@@ -201,9 +208,10 @@ pub(crate) fn plan(quota: &ResourceQuota, used: &ResourceList, unknown: &BTreeSe
         .unwrap_or_default();
     let before = quota.status.as_ref().and_then(|status| status.used.as_ref());
     let counted = hard.keys().filter_map(|name| {
-        let amount = match unknown.contains(name) {
-            true => before.and_then(|before| before.get(name)).cloned()?,
-            false => used.get(name).copied().unwrap_or_default().to_meta(),
+        let amount = if unknown.contains(name) {
+            before.and_then(|before| before.get(name)).cloned()?
+        } else {
+            used.get(name).copied().unwrap_or_default().to_meta()
         };
         Some((name.clone(), amount))
     });
@@ -262,8 +270,10 @@ impl ResourceQuotaController {
 
     async fn count(&self, quota: &ResourceQuota) -> Result<NamespaceUsage, Error> {
         let value = quota.to_value();
-        let (hard, scopes) = (quota::amounts(value.at("/spec/hard")), quota::scopes(&value));
-        let (namespace, now) = (quota.namespace(), Timestamp::now());
+        let hard = quota::amounts(value.at("/spec/hard"));
+        let scopes = quota::scopes(&value);
+        let namespace = quota.namespace();
+        let now = Timestamp::now();
         let read = quota.metadata.resource_version.as_deref().and_then(|v| v.parse().ok());
         let read: u64 = read.unwrap_or(u64::MAX);
         let mut used = ResourceList::new();
@@ -315,14 +325,16 @@ impl ResourceQuotaController {
                 );
             }
         }
-        let (mut unknown, mut failure) = (BTreeSet::new(), None);
+        let mut unknown = BTreeSet::new();
+        let mut failure = None;
         for (name, resource) in hard
             .keys()
             .filter_map(|name| Some((name, object_count_resource(name)?)))
         {
-            let count = match scopes.is_empty() {
-                true => self.count_objects(&resource, namespace, read).await,
-                false => Ok(Some(0)),
+            let count = if scopes.is_empty() {
+                self.count_objects(&resource, namespace, read).await
+            } else {
+                Ok(Some(0))
             };
             match count {
                 Ok(Some(count)) => drop(used.insert(name.clone(), api::quantity::Quantity::units(count))),
@@ -396,7 +408,8 @@ impl ResourceQuotaController {
         fn namespace(object: &PartialObject) -> &str {
             object.metadata.namespace.as_deref().unwrap_or_default()
         }
-        let (queue, quotas) = (self.queue.clone(), self.caches.resource_quotas.clone());
+        let queue = self.queue.clone();
+        let quotas = self.caches.resource_quotas.clone();
         let stop = self.shutdown.child();
         let cache = Informer::partial(resource, &ListParams::default())
             .index(NAMESPACE, |object| vec![namespace(object).to_owned()])
@@ -457,7 +470,8 @@ mod tests {
             "status": {"hard": {"pods": "1"}, "used": {"pods": "1", "memory": "1"}}});
         let quota = ResourceQuota::from_value(quota).unwrap();
         let used = quota::amounts(Some(&json!({"pods": "2", "memory": "5"})));
-        let (all, none) = (BTreeSet::from(["pods".to_owned(), "cpu".to_owned()]), BTreeSet::new());
+        let all = BTreeSet::from(["pods".to_owned(), "cpu".to_owned()]);
+        let none = BTreeSet::new();
         let written = plan(&quota, &used, &none).unwrap();
         let status = json!({"hard": {"pods": "2", "cpu": "1"}, "used": {"pods": "2", "cpu": "0"}});
         assert_eq!(written.to_value()["status"], status);

@@ -125,7 +125,9 @@ pub(crate) fn plan(
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue("servicecidrs");
     setup.informers.service_cidrs.on_event(enqueue(&queue));
-    let (waking, late, cidrs) = (queue.clone(), setup.informers.service_cidrs.lazy_cache(), queue.clone());
+    let waking = queue.clone();
+    let late = setup.informers.service_cidrs.lazy_cache();
+    let cidrs = queue.clone();
     let all = late.clone();
     // Adding or deleting a range may block or unblock an overlapping one.
     setup.informers.service_cidrs.on_event(move |event| {

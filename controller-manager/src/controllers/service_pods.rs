@@ -139,7 +139,8 @@ pub(crate) fn register_handlers(informers: &mut Informers, queue: &Queue<ObjectK
     informers
         .services
         .on_event(move |event| enqueue_service(event, &waking));
-    let (queue, services) = (queue.clone(), informers.services.lazy_cache());
+    let queue = queue.clone();
+    let services = informers.services.lazy_cache();
     informers
         .pods
         .on_event(move |event| enqueue_for_pod(event, &services, &queue));
@@ -162,7 +163,8 @@ fn enqueue_for_pod(event: &Event<CachedPod>, services: &LazyCache<Service>, queu
     {
         return;
     }
-    let (pod, previous) = (event.object(), event.previous());
+    let pod = event.object();
+    let previous = event.previous();
     // A pod without an address is no endpoint.
     if pod.ips.is_empty() && previous.is_none_or(|pod| pod.ips.is_empty()) {
         return;

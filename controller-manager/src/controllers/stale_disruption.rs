@@ -45,7 +45,8 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     setup.run("stale_disruption", queue, 1, move |caches| {
         let pods = caches.pods;
         move |key| {
-            let (client, pods) = (client.clone(), pods.clone());
+            let client = client.clone();
+            let pods = pods.clone();
             async move { reset_condition(&client, &pods, key).await }
         }
     });

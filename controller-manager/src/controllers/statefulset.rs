@@ -180,7 +180,9 @@ fn outdated_pods_to_delete(
         return Vec::new();
     }
     let first = start.saturating_add(partition(spec));
-    let (most, mut missing, mut going) = (max_unavailable(spec), 0, Vec::new());
+    let most = max_unavailable(spec);
+    let mut missing = 0;
+    let mut going = Vec::new();
     for (_, pod) in by_ordinal.range(first..).rev() {
         if missing == most {
             break;
@@ -312,17 +314,20 @@ fn selector(set: &StatefulSet) -> Option<Selector> {
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue("statefulset");
     setup.informers.stateful_sets.on_event(enqueue(&queue));
-    let (waking, sets) = (queue.clone(), setup.informers.stateful_sets.lazy_cache());
+    let waking = queue.clone();
+    let sets = setup.informers.stateful_sets.lazy_cache();
     setup
         .informers
         .revisions
         .on_event(move |event| wake_owners(event, &sets, |key| waking.add(key)));
-    let (waking, sets) = (queue.clone(), setup.informers.stateful_sets.lazy_cache());
+    let waking = queue.clone();
+    let sets = setup.informers.stateful_sets.lazy_cache();
     setup
         .informers
         .pods
         .on_event(move |event| wake_owners(event, &sets, |key| waking.add(key)));
-    let (client, events) = (setup.client.clone(), setup.events("statefulset-controller"));
+    let client = setup.client.clone();
+    let events = setup.events("statefulset-controller");
     let workers = setup.config.concurrent_statefulset_syncs;
     setup.run("statefulset", queue, workers, move |caches| {
         let sets = Arc::new(StatefulSetController {
@@ -473,14 +478,16 @@ impl StatefulSetController {
     async fn create_claim(&self, set: &StatefulSet, pod: &str, claim: &PersistentVolumeClaim) -> Result<(), Error> {
         match self.client.api::<PersistentVolumeClaim>().create(claim).await {
             Ok(_) => {
-                let (claim, set_name) = (claim.name(), set.name());
+                let claim = claim.name();
+                let set_name = set.name();
                 let message = format!("Create Claim {claim} Pod {pod} in StatefulSet {set_name} success");
                 self.events.event(set, EventType::Normal, "SuccessfulCreate", message);
                 Ok(())
             }
             Err(error) if error.is_already_exists() || error.is_namespace_terminating() => Ok(()),
             Err(error) => {
-                let (claim_name, set_name) = (claim.name(), set.name());
+                let claim_name = claim.name();
+                let set_name = set.name();
                 let message =
                     format!("Create Claim {claim_name} for Pod {pod} in StatefulSet {set_name} failed error: {error}");
                 self.events.event(set, EventType::Warning, "FailedCreate", message);

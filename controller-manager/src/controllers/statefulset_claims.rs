@@ -85,7 +85,8 @@ mod tests {
             claim.metadata.owner_references = Some(owners.to_vec());
             claim
         };
-        let (by_set, by_pod) = (set.owner_reference(true), pod.owner_reference(true));
+        let by_set = set.owner_reference(true);
+        let by_pod = pod.owner_reference(true);
         let mut by_former = by_pod.clone();
         by_former.uid = "former".into();
         let mut by_other = by_set.clone();

@@ -69,9 +69,10 @@ fn with_usage(claim: &PersistentVolumeClaim, pods: &[Arc<CachedPod>], now: Times
     if !is_bound || claim.is_deleting() || known.any(|it| it.type_ == UNUSED && it.status == status) {
         return None;
     }
-    let (reason, message) = match is_unused {
-        true => ("NoPodsUsingPVC", "No pods are currently referencing this PVC"),
-        false => ("PodUsingPVC", "A pod is currently referencing this PVC"),
+    let (reason, message) = if is_unused {
+        ("NoPodsUsingPVC", "No pods are currently referencing this PVC")
+    } else {
+        ("PodUsingPVC", "A pod is currently referencing this PVC")
     };
     let mut claim = claim.clone();
     let all = claim.status.get_or_insert_default().conditions.get_or_insert_default();
@@ -164,7 +165,8 @@ pub(crate) fn start_volumes(setup: &mut ControllerSetup) {
     setup.run("pvprotection", queue, 1, move |caches| {
         let volumes = caches.persistent_volumes;
         move |key| {
-            let (client, volumes) = (client.clone(), volumes.clone());
+            let client = client.clone();
+            let volumes = volumes.clone();
             async move { reconcile_volume(&client, &volumes, key).await }
         }
     });

@@ -73,7 +73,8 @@ pub(crate) fn plan(
 
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue("taint_eviction_controller");
-    let (waking, nodes) = (queue.clone(), setup.informers.nodes.lazy_cache());
+    let waking = queue.clone();
+    let nodes = setup.informers.nodes.lazy_cache();
     setup.informers.pods.on_event(move |event| {
         let pod = event.object();
         let node = || nodes.get(&ObjectKey::new("", pods::node(pod)));
@@ -84,7 +85,8 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             waking.add(pod.key());
         }
     });
-    let (waking, pods) = (queue.clone(), setup.informers.pods.lazy_cache());
+    let waking = queue.clone();
+    let pods = setup.informers.pods.lazy_cache();
     setup.informers.nodes.on_event(move |event| {
         let node = event.object();
         let state = |node: &Node| (no_execute_taints(node), lost_since(node));
@@ -95,7 +97,8 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
                 .for_each(|pod| waking.add(pod.key()));
         }
     });
-    let (client, events) = (setup.client.clone(), setup.events("taint-eviction-controller"));
+    let client = setup.client.clone();
+    let events = setup.events("taint-eviction-controller");
     setup.run("taint_eviction_controller", queue, 8, move |caches| {
         let evictor = Arc::new(TaintEvictionController {
             client,

@@ -33,7 +33,8 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
         let secrets: Cache<Secret> = caches.bootstrap_tokens;
         let client = Arc::new(client);
         move |key| {
-            let (client, secrets) = (client.clone(), secrets.clone());
+            let client = client.clone();
+            let secrets = secrets.clone();
             async move { reconcile(&client, &secrets, key).await }
         }
     });

@@ -57,14 +57,16 @@ pub(crate) fn plan(secret: &Secret, account: Option<&ServiceAccount>, ca: Option
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue("serviceaccount_tokens_secret");
     setup.informers.token_secrets.on_event(enqueue(&queue));
-    let (late, waking) = (setup.informers.token_secrets.lazy_cache(), queue.clone());
+    let late = setup.informers.token_secrets.lazy_cache();
+    let waking = queue.clone();
     setup.informers.service_accounts.on_event(move |event| {
         let changed = event.object();
         let secrets = late.by_index(NAMESPACE, changed.namespace());
         let own = secrets.iter().filter(|secret| account(secret) == changed.name());
         own.for_each(|secret| waking.add(secret.key()));
     });
-    let (client, ca) = (setup.client.clone(), setup.config.root_ca.clone());
+    let client = setup.client.clone();
+    let ca = setup.config.root_ca.clone();
     setup.run("serviceaccount_tokens_secret", queue, 5, move |caches| {
         let controller = Arc::new(TokenSecretController {
             client,

@@ -58,7 +58,8 @@ pub(crate) fn assign(zones: &ZoneCpus, mut endpoints: Vec<&mut Endpoint>) {
             .as_ref()
             .is_some_and(|conditions| conditions.ready == Some(true))
     });
-    let (count, total) = (endpoints.len() as u128, zones.values().sum::<u128>());
+    let count = endpoints.len() as u128;
+    let total = zones.values().sum::<u128>();
     let minimum = |milli: u128| (count * milli * 100).div_ceil(total * MAX_LOAD_PERCENT);
     let mut missing: BTreeMap<&String, u128> = zones.iter().map(|(zone, milli)| (zone, minimum(*milli))).collect();
     if zones.len() < 2 || missing.values().sum::<u128>() > count || endpoints.iter().any(|it| it.zone.is_none()) {

@@ -89,7 +89,8 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     let wanted = Arc::new(bundle(anchors));
     let queue = setup.queue::<ObjectKey>(NAME);
     queue.add(wanted.key());
-    let (waking, key) = (queue.clone(), wanted.key());
+    let waking = queue.clone();
+    let key = wanted.key();
     setup
         .informers
         .serving_trust_bundles
@@ -97,7 +98,9 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     let client = setup.client.clone();
     setup.run(NAME, queue, 1, move |caches| {
         move |_| {
-            let (client, published, wanted) = (client.clone(), caches.serving_trust_bundles.clone(), wanted.clone());
+            let client = client.clone();
+            let published = caches.serving_trust_bundles.clone();
+            let wanted = wanted.clone();
             async move { reconcile(&client, &published, &wanted).await }
         }
     });
@@ -139,7 +142,8 @@ mod tests {
     #[test]
     fn only_distinct_ca_certificates_are_published() {
         let [first, second] = [(); 2].map(|()| certificate(IsCa::Ca(BasicConstraints::Unconstrained)));
-        let (leaf, key) = (certificate(IsCa::NoCa), KeyPair::generate().unwrap().serialize_pem());
+        let leaf = certificate(IsCa::NoCa);
+        let key = KeyPair::generate().unwrap().serialize_pem();
         let file = format!("{first}# rotated\n{leaf}{key}{second}{first}");
         assert_eq!(trust_anchors(&file), format!("{first}{second}"));
         let saved_on_windows = format!("\u{feff}{}", file.replace('\n', "\r\n"));

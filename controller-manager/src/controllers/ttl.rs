@@ -46,9 +46,12 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     setup.informers.nodes.on_event(enqueue(&queue));
     let client = setup.client.clone();
     setup.run("ttlcontroller", queue, 5, move |caches| {
-        let (nodes, at) = (caches.nodes, Arc::new(AtomicUsize::new(0)));
+        let nodes = caches.nodes;
+        let at = Arc::new(AtomicUsize::new(0));
         move |key| {
-            let (client, nodes, at) = (client.clone(), nodes.clone(), at.clone());
+            let client = client.clone();
+            let nodes = nodes.clone();
+            let at = at.clone();
             async move { reconcile(&client, &nodes, &at, key).await }
         }
     });

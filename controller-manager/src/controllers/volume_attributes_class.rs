@@ -16,7 +16,8 @@ const FINALIZER: &str = "kubernetes.io/vac-protection";
 
 /// A PVC's requested, current and target classes.
 fn classes_of_claim(claim: &PersistentVolumeClaim) -> BTreeSet<&str> {
-    let (spec, status) = (claim.spec.as_ref(), claim.status.as_ref());
+    let spec = claim.spec.as_ref();
+    let status = claim.status.as_ref();
     let wanted = spec.and_then(|spec| spec.volume_attributes_class_name.as_deref());
     let has = status.and_then(|status| status.current_volume_attributes_class_name.as_deref());
     let next = status.and_then(|status| {
@@ -59,7 +60,8 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             .for_each(|class| waking.add(ObjectKey::new("", class)));
     });
     let resource = GroupVersionResource::new("storage.k8s.io", "v1", "volumeattributesclasses");
-    let (classes, shutdown) = (setup.client.dynamic(&resource), setup.shutdown.clone());
+    let classes = setup.client.dynamic(&resource);
+    let shutdown = setup.shutdown.clone();
     setup.task(move |caches| async move {
         let waking = queue.clone();
         let cache = Informer::partial(&classes, &ListParams::default())

@@ -83,7 +83,8 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             ));
         }
     });
-    let (client, events) = (setup.client.clone(), setup.events("volume_expand"));
+    let client = setup.client.clone();
+    let events = setup.events("volume_expand");
     setup.run("volume_expand", queue, 1, move |caches| {
         let expander = Arc::new(VolumeExpandController {
             client,

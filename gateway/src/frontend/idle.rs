@@ -50,7 +50,9 @@ where
         deadline: WriteDeadline::default(),
     });
     Box::pin(async move {
-        let (mut pause, mut until, mut answered) = (IDLE_CHECK_INTERVALS.0, Instant::now() + IDLE_TIMEOUT, 0);
+        let mut pause = IDLE_CHECK_INTERVALS.0;
+        let mut until = Instant::now() + IDLE_TIMEOUT;
+        let mut answered = 0;
         loop {
             match Box::pin(serve_until_idle(lent, &closing, answer.clone(), &mut pause)).await? {
                 Some(back) => lent = back,
@@ -88,7 +90,8 @@ where
     S: AsyncStream + 'static,
     F: Future<Output = ProxyResponse>,
 {
-    let (signs, own) = (lent.signs.clone(), lent.signs.clone());
+    let signs = lent.signs.clone();
+    let own = lent.signs.clone();
     let service = service_fn(move |request: Request<Incoming>| {
         let busy = InFlightGuard::with(&request, &own);
         answer(request).map(|answer| Ok::<_, Infallible>(answer.map(|body| GuardedBody::new(body, busy))))

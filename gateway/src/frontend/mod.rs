@@ -81,7 +81,8 @@ impl SocketManager {
     /// Opens and closes sockets on each plan change, until shutdown. It then keeps accepting, so that clients need not
     /// wait for the next process, until the existing connections have finished or the drain time is over.
     pub async fn run(mut self, mut changes: watch::Receiver<u64>, shutdown: Shutdown) {
-        let (closed, early) = (Shutdown::new(), TaskTracker::new());
+        let closed = Shutdown::new();
+        let early = TaskTracker::new();
         let stop = ShutdownStages {
             leaving: shutdown.clone(),
             closed: closed.clone(),
@@ -185,37 +186,34 @@ impl SocketManager {
             over_quic: over_quic.clone(),
         };
         let address = SocketAddr::new(bind_address(self.address), socket.port);
-        let task = match socket.is_udp {
-            true => {
-                let own = match self.inherited.udp(socket.port) {
-                    Some(there) => there,
-                    None => {
-                        let own = std::net::UdpSocket::bind(address)?;
-                        own.set_nonblocking(true)?;
-                        inherited::store(&own, socket);
-                        own
-                    }
-                };
-                match opening.over_quic {
-                    None => daemon::spawn(udp::serve(UdpSocket::from_std(own)?, port_config)),
-                    Some(_) => {
-                        let endpoint = quic::endpoint(own, &port_config)?;
-                        over_quic.lock().insert(socket);
-                        daemon::spawn(quic::serve(endpoint, port_config))
-                    }
+        let task = if socket.is_udp {
+            let own = match self.inherited.udp(socket.port) {
+                Some(there) => there,
+                None => {
+                    let own = std::net::UdpSocket::bind(address)?;
+                    own.set_nonblocking(true)?;
+                    inherited::store(&own, socket);
+                    own
+                }
+            };
+            match opening.over_quic {
+                None => daemon::spawn(udp::serve(UdpSocket::from_std(own)?, port_config)),
+                Some(_) => {
+                    let endpoint = quic::endpoint(own, &port_config)?;
+                    over_quic.lock().insert(socket);
+                    daemon::spawn(quic::serve(endpoint, port_config))
                 }
             }
-            false => {
-                let listener = match self.inherited.tcp(socket.port) {
-                    Some(there) => TcpListener::from_std(there)?,
-                    None => {
-                        let listener = listen(address)?;
-                        inherited::store(&listener, socket);
-                        listener
-                    }
-                };
-                daemon::spawn(port_config.accept(listener))
-            }
+        } else {
+            let listener = match self.inherited.tcp(socket.port) {
+                Some(there) => TcpListener::from_std(there)?,
+                None => {
+                    let listener = listen(address)?;
+                    inherited::store(&listener, socket);
+                    listener
+                }
+            };
+            daemon::spawn(port_config.accept(listener))
         };
         Ok(OpenSocket { closing, task })
     }
@@ -406,7 +404,8 @@ impl SocketContext {
                     let Some(streams) = port_config.listeners[number].tls_backends(routes, &name) else {
                         return Ok(close_connection());
                     };
-                    let (streams, is_sealed) = (streams.clone(), config.is_none());
+                    let streams = streams.clone();
+                    let is_sealed = config.is_none();
                     let stream: Box<dyn AsyncStream> = match config {
                         None => Box::new(hello.into_rewound_stream()),
                         Some(config) => {

@@ -50,7 +50,8 @@ impl ProxyProtocolVersion {
     }
 
     fn header(self, client: SocketAddr, own: SocketAddr) -> std::io::Result<Vec<u8>> {
-        let (client, own) = (canonical(client), canonical(own));
+        let client = canonical(client);
+        let own = canonical(own);
         match self {
             Self::V2 => v2::Builder::with_addresses(
                 v2::Version::Two | v2::Command::Proxy,

@@ -172,7 +172,9 @@ impl SocketContext {
                 }
             };
             let Some(asking) = asking else { return Ok(()) };
-            let (proxy, visit, activity) = (self.proxy.clone(), visit.clone(), activity.clone());
+            let proxy = self.proxy.clone();
+            let visit = visit.clone();
+            let activity = activity.clone();
             daemon::spawn(async move {
                 if let Err(error) = handle_request(&proxy, &visit, &activity, asking).await {
                     tracing::debug!(%error, "HTTP/3 request failed");

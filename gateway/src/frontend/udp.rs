@@ -91,7 +91,9 @@ async fn open_session(
     let socket = Arc::new(UdpSocket::bind(any).await.ok()?);
     socket.connect(endpoint).await.ok()?;
     let used = Arc::new(Mutex::new(Instant::now()));
-    let (back, from, last_used) = (own.clone(), socket.clone(), used.clone());
+    let back = own.clone();
+    let from = socket.clone();
+    let last_used = used.clone();
     let replies = AbortOnDropHandle::new(daemon::spawn(async move {
         // The buffer exists only while there is a reply, since most sessions are idle.
         while from

@@ -62,10 +62,8 @@ impl BackendResolver<'_> {
             return Ok(None);
         }
         let problem = |reason, message| Err(BackendRefError { reason, message });
-        let (group, kind) = (
-            to.group.as_deref().unwrap_or(""),
-            to.kind.as_deref().unwrap_or("Service"),
-        );
+        let group = to.group.as_deref().unwrap_or("");
+        let kind = to.kind.as_deref().unwrap_or("Service");
         if (group, kind) != ("", "Service") {
             return problem(
                 "InvalidKind",

@@ -321,7 +321,8 @@ mod tests {
 
     #[test]
     fn foreign_conditions_and_unchanged_transition_times_are_kept() {
-        let (then, now) = ("2026-01-01T00:00:00Z", "2026-02-02T00:00:00Z");
+        let then = "2026-01-01T00:00:00Z";
+        let now = "2026-02-02T00:00:00Z";
         let parent = Reference {
             name: "front".to_owned(),
             ..Reference::default()

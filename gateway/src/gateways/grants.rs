@@ -59,17 +59,15 @@ mod tests {
             "from": [{"group": "gateway.networking.k8s.io", "kind": "Gateway", "namespace": "front"}],
             "to": [{"group": "", "kind": "Secret", "name": "shop"}]}}"#;
         let grants = [Arc::new(client::CustomObject::read(grant).unwrap())];
-        let (gateway, secret) = (
-            ReferenceSource {
-                kind: "Gateway",
-                namespace: "front",
-            },
-            ReferenceTarget {
-                kind: "Secret",
-                namespace: "certs",
-                name: "shop",
-            },
-        );
+        let gateway = ReferenceSource {
+            kind: "Gateway",
+            namespace: "front",
+        };
+        let secret = ReferenceTarget {
+            kind: "Secret",
+            namespace: "certs",
+            name: "shop",
+        };
         for (from, to, expected) in [
             (gateway, secret, true),
             (

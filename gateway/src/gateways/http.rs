@@ -67,7 +67,8 @@ pub(crate) fn parse_http_route(
     finder: &mut BackendResolver<'_>,
 ) -> ParsedRoute {
     let mut parser = RouteParser::new(finder, owner, BackendProtocol::Http);
-    let (mut rules, mut dropped) = (Vec::new(), Vec::new());
+    let mut rules = Vec::new();
+    let mut dropped = Vec::new();
     for (number, rule) in spec.rules.iter().enumerate() {
         let (timeout, attempt_timeout) = rule.timeouts.as_ref().map(parse_timeouts).unwrap_or_default();
         let common = CommonRuleSpec {
@@ -94,7 +95,8 @@ pub(crate) fn parse_http_route(
 /// The request and per-attempt timeouts. A route's values replace the gateway's own limit, and zero means no limit.
 fn parse_timeouts(timeouts: &Timeouts) -> (Option<Duration>, Option<Duration>) {
     let time = |text: &Option<String>| text.as_deref().and_then(times::duration::parse);
-    let (all, one) = (time(&timeouts.request), time(&timeouts.backend_request));
+    let all = time(&timeouts.request);
+    let one = time(&timeouts.backend_request);
     let one = one
         .or(all)
         .map(|time| if time.is_zero() { Duration::MAX } else { time });
@@ -119,7 +121,8 @@ pub(crate) fn parse_grpc_route(
     finder: &mut BackendResolver<'_>,
 ) -> ParsedRoute {
     let mut parser = RouteParser::new(finder, owner, BackendProtocol::Http2);
-    let (mut rules, mut dropped) = (Vec::new(), Vec::new());
+    let mut rules = Vec::new();
+    let mut dropped = Vec::new();
     for (number, rule) in spec.rules.iter().enumerate() {
         let common = CommonRuleSpec {
             filters: &rule.filters,
@@ -322,7 +325,8 @@ mod tests {
 
     #[test]
     fn route_timeout_can_exceed_the_gateway_default() {
-        let (minutes, endless) = (|count: u64| Some(Duration::from_secs(count * 60)), Some(Duration::MAX));
+        let minutes = |count: u64| Some(Duration::from_secs(count * 60));
+        let endless = Some(Duration::MAX);
         for (request, backend, expected) in [
             (None, None, (None, None)),
             (Some("5m"), None, (minutes(5), minutes(5))),

@@ -326,7 +326,8 @@ impl ManagedGateway {
             kind: "Gateway",
             namespace: &self.key.namespace,
         };
-        let (mut authorities, mut wrong) = (None::<CaBundle>, None);
+        let mut authorities = None::<CaBundle>;
+        let mut wrong = None;
         for reference in &validation.ca_certificate_refs {
             match resolve_ca_bundle(reference, from, objects, around) {
                 Ok(more) => authorities.get_or_insert_default().extend(more),
@@ -477,10 +478,7 @@ impl ManagedGateway {
         let programmed = match missing {
             _ if accepted.status != "True" => DesiredCondition::unsatisfied("Programmed", "Invalid", "see the Accepted condition"),
             Some(missing) => {
-                let message = match has_too_many {
-                    true => "a Gateway gets one address from the pool; keep one entry in spec.addresses, and create another Gateway for each other address".to_owned(),
-                    false => format!("{missing} has not been assigned; if this persists, it is in use or not one of the cluster's addresses"),
-                };
+                let message = if has_too_many { "a Gateway gets one address from the pool; keep one entry in spec.addresses, and create another Gateway for each other address".to_owned() } else { format!("{missing} has not been assigned; if this persists, it is in use or not one of the cluster's addresses") };
                 DesiredCondition::unsatisfied("Programmed", "AddressNotUsable", message)
             }
             None if addresses.is_empty() => {
@@ -571,13 +569,14 @@ impl AttachedListenerSet {
             good if good == listeners.len() => "Accepted",
             _ => "ListenersNotValid",
         };
-        let programmed = match listeners.iter().any(|listener| listener.has_condition("Programmed")) {
-            true => DesiredCondition::satisfied("Programmed", "Programmed"),
-            false => DesiredCondition::unsatisfied(
+        let programmed = if listeners.iter().any(|listener| listener.has_condition("Programmed")) {
+            DesiredCondition::satisfied("Programmed", "Programmed")
+        } else {
+            DesiredCondition::unsatisfied(
                 "Programmed",
                 "Pending",
                 "no listener is programmed yet: see their conditions",
-            ),
+            )
         };
         vec![DesiredCondition::satisfied("Accepted", accepted), programmed]
     }
@@ -626,16 +625,15 @@ impl ListenerState {
             [] => possible.to_vec(),
             _ => possible.iter().copied().filter(|kind| is_wanted(kind)).collect(),
         };
-        let resolved = match kinds.len() < wanted.len() {
-            false => DesiredCondition::satisfied("ResolvedRefs", "ResolvedRefs"),
-            true => {
-                let message = format!(
-                    "allowedRoutes.kinds: {} only supports {}",
-                    spec.protocol,
-                    possible.join(" and ")
-                );
-                DesiredCondition::unsatisfied("ResolvedRefs", "InvalidRouteKinds", message)
-            }
+        let resolved = if kinds.len() < wanted.len() {
+            let message = format!(
+                "allowedRoutes.kinds: {} only supports {}",
+                spec.protocol,
+                possible.join(" and ")
+            );
+            DesiredCondition::unsatisfied("ResolvedRefs", "InvalidRouteKinds", message)
+        } else {
+            DesiredCondition::satisfied("ResolvedRefs", "ResolvedRefs")
         };
         let accepted = match possible {
             [] => {
@@ -849,14 +847,15 @@ fn check_reference_grant(
         namespace,
         name: &reference.name,
     };
-    match grants::is_granted(&objects.grants, from, to) {
-        true => Ok(ObjectKey::new(namespace, reference.name.clone())),
-        false => Err(UnresolvedRef {
+    if grants::is_granted(&objects.grants, from, to) {
+        Ok(ObjectKey::new(namespace, reference.name.clone()))
+    } else {
+        Err(UnresolvedRef {
             reason: "RefNotPermitted",
             message: format!(
                 "{kind} {namespace}/{}: no ReferenceGrant in its namespace allows this reference",
                 reference.name
             ),
-        }),
+        })
     }
 }

@@ -127,12 +127,13 @@ impl AnyRoute {
         } = parsed;
         let mut conditions = vec![resolved];
         if let Some(first) = dropped.first() {
-            match dropped.len() == count {
-                true => conditions.insert(0, DesiredCondition::unsatisfied("Accepted", "UnsupportedValue", first)),
-                false => conditions.push(DesiredCondition {
+            if dropped.len() == count {
+                conditions.insert(0, DesiredCondition::unsatisfied("Accepted", "UnsupportedValue", first))
+            } else {
+                conditions.push(DesiredCondition {
                     message: format!("Dropped Rule: {first}"),
                     ..DesiredCondition::satisfied("PartiallyInvalid", "UnsupportedValue")
-                }),
+                })
             }
         }
         (TranslatedRoute::Rules(ranked(rules, position)), conditions)
@@ -495,7 +496,9 @@ fn attach_to_listeners(
     around: &ClusterLookups<'_>,
 ) -> DesiredCondition {
     let hosts = route.hosts();
-    let (mut is_there, mut older, mut forbidden) = (false, None, None);
+    let mut is_there = false;
+    let mut older = None;
+    let mut forbidden = None;
     let owners = &around.sharing.owners;
     for index in listeners {
         let entry = &mut front.entries[*index];

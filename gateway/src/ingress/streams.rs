@@ -18,7 +18,8 @@ use crate::services::{BackendRegistry, BackendTarget, PortSelector, ServicePortR
 pub(crate) fn entries(
     known: &dyn ClusterView,
 ) -> (BTreeMap<SocketKey, (&'static str, StreamService)>, Vec<IngressProblem>) {
-    let (mut entries, mut problems) = (BTreeMap::new(), Vec::new());
+    let mut entries = BTreeMap::new();
+    let mut problems = Vec::new();
     for (name, is_udp) in streams::CONFIG_MAPS {
         let map = known.config_map(&ObjectKey::new(hostnames::NAMESPACE, name));
         for (key, value) in map.iter().flat_map(|map| map.data.iter().flatten()) {

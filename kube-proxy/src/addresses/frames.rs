@@ -41,7 +41,8 @@ pub(crate) fn read_arp(packet: &[u8]) -> Option<NeighborMessage> {
         let octets: [u8; 4] = addresses[at..at + 4].try_into().unwrap_or_default();
         Ipv4Addr::from(octets)
     };
-    let (sender, target) = (ipv4(6), ipv4(16));
+    let sender = ipv4(6);
+    let target = ipv4(16);
     if *head != ARP_HEAD {
         return None;
     }
@@ -73,7 +74,8 @@ pub(crate) fn read_ndp(packet: &[u8]) -> Option<NeighborMessage> {
         return None;
     }
     let ipv6 = |bytes: &[u8]| Ipv6Addr::from(<[u8; 16]>::try_from(bytes).unwrap_or_default());
-    let (by, target) = (ipv6(&head[8..24]), ipv6(&message[8..24]));
+    let by = ipv6(&head[8..24]);
+    let target = ipv6(&message[8..24]);
     match message[0] {
         SOLICITATION => Some(NeighborMessage::Asks {
             wanted: target.into(),
@@ -132,12 +134,13 @@ pub(crate) fn reply(address: IpAddr, own: Mac, source: Option<Ipv6Addr>, by: IpA
         (IpAddr::V6(address), IpAddr::V6(by)) => {
             let source = source.unwrap_or(address);
             // A probing host has no address to reply to (RFC 4861, 7.2.4).
-            Some(match by.is_unspecified() {
-                true => (
+            Some(if by.is_unspecified() {
+                (
                     multicast(ALL_NODES),
                     advertisement(source, ALL_NODES, address, own, OVERRIDE),
-                ),
-                false => (asker, advertisement(source, by, address, own, SOLICITED | OVERRIDE)),
+                )
+            } else {
+                (asker, advertisement(source, by, address, own, SOLICITED | OVERRIDE))
             })
         }
         _ => None,

@@ -496,9 +496,10 @@ impl VipAnnouncer {
     async fn candidates(&mut self) -> VipCandidates {
         let nodes = self.caches.nodes.list();
         let slices = |service: &api::core::v1::Service| self.caches.slices(service.namespace(), service.name());
-        let mut places = match self.announces_services {
-            true => candidates::for_services(&self.caches.services.list(), &nodes, slices),
-            false => VipCandidates::new(),
+        let mut places = if self.announces_services {
+            candidates::for_services(&self.caches.services.list(), &nodes, slices)
+        } else {
+            VipCandidates::new()
         };
         let address = self.api_address();
         let slices = match address {

@@ -188,7 +188,8 @@ mod tests {
     /// A loopback resolver that counts queries and responds with `code`, or not at all for `None`.
     fn resolver(ip: &str, port: u16, code: Option<u8>) -> std::io::Result<(u16, Arc<AtomicUsize>)> {
         let socket = std::net::UdpSocket::bind((ip, port))?;
-        let (port, asked) = (socket.local_addr()?.port(), Arc::new(AtomicUsize::new(0)));
+        let port = socket.local_addr()?.port();
+        let asked = Arc::new(AtomicUsize::new(0));
         let count = asked.clone();
         std::thread::spawn(move || {
             let mut buffer = [0; 512];

@@ -103,7 +103,8 @@ fn answer(mut response: Message, limit: usize, zone: &ClusterZone, directory: &d
     response.metadata.authoritative = true;
     let mut may_rewrite = true;
     for aliases in 0..=MAX_ALIASES {
-        let (name, kind) = (question.name(), question.query_type());
+        let name = question.name();
+        let kind = question.query_type();
         let overridden = zone.overrides.answer(name, kind, &zone.apex, may_rewrite);
         // Only once, because the target of `*.example -> *.internal.example` would match again.
         may_rewrite &= overridden.is_none();

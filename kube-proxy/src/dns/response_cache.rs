@@ -98,13 +98,16 @@ fn parse_ttls(packet: &[u8]) -> Option<(Vec<usize>, Duration)> {
             *packet.get(at + 1)?,
         ])))
     };
-    let (questions, answers) = (count(4)?, count(6)?);
+    let questions = count(4)?;
+    let answers = count(6)?;
     let records = answers + count(8)? + count(10)?;
     let mut at = HEADER_LEN;
     for _ in 0..questions {
         at = skip_name(packet, at)? + 4;
     }
-    let (mut found, mut shortest, mut says_nothing) = (Vec::new(), u32::MAX, answers == 0);
+    let mut found = Vec::new();
+    let mut shortest = u32::MAX;
+    let mut says_nothing = answers == 0;
     for _ in 0..records {
         at = skip_name(packet, at)?;
         let kind = u16::from_be_bytes([*packet.get(at)?, *packet.get(at + 1)?]);
@@ -160,7 +163,8 @@ mod tests {
     }
 
     fn answer(code: ResponseCode, ttl: Option<u32>, minimum: Option<u32>) -> Vec<u8> {
-        let (asked, name) = (question(7), Name::from_ascii("example.org.").unwrap());
+        let asked = question(7);
+        let name = Name::from_ascii("example.org.").unwrap();
         let mut message = Message::response(7, OpCode::Query);
         message.queries = asked.queries;
         message.edns = asked.edns;
@@ -188,7 +192,8 @@ mod tests {
             (NXDomain, None, None, 0),
             (ServFail, Some(60), None, 0),
         ] {
-            let (answers, now) = (DnsResponseCache::default(), Instant::now());
+            let answers = DnsResponseCache::default();
+            let now = Instant::now();
             let asked = question(1).to_vec().unwrap();
             answers.put(&asked, DnsTransport::Udp, &answer(code, ttl, minimum), now);
             let holds = |seconds| {
@@ -203,7 +208,8 @@ mod tests {
 
     #[test]
     fn cached_response_has_query_id_and_aged_ttl() {
-        let (answers, now) = (DnsResponseCache::default(), Instant::now());
+        let answers = DnsResponseCache::default();
+        let now = Instant::now();
         let kept = answer(ResponseCode::NoError, Some(25), None);
         answers.put(&question(1).to_vec().unwrap(), DnsTransport::Udp, &kept, now);
         let asked = question(0xabcd).to_vec().unwrap();
@@ -236,7 +242,8 @@ mod tests {
 
     #[test]
     fn queries_that_differ_in_their_cookie_become_equal() {
-        let (plain, mut asked) = (question(1).to_vec().unwrap(), question(1));
+        let plain = question(1).to_vec().unwrap();
+        let mut asked = question(1);
         let cookie = hickory_proto::rr::rdata::opt::EdnsOption::Unknown(10, vec![7; 8]);
         asked.edns.as_mut().unwrap().options_mut().insert(cookie);
         assert_eq!(without_cookie(&plain), None);

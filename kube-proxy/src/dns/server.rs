@@ -154,7 +154,9 @@ impl DnsServer {
                         }
                         continue;
                     };
-                    let (server, socket, packet) = (Arc::clone(&self), Arc::clone(&socket), packet.to_vec());
+                    let server = Arc::clone(&self);
+                    let socket = Arc::clone(&socket);
+                    let packet = packet.to_vec();
                     let in_flight = in_flight.clone();
                     daemon::spawn(async move {
                         if let Some(answer) = server.resolve(outcome, &packet, DnsTransport::Udp).await {
@@ -183,12 +185,11 @@ impl DnsServer {
     async fn resolve(&self, mut outcome: DnsAction, packet: &[u8], transport: DnsTransport) -> Option<Vec<u8>> {
         let permit = self.forwarder.try_acquire_permit();
         if matches!(outcome, DnsAction::Reply(_)) {
-            outcome = match permit.is_some() && self.known.wait_for_sync().await {
-                true => self.respond(packet, transport),
-                false => {
-                    let earlier = self.earlier.as_deref().filter(|_| permit.is_some());
-                    respond_from_snapshot(packet, transport, &self.zone, earlier)
-                }
+            outcome = if permit.is_some() && self.known.wait_for_sync().await {
+                self.respond(packet, transport)
+            } else {
+                let earlier = self.earlier.as_deref().filter(|_| permit.is_some());
+                respond_from_snapshot(packet, transport, &self.zone, earlier)
             };
         }
         let done = match (outcome, &permit) {

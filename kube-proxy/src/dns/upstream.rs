@@ -73,7 +73,9 @@ impl ResolverGroup {
         let Some(fallback) = state.as_mut() else { return 0 };
         if fallback.next_probe <= Instant::now() {
             fallback.next_probe = Instant::now() + PRIMARY_PROBE_INTERVAL;
-            let (primary, packet, state) = (self.addresses[0], packet.to_vec(), self.fallback.clone());
+            let primary = self.addresses[0];
+            let packet = packet.to_vec();
+            let state = self.fallback.clone();
             daemon::spawn(async move {
                 if exchange(primary, &packet, DnsTransport::Udp).await.is_ok() {
                     *state.lock() = None;

@@ -57,7 +57,8 @@ impl AsRef<ObjectMeta> for PolicyPod {
 
 impl From<Pod> for PolicyPod {
     fn from(pod: Pod) -> Self {
-        let (spec, status) = (pod.spec.unwrap_or_default(), pod.status.unwrap_or_default());
+        let spec = pod.spec.unwrap_or_default();
+        let status = pod.status.unwrap_or_default();
         Self {
             labels: intern_labels(pod.metadata.labels.unwrap_or_default()),
             metadata: ObjectMeta {
@@ -105,10 +106,8 @@ fn named_ports(spec: &PodSpec) -> Box<[(PortProtocol, String, u16)]> {
     let containers = spec.containers.iter().chain(sidecars);
     let ports = containers.flat_map(|container| container.ports.iter().flatten());
     let named = ports.filter_map(|port| {
-        let (protocol, number) = (
-            PortProtocol::parse(port.protocol.as_deref())?,
-            port.container_port.try_into().ok()?,
-        );
+        let protocol = PortProtocol::parse(port.protocol.as_deref())?;
+        let number = port.container_port.try_into().ok()?;
         Some((protocol, port.name.clone()?, number))
     });
     let mut named: Vec<(PortProtocol, String, u16)> = named.collect();

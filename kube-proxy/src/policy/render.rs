@@ -58,11 +58,13 @@ fn render_tables(policies: &PolicySet, families: &[NftFamily], exempt: &[IpAddr]
             }
         };
         let known = "ct state established,related accept".to_string();
-        let (from, to) = (format!("{ip} saddr vmap @egress"), format!("{ip} daddr vmap @ingress"));
+        let from = format!("{ip} saddr vmap @egress");
+        let to = format!("{ip} daddr vmap @ingress");
         // A pod can always reach itself, including through its own Service.
         let itself = format!("{ip} saddr . {ip} daddr @{SELF_PAIRS_SET} accept");
         let unseen = |side| format!("{ip} {side} @{NETWORKS_SET} {ip} {side} != @{KNOWN_PODS_SET} drop");
-        let (new_from, new_to) = (unseen("saddr"), unseen("daddr"));
+        let new_from = unseen("saddr");
+        let new_to = unseen("daddr");
         // Two base chains, because `accept` ends only one of them and both sides must allow a connection.
         chain(
             "forward",
@@ -136,7 +138,8 @@ pub fn update(old: &PolicySet, new: &PolicySet, families: &[NftFamily]) -> Strin
             write_elements(&mut text, verb, family, KNOWN_PODS_SET, seen);
         }
         let pods = |set: &PolicySet| set.isolated.keys().map(|(_, ip)| *ip).collect::<BTreeSet<IpAddr>>();
-        let (before, now) = (pods(old), pods(new));
+        let before = pods(old);
+        let now = pods(new);
         for (verb, differing) in [("delete", before.difference(&now)), ("add", now.difference(&before))] {
             write_elements(
                 &mut text,

@@ -187,7 +187,9 @@ fn pod_informer(
     reach: &Arc<Mutex<PeerScope>>,
     node: &str,
 ) -> Informer<PolicyPod> {
-    let (changed, reach, node) = (changed.clone(), reach.clone(), node.to_owned());
+    let changed = changed.clone();
+    let reach = reach.clone();
+    let node = node.to_owned();
     Informer::<PolicyPod>::converted::<Pod>(client, &ListParams::default()).on_event(move |event| {
         let is_same = matches!(event, Event::Updated { old, new } if old.is_equivalent(new));
         let mut versions = event.previous().into_iter().chain([event.object()]);

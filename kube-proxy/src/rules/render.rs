@@ -48,7 +48,8 @@ impl NftFamily {
 pub fn reload(rules: &ServiceRuleSet, families: &[NftFamily], mark: Option<u32>, keep_affinity: bool) -> String {
     let mut text = String::new();
     for family in families.iter().copied() {
-        let (name, replace) = (family.name(), !keep_affinity);
+        let name = family.name();
+        let replace = !keep_affinity;
         _ = writeln!(text, "add table {name} {TABLE}");
         if replace {
             _ = writeln!(text, "delete table {name} {TABLE}\nadd table {name} {TABLE}");
@@ -331,7 +332,8 @@ fn base_chains(text: &mut String, family: NftFamily, mark: Option<u32>) {
         .iter()
         .filter(|_| mark.is_some())
         .flat_map(|(chain, _, rules)| rules.iter().map(|rule| (*chain, *rule)));
-    let (key, mark) = (frontend_key(family), format!("{:#x}", mark.unwrap_or_default()));
+    let key = frontend_key(family);
+    let mark = format!("{:#x}", mark.unwrap_or_default());
     for (chain, rule) in service_rules.chain(POD_NETWORK_RULES) {
         let rule = rule
             .replace("FRONTEND", &key)
@@ -371,7 +373,8 @@ fn balance_chains(
             .filter_map(of_family)
             .collect()
     };
-    let (old, new) = (used(old), used(new));
+    let old = used(old);
+    let new = used(new);
     let ip = family.name();
     for balance in new.difference(&old) {
         // Flushed, because it may be left over from earlier.
@@ -389,7 +392,8 @@ fn balance_chains(
 /// With affinity, the endpoint ID passes from one lookup to the next in the priority of the connection's first packet.
 /// The mark is no place for it: policy routing and other network plugins depend on all its bits.
 fn balance_rules(family: NftFamily, balance: &BalanceChain) -> Vec<String> {
-    let (ip, key) = (family.name(), frontend_key(family));
+    let ip = family.name();
+    let key = frontend_key(family);
     let offset = if balance.local {
         format!(" offset {}", super::LOCAL_SLOT_OFFSET)
     } else {

@@ -67,7 +67,8 @@ fn encode_allowed_ip(cidr: &IpNet) -> WireguardAllowedIp {
 }
 
 fn parse_allowed_ip(allowed: &WireguardAllowedIp) -> Option<IpNet> {
-    let (mut address, mut length) = (None, None);
+    let mut address = None;
+    let mut length = None;
     for attribute in &allowed.0 {
         match attribute {
             IpAttribute::IpAddr(found) => address = Some(*found),

@@ -92,7 +92,8 @@ mod tests {
 
     #[test]
     fn old_key_stays_in_use_until_the_new_one_is_published() -> anyhow::Result<()> {
-        let (at, period) = (Timestamp::from_second, Duration::from_secs(100));
+        let at = Timestamp::from_second;
+        let period = Duration::from_secs(100);
         let mut keys = KeyRing::generate(at(1000)?);
         for (now, left) in [(1000, 100), (1060, 40), (1100, 0), (5000, 0), (0, 0)] {
             assert_eq!(keys.time_to_rotation(period, at(now)?), Some(Duration::from_secs(left)));

@@ -83,13 +83,15 @@ impl DeviceCheckpoint {
         healthy: impl Iterator<Item = String>,
         inits: &BTreeSet<&str>,
     ) -> Vec<String> {
-        let (mut passed_on, mut taken) = (BTreeSet::new(), BTreeSet::new());
+        let mut passed_on = BTreeSet::new();
+        let mut taken = BTreeSet::new();
         for (pod, containers) in &self.pods {
             for (container, grants) in containers {
                 let ids = grants.get(resource).into_iter().flat_map(|grant| &grant.ids);
-                match pod == uid && inits.contains(container.as_str()) {
-                    true => passed_on.extend(ids),
-                    false => taken.extend(ids),
+                if pod == uid && inits.contains(container.as_str()) {
+                    passed_on.extend(ids)
+                } else {
+                    taken.extend(ids)
                 }
             }
         }

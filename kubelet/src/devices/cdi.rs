@@ -235,7 +235,8 @@ fn supports_cdi(runtime: &str) -> bool {
         .trim_start_matches('v')
         .split('.')
         .map(|part| part.parse::<u32>().ok());
-    let (major, minor) = (numbers.next().flatten(), numbers.next().flatten());
+    let major = numbers.next().flatten();
+    let minor = numbers.next().flatten();
     (major, minor) >= (Some(1), Some(7))
 }
 

@@ -209,9 +209,10 @@ impl DeviceManager {
                         available: free.len(),
                     });
                 }
-                let ids = match options.get_preferred_allocation_available {
-                    true => preferred_allocation(&socket, &free, count).await.map_err(refused)?,
-                    false => free.into_iter().take(count).collect(),
+                let ids = if options.get_preferred_allocation_available {
+                    preferred_allocation(&socket, &free, count).await.map_err(refused)?
+                } else {
+                    free.into_iter().take(count).collect()
                 };
                 let request = AllocateRequest {
                     container_requests: vec![ContainerAllocateRequest {
@@ -230,7 +231,8 @@ impl DeviceManager {
 
     /// The devices with a known NUMA node. Those of the pod `uid` count as free.
     pub(crate) fn numa_devices(&self, uid: &str) -> Vec<NumaDevice> {
-        let (plugins, given) = (self.plugins.lock(), self.given.lock());
+        let plugins = self.plugins.lock();
+        let given = self.given.lock();
         let mut all = Vec::new();
         for (resource, plugin) in plugins.iter() {
             let taken = given.held_by_other_pods(uid, resource);
@@ -273,7 +275,8 @@ impl DeviceManager {
 
     /// The entries of a container's `allocatedResourcesStatus` for its devices.
     pub(crate) fn container_health(&self, uid: &str, container: &str) -> Vec<ResourceStatus> {
-        let (plugins, given) = (self.plugins.lock(), self.given.lock());
+        let plugins = self.plugins.lock();
+        let given = self.given.lock();
         let status = |(resource, grant): (&String, &DeviceAllocation)| {
             let health = |id: &String| {
                 let health = match plugins
@@ -376,9 +379,10 @@ async fn preferred_allocation(socket: &PluginClient, free: &[String], count: usi
         .unwrap_or_default()
         .device_i_ds;
     let different: BTreeSet<&String> = ids.iter().filter(|id| free.contains(id)).collect();
-    match different.len() == count && ids.len() == count {
-        true => Ok(ids),
-        false => Ok(free.iter().take(count).cloned().collect()),
+    if different.len() == count && ids.len() == count {
+        Ok(ids)
+    } else {
+        Ok(free.iter().take(count).cloned().collect())
     }
 }
 

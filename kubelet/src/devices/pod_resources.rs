@@ -160,7 +160,8 @@ async fn handle_request(request: Request<Incoming>, deps: &PodWorkerDeps) -> Res
             .await
         }
         method::GET_ALLOCATABLE_RESOURCES => {
-            let (devices, cpus) = (deps.devices.allocatable(), cpu_ids(deps.pinning.allocatable_cpus()));
+            let devices = deps.devices.allocatable();
+            let cpus = cpu_ids(deps.pinning.allocatable_cpus());
             let memory = deps
                 .pinning
                 .allocatable_memory()

@@ -27,9 +27,11 @@ impl DeviceManager {
         // Plugins detect a kubelet restart from the new socket or from the removal of their own.
         remove_sockets(&self.directory)?;
         let listener = plugin::listen(&self.directory.join(SOCKET))?;
-        let (devices, ends) = (self, stop.clone());
+        let devices = self;
+        let ends = stop.clone();
         let answer = move |request| {
-            let (devices, stop) = (devices.clone(), ends.clone());
+            let devices = devices.clone();
+            let stop = ends.clone();
             async move { handle_request(request, &devices, &stop).await }
         };
         plugin::serve(listener, stop, answer).await
@@ -90,7 +92,8 @@ impl DeviceManager {
             });
         }
         self.plugins.lock().insert(name.clone(), plugin);
-        let (devices, stop) = (self.clone(), stop.clone());
+        let devices = self.clone();
+        let stop = stop.clone();
         daemon::spawn(async move {
             stop.run_until_cancelled(devices.watch_plugin(&name, number, socket))
                 .await

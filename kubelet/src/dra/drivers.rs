@@ -53,13 +53,13 @@ impl DraManager {
             format!("none of the versions {versions:?} is supported: expected one of {known}")
         })?;
         tracing::info!(driver = name, version = version.name, "registered DRA driver");
-        let (health, stop) = (
-            Arc::new(DriverHealth::new(self.changed.clone())),
-            CancellationToken::new(),
-        );
+        let health = Arc::new(DriverHealth::new(self.changed.clone()));
+        let stop = CancellationToken::new();
         let service = HEALTH_VERSIONS.into_iter().find(|(ours, _)| is_offered(ours));
         if let Some((_, method)) = service.filter(|_| Feature::ResourceHealthStatus.enabled()) {
-            let (health, socket, stop) = (health.clone(), socket.clone(), stop.clone());
+            let health = health.clone();
+            let socket = socket.clone();
+            let stop = stop.clone();
             daemon::spawn(async move { stop.run_until_cancelled(health.watch(&socket, method)).await });
         }
         let is_reachable = Arc::new(AtomicBool::new(true));
@@ -183,7 +183,8 @@ mod tests {
                 )
                 .unwrap()
         };
-        let (old, new) = (register(), register());
+        let old = register();
+        let new = register();
         assert!(Arc::ptr_eq(&manager.driver("d").unwrap(), &new));
         new.is_reachable.store(new.socket.responds().await, Relaxed);
         assert!(Arc::ptr_eq(&manager.driver("d").unwrap(), &old));

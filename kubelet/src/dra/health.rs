@@ -87,7 +87,8 @@ impl DriverHealth {
 
     /// Records reports and drops expired ones.
     fn update(&self, devices: Vec<DeviceHealth>, now: Instant) {
-        let (mut reports, mut has_changed) = (self.reports.lock(), false);
+        let mut reports = self.reports.lock();
+        let mut has_changed = false;
         for device in devices {
             let timeout = u32::try_from(device.health_check_timeout_seconds)
                 .ok()
@@ -103,7 +104,8 @@ impl DriverHealth {
                 let end = (0..=MAX_MESSAGE_BYTES - 3).rfind(|end| message.is_char_boundary(*end));
                 message.replace_range(end.unwrap_or(0).., "...");
             }
-            let (id, report) = (device.device.unwrap_or_default(), HealthReport { health, message });
+            let id = device.device.unwrap_or_default();
+            let report = HealthReport { health, message };
             let before = reports.insert((id.pool_name, id.device_name), (report.clone(), expiry));
             has_changed |= before.is_none_or(|(before, _)| before != report);
         }
@@ -123,7 +125,8 @@ mod tests {
     #[test]
     fn reports_expire_and_only_changes_are_signalled() {
         let (sender, mut changes) = watch::channel(());
-        let (health, start) = (DriverHealth::new(sender), Instant::now());
+        let health = DriverHealth::new(sender);
+        let start = Instant::now();
         let report = DeviceHealth {
             device: Some(DeviceIdentifier {
                 pool_name: "p".into(),
@@ -141,7 +144,8 @@ mod tests {
             (15, Vec::new(), ("Unknown", 0, true)),
         ] {
             health.update(reports, start + Duration::from_secs(second));
-            let (found, has_changed) = (health.get("p", "d"), changes.borrow_and_update().has_changed());
+            let found = health.get("p", "d");
+            let has_changed = changes.borrow_and_update().has_changed();
             assert_eq!((found.health, found.message.len(), has_changed), expected, "{second}");
         }
     }

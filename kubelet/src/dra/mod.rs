@@ -114,7 +114,8 @@ impl DraManager {
             let found =
                 found.ok_or_else(|| DraError::Claim(format!("resourceclaims.resource.k8s.io {name:?} not found")))?;
             if matches!(named, PodClaimRef::Made(_)) && !claim::is_generated_for(&found, pod.uid()) {
-                let (claim, pod) = (found.key(), pod.key());
+                let claim = found.key();
+                let pod = pod.key();
                 return Err(DraError::Claim(format!(
                     "ResourceClaim {claim} was not created for pod {pod} (pod is not owner)"
                 )));
@@ -231,7 +232,8 @@ impl DraManager {
             let report = self
                 .driver(&driver)
                 .map(|it| it.health.get(&device.pool_name, &device.device_name));
-            let (report, id) = (report.unwrap_or_default(), device.cdi_device_ids.first().cloned());
+            let report = report.unwrap_or_default();
+            let id = device.cdi_device_ids.first().cloned();
             let has_message = !report.message.is_empty() && Feature::ResourceHealthStatusMessage.enabled();
             ResourceHealth {
                 resource_id: id.unwrap_or_else(|| format!("{driver}/{}/{}", device.pool_name, device.device_name)),

@@ -115,11 +115,9 @@ mod tests {
     #[test]
     fn pressure_is_reported_and_reclaimed() {
         let none: &[PressureCondition] = &[];
-        let (memory, disk, both) = (
-            &[PressureCondition::Memory][..],
-            &[PressureCondition::Disk][..],
-            &[PressureCondition::Memory, PressureCondition::Disk][..],
-        );
+        let memory = &[PressureCondition::Memory][..];
+        let disk = &[PressureCondition::Disk][..];
+        let both = &[PressureCondition::Memory, PressureCondition::Disk][..];
         for (what, looks) in [
             (
                 "a hard threshold at once, until there is more than it asks for",

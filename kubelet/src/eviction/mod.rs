@@ -135,7 +135,8 @@ impl EvictionManager {
     }
 
     async fn observe(&self, images: Option<&ImageFsLocation>) -> SignalObservations {
-        let (cgroups, root) = (self.meter.cgroups.clone(), self.meter.root.clone());
+        let cgroups = self.meter.cgroups.clone();
+        let root = self.meter.root.clone();
         let images = images.map(|images| images.place.clone());
         let pods_memory = self.pods_memory;
         let look = move || {
@@ -304,9 +305,10 @@ fn pod_usage(pod: &Pod, figures: &StatsSnapshot, images_apart: bool) -> Option<P
     let amount = |amount: u64| i64::try_from(amount).unwrap_or(i64::MAX);
     let on_disk = seen.on_disk.clone().unwrap_or_default();
     let layers: DiskUsage = seen.containers.iter().filter_map(|container| container.layer).sum();
-    let (node_fs, image_fs) = match images_apart {
-        true => (on_disk.ephemeral(), layers),
-        false => (on_disk.ephemeral() + layers, on_disk.ephemeral() + layers),
+    let (node_fs, image_fs) = if images_apart {
+        (on_disk.ephemeral(), layers)
+    } else {
+        (on_disk.ephemeral() + layers, on_disk.ephemeral() + layers)
     };
     let containers: BTreeMap<String, (i64, i64)> = seen
         .containers

@@ -81,7 +81,8 @@ pub(crate) fn eviction_message(
         _ => Quantity::bytes(u64::try_from(amount).unwrap_or(0)).to_string(),
     };
     let mut text = format!("The node was low on resource: {resource}. ");
-    let (floor, available) = (threshold.floor.resolve(observed.capacity), observed.available);
+    let floor = threshold.floor.resolve(observed.capacity);
+    let available = observed.available;
     text.push_str(&format!(
         "Threshold quantity: {}, available: {}. ",
         shown(floor),
@@ -206,7 +207,8 @@ mod tests {
             let chosen = select_victim(signal, &candidates).and_then(|(pod, _)| pod.metadata.name.clone());
             assert_eq!(chosen.as_deref(), expected, "{what}");
         }
-        let (known, unknown) = (pod("known", 0, "0"), pod("unknown", 5, "0"));
+        let known = pod("known", 0, "0");
+        let unknown = pod("unknown", 5, "0");
         let little = used(9);
         let chosen = select_victim(EvictionSignal::Memory, &[(&known, Some(&little)), (&unknown, None)]);
         assert_eq!(chosen, Some((&unknown, None)));

@@ -145,7 +145,8 @@ pub(crate) struct ThresholdSettings<'a> {
 ///
 /// One line that names the key.
 pub(crate) fn parse(texts: ThresholdSettings<'_>) -> Result<Vec<EvictionThreshold>, String> {
-    let (mut grace, mut reclaim) = (BTreeMap::new(), BTreeMap::new());
+    let mut grace = BTreeMap::new();
+    let mut reclaim = BTreeMap::new();
     for (name, text) in texts.grace {
         let Some(signal) = parse_signal("evictionSoftGracePeriod", name)? else {
             continue;

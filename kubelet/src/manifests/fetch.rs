@@ -17,7 +17,8 @@ const LIMITS: ResponseLimits = ResponseLimits {
 /// Returns the body of a 200 response; anything else is an error. Headers are dropped on a redirect to another host,
 /// since they may hold credentials.
 pub(super) async fn get(url: &Uri, headers: &HeaderMap) -> anyhow::Result<Bytes> {
-    let (mut place, mut headers) = (url.clone(), headers.clone());
+    let mut place = url.clone();
+    let mut headers = headers.clone();
     let web = PooledHttpClient::new(http_client::tls_config_with_roots(http_client::system_roots())?, LIMITS);
     for _ in 0..=MAX_REDIRECTS {
         let mut request = Request::get(&place).body(Default::default())?;

@@ -256,11 +256,11 @@ mod tests {
     fn each_static_pod_gets_one_current_mirror() {
         let own = pod(serde_json::json!({source::HASH_ANNOTATION: "1"}), false);
         let shows = |hash: &str, deleted: bool| pod(serde_json::json!({source::MIRROR_ANNOTATION: hash}), deleted);
-        let (good, old, deleted) = (shows("1", false), shows("0", false), shows("1", true));
-        let (create, delete) = (
-            || MirrorChange::Create(own.clone()),
-            |pod: &Arc<Pod>| MirrorChange::Delete(pod.clone()),
-        );
+        let good = shows("1", false);
+        let old = shows("0", false);
+        let deleted = shows("1", true);
+        let create = || MirrorChange::Create(own.clone());
+        let delete = |pod: &Arc<Pod>| MirrorChange::Delete(pod.clone());
         for (what, is_there, shown, expected) in [
             ("missing", true, None, vec![create()]),
             ("there", true, Some(&good), vec![]),

@@ -120,7 +120,9 @@ impl StaticPodSource {
                 found.entry(key(pod)).or_default().push((path, pod));
             }
         }
-        let (mut wanted, mut chosen, mut is_copied) = (BTreeMap::new(), BTreeMap::new(), false);
+        let mut wanted = BTreeMap::new();
+        let mut chosen = BTreeMap::new();
+        let mut is_copied = false;
         for (key, files) in found {
             // A copy next to the file in use must not replace it.
             let before = self.chosen.get(&key);
@@ -260,7 +262,8 @@ mod tests {
 
     #[test]
     fn changed_pod_waits_for_its_predecessor() {
-        let ((a, one), (_, two)) = (pod("a", "1"), pod("a", "2"));
+        let (a, one) = pod("a", "1");
+        let (_, two) = pod("a", "2");
         let map = |pod: Option<&Arc<Pod>>| {
             pod.map(|pod| (a.clone(), pod.clone()))
                 .into_iter()
@@ -314,7 +317,8 @@ mod tests {
     #[test]
     fn unreadable_directory_is_not_treated_as_empty() -> Result<()> {
         let directory = tempfile::tempdir()?;
-        let (place, aside) = (directory.path().join("manifests"), directory.path().join("aside"));
+        let place = directory.path().join("manifests");
+        let aside = directory.path().join("aside");
         std::fs::create_dir(&place)?;
         let text = "apiVersion: v1\nkind: Pod\nmetadata: {name: a}\nspec: {containers: [{name: c, image: i}]}\n";
         std::fs::write(place.join("a.yaml"), text)?;

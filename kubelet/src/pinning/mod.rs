@@ -93,7 +93,8 @@ impl PinningManager {
                 *bytes = (*bytes - amounts.get(resource).unwrap_or(&0)).max(0);
             }
         }
-        let (all, file) = (topology.all(), root.join(CHECKPOINT_FILE));
+        let all = topology.all();
+        let file = root.join(CHECKPOINT_FILE);
         let listed = Some(reserved & &all).filter(|listed| !listed.is_empty());
         let reserved_cpus = listed.unwrap_or_else(|| topology.choose(&all, count.max(1), false));
         let mut assignments: Assignments = state_file::read(&file);
@@ -107,7 +108,8 @@ impl PinningManager {
             ..Self::default()
         };
         // A pod whose assignment no longer fits the hardware or the policy gets a new one.
-        let (usable, planner) = (manager.allocatable_cpus(), &manager.planner);
+        let usable = manager.allocatable_cpus();
+        let planner = &manager.planner;
         let is_valid = |it: &ContainerAssignment| {
             it.cpus.is_subset(&usable)
                 && planner.topology.nodes(&it.nodes).count() == it.nodes.len()
@@ -129,9 +131,10 @@ impl PinningManager {
 
     /// The CPUs that can be exclusive, assigned or not.
     pub(crate) fn allocatable_cpus(&self) -> CpuSet {
-        match self.policy().static_cpus {
-            true => &self.planner.topology.all() - &self.planner.reserved_cpus,
-            false => CpuSet::new(),
+        if self.policy().static_cpus {
+            &self.planner.topology.all() - &self.planner.reserved_cpus
+        } else {
+            CpuSet::new()
         }
     }
 
@@ -163,9 +166,10 @@ impl PinningManager {
         if !own.is_empty() || !self.policy().static_cpus {
             return own;
         }
-        let pool = match self.policy().strict_reservation {
-            true => self.allocatable_cpus(),
-            false => self.planner.topology.all(),
+        let pool = if self.policy().strict_reservation {
+            self.allocatable_cpus()
+        } else {
+            self.planner.topology.all()
         };
         &pool - &assigned_cpus(&self.assignments.borrow())
     }

@@ -79,14 +79,13 @@ impl PinningPlanner {
             .collect();
         let mut free = self.free_resources(others, devices);
         let of_pod = peak(demands.iter().map(|(lifetime, _, demand)| (*lifetime, demand)));
-        let (mut own, mut reusable) = (Vec::<ContainerAssignment>::new(), CpuSet::new());
+        let mut own = Vec::<ContainerAssignment>::new();
+        let mut reusable = CpuSet::new();
         let is_aligned = self.policy.topology != TopologyPolicy::None;
         for (lifetime, container, demand) in demands.iter().filter(|(.., demand)| !demand.is_empty()) {
             let name = &container.name;
-            let (count, threads) = (
-                demand.get("cpu").map_or(0, |count| *count as usize),
-                self.topology.threads_per_core(),
-            );
+            let count = demand.get("cpu").map_or(0, |count| *count as usize);
+            let threads = self.topology.threads_per_core();
             if self.policy.full_cores_only && count % threads != 0 {
                 return Err(PinningError::SplitCore(count, threads));
             }

@@ -210,9 +210,10 @@ impl ActionPlanner<'_> {
             .iter()
             .any(|container| self.current_container(&container.name).is_some());
         for container in self.spec.init_containers.iter().flatten() {
-            let passed = match is_sidecar(container) {
-                true => self.sidecar(plan, container, begun),
-                false => begun || self.init_once(plan, container),
+            let passed = if is_sidecar(container) {
+                self.sidecar(plan, container, begun)
+            } else {
+                begun || self.init_once(plan, container)
             };
             if !passed && !begun {
                 return false;

@@ -146,7 +146,8 @@ mod tests {
     /// Every stage with every event; a dot means no transition.
     #[test]
     fn transition_table_is_complete() {
-        let (first, last) = (eviction("Evicted", 30), eviction("Terminated", 1));
+        let first = eviction("Evicted", 30);
+        let last = eviction("Terminated", 1);
         let events = [
             PodStageEvent::Wanted,
             PodStageEvent::Deleted,

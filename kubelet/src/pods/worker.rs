@@ -495,7 +495,8 @@ impl PodWorker {
 
     /// Completes when the pod is deleted or evicted, and the worker may be interrupted.
     fn termination_requested(&self) -> impl Future<Output = ()> + use<> {
-        let (mut updates, uninterrupted) = (self.updates.clone(), self.uninterrupted.clone());
+        let mut updates = self.updates.clone();
+        let uninterrupted = self.uninterrupted.clone();
         async move {
             // The sender lives as long as the worker.
             let _ = updates

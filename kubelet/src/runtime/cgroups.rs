@@ -535,7 +535,8 @@ fn inherit_cpuset(mount: &Path, path: &Path) -> Result<()> {
     for part in path.strip_prefix("/").unwrap_or(path) {
         let directory = parent.join(part);
         for file in ["cpuset.cpus", "cpuset.mems"] {
-            let (from, to) = (parent.join(file), directory.join(file));
+            let from = parent.join(file);
+            let to = directory.join(file);
             let read = |path: &Path| std::fs::read_to_string(path).map_err(|source| cgroup_error(path, "read", source));
             if read(&to)?.trim().is_empty() {
                 write(&to, read(&from)?.trim())?;

@@ -241,7 +241,8 @@ struct PullGuard<'a> {
 
 impl PullGuard<'_> {
     fn succeeded(self, image: &cri::Image, key: Option<&PullSecretId>) -> std::io::Result<()> {
-        let (pulled, name) = (self.pulled, self.name);
+        let pulled = self.pulled;
+        let name = self.name;
         std::mem::forget(self);
         pulled.record_outcome(name, Some((image, key)))
     }

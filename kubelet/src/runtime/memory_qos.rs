@@ -35,16 +35,18 @@ impl MemoryQos {
 
     /// A container's cgroup files. The node's `allocatable` memory stands in for a missing limit.
     pub(super) fn container_files(self, pod: &Pod, container: &Container, allocatable: i64) -> Vec<(String, String)> {
-        let (class, request) = (qos(pod), memory_request(container));
+        let class = qos(pod);
+        let request = memory_request(container);
         let limit = Some(container_resources(pod, container, allocatable).memory_limit_in_bytes).filter(|it| *it > 0);
         let range = limit.unwrap_or(allocatable) - request;
         // "max" lifts the threshold after a resize. The kernel rounds down to pages.
-        let high = self
-            .throttling_factor
-            .map(|factor| match class != QosClass::Guaranteed && range > 0 {
-                true => (request + (range as f64 * factor) as i64).to_string(),
-                false => "max".to_owned(),
-            });
+        let high = self.throttling_factor.map(|factor| {
+            if class != QosClass::Guaranteed && range > 0 {
+                (request + (range as f64 * factor) as i64).to_string()
+            } else {
+                "max".to_owned()
+            }
+        });
         let protected = self
             .protection(class, request)
             .into_iter()

@@ -207,9 +207,10 @@ impl ImagePullRecords {
                 let mut names: BTreeMap<String, ImageAccess> =
                     others.map(|tag| (repository(tag), everybody.clone())).collect();
                 let before = state.pulls.get(name).and_then(|pull| pull.before.as_ref());
-                match before == Some(&image.id) && self.policy.trusts_preloaded(name) {
-                    true => drop(names.insert(repository(name), everybody)),
-                    false => drop(names.remove(&repository(name))),
+                if before == Some(&image.id) && self.policy.trusts_preloaded(name) {
+                    drop(names.insert(repository(name), everybody))
+                } else {
+                    drop(names.remove(&repository(name)))
                 }
                 state.records.insert(image.id.clone(), names);
             }
@@ -301,9 +302,10 @@ pub(crate) fn repository(name: &str) -> String {
     let path = name
         .strip_prefix(registry)
         .map_or(name, |path| path.trim_start_matches('/'));
-    match registry == "docker.io" && !path.contains('/') {
-        true => format!("{registry}/library/{path}"),
-        false => format!("{registry}/{path}"),
+    if registry == "docker.io" && !path.contains('/') {
+        format!("{registry}/library/{path}")
+    } else {
+        format!("{registry}/{path}")
     }
 }
 
@@ -333,10 +335,8 @@ mod tests {
     #[test]
     fn other_names_of_a_preloaded_image_stay_open() -> std::io::Result<()> {
         let directory = tempfile::tempdir()?;
-        let (pulled, own) = (
-            ImagePullRecords::new(directory.path(), Default::default()),
-            credentials("s1", "sesame"),
-        );
+        let pulled = ImagePullRecords::new(directory.path(), Default::default());
+        let own = credentials("s1", "sesame");
         pulled.record_intent(NAME, None)?;
         pulled.record_intent("mirror.io/app:1", None)?;
         let names = image(&["site.io/app:1", "mirror.io/app:1", NAME]);
@@ -359,7 +359,8 @@ mod tests {
     #[test]
     fn pulled_image_requires_matching_credentials() -> std::io::Result<()> {
         let directory = tempfile::tempdir()?;
-        let (own, other) = (credentials("s1", "sesame"), credentials("s2", "guess"));
+        let own = credentials("s1", "sesame");
+        let other = credentials("s2", "guess");
         let pulled = ImagePullRecords::new(directory.path(), Default::default());
         assert!(pulled.is_accessible(NAME, "sha256:old", &[]), "it came another way");
         pulled.record_intent(NAME, Some("sha256:old"))?;

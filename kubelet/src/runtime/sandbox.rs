@@ -37,11 +37,9 @@ pub(crate) fn pod_log_directory(root: &Path, namespace: &str, name: &str, uid: &
 
 pub(crate) fn config(pod: &Pod, inputs: &SandboxInputs<'_>) -> cri::PodSandboxConfig {
     let meta = &pod.metadata;
-    let (name, namespace, uid) = (
-        meta.name.clone().unwrap_or_default(),
-        meta.namespace.clone().unwrap_or_default(),
-        meta.uid.clone().unwrap_or_default(),
-    );
+    let name = meta.name.clone().unwrap_or_default();
+    let namespace = meta.namespace.clone().unwrap_or_default();
+    let uid = meta.uid.clone().unwrap_or_default();
     let spec = pod.spec.as_ref();
     let host_network = spec.and_then(|spec| spec.host_network) == Some(true);
     let sysctls = spec

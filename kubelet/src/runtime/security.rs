@@ -242,7 +242,8 @@ fn check_non_root(pod: &Pod, container: &Container, image: &cri::Image) -> Resul
     if demanded != Some(true) {
         return Ok(());
     }
-    let (pod_text, name) = (super::sandbox::format_pod(pod), container.name.clone());
+    let pod_text = super::sandbox::format_pod(pod);
+    let name = container.name.clone();
     let wanted = run_as_user(pod, container);
     let numbered = match (wanted, &image.uid) {
         (Some(user), _) => Some(("runAsUser is", user)),
@@ -464,13 +465,11 @@ mod tests {
             let found = seccomp(&pod(PodSpec::default()), Some(own), privileged, &profiles(by_default));
             found.unwrap_or_default().profile_type()
         };
-        let (plain, privileged) = (
-            SecurityContext::default(),
-            SecurityContext {
-                privileged: Some(true),
-                ..Default::default()
-            },
-        );
+        let plain = SecurityContext::default();
+        let privileged = SecurityContext {
+            privileged: Some(true),
+            ..Default::default()
+        };
         assert_eq!(of(false, &plain), ProfileType::Unconfined);
         assert_eq!(of(true, &plain), ProfileType::RuntimeDefault);
         assert_eq!(of(true, &privileged), ProfileType::Unconfined);

@@ -238,7 +238,8 @@ mod tests {
         };
         let of =
             |users: &str, groups: &str| SubIdRange::from_subid_files([users, groups], 110, IDS_PER_POD).map_err(|_| ());
-        let (good, other) = ("root:1:1\nkubelet:131072:7208960\n", "kubelet:65536:7208960\n");
+        let good = "root:1:1\nkubelet:131072:7208960\n";
+        let other = "kubelet:65536:7208960\n";
         assert_eq!(of("", ""), range(65536, 110));
         assert_eq!(of("kubelets:1:2\n", ""), range(65536, 110));
         assert_eq!(of(good, good), range(131_072, 110));
@@ -280,7 +281,8 @@ mod tests {
     fn pod_keeps_its_range_until_released() -> anyhow::Result<()> {
         let pods = tempfile::tempdir()?;
         let first = |uid: &str| Ok::<_, UserNamespaceError>(allocate(pods.path(), uid, 110, None)?.uids[0].host_id);
-        let (one, two) = (first("1")?, first("2")?);
+        let one = first("1")?;
+        let two = first("2")?;
         assert!(one != two && first("1")? == one);
         release(pods.path(), "1")?;
         release(pods.path(), "1")?;

@@ -26,7 +26,8 @@ pub(crate) fn rotate_certificates(
     client: &Client,
     stop: &CancellationToken,
 ) -> anyhow::Result<()> {
-    let (node, mut rotators) = (&settings.node_name, Vec::new());
+    let node = &settings.node_name;
+    let mut rotators = Vec::new();
     if settings.file.rotate_certificates {
         rotators.extend(CertificateRotator::for_kubeconfig(&settings.kubeconfig, node));
         if rotators.is_empty() {
@@ -50,7 +51,8 @@ pub(crate) fn rotate_certificates(
         });
     }
     for rotator in rotators {
-        let (client, stop) = (client.clone(), stop.clone());
+        let client = client.clone();
+        let stop = stop.clone();
         tasks::spawn_critical("certificate rotation", async move {
             stop.run_until_cancelled(rotator.run(client)).await;
         });
@@ -65,10 +67,8 @@ pub(crate) fn admin_server(
     config: &client::Config,
     client: &Client,
 ) -> anyhow::Result<AdminServer> {
-    let (mut certificate, mut key) = (
-        settings.file.tls_cert_file.clone(),
-        settings.file.tls_private_key_file.clone(),
-    );
+    let mut certificate = settings.file.tls_cert_file.clone();
+    let mut key = settings.file.tls_private_key_file.clone();
     if bootstraps_serving_certificate(settings) {
         certificate = certificate::ensure_bootstrap_file(settings)?;
         key.clone_from(&certificate);
@@ -92,7 +92,8 @@ pub(crate) fn admin_server(
     status.register_metrics(&metrics);
     let mut health = status.checks(HealthScope::Ready);
     health.add("pleg", HealthScope::Ready, move || relist.healthy());
-    let (authentication, authorization) = (&settings.file.authentication, &settings.file.authorization);
+    let authentication = &settings.file.authentication;
+    let authorization = &settings.file.authorization;
     Ok(AdminServer {
         health,
         metrics,

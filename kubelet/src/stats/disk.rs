@@ -184,7 +184,8 @@ impl DiskUsageCache {
 
     pub async fn measure_pod(&self, pod: &Arc<Pod>, period: SignedDuration) {
         let uid = pod.metadata.uid.clone().unwrap_or_default();
-        let (places, log_root) = (self.volumes.paths(&uid), self.log_root.clone());
+        let places = self.volumes.paths(&uid);
+        let log_root = self.log_root.clone();
         let measured = pod.clone();
         let mut told = ReportedVolumeUsage::new();
         let outcome = tokio::time::timeout(EXTERNAL_TIMEOUT, self.ask_external(pod, &places, &mut told)).await;

@@ -43,7 +43,8 @@ impl MachineStats {
 
     pub(crate) fn read(cgroups: &CgroupManager) -> Self {
         let text = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
-        let (stat, memory) = (text("/proc/stat"), StatTable::parse(&text("/proc/meminfo")));
+        let stat = text("/proc/stat");
+        let memory = StatTable::parse(&text("/proc/meminfo"));
         let mut usage = cgroup::read(cgroups, Path::new("/")).unwrap_or_default();
         usage.cpu = Some(cpu(&stat));
         usage.memory = Some(memory_from_meminfo(&memory, &StatTable::parse(&text("/proc/vmstat"))));
@@ -94,7 +95,8 @@ fn cpu(stat: &str) -> CgroupCpuUsage {
         sum * TICK_NANOSECONDS
     };
     // Fields: user nice system idle iowait irq softirq. Guest time is included in user; steal time is not this host's.
-    let (user, system) = (time(&[0, 1]), time(&[2, 5, 6]));
+    let user = time(&[0, 1]);
+    let system = time(&[2, 5, 6]);
     CgroupCpuUsage {
         total: user + system,
         user,
@@ -135,7 +137,8 @@ fn file_systems(mountinfo: &str, space: impl Fn(&Path) -> Option<Space>) -> Vec<
         let Some((head, tail)) = line.split_once(" - ") else {
             continue;
         };
-        let (place, device) = (head.split(' ').nth(4), tail.split(' ').nth(1));
+        let place = head.split(' ').nth(4);
+        let device = tail.split(' ').nth(1);
         let (Some(place), Some(device)) = (place, device.filter(|device| device.starts_with("/dev/"))) else {
             continue;
         };

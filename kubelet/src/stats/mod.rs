@@ -143,7 +143,8 @@ impl StatsProvider {
     ) -> Result<StatsSnapshot, CriError> {
         let (sandboxes, containers) =
             tokio::try_join!(self.runtime.list_sandboxes(None), self.runtime.list_containers(None))?;
-        let (cgroups, socket) = (self.cgroups.clone(), self.runtime.socket().to_owned());
+        let cgroups = self.cgroups.clone();
+        let socket = self.runtime.socket().to_owned();
         let read = move || {
             let mut figures = StatsSnapshot {
                 at: Timestamp::now(),

@@ -38,7 +38,8 @@ pub(super) fn system_containers(
 fn own_cgroup(text: &str, version: CgroupVersion) -> Option<PathBuf> {
     let path = text.lines().find_map(|line| {
         let mut parts = line.splitn(3, ':').skip(1);
-        let (controllers, path) = (parts.next()?, parts.next()?);
+        let controllers = parts.next()?;
+        let path = parts.next()?;
         let is_it = match version {
             CgroupVersion::V1 => controllers.split(',').any(|name| name == "memory"),
             CgroupVersion::V2 => controllers.is_empty(),

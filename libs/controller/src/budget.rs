@@ -157,7 +157,8 @@ mod tests {
 
     #[test]
     fn burst_is_free_then_writes_follow_the_refill_rate() {
-        let (mut budget, mut now) = (WriteBudget::default(), Instant::now());
+        let mut budget = WriteBudget::default();
+        let mut now = Instant::now();
         for write in 1..=30 {
             assert_eq!(budget.wait(now), None);
             assert_eq!(budget.written(now), write == 30);
@@ -177,9 +178,11 @@ mod tests {
 
     #[test]
     fn rejected_writes_back_off_until_one_is_accepted() {
-        let (mut budget, mut now) = (WriteBudget::default(), Instant::now());
+        let mut budget = WriteBudget::default();
+        let mut now = Instant::now();
         for seconds in [1, 2, 4, 8, 16, 32, 60, 60] {
-            let (pause, first) = (seconds * SECOND, seconds == 1);
+            let pause = seconds * SECOND;
+            let first = seconds == 1;
             assert_eq!(budget.refused(now), RejectionBackoff { pause, first });
             assert_eq!(budget.wait(now), Some(pause));
             now += pause;

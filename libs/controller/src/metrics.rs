@@ -113,7 +113,8 @@ impl WorkqueueMetrics {
     }
 
     pub(crate) fn watch(&self, name: &str, queue: Weak<dyn Unfinished>) {
-        let (sum, longest) = (&self.unfinished.sum, &self.unfinished.longest);
+        let sum = &self.unfinished.sum;
+        let longest = &self.unfinished.longest;
         let watched = ObservedQueue {
             sum: sum.with_label_values(&[name]),
             longest: longest.with_label_values(&[name]),
@@ -177,7 +178,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn metrics_report_depth_adds_and_age_of_unfinished_work() {
-        let (metrics, registry) = (WorkqueueMetrics::new(), Registry::new());
+        let metrics = WorkqueueMetrics::new();
+        let registry = Registry::new();
         metrics.register(&registry).unwrap();
         let queue = Queue::new("deployment", &metrics);
         queue.add("a");

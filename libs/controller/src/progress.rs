@@ -49,7 +49,8 @@ impl FieldHashes {
 impl WriteHistory {
     /// Compares the writes of a reconcile with earlier ones, and records them.
     pub(crate) fn assess<'a>(&mut self, writes: &'a [LoggedWrite]) -> WriteAssessment<'a> {
-        let (mut wasted, mut has_new_target) = (Vec::new(), false);
+        let mut wasted = Vec::new();
+        let mut has_new_target = false;
         for write in writes {
             let request = &write.request;
             let response = match &write.response {

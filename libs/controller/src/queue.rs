@@ -437,7 +437,8 @@ mod tests {
 
     #[test]
     fn adding_a_key_twice_runs_it_once() {
-        let (mut state, now) = (QueueState::default(), Instant::now());
+        let mut state = QueueState::default();
+        let now = Instant::now();
         assert!(state.add("a", now));
         assert!(!state.add("a", now));
         assert_eq!(taken(&mut state, now), Some("a"));
@@ -446,7 +447,8 @@ mod tests {
 
     #[test]
     fn a_key_made_dirty_while_it_runs_waits_for_done() {
-        let (mut state, now) = (QueueState::default(), Instant::now());
+        let mut state = QueueState::default();
+        let now = Instant::now();
         state.add("a", now);
         assert_eq!(taken(&mut state, now), Some("a"));
         assert!(state.add("a", now));
@@ -458,7 +460,8 @@ mod tests {
 
     #[test]
     fn keys_are_served_in_fifo_order() {
-        let (mut state, now) = (QueueState::default(), Instant::now());
+        let mut state = QueueState::default();
+        let now = Instant::now();
         for key in ["c", "a", "b"] {
             state.add(key, now);
         }
@@ -470,7 +473,8 @@ mod tests {
 
     #[test]
     fn earliest_of_several_delays_fires_once() {
-        let (mut state, now) = (QueueState::default(), Instant::now());
+        let mut state = QueueState::default();
+        let now = Instant::now();
         let at = |seconds| now + Duration::from_secs(seconds);
         state.add_at("a", at(10));
         state.add_at("a", at(5));
@@ -484,7 +488,8 @@ mod tests {
 
     #[test]
     fn a_paused_key_waits_unless_the_change_is_urgent() {
-        let (mut state, now) = (QueueState::default(), Instant::now());
+        let mut state = QueueState::default();
+        let now = Instant::now();
         let end = now + Duration::from_secs(10);
         state.add("a", now);
         taken(&mut state, now);

@@ -155,7 +155,8 @@ mod tests {
     {
         let queue = Queue::new("test", &WorkqueueMetrics::new());
         keys.iter().for_each(|key| queue.add(*key));
-        let (seen, shutdown) = (Arc::new(Mutex::new(Vec::new())), CancellationToken::new());
+        let seen = Arc::new(Mutex::new(Vec::new()));
+        let shutdown = CancellationToken::new();
         let behaviour = Mutex::new(&mut behaviour);
         run(
             "test",

@@ -14,7 +14,8 @@ where
     R: Future<Output = Result<T, E>>,
 {
     let mut succeeded = Vec::with_capacity(count);
-    let (mut next, mut batch) = (0, 1);
+    let mut next = 0;
+    let mut batch = 1;
     while next < count {
         let end = (next + batch).min(count);
         let mut failure = None;

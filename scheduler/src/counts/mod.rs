@@ -392,7 +392,8 @@ impl TopologyCounts {
     }
 
     fn count(&mut self, question: CountQuery, cohort: Id, sign: i64) {
-        let (extent, topology) = (&self.extents[question.extent], &self.topologies[question.topology]);
+        let extent = &self.extents[question.extent];
+        let topology = &self.topologies[question.topology];
         for (slot, pods) in &self.cohorts[cohort].places {
             if let Some(domain) = extent.includes(*slot).then(|| topology.domain(*slot)).flatten() {
                 self.tallies[question.tally].0.add(domain, sign * pods);
@@ -666,9 +667,10 @@ impl DomainCounts<'_> {
     /// The minimum pod count of any domain; 0 if there are fewer than `min_domains` domains.
     pub(crate) fn min_count(&self, min_domains: i64) -> i64 {
         let domains = self.extent.domains();
-        match (domains as i64) < min_domains {
-            true => 0,
-            false => self.tally.min_count(domains),
+        if (domains as i64) < min_domains {
+            0
+        } else {
+            self.tally.min_count(domains)
         }
     }
 }

@@ -200,7 +200,8 @@ impl EligibleNodes {
         if !key.others.iter().all(|other| place(*other)) || !key.nodes.as_ref().is_none_or(|rule| rule.includes(node)) {
             return;
         }
-        let (at, domain) = (slot as usize, domain as usize);
+        let at = slot as usize;
+        let domain = domain as usize;
         if self.includes.len() <= at {
             self.includes.resize(at + 1, false);
         }

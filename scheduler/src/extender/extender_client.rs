@@ -99,9 +99,10 @@ impl ExtenderClient {
     async fn fetch_pod(&self, pod: &PodInfo) -> Result<Value, String> {
         let found = self.client.api::<Pod>().get(&pod.key.namespace, &pod.key.name).await;
         let found = found.map_err(|error| format!("read {} for extenders: {error}", pod.key))?;
-        match found.uid() == pod.uid() {
-            true => Ok(found.to_value()),
-            false => Err(format!("read {} for extenders: the pod was replaced", pod.key)),
+        if found.uid() == pod.uid() {
+            Ok(found.to_value())
+        } else {
+            Err(format!("read {} for extenders: the pod was replaced", pod.key))
         }
     }
 
@@ -183,9 +184,10 @@ impl ExtenderClient {
             let Some(verb) = extender.settings.preempt.as_ref().filter(|_| !candidates.is_empty()) else {
                 continue;
             };
-            let question = match extender.settings.knows_cluster {
-                true => messages::preemption_args(whole, &candidates, None),
-                false => messages::preemption_args(whole, &candidates, Some(&self.read_victims(&candidates).await)),
+            let question = if extender.settings.knows_cluster {
+                messages::preemption_args(whole, &candidates, None)
+            } else {
+                messages::preemption_args(whole, &candidates, Some(&self.read_victims(&candidates).await))
             };
             let answer = extender.call(verb, &question).await;
             let answer = answer.and_then(|it| {

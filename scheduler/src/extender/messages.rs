@@ -13,10 +13,12 @@ use crate::pod::PodInfo;
 use crate::preemption::{Preemption, PreemptionCandidate};
 
 pub(crate) fn extender_args(pod: &Value, nodes: &[Arc<Node>], by_name: bool) -> Value {
-    let (mut list, mut names) = (Value::Null, Value::Null);
-    match by_name {
-        true => names = nodes.iter().map(|node| node.name()).collect(),
-        false => list = json!({"metadata": {}, "items": nodes.iter().map(|node| node.to_value()).collect::<Vec<_>>()}),
+    let mut list = Value::Null;
+    let mut names = Value::Null;
+    if by_name {
+        names = nodes.iter().map(|node| node.name()).collect()
+    } else {
+        list = json!({"metadata": {}, "items": nodes.iter().map(|node| node.to_value()).collect::<Vec<_>>()})
     }
     json!({"Pod": pod, "Nodes": list, "NodeNames": names})
 }
@@ -43,7 +45,8 @@ pub(crate) fn parse_filter_result(answer: &Value, by_name: bool) -> Result<(Vec<
     for key in ["FailedAndUnresolvableNodes", "FailedNodes"] {
         for (node, why) in field(answer, key).as_object().into_iter().flatten() {
             if !refusals.iter().any(|known| known.node == *node) {
-                let (node, why) = (node.clone(), text(why)?);
+                let node = node.clone();
+                let why = text(why)?;
                 refusals.push(RejectedNode { node, why });
             }
         }
@@ -198,7 +201,8 @@ mod tests {
 
     #[test]
     fn victims_are_matched_by_uid() {
-        let (old, older) = (pod("old").info(), pod("older").info());
+        let old = pod("old").info();
+        let older = pod("older").info();
         let candidate = PreemptionCandidate {
             preemption: Preemption {
                 node: "n".into(),

@@ -110,7 +110,8 @@ impl ExtenderConfig {
 ///
 /// The key path from `extenders`, and the problem.
 pub fn validate_extenders(told: &[ExtenderEntry]) -> Result<(Vec<ExtenderConfig>, Vec<String>), String> {
-    let (mut all, mut only_theirs) = (Vec::<ExtenderConfig>::new(), Vec::new());
+    let mut all = Vec::<ExtenderConfig>::new();
+    let mut only_theirs = Vec::new();
     for (at, one) in told.iter().enumerate() {
         let wrong = |what: &str| format!("extenders[{at}].{what}");
         let settings = one.settings().map_err(|what| wrong(&what))?;
@@ -231,10 +232,8 @@ mod tests {
         let one = json!({"urlPrefix": "https://a/b/", "filterVerb": "filter", "enableHTTPS": true, "httpTimeout": "100ms", "managedResources": gpu});
         let (all, only_theirs) = read(json!([one, {"urlPrefix": "http://b", "bindVerb": "bind"}])).unwrap();
         assert_eq!(only_theirs, ["example.com/gpu"]);
-        let (plain, special) = (
-            pod("p").cpu("1").info(),
-            pod("p").request("example.com/gpu", "1").info(),
-        );
+        let plain = pod("p").cpu("1").info();
+        let special = pod("p").request("example.com/gpu", "1").info();
         assert_eq!(
             all.iter().map(|it| it.is_interested(&plain)).collect::<Vec<_>>(),
             [false, true]

@@ -122,7 +122,8 @@ fn selector_text(selector: &Value) -> String {
         .collect();
     let expressions = list(selector, "/matchExpressions").iter().map(|e| {
         let values: Vec<&str> = list(e, "/values").iter().filter_map(Value::as_str).collect();
-        let (key, operator) = (text(e, "/key"), text(e, "/operator"));
+        let key = text(e, "/key");
+        let operator = text(e, "/operator");
         format!(
             "LabelSelectorRequirement{{Key:{key},Operator:{operator},Values:[{}],}},",
             values.join(" ")

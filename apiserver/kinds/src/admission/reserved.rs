@@ -50,7 +50,8 @@ pub(super) fn warnings(root: &FieldCursor<'_>) -> Vec<String> {
     for hook in root.get("webhooks").items() {
         for rule in hook.get("rules").items() {
             for group in rule.get("apiGroups").items() {
-                let (group, resources) = (group.str(), rule.get("resources"));
+                let group = group.str();
+                let resources = rule.get("resources");
                 let named = resources.items().map(|resource| resource.str());
                 warnings.extend(named.filter(|resource| is_review(group, resource)).map(|resource| {
                     format!(
@@ -72,7 +73,8 @@ mod tests {
     #[test]
     fn static_suffix_is_refused_only_with_the_explicit_gate() {
         let object = json!({"metadata": {"name": "a.static.k8s.io"}});
-        let (root, mut errors) = (FieldCursor::root("", &object), ErrorList::new());
+        let root = FieldCursor::root("", &object);
+        let mut errors = ErrorList::new();
         validate_name(&root, &mut errors);
         assert_eq!((errors.len(), warnings(&root).len()), (0, 1));
         let _gate = Feature::ManifestBasedAdmissionControlConfig.set_for_test(true);

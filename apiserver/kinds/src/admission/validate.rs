@@ -20,7 +20,8 @@ pub(crate) fn validating_policy(root: &FieldCursor<'_>, errors: &mut ErrorList) 
     let spec = root.get("spec");
     let mut uses = validate_common(&spec, errors);
     variables(&spec, &mut uses, errors);
-    let (validations, annotations) = (spec.get("validations"), spec.get("auditAnnotations"));
+    let validations = spec.get("validations");
+    let annotations = spec.get("auditAnnotations");
     if validations.is_empty() && annotations.is_empty() {
         let why = "validations or auditAnnotations must contain at least one item";
         validations.required(errors, why);
@@ -74,7 +75,8 @@ fn validate_common(spec: &FieldCursor<'_>, errors: &mut ErrorList) -> OptionalVa
 fn variables(spec: &FieldCursor<'_>, uses: &mut OptionalVariables, errors: &mut ErrorList) {
     let variables = spec.get("variables");
     for variable in variables.items() {
-        let (name, source) = (variable.get("name"), variable.get("expression"));
+        let name = variable.get("name");
+        let source = variable.get("expression");
         if name.str().trim().is_empty() {
             name.required(errors, "name is not specified");
         } else if !is_identifier(name.str()) {
@@ -110,7 +112,8 @@ pub(crate) fn mutating_policy(root: &FieldCursor<'_>, errors: &mut ErrorList) {
 
 fn mutation(one: &FieldCursor<'_>, uses: &OptionalVariables, errors: &mut ErrorList) {
     let kind = one.get("patchType");
-    let (apply, patch) = (one.get("applyConfiguration"), one.get("jsonPatch"));
+    let apply = one.get("applyConfiguration");
+    let patch = one.get("jsonPatch");
     let (wanted, other, types, name) = match kind.str() {
         "ApplyConfiguration" => (&apply, &patch, OBJECT, "applyConfiguration"),
         "JSONPatch" => (&patch, &apply, PATCHES, "jsonPatch"),
@@ -154,7 +157,9 @@ fn expression(
 }
 
 fn validation(one: &FieldCursor<'_>, uses: &OptionalVariables, errors: &mut ErrorList) {
-    let (source, made, message) = (one.get("expression"), one.get("messageExpression"), one.get("message"));
+    let source = one.get("expression");
+    let made = one.get("messageExpression");
+    let message = one.get("message");
     if source.str().trim().is_empty() {
         source.required(errors, "expression is not specified");
     } else {
@@ -180,7 +185,8 @@ fn validation(one: &FieldCursor<'_>, uses: &OptionalVariables, errors: &mut Erro
 }
 
 fn annotation(one: &FieldCursor<'_>, policy: &str, uses: &OptionalVariables, errors: &mut ErrorList) {
-    let (key, value) = (one.get("key"), one.get("valueExpression"));
+    let key = one.get("key");
+    let value = one.get("valueExpression");
     if policy.is_empty() {
         key.invalid(errors, "requires metadata.name be non-empty");
     } else {
@@ -203,7 +209,8 @@ fn annotation(one: &FieldCursor<'_>, policy: &str, uses: &OptionalVariables, err
 }
 
 fn param_kind(kind: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (version, name) = (kind.get("apiVersion"), kind.get("kind"));
+    let version = kind.get("apiVersion");
+    let name = kind.get("kind");
     if version.is_empty() {
         version.required(errors, "");
     } else if version.str().matches('/').count() > 1 {
@@ -239,9 +246,10 @@ fn match_resources(resources: &FieldCursor<'_>, errors: &mut ErrorList) {
         .required_one_of(errors, values("MatchResources", "matchPolicy"));
     for name in ["namespaceSelector", "objectSelector"] {
         let selector = resources.get(name);
-        match selector.exists() {
-            true => label_selector(&selector, errors),
-            false => selector.required(errors, ""),
+        if selector.exists() {
+            label_selector(&selector, errors)
+        } else {
+            selector.required(errors, "")
         }
     }
     for name in ["resourceRules", "excludeResourceRules"] {
@@ -305,7 +313,8 @@ fn binding(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
 
 fn param_ref(param: &FieldCursor<'_>, errors: &mut ErrorList) {
     const EXCLUSIVE: &str = "name and selector are mutually exclusive";
-    let (name, selector) = (param.get("name"), param.get("selector"));
+    let name = param.get("name");
+    let selector = param.get("selector");
     if !name.is_empty() {
         name.invalid_all(errors, api::names::path_segment(name.str()));
         if selector.exists() {

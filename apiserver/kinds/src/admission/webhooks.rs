@@ -157,7 +157,8 @@ pub(crate) fn rule_with_operations(rule: &FieldCursor<'_>, errors: &mut ErrorLis
     for operation in operations.items() {
         operation.one_of(errors, values("RuleWithOperations", "operations"));
     }
-    let (groups, versions) = (rule.get("apiGroups"), rule.get("apiVersions"));
+    let groups = rule.get("apiGroups");
+    let versions = rule.get("apiVersions");
     if groups.is_empty() {
         groups.required(errors, "");
     }
@@ -186,8 +187,11 @@ fn resources(field: &FieldCursor<'_>, errors: &mut ErrorList) {
     if field.is_empty() {
         field.required(errors, "");
     }
-    let (mut whole, mut of_all) = (HashSet::new(), HashSet::new());
-    let (mut everything, mut all, mut plain) = (false, false, false);
+    let mut whole = HashSet::new();
+    let mut of_all = HashSet::new();
+    let mut everything = false;
+    let mut all = false;
+    let mut plain = false;
     for item in field.items() {
         let name = item.str();
         if name.is_empty() {
@@ -226,7 +230,8 @@ fn resources(field: &FieldCursor<'_>, errors: &mut ErrorList) {
 
 /// The address of a webhook: a URL or a service.
 pub(crate) fn client_config(config: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (url, service) = (config.get("url"), config.get("service"));
+    let url = config.get("url");
+    let service = config.get("service");
     match (url.exists(), service.exists()) {
         (true, false) => webhook_url(&url, errors),
         (false, true) => webhook_service(&service, errors),
@@ -310,7 +315,8 @@ pub(crate) fn match_conditions(conditions: &FieldCursor<'_>, params: bool, error
         ));
     }
     for condition in conditions.items() {
-        let (name, expression) = (condition.get("name"), condition.get("expression"));
+        let name = condition.get("name");
+        let expression = condition.get("expression");
         match expression.str().trim() {
             "" => expression.required(errors, ""),
             source => errors.extend(validate::condition(&expression, source, params)),

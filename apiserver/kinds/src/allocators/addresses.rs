@@ -181,7 +181,8 @@ pub(super) fn usable(range: &IpNet, ip: IpAddr) -> bool {
 /// The bands for dynamic allocation, as numbers: the upper first, so that the lower (a sixteenth of the range, at least
 /// 16 and at most 256 addresses) stays free for static assignment.
 pub(super) fn bands(range: &IpNet) -> [Range<u128>; 2] {
-    let (network, last) = (number(range.network()), number(range.broadcast()));
+    let network = number(range.network());
+    let last = number(range.broadcast());
     let size = (last - network).saturating_add(1);
     let reserved = if size <= 16 { 0 } else { (size / 16).clamp(16, 256) };
     // Only IPv4 has a broadcast address.

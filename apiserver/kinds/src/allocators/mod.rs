@@ -200,10 +200,8 @@ mod tests {
         ensure_service_cidr(&store, &[cidr]).await?;
         let mut first = node_port_service("a");
         assert!(write(&store, &mut first, None).await?);
-        let (ip, port) = (
-            text(&first, "/spec/clusterIP").to_owned(),
-            number(&first, "/spec/ports/0/nodePort"),
-        );
+        let ip = text(&first, "/spec/clusterIP").to_owned();
+        let port = number(&first, "/spec/ports/0/nodePort");
         assert!(addresses::usable(&cidr, ip.parse().map_err(Error::internal)?) && (30086..=32767).contains(&port));
 
         let mut same_ip =
@@ -247,7 +245,8 @@ mod tests {
     async fn dual_stack_addresses_are_allocated_and_released() -> Result<(), Error> {
         let store = store();
         let range = |text: &str| text.parse::<IpNet>().map_err(Error::internal);
-        let (four, six) = (range("10.96.0.0/24")?, range("fd00:10::/112")?);
+        let four = range("10.96.0.0/24")?;
+        let six = range("fd00:10::/112")?;
         ensure_service_cidr(&store, &[four]).await?;
         assert_eq!(families(&store).await?, ["IPv4"]);
         ensure_service_cidr(&store, &[four, six]).await?;

@@ -97,7 +97,8 @@ impl NodePortAllocation<'_> {
 /// The bands for dynamic allocation: the upper first, so that the lower (a thirty-second of the range, at least 16 and
 /// at most 128 ports) stays free for static assignment.
 fn bands(range: &RangeInclusive<u16>) -> [Range<u32>; 2] {
-    let (first, end) = (u32::from(*range.start()), u32::from(*range.end()) + 1);
+    let first = u32::from(*range.start());
+    let end = u32::from(*range.end()) + 1;
     let size = end - first;
     let reserved = if size <= 16 {
         0

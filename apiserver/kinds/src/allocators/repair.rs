@@ -111,7 +111,8 @@ pub async fn repair(store: &dyn Store) -> Result<Vec<RepairFinding>, Error> {
         list_all(store, ports::PREFIX, at).await?,
     ]
     .concat();
-    let (ranges, node_ports) = (addresses::ranges(store, ReadAt::Any).await?, ports::range(store).await?);
+    let ranges = addresses::ranges(store, ReadAt::Any).await?;
+    let node_ports = ports::range(store).await?;
     let mut findings = Vec::new();
     let mut wanted: BTreeMap<String, Value> = BTreeMap::new();
     for entry in &services.entries {

@@ -58,7 +58,8 @@ fn interval(fragment: &str, completions: i64) -> Result<(i64, i64), String> {
     match fragment.split('-').collect::<Vec<_>>().as_slice() {
         [one] => index(one).map(|n| (n, n)),
         [first, last] => {
-            let (first, last) = (index(first)?, index(last)?);
+            let first = index(first)?;
+            let last = index(last)?;
             if first >= last {
                 return Err(not_increasing(first, last));
             }

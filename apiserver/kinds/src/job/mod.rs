@@ -104,10 +104,8 @@ impl Strategy for Job {
 /// Generates a new Job's selector from its uid.
 fn with_selector(object: &mut Value) {
     let manual = object.at("/spec/manualSelector").and_then(Value::as_bool) == Some(true);
-    let (name, uid) = (
-        text(object, "/metadata/name").to_owned(),
-        text(object, "/metadata/uid").to_owned(),
-    );
+    let name = text(object, "/metadata/name").to_owned();
+    let uid = text(object, "/metadata/uid").to_owned();
     // Labels inherited from the template predate the generated ones; inherit them again below.
     let labels = &object["metadata"]["labels"];
     if labels.is_object() && *labels == object["spec"]["template"]["metadata"]["labels"] {

@@ -48,7 +48,8 @@ fn holds(job: &Value, condition: &str) -> bool {
 
 pub(crate) fn update(root: &FieldCursor<'_>, old: &Value, errors: &mut ErrorList) {
     let change = StatusChange { new: root.value, old };
-    let (spec, status) = (root.get("spec"), root.get("status"));
+    let spec = root.get("spec");
+    let status = root.get("status");
     for name in ["active", "succeeded", "failed", "ready", "terminating"] {
         status.get(name).non_negative(errors);
     }
@@ -83,8 +84,10 @@ fn uncounted(pods: &FieldCursor<'_>, errors: &mut ErrorList) {
 
 fn conditions(change: &StatusChange<'_>, status: &FieldCursor<'_>, spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     let place = status.get("conditions").to_string();
-    let (complete, failed) = (change.is("Complete"), change.is("Failed"));
-    let (met, target) = (change.is("SuccessCriteriaMet"), change.is("FailureTarget"));
+    let complete = change.is("Complete");
+    let failed = change.is("Failed");
+    let met = change.is("SuccessCriteriaMet");
+    let target = change.is("FailureTarget");
     let completed = change.became("Complete");
     let faults = [
         (
@@ -147,7 +150,8 @@ fn conditions(change: &StatusChange<'_>, status: &FieldCursor<'_>, spec: &FieldC
 }
 
 fn times(change: &StatusChange<'_>, status: &FieldCursor<'_>, spec: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (start, end) = (status.get("startTime"), status.get("completionTime"));
+    let start = status.get("startTime");
+    let end = status.get("completionTime");
     let complete = change.is("Complete");
     if change.became("Complete") || change.changed("completionTime") {
         if end.exists() && !complete {
@@ -178,7 +182,9 @@ fn validate_finished(change: &StatusChange<'_>, status: &FieldCursor<'_>, errors
     if !change.finished() {
         return;
     }
-    let (active, start, terminating) = (status.get("active"), status.get("startTime"), status.get("terminating"));
+    let active = status.get("active");
+    let start = status.get("startTime");
+    let terminating = status.get("terminating");
     if change.finished_or_field_changed("active") && active.number() > 0 {
         active.invalid(errors, "active>0 is invalid for finished job");
     }
@@ -204,9 +210,12 @@ fn validate_indexes(
     spec: &FieldCursor<'_>,
     errors: &mut ErrorList,
 ) {
-    let (done, failed) = (status.get("completedIndexes"), status.get("failedIndexes"));
-    let (new_done, new_failed) = (change.changed("completedIndexes"), change.changed("failedIndexes"));
-    let (completions, per_index) = (spec.get("completions"), spec.get("backoffLimitPerIndex").exists());
+    let done = status.get("completedIndexes");
+    let failed = status.get("failedIndexes");
+    let new_done = change.changed("completedIndexes");
+    let new_failed = change.changed("failedIndexes");
+    let completions = spec.get("completions");
+    let per_index = spec.get("backoffLimitPerIndex").exists();
     let read = |set: &FieldCursor<'_>, name: &str, errors: &mut ErrorList| {
         if let Err(why) = indexes::parse(set.str(), completions.number()) {
             set.invalid(errors, format!("error parsing {name}: {why}"));
@@ -242,7 +251,8 @@ fn validate_indexes(
 /// Counters must not decrease, except `succeeded` of an elastic indexed job.
 fn counters(change: &StatusChange<'_>, status: &FieldCursor<'_>, spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     let before = |name: &str| change.old["status"][name].as_i64().unwrap_or(0);
-    let (failed, succeeded) = (status.get("failed"), status.get("succeeded"));
+    let failed = status.get("failed");
+    let succeeded = status.get("succeeded");
     if failed.number() < before("failed") {
         failed.invalid_as(errors, failed.number(), "cannot decrease the failed counter");
     }

@@ -28,9 +28,11 @@ const BY_INDEX_ONLY: &str = "requires indexed completion mode";
 
 pub(crate) fn create(root: &FieldCursor<'_>, errors: &mut ErrorList) {
     generated_selector(root, errors);
-    let (metadata, own) = (root.get("metadata"), root.get("spec"));
+    let metadata = root.get("metadata");
+    let own = root.get("spec");
     spec(&own, errors);
-    let (name, completions) = (metadata.get("name"), own.get("completions").number());
+    let name = metadata.get("name");
+    let completions = own.get("completions").number();
     if own.get("completionMode").str() == "Indexed" && completions > 0 {
         let host = format!("{}-{}", name.str(), completions - 1);
         if !names::dns1123_label(&host).is_empty() {
@@ -49,7 +51,8 @@ fn generated_selector(root: &FieldCursor<'_>, errors: &mut ErrorList) {
     if spec.get("manualSelector").bool() || !selector.exists() {
         return;
     }
-    let (uid, name) = (text(root.value, "/metadata/uid"), text(root.value, "/metadata/name"));
+    let uid = text(root.value, "/metadata/uid");
+    let name = text(root.value, "/metadata/name");
     let template = spec.get("template");
     let metadata = template.get("metadata");
     let labels = metadata.get("labels");
@@ -134,7 +137,8 @@ pub(crate) fn any_spec(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 fn completion_mode(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (mode, most_failed) = (spec.get("completionMode"), spec.get("maxFailedIndexes"));
+    let mode = spec.get("completionMode");
+    let most_failed = spec.get("maxFailedIndexes");
     mode.one_of_if_set(errors, &["NonIndexed", "Indexed"]);
     if mode.str() == "Indexed" {
         return indexed(spec, errors);
@@ -150,11 +154,9 @@ fn completion_mode(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 fn indexed(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (completions, parallelism, failed) = (
-        spec.get("completions"),
-        spec.get("parallelism"),
-        spec.get("maxFailedIndexes"),
-    );
+    let completions = spec.get("completions");
+    let parallelism = spec.get("parallelism");
+    let failed = spec.get("maxFailedIndexes");
     if !completions.exists() {
         completions.required(errors, "when completion mode is Indexed");
     }
@@ -214,7 +216,9 @@ fn failure_policy(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
         .map(|c| text(c, "/name"))
         .collect();
     for rule in rules.items() {
-        let (action, codes, conditions) = (rule.get("action"), rule.get("onExitCodes"), rule.get("onPodConditions"));
+        let action = rule.get("action");
+        let codes = rule.get("onExitCodes");
+        let conditions = rule.get("onPodConditions");
         if action.str() == "FailIndex" {
             if !spec.get("backoffLimitPerIndex").exists() {
                 action.invalid(errors, "requires the backoffLimitPerIndex to be set");
@@ -247,7 +251,9 @@ fn failure_policy(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 fn exit_codes(codes: &FieldCursor<'_>, containers: &HashSet<&str>, errors: &mut ErrorList) {
-    let (operator, container, values) = (codes.get("operator"), codes.get("containerName"), codes.get("values"));
+    let operator = codes.get("operator");
+    let container = codes.get("containerName");
+    let values = codes.get("values");
     required_of(
         &operator,
         enums::values("PodFailurePolicyOnExitCodesRequirement", "operator"),
@@ -300,7 +306,8 @@ fn success_policy(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 fn success_rule(rule: &FieldCursor<'_>, completions: i64, errors: &mut ErrorList) {
-    let (number, set) = (rule.get("succeededCount"), rule.get("succeededIndexes"));
+    let number = rule.get("succeededCount");
+    let set = rule.get("succeededIndexes");
     if !number.exists() && !set.exists() {
         rule.required(
             errors,
@@ -330,7 +337,8 @@ fn success_rule(rule: &FieldCursor<'_>, completions: i64, errors: &mut ErrorList
 
 /// Validates immutability; the spec itself has been validated already.
 pub(crate) fn update(root: &FieldCursor<'_>, old: &Value, errors: &mut ErrorList) {
-    let (spec, before) = (root.get("spec"), &old["spec"]);
+    let spec = root.get("spec");
+    let before = &old["spec"];
     let completions = spec.get("completions");
     if spec.get("completionMode").str() != "Indexed" {
         completions.immutable(errors, &before["completions"]);

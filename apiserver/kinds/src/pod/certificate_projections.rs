@@ -13,11 +13,9 @@ pub(super) const CERTIFICATE_PATHS: [&str; 3] = ["credentialBundlePath", "keyPat
 const KEY_TYPES: &[&str] = &["RSA3072", "RSA4096", "ECDSAP256", "ECDSAP384", "ECDSAP521", "ED25519"];
 
 pub(super) fn trust_bundle(source: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (name, signer, selector) = (
-        source.get("name"),
-        source.get("signerName"),
-        source.get("labelSelector"),
-    );
+    let name = source.get("name");
+    let signer = source.get("signerName");
+    let selector = source.get("labelSelector");
     match (name.exists(), signer.exists()) {
         (true, true) => source.invalid(errors, "only one of name and signerName may be used"),
         (false, false) => source.required(errors, "either name or signerName must be specified"),
@@ -42,7 +40,8 @@ pub(super) fn trust_bundle(source: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 pub(super) fn pod_certificate(source: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (signer, seconds) = (source.get("signerName"), source.get("maxExpirationSeconds"));
+    let signer = source.get("signerName");
+    let seconds = source.get("maxExpirationSeconds");
     signer_name(&signer, errors);
     user_annotations(&source.get("userAnnotations"), errors);
     source.get("keyType").one_of(errors, KEY_TYPES);

@@ -182,15 +182,17 @@ pub(crate) fn pull_policy(policy: &FieldCursor<'_>, errors: &mut ErrorList) {
 
 /// Validates a container's own restart policy and its exception rules.
 fn restart(c: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (policy, rules) = (c.get("restartPolicy"), c.get("restartPolicyRules"));
+    let policy = c.get("restartPolicy");
+    let rules = c.get("restartPolicyRules");
     policy.one_of_if_set(errors, values("PodSpec", "restartPolicy"));
     if !rules.is_empty() && !policy.exists() {
         policy.required(errors, "must specify restartPolicy when restart rules are used");
     }
     rules.too_many(errors, MAX_RESTART_RULES);
-    let actions: &[&str] = match Feature::RestartAllContainersOnContainerExits.enabled() {
-        true => &["Restart", RESTART_ALL],
-        false => &["Restart"],
+    let actions: &[&str] = if Feature::RestartAllContainersOnContainerExits.enabled() {
+        &["Restart", RESTART_ALL]
+    } else {
+        &["Restart"]
     };
     for rule in rules.items() {
         rule.get("action").one_of(errors, actions);
@@ -215,7 +217,8 @@ fn ports(ports: &FieldCursor<'_>, errors: &mut ErrorList) {
             }
             name.invalid_all(errors, faults);
         }
-        let (number, host) = (port.get("containerPort"), port.get("hostPort"));
+        let number = port.get("containerPort");
+        let host = port.get("hostPort");
         if number.number() == 0 {
             number.required(errors, "");
         } else {

@@ -110,7 +110,8 @@ pub(crate) fn field_ref(reference: &FieldCursor<'_>, supported: &[&str], errors:
     if !reference.exists() {
         return;
     }
-    let (version, path) = (reference.get("apiVersion"), reference.get("fieldPath"));
+    let version = reference.get("apiVersion");
+    let path = reference.get("fieldPath");
     if version.is_empty() {
         return version.required(errors, "");
     }
@@ -159,7 +160,8 @@ pub(crate) fn resource_ref(reference: &FieldCursor<'_>, in_volume: bool, errors:
     if !reference.exists() {
         return;
     }
-    let (container, resource) = (reference.get("containerName"), reference.get("resource"));
+    let container = reference.get("containerName");
+    let resource = reference.get("resource");
     let huge = ["requests.hugepages-", "limits.hugepages-"]
         .iter()
         .any(|prefix| resource.str().starts_with(prefix));

@@ -24,10 +24,8 @@ pub(crate) fn probes(container: &FieldCursor<'_>, grace: Option<i64>, errors: &m
             continue;
         }
         timing(&probe, grace, errors);
-        let (period, success) = (
-            probe.get("terminationGracePeriodSeconds"),
-            probe.get("successThreshold"),
-        );
+        let period = probe.get("terminationGracePeriodSeconds");
+        let success = probe.get("successThreshold");
         if name == "readinessProbe" {
             if period.exists() {
                 period.invalid(errors, "must not be set for readinessProbes");

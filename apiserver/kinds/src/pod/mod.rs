@@ -213,10 +213,8 @@ impl Strategy for Pod {
 
 /// Keeps the legacy `podIP` equal to the first of `podIPs`; `podIP` wins.
 fn align_ips(status: &mut Value) {
-    let (one, first) = (
-        text(status, "/podIP").to_owned(),
-        text(status, "/podIPs/0/ip").to_owned(),
-    );
+    let one = text(status, "/podIP").to_owned();
+    let first = text(status, "/podIPs/0/ip").to_owned();
     if one.is_empty() && !first.is_empty() {
         set(status, "podIP", first);
     } else if one != first {
@@ -280,9 +278,10 @@ fn merge_keys(term: &mut Value, labels: &Value) {
 /// `Guaranteed`, `Burstable` or `BestEffort`, from the requests and limits of the pod itself or else of all containers.
 pub fn qos_class(pod: &Value) -> &'static str {
     let spec = &pod["spec"];
-    let is_pod_level = match Feature::PodLevelResourcesFixKubeletQOSClass.enabled() {
-        true => resources::has_pod_level(spec),
-        false => spec["resources"].is_object(),
+    let is_pod_level = if Feature::PodLevelResourcesFixKubeletQOSClass.enabled() {
+        resources::has_pod_level(spec)
+    } else {
+        spec["resources"].is_object()
     };
     let holders: Vec<&Value> = if is_pod_level {
         vec![spec]
@@ -292,7 +291,8 @@ pub fn qos_class(pod: &Value) -> &'static str {
             .chain(list(spec, "/initContainers"))
             .collect()
     };
-    let (mut requests, mut limits) = (BTreeMap::new(), BTreeMap::new());
+    let mut requests = BTreeMap::new();
+    let mut limits = BTreeMap::new();
     let mut guaranteed = true;
     for holder in holders {
         let compute = |which: &str| {
@@ -300,7 +300,8 @@ pub fn qos_class(pod: &Value) -> &'static str {
             all.retain(|name, amount| matches!(name.as_str(), "cpu" | "memory") && *amount > Quantity::ZERO);
             all
         };
-        let (least, most) = (compute("requests"), compute("limits"));
+        let least = compute("requests");
+        let most = compute("limits");
         guaranteed &= most.len() == 2;
         for (sums, amounts) in [(&mut requests, least), (&mut limits, most)] {
             for (name, amount) in amounts {

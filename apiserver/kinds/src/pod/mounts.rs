@@ -25,7 +25,8 @@ pub(crate) fn mounts(container: &FieldCursor<'_>, around: &PodContext<'_>, error
     let taken: HashSet<&str> = devices.values().copied().collect();
     let mut seen = HashSet::new();
     for mount in list.items() {
-        let (name, path) = (mount.get("name"), mount.get("mountPath"));
+        let name = mount.get("name");
+        let path = mount.get("mountPath");
         if name.is_empty() {
             name.required(errors, "");
         }
@@ -52,7 +53,8 @@ pub(crate) fn mounts(container: &FieldCursor<'_>, around: &PodContext<'_>, error
 
 /// Upstream reports the following errors at the path of the list.
 fn sub_paths(list: &FieldCursor<'_>, mount: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (sub, expression) = (mount.get("subPath"), mount.get("subPathExpr"));
+    let sub = mount.get("subPath");
+    let expression = mount.get("subPathExpr");
     validate_descending_path(&list.get("subPath").with_value(sub.value), errors);
     if !expression.is_empty() && !sub.is_empty() {
         expression.invalid(errors, "subPathExpr and subPath are mutually exclusive");
@@ -101,9 +103,11 @@ pub(crate) fn devices(container: &FieldCursor<'_>, around: &PodContext<'_>, erro
     let list = container.get("volumeDevices");
     let mounts = paths(&container.get("volumeMounts"), "mountPath");
     let taken: HashSet<&str> = mounts.values().copied().collect();
-    let (mut names, mut seen) = (HashSet::new(), HashSet::new());
+    let mut names = HashSet::new();
+    let mut seen = HashSet::new();
     for device in list.items() {
-        let (name, path) = (device.get("name"), device.get("devicePath"));
+        let name = device.get("name");
+        let path = device.get("devicePath");
         if name.is_empty() {
             name.required(errors, "");
         }

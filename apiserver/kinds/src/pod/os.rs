@@ -92,7 +92,8 @@ fn windows(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
 pub(crate) fn host_process(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     let own = |holder: &FieldCursor<'_>| holder.value["securityContext"]["windowsOptions"]["hostProcess"].as_bool();
     let of_pod = own(spec);
-    let (mut all, mut in_host) = (0, 0);
+    let mut all = 0;
+    let mut in_host = 0;
     each(spec, &mut |c| {
         all += 1;
         let of_container = own(c);
@@ -128,11 +129,9 @@ pub(crate) fn host_process(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
 
 /// `windowsOptions` of a pod or a container.
 pub(crate) fn windows_options(options: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (name, credentials, user) = (
-        options.get("gmsaCredentialSpecName"),
-        options.get("gmsaCredentialSpec"),
-        options.get("runAsUserName"),
-    );
+    let name = options.get("gmsaCredentialSpecName");
+    let credentials = options.get("gmsaCredentialSpec");
+    let user = options.get("runAsUserName");
     if name.exists() {
         name.check(errors, names::dns1123_subdomain);
     }

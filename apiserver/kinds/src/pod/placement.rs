@@ -29,7 +29,8 @@ pub(crate) fn affinity(affinity: &FieldCursor<'_>, errors: &mut ErrorList) {
     }
     for name in ["podAffinity", "podAntiAffinity"] {
         let pods = affinity.get(name);
-        let (required, preferred) = (pods.get(REQUIRED), pods.get(PREFERRED));
+        let required = pods.get(REQUIRED);
+        let preferred = pods.get(PREFERRED);
         required.items().for_each(|term| pod_affinity_term(&term, errors));
         for term in preferred.items() {
             weight(&term.get("weight"), errors);
@@ -55,7 +56,8 @@ pub(crate) fn node_selector(selector: &FieldCursor<'_>, errors: &mut ErrorList) 
 
 /// Validates one node selector term. Preferred terms may have invalid label values, which simply match nothing.
 pub(crate) fn node_selector_term(term: &FieldCursor<'_>, check_values: bool, errors: &mut ErrorList) {
-    let (expressions, fields) = (term.get("matchExpressions"), term.get("matchFields"));
+    let expressions = term.get("matchExpressions");
+    let fields = term.get("matchFields");
     for requirement in expressions.items() {
         node_requirement(&requirement, check_values, errors);
     }
@@ -65,11 +67,9 @@ pub(crate) fn node_selector_term(term: &FieldCursor<'_>, check_values: bool, err
 }
 
 fn node_requirement(requirement: &FieldCursor<'_>, check_values: bool, errors: &mut ErrorList) {
-    let (key, operator, values) = (
-        requirement.get("key"),
-        requirement.get("operator"),
-        requirement.get("values"),
-    );
+    let key = requirement.get("key");
+    let operator = requirement.get("operator");
+    let values = requirement.get("values");
     match operator.str() {
         "In" | "NotIn" if values.is_empty() => {
             values.required(errors, "must be specified when `operator` is 'In' or 'NotIn'")
@@ -91,11 +91,9 @@ fn node_requirement(requirement: &FieldCursor<'_>, check_values: bool, errors: &
 }
 
 fn node_field_requirement(requirement: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (key, operator, values) = (
-        requirement.get("key"),
-        requirement.get("operator"),
-        requirement.get("values"),
-    );
+    let key = requirement.get("key");
+    let operator = requirement.get("operator");
+    let values = requirement.get("values");
     match operator.str() {
         "In" | "NotIn" if values.len() != 1 => values.required(
             errors,
@@ -117,7 +115,8 @@ fn pod_affinity_term(term: &FieldCursor<'_>, errors: &mut ErrorList) {
     let selector = term.get("labelSelector");
     label_selector(&selector, errors);
     label_selector(&term.get("namespaceSelector"), errors);
-    let (namespaces, namespace) = (term.get("namespaces"), term.get("namespace"));
+    let namespaces = term.get("namespaces");
+    let namespace = term.get("namespace");
     for name in namespaces.items() {
         namespace.with_value(name.value).check(errors, names::dns1123_label);
     }
@@ -132,7 +131,8 @@ fn pod_affinity_term(term: &FieldCursor<'_>, errors: &mut ErrorList) {
 /// Validates `matchLabelKeys` and `mismatchLabelKeys`. The server has already merged the former into the selector, so
 /// each key appears there once.
 fn label_keys(term: &FieldCursor<'_>, selector: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (matched, mismatched) = (term.get("matchLabelKeys"), term.get("mismatchLabelKeys"));
+    let matched = term.get("matchLabelKeys");
+    let mismatched = term.get("mismatchLabelKeys");
     for keys in [matched, mismatched] {
         if !keys.is_empty() && !selector.exists() {
             keys.forbidden(errors, NO_SELECTOR);
@@ -168,11 +168,9 @@ pub(crate) fn spread(constraints: &FieldCursor<'_>, is_pod: bool, errors: &mut E
     let pairs = all.map(|one| (text(one, "/topologyKey"), text(one, "/whenUnsatisfiable")));
     let last: BTreeMap<_, usize> = pairs.zip(0..).collect();
     for (index, constraint) in constraints.items().enumerate() {
-        let (skew, key, when) = (
-            constraint.get("maxSkew"),
-            constraint.get("topologyKey"),
-            constraint.get("whenUnsatisfiable"),
-        );
+        let skew = constraint.get("maxSkew");
+        let key = constraint.get("topologyKey");
+        let when = constraint.get("whenUnsatisfiable");
         if skew.number() <= 0 {
             skew.invalid_as(errors, skew.number(), NOT_POSITIVE);
         }
@@ -221,7 +219,8 @@ fn spread_keys(keys: &FieldCursor<'_>, selector: &FieldCursor<'_>, is_pod: bool,
     if !selector.exists() {
         keys.forbidden(errors, NO_SELECTOR);
     }
-    let (plain, expressions) = (selector.get("matchLabels"), selector.get("matchExpressions"));
+    let plain = selector.get("matchLabels");
+    let expressions = selector.get("matchExpressions");
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     for expression in expressions.items() {
         *counts.entry(text(expression.value, "/key")).or_default() += 1;
@@ -236,12 +235,10 @@ fn spread_keys(keys: &FieldCursor<'_>, selector: &FieldCursor<'_>, is_pod: bool,
 }
 
 pub(crate) fn toleration(toleration: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (key, operator, value, effect) = (
-        toleration.get("key"),
-        toleration.get("operator"),
-        toleration.get("value"),
-        toleration.get("effect"),
-    );
+    let key = toleration.get("key");
+    let operator = toleration.get("operator");
+    let value = toleration.get("value");
+    let effect = toleration.get("effect");
     key.check_if_set(errors, names::qualified_name);
     if key.is_empty() && operator.str() != "Exists" {
         operator.invalid_as(

@@ -28,7 +28,8 @@ pub(crate) fn overhead(overhead: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 fn check(requirements: &FieldCursor<'_>, names: ResourceNameValidator, errors: &mut ErrorList) {
-    let (most, least) = (requirements.get("limits"), requirements.get("requests"));
+    let most = requirements.get("limits");
+    let least = requirements.get("requests");
     let limit_kinds = limits(&most, names, errors);
     let mut kinds = ResourceClasses::default();
     for (name, entry) in least.entries() {
@@ -107,9 +108,11 @@ fn limits(map: &FieldCursor<'_>, names: ResourceNameValidator, errors: &mut Erro
 
 /// A container's claims must be declared by the pod.
 fn claim_names(list: &FieldCursor<'_>, known: Option<&BTreeSet<&str>>, errors: &mut ErrorList) {
-    let (mut seen, mut used) = (BTreeSet::new(), BTreeSet::new());
+    let mut seen = BTreeSet::new();
+    let mut used = BTreeSet::new();
     for claim in list.items() {
-        let (name, request) = (claim.get("name").str().to_owned(), claim.get("request"));
+        let name = claim.get("name").str().to_owned();
+        let request = claim.get("request");
         if name.is_empty() {
             claim.required(errors, "");
             continue;
@@ -191,7 +194,8 @@ pub(crate) fn pod_claims<'a>(claims: &FieldCursor<'a>, is_static: bool, errors: 
 pub(crate) fn resize_policy(policies: &FieldCursor<'_>, restart: &str, errors: &mut ErrorList) {
     let mut seen = HashSet::new();
     for policy in policies.items() {
-        let (name, action) = (policy.get("resourceName"), policy.get("restartPolicy"));
+        let name = policy.get("resourceName");
+        let action = policy.get("restartPolicy");
         if !seen.insert(name.str().to_owned()) {
             policy.duplicate_of(errors, name.str(), "");
         }
@@ -287,7 +291,8 @@ pub(crate) fn aggregate(spec: &Value, which: &str) -> Amounts {
     for c in list(spec, "/containers") {
         add(&mut running, &amounts(c, which));
     }
-    let (mut sidecars, mut starting) = (Amounts::new(), Amounts::new());
+    let mut sidecars = Amounts::new();
+    let mut starting = Amounts::new();
     for c in list(spec, "/initContainers") {
         let mut at_once = amounts(c, which);
         if is_sidecar(c) {

@@ -151,7 +151,8 @@ fn seccomp(profile: &FieldCursor<'_>, errors: &mut ErrorList) {
     if !profile.exists() {
         return;
     }
-    let (kind, local) = (profile.get("type"), profile.get("localhostProfile"));
+    let kind = profile.get("type");
+    let local = profile.get("localhostProfile");
     if kind.is_empty() {
         kind.required(errors, "type is required when seccompProfile is set");
     } else {
@@ -173,7 +174,8 @@ fn app_armor(profile: &FieldCursor<'_>, errors: &mut ErrorList) {
     if !profile.exists() {
         return;
     }
-    let (kind, local) = (profile.get("type"), profile.get("localhostProfile"));
+    let kind = profile.get("type");
+    let local = profile.get("localhostProfile");
     match kind.str() {
         "Localhost" => {
             if !local.exists() || local.is_empty() {

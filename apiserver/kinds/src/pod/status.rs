@@ -47,7 +47,8 @@ pub(super) fn keep_omitted_fields(status: &mut Value, old: &Value) {
 }
 
 pub(crate) fn update(root: &FieldCursor<'_>, old: &Value, errors: &mut ErrorList) {
-    let (metadata, status) = (root.get("metadata"), root.get("status"));
+    let metadata = root.get("metadata");
+    let status = root.get("status");
     annotations::update(&metadata.get("annotations"), &old["metadata"]["annotations"], errors);
     annotations::pod(&metadata.get("annotations"), &root.get("spec"), errors);
     for condition in status.get("conditions").items() {
@@ -108,7 +109,8 @@ fn transitions(new: &FieldCursor<'_>, old: &[Value], spec: &Value, kind: &str, e
     if kind != "ephemeralContainers" && may_restart_all(spec) {
         return;
     }
-    let (statuses, containers) = (by_name(list(new.value, "")), by_name(list(spec, &format!("/{kind}"))));
+    let statuses = by_name(list(new.value, ""));
+    let containers = by_name(list(spec, &format!("/{kind}")));
     for (index, was) in old.iter().enumerate() {
         let ended = &was["state"]["terminated"];
         let now = statuses.get(text(was, "/name"));
@@ -146,7 +148,8 @@ fn may_restart(spec: &Value, kind: &str, container: &Value, code: i64) -> bool {
 }
 
 fn claims(statuses: &FieldCursor<'_>, claims: &[Value], errors: &mut ErrorList) {
-    let (claims, mut seen) = (by_name(claims), HashSet::new());
+    let claims = by_name(claims);
+    let mut seen = HashSet::new();
     for status in statuses.items() {
         let name = status.get("name");
         if !claims.contains_key(name.str()) {

@@ -34,7 +34,8 @@ const MAX_SEARCH_LIST_CHARS: usize = 2048;
 
 /// Validates the metadata and spec of a pod, for any operation.
 pub(crate) fn pod(root: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (metadata, spec) = (root.get("metadata"), root.get("spec"));
+    let metadata = root.get("metadata");
+    let spec = root.get("spec");
     let owner = PodSpecOwner {
         is_pod: true,
         is_static: metadata.value["annotations"].get(annotations::MIRROR).is_some(),
@@ -82,9 +83,11 @@ pub(crate) fn pod_create(root: &FieldCursor<'_>, errors: &mut ErrorList) {
 
 /// Validates a workload's pod template.
 pub(crate) fn template(template: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (metadata, spec) = (template.get("metadata"), template.get("spec"));
+    let metadata = template.get("metadata");
+    let spec = template.get("spec");
     // Upstream leaves `metadata` out of these paths.
-    let (labels_path, path) = (format!("{template}.labels"), format!("{template}.annotations"));
+    let labels_path = format!("{template}.labels");
+    let path = format!("{template}.annotations");
     labels(&FieldCursor::root(&labels_path, metadata.get("labels").value), errors);
     let notes = FieldCursor::root(&path, metadata.get("annotations").value);
     annotations::keys(&notes, errors);
@@ -204,7 +207,9 @@ fn host_network_ports(spec: &FieldCursor<'_>, owner: PodSpecOwner<'_>, errors: &
 
 fn dns_config(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     let config = spec.get("dnsConfig");
-    let (servers, searches, options) = (config.get("nameservers"), config.get("searches"), config.get("options"));
+    let servers = config.get("nameservers");
+    let searches = config.get("searches");
+    let options = config.get("options");
     if spec.get("dnsPolicy").str() == "None" {
         if !config.exists() {
             return config.required(errors, "must provide `dnsConfig` when `dnsPolicy` is None");
@@ -245,7 +250,8 @@ fn dns_config(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 fn gates(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (readiness, scheduling) = (spec.get("readinessGates"), spec.get("schedulingGates"));
+    let readiness = spec.get("readinessGates");
+    let scheduling = spec.get("schedulingGates");
     for gate in readiness.items() {
         gate.get("conditionType").check(errors, names::qualified_name);
     }

@@ -202,7 +202,8 @@ fn downward_file(source: &FieldCursor<'_>, item: &FieldCursor<'_>, errors: &mut 
     let at = source.with_value(item.value);
     at.require(errors, &["path"]);
     validate_non_reserved_path(&at.get("path"), errors);
-    let (by_field, by_resource) = (at.get("fieldRef"), at.get("resourceFieldRef"));
+    let by_field = at.get("fieldRef");
+    let by_resource = at.get("resourceFieldRef");
     if by_field.exists() {
         field_ref(&by_field, FIELDS, errors);
         if by_resource.exists() {
@@ -257,7 +258,8 @@ fn projected(volume: &FieldCursor<'_>, errors: &mut ErrorList) {
             distinct(volume, path.str(), path.str(), &mut paths, errors);
         }
         token(volume, &source.get("serviceAccountToken"), errors);
-        let (bundle, certificate) = (source.get("clusterTrustBundle"), source.get("podCertificate"));
+        let bundle = source.get("clusterTrustBundle");
+        let certificate = source.get("podCertificate");
         if bundle.exists() {
             certificate_projections::trust_bundle(&bundle, errors);
         }
@@ -286,7 +288,8 @@ fn token(volume: &FieldCursor<'_>, token: &FieldCursor<'_>, errors: &mut ErrorLi
     if !token.exists() {
         return;
     }
-    let (seconds, path) = (token.get("expirationSeconds"), token.get("path"));
+    let seconds = token.get("expirationSeconds");
+    let path = token.get("path");
     if seconds.number() < *TOKEN_SECONDS.start() {
         seconds.invalid_as(
             errors,

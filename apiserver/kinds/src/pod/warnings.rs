@@ -81,7 +81,8 @@ pub(crate) fn node_label(key: &str) -> Option<&'static str> {
 /// Warnings for one node selector term.
 pub(crate) fn node_selector_term(term: &FieldCursor<'_>, check_values: bool, warnings: &mut Vec<String>) {
     for expression in term.get("matchExpressions").items() {
-        let (key, values) = (expression.get("key"), expression.get("values"));
+        let key = expression.get("key");
+        let values = expression.get("values");
         if let Some(message) = node_label(key.str()) {
             warnings.push(format!("{key}: {} is {message}", key.str()));
         }
@@ -96,7 +97,8 @@ pub(crate) fn node_selector_term(term: &FieldCursor<'_>, check_values: bool, war
 /// Warnings for a pod, or for a template at a path.
 pub(crate) fn warnings(holder: &FieldCursor<'_>, is_template: bool) -> Vec<String> {
     let mut warnings = Vec::new();
-    let (metadata, spec) = (holder.get("metadata"), holder.get("spec"));
+    let metadata = holder.get("metadata");
+    let spec = holder.get("spec");
     node_choice(&spec, &mut warnings);
     let notes = metadata.get("annotations");
     for (key, message) in ANNOTATIONS {
@@ -170,7 +172,8 @@ fn node_choice(spec: &FieldCursor<'_>, warnings: &mut Vec<String>) {
     }
     let affinity = spec.get("affinity");
     let node = affinity.get("nodeAffinity");
-    let (required, preferred) = (node.get(REQUIRED), node.get(PREFERRED));
+    let required = node.get(REQUIRED);
+    let preferred = node.get(PREFERRED);
     for term in required.get("nodeSelectorTerms").items() {
         node_selector_term(&term, false, warnings);
     }
@@ -178,7 +181,8 @@ fn node_choice(spec: &FieldCursor<'_>, warnings: &mut Vec<String>) {
         node_selector_term(&term.get("preference"), true, warnings);
     }
     for constraint in spec.get("topologySpreadConstraints").items() {
-        let (key, selector) = (constraint.get("topologyKey"), constraint.get("labelSelector"));
+        let key = constraint.get("topologyKey");
+        let selector = constraint.get("labelSelector");
         if let Some(message) = node_label(key.str()) {
             warnings.push(format!("{key}: {} is {message}", key.str()));
         }
@@ -195,7 +199,8 @@ fn no_selector(selector: &FieldCursor<'_>, warnings: &mut Vec<String>) {
 fn pod_affinity(affinity: &FieldCursor<'_>, warnings: &mut Vec<String>) {
     for name in ["podAffinity", "podAntiAffinity"] {
         let pods = affinity.get(name);
-        let (required, preferred) = (pods.get(REQUIRED), pods.get(PREFERRED));
+        let required = pods.get(REQUIRED);
+        let preferred = pods.get(PREFERRED);
         for term in required.items() {
             no_selector(&term.get("labelSelector"), warnings);
         }
@@ -263,8 +268,11 @@ fn overlapping_files(volume: &FieldCursor<'_>, warnings: &mut Vec<String>) {
     let value = volume.value;
     let name = text(value, "/name");
     let named = |kind, source, field| FileSource(kind, Some(text(source, field)));
-    let (own, fields) = (FileSource("", None), FileSource("DownwardAPI", None));
-    let (map, secret, downward) = (&value["configMap"], &value["secret"], &value["downwardAPI"]);
+    let own = FileSource("", None);
+    let fields = FileSource("DownwardAPI", None);
+    let map = &value["configMap"];
+    let secret = &value["secret"];
+    let downward = &value["downwardAPI"];
     warn_overlaps(name, named("ConfigMap", map, "/name"), files(map, own), warnings);
     warn_overlaps(
         name,
@@ -278,7 +286,8 @@ fn overlapping_files(volume: &FieldCursor<'_>, warnings: &mut Vec<String>) {
         if is_unset(source) {
             warnings.push(format!("volume {name:?} (Projected) has no sources provided"));
         }
-        let (map, secret) = (&source["configMap"], &source["secret"]);
+        let map = &source["configMap"];
+        let secret = &source["secret"];
         all.extend(files(map, named("ConfigMap", map, "/name")));
         all.extend(files(secret, named("Secret", secret, "/name")));
         all.extend(files(&source["downwardAPI"], fields));
@@ -343,7 +352,8 @@ pub(crate) fn fractions(amounts: &FieldCursor<'_>, warnings: &mut Vec<String>) {
 fn variables(env: &FieldCursor<'_>, warnings: &mut Vec<String>) {
     let mut seen = HashSet::new();
     for variable in env.items() {
-        let (name, value) = (variable.get("name"), variable.get("value"));
+        let name = variable.get("name");
+        let value = variable.get("value");
         if seen.insert(name.str().to_owned()) {
             continue;
         }

@@ -62,9 +62,10 @@ pub(crate) static REQUEST: SimpleStrategy = SimpleStrategy {
 /// The longest lifetime that a signer may be asked for.
 pub(crate) fn max_lifetime_seconds(signer: &str) -> i64 {
     let domain = signer.split('/').next().unwrap_or_default();
-    match domain == "kubernetes.io" || domain.ends_with(".kubernetes.io") {
-        true => DAY,
-        false => 91 * DAY,
+    if domain == "kubernetes.io" || domain.ends_with(".kubernetes.io") {
+        DAY
+    } else {
+        91 * DAY
     }
 }
 

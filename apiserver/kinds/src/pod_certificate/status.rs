@@ -90,7 +90,8 @@ fn issued(status: &FieldCursor<'_>, spec: &Value, now: Timestamp, errors: &mut E
     }
     let der = request_der(spec);
     let is_for_request = X509CertificationRequest::from_der(&der).is_ok_and(|(_, request)| {
-        let (wanted, found) = (&request.certification_request_info.subject_pki, leaf.public_key());
+        let wanted = &request.certification_request_info.subject_pki;
+        let found = leaf.public_key();
         wanted.algorithm.algorithm == found.algorithm.algorithm && wanted.subject_public_key == found.subject_public_key
     });
     if !is_for_request {
@@ -130,9 +131,10 @@ fn parse_leaf(blocks: &[pem::Pem]) -> Result<X509Certificate<'_>, &'static str> 
         return Err("issued certificate chain must consist entirely of CERTIFICATE PEM blocks");
     }
     let leaf = parse(leaf).ok_or("leaf certificate does not parse as valid X.509")?;
-    match intermediates.iter().all(|block| parse(block).is_some()) {
-        true => Ok(leaf),
-        false => Err("intermediate certificate does not parse as valid X.509"),
+    if intermediates.iter().all(|block| parse(block).is_some()) {
+        Ok(leaf)
+    } else {
+        Err("intermediate certificate does not parse as valid X.509")
     }
 }
 
@@ -159,11 +161,10 @@ fn name_fault<'a>(name: &GeneralName<'a>) -> Option<(&'a str, &'static str)> {
 /// The first rule that the certificate's validity period or the status's times break.
 fn time_fault(status: &FieldCursor<'_>, leaf: &X509Certificate<'_>, most: i64, now: Timestamp) -> Option<FieldError> {
     let seconds = |name: &str| status.get(name).str().parse().map_or(0, Timestamp::as_second);
-    let (start, end) = (
-        leaf.validity().not_before.timestamp(),
-        leaf.validity().not_after.timestamp(),
-    );
-    let (lifetime, refresh) = (end - start, seconds("beginRefreshAt"));
+    let start = leaf.validity().not_before.timestamp();
+    let end = leaf.validity().not_after.timestamp();
+    let lifetime = end - start;
+    let refresh = seconds("beginRefreshAt");
     let too_long = format!("leaf certificate lifetime must be <= spec.maxExpirationSeconds ({most})");
     let rules = [
         (

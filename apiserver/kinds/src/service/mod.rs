@@ -34,9 +34,10 @@ const COLUMNS: &[TableColumn] = &[
 
 /// Validates the name of a Service, also where an Ingress refers to one.
 pub(crate) fn validate_name(name: &str) -> Vec<String> {
-    match Feature::RelaxedServiceNameValidation.enabled() {
-        true => names::dns1123_label(name),
-        false => names::dns1035_label(name),
+    if Feature::RelaxedServiceNameValidation.enabled() {
+        names::dns1123_label(name)
+    } else {
+        names::dns1035_label(name)
     }
 }
 
@@ -316,7 +317,8 @@ fn external_ip(service: &Value) -> String {
 
 fn ports_cell(service: &Value) -> String {
     let one = |p: &Value| {
-        let (port, protocol) = (p.get("port").and_then(Value::as_i64).unwrap_or(0), text(p, "/protocol"));
+        let port = p.get("port").and_then(Value::as_i64).unwrap_or(0);
+        let protocol = text(p, "/protocol");
         match p.get("nodePort").and_then(Value::as_i64) {
             Some(node) if node > 0 => format!("{port}:{node}/{protocol}"),
             _ => format!("{port}/{protocol}"),

@@ -22,10 +22,12 @@ const AFFINITY_LIMIT: i64 = 86400;
 
 /// Validates a service, for both create and update.
 pub(crate) fn service(root: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (metadata, spec) = (root.get("metadata"), root.get("spec"));
+    let metadata = root.get("metadata");
+    let spec = root.get("spec");
     let kind = spec.get("type").str();
     let annotations = metadata.get("annotations");
-    let (hints, mode) = (annotations.key(HINTS), annotations.key(MODE));
+    let hints = annotations.key(HINTS);
+    let mode = annotations.key(MODE);
     if hints.exists() && mode.exists() && hints.value != mode.value {
         mode.invalid(
             errors,
@@ -131,7 +133,8 @@ fn distinct_ports(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
 
 fn affinity(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     const WHEN: &str = "when session affinity type is ClientIP";
-    let (affinity, config) = (spec.get("sessionAffinity"), spec.get("sessionAffinityConfig"));
+    let affinity = spec.get("sessionAffinity");
+    let config = spec.get("sessionAffinityConfig");
     affinity.required_one_of(errors, values("ServiceSpec", "sessionAffinity"));
     let client = config.get("clientIP");
     let seconds = client.get("timeoutSeconds");
@@ -150,7 +153,9 @@ fn affinity(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
 
 /// Validates that cluster IPs and IP families are consistent.
 pub(crate) fn addresses(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (single, many, families) = (spec.get("clusterIP"), spec.get("clusterIPs"), spec.get("ipFamilies"));
+    let single = spec.get("clusterIP");
+    let many = spec.get("clusterIPs");
+    let families = spec.get("ipFamilies");
     let first = many.items().next().map(|ip| ip.str().to_owned());
     match (single.is_empty(), first) {
         (false, None) => many.required(errors, ""),
@@ -205,10 +210,8 @@ pub(crate) fn addresses(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 fn source_ranges(spec: &FieldCursor<'_>, annotations: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (ranges, shown) = (
-        spec.get("loadBalancerSourceRanges"),
-        spec.get("LoadBalancerSourceRanges"),
-    );
+    let ranges = spec.get("loadBalancerSourceRanges");
+    let shown = spec.get("LoadBalancerSourceRanges");
     let balanced = spec.get("type").str() == "LoadBalancer";
     let annotation = annotations.key(SOURCE_RANGES);
     let trimmed = |text: &str| json!(text.trim());
@@ -235,7 +238,8 @@ fn source_ranges(spec: &FieldCursor<'_>, annotations: &FieldCursor<'_>, errors: 
 
 fn balancer(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     let balanced = spec.get("type").str() == "LoadBalancer";
-    let (allocate, class) = (spec.get("allocateLoadBalancerNodePorts"), spec.get("loadBalancerClass"));
+    let allocate = spec.get("allocateLoadBalancerNodePorts");
+    let class = spec.get("loadBalancerClass");
     if allocate.exists() && !balanced {
         allocate.forbidden(errors, ONLY_BALANCERS);
     }
@@ -251,7 +255,8 @@ fn balancer(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
 
 fn traffic(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     let kind = spec.get("type").str();
-    let (external, internal) = (spec.get("externalTrafficPolicy"), spec.get("internalTrafficPolicy"));
+    let external = spec.get("externalTrafficPolicy");
+    let internal = spec.get("internalTrafficPolicy");
     if super::is_reachable(spec.value) {
         external.required_one_of(errors, values("ServiceSpec", "internalTrafficPolicy"));
     } else if !external.is_empty() {
@@ -283,9 +288,8 @@ pub(crate) fn update(spec: &FieldCursor<'_>, old: &Value, errors: &mut ErrorList
         cluster_ips_update(spec, old, errors);
         families_update(spec, old, errors);
     }
-    let (class, balanced) = (spec.get("loadBalancerClass"), |spec: &Value| {
-        text(spec, "/type") == "LoadBalancer"
-    });
+    let class = spec.get("loadBalancerClass");
+    let balanced = |spec: &Value| text(spec, "/type") == "LoadBalancer";
     if balanced(spec.value) && balanced(old) && !semantically_equal(class.value, &old["loadBalancerClass"]) {
         let shown = if class.exists() {
             class.value.clone()
@@ -320,7 +324,8 @@ fn families_update(spec: &FieldCursor<'_>, old: &Value, errors: &mut ErrorList) 
     if is_headless(spec.value) || is_headless(old) {
         return;
     }
-    let (families, many) = (spec.get("ipFamilies"), spec.get("clusterIPs"));
+    let families = spec.get("ipFamilies");
+    let many = spec.get("clusterIPs");
     let before = list(old, "/ipFamilies");
     let resized = families.len() != before.len();
     // Upstream reports the addresses if the number of families changes.
@@ -344,7 +349,9 @@ fn released(spec: &FieldCursor<'_>, before: usize, now: usize, what: &str, error
 pub(crate) fn balancer_status(status: &FieldCursor<'_>, errors: &mut ErrorList) {
     let ingress = status.get("ingress");
     for entry in ingress.items() {
-        let (address, mode, host) = (entry.get("ip"), entry.get("ipMode"), entry.get("hostname"));
+        let address = entry.get("ip");
+        let mode = entry.get("ipMode");
+        let host = entry.get("hostname");
         if !address.is_empty() {
             ip::ip(&address, errors);
         }
@@ -367,7 +374,8 @@ pub(crate) fn host_name(host: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 pub(crate) fn status(root: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (spec, status) = (root.get("spec"), root.get("status"));
+    let spec = root.get("spec");
+    let status = root.get("status");
     let balancer = status.get("loadBalancer");
     let ingress = balancer.get("ingress");
     if spec.get("type").str() != "LoadBalancer" && !ingress.is_empty() {
@@ -379,8 +387,10 @@ pub(crate) fn status(root: &FieldCursor<'_>, errors: &mut ErrorList) {
 /// Warnings for deprecated or ineffective fields.
 pub(crate) fn warnings(root: &FieldCursor<'_>) -> Vec<String> {
     let mut warnings = Vec::new();
-    let (metadata, spec) = (root.get("metadata"), root.get("spec"));
-    let (kind, external) = (spec.get("type").str(), spec.get("externalIPs"));
+    let metadata = root.get("metadata");
+    let spec = root.get("spec");
+    let kind = spec.get("type").str();
+    let external = spec.get("externalIPs");
     if metadata.get("annotations").key(HINTS).exists() {
         warnings.push(format!("annotation {HINTS} is deprecated, please use {MODE} instead"));
     }

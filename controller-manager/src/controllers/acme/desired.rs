@@ -193,9 +193,10 @@ fn add_ingress(ingress: &Ingress, all: &mut BTreeMap<ObjectKey, DesiredCertifica
         };
         let named: BTreeSet<String> = tls.hosts.iter().flatten().map(|host| host.to_lowercase()).collect();
         let ruled = spec.rules.iter().flatten().filter_map(|rule| rule.host.as_ref());
-        let hosts = match named.is_empty() {
-            true => ruled.map(|host| host.to_lowercase()).collect(),
-            false => named,
+        let hosts = if named.is_empty() {
+            ruled.map(|host| host.to_lowercase()).collect()
+        } else {
+            named
         };
         let more = DesiredCertificate {
             hosts: hosts.into_iter().filter(|host| !host.is_empty()).collect(),

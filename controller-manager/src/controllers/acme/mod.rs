@@ -70,7 +70,9 @@ fn resync_key() -> ObjectKey {
 
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue::<ObjectKey>("acme");
-    let (client, shutdown, events) = (setup.client.clone(), setup.shutdown.clone(), setup.events("acme"));
+    let client = setup.client.clone();
+    let shutdown = setup.shutdown.clone();
+    let events = setup.events("acme");
     let by_settings = queue.clone();
     setup.informers.acme.on_event(move |_| by_settings.add(resync_key()));
     let by_credentials = queue.clone();
@@ -566,9 +568,10 @@ impl AcmeController {
         data.insert("tls.crt".to_owned(), ByteString(issued.chain.into_bytes()));
         data.insert("tls.key".to_owned(), ByteString(issued.key.into_bytes()));
         let secrets = self.client.api::<Secret>();
-        let written = match is_new {
-            true => secrets.create(&secret).await,
-            false => secrets.update(&secret).await,
+        let written = if is_new {
+            secrets.create(&secret).await
+        } else {
+            secrets.update(&secret).await
         };
         match written {
             Ok(_) => Ok(held),

@@ -287,9 +287,10 @@ async fn validation_errors(order: &mut Order) -> String {
             .filter(|challenge| challenge.status == ChallengeStatus::Invalid);
         found.extend(failed.filter_map(|challenge| Some(format!("{host}: {}", challenge.error.as_ref()?))));
     }
-    match found.is_empty() {
-        true => "the CA rejected the order without a reason".to_owned(),
-        false => found.join("; "),
+    if found.is_empty() {
+        "the CA rejected the order without a reason".to_owned()
+    } else {
+        found.join("; ")
     }
 }
 

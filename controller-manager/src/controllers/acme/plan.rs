@@ -337,9 +337,11 @@ mod tests {
     #[test]
     fn certificate_is_ordered_when_due() {
         let key = ObjectKey::new("shop", "tls");
-        let (mine, theirs) = (secret(&["a.test", "b.test"], Some(SERVER)), secret(&["a.test"], None));
+        let mine = secret(&["a.test", "b.test"], Some(SERVER));
+        let theirs = secret(&["a.test"], None);
         let staged = secret(&["a.test"], Some("https://staging.test"));
-        let (early, late) = (at("2026-02-15T00:00:00Z"), at("2026-03-03T00:00:00Z"));
+        let early = at("2026-02-15T00:00:00Z");
+        let late = at("2026-03-03T00:00:00Z");
         for (hosts, held, now, is_due) in [
             (&["a.test"][..], Some(&mine), early, false),
             (&["a.test", "b.test"], Some(&mine), early, false),
@@ -372,9 +374,13 @@ mod tests {
     /// Simulates from a certificate's first day and returns the times of renewal information requests and of orders.
     /// Each order yields another certificate with the same validity.
     fn simulate(until: &str, says: impl Fn(Timestamp) -> RenewalInfoResponse) -> (Vec<Timestamp>, Vec<Timestamp>) {
-        let (key, hosts) = (ObjectKey::new("shop", "tls"), wanted(&["a.test"]));
-        let (mut now, mut tries, mut advice) = (at("2026-01-01T00:00:00Z"), None, None);
-        let (mut questions, mut orders) = (Vec::new(), Vec::new());
+        let key = ObjectKey::new("shop", "tls");
+        let hosts = wanted(&["a.test"]);
+        let mut now = at("2026-01-01T00:00:00Z");
+        let mut tries = None;
+        let mut advice = None;
+        let mut questions = Vec::new();
+        let mut orders = Vec::new();
         let mut held = secret_with_serial(&["a.test"], Some(SERVER), Some(1));
         while now < at(until) {
             match decide(
@@ -403,7 +409,8 @@ mod tests {
 
     #[test]
     fn certificate_is_renewed_in_suggested_window() {
-        let (nothing, usual) = (RenewalInfoResponse::default(), window("03-10", "03-12"));
+        let nothing = RenewalInfoResponse::default();
+        let usual = window("03-10", "03-12");
         // The window in January, the window afterwards, and the expected range for the order.
         for (first, then, days) in [
             (nothing, nothing, ["02-27", "03-02"]),
@@ -456,11 +463,9 @@ mod tests {
             authority: "-_8".to_owned(),
             serial: "AIA".to_owned(),
         };
-        let (key, early, over) = (
-            ObjectKey::new("shop", "tls"),
-            "2026-01-02T00:00:00Z",
-            "2026-04-02T00:00:00Z",
-        );
+        let key = ObjectKey::new("shop", "tls");
+        let early = "2026-01-02T00:00:00Z";
+        let over = "2026-04-02T00:00:00Z";
         for (hosts, server, now, expected) in [
             (&["a.test"][..], SERVER, early, CertificateAction::Ask(id.clone())),
             (&["a.test"], SERVER, over, CertificateAction::Order(Some(id.clone()))),
@@ -487,8 +492,11 @@ mod tests {
     #[test]
     fn repeated_orders_back_off() {
         let key = ObjectKey::new("shop", "tls");
-        let (hosts, start) = (wanted(&["a.test"]), at("2026-02-15T00:00:00Z"));
-        let (mut now, mut tries, mut orders) = (start, None::<OrderAttempts>, Vec::new());
+        let hosts = wanted(&["a.test"]);
+        let start = at("2026-02-15T00:00:00Z");
+        let mut now = start;
+        let mut tries = None::<OrderAttempts>;
+        let mut orders = Vec::new();
         while now.duration_since(start) < SignedDuration::from_hours(72) {
             match decide(&key, &hosts, None, (tries.as_ref(), None), SERVER, now) {
                 CertificateAction::Order(_) => {

@@ -113,12 +113,13 @@ fn validate_url(key: &str, text: &str, schemes: &[&str]) -> Result<(), String> {
         let scheme = uri.scheme_str().unwrap_or_default();
         schemes.contains(&scheme) && uri.host().is_some_and(|host| !host.is_empty())
     });
-    match is_good {
-        true => Ok(()),
-        false => Err(format!(
+    if is_good {
+        Ok(())
+    } else {
+        Err(format!(
             "{key}: invalid URL {text:?}; expected {}://...",
             schemes.join(":// or ")
-        )),
+        ))
     }
 }
 

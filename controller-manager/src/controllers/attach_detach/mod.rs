@@ -32,9 +32,10 @@ const VOLUME_BUSY_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue::<ObjectKey>("attach_detach");
     enqueue_node(&queue, &mut setup.informers.pods, |pod: &CachedPod| {
-        match !pod.claims.is_empty() {
-            true => pods::node(pod).to_owned(),
-            false => String::new(),
+        if !pod.claims.is_empty() {
+            pods::node(pod).to_owned()
+        } else {
+            String::new()
         }
     });
     enqueue_node(&queue, &mut setup.informers.nodes, |node: &Node| node.name().to_owned());
@@ -52,7 +53,8 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             _ => last.lock().remove(node.name()),
         };
     });
-    let (client, events) = (setup.client.clone(), setup.events("attachdetach-controller"));
+    let client = setup.client.clone();
+    let events = setup.events("attachdetach-controller");
     setup.run("attach_detach", queue, 4, move |caches| {
         let attacher = Arc::new(AttachDetachController {
             client,
@@ -146,7 +148,8 @@ impl AttachDetachController {
             attachments: &attachments,
         };
         let plan = {
-            let (mut unused, mut begun) = (self.unused.lock(), self.begun.lock());
+            let mut unused = self.unused.lock();
+            let mut begun = self.begun.lock();
             let is_wanted = |it: &VolumeAttachment| volume_of(it).is_some_and(|volume| wanted.contains_key(volume));
             for attachment in attachments.iter().filter(|it| is_wanted(it)) {
                 unused.remove(attachment.name());
@@ -190,7 +193,8 @@ impl AttachDetachController {
             }
         }
         for attachment in &plan.detach {
-            let (api, how) = (self.client.api::<VolumeAttachment>(), DeleteParams::default());
+            let api = self.client.api::<VolumeAttachment>();
+            let how = DeleteParams::default();
             if let Err(error) = api.delete("", attachment, &how).await
                 && !error.is_not_found()
             {
@@ -213,10 +217,8 @@ impl AttachDetachController {
             .iter()
             .filter(|it| it.spec.attacher == predicates::attachment::SAN_ATTACHER);
         for attachment in own.filter(|it| !it.status.as_ref().is_some_and(|status| status.attached)) {
-            let (api, patch) = (
-                self.client.api::<VolumeAttachment>(),
-                Patch::Merge(json!({"status": {"attached": true}})),
-            );
+            let api = self.client.api::<VolumeAttachment>();
+            let patch = Patch::Merge(json!({"status": {"attached": true}}));
             if let Err(error) = api.patch("", attachment.name(), "status", &patch).await
                 && !error.is_not_found()
             {

@@ -416,7 +416,9 @@ mod tests {
         let mut theirs = VolumeAttachment::default();
         theirs.metadata.name = Some("by-hand".into());
         theirs.spec.source.persistent_volume_name = Some("pv-a".into());
-        let (node, nothing, attachments) = (node("True", false, vec![]), BTreeMap::new(), [Arc::new(theirs)]);
+        let node = node("True", false, vec![]);
+        let nothing = BTreeMap::new();
+        let attachments = [Arc::new(theirs)];
         let seen = NodeVolumeState {
             name: "n",
             node: Some(&node),
@@ -451,7 +453,8 @@ mod tests {
             volume: Arc::new(lun(&["ReadWriteOnce"], false)),
             pods: Vec::new(),
         };
-        let (wanted, released) = ([("lun".to_owned(), volume)].into(), node("True", false, Vec::new()));
+        let wanted = [("lun".to_owned(), volume)].into();
+        let released = node("True", false, Vec::new());
         let seen = NodeVolumeState {
             name: "n",
             node: Some(&released),

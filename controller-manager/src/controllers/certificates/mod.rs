@@ -87,7 +87,8 @@ pub(crate) fn start_approving(setup: &mut ControllerSetup) {
     setup.run("certificate_approving", queue, 1, move |caches| {
         let caches = Arc::new(caches);
         move |key| {
-            let (client, caches) = (client.clone(), caches.clone());
+            let client = client.clone();
+            let caches = caches.clone();
             let heartbeats = heartbeats.clone();
             async move { approve(&client, &caches, &heartbeats, key).await }
         }
@@ -281,7 +282,9 @@ pub(crate) fn start_signing(setup: &mut ControllerSetup) {
     setup.run("certificate_signing", queue, 1, move |caches| {
         let requests = caches.signing_requests;
         move |key| {
-            let (client, requests, signing) = (client.clone(), requests.clone(), signing.clone());
+            let client = client.clone();
+            let requests = requests.clone();
+            let signing = signing.clone();
             async move { sign_one(&client, &requests, &signing, key).await }
         }
     });
@@ -335,7 +338,8 @@ pub(crate) fn start_cleaning(setup: &mut ControllerSetup) {
     setup.run("certificate_cleaner", queue, 1, move |caches| {
         let requests = caches.signing_requests;
         move |key| {
-            let (client, requests) = (client.clone(), requests.clone());
+            let client = client.clone();
+            let requests = requests.clone();
             async move { clean(&client, &requests, key).await }
         }
     });

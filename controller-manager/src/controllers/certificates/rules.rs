@@ -338,10 +338,8 @@ mod tests {
 
     #[test]
     fn each_signer_enforces_its_rules() {
-        let (client, serving) = (
-            ["digital signature", "client auth"],
-            ["digital signature", "server auth"],
-        );
+        let client = ["digital signature", "client auth"];
+        let serving = ["digital signature", "server auth"];
         let user = ParsedCsr {
             common_name: "jane".into(),
             ..ParsedCsr::default()
@@ -387,10 +385,8 @@ mod tests {
 
     #[test]
     fn only_node_requests_are_auto_approved() {
-        let (client, serving) = (
-            ["digital signature", "client auth"],
-            ["digital signature", "server auth"],
-        );
+        let client = ["digital signature", "client auth"];
+        let serving = ["digital signature", "server auth"];
         let proxy = ParsedCsr {
             common_name: PROXY.0.into(),
             organizations: vec![PROXY.1.into()],

@@ -34,17 +34,20 @@ const CACHE_LAG_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue("deployment");
     setup.informers.deployments.on_event(enqueue(&queue));
-    let (waking, deployments) = (queue.clone(), setup.informers.deployments.lazy_cache());
+    let waking = queue.clone();
+    let deployments = setup.informers.deployments.lazy_cache();
     setup
         .informers
         .replica_sets
         .on_event(move |event| wake_owners(event, &deployments, |key| waking.add(key)));
-    let (waking, sets) = (queue.clone(), setup.informers.replica_sets.lazy_cache());
+    let waking = queue.clone();
+    let sets = setup.informers.replica_sets.lazy_cache();
     setup
         .informers
         .pods
         .on_event(move |event| enqueue_on_pod_termination(event, &sets, &waking));
-    let (client, events) = (setup.client.clone(), setup.events("deployment-controller"));
+    let client = setup.client.clone();
+    let events = setup.events("deployment-controller");
     let workers = setup.config.concurrent_deployment_syncs;
     setup.run("deployment", queue, workers, move |caches| {
         let deployments = Arc::new(DeploymentController {
@@ -154,7 +157,8 @@ impl DeploymentController {
     }
 
     async fn apply(&self, deployment: &Arc<Deployment>, changes: Vec<DeploymentChange>) -> Result<Action, Error> {
-        let (mut deployment, mut action) = (deployment.clone(), Action::Done);
+        let mut deployment = deployment.clone();
+        let mut action = Action::Done;
         let sets = self.client.api::<ReplicaSet>();
         for change in changes {
             match change {

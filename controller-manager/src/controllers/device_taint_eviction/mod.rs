@@ -67,20 +67,23 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
         waking.add_consumers(event.object());
         waking.add_evicting_rules();
     });
-    let (waking, claims) = (queues.clone(), setup.informers.resource_claims.lazy_cache());
+    let waking = queues.clone();
+    let claims = setup.informers.resource_claims.lazy_cache();
     setup.informers.resource_slices.on_event(move |event| {
         let spec = &event.object().spec;
         let claims = claims.by_index(POOL_INDEX, &pool_name(&spec.driver, &spec.pool.name));
         claims.iter().for_each(|claim| waking.add_consumers(claim));
     });
-    let (waking, claims) = (queues.clone(), setup.informers.resource_claims.lazy_cache());
+    let waking = queues.clone();
+    let claims = setup.informers.resource_claims.lazy_cache();
     setup.informers.device_taint_rules.on_event(move |event| {
         if is_new_spec(event) {
             waking.rules.add_urgent(event.object().key());
             claims.list().iter().for_each(|claim| waking.add_consumers(claim));
         }
     });
-    let (client, events) = (setup.client.clone(), setup.events("device-taint-eviction-controller"));
+    let client = setup.client.clone();
+    let events = setup.events("device-taint-eviction-controller");
     let token = setup.shutdown.token();
     setup.task(move |caches| async move {
         let evictor = DeviceTaintEvictionController {

@@ -92,7 +92,8 @@ fn count(number: usize, one: &str, many: &str) -> String {
 
 /// The rule's condition, with upstream's reasons and messages.
 pub(super) fn rule_condition(rule: &DeviceTaintRule, impact: &RuleImpact, now: Timestamp) -> Condition {
-    let (effect, pending) = (rule.spec.taint.effect.as_str(), impact.pending.len());
+    let effect = rule.spec.taint.effect.as_str();
+    let pending = impact.pending.len();
     let namespaces: BTreeSet<&str> = impact.pending.iter().map(|pod| pod.namespace.as_str()).collect();
     let namespaces = count(namespaces.len(), "namespace", "different namespaces");
     let (reason, message) = match effect {

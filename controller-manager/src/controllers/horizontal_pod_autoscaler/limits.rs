@@ -157,7 +157,8 @@ impl ScalingHistory {
         window: Duration,
         now: Instant,
     ) -> LimitedRecommendation {
-        let (up, down) = (behavior.scale_up.as_ref(), behavior.scale_down.as_ref());
+        let up = behavior.scale_up.as_ref();
+        let down = behavior.scale_down.as_ref();
         let up_window = stabilization_window(up).unwrap_or_default();
         let down_window = stabilization_window(down).unwrap_or(window);
         let within = |window: Duration| {
@@ -169,10 +170,8 @@ impl ScalingHistory {
         };
         // No change while the current count is between the lowest recommendation of the scale-up window and the
         // highest of the scale-down window.
-        let (lowest, highest) = (
-            within(up_window).fold(wish, i32::min),
-            within(down_window).fold(wish, i32::max),
-        );
+        let lowest = within(up_window).fold(wish, i32::min);
+        let highest = within(down_window).fold(wish, i32::max);
         let steady = range.current.max(lowest).min(highest);
         self.wishes
             .retain(|moment| now.duration_since(moment.at) <= up_window.max(down_window));

@@ -52,7 +52,8 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             waking.add(event.object().key());
         }
     });
-    let (client, events) = (setup.client.clone(), setup.events("horizontal-pod-autoscaler"));
+    let client = setup.client.clone();
+    let events = setup.events("horizontal-pod-autoscaler");
     let settings = setup.config.horizontal_pod_autoscaler;
     let workers = setup.config.concurrent_horizontal_pod_autoscaler_syncs;
     setup.run("horizontalpodautoscaler", queue, workers, move |caches| {
@@ -127,7 +128,8 @@ impl HorizontalController {
         scale: Scale,
         report: &mut StatusBuilder,
     ) {
-        let (key, before) = (autoscaler.key(), current_replicas(&scale));
+        let key = autoscaler.key();
+        let before = current_replicas(&scale);
         let measurement = match scaling_mode(spec(autoscaler), before, report) {
             ScalingMode::Measured => self.measure(autoscaler, &scale).await,
             ScalingMode::Paused | ScalingMode::Bounded { .. } => Ok(Measurement::default()),

@@ -110,7 +110,8 @@ pub(crate) fn plan(
     now: Now,
 ) -> Option<Rescale> {
     let autoscaler = seen.autoscaler;
-    let (spec, current) = (spec(autoscaler), current_replicas(seen.scale));
+    let spec = spec(autoscaler);
+    let current = current_replicas(seen.scale);
     let message = "the HPA controller was able to get the target's current scale";
     report.set_condition(HpaConditionType::AbleToScale, true, "SucceededGetScale", message);
     history.seed(current, now.monotonic);
@@ -162,7 +163,8 @@ fn best_proposal(
             return (None, Vec::new());
         }
     };
-    let (spec, current) = (spec(seen.autoscaler), current_replicas(seen.scale));
+    let spec = spec(seen.autoscaler);
+    let current = current_replicas(seen.scale);
     let specs = spec.metrics.as_deref().unwrap_or_default();
     let target = ScaleTarget {
         pods: &measurement.pods,
@@ -173,7 +175,9 @@ fn best_proposal(
         youth: settings.youth,
         now,
     };
-    let (mut best, mut faults, mut statuses) = (None::<ReplicaProposal>, Vec::<MetricError>::new(), Vec::new());
+    let mut best = None::<ReplicaProposal>;
+    let mut faults = Vec::<MetricError>::new();
+    let mut statuses = Vec::new();
     for (metric, answer) in specs.iter().zip(&measurement.answers) {
         match propose(metric, answer, &target, seen.autoscaler.namespace()) {
             Ok(proposal) => {
@@ -194,7 +198,9 @@ fn best_proposal(
     if let Some(first) = faults.first().filter(|_| shrinks) {
         let message = format!("the HPA was unable to compute the replica count: {}", first.why);
         report.set_condition(HpaConditionType::ScalingActive, false, first.reason, message);
-        let (invalid, all, first) = (faults.len(), specs.len(), &first.error);
+        let invalid = faults.len();
+        let all = specs.len();
+        let first = &first.error;
         let message = format!("invalid metrics ({invalid} invalid out of {all}), first error is: {first}");
         report.warn("FailedComputeMetricsReplicas", message);
         return (None, statuses);

@@ -66,10 +66,8 @@ fn is_unready(pod: &CachedPod, measured: Timestamp, window: Duration, youth: Sta
     let (Some(ready), Some(started)) = (&pod.ready, pod.started) else {
         return true;
     };
-    let (is_false, since) = (
-        ready.status == "False",
-        ready.last_transition_time.as_ref().map(|time| time.0),
-    );
+    let is_false = ready.status == "False";
+    let since = ready.last_transition_time.as_ref().map(|time| time.0);
     if elapsed(started, now) < youth.cpu_initialization_period {
         is_false || since.is_some_and(|since| measured < since || elapsed(since, measured) < window)
     } else {
@@ -117,7 +115,10 @@ mod tests {
         };
         let mut unstarted = running(300, true, 290);
         unstarted.status.get_or_insert_default().start_time = None;
-        let (ready, unready, missing, leaving) = ("ready", "unready", "missing", "leaving");
+        let ready = "ready";
+        let unready = "unready";
+        let missing = "missing";
+        let leaving = "leaving";
         for (what, pod, sample, cpu, other) in [
             ("a settled one", running(300, true, 290), Some(sample(0)), ready, ready),
             ("no figure", running(300, true, 290), None, missing, missing),
@@ -168,7 +169,8 @@ mod tests {
                 ready,
             ),
         ] {
-            let (pods, samples) = ([cached(&pod)], sample.map(|sample| ("a".to_owned(), sample)));
+            let pods = [cached(&pod)];
+            let samples = sample.map(|sample| ("a".to_owned(), sample));
             let samples: PodSamples = samples.into_iter().collect();
             for (is_cpu, expected) in [(true, cpu), (false, other)] {
                 let census = PodGroups::classify(&pods, &samples, is_cpu, STARTUP_PERIODS, now());

@@ -74,7 +74,8 @@ pub(crate) fn propose(
                 }),
                 ..status_of(spec)
             };
-            let (about, container) = (format!("{} container metric", source.container), &*source.container);
+            let about = format!("{} container metric", source.container);
+            let container = &*source.container;
             resource(target, answer, &source.name, Some(container), &source.target, status)
                 .map_err(fault("FailedGetContainerResourceMetric", about))
         }
@@ -191,7 +192,8 @@ fn object(
     source: &ObjectMetricSource,
     namespace: &str,
 ) -> Result<ReplicaProposal, String> {
-    let (name, described) = (&source.metric.name, &source.described_object);
+    let name = &source.metric.name;
+    let described = &source.described_object;
     let read = || {
         total(answer).map_err(|why| {
             format!(
@@ -330,7 +332,8 @@ fn selector_text(selector: Option<&LabelSelector>) -> String {
     let expressions: String = expressions
         .map(|expression| {
             let values = expression.values.as_deref().unwrap_or_default().join(" ");
-            let (key, operator) = (&expression.key, &expression.operator);
+            let key = &expression.key;
+            let operator = &expression.operator;
             format!("LabelSelectorRequirement{{Key:{key},Operator:{operator},Values:[{values}],}},")
         })
         .collect();

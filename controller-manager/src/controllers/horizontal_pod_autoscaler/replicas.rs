@@ -182,7 +182,9 @@ fn round_up(replicas: f64) -> i32 {
 
 /// Ratio to the target, percent of the requests and average, over the pods that have a request.
 fn utilization(figures: &PodValues<'_>, requests: &PodValues<'_>, wanted: i32) -> Result<(f64, i32, i64), String> {
-    let (mut used, mut asked, mut pods) = (0i64, 0i64, 0i64);
+    let mut used = 0i64;
+    let mut asked = 0i64;
+    let mut pods = 0i64;
     for (pod, figure) in figures {
         if let Some(request) = requests.get(pod) {
             used = used.saturating_add(*figure);

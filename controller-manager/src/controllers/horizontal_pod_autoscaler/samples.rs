@@ -112,7 +112,8 @@ impl PodMetricsList {
         }
         let samples = self.items.iter().filter_map(|pod| {
             let value = pod.usage(resource, container)?;
-            let (at, window) = (pod.timestamp, pod.window);
+            let at = pod.timestamp;
+            let window = pod.window;
             Some((pod.metadata.name.clone(), PodSample { value, at, window }))
         });
         Ok(MetricReading::Pods(samples.collect()))

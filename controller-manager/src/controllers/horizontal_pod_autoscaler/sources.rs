@@ -176,9 +176,10 @@ impl MetricsClient {
             ..ResourcePath::default()
         };
         let found: ApiGroup = self.read(CUSTOM, &group, &[]).await.map_err(|error| {
-            failed(match error.is_not_found() {
-                true => format!("no custom metrics API ({CUSTOM}) registered"),
-                false => error_message(&error),
+            failed(if error.is_not_found() {
+                format!("no custom metrics API ({CUSTOM}) registered")
+            } else {
+                error_message(&error)
             })
         })?;
         let mut versions = found.preferred_version.iter().chain(&found.versions);

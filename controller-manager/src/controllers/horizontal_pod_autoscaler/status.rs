@@ -110,12 +110,13 @@ impl StatusBuilder {
             }
             return;
         }
-        let (reason, message) = match holds {
-            true => ("ScaledToZero", "the HPA controller scaled the workload to zero"),
-            false => (
+        let (reason, message) = if holds {
+            ("ScaledToZero", "the HPA controller scaled the workload to zero")
+        } else {
+            (
                 "NotScaledToZero",
                 "the HPA controller did not scale the workload to zero",
-            ),
+            )
         };
         self.set_condition(HpaConditionType::ScaledToZero, holds, reason, message);
     }

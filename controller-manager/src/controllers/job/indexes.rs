@@ -11,7 +11,8 @@ impl IndexSet {
     pub(crate) fn parse(text: &str, completions: i32) -> IndexSet {
         let interval = |part: &str| {
             let (first, last) = part.split_once('-').unwrap_or((part, part));
-            let (first, last) = (first.parse().ok()?, last.parse::<i32>().ok()?);
+            let first = first.parse().ok()?;
+            let last = last.parse::<i32>().ok()?;
             Some((first, last.min(completions - 1))).filter(|(first, last)| first <= last)
         };
         IndexSet::from_intervals(text.split(',').filter_map(interval).collect())

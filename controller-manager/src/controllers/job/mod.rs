@@ -189,10 +189,8 @@ fn count_released_pods(status: &mut JobStatus, pods: &[Arc<CachedPod>]) {
 
 /// Records newly terminated pods, and releases those already in the stored status or irrelevant.
 fn record_terminated_pods(plan: &mut JobPlan, spec: &JobSpec, seen: &JobPodSummary, pods: &[Arc<CachedPod>]) {
-    let (failed, met) = (
-        has_condition(&plan.status, "FailureTarget"),
-        has_condition(&plan.status, "SuccessCriteriaMet"),
-    );
+    let failed = has_condition(&plan.status, "FailureTarget");
+    let met = has_condition(&plan.status, "SuccessCriteriaMet");
     let stored = plan.status.uncounted_terminated_pods.clone().unwrap_or_default();
     let noted: HashSet<String> = [stored.succeeded, stored.failed]
         .into_iter()
@@ -489,12 +487,14 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     orphans::start(setup);
     let queue = setup.queue("job");
     setup.informers.jobs.on_event(enqueue(&queue));
-    let (waking, jobs) = (queue.clone(), setup.informers.jobs.lazy_cache());
+    let waking = queue.clone();
+    let jobs = setup.informers.jobs.lazy_cache();
     setup
         .informers
         .pods
         .on_event(move |event| wake_owners(event, &jobs, |key| waking.add(key)));
-    let (client, events) = (setup.client.clone(), setup.events("job-controller"));
+    let client = setup.client.clone();
+    let events = setup.events("job-controller");
     let workers = setup.config.concurrent_job_syncs;
     setup.run("job", queue, workers, move |caches| {
         let control = PodControl::new(client.clone(), events.clone(), caches.pods);
@@ -597,10 +597,8 @@ impl JobController {
             {
                 continue;
             }
-            let (reason, message) = (
-                condition.reason.unwrap_or_default(),
-                condition.message.unwrap_or_default(),
-            );
+            let reason = condition.reason.unwrap_or_default();
+            let message = condition.message.unwrap_or_default();
             let (kind, reason, message) = match (condition.type_.as_str(), condition.status.as_str()) {
                 ("Complete", "True") => (EventType::Normal, "Completed", "Job completed"),
                 ("Failed", "True") => (EventType::Warning, &*reason, &*message),

@@ -215,10 +215,8 @@ pub(crate) fn prior_failures(pod: &CachedPod) -> i32 {
 
 /// The index's counted and ignored failures, including this pod.
 pub(crate) fn failures_with(pod: &CachedPod, spec: &JobSpec) -> (i32, i32) {
-    let (counted, ignored) = (
-        counter(pod, INDEX_FAILURE_COUNT),
-        counter(pod, INDEX_IGNORED_FAILURE_COUNT),
-    );
+    let counted = counter(pod, INDEX_FAILURE_COUNT);
+    let ignored = counter(pod, INDEX_IGNORED_FAILURE_COUNT);
     match failure_action(spec.pod_failure_policy.as_ref(), pod) {
         FailureAction::Ignored => (counted, ignored + 1),
         _ => (counted + 1, ignored),

@@ -37,7 +37,8 @@ pub(crate) fn failure_action(policy: Option<&PodFailurePolicy>, pod: &CachedPod)
 /// A message if the rule matches.
 fn match_rule(rule: &PodFailurePolicyRule, pod: &CachedPod) -> Option<String> {
     let status = pod.to_pod().status?;
-    let (namespace, name) = (pod.namespace(), pod.name());
+    let namespace = pod.namespace();
+    let name = pod.name();
     if let Some(codes) = &rule.on_exit_codes {
         let fits = |container: &&ContainerStatus| {
             let named = codes.container_name.as_ref().is_none_or(|name| *name == container.name);

@@ -263,7 +263,8 @@ fn frees_pool_address(event: &Event<Service>, settings: impl FnOnce() -> LoadBal
 
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue::<ObjectKey>("service-lb");
-    let (changed, late) = (queue.clone(), setup.informers.services.lazy_cache());
+    let changed = queue.clone();
+    let late = setup.informers.services.lazy_cache();
     let config_maps = setup.informers.load_balancing.lazy_cache();
     setup.informers.services.on_event(move |event| {
         let service = event.object();
@@ -283,7 +284,8 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
                 .for_each(|other| changed.add(other.key()));
         }
     });
-    let (all, late) = (queue.clone(), setup.informers.services.lazy_cache());
+    let all = queue.clone();
+    let late = setup.informers.services.lazy_cache();
     setup.informers.load_balancing.on_event(move |_| {
         let concerned = |service: &Arc<Service>| wants_load_balancer(service) || has_pool_address(service);
         late.list()
@@ -291,7 +293,8 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             .filter(concerned)
             .for_each(|service| all.add_urgent(service.key()));
     });
-    let (client, events) = (setup.client.clone(), setup.events("service-controller"));
+    let client = setup.client.clone();
+    let events = setup.events("service-controller");
     // One worker, so that no two Services get the same address.
     setup.run("service-lb", queue, 1, move |caches| {
         let assigner = Arc::new(ServiceLbController { client, events, caches });

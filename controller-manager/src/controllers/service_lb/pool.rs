@@ -38,7 +38,8 @@ fn parse_range(text: &str) -> Result<AddressRange, String> {
     {
         // Probably copied from `ip address`. The whole network would include the router's and the nodes' own
         // addresses.
-        let (one, all) = (network.addr(), network.trunc());
+        let one = network.addr();
+        let all = network.trunc();
         return Err(format!(
             "{text} is ambiguous: specify either the address {one} or the network {all}"
         ));
@@ -95,7 +96,8 @@ impl AddressPool {
     pub(crate) fn link_boundaries(&self, nodes: &[IpAddr]) -> Vec<IpAddr> {
         let mut boundaries = Vec::new();
         for range in self.0.iter().filter(|range| range.is_network) {
-            let (first, last) = (*range.numbers.start(), *range.numbers.end());
+            let first = *range.numbers.start();
+            let last = *range.numbers.end();
             // IPv6 has no broadcast address, and its first address is the routers' anycast address.
             let broadcast = (!range.is_ipv6).then_some((last, last.trailing_ones()));
             for (end, host_bits) in [(first, first.trailing_zeros())].into_iter().chain(broadcast) {

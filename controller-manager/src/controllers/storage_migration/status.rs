@@ -164,14 +164,13 @@ pub(super) fn finish_definition(definition: &mut CustomResourceDefinition, succe
         );
     }
     let is_unchanged = migrating(definition).is_some_and(|it| it.observed_generation == definition.metadata.generation);
-    let result = match is_unchanged {
-        true => {
-            let storage = definition.spec.versions.iter().filter(|version| version.storage);
-            let storage = storage.map(|version| version.name.clone()).collect();
-            definition.status.get_or_insert_default().stored_versions = Some(storage);
-            "and the stored versions have been updated"
-        }
-        false => "but the stored versions have not been updated due to a generation mismatch",
+    let result = if is_unchanged {
+        let storage = definition.spec.versions.iter().filter(|version| version.storage);
+        let storage = storage.map(|version| version.name.clone()).collect();
+        definition.status.get_or_insert_default().stored_versions = Some(storage);
+        "and the stored versions have been updated"
+    } else {
+        "but the stored versions have not been updated due to a generation mismatch"
     };
     let message = format!("The migration has succeeded {result}");
     set_migrating(definition, false, "MigrationSucceeded", message, now);

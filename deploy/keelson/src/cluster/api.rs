@@ -147,7 +147,8 @@ impl ApiClient {
             .into_iter()
             .find(|file| directory.join(file).with_extension("crt").exists());
         let file = files.unwrap_or("admin");
-        let (certificate, key) = (read(&format!("{file}.crt"))?, read(&format!("{file}.key"))?);
+        let certificate = read(&format!("{file}.crt"))?;
+        let key = read(&format!("{file}.key"))?;
         Self::new(
             servers,
             &read("ca.crt")?,

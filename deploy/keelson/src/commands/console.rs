@@ -200,9 +200,10 @@ impl ConsoleProxy {
             .next()
             .and_then(|text| String::from_utf8(URL_SAFE_NO_PAD.decode(text).ok()?).ok());
         let is_known = |token: &str| bool::from(token.as_bytes().ct_eq(self.token.as_bytes()));
-        match bearer.is_some_and(is_known) || of_socket.is_some_and(|token| is_known(&token)) {
-            true => ConsoleCaller::Known,
-            false => ConsoleCaller::Anybody,
+        if bearer.is_some_and(is_known) || of_socket.is_some_and(|token| is_known(&token)) {
+            ConsoleCaller::Known
+        } else {
+            ConsoleCaller::Anybody
         }
     }
 
@@ -265,7 +266,8 @@ impl ConsoleProxy {
             let server = hyper::upgrade::on(&mut response);
             daemon::spawn(async move {
                 if let (Ok(browser), Ok(server)) = tokio::join!(browser, server) {
-                    let (mut browser, mut server) = (TokioIo::new(browser), TokioIo::new(server));
+                    let mut browser = TokioIo::new(browser);
+                    let mut server = TokioIo::new(server);
                     // Ends when either side closes.
                     let _ = tokio::io::copy_bidirectional(&mut browser, &mut server).await;
                 }
@@ -302,7 +304,8 @@ fn decide_action(caller: &ConsoleCaller, method: &Method, path: &str) -> ProxyAc
 
 /// Extracts the `Accept` header from a WebSocket's query string.
 fn extract_accept(uri: &Uri) -> Result<(Uri, Option<HeaderValue>)> {
-    let (mut kept, mut accept) = (Vec::new(), None);
+    let mut kept = Vec::new();
+    let mut accept = None;
     for pair in uri
         .query()
         .unwrap_or_default()
@@ -314,9 +317,10 @@ fn extract_accept(uri: &Uri) -> Result<(Uri, Option<HeaderValue>)> {
             _ => kept.push(pair),
         }
     }
-    let query = match kept.is_empty() {
-        true => String::new(),
-        false => format!("?{}", kept.join("&")),
+    let query = if kept.is_empty() {
+        String::new()
+    } else {
+        format!("?{}", kept.join("&"))
     };
     let accept = accept.map(|value| HeaderValue::from_bytes(&value)).transpose()?;
     Ok((format!("{}{query}", uri.path()).parse()?, accept))

@@ -214,7 +214,8 @@ fn has_unsupported_key(secret: &Value) -> bool {
 
 /// Returns the report, and the number of objects with unsupported or invalid settings.
 fn report(all: &[Value], related: &[Value]) -> (String, usize) {
-    let (settings, owners) = (check::find_settings(related), host_owners(all, related));
+    let settings = check::find_settings(related);
+    let owners = host_owners(all, related);
     let maps = related
         .iter()
         .map(|map| ("ConfigMap ", map, check::config_map(map, related)));
@@ -233,7 +234,8 @@ fn report(all: &[Value], related: &[Value]) -> (String, usize) {
         }
         ("", ingress, findings)
     });
-    let (mut text, mut refused) = (String::new(), 0);
+    let mut text = String::new();
+    let mut refused = 0;
     for (kind, object, findings) in maps.filter(|(.., findings)| !findings.is_empty()).chain(ingresses) {
         refused += usize::from(findings.iter().any(|(verdict, _)| *verdict >= Verdict::Unsupported));
         let name = object["metadata"]["name"].as_str().unwrap_or("default");
@@ -258,7 +260,8 @@ fn render(findings: Vec<Finding>) -> String {
     if findings.is_empty() {
         return "  no ingress-nginx annotations\n".to_owned();
     }
-    let (mut supported, mut text) = (Vec::new(), String::new());
+    let mut supported = Vec::new();
+    let mut text = String::new();
     for (verdict, message) in BTreeSet::from_iter(findings) {
         let label = match verdict {
             Verdict::Supported => {
@@ -274,9 +277,10 @@ fn render(findings: Vec<Finding>) -> String {
         };
         text += &format!("  {label:12} {}\n", message.replace(char::is_control, " "));
     }
-    match supported.is_empty() {
-        true => text,
-        false => format!("  supported    {}\n{text}", supported.join(", ")),
+    if supported.is_empty() {
+        text
+    } else {
+        format!("  supported    {}\n{text}", supported.join(", "))
     }
 }
 

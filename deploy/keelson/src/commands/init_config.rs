@@ -84,7 +84,8 @@ impl ConfigFlags {
     /// The revision to install, and its configuration with the sealed keys that remain to be stored. `None` leaves a
     /// node from an earlier release as it is.
     pub fn revision(&self) -> Result<(Option<Revision>, ClusterConfig)> {
-        let (has_flags, has_data) = (*self != Self::default(), host_state::has_data(Path::new("/")));
+        let has_flags = *self != Self::default();
+        let has_data = host_state::has_data(Path::new("/"));
         let applied = files::applied()?;
         if is_new_cluster() {
             let config = match applied {
@@ -162,7 +163,8 @@ pub async fn finish(api: &ApiClient, revision: &Revision, config: &ClusterConfig
 
 /// Completes the node's name and address from an earlier setup, the configuration's hosts, or the host itself.
 pub fn identity(name: Option<String>, address: Option<IpAddr>, config: &ClusterConfig) -> Result<(String, IpAddr)> {
-    let (own, present) = (host::addresses()?, this_node());
+    let own = host::addresses()?;
+    let present = this_node();
     let listed = config.hosts.iter().find(|host| own.contains(&host.address));
     let known = present
         .map(|node| (node.name, node.address))

@@ -78,11 +78,10 @@ pub fn record(member: &pb::Member, state: &Result<&str>) {
 
 /// How to remove a running member. Stopping it must leave a quorum, or the removal cannot be committed.
 fn removal_advice(running: usize, members: usize) -> &'static str {
-    match running.saturating_sub(1) > members / 2 {
-        true => "first run `systemctl disable --now kube-apiserver` on that node",
-        false => {
-            "do not stop it, because the others need it for quorum; run `keelson reset` on that node to remove it safely"
-        }
+    if running.saturating_sub(1) > members / 2 {
+        "first run `systemctl disable --now kube-apiserver` on that node"
+    } else {
+        "do not stop it, because the others need it for quorum; run `keelson reset` on that node to remove it safely"
     }
 }
 

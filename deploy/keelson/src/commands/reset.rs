@@ -196,11 +196,10 @@ fn confirm(found: &HostState) -> Result<()> {
         .machine
         .as_ref()
         .map_or("this host", |machine| machine.name.as_str());
-    let data = match found.has_data {
-        true => {
-            ", including its copy of the cluster's objects and keys, which are lost permanently if it is the only control plane node"
-        }
-        false => "",
+    let data = if found.has_data {
+        ", including its copy of the cluster's objects and keys, which are lost permanently if it is the only control plane node"
+    } else {
+        ""
     };
     output::line(format_args!(
         "{who} will leave its cluster: its pods will be stopped and its configuration and data deleted{data}"

@@ -104,7 +104,8 @@ fn create(register: &NodeList, control_plane: bool, life: Option<Duration>) -> R
     } else {
         WORKER_TOKEN_TTL
     };
-    let (life, now) = (life.unwrap_or(usual), OffsetDateTime::now_utc());
+    let life = life.unwrap_or(usual);
+    let now = OffsetDateTime::now_utc();
     let keys = register.shared_keys()?;
     block_on(async { token_secrets::create(&register.api()?, &token, &keys, life, now).await })??;
     let server = register.server()?;

@@ -57,7 +57,8 @@ pub fn virtual_address(arguments: &VirtualAddressArguments) -> Result<()> {
 pub fn publish(register: &NodeList, address: IpAddr) -> Result<()> {
     block_on(async {
         load_balancing::set(&register.api()?, load_balancing::API_KEY, &address.to_string()).await?;
-        let (api, start) = (register.api_at(address)?, Instant::now());
+        let api = register.api_at(address)?;
+        let start = Instant::now();
         while let Err(error) = api.get("/version").await {
             if start.elapsed() > ACTIVATION_TIMEOUT {
                 output::line(format_args!(

@@ -88,13 +88,16 @@ impl CsiDriverRegistry {
         stop: CancellationToken,
     ) {
         let trouble = FailureLog::new("register a plugin", "see the log of the plugin's pod");
-        let (mut met, mut told) = (BTreeMap::new(), None);
+        let mut met = BTreeMap::new();
+        let mut told = None;
         // CSI drivers are notified once the CSINode lists them.
         let mut waiting = Vec::new();
-        let (mut withdrawals, mut announcements) = (WritePacer::default(), WritePacer::default());
+        let mut withdrawals = WritePacer::default();
+        let mut announcements = WritePacer::default();
         let mut wipes = SliceWipeSchedule::new(Instant::now());
         // Concurrent, so that a socket that does not respond delays no other plugin.
-        let (mut attempts, mut attempted) = (FuturesUnordered::new(), BTreeSet::new());
+        let mut attempts = FuturesUnordered::new();
+        let mut attempted = BTreeSet::new();
         let handlers = (claims, devices, &stop);
         let attempt = |place: PluginSocketId| async move {
             let registration = self.register_plugin(&place.0, handlers);
@@ -111,7 +114,8 @@ impl CsiDriverRegistry {
                 .into_iter()
                 .filter(|place| !met.contains_key(place) && attempted.insert(place.clone()));
             attempts.extend(new.map(attempt));
-            let (next_poll, mut failed) = (tokio::time::Instant::now() + POLL_INTERVAL, false);
+            let next_poll = tokio::time::Instant::now() + POLL_INTERVAL;
+            let mut failed = false;
             while let Ok(Some((place, outcome))) = tokio::time::timeout_at(next_poll, attempts.next()).await {
                 attempted.remove(&place);
                 match outcome {
@@ -130,23 +134,25 @@ impl CsiDriverRegistry {
             self.update_volume_limits(cluster).await;
             let all = self.prune(&met);
             if let Some(kept) = wipes.observe(claims.reachable_drivers(), Instant::now()) {
-                match paced_write(&mut withdrawals, &trouble, cluster.delete_stale_resource_slices(&kept)).await {
-                    true => wipes.record_deletion(),
-                    false => failed = true,
+                if paced_write(&mut withdrawals, &trouble, cluster.delete_stale_resource_slices(&kept)).await {
+                    wipes.record_deletion()
+                } else {
+                    failed = true
                 }
             }
             // After a restart, the CSINode keeps its drivers until the first one has registered.
             if told.as_ref().map_or(!all.is_empty(), |told| *told != all) {
                 let labels = self.topology_labels();
-                match paced_write(
+                if paced_write(
                     &mut announcements,
                     &trouble,
                     cluster.publish_csi_drivers(all.clone(), labels),
                 )
                 .await
                 {
-                    true => told = Some(all.clone()),
-                    false => failed = true,
+                    told = Some(all.clone())
+                } else {
+                    failed = true
                 }
             }
             if told.as_ref() == Some(&all) {

@@ -125,12 +125,13 @@ impl CsiVolumes {
         let context = selinux::mount_context(pod, &names, &wanted.modes, object)?;
         others.extend(records::staged(&self.root));
         others.retain(|(_, other)| (&other.driver_name, &other.volume_handle) == (&wanted.driver, &wanted.handle));
-        match others.iter().any(|(_, other)| other.selinux_context != context) {
-            true => Err(format!(
+        if others.iter().any(|(_, other)| other.selinux_context != context) {
+            Err(format!(
                 "conflicting SELinux labels of volume {}: another pod on this node has it mounted with a different one. Give the pods the same level, or set seLinuxChangePolicy to Recursive in all of them",
                 wanted.name
-            )),
-            false => Ok(context),
+            ))
+        } else {
+            Ok(context)
         }
     }
 
@@ -177,9 +178,10 @@ impl CsiVolumes {
         let noted = directory.clone();
         let pod_record = record.clone();
         blocking(move || records::write(&noted, &pod_record)).await?;
-        let publish_context = match !wanted.is_ephemeral && attachment::is_attach_required(object.as_ref()) {
-            true => self.publish_context(uid, wanted, object.as_ref()).await?,
-            false => BTreeMap::new(),
+        let publish_context = if !wanted.is_ephemeral && attachment::is_attach_required(object.as_ref()) {
+            self.publish_context(uid, wanted, object.as_ref()).await?
+        } else {
+            BTreeMap::new()
         };
         let is_staged = driver.has_capability(NodeCapability::StageUnstageVolume) && !wanted.is_ephemeral;
         if is_staged && !self.staged.lock().contains(&staging) {
@@ -297,7 +299,9 @@ impl CsiVolumes {
     }
 
     async fn is_used_by_other_pod(&self, own: &Path, record: &CsiVolumeRecord) -> Result<bool, VolumeError> {
-        let (root, own, record) = (self.root.clone(), own.to_owned(), record.clone());
+        let root = self.root.clone();
+        let own = own.to_owned();
+        let record = record.clone();
         blocking(move || {
             let mut all = records::all(&root).into_iter();
             Ok(all.any(|(place, other)| other.is_same_volume(&record) && place != own))

@@ -39,7 +39,8 @@ impl CsiVolumeRecord {
 
 pub(super) fn write(directory: &Path, record: &CsiVolumeRecord) -> Result<(), VolumeError> {
     local::create_dir(directory, 0o750)?;
-    let (file, new) = (directory.join(RECORD_FILE), directory.join("vol_data.new"));
+    let file = directory.join(RECORD_FILE);
+    let new = directory.join("vol_data.new");
     let text = serde_json::to_vec(record).unwrap_or_default();
     std::fs::write(&new, text).map_err(io_error("write", &new))?;
     std::fs::rename(&new, &file).map_err(io_error("write", &file))

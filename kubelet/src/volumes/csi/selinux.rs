@@ -73,7 +73,8 @@ mod tests {
             mount_context(&pod, &["v"], &[mode.to_owned()], Some(&driver)).map_err(drop)
         };
         let level = |level: &str| json!({"seLinuxOptions": {"level": level}});
-        let (labeled, none) = (level("s0:c1,c2"), || json!({}));
+        let labeled = level("s0:c1,c2");
+        let none = || json!({});
         let expected = Ok(Some("system_u:object_r:container_file_t:s0:c1,c2".to_owned()));
         let recursive = json!({"seLinuxOptions": {"level": "s0"}, "seLinuxChangePolicy": "Recursive"});
         assert_eq!(context(&labeled, none(), "ReadWriteMany", true), expected);

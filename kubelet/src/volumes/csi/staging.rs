@@ -56,10 +56,8 @@ impl CsiVolumes {
             return Ok(true);
         };
         tracing::debug!(%error, volume = record.name, "cannot unstage a volume yet");
-        let (directory, record) = (
-            parent(&self.staging_path(&record.driver_name, &record.volume_handle)),
-            record.clone(),
-        );
+        let directory = parent(&self.staging_path(&record.driver_name, &record.volume_handle));
+        let record = record.clone();
         blocking(move || records::write(&directory, &record)).await?;
         Ok(false)
     }

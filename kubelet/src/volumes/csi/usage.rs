@@ -21,9 +21,10 @@ impl CsiVolumes {
         if !driver.has_capability(NodeCapability::GetVolumeStats) {
             return None;
         }
-        let staging = match driver.has_capability(NodeCapability::StageUnstageVolume) && !record.is_ephemeral() {
-            true => text(&self.staging_path(&record.driver_name, &record.volume_handle)),
-            false => String::new(),
+        let staging = if driver.has_capability(NodeCapability::StageUnstageVolume) && !record.is_ephemeral() {
+            text(&self.staging_path(&record.driver_name, &record.volume_handle))
+        } else {
+            String::new()
         };
         let request = NodeGetVolumeStatsRequest {
             volume_id: record.volume_handle,
@@ -45,7 +46,8 @@ fn convert_stats(stats: &NodeGetVolumeStatsResponse) -> (FsSpace, DiskUsage) {
         let usage = found.unwrap_or_default();
         [usage.total, usage.used, usage.available].map(|amount| u64::try_from(amount).unwrap_or(0))
     };
-    let ([total, bytes, available], [files, inodes, inodes_free]) = (of(Unit::Bytes), of(Unit::Inodes));
+    let [total, bytes, available] = of(Unit::Bytes);
+    let [files, inodes, inodes_free] = of(Unit::Inodes);
     let disk = FsSpace {
         total,
         free: total.saturating_sub(bytes),

@@ -39,12 +39,13 @@ pub struct ImageArchive {
 pub fn prepare(source: &str, name: Option<&str>) -> Result<ImageArchive> {
     convert(source, name).map_err(|error| {
         let mut causes = error.chain().filter_map(|cause| cause.downcast_ref::<io::Error>());
-        match causes.any(|cause| cause.kind() == io::ErrorKind::StorageFull) {
-            true => anyhow!(
+        if causes.any(|cause| cause.kind() == io::ErrorKind::StorageFull) {
+            anyhow!(
                 "{} has no space for a copy of {source}; set TMPDIR to a larger directory",
                 scratch_directory().display()
-            ),
-            false => error,
+            )
+        } else {
+            error
         }
     })
 }
@@ -177,7 +178,8 @@ fn repack(input: impl Read, name: Option<&str>) -> Result<ImageArchive> {
     let mut file =
         NamedTempFile::new_in(scratch_directory()).context("cannot create a temporary file for the image")?;
     let mut output = tar::Builder::new(io::BufWriter::new(file.as_file_mut()));
-    let (mut index, mut manifests) = (None, None);
+    let mut index = None;
+    let mut manifests = None;
     let mut archive = tar::Archive::new(input);
     for entry in archive.entries()? {
         let mut entry = entry.context("not an image archive")?;

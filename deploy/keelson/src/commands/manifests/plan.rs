@@ -110,9 +110,11 @@ fn identify(file: &str, position: usize, object: Value) -> Result<Manifest> {
             .map(str::to_owned)
             .with_context(|| format!("{key} is missing or not a string"))
     };
-    let (metadata, api_version) = (&object["metadata"], text(&object["apiVersion"], "apiVersion")?);
+    let metadata = &object["metadata"];
+    let api_version = text(&object["apiVersion"], "apiVersion")?;
     let (group, version) = api_version.split_once('/').unwrap_or(("", &api_version));
-    let (annotations, namespace) = (&metadata["annotations"], &metadata["namespace"]);
+    let annotations = &metadata["annotations"];
+    let namespace = &metadata["namespace"];
     ensure!(
         annotations.is_null() || annotations.is_object(),
         "metadata.annotations is not a map"

@@ -70,7 +70,9 @@ impl<T> ParsedFile<T> {
 /// new one.
 pub(super) fn watch() {
     let mut backoff = Backoff::new(INITIAL_BACKOFF, RESYNC_INTERVAL);
-    let (mut seen, mut due, mut logged) = (None, Instant::now(), Vec::new());
+    let mut seen = None;
+    let mut due = Instant::now();
+    let mut logged = Vec::new();
     let mut last_pass = Instant::now();
     let program = std::env::current_exe().ok();
     let mut revision = ParsedFile::default();

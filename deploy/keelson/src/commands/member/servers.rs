@@ -70,7 +70,8 @@ impl MembershipClient {
 
     /// The membership, preferably from a server that knows the leader.
     pub async fn members(&self) -> Result<pb::MembersReply> {
-        let (mut known, mut last) = (None, None);
+        let mut known = None;
+        let mut last = None;
         for address in &self.addresses {
             match self.query(address).await {
                 Ok(reply) if reply.leader != 0 => return Ok(reply),
@@ -101,7 +102,8 @@ impl MembershipClient {
 
     /// Removes a member from the Raft group.
     pub async fn remove(&self, id: u64) -> Result<()> {
-        let (mut last, mut refusal) = (None, None);
+        let mut last = None;
+        let mut refusal = None;
         for address in &self.addresses {
             let mut client = self.client(address)?;
             let removed = client.remove_member(pb::RemoveMemberRequest { node_id: id });

@@ -99,7 +99,9 @@ mod tests {
                 fs::write(file, "data").unwrap();
             }
             for (disk, point) in mounts {
-                let (disk, point, none) = (machine.path(disk), machine.path(point), None::<&str>);
+                let disk = machine.path(disk);
+                let point = machine.path(point);
+                let none = None::<&str>;
                 fs::create_dir_all(&point).unwrap();
                 mount(Some(&disk), &point, none, MsFlags::MS_BIND, none).expect("mount, as root");
                 mount(none, &point, none, MsFlags::MS_PRIVATE, none).unwrap();

@@ -294,7 +294,8 @@ async fn renew_tokens(api: &ApiClient) -> Result<()> {
     let secrets = api.get(TOKEN_SECRETS_PATH).await?;
     for secret in secrets["items"].as_array().into_iter().flatten() {
         let name = |field: &str| secret["metadata"][field].as_str().unwrap_or_default();
-        let (namespace, name) = (name("namespace"), name("name"));
+        let namespace = name("namespace");
+        let name = name("name");
         let path = format!("/api/v1/namespaces/{namespace}/secrets/{name}");
         api.patch(&path, &json!({ "data": { "token": Value::Null } })).await?;
         output::line(format_args!(

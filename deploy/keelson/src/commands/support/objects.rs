@@ -34,9 +34,10 @@ pub fn redact(value: &mut Value) {
         Value::Object(fields) => {
             fields.retain(|name, _| !DUPLICATING_FIELDS.contains(&name.as_str()));
             for (name, field) in fields {
-                match SENSITIVE_FIELDS.contains(&name.as_str()) {
-                    true => *field = "<removed>".into(),
-                    false => redact(field),
+                if SENSITIVE_FIELDS.contains(&name.as_str()) {
+                    *field = "<removed>".into()
+                } else {
+                    redact(field)
                 }
             }
         }

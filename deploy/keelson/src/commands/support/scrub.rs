@@ -45,12 +45,14 @@ impl SecretScrubber {
             text = form.replace_all(&text, *instead).into_owned();
         }
         let settings = self.settings.replace_all(&text, |found: &Captures<'_>| {
-            let (name, value) = (&found[1], &found[2]);
+            let name = &found[1];
+            let value = &found[2];
             let plain = value.trim_matches(['"', '\'']);
             // Booleans and file paths are not secret.
-            match plain.starts_with(['/', '<', '[', '{']) || ["true", "false", "null", ""].contains(&plain) {
-                true => found[0].to_owned(),
-                false => format!("{name}{REMOVED}"),
+            if plain.starts_with(['/', '<', '[', '{']) || ["true", "false", "null", ""].contains(&plain) {
+                found[0].to_owned()
+            } else {
+                format!("{name}{REMOVED}")
             }
         });
         settings.into_owned()

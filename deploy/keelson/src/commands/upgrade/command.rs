@@ -294,7 +294,8 @@ fn roll_back(
 fn check_package(component: UpgradeComponent, new: &ReleaseBinary, here: Option<&InstalledComponent>) -> Result<()> {
     match here.and_then(|here| here.package) {
         Some(format) if new.package.as_ref().is_none_or(|(offered, _)| *offered != format) => {
-            let (package, extension) = (component.package(), format.extension());
+            let package = component.package();
+            let extension = format.extension();
             bail!(
                 "{component} was installed from the package {package}; upgrade it with a .{extension} file or the package archive"
             )

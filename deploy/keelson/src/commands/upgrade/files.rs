@@ -41,7 +41,8 @@ mod tests {
     #[test]
     fn running_binary_can_be_replaced() {
         let directory = tempfile::tempdir().expect("folder");
-        let (one, other) = (directory.path().join("one"), directory.path().join("other"));
+        let one = directory.path().join("one");
+        let other = directory.path().join("other");
         fs::copy("/bin/sleep", &one).expect("copy");
         fs::write(&other, "new").expect("write");
         let mut child = std::process::Command::new(&one).arg("60").spawn().expect("start");

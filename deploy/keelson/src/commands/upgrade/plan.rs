@@ -122,9 +122,12 @@ fn check_server_skew(versions: &BTreeMap<UpgradeComponent, &Version>, servers: &
     let Some(new) = versions.get(&UpgradeComponent::KubeApiserver) else {
         return Ok(());
     };
-    let behind = |other: &Version| match other.major == new.major {
-        true => new.minor.saturating_sub(other.minor),
-        false => 0,
+    let behind = |other: &Version| {
+        if other.major == new.major {
+            new.minor.saturating_sub(other.minor)
+        } else {
+            0
+        }
     };
     if let Some((address, old)) = servers.iter().find(|(_, server)| behind(server) > 1) {
         bail!("the API server at {address} is still {old}: upgrade it before upgrading this one to {new}");

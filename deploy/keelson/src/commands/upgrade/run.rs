@@ -41,9 +41,10 @@ pub fn roll_back_all(machine: &mut impl UpgradeTarget, replaced: &[UpgradeCompon
             troubles.push(format!("{component}: {error:#}"));
         }
     }
-    match troubles.is_empty() {
-        true => Ok(()),
-        false => Err(anyhow!("the rollback failed too: {}", troubles.join("; "))),
+    if troubles.is_empty() {
+        Ok(())
+    } else {
+        Err(anyhow!("the rollback failed too: {}", troubles.join("; ")))
     }
 }
 
@@ -63,10 +64,7 @@ mod tests {
     impl FakeUpgradeTarget {
         fn record(&mut self, verb: &str, component: UpgradeComponent, is_bad: bool) -> Result<()> {
             self.log.push(format!("{verb} {component}"));
-            match is_bad {
-                true => Err(anyhow!("broken")),
-                false => Ok(()),
-            }
+            if is_bad { Err(anyhow!("broken")) } else { Ok(()) }
         }
     }
 
