@@ -24,7 +24,7 @@ impl<'p> BackendChoice<'p> {
     /// Picks a backend by weight, unless a canary takes the request.
     pub(super) fn pick(action: &'p RouteAction, headers: &HeaderMap) -> Result<Self, ProxyError> {
         let extras = action.extras.as_deref();
-        let cookie = extras.and_then(|extras| extras.cookie.as_ref());
+        let cookie = extras.and_then(|extras| extras.cookie.as_deref());
         let affinity_key = cookie.and_then(|cookie| cookie_value(headers, &cookie.name));
         let main = pick_backend(&action.choices).ok_or(ProxyError(
             StatusCode::INTERNAL_SERVER_ERROR,
