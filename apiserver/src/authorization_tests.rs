@@ -311,8 +311,8 @@ fn every_resource_verb_and_subresource_over_rest() {
             "" => format!("/api/{}", info.version),
             group => format!("/apis/{group}/{}", info.version),
         };
-        let place = if info.namespaced { "/namespaces/a" } else { "" };
-        let collection = format!("{root}{place}/{}", info.resource);
+        let namespace_path = if info.namespaced { "/namespaces/a" } else { "" };
+        let collection = format!("{root}{namespace_path}/{}", info.resource);
         let mut paths = vec![
             collection.clone(),
             format!("{collection}/x"),
@@ -551,7 +551,7 @@ fn rest_and_grpc_serve_the_same_requests() {
             // A Namespace's namespace is its own name.
             let own = (info.resource == "namespaces").then_some("x");
             for namespace in ["", "a"].into_iter().chain(own) {
-                let asked = DualRequest {
+                let request = DualRequest {
                     verb,
                     info,
                     namespace,
@@ -559,9 +559,9 @@ fn rest_and_grpc_serve_the_same_requests() {
                     subresource,
                 };
                 let what = format!("{verb} {}/{subresource} {name:?} in {namespace:?}", info.resource);
-                let code = server.send_over(&mut rest, asked.over_rest());
+                let code = server.send_over(&mut rest, request.over_rest());
                 let is_served = !matches!(code, 404 | 405);
-                let grpc = server.runtime.block_on(asked.over_grpc(&mut client));
+                let grpc = server.runtime.block_on(request.over_grpc(&mut client));
                 let is_called = !matches!(grpc, tonic::Code::NotFound | tonic::Code::Unimplemented);
                 let streams = registry::served::is_stream(subresource);
                 // Cluster-scoped resources can be listed in a namespace; the result is empty.

@@ -89,7 +89,7 @@ pub(crate) async fn run_endpoint_reconciler(
         config: &config,
     };
     let mut ticks = tokio::time::interval(LEASE_RENEW_INTERVAL);
-    let told = FailureLatch::default();
+    let latch = FailureLatch::default();
     let mut is_named = false;
     while shutdown.run_until(ticks.tick()).await.is_some() {
         // Only once, so that an administrator can remove the label.
@@ -101,10 +101,10 @@ pub(crate) async fn run_endpoint_reconciler(
         }
         let (endpoints, service) = (boot.endpoints(&leases).await, boot.ensure_kubernetes_service().await);
         match endpoints.and(service) {
-            Err(error) if told.record_failure() => {
+            Err(error) if latch.record_failure() => {
                 tracing::warn!(%error, "cannot update the kubernetes Service and its endpoints; retrying every {LEASE_RENEW_INTERVAL:?}");
             }
-            Ok(()) if told.record_success() => {
+            Ok(()) if latch.record_success() => {
                 tracing::info!("the kubernetes Service and its endpoints are up to date again")
             }
             _ => {}
@@ -441,11 +441,11 @@ impl Bootstrap<'_> {
         self.reconcile(resource, default.object, roles::reconciled).await
     }
 
-    /// Spec of a built-in Service. Its IP is at index `place` in the default range, by the convention of upstream's
+    /// Spec of a built-in Service. Its IP is at index `index` in the default range, by the convention of upstream's
     /// installers.
-    fn service_spec(&self, place: usize, ports: Value) -> Value {
+    fn service_spec(&self, index: usize, ports: Value) -> Value {
         let range = self.config.service_cidrs.first();
-        let address = range.and_then(|range| range.hosts().filter(|ip| *ip != range.network()).nth(place - 1));
+        let address = range.and_then(|range| range.hosts().filter(|ip| *ip != range.network()).nth(index - 1));
         let (ip, family) = address.map(|ip| (ip.to_string(), ip::family(ip))).unwrap_or_default();
         json!({"type": "ClusterIP", "clusterIP": ip, "clusterIPs": [ip], "ipFamilies": [family], "ipFamilyPolicy": "SingleStack",
             "sessionAffinity": "None", "ports": ports})

@@ -102,17 +102,17 @@ fn parse_keys(response: FetchKeysResponse) -> Result<(VerificationKeys, Duration
         .filter(|seconds| *seconds > 0);
     let seconds = seconds.ok_or("the signer's refresh_hint_seconds is not positive")?;
     let mut keys = VerificationKeys::default();
-    for given in response.keys {
-        let key = PublicKey::from_spki(&given.key).filter(|_| !given.key_id.is_empty());
+    for public_key in response.keys {
+        let key = PublicKey::from_spki(&public_key.key).filter(|_| !public_key.key_id.is_empty());
         let key = key.ok_or_else(|| {
             format!(
                 "the signer's key {:?} needs an ID, and must be RSA or P-256",
-                given.key_id
+                public_key.key_id
             )
         })?;
-        let key = key.with_id(given.key_id);
+        let key = key.with_id(public_key.key_id);
         keys.published
-            .extend((!given.exclude_from_oidc_discovery).then(|| key.clone()));
+            .extend((!public_key.exclude_from_oidc_discovery).then(|| key.clone()));
         keys.all.push(key);
     }
     match keys.published.is_empty() {
@@ -142,10 +142,10 @@ impl TokenKeys for ExternalSigner {
     }
 
     async fn refresh(&self) -> bool {
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let mut last_fetch = self.last_fetch.lock().await;
         // Requests that waited together share one fetch.
-        if *last_fetch > asked {
+        if *last_fetch > requested_at {
             return true;
         }
         tokio::time::sleep_until(*last_fetch + MIN_FETCH_INTERVAL).await;

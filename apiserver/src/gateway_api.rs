@@ -45,14 +45,14 @@ pub(crate) async fn install(registry: Arc<Registry>, config: Config, shutdown: S
         registry: &registry,
         config: &config,
     };
-    let trouble = FailureLog::new("install Gateway API", "check the CRDs of gateway.networking.k8s.io");
+    let failure_log = FailureLog::new("install Gateway API", "check the CRDs of gateway.networking.k8s.io");
     let mut pause = BACKOFF.0;
     loop {
         match once(&boot).await {
-            Ok(()) => break trouble.succeeded(),
+            Ok(()) => break failure_log.succeeded(),
             // A CRD is served shortly after its creation.
             Err(error) if error.is_not_found() => tracing::debug!(%error, "Gateway API is not served yet"),
-            Err(error) => trouble.failed(&error),
+            Err(error) => failure_log.failed(&error),
         }
         if shutdown.run_until(tokio::time::sleep(pause)).await.is_none() {
             return;

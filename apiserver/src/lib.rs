@@ -399,7 +399,7 @@ async fn load_encryption(
     }
     let settings = config.encryption.clone();
     let registry = metrics.registry.clone();
-    let made = tokio::task::spawn_blocking(move || {
+    let loading = tokio::task::spawn_blocking(move || {
         let source = EncryptionSource::read(
             settings.encryption_provider_config,
             settings.encryption_provider_config_automatic_reload == Some(true),
@@ -408,7 +408,7 @@ async fn load_encryption(
         let keys = EncryptionKeys::new(&source.config, &registry)?;
         anyhow::Ok((keys, source))
     });
-    made.await.context("read the encryption configuration")?.map(Some)
+    loading.await.context("read the encryption configuration")?.map(Some)
 }
 
 /// Opens the store. Also returns the concrete Raft store, for its gRPC service, health checks and shutdown.

@@ -80,7 +80,7 @@ impl Observation {
         let mut live = Vec::new();
         for &(address, renewed) in leases {
             let age = match previous.get(&address) {
-                Some((known, age)) if *known == renewed => age.saturating_add(elapsed),
+                Some((previous, age)) if *previous == renewed => age.saturating_add(elapsed),
                 // Whatever the clocks say, the renewal came after the previous observation.
                 _ => Duration::try_from(wall_clock.duration_since(renewed))
                     .unwrap_or_default()

@@ -289,14 +289,14 @@ async fn object_lifecycle_over_rest() {
     let (server, admin) = TestApiServer::start().await;
     let one = format!("{MAPS}/one");
 
-    let (code, made) = admin.create(MAPS, map("one")).await;
+    let (code, created) = admin.create(MAPS, map("one")).await;
     assert_eq!(
-        (code, &made["metadata"]["namespace"]),
+        (code, &created["metadata"]["namespace"]),
         (StatusCode::CREATED, &json!("default")),
-        "{made}"
+        "{created}"
     );
     let (code, read) = admin.get(&one).await;
-    assert_eq!((code, &read), (StatusCode::OK, &made));
+    assert_eq!((code, &read), (StatusCode::OK, &created));
 
     let mut changed = read.clone();
     changed["data"]["a"] = "2".into();
@@ -610,8 +610,8 @@ async fn grpc_reads_objects_written_over_rest_and_binds_pods() {
         )
         .await;
     for name in ["p1", "p2"] {
-        let (code, made) = admin.create(pods, pod(name)).await;
-        assert_eq!(code, StatusCode::CREATED, "{made}");
+        let (code, created) = admin.create(pods, pod(name)).await;
+        assert_eq!(code, StatusCode::CREATED, "{created}");
     }
     let mut grpc = admin.grpc();
     let list = ListRequest {

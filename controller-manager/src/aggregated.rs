@@ -129,7 +129,7 @@ fn deletable_resources(groups: &[(GroupVersion, DiscoveryResourceList)]) -> Vec<
     let mut found = Vec::new();
     for ((group, version), list) in groups {
         for resource in &list.resources {
-            let has = |verb: &str| resource.verbs.iter().any(|known| known == verb);
+            let has = |verb: &str| resource.verbs.iter().any(|supported| supported == verb);
             if !resource.name.contains('/')
                 && has("list")
                 && has("delete")

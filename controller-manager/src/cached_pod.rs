@@ -225,7 +225,7 @@ mod tests {
             json!({"name": name, "image": "i", "imageID": "x", "ready": false, "restartCount": restarts,
                 "state": {"terminated": {"exitCode": 1, "finishedAt": end}}})
         };
-        let given = json!({
+        let pod = json!({
             "metadata": {"name": "p", "labels": {"a": "b"}},
             "spec": {
                 "nodeName": "n", "hostname": "h", "subdomain": "s", "imagePullSecrets": [{"name": "pull"}],
@@ -248,7 +248,7 @@ mod tests {
                 "containerStatuses": [status("c", 2, "2026-01-02T00:00:00Z"), status("d", 1, "2026-01-01T00:00:00Z")],
             },
         });
-        Pod::from_value(given).unwrap()
+        Pod::from_value(pod).unwrap()
     }
 
     #[test]

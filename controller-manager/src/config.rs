@@ -862,13 +862,13 @@ mod tests {
 
     #[test]
     fn flags_that_sites_add_are_accepted() {
-        let given = [
+        let arguments = [
             "--kube-api-qps=100",
             "--kube-api-burst=200",
             "--tls-min-version=VersionTLS13",
             "--leader-elect-resource-name=second",
         ];
-        let config = Config::load(flags(&given)).unwrap();
+        let config = Config::load(flags(&arguments)).unwrap();
         assert_eq!(config.lease, ObjectKey::new("kube-system", "second"));
         let error = Config::load(flags(&["--tls-min-version=SSL3"])).unwrap_err();
         assert!(error.to_string().starts_with("--tls-min-version"), "{error}");

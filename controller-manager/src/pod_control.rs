@@ -177,19 +177,19 @@ pub(crate) fn batch_size(pod: &Pod) -> usize {
 
 /// The event message for a created or deleted pod. StatefulSets use upstream's distinct wording, which people search
 /// for.
-fn success_message<K: Object>(owner: &K, doing: &str, done: &str, pod: &str) -> String {
+fn success_message<K: Object>(owner: &K, verb: &str, done: &str, pod: &str) -> String {
     match K::KIND {
-        StatefulSet::KIND => format!("{doing} Pod {pod} in StatefulSet {} successful", owner.name()),
+        StatefulSet::KIND => format!("{verb} Pod {pod} in StatefulSet {} successful", owner.name()),
         _ => format!("{done} pod: {pod}"),
     }
 }
 
 /// The event message for a failed creation or deletion.
-fn failure_message<K: Object>(owner: &K, doing: &str, failing: &str, pod: &str, error: &client::Error) -> String {
+fn failure_message<K: Object>(owner: &K, verb: &str, failing: &str, pod: &str, error: &client::Error) -> String {
     match K::KIND {
         StatefulSet::KIND => {
             let set = owner.name();
-            format!("{doing} Pod {pod} in StatefulSet {set} failed error: {error}")
+            format!("{verb} Pod {pod} in StatefulSet {set} failed error: {error}")
         }
         _ => format!("Error {failing}: {error}"),
     }

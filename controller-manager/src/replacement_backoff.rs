@@ -77,25 +77,25 @@ impl ReplacementBackoff {
         if failed.is_empty() && !self.0.contains_key(&owner.key()) {
             return allowance;
         }
-        let known = self.0.entry(owner.key()).or_default();
+        let previous = self.0.entry(owner.key()).or_default();
         let spec = (owner.uid().to_owned(), owner.metadata().generation);
         let running = pods.iter().filter(|pod| pods::phase(pod) == "Running").count();
-        if known.spec != spec || running > known.running {
-            (known.rounds, known.is_counted, known.state) = (0, false, BackoffState::Open);
+        if previous.spec != spec || running > previous.running {
+            (previous.rounds, previous.is_counted, previous.state) = (0, false, BackoffState::Open);
         }
-        let new_failure = failed.iter().find(|pod| !known.failed.contains(pod.uid()));
-        if let Some(pod) = new_failure.filter(|_| !known.is_counted) {
-            (known.rounds, known.is_counted) = (known.rounds.saturating_add(1), true);
-            if known.rounds > FREE_ROUNDS {
-                let pause = BACKOFF.delay_after(known.rounds - FREE_ROUNDS);
-                known.state = BackoffState::Paused(now.monotonic, pause);
+        let new_failure = failed.iter().find(|pod| !previous.failed.contains(pod.uid()));
+        if let Some(pod) = new_failure.filter(|_| !previous.is_counted) {
+            (previous.rounds, previous.is_counted) = (previous.rounds.saturating_add(1), true);
+            if previous.rounds > FREE_ROUNDS {
+                let pause = BACKOFF.delay_after(previous.rounds - FREE_ROUNDS);
+                previous.state = BackoffState::Paused(now.monotonic, pause);
                 allowance.paused_by = Some((Arc::clone(pod), pause));
             }
         }
-        (known.spec, known.running) = (spec, running);
-        known.failed = failed.iter().map(|pod| pod.uid().to_owned()).collect();
+        (previous.spec, previous.running) = (spec, running);
+        previous.failed = failed.iter().map(|pod| pod.uid().to_owned()).collect();
         if missing > 0 {
-            (allowance.count, allowance.wait) = known.admit(missing, now.monotonic);
+            (allowance.count, allowance.wait) = previous.admit(missing, now.monotonic);
         }
         allowance
     }

@@ -164,17 +164,17 @@ impl BasicAuth {
         if !self.users.verify(name, password) {
             return false;
         }
-        let mut known = self.known.lock();
-        if known.len() >= MAX_CACHED_CREDENTIALS {
-            known.clear();
+        let mut verified = self.known.lock();
+        if verified.len() >= MAX_CACHED_CREDENTIALS {
+            verified.clear();
         }
-        known.insert(digest);
+        verified.insert(digest);
         true
     }
 
     async fn check(self: &Arc<Self>, namespace: &str, client: IpAddr, headers: &HeaderMap) -> Result<(), AccessDenial> {
-        let given = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
-        let coded = given
+        let authorization = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
+        let coded = authorization
             .and_then(|text| text.split_once(' '))
             .filter(|(kind, _)| kind.eq_ignore_ascii_case("basic"));
         let text = coded.and_then(|(_, coded)| base64::engine::general_purpose::STANDARD.decode(coded.trim()).ok());
@@ -271,7 +271,7 @@ impl ClientRateLimiter {
             open: 0,
         });
         leak(client);
-        if limits.at_once.is_some_and(|most| client.open >= most) {
+        if limits.at_once.is_some_and(|limit| client.open >= limit) {
             return deny(limits.concurrency_status, "too many concurrent requests");
         }
         let bursts = rates.map(|(count, _)| f64::from(count.unwrap_or(0)) * f64::from(limits.burst));
@@ -397,8 +397,8 @@ impl ExternalAuth {
                 pool,
                 found,
             } => {
-                let known = *found.lock();
-                if let Some((address, _)) = known.filter(|(_, since)| since.elapsed() < DNS_CACHE_TTL) {
+                let cached = *found.lock();
+                if let Some((address, _)) = cached.filter(|(_, since)| since.elapsed() < DNS_CACHE_TTL) {
                     return Ok((address, pool.clone()));
                 }
                 let addresses = blocking::lookup_host(namespace, name, *port).await;
@@ -432,14 +432,14 @@ impl ExternalAuth {
             _ => (None, self.terms.url_parts().1),
         };
         let (backend, uri) = routed.as_ref().map_or((backend, &uri), |(backend, uri)| (backend, uri));
-        let mut asked = variables.request.headers.clone();
+        let mut request_headers = variables.request.headers.clone();
         for name in pass.reserved.iter().filter(|name| **name != header::AUTHORIZATION) {
-            asked.remove(name);
+            request_headers.remove(name);
         }
-        asked.extend(pass.request.clone());
-        daemon::hop_headers::strip(&mut asked);
+        request_headers.extend(pass.request.clone());
+        daemon::hop_headers::strip(&mut request_headers);
         for name in [header::CONTENT_LENGTH, header::CONTENT_TYPE, header::EXPECT] {
-            asked.remove(name);
+            request_headers.remove(name);
         }
         let redirect = self
             .terms
@@ -459,33 +459,33 @@ impl ExternalAuth {
         ];
         let original = original.map(|(name, value)| (HeaderName::from_static(name), value));
         let controlled = original.iter().map(|(name, _)| name);
-        crate::headers::remove_lookalikes(&mut asked, controlled);
+        crate::headers::remove_lookalikes(&mut request_headers, controlled);
         for (name, value) in original {
-            asked.insert(name, HeaderValue::from_str(value).map_err(|_| auth_unavailable())?);
+            request_headers.insert(name, HeaderValue::from_str(value).map_err(|_| auth_unavailable())?);
         }
         let is_internal = matches!(backend, AuthBackend::Service(slot) if slot.target.external_name.is_none());
-        if !is_internal && !crate::headers::count_hop(&mut asked) {
+        if !is_internal && !crate::headers::count_hop(&mut request_headers) {
             return Err(auth_unavailable());
         }
-        let answer = tokio::time::timeout(EXTERNAL_AUTH_TIMEOUT, self.send(backend, uri, &asked)).await;
-        let answer = answer.map_err(|_| auth_unavailable())??;
-        let said = answer.headers();
-        if answer.status().is_success() {
+        let response = tokio::time::timeout(EXTERNAL_AUTH_TIMEOUT, self.send(backend, uri, &request_headers)).await;
+        let response = response.map_err(|_| auth_unavailable())??;
+        let response_headers = response.headers();
+        if response.status().is_success() {
             let names: Vec<HeaderName> = self.terms.headers.iter().filter_map(|name| name.parse().ok()).collect();
             pass.reserved.extend_from_slice(&names);
             for name in &names {
                 pass.request.remove(name);
-                for value in said.get_all(name) {
+                for value in response_headers.get_all(name) {
                     pass.request.append(name.clone(), value.clone());
                 }
             }
-            for cookie in said.get_all(header::SET_COOKIE) {
+            for cookie in response_headers.get_all(header::SET_COOKIE) {
                 pass.answer.append(header::SET_COOKIE, cookie.clone());
             }
             return Ok(());
         }
-        match answer.status() {
-            StatusCode::UNAUTHORIZED => Err(self.unauthenticated_response(variables, said)),
+        match response.status() {
+            StatusCode::UNAUTHORIZED => Err(self.unauthenticated_response(variables, response_headers)),
             StatusCode::FORBIDDEN => Err(AccessDenial::new(StatusCode::FORBIDDEN, "access denied")),
             _ => Err(auth_unavailable()),
         }
@@ -519,11 +519,11 @@ impl ExternalAuth {
         Err(auth_unavailable())
     }
 
-    fn unauthenticated_response(&self, variables: RequestVariables<'_>, said: &HeaderMap) -> AccessDenial {
+    fn unauthenticated_response(&self, variables: RequestVariables<'_>, response_headers: &HeaderMap) -> AccessDenial {
         let mut denial = AccessDenial::new(StatusCode::UNAUTHORIZED, "authentication required");
         let keep = [header::WWW_AUTHENTICATE, header::SET_COOKIE];
         for name in keep {
-            for value in said.get_all(&name) {
+            for value in response_headers.get_all(&name) {
                 denial.headers.append(name.clone(), value.clone());
             }
         }
@@ -561,9 +561,9 @@ mod tests {
         let now = Instant::now();
         let mut open = Vec::new();
         let mut take = |client, after: u64, keeps: bool| {
-            let turn = rates.acquire(client, now + Duration::from_millis(after));
-            let is_let = turn.is_ok();
-            open.extend(turn.ok().flatten().filter(|_| keeps));
+            let permit = rates.acquire(client, now + Duration::from_millis(after));
+            let is_let = permit.is_ok();
+            open.extend(permit.ok().flatten().filter(|_| keeps));
             is_let
         };
         // One and a burst of four, then one every half second.

@@ -67,15 +67,15 @@ impl AccessLogEntry {
             AccessLogFormat::Common => {
                 // Escape quotes and control characters, so that a client cannot forge fields or lines.
                 let quoted = |text: &str| {
-                    let mut made = String::with_capacity(text.len() + 2);
+                    let mut escaped = String::with_capacity(text.len() + 2);
                     for sign in text.chars() {
                         match sign {
-                            '"' | '\\' => made.extend(['\\', sign]),
-                            sign if sign.is_control() => made.push_str(&sign.escape_default().to_string()),
-                            sign => made.push(sign),
+                            '"' | '\\' => escaped.extend(['\\', sign]),
+                            sign if sign.is_control() => escaped.push_str(&sign.escape_default().to_string()),
+                            sign => escaped.push(sign),
                         }
                     }
-                    made
+                    escaped
                 };
                 let at = self.at.strftime("%d/%b/%Y:%H:%M:%S +0000");
                 format!(
@@ -147,10 +147,10 @@ impl AccessLog {
     pub(crate) fn start(format: AccessLogFormat, out: impl Write + Send + 'static) -> std::io::Result<Self> {
         let (lines, receiver) = sync_channel(QUEUE_CAPACITY);
         let left_out = Arc::new(AtomicU64::new(0));
-        let told = left_out.clone();
+        let dropped = left_out.clone();
         std::thread::Builder::new()
             .name("journal".to_owned())
-            .spawn(move || write_lines(&receiver, out, &told))?;
+            .spawn(move || write_lines(&receiver, out, &dropped))?;
         Ok(Self {
             format,
             lines,

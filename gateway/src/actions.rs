@@ -138,8 +138,8 @@ impl RouteAction {
                     !is_edited && filters.redirect.is_none() && filters.rewrite.is_none()
                 })
         };
-        let place = |choice: &WeightedBackend| (choice.weight, choice.service.as_ref().map(Arc::as_ptr));
-        is_plain(self) && is_plain(other) && self.choices.iter().map(place).eq(other.choices.iter().map(place))
+        let identity = |choice: &WeightedBackend| (choice.weight, choice.service.as_ref().map(Arc::as_ptr));
+        is_plain(self) && is_plain(other) && self.choices.iter().map(identity).eq(other.choices.iter().map(identity))
     }
 
     /// Whether some clients are denied access.
@@ -238,7 +238,7 @@ impl PathRewrite {
     /// The new path. `paths` is the rule's path match. Parts taken from `path` keep the client's percent-encoding.
     pub(crate) fn apply(&self, path: &str, paths: &PathMatcher) -> String {
         let reading = || DecodedPath::matched(path, |decoded| paths.matches(decoded));
-        let made = match (self, paths) {
+        let rewritten = match (self, paths) {
             (Self::Filled(new), PathMatcher::Like(pattern)) => {
                 let reading = reading();
                 let found = pattern.captures(&reading.text);
@@ -257,10 +257,10 @@ impl PathRewrite {
             (Self::Filled(new), _) => return new.to_string(),
             (Self::Whole(new) | Self::Beginning(new), _) => return new.clone(),
         };
-        if made.starts_with('/') || self.is_url() {
-            made
+        if rewritten.starts_with('/') || self.is_url() {
+            rewritten
         } else {
-            format!("/{made}")
+            format!("/{rewritten}")
         }
     }
 
@@ -331,23 +331,23 @@ impl RedirectFilter {
     }
 
     /// The value of the `Location` header, unless `whole` is set.
-    pub(crate) fn location(&self, came: RequestOrigin<'_>, uri: &Uri, paths: &PathMatcher) -> String {
-        let own = if came.is_secure { "https" } else { "http" };
+    pub(crate) fn location(&self, origin: RequestOrigin<'_>, uri: &Uri, paths: &PathMatcher) -> String {
+        let own = if origin.is_secure { "https" } else { "http" };
         if let Some(url) = self.path.as_ref().filter(|path| path.is_url()) {
             return url.target(uri, paths);
         }
         let scheme = self.scheme.as_deref().unwrap_or(own);
-        let usual = if scheme == "https" { 443 } else { 80 };
+        let default_port = if scheme == "https" { 443 } else { 80 };
         let port = self.port.unwrap_or(match self.scheme {
-            Some(_) => usual,
-            None => came.port,
+            Some(_) => default_port,
+            None => origin.port,
         });
-        let port = if port == usual {
+        let port = if port == default_port {
             String::new()
         } else {
             format!(":{port}")
         };
-        let host = self.host.as_deref().unwrap_or(came.host);
+        let host = self.host.as_deref().unwrap_or(origin.host);
         let path = self.path.as_ref().map(|path| path.apply(uri.path(), paths));
         let path = path.as_deref().unwrap_or(uri.path());
         let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
@@ -397,26 +397,26 @@ impl CorsPolicy {
     }
 
     /// The response to a preflight request; `None` for other requests.
-    pub(crate) fn preflight(&self, method: &Method, asked: &HeaderMap) -> Option<Response<()>> {
-        let wanted = asked.get(header::ACCESS_CONTROL_REQUEST_METHOD)?;
-        if method != Method::OPTIONS || !asked.contains_key(header::ORIGIN) {
+    pub(crate) fn preflight(&self, method: &Method, request_headers: &HeaderMap) -> Option<Response<()>> {
+        let wanted = request_headers.get(header::ACCESS_CONTROL_REQUEST_METHOD)?;
+        if method != Method::OPTIONS || !request_headers.contains_key(header::ORIGIN) {
             return None;
         }
-        let mut answer = Response::new(());
-        *answer.status_mut() = StatusCode::NO_CONTENT;
-        let headers = answer.headers_mut();
-        self.set_response_headers(asked, headers);
+        let mut response = Response::new(());
+        *response.status_mut() = StatusCode::NO_CONTENT;
+        let headers = response.headers_mut();
+        self.set_response_headers(request_headers, headers);
         if !headers.contains_key(header::ACCESS_CONTROL_ALLOW_ORIGIN) {
-            return Some(answer);
+            return Some(response);
         }
         // With credentials `*` is not a wildcard, so echo what was requested.
-        let list = |all: &[String], asked: Option<&HeaderValue>| match all {
-            [star] if star == "*" => asked.cloned(),
+        let list = |all: &[String], request_headers: Option<&HeaderValue>| match all {
+            [star] if star == "*" => request_headers.cloned(),
             [] => None,
             all => HeaderValue::from_str(&all.join(", ")).ok(),
         };
         let methods = list(&self.methods, Some(wanted));
-        let allowed = list(&self.headers, asked.get(header::ACCESS_CONTROL_REQUEST_HEADERS));
+        let allowed = list(&self.headers, request_headers.get(header::ACCESS_CONTROL_REQUEST_HEADERS));
         let max_age = Some(HeaderValue::from(self.max_age));
         for (name, value) in [
             (header::ACCESS_CONTROL_ALLOW_METHODS, methods),
@@ -427,22 +427,22 @@ impl CorsPolicy {
                 headers.insert(name, value);
             }
         }
-        Some(answer)
+        Some(response)
     }
 
     /// Sets the CORS headers on a response, replacing the backend's.
-    pub(crate) fn set_response_headers(&self, asked: &HeaderMap, answer: &mut HeaderMap) {
+    pub(crate) fn set_response_headers(&self, request_headers: &HeaderMap, response_headers: &mut HeaderMap) {
         for name in [
             header::ACCESS_CONTROL_ALLOW_ORIGIN,
             header::ACCESS_CONTROL_ALLOW_CREDENTIALS,
             header::ACCESS_CONTROL_EXPOSE_HEADERS,
         ] {
-            answer.remove(name);
+            response_headers.remove(name);
         }
-        let Some(origin) = asked.get(header::ORIGIN) else {
+        let Some(origin) = request_headers.get(header::ORIGIN) else {
             return;
         };
-        answer.append(header::VARY, HeaderValue::from_static("Origin"));
+        response_headers.append(header::VARY, HeaderValue::from_static("Origin"));
         if !origin.to_str().is_ok_and(|origin| self.is_allowed(origin)) {
             return;
         }
@@ -450,9 +450,9 @@ impl CorsPolicy {
             true => HeaderValue::from_static("*"),
             false => origin.clone(),
         };
-        answer.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+        response_headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
         if self.with_credentials {
-            answer.insert(
+            response_headers.insert(
                 header::ACCESS_CONTROL_ALLOW_CREDENTIALS,
                 HeaderValue::from_static("true"),
             );
@@ -460,7 +460,7 @@ impl CorsPolicy {
         if let Ok(exposed) = HeaderValue::from_str(&self.exposed.join(", "))
             && !exposed.is_empty()
         {
-            answer.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, exposed);
+            response_headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, exposed);
         }
     }
 }
@@ -569,7 +569,7 @@ mod tests {
             (path, 80, "http://b.test/new/x?q=1"),
             (port, 80, "https://a.test:8443/old/x?q=1"),
         ] {
-            let came = RequestOrigin {
+            let origin = RequestOrigin {
                 is_secure: false,
                 host: "a.test",
                 port,
@@ -578,7 +578,7 @@ mod tests {
                 trusted: &[],
             };
             let uri = "/old/x?q=1".parse().unwrap();
-            assert_eq!(redirect.location(came, &uri, &below("/old")), expected);
+            assert_eq!(redirect.location(origin, &uri, &below("/old")), expected);
         }
     }
 
@@ -627,7 +627,7 @@ mod tests {
             ("http://www.foo.com", false),
             ("https://www.foo.com.evil.test", false),
         ] {
-            let asked: HeaderMap = [
+            let request_headers: HeaderMap = [
                 (header::ORIGIN, HeaderValue::from_static(origin)),
                 (header::ACCESS_CONTROL_REQUEST_METHOD, HeaderValue::from_static("GET")),
                 (
@@ -637,18 +637,18 @@ mod tests {
             ]
             .into_iter()
             .collect();
-            let answer = cors.preflight(&Method::OPTIONS, &asked).unwrap();
-            let said = |name| answer.headers().get(name).and_then(|value| value.to_str().ok());
-            assert_eq!(said(header::ACCESS_CONTROL_ALLOW_ORIGIN), expected.then_some(origin));
+            let response = cors.preflight(&Method::OPTIONS, &request_headers).unwrap();
+            let response_header = |name| response.headers().get(name).and_then(|value| value.to_str().ok());
+            assert_eq!(response_header(header::ACCESS_CONTROL_ALLOW_ORIGIN), expected.then_some(origin));
             assert_eq!(
-                said(header::ACCESS_CONTROL_ALLOW_HEADERS),
+                response_header(header::ACCESS_CONTROL_ALLOW_HEADERS),
                 expected.then_some("x-a, x-b")
             );
             assert_eq!(
-                said(header::ACCESS_CONTROL_ALLOW_CREDENTIALS),
+                response_header(header::ACCESS_CONTROL_ALLOW_CREDENTIALS),
                 expected.then_some("true")
             );
-            assert!(cors.preflight(&Method::GET, &asked).is_none());
+            assert!(cors.preflight(&Method::GET, &request_headers).is_none());
         }
     }
 

@@ -203,8 +203,8 @@ impl<B: Body + Unpin, T: Unpin> Body for GuardedBody<B, T> {
 }
 
 impl RetryableBody {
-    /// Wraps an incoming body with a limit of `most` bytes.
-    pub(crate) fn new(body: IncomingBody, most: u64) -> Self {
+    /// Wraps an incoming body with a limit of `limit` bytes.
+    pub(crate) fn new(body: IncomingBody, limit: u64) -> Self {
         Self((!body.is_end_stream()).then(|| {
             Arc::new(SharedBodyState {
                 body: Mutex::new(body),
@@ -213,7 +213,7 @@ impl RetryableBody {
                 is_malformed: AtomicBool::new(false),
                 sender: AtomicWaker::new(),
                 read: Mutex::new(Instant::now()),
-                left: Mutex::new(most),
+                left: Mutex::new(limit),
                 copies: Mutex::default(),
             })
         }))

@@ -26,11 +26,11 @@ impl SniCertificates {
     ///
     /// If it cannot be generated.
     pub(crate) fn new() -> anyhow::Result<Self> {
-        let made = rcgen::generate_simple_self_signed(vec!["keelson-gateway.invalid".to_owned()])
+        let certificate = rcgen::generate_simple_self_signed(vec!["keelson-gateway.invalid".to_owned()])
             .context("cannot generate the fallback certificate")?;
-        let key = rustls::pki_types::PrivateKeyDer::try_from(made.signing_key.serialize_der())
+        let key = rustls::pki_types::PrivateKeyDer::try_from(certificate.signing_key.serialize_der())
             .map_err(|error| anyhow::anyhow!("cannot generate the fallback key: {error}"))?;
-        let own = CertifiedKey::from_der(vec![made.cert.der().clone()], key, &ring::default_provider())?;
+        let own = CertifiedKey::from_der(vec![certificate.cert.der().clone()], key, &ring::default_provider())?;
         Ok(Self {
             own: Arc::new(own),
             all: ArcSwap::default(),
@@ -104,22 +104,22 @@ impl CertificateCache {
     pub(crate) fn get(&mut self, key: &ObjectKey, secret: Option<Arc<Secret>>) -> Result<Arc<CertifiedKey>, String> {
         let secret = secret.ok_or("Secret not found, or not of type kubernetes.io/tls")?;
         let version = secret.metadata.resource_version.clone().unwrap_or_default();
-        let known = self
+        let cached = self
             .0
             .get_mut(key)
-            .filter(|known| known.version == version && !version.is_empty());
-        if let Some(known) = known {
-            known.is_used = true;
-            return known.pair.clone();
+            .filter(|cached| cached.version == version && !version.is_empty());
+        if let Some(cached) = cached {
+            cached.is_used = true;
+            return cached.pair.clone();
         }
         let pair = isolation::contain_panic(|| parse_secret(&secret))
             .unwrap_or_else(|panic| Err(panic.describe("certificates")));
-        let known = ParsedSecret {
+        let cached = ParsedSecret {
             version,
             pair: pair.clone(),
             is_used: true,
         };
-        self.0.insert(key.clone(), known);
+        self.0.insert(key.clone(), cached);
         pair
     }
 
@@ -141,7 +141,7 @@ impl CertificateCache {
 
     /// Drops the entries that were not used since the last call.
     pub(crate) fn prune(&mut self) {
-        self.0.retain(|_, known| std::mem::take(&mut known.is_used));
+        self.0.retain(|_, cached| std::mem::take(&mut cached.is_used));
     }
 
     pub(crate) fn keys(&self) -> impl Iterator<Item = &ObjectKey> {
@@ -150,8 +150,8 @@ impl CertificateCache {
 
     /// The validity period of each certificate, in Unix timestamps.
     pub(crate) fn validity_periods(&self) -> impl Iterator<Item = (&ObjectKey, std::ops::Range<i64>)> {
-        self.0.iter().filter_map(|(key, known)| {
-            let (_, leaf) = x509_parser::parse_x509_certificate(known.pair.as_ref().ok()?.cert.first()?).ok()?;
+        self.0.iter().filter_map(|(key, cached)| {
+            let (_, leaf) = x509_parser::parse_x509_certificate(cached.pair.as_ref().ok()?.cert.first()?).ok()?;
             let validity = leaf.validity();
             Some((key, validity.not_before.timestamp()..validity.not_after.timestamp()))
         })
@@ -164,12 +164,12 @@ mod tests {
     use api::ByteString;
 
     fn secret(name: &str) -> Secret {
-        let made = rcgen::generate_simple_self_signed(vec![name.to_owned()]).unwrap();
+        let certificate = rcgen::generate_simple_self_signed(vec![name.to_owned()]).unwrap();
         let mut secret = Secret::default();
         secret.metadata.resource_version = Some(name.to_owned());
         let data = [
-            ("tls.crt", made.cert.pem()),
-            ("tls.key", made.signing_key.serialize_pem()),
+            ("tls.crt", certificate.cert.pem()),
+            ("tls.key", certificate.signing_key.serialize_pem()),
         ];
         secret.data = Some(
             data.map(|(name, pem)| (name.to_owned(), ByteString(pem.into_bytes())))

@@ -30,10 +30,10 @@ pub struct AcmeChallenges {
 impl AcmeChallenges {
     pub(crate) fn from_config_map(map: &ConfigMap) -> Self {
         let mut all = Self::default();
-        for (key, answer) in map.data.iter().flatten() {
+        for (key, key_authorization) in map.data.iter().flatten() {
             match key.strip_prefix(HOST_KEY_PREFIX) {
-                None => drop(all.pages.insert(key.clone(), answer.clone())),
-                Some(host) => match challenge_tls_config(host, answer) {
+                None => drop(all.pages.insert(key.clone(), key_authorization.clone())),
+                Some(host) => match challenge_tls_config(host, key_authorization) {
                     Ok(config) => drop(all.handshakes.insert(host.to_owned(), config)),
                     Err(error) => {
                         tracing::warn!(host, %error, "cannot create the certificate for a TLS-ALPN-01 challenge")
@@ -58,15 +58,15 @@ impl AcmeChallenges {
 }
 
 /// Per RFC 8737: a certificate that names the host and holds the hash of the key authorization.
-fn challenge_tls_config(host: &str, answer: &str) -> anyhow::Result<Arc<ServerConfig>> {
+fn challenge_tls_config(host: &str, key_authorization: &str) -> anyhow::Result<Arc<ServerConfig>> {
     let mut params = CertificateParams::new(vec![host.to_owned()])?;
-    params.custom_extensions = vec![CustomExtension::new_acme_identifier(&Sha256::digest(answer))];
+    params.custom_extensions = vec![CustomExtension::new_acme_identifier(&Sha256::digest(key_authorization))];
     let key = KeyPair::generate()?;
-    let made = params.self_signed(&key)?;
+    let certificate = params.self_signed(&key)?;
     let key = PrivateKeyDer::try_from(key.serialize_der()).map_err(|error| anyhow::anyhow!("{error}"))?;
     let key = ring::sign::any_ecdsa_type(&key)?;
     // Skip parsing the certificate: rustls rejects this extension, which must be critical.
-    let pair = SingleCertAndKey::from(CertifiedKey::new(vec![made.der().clone()], key));
+    let pair = SingleCertAndKey::from(CertifiedKey::new(vec![certificate.der().clone()], key));
     let mut config = ServerConfig::builder_with_provider(ring::default_provider().into())
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()

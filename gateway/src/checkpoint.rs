@@ -36,12 +36,12 @@ impl CheckpointStore {
 
     fn encryption_key(&self) -> io::Result<LessSafeKey> {
         // The key file has enough entropy that a plain hash suffices as key derivation.
-        let made = Sha256::new()
+        let derived = Sha256::new()
             .chain_update(KEY_DERIVATION_LABEL)
             .chain_update(fs::read(&self.key)?)
             .finalize();
         let key =
-            UnboundKey::new(&AES_256_GCM, &made).map_err(|_| io::Error::other("cannot derive the encryption key"))?;
+            UnboundKey::new(&AES_256_GCM, &derived).map_err(|_| io::Error::other("cannot derive the encryption key"))?;
         Ok(LessSafeKey::new(key))
     }
 

@@ -97,15 +97,15 @@ pub(crate) fn service_of(slice: &EndpointSlice) -> Option<ObjectKey> {
 
 impl GatewayCaches {
     /// Starts the informers; `host` is this node's name.
-    pub(crate) fn start(client: &Client, host: &str, news: &ChangeNotifier, shutdown: &Shutdown) -> Self {
+    pub(crate) fn start(client: &Client, host: &str, notifier: &ChangeNotifier, shutdown: &Shutdown) -> Self {
         let all = ListParams::default();
         macro_rules! follow {
             ($kind:ty, $params:expr) => {{
-                let news = news.clone();
-                Informer::<$kind>::new(client, $params).on_event(move |_| news.rules_changed())
+                let notifier = notifier.clone();
+                Informer::<$kind>::new(client, $params).on_event(move |_| notifier.rules_changed())
             }};
         }
-        let moved = news.clone();
+        let moved = notifier.clone();
         Self {
             ingresses: follow!(Ingress, &all)
                 .fallback(crate::ingress::mark_undecodable)
@@ -133,16 +133,16 @@ impl GatewayCaches {
             secrets: follow!(Secret, &all.clone().fields("type=kubernetes.io/tls")).start(shutdown),
             namespaces: follow!(Namespace, &all).start(shutdown),
             node: Informer::<Node>::new(client, &all.clone().fields(&format!("metadata.name={host}"))).start(shutdown),
-            gateway_classes: start_custom_informer(client, "gatewayclasses", news, shutdown),
-            gateways: start_custom_informer(client, "gateways", news, shutdown),
-            sets: start_custom_informer(client, "listenersets", news, shutdown),
-            http: start_custom_informer(client, "httproutes", news, shutdown),
-            grpc: start_custom_informer(client, "grpcroutes", news, shutdown),
-            tls: start_custom_informer(client, "tlsroutes", news, shutdown),
-            tcp: start_custom_informer(client, "tcproutes", news, shutdown),
-            udp: start_custom_informer(client, "udproutes", news, shutdown),
-            grants: start_custom_informer(client, "referencegrants", news, shutdown),
-            policies: start_custom_informer(client, "backendtlspolicies", news, shutdown),
+            gateway_classes: start_custom_informer(client, "gatewayclasses", notifier, shutdown),
+            gateways: start_custom_informer(client, "gateways", notifier, shutdown),
+            sets: start_custom_informer(client, "listenersets", notifier, shutdown),
+            http: start_custom_informer(client, "httproutes", notifier, shutdown),
+            grpc: start_custom_informer(client, "grpcroutes", notifier, shutdown),
+            tls: start_custom_informer(client, "tlsroutes", notifier, shutdown),
+            tcp: start_custom_informer(client, "tcproutes", notifier, shutdown),
+            udp: start_custom_informer(client, "udproutes", notifier, shutdown),
+            grants: start_custom_informer(client, "referencegrants", notifier, shutdown),
+            policies: start_custom_informer(client, "backendtlspolicies", notifier, shutdown),
         }
     }
 
@@ -225,12 +225,12 @@ pub(crate) fn version_of(resource: &str) -> &'static str {
 fn start_custom_informer<S: DeserializeOwned + Default + Send + Sync + 'static>(
     client: &Client,
     resource: &'static str,
-    news: &ChangeNotifier,
+    notifier: &ChangeNotifier,
     shutdown: &Shutdown,
 ) -> Cache<CustomObject<S>> {
-    let news = news.clone();
+    let notifier = notifier.clone();
     let resource = GroupVersionResource::new(GROUP, version_of(resource), resource);
     Informer::custom(client, &resource, &ListParams::default())
-        .on_event(move |_| news.rules_changed())
+        .on_event(move |_| notifier.rules_changed())
         .start(shutdown)
 }

@@ -54,11 +54,11 @@ pub trait ClusterView {
     fn endpoints(
         &self,
         port: &ServicePortRef,
-        place: &NodeTopology,
+        topology: &NodeTopology,
         unreachable: &UnreachableNodes,
     ) -> Result<ServiceEndpoints, String> {
         let service = self.service(&port.service).ok_or("service not found")?;
-        ServiceEndpoints::resolve(&service, &self.slices(&port.service), port, place, unreachable)
+        ServiceEndpoints::resolve(&service, &self.slices(&port.service), port, topology, unreachable)
     }
 
     /// Why a Service port cannot be used, if it cannot.

@@ -131,7 +131,7 @@ impl Config {
                 .into_iter()
                 .filter_map(daemon::address::default_source_address)
                 .collect(),
-            given => given.to_vec(),
+            configured => configured.to_vec(),
         };
         if published.is_empty() {
             return Err(ConfigError::Usage(

@@ -84,7 +84,7 @@ impl ServiceEndpoints {
         service: &Service,
         slices: &[Arc<EndpointSlice>],
         port: &ServicePortRef,
-        place: &NodeTopology,
+        topology: &NodeTopology,
         unreachable: &UnreachableNodes,
     ) -> Result<Self, String> {
         let wanted = find_service_port(service, port)?;
@@ -113,8 +113,8 @@ impl ServiceEndpoints {
                     is_ready,
                     is_serving: conditions.and_then(|all| all.serving).unwrap_or(is_ready),
                     is_near: match (nodes, zones) {
-                        (Some(nodes), _) => Some(nodes.iter().any(|node| node.name == place.node)),
-                        (None, Some(zones)) => Some(zones.iter().any(|zone| zone.name == place.zone)),
+                        (Some(nodes), _) => Some(nodes.iter().any(|node| node.name == topology.node)),
+                        (None, Some(zones)) => Some(zones.iter().any(|zone| zone.name == topology.zone)),
                         (None, None) => None,
                     },
                 })
@@ -156,8 +156,8 @@ impl ServiceEndpoints {
         })
     }
 
-    /// Up to `most` distinct endpoints in round-robin order, with ejected ones last.
-    pub(crate) fn choose(&self, resting: &OutlierEjection, most: usize) -> Vec<SocketAddr> {
+    /// Up to `limit` distinct endpoints in round-robin order, with ejected ones last.
+    pub(crate) fn choose(&self, resting: &OutlierEjection, limit: usize) -> Vec<SocketAddr> {
         let count = self.all.len();
         if count == 0 {
             return Vec::new();
@@ -165,10 +165,10 @@ impl ServiceEndpoints {
         let first = self.next.fetch_add(1, Ordering::Relaxed) % count;
         let (later, now) = self.all.split_at(first);
         // Take extra endpoints, to make up for those that may be ejected.
-        let wanted = most.saturating_add(resting.count.load(Ordering::Relaxed));
+        let wanted = limit.saturating_add(resting.count.load(Ordering::Relaxed));
         let mut chosen: Vec<SocketAddr> = now.iter().chain(later).take(wanted).copied().collect();
         resting.sort_ejected_last(&mut chosen);
-        chosen.truncate(most);
+        chosen.truncate(limit);
         chosen
     }
 
@@ -266,17 +266,17 @@ struct EndpointFailures {
 
 impl OutlierEjection {
     pub(crate) fn record_connect_failure(&self, endpoint: SocketAddr) {
-        self.update(endpoint, |trouble, now| trouble.until = now + CONNECT_FAILURE_EJECTION);
+        self.update(endpoint, |failures, now| failures.until = now + CONNECT_FAILURE_EJECTION);
     }
 
     /// Records a response, which may be an error.
     pub(crate) fn record_response(&self, endpoint: SocketAddr, is_error: bool) {
         if is_error {
-            self.update(endpoint, |trouble, now| {
-                trouble.errors += 1;
-                if trouble.errors >= MAX_CONSECUTIVE_ERRORS {
-                    trouble.errors = 0;
-                    trouble.until = now + ERROR_EJECTION;
+            self.update(endpoint, |failures, now| {
+                failures.errors += 1;
+                if failures.errors >= MAX_CONSECUTIVE_ERRORS {
+                    failures.errors = 0;
+                    failures.until = now + ERROR_EJECTION;
                 }
             });
         } else if self.count.load(Ordering::Relaxed) > 0 {
@@ -289,21 +289,21 @@ impl OutlierEjection {
     fn update(&self, endpoint: SocketAddr, change: impl FnOnce(&mut EndpointFailures, Instant)) {
         let now = Instant::now();
         let mut all = self.all.lock();
-        all.retain(|_, trouble| trouble.until > now || now.duration_since(trouble.last) < ERROR_WINDOW);
-        let trouble = all.entry(endpoint).or_insert(EndpointFailures {
+        all.retain(|_, failures| failures.until > now || now.duration_since(failures.last) < ERROR_WINDOW);
+        let failures = all.entry(endpoint).or_insert(EndpointFailures {
             errors: 0,
             last: now,
             until: now,
         });
-        trouble.last = now;
-        change(trouble, now);
+        failures.last = now;
+        change(failures, now);
         self.count.store(all.len(), Ordering::Relaxed);
     }
 
     fn sort_ejected_last(&self, endpoints: &mut [SocketAddr]) {
         if self.count.load(Ordering::Relaxed) > 0 {
             let (all, now) = (self.all.lock(), Instant::now());
-            endpoints.sort_by_key(|endpoint| all.get(endpoint).is_some_and(|trouble| trouble.until > now));
+            endpoints.sort_by_key(|endpoint| all.get(endpoint).is_some_and(|failures| failures.until > now));
         }
     }
 }
@@ -326,9 +326,9 @@ mod tests {
     fn resolve(
         slices: &[Arc<EndpointSlice>],
         port: &ServicePortRef,
-        place: &NodeTopology,
+        topology: &NodeTopology,
     ) -> Result<ServiceEndpoints, String> {
-        ServiceEndpoints::resolve(&service(), slices, port, place, &UnreachableNodes::default())
+        ServiceEndpoints::resolve(&service(), slices, port, topology, &UnreachableNodes::default())
     }
 
     fn slice(conditions: [serde_json::Value; 2]) -> Arc<EndpointSlice> {
@@ -411,7 +411,7 @@ mod tests {
         };
         let zone = |name: &str| json!({"forZones": [{"name": name}]});
         let node = |name: &str| json!({"forNodes": [{"name": name}], "forZones": [{"name": "here"}]});
-        let place = NodeTopology {
+        let topology = NodeTopology {
             node: "own".to_owned(),
             zone: "here".to_owned(),
         };
@@ -421,7 +421,7 @@ mod tests {
             ([zone("here"), json!({})], 2),
             ([node("own"), node("other")], 1),
         ] {
-            let found = resolve(&slice(hints.clone()), &tcp(PortSelector::Number(80)), &place).unwrap();
+            let found = resolve(&slice(hints.clone()), &tcp(PortSelector::Number(80)), &topology).unwrap();
             assert_eq!(found.all.len(), expected, "{hints:?}");
         }
     }

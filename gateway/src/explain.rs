@@ -23,12 +23,12 @@ pub(crate) fn explain(plan: &RoutingPlan, url: &Uri) -> String {
     let mut text = String::new();
     for (socket, port_config) in port_configs {
         // Each Gateway with its own address has its own node port.
-        let place = if socket.port == port {
+        let suffix = if socket.port == port {
             String::new()
         } else {
             format!(" (node port {})", socket.port)
         };
-        text += &format!("port {port}{place}\n");
+        text += &format!("port {port}{suffix}\n");
         text += &explain_port(port_config, &host, url, is_secure);
     }
     match text.is_empty() {
@@ -56,8 +56,8 @@ fn explain_port(port_config: &PortConfig, host: &str, url: &Uri, is_secure: bool
         query: url.query().unwrap_or(""),
         headers: &headers,
     };
-    let whose = port_config.handler_for(host);
-    let who = match whose {
+    let handler = port_config.handler_for(host);
+    let who = match handler {
         HostHandler::Nobody => return format!("  returns 404: no listener matches {host}\n"),
         HostHandler::Ingress => {
             let table = port_config.ingress_table().filter(|_| is_secure);
@@ -99,7 +99,7 @@ fn explain_port(port_config: &PortConfig, host: &str, url: &Uri, is_secure: bool
     if crate::paths::is_unsafe(url.path()) {
         return format!("  {who}\n  returns 400: the path contains ., .. or %00\n");
     }
-    let rule = match port_config.rule(whose, host, ask) {
+    let rule = match port_config.rule(handler, host, ask) {
         Ok(rule) => rule,
         Err(MatchError::TooExpensive) => {
             return format!(
@@ -118,7 +118,7 @@ fn explain_port(port_config: &PortConfig, host: &str, url: &Uri, is_secure: bool
             url.path()
         );
     };
-    let table = port_config.ingress_table().filter(|_| whose == HostHandler::Ingress);
+    let table = port_config.ingress_table().filter(|_| handler == HostHandler::Ingress);
     let host_check = match table.and_then(|table| table.fallback_client_auth(host, rule)) {
         Some(Some(_)) => CHECKS_CERTIFICATE,
         Some(None) => return format!("  {who}\n  returns 503: the host's client certificates cannot be verified\n"),
@@ -192,9 +192,9 @@ fn describe_action(rule: &RoutingRule, url: &Uri, is_secure: bool) -> String {
 }
 
 fn describe_access(guard: &AccessControl) -> String {
-    let networks = |place: &str, all: &[ipnet::IpNet]| {
+    let networks = |relation: &str, all: &[ipnet::IpNet]| {
         let all: Vec<String> = all.iter().map(ToString::to_string).collect();
-        (!all.is_empty()).then(|| format!("returns 403 to clients {place} {}", all.join(", ")))
+        (!all.is_empty()).then(|| format!("returns 403 to clients {relation} {}", all.join(", ")))
     };
     let (denied, allowed) = (networks("in", &guard.denied), networks("outside", &guard.allowed));
     let lines = [

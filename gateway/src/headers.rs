@@ -217,8 +217,8 @@ fn address_header_value(addresses: impl ToString) -> HeaderValue {
 }
 
 /// Rewrites a client's headers for the backend.
-pub(crate) fn prepare_for_backend(headers: &mut HeaderMap, host: &HeaderValue, way: ForwardingContext<'_>) {
-    let client = client_address(headers, way.peer.address, way.trusted);
+pub(crate) fn prepare_for_backend(headers: &mut HeaderMap, host: &HeaderValue, context: ForwardingContext<'_>) {
+    let client = client_address(headers, context.peer.address, context.trusted);
     let upgrade = headers
         .get(header::UPGRADE)
         .cloned()
@@ -241,8 +241,8 @@ pub(crate) fn prepare_for_backend(headers: &mut HeaderMap, host: &HeaderValue, w
         headers.insert(header::TE, HeaderValue::from_static("trailers"));
     }
     headers.insert(header::HOST, host.clone());
-    let peer = way.peer.address;
-    let is_trusted = way.trusted.iter().any(|network| network.contains(&peer));
+    let peer = context.peer.address;
+    let is_trusted = context.trusted.iter().any(|network| network.contains(&peer));
     // One pass, since most requests have none of these.
     let is_unusual = |name: &HeaderName| {
         let mut bytes = name.as_str().bytes();
@@ -257,7 +257,7 @@ pub(crate) fn prepare_for_backend(headers: &mut HeaderMap, host: &HeaderValue, w
             headers.remove(name);
         }
     }
-    let own = &way.peer.text;
+    let own = &context.peer.text;
     let chain = headers.contains_key(FORWARDED_FOR).then(|| {
         let all = headers.get_all(FORWARDED_FOR).iter().chain([own]);
         HeaderValue::from_bytes(&all.map(HeaderValue::as_bytes).collect::<Vec<_>>().join(&b", "[..])).ok()
@@ -274,14 +274,14 @@ pub(crate) fn prepare_for_backend(headers: &mut HeaderMap, host: &HeaderValue, w
     if !headers.contains_key(FORWARDED_PROTO) {
         headers.insert(
             FORWARDED_PROTO,
-            HeaderValue::from_static(if way.is_secure { "https" } else { "http" }),
+            HeaderValue::from_static(if context.is_secure { "https" } else { "http" }),
         );
     }
     if !headers.contains_key(FORWARDED_HOST) {
         headers.insert(FORWARDED_HOST, host.clone());
     }
     if !headers.contains_key(FORWARDED_PORT) {
-        let port = match way.port {
+        let port = match context.port {
             80 => HeaderValue::from_static("80"),
             443 => HeaderValue::from_static("443"),
             other => other.into(),
@@ -357,13 +357,13 @@ mod tests {
             }
             let peer: IpAddr = peer.parse().unwrap();
             assert_eq!(client_address(&all, peer, &trusted).to_string(), expected, "{lines:?}");
-            let way = ForwardingContext {
+            let context = ForwardingContext {
                 peer: &peer.into(),
                 is_secure: false,
                 port: 80,
                 trusted: &trusted,
             };
-            prepare_for_backend(&mut all, &HeaderValue::from_static("a.test"), way);
+            prepare_for_backend(&mut all, &HeaderValue::from_static("a.test"), context);
             assert_eq!(all[REAL_IP], expected, "{lines:?}");
         }
     }
@@ -378,13 +378,13 @@ mod tests {
                 ("connection", "x-own"),
                 ("x-own", "1"),
             ]);
-            let way = ForwardingContext {
+            let context = ForwardingContext {
                 peer: &peer.parse::<IpAddr>().unwrap().into(),
                 is_secure: false,
                 port: 80,
                 trusted: &trusted,
             };
-            prepare_for_backend(&mut all, &HeaderValue::from_static("a.test"), way);
+            prepare_for_backend(&mut all, &HeaderValue::from_static("a.test"), context);
             ["x-forwarded-for", "x-real-ip", "x-forwarded-proto", "x-own"]
                 .map(|name| all.get(name).map_or("", |value| value.to_str().unwrap()).to_owned())
         };
@@ -394,7 +394,7 @@ mod tests {
 
     #[test]
     fn upgrade_and_te_trailers_are_forwarded() {
-        let way = ForwardingContext {
+        let context = ForwardingContext {
             peer: &IpAddr::from([192, 0, 2, 1]).into(),
             is_secure: true,
             port: 443,
@@ -405,7 +405,7 @@ mod tests {
             ("upgrade", "websocket"),
             ("te", "trailers"),
         ]);
-        prepare_for_backend(&mut all, &HeaderValue::from_static("a.test"), way);
+        prepare_for_backend(&mut all, &HeaderValue::from_static("a.test"), context);
         let sent = ["connection", "upgrade", "te"].map(|name| all[name].to_str().unwrap());
         assert_eq!(sent, ["Upgrade", "websocket", "trailers"]);
     }

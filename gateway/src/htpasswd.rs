@@ -31,7 +31,7 @@ impl HtpasswdUsers {
     /// Verifies a user's password. Deliberately slow for strong hashes.
     pub(crate) fn verify(&self, name: &str, password: &str) -> bool {
         let Some(hash) = self.0.get(name) else { return false };
-        let made = if let Some(rest) = hash.strip_prefix(APR1_PREFIX) {
+        let computed = if let Some(rest) = hash.strip_prefix(APR1_PREFIX) {
             apr1_hash(password.as_bytes(), rest.split('$').next().unwrap_or("").as_bytes())
         } else if hash.starts_with("{SHA}") {
             format!(
@@ -41,7 +41,7 @@ impl HtpasswdUsers {
         } else {
             return bcrypt::verify(password, hash).unwrap_or(false);
         };
-        made.as_bytes().ct_eq(hash.as_bytes()).into()
+        computed.as_bytes().ct_eq(hash.as_bytes()).into()
     }
 }
 
@@ -97,7 +97,7 @@ fn apr1_hash(password: &[u8], salt: &[u8]) -> String {
         }
     };
     for [high, middle, low] in [[0, 6, 12], [1, 7, 13], [2, 8, 14], [3, 9, 15], [4, 10, 5]] {
-        let [high, middle, low] = [high, middle, low].map(|place: usize| u32::from(last[place]));
+        let [high, middle, low] = [high, middle, low].map(|index: usize| u32::from(last[index]));
         add(high << 16 | middle << 8 | low, 4);
     }
     add(u32::from(last[11]), 2);

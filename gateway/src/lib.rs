@@ -98,8 +98,8 @@ async fn serve_until(config: Config, admin: Option<TcpListener>, shutdown: Shutd
     target.keep_current(&client, served.clone());
     let budget =
         status_budget::StatusBudget::new(&client, &config.host, &registry).context("cannot register metrics")?;
-    let news = ChangeNotifier::default();
-    let caches = GatewayCaches::start(&client, &config.host, &news, &served);
+    let notifier = ChangeNotifier::default();
+    let caches = GatewayCaches::start(&client, &config.host, &notifier, &served);
     let plan = Arc::new(ArcSwap::default());
     let journal = config
         .access_log
@@ -152,9 +152,9 @@ async fn serve_until(config: Config, admin: Option<TcpListener>, shutdown: Shutd
 
     let follower = GatewayReconciler {
         caches: caches.clone(),
-        maps: ObjectWatches::new(&client, &news, &served),
-        passwords: ObjectWatches::new(&client, &news, &served),
-        news: news.clone(),
+        maps: ObjectWatches::new(&client, &notifier, &served),
+        passwords: ObjectWatches::new(&client, &notifier, &served),
+        news: notifier.clone(),
         host: config.host.clone(),
         plan: plan.clone(),
         planner: Planner::new(
@@ -175,7 +175,7 @@ async fn serve_until(config: Config, admin: Option<TcpListener>, shutdown: Shutd
         own: config.published,
         taken: taken.clone(),
         addresses,
-        news,
+        news: notifier,
         statuses: new_statuses,
         budget,
         leads,
@@ -208,8 +208,8 @@ async fn serve_until(config: Config, admin: Option<TcpListener>, shutdown: Shutd
     let until_drained = until_served.clone();
     let avoid = until_drained.run_until(reachability::follow(move |nodes| backends.avoid(nodes)));
     let follow = follower.run(PlanSubscribers { plans, statuses }, until_served);
-    let (told, ..) = tokio::join!(admin, port_configs, follow, avoid, reporter.run(shutdown.clone()));
-    told
+    let (admin_result, ..) = tokio::join!(admin, port_configs, follow, avoid, reporter.run(shutdown.clone()));
+    admin_result
 }
 
 /// The admin endpoint that explains how a request is routed.
@@ -225,8 +225,8 @@ async fn serve_explain(
         return Some(refusal);
     }
     let url = request.uri.query().and_then(|query| query.strip_prefix("url="));
-    let answer = url.and_then(|url| rules::url_decode(url).parse().ok());
-    let text = match answer {
+    let parsed_url = url.and_then(|url| rules::url_decode(url).parse().ok());
+    let text = match parsed_url {
         Some(url) => explain::explain(&plan.load(), &url),
         None => "expected ?url=https://shop.example.com/path\n".to_owned(),
     };

@@ -68,10 +68,10 @@ impl<K: Object> NamespaceWatches<K> {
 }
 
 impl<K: Object> ObjectWatches<K> {
-    pub(crate) fn new(client: &Client, news: &ChangeNotifier, shutdown: &Shutdown) -> Self {
+    pub(crate) fn new(client: &Client, notifier: &ChangeNotifier, shutdown: &Shutdown) -> Self {
         Self {
             client: client.clone(),
-            news: news.clone(),
+            news: notifier.clone(),
             shutdown: shutdown.clone(),
             namespaces: Mutex::default(),
         }
@@ -106,12 +106,12 @@ impl<K: Object> ObjectWatches<K> {
             namespace.has_refused = true;
             return None;
         }
-        let news = self.news.clone();
+        let notifier = self.news.clone();
         let ending = self.shutdown.child();
         let params = ListParams::namespace(&key.namespace).fields(&format!("metadata.name={}", key.name));
         let cache = Informer::<K>::new(&self.client, &params)
             .best_effort()
-            .on_event(move |_| news.rules_changed())
+            .on_event(move |_| notifier.rules_changed())
             .start(&ending);
         let watch = ObjectWatch {
             cache: cache.clone(),

@@ -19,28 +19,28 @@ pub(crate) fn config_maps() -> [ObjectKey; 2] {
 /// compete with Ingresses.
 pub fn compute_ownership(
     tracker: &mut OwnershipTracker,
-    known: &dyn ClusterView,
+    cluster: &dyn ClusterView,
     has_pool: bool,
     ingress_ports: [u16; 2],
 ) -> SharedAddressPolicy {
-    let [policy, ledger] = config_maps().map(|key| known.config_map(&key));
-    let ingresses = known.ingresses();
+    let [policy, ledger] = config_maps().map(|key| cluster.config_map(&key));
+    let ingresses = cluster.ingresses();
     let mut claims = hostnames::claims::of_ingresses(&ingresses);
     if !has_pool {
-        claims.extend(known.objects().hostname_claims());
+        claims.extend(cluster.objects().hostname_claims());
     }
     let ledger = ledger.as_deref().map(HostLedger::from_config_map);
     let recorded = ledger.map(|ledger| if has_pool { ledger.ingresses } else { ledger.all });
     let present = HoldContext {
         now: jiff::Timestamp::now(),
         is_active: &|name| {
-            let namespace = known.namespace(name);
+            let namespace = cluster.namespace(name);
             namespace.is_some_and(|namespace| namespace.metadata.deletion_timestamp.is_none())
         },
     };
     SharedAddressPolicy {
         owners: Arc::new(tracker.decide(&claims, HostPolicy::read(policy.as_deref()), recorded.as_ref(), present)),
-        reserved: crate::ingress::streams::entries(known).0.into_keys().collect(),
+        reserved: crate::ingress::streams::entries(cluster).0.into_keys().collect(),
         ingress_ports,
         ingress_namespaces: ingresses.iter().map(|one| one.namespace().to_owned()).collect(),
     }

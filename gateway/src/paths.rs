@@ -197,7 +197,7 @@ pub(crate) fn select_rule<'r>(
     let mut readings: Vec<(PathDialect, Cow<'_, str>)> = Vec::new();
     for dialect in dialects(raw) {
         let text = DecodedPath::new(raw, dialect).text;
-        if readings.iter().all(|(_, known)| *known != text) {
+        if readings.iter().all(|(_, reading)| *reading != text) {
             readings.push((dialect, text));
         }
     }

@@ -264,14 +264,14 @@ impl PortConfig {
     /// If a backend could interpret the path as belonging to another rule, or matching takes too long.
     pub(crate) fn rule(
         &self,
-        whose: HostHandler,
+        handler: HostHandler,
         host: &str,
         ask: MatchInput<'_>,
     ) -> Result<Option<&RoutingRule>, MatchError> {
         let budget = MatchBudget::default();
         let selected = paths::select_rule(ask.path, |path| {
             let ask = MatchInput { path, ..ask };
-            match whose {
+            match handler {
                 HostHandler::Listener(number) => {
                     let listener = &self.listeners[number];
                     let (ListenerHandler::Http(site) | ListenerHandler::Https(site, _)) = &listener.serves else {

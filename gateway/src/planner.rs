@@ -94,7 +94,7 @@ impl Planner {
         state.patterns.prune();
     }
 
-    pub fn plan(&self, known: &dyn ClusterView) -> PlannerOutput {
+    pub fn plan(&self, cluster: &dyn ClusterView) -> PlannerOutput {
         let PlannerState {
             patterns,
             read,
@@ -104,17 +104,17 @@ impl Planner {
             annotated_secrets,
         } = &mut *self.state.lock();
         annotated_secrets.lock().clear();
-        let pool = known.config_map(&ObjectKey::new(POOL_CONFIG_MAP.0, POOL_CONFIG_MAP.1));
+        let pool = cluster.config_map(&ObjectKey::new(POOL_CONFIG_MAP.0, POOL_CONFIG_MAP.1));
         let has_pool = pool.is_some_and(|map| map.data.as_ref().is_some_and(|data| data.contains_key("services")));
-        let sharing = ownership::compute_ownership(tracker, known, has_pool, self.ports);
+        let sharing = ownership::compute_ownership(tracker, cluster, has_pool, self.ports);
         let around = ClusterLookups {
             sharing: &sharing,
-            service: &|key| known.service(key),
-            secret: &|key| known.secret(key),
-            config_map: &|key| known.config_map(key),
-            namespace: &|name| known.namespace(name),
+            service: &|key| cluster.service(key),
+            secret: &|key| cluster.secret(key),
+            config_map: &|key| cluster.config_map(key),
+            namespace: &|name| cluster.namespace(name),
             place: &|gateway| {
-                let service = known.gateway_service(gateway);
+                let service = cluster.gateway_service(gateway);
                 let service = service.as_deref();
                 if has_pool {
                     GatewayExposure::Pool(service.map(ServiceAllocation::load_balancer).unwrap_or_default())
@@ -129,8 +129,8 @@ impl Planner {
             patterns,
             configs,
         };
-        let Translation { port_configs, statuses } = gateways::translate(known.objects(), &around, kept, read);
-        let answers = known.config_map(&ObjectKey::new(CHALLENGES_CONFIG_MAP.0, CHALLENGES_CONFIG_MAP.1));
+        let Translation { port_configs, statuses } = gateways::translate(cluster.objects(), &around, kept, read);
+        let answers = cluster.config_map(&ObjectKey::new(CHALLENGES_CONFIG_MAP.0, CHALLENGES_CONFIG_MAP.1));
         let mut plan = RoutingPlan {
             port_configs,
             challenges: answers
@@ -138,10 +138,10 @@ impl Planner {
                 .map(AcmeChallenges::from_config_map)
                 .unwrap_or_default(),
         };
-        let (settings, invalid_settings) = read_settings(known);
-        let means = IngressBuildContext {
+        let (settings, invalid_settings) = read_settings(cluster);
+        let context = IngressBuildContext {
             settings: &Arc::new(settings),
-            service: &|key| known.service(key),
+            service: &|key| cluster.service(key),
             services: &self.services,
             patterns,
             configs,
@@ -149,17 +149,17 @@ impl Planner {
             owners: &sharing.owners,
             secret: &|key| {
                 annotated_secrets.lock().insert(key.clone());
-                known.secret(key).or_else(|| known.auth_secret(key))
+                cluster.secret(key).or_else(|| cluster.auth_secret(key))
             },
-            config_map: &|key| known.config_map(key),
+            config_map: &|key| cluster.config_map(key),
         };
-        let mut problems = self.add_ingresses(&mut plan, known, read, &means);
+        let mut problems = self.add_ingresses(&mut plan, cluster, read, &context);
         problems.extend(invalid_settings);
-        problems.extend(streams::add_to_plan(&mut plan, known, &self.services, has_pool));
+        problems.extend(streams::add_to_plan(&mut plan, cluster, &self.services, has_pool));
         plan.prune_quic(self.has_http3);
-        let topology = known.topology();
+        let topology = cluster.topology();
         self.services
-            .refresh(None, |port, unreachable| known.endpoints(port, &topology, unreachable));
+            .refresh(None, |port, unreachable| cluster.endpoints(port, &topology, unreachable));
         PlannerOutput {
             plan,
             statuses,
@@ -171,13 +171,13 @@ impl Planner {
     fn add_ingresses(
         &self,
         plan: &mut RoutingPlan,
-        known: &dyn ClusterView,
+        cluster: &dyn ClusterView,
         read: &mut CertificateCache,
-        means: &IngressBuildContext<'_>,
+        context: &IngressBuildContext<'_>,
     ) -> HashSet<IngressProblem> {
-        let ours = known.ingresses();
+        let ours = cluster.ingresses();
         let mut problems = IngressProblems::default();
-        let mut table = build_table(&ours, means, &mut problems);
+        let mut table = build_table(&ours, context, &mut problems);
         let mut port_errors = HashMap::new();
         for rule in distinct_rules(table.groups()) {
             let services = rule.action.choices.iter().filter_map(|choice| choice.service.as_ref());
@@ -186,7 +186,7 @@ impl Planner {
                 .chain(fallback)
                 .filter(|slot| slot.target.external_name.is_none());
             for port in services.map(|slot| &slot.target.port) {
-                if let Some(fault) = port_errors.entry(port).or_insert_with(|| known.port_error(port)) {
+                if let Some(fault) = port_errors.entry(port).or_insert_with(|| cluster.port_error(port)) {
                     problems.record(
                         &rule.action.owner.key,
                         "NoSuchBackend",
@@ -200,11 +200,11 @@ impl Planner {
             table.secrets.insert(String::new(), key.clone());
         }
         // ingress-nginx takes certificates from Secrets of any type.
-        let takes_any_type = means.settings.is_present;
+        let takes_any_type = context.settings.is_present;
         let find = |key: &ObjectKey| {
-            known
+            cluster
                 .secret(key)
-                .or_else(|| takes_any_type.then(|| known.auth_secret(key)).flatten())
+                .or_else(|| takes_any_type.then(|| cluster.auth_secret(key)).flatten())
         };
         let (certificates, unread) = read.resolve_hosts(&table.secrets, find);
         let unread: HashMap<ObjectKey, String> = unread.into_iter().collect();
@@ -236,7 +236,7 @@ impl Planner {
                 port_config.ingress = Some((table.clone(), tls));
                 let over_quic = SocketKey { port, is_udp: true };
                 // With an address pool, the load balancer Service must expose the UDP port too.
-                port_config.quic = is_udp_port_reachable(known, port).then_some(over_quic);
+                port_config.quic = is_udp_port_reachable(cluster, port).then_some(over_quic);
             }
         }
         problems.into_vec().into_iter().collect()
@@ -244,8 +244,8 @@ impl Planner {
 }
 
 /// The settings for all Ingresses, and their invalid or unsupported keys.
-fn read_settings(known: &dyn ClusterView) -> (ControllerSettings, Vec<IngressProblem>) {
-    let Some(map) = known.config_map(&ObjectKey::new(hostnames::NAMESPACE, settings::CONFIG_MAP)) else {
+fn read_settings(cluster: &dyn ClusterView) -> (ControllerSettings, Vec<IngressProblem>) {
+    let Some(map) = cluster.config_map(&ObjectKey::new(hostnames::NAMESPACE, settings::CONFIG_MAP)) else {
         return Default::default();
     };
     let data = map.data.clone().unwrap_or_default();
@@ -266,8 +266,8 @@ fn read_settings(known: &dyn ClusterView) -> (ControllerSettings, Vec<IngressPro
 }
 
 /// Whether UDP traffic for Ingresses reaches this port on the nodes.
-fn is_udp_port_reachable(known: &dyn ClusterView, port: u16) -> bool {
-    let service = known.service(&ObjectKey::new(INGRESS_SERVICE.0, INGRESS_SERVICE.1));
+fn is_udp_port_reachable(cluster: &dyn ClusterView, port: u16) -> bool {
+    let service = cluster.service(&ObjectKey::new(INGRESS_SERVICE.0, INGRESS_SERVICE.1));
     service.is_none_or(|service| {
         let mut ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
         ports.any(|one| one.port == i32::from(port) && one.protocol.as_deref() == Some("UDP"))

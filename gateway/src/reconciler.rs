@@ -121,14 +121,14 @@ impl ClusterView for GatewayReconciler {
 
 impl GatewayReconciler {
     /// Reconciles until shutdown.
-    pub(crate) async fn run(self, heard: PlanSubscribers, shutdown: Shutdown) {
+    pub(crate) async fn run(self, subscribers: PlanSubscribers, shutdown: Shutdown) {
         let reconciler = Arc::new(self);
         let is_checkpoint_stale = AtomicBool::new(false);
         let work = async {
-            reconciler.wait_for_initial_sync(&heard).await;
+            reconciler.wait_for_initial_sync(&subscribers).await;
             reconciler.news.rules_changed();
             tokio::join!(
-                reconciler.follow_rules(&heard, &is_checkpoint_stale),
+                reconciler.follow_rules(&subscribers, &is_checkpoint_stale),
                 reconciler.follow_endpoints(&is_checkpoint_stale)
             );
         };
@@ -253,7 +253,7 @@ impl GatewayReconciler {
     }
 
     /// Waits for the caches to sync. If that is slow, serves from the checkpoint in the meantime.
-    async fn wait_for_initial_sync(self: &Arc<Self>, heard: &PlanSubscribers) {
+    async fn wait_for_initial_sync(self: &Arc<Self>, subscribers: &PlanSubscribers) {
         let mut synced = std::pin::pin!(async {
             let [policy, ledger] = ownership::config_maps();
             // The settings may restrict access to all Ingresses.
@@ -278,7 +278,7 @@ impl GatewayReconciler {
             Some(Ok(Some(seen))) => {
                 tracing::warn!("no API server is responding; serving routes from the last checkpoint");
                 match self.plan_in_background(Arc::new(seen)).await {
-                    Ok(output) => self.activate(output.plan, heard),
+                    Ok(output) => self.activate(output.plan, subscribers),
                     Err(error) => tracing::warn!(%error, "cannot use the checkpoint"),
                 }
             }
@@ -288,11 +288,11 @@ impl GatewayReconciler {
     }
 
     /// Makes a plan the active one.
-    fn activate(&self, plan: RoutingPlan, heard: &PlanSubscribers) {
+    fn activate(&self, plan: RoutingPlan, subscribers: &PlanSubscribers) {
         self.plan.store(Arc::new(plan));
         self.metrics
             .update_gauges(&self.plan.load(), &self.planner.state.lock().read);
-        heard.plans.send_modify(|number| *number += 1);
+        subscribers.plans.send_modify(|number| *number += 1);
     }
 
     /// Checkpoints the objects that the active plan was built from.
@@ -333,8 +333,8 @@ impl GatewayReconciler {
         });
     }
 
-    fn record_problem_events(&self, problems: &HashSet<IngressProblem>, told: &HashSet<IngressProblem>) {
-        let mut new: Vec<_> = problems.difference(told).collect();
+    fn record_problem_events(&self, problems: &HashSet<IngressProblem>, reported: &HashSet<IngressProblem>) {
+        let mut new: Vec<_> = problems.difference(reported).collect();
         // The recorder drops the end of a burst, and a limit explains the other problems.
         new.sort_by_key(|problem| !problem.is_rejection());
         for problem in new {

@@ -88,26 +88,26 @@ impl GatewayStatusWriter {
     /// Renews this gateway's Lease and watches the others'.
     async fn maintain_leases(&self, shutdown: &Shutdown) {
         let seen = ObservedLeases::default();
-        let told = seen.clone();
+        let handler_seen = seen.clone();
         let params = ListParams::namespace(LEASE_NAMESPACE).labels(&format!("{GATEWAY_LEASE_LABEL}=true"));
         let leases = Informer::<Lease>::new(&self.client, &params)
             .on_event(move |event| {
                 let lease = event.object();
                 let key = lease.key();
                 match event {
-                    Event::Deleted(_) => drop(told.lock().remove(&key)),
-                    _ => drop(told.lock().insert(key, (Instant::now(), addresses_of(lease)))),
+                    Event::Deleted(_) => drop(handler_seen.lock().remove(&key)),
+                    _ => drop(handler_seen.lock().insert(key, (Instant::now(), addresses_of(lease)))),
                 }
             })
             .start(shutdown);
-        let trouble = FailureLog::new(
+        let failure_log = FailureLog::new(
             "renew the gateway's Lease",
             "check the RBAC permissions of keelson-gateway",
         );
         loop {
             match self.renew_lease().await {
-                Ok(()) => trouble.succeeded(),
-                Err(error) => trouble.failed(&error),
+                Ok(()) => failure_log.succeeded(),
+                Err(error) => failure_log.failed(&error),
             }
             leases.synced().await;
             let alive: BTreeSet<String> = seen
@@ -149,8 +149,8 @@ impl GatewayStatusWriter {
             }),
         };
         match api.get(LEASE_NAMESPACE, &name).await {
-            Ok(there) => {
-                lease.metadata.resource_version = there.metadata.resource_version;
+            Ok(existing) => {
+                lease.metadata.resource_version = existing.metadata.resource_version;
                 api.update(&lease).await.map(drop)
             }
             Err(error) if error.is_not_found() => api.create(&lease).await.map(drop),

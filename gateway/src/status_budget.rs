@@ -77,8 +77,8 @@ struct StatusBudgets {
 
 impl StatusBudgets {
     fn is_paused(&self, write: &StatusWrite, now: Instant) -> bool {
-        let known = self.budgets.get(&write.key);
-        known.is_some_and(|(content, budget)| *content == write.content && budget.wait(now).is_some())
+        let budget = self.budgets.get(&write.key);
+        budget.is_some_and(|(content, budget)| *content == write.content && budget.wait(now).is_some())
     }
 
     /// Records an outcome. Returns a warning the first time there is a problem.
@@ -93,17 +93,17 @@ impl StatusBudgets {
             self.budgets.retain(|_, (_, budget)| !budget.is_idle(now));
         }
         let fresh = || (write.content, WriteBudget::new(LIMITS));
-        let known = self.budgets.entry(write.key.clone()).or_insert_with(fresh);
-        if known.0 != write.content {
-            *known = fresh();
+        let budget = self.budgets.entry(write.key.clone()).or_insert_with(fresh);
+        if budget.0 != write.content {
+            *budget = fresh();
         }
         match outcome {
-            Ok(()) if known.1.written(now) => {
+            Ok(()) if budget.1.written(now) => {
                 let message = "Another controller or a mutating admission webhook keeps overwriting this status, so the gateway has slowed \
                                down its updates. Give the object a class that only one controller serves";
                 Some((WRITE_BUDGET_EXHAUSTED, message.to_owned()))
             }
-            Err(error) if is_refusal(error) && known.1.refused(now).first => {
+            Err(error) if is_refusal(error) && budget.1.refused(now).first => {
                 let message =
                     format!("The API server rejected the status update, which is retried with back-off: {error}");
                 Some(("FailedStatusUpdate", message))

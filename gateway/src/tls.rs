@@ -128,9 +128,9 @@ impl TlsConfigCache {
         let kind = format!("{is_http} {:?}", demand.map(|demand| demand.is_optional));
         let parts = ends.chain(roots).map(AsRef::as_ref);
         let name = fingerprint(std::iter::once(kind.as_bytes()).chain(parts));
-        let mut made = self.servers.lock();
-        if let Some(there) = made.get(&name) {
-            return Ok(there.clone());
+        let mut cache = self.servers.lock();
+        if let Some(cached) = cache.get(&name) {
+            return Ok(cached.clone());
         }
         let builder = ServerConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
@@ -156,7 +156,7 @@ impl TlsConfigCache {
             config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         }
         let config = Arc::new(config);
-        made.insert(name, config.clone());
+        cache.insert(name, config.clone());
         Ok(config)
     }
 
@@ -174,9 +174,9 @@ impl TlsConfigCache {
         let shown = own.and_then(|own| own.cert.first()).map(AsRef::as_ref);
         let kind = format!("{} {:?}", expected.host, expected.names);
         let name = fingerprint(std::iter::once(kind.as_bytes()).chain(roots).chain(shown));
-        let mut made = self.clients.lock();
-        if let Some(there) = made.get(&name) {
-            return Ok((name, there.clone()));
+        let mut cache = self.clients.lock();
+        if let Some(cached) = cache.get(&name) {
+            return Ok((name, cached.clone()));
         }
         let roots = match &expected.authorities {
             Some(authorities) => authorities.root_store(),
@@ -204,7 +204,7 @@ impl TlsConfigCache {
             }
         };
         let config = Arc::new(config);
-        made.insert(name.clone(), config.clone());
+        cache.insert(name.clone(), config.clone());
         Ok((name, config))
     }
 
@@ -235,9 +235,9 @@ impl TlsConfigCache {
     /// If the configuration cannot be built.
     pub(crate) fn unverified_client(&self) -> Result<(String, Arc<ClientConfig>), String> {
         let name = "anybody".to_owned();
-        let mut made = self.clients.lock();
-        if let Some(there) = made.get(&name) {
-            return Ok((name, there.clone()));
+        let mut cache = self.clients.lock();
+        if let Some(cached) = cache.get(&name) {
+            return Ok((name, cached.clone()));
         }
         let builder = ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
@@ -246,7 +246,7 @@ impl TlsConfigCache {
             .dangerous()
             .with_custom_certificate_verifier(AcceptAnyServerVerifier::verifier());
         let config = Arc::new(config.with_no_client_auth());
-        made.insert(name.clone(), config.clone());
+        cache.insert(name.clone(), config.clone());
         Ok((name, config))
     }
 

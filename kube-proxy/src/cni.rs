@@ -96,10 +96,10 @@ pub(crate) fn write(dir: &Path, conflist: &Value) -> Result<CniWriteOutcome, Cni
         return Ok(CniWriteOutcome::Foreign(other.clone()));
     }
     let is_first = |name: &&str| others.first().is_none_or(|other| dir.join(name) < *other);
-    let [usual, early] = FILE_NAMES;
-    let name = FILE_NAMES.into_iter().find(is_first).unwrap_or(usual);
+    let [default_name, early] = FILE_NAMES;
+    let name = FILE_NAMES.into_iter().find(is_first).unwrap_or(default_name);
     let path = dir.join(name);
-    let old = dir.join(if name == usual { early } else { usual });
+    let old = dir.join(if name == default_name { early } else { default_name });
     let found = read(&path);
     let wanted = with_chained_plugins(conflist, &found.clone().or_else(|| read(&old)).unwrap_or_default());
     // Compared as JSON, because whoever adds a plugin also reformats the file. The runtime cannot read a BOM.

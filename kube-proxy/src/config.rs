@@ -536,9 +536,9 @@ fn parse_cidrs<'a>(flag: &str, texts: impl Iterator<Item = &'a str>) -> Result<V
 }
 
 /// Derives the name in the same way as the kubelet.
-fn node_name(given: &str) -> Result<String, ConfigError> {
-    if !given.is_empty() {
-        return Ok(given.trim().to_lowercase());
+fn node_name(configured: &str) -> Result<String, ConfigError> {
+    if !configured.is_empty() {
+        return Ok(configured.trim().to_lowercase());
     }
     let host = nix::unistd::gethostname().map_err(|e| ConfigError::Usage(format!("cannot read the hostname: {e}")))?;
     Ok(host.to_string_lossy().trim().to_lowercase())
@@ -551,14 +551,14 @@ mod tests {
     use serde_json::{Value, json};
 
     fn flags(more: &[&str]) -> Flags {
-        let given = [
+        let arguments = [
             "kube-proxy",
             "--kubeconfig=k",
             "--tls-cert-file=c",
             "--tls-private-key-file=p",
             "--client-ca-file=a",
         ];
-        Flags::try_parse_from(given.iter().chain(more)).unwrap()
+        Flags::try_parse_from(arguments.iter().chain(more)).unwrap()
     }
 
     fn read(more: &[&str], file: Value) -> Result<Config, String> {

@@ -94,8 +94,8 @@ impl HealthCheckServers {
             match listen(port).await {
                 Ok(listener) => {
                     let check = Arc::new(Mutex::new(check));
-                    let asked = Arc::clone(&check);
-                    let serving = serve(listener, Arc::new(move |_| health_response(&asked.lock())));
+                    let handler_check = Arc::clone(&check);
+                    let serving = serve(listener, Arc::new(move |_| health_response(&handler_check.lock())));
                     let task = daemon::spawn(serving).abort_handle();
                     self.open.insert(port, (check, task));
                 }
@@ -119,10 +119,10 @@ async fn listen(port: u16) -> std::io::Result<TcpListener> {
 pub(crate) type HealthHandler = Arc<dyn Fn(&str) -> Response<Full<Bytes>> + Send + Sync>;
 
 /// Serves plain HTTP forever.
-pub(crate) async fn serve(listener: TcpListener, answer: HealthHandler) {
-    let places = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+pub(crate) async fn serve(listener: TcpListener, handler: HealthHandler) {
+    let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
-        let Ok(place) = Arc::clone(&places).acquire_owned().await else {
+        let Ok(slot) = Arc::clone(&slots).acquire_owned().await else {
             return;
         };
         let stream = match listener.accept().await {
@@ -134,18 +134,18 @@ pub(crate) async fn serve(listener: TcpListener, answer: HealthHandler) {
                 continue;
             }
         };
-        let answer = Arc::clone(&answer);
+        let handler = Arc::clone(&handler);
         daemon::spawn(async move {
             let service = service_fn(|request: hyper::Request<Incoming>| {
-                let answer = answer(request.uri().path());
-                async move { Ok::<_, Infallible>(answer) }
+                let handler = answer(request.uri().path());
+                async move { Ok::<_, Infallible>(handler) }
             });
             let mut http = hyper::server::conn::http1::Builder::new();
             http.timer(TokioTimer::new()).header_read_timeout(HEADER_READ_TIMEOUT);
             if let Err(error) = http.serve_connection(TokioIo::new(stream), service).await {
                 tracing::debug!(%error, "health check connection failed");
             }
-            drop(place);
+            drop(slot);
         });
     }
 }

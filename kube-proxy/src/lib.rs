@@ -226,7 +226,7 @@ async fn serve_dns(
     if network.dns_addresses.is_empty() {
         return;
     }
-    let (synced, known) = watch::channel(false);
+    let (synced, is_synced) = watch::channel(false);
     let waiting = caches.clone();
     let ends = shutdown.clone();
     daemon::tasks::spawn_critical("initial cache sync", async move {
@@ -236,7 +236,7 @@ async fn serve_dns(
             synced.closed().await;
         }
     });
-    let trouble = PlanLog::new("serve DNS", "check what else listens on port 53 of this node");
+    let plan_log = PlanLog::new("serve DNS", "check what else listens on port 53 of this node");
     while !shutdown.is_requested() {
         let serve = async {
             kernel.add_loopback_addresses(&network.dns_addresses).await?;
@@ -252,17 +252,17 @@ async fn serve_dns(
             let server = DnsServer {
                 zone,
                 directory: Arc::new(caches.clone()),
-                known: CacheSyncGate::new(known.clone()),
+                known: CacheSyncGate::new(is_synced.clone()),
                 earlier: Some(caches.snapshot.clone()),
                 forwarder,
                 metrics: metrics.clone(),
             };
             tracing::info!(addresses = ?network.dns_addresses, domain = network.cluster_domain, "serving DNS");
-            trouble.succeeded();
+            plan_log.succeeded();
             server.run(bound, shutdown.clone()).await.context("serve")
         };
         if let Err(error) = serve.await {
-            trouble.failed(&format!("{error:#}"));
+            plan_log.failed(&format!("{error:#}"));
             shutdown.run_until(tokio::time::sleep(DNS_RETRY)).await;
         }
     }

@@ -41,14 +41,14 @@ impl NetlinkMonitor {
 
     /// Completes on a matching message, on lost messages, or after `period`.
     pub(crate) async fn wait_for_change(&self, period: Duration) {
-        let news = async {
+        let change = async {
             match &self.socket {
                 Some(socket) => self.receive(socket).await,
                 None => std::future::pending().await,
             }
         };
         // A notification and a timeout both mean resync.
-        _ = tokio::time::timeout(period, news).await;
+        _ = tokio::time::timeout(period, change).await;
     }
 
     async fn receive(&self, socket: &TokioSocket) {

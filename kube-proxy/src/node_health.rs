@@ -28,7 +28,7 @@ pub(crate) async fn run(
     caches: ProxyCaches,
     shutdown: Shutdown,
 ) {
-    let answer: HealthHandler = Arc::new(move |path| {
+    let handler: HealthHandler = Arc::new(move |path| {
         let node = caches.node(&node);
         let is_leaving = node.is_some_and(|node| is_being_removed(&node));
         health_response(
@@ -40,7 +40,7 @@ pub(crate) async fn run(
     let mut is_told = false;
     while !shutdown.is_requested() {
         match TcpListener::bind(address).await {
-            Ok(listener) => _ = shutdown.run_until(health_check::serve(listener, answer.clone())).await,
+            Ok(listener) => _ = shutdown.run_until(health_check::serve(listener, handler.clone())).await,
             Err(error) => {
                 if !std::mem::replace(&mut is_told, true) {
                     tracing::warn!(%address, %error, "cannot serve node health checks for load balancers; see healthzBindAddress");

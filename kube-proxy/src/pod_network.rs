@@ -54,11 +54,11 @@ pub(crate) async fn run(
     shutdown: Shutdown,
 ) {
     let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
-    let trouble = PlanLog::new(
+    let plan_log = PlanLog::new(
         "set up the pod network",
         "check that the host's network is up and that no other routes conflict",
     );
-    let news = NetlinkMonitor::subscribe(NETLINK_ROUTE, &NETLINK_GROUPS, &NETLINK_MESSAGE_TYPES);
+    let monitor = NetlinkMonitor::subscribe(NETLINK_ROUTE, &NETLINK_GROUPS, &NETLINK_MESSAGE_TYPES);
     let mut network = PodNetworkReconciler {
         config: Arc::clone(&config),
         caches,
@@ -79,14 +79,14 @@ pub(crate) async fn run(
         return;
     }
     loop {
-        news.drain();
-        let attempt = trouble.attempt();
+        monitor.drain();
+        let attempt = plan_log.attempt();
         let done = network.sync().await;
         drop(attempt);
         let has_failed = !matches!(done, Ok(Routes::Complete));
         match done {
-            Ok(_) => trouble.succeeded(),
-            Err(error) => trouble.failed(&format!("{error:#}")),
+            Ok(_) => plan_log.succeeded(),
+            Err(error) => plan_log.failed(&format!("{error:#}")),
         }
         let wait = async {
             if has_failed {
@@ -94,7 +94,7 @@ pub(crate) async fn run(
                 // route.
                 let has_news = tokio::select! {
                     () = tokio::time::sleep(backoff.next_delay()) => false,
-                    () = news.wait_for_change(MAX_BACKOFF) => true,
+                    () = monitor.wait_for_change(MAX_BACKOFF) => true,
                 };
                 if has_news {
                     backoff.reset();
@@ -106,7 +106,7 @@ pub(crate) async fn run(
             tokio::select! {
                 () = network.rotation_due() => (),
                 // Restarting the host's network removes kube-proxy's routes and addresses.
-                () = news.wait_for_change(config.sync_period) => tokio::time::sleep(SETTLE_DELAY).await,
+                () = monitor.wait_for_change(config.sync_period) => tokio::time::sleep(SETTLE_DELAY).await,
             }
         };
         tokio::select! {

@@ -169,7 +169,7 @@ pub(crate) async fn run_writer(
     shutdown: &Shutdown,
 ) {
     let Some(directory) = directory else { return };
-    let trouble = FailureLog::new(
+    let failure_log = FailureLog::new(
         "save the Services for the next start",
         "check the file system of /var/lib/kube-proxy",
     );
@@ -188,11 +188,11 @@ pub(crate) async fn run_writer(
         });
         let pause = match write.await.unwrap_or_else(|error| Err(error.into())) {
             Ok(size) => {
-                trouble.succeeded();
+                failure_log.succeeded();
                 Duration::from_secs(size / WRITE_BYTES_PER_SECOND).clamp(MIN_WRITE_INTERVAL, MAX_WRITE_INTERVAL)
             }
             Err(error) => {
-                trouble.failed(&error);
+                failure_log.failed(&error);
                 wakes.snapshot.notify_one();
                 MAX_WRITE_INTERVAL
             }

@@ -128,7 +128,7 @@ impl ServiceRuleSyncer {
     pub(crate) async fn run(mut self, events: EventRecorder, shutdown: Shutdown) {
         let mut rejections = RejectionReporter::new(events);
         let mut backoff = Backoff::new(INITIAL_BACKOFF, self.config.sync_period);
-        let trouble = PlanLog::new("apply the service rules", SYNC_REMEDY);
+        let plan_log = PlanLog::new("apply the service rules", SYNC_REMEDY);
         if shutdown.run_until(self.caches.usable()).await.is_none() {
             return;
         }
@@ -137,13 +137,13 @@ impl ServiceRuleSyncer {
         }
         loop {
             let began = Instant::now();
-            let attempt = trouble.attempt();
+            let attempt = plan_log.attempt();
             let done = self.sync(&mut rejections).await;
             drop(attempt);
             self.status.set(done.is_ok());
             match &done {
-                Ok(()) => trouble.succeeded(),
-                Err(error) => trouble.failed(&crate::error_chain(error)),
+                Ok(()) => plan_log.succeeded(),
+                Err(error) => plan_log.failed(&crate::error_chain(error)),
             }
             let wait = async {
                 match &done {

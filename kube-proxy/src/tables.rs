@@ -54,11 +54,11 @@ impl Default for NftTableWatcher {
 impl NftTableWatcher {
     /// Watches the kernel's transactions until shutdown.
     pub async fn watch(self, shutdown: Shutdown) {
-        let news = NetlinkMonitor::subscribe(NETLINK_NETFILTER, &[NFTABLES_GROUP], &[NEW_GENERATION]);
+        let monitor = NetlinkMonitor::subscribe(NETLINK_NETFILTER, &[NFTABLES_GROUP], &[NEW_GENERATION]);
         loop {
-            news.drain();
+            monitor.drain();
             self.refresh();
-            if shutdown.run_until(news.wait_for_change(POLL_INTERVAL)).await.is_none() {
+            if shutdown.run_until(monitor.wait_for_change(POLL_INTERVAL)).await.is_none() {
                 return;
             }
         }

@@ -117,15 +117,15 @@ impl ApiServerClient {
         let services = services
             .iter()
             .filter(|service| namespaces.contains(service.namespace()));
-        let known: HashMap<_, _> = services.map(|service| (service.key(), service.clone())).collect();
+        let by_key: HashMap<_, _> = services.map(|service| (service.key(), service.clone())).collect();
         let mut before = self.remembered_services.lock();
-        for (key, service) in &known {
+        for (key, service) in &by_key {
             if before.get(key).is_none_or(|before| !Arc::ptr_eq(before, service)) {
                 self.remembered.store(key, Some(service.as_ref()));
             }
         }
-        self.remembered.retain::<Service>(|key| known.contains_key(key));
-        *before = known;
+        self.remembered.retain::<Service>(|key| by_key.contains_key(key));
+        *before = by_key;
     }
 }
 
@@ -286,9 +286,9 @@ impl ClusterApi for ApiServerClient {
             .map(|driver| (driver.name.clone(), driver.node_id.clone()));
         let ids = serde_json::Value::Object(ids.map(|(name, id)| (name, id.into())).collect()).to_string();
         let written = match get_optional::<CSINode>(&self.client, node.name()).await? {
-            Some(mut known) => {
-                known.spec.drivers = drivers;
-                api.update(&known).await
+            Some(mut csi_node) => {
+                csi_node.spec.drivers = drivers;
+                api.update(&csi_node).await
             }
             None => {
                 let metadata = ObjectMeta {
@@ -315,22 +315,22 @@ impl ClusterApi for ApiServerClient {
     }
 
     async fn report_volumes_in_use(&self, names: BTreeSet<String>) -> Result<(), ClusterApiError> {
-        self.volumes.send_if_modified(|known| {
-            let is_news = *known != names;
-            known.clone_from(&names);
+        self.volumes.send_if_modified(|current| {
+            let is_news = *current != names;
+            current.clone_from(&names);
             is_news
         });
         let mut node = self.node.clone();
         let is_told = |node: &Arc<Node>| {
-            let told = node
+            let reported = node
                 .status
                 .iter()
                 .flat_map(|status| status.volumes_in_use.iter().flatten());
-            let told: BTreeSet<&String> = told.collect();
-            names.iter().all(|name| told.contains(name))
+            let reported: BTreeSet<&String> = reported.collect();
+            names.iter().all(|name| reported.contains(name))
         };
-        let told = tokio::time::timeout(STATUS_REPORT_TIMEOUT, node.wait_for(is_told)).await;
-        match told {
+        let reported = tokio::time::timeout(STATUS_REPORT_TIMEOUT, node.wait_for(is_told)).await;
+        match reported {
             Ok(Ok(_)) => Ok(()),
             _ => Err(ClusterApiError::Failed(
                 "the volume is not yet reported as in use in the node's status".into(),
@@ -394,7 +394,7 @@ impl ClusterApi for ApiServerClient {
         match self.client.api::<Pod>().update_statuses(&pods).await {
             Ok(answers) => answers
                 .into_iter()
-                .map(|answer| answer.map_err(|error| to_cluster_error(&error.into())))
+                .map(|result| result.map_err(|error| to_cluster_error(&error.into())))
                 .collect(),
             Err(error) => (0..count).map(|_| Err(to_cluster_error(&error))).collect(),
         }

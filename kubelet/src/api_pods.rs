@@ -54,10 +54,10 @@ impl ApiPodSource {
         // Service environment variables must be known before the first container starts.
         let (mut node, services) = (self.known.clone(), self.services.clone());
         let registered = async move { node.wait_for(|node| !node.uid().is_empty()).await.is_ok() };
-        let known = async move { tokio::join!(registered, services.synced()) };
-        tokio::pin!(known);
+        let synced = async move { tokio::join!(registered, services.synced()) };
+        tokio::pin!(synced);
         let mut earlier = Vec::new();
-        if tokio::time::timeout(CHECKPOINT_FALLBACK_DELAY, &mut known)
+        if tokio::time::timeout(CHECKPOINT_FALLBACK_DELAY, &mut synced)
             .await
             .is_err()
         {
@@ -66,7 +66,7 @@ impl ApiPodSource {
                 daemon::notify::ready(&self.shutdown);
                 self.is_ready = true;
             }
-            if self.shutdown.run_until(known).await.is_none() {
+            if self.shutdown.run_until(synced).await.is_none() {
                 return;
             }
         }
@@ -91,7 +91,7 @@ impl ApiPodSource {
         tasks::spawn_critical("the node's volumes", looking_after);
         cache.synced().await;
         self.pods.mark_synced();
-        let is_there = |pod: &Pod| cache.get(&pod.key()).is_some_and(|known| known.uid() == pod.uid());
+        let is_there = |pod: &Pod| cache.get(&pod.key()).is_some_and(|synced| synced.uid() == pod.uid());
         for pod in earlier.iter().filter(|pod| !is_there(pod)) {
             self.pods.handle_deletion(pod);
         }

@@ -54,18 +54,18 @@ impl ObjectCheckpoint {
             volumes::mount_private_tmpfs(&self.directory)?;
             *is_mounted = true;
         }
-        let place = self.object_path::<K>(key);
+        let path = self.object_path::<K>(key);
         let text = object.map(Object::encode).unwrap_or_default();
-        if read(&place).is_ok_and(|known| known == text) {
+        if read(&path).is_ok_and(|stored| stored == text) {
             return Ok(());
         }
         let new = self.directory.join(TEMP_FILE);
-        let written = create_dir_all(place.parent().unwrap_or(&place))
+        let written = create_dir_all(path.parent().unwrap_or(&path))
             .and_then(|()| write(&new, text))
-            .and_then(|()| rename(&new, &place));
+            .and_then(|()| rename(&new, &path));
         written.map_err(|source| volumes::VolumeError::Io {
             operation: "write",
-            path: place,
+            path,
             source,
         })
     }
@@ -85,17 +85,17 @@ impl ObjectCheckpoint {
     }
 
     pub(crate) fn remove<K: Object>(&self, key: &ObjectKey) {
-        let place = self.object_path::<K>(key);
-        match remove_file(&place) {
+        let path = self.object_path::<K>(key);
+        match remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::debug!(%error, place = %place.display(), "cannot remove a checkpointed object");
+                tracing::debug!(%error, place = %path.display(), "cannot remove a checkpointed object");
             }
             _ => {}
         }
         // The lock keeps this from coming between a store's creation of the directory and its write.
         let _lock = self.is_mounted.lock();
         // Fails unless this was the namespace's last object.
-        let _ = place.parent().map(std::fs::remove_dir);
+        let _ = path.parent().map(std::fs::remove_dir);
     }
 
     pub(crate) fn retain<K: Object>(&self, is_needed: impl Fn(&ObjectKey) -> bool) {

@@ -9,8 +9,8 @@ use std::time::Instant;
 /// Monotonic time, anchored to the system clock at the first call.
 pub(crate) fn monotonic_now() -> Timestamp {
     static START: LazyLock<(Instant, Timestamp)> = LazyLock::new(|| (Instant::now(), Timestamp::now()));
-    let (begun, shown) = *START;
-    shown.checked_add(begun.elapsed()).unwrap_or(Timestamp::MAX)
+    let (started, shown) = *START;
+    shown.checked_add(started.elapsed()).unwrap_or(Timestamp::MAX)
 }
 
 /// Smaller offsets are NTP adjustments or short suspends.

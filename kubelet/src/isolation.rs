@@ -98,11 +98,11 @@ pub(crate) async fn on_path<T: Send + 'static>(
 ) -> io::Result<T> {
     static PATHS: LazyLock<KeyedSemaphore<(Option<String>, PathBuf)>> = LazyLock::new(KeyedSemaphore::default);
     let call = async {
-        let turn = PATHS
+        let permit = PATHS
             .acquire((NAMESPACE.try_with(String::clone).ok(), path.clone()))
             .await;
         on_own_thread(move || {
-            let _turn = turn;
+            let _turn = permit;
             work(&path)
         })
         .await

@@ -44,10 +44,10 @@ impl<K> ObjectCache<K> {
     /// The cached result, if it can be used without querying the API server.
     pub(crate) fn get_fresh(&self, key: &ObjectKey, now: Instant) -> Option<Option<Arc<K>>> {
         let state = self.0.lock();
-        let answer = state.answers.get(key)?;
+        let entry = state.answers.get(key)?;
         let is_within = |at: Option<Instant>, limit| at.is_some_and(|at| now.duration_since(at) < limit);
-        let is_good = is_within(answer.at, CACHE_TTL) || is_within(state.silent_since, UNREACHABLE_BACKOFF);
-        is_good.then(|| answer.object.clone())
+        let is_good = is_within(entry.at, CACHE_TTL) || is_within(state.silent_since, UNREACHABLE_BACKOFF);
+        is_good.then(|| entry.object.clone())
     }
 
     /// Returns whether the namespace has room for the object. If not, an older version is dropped too.
@@ -75,17 +75,17 @@ impl<K> ObjectCache<K> {
     pub(crate) fn record_failure(&self, key: &ObjectKey, now: Instant) -> Option<Option<Arc<K>>> {
         let mut state = self.0.lock();
         state.silent_since = Some(now);
-        state.answers.get(key).map(|answer| answer.object.clone())
+        state.answers.get(key).map(|entry| entry.object.clone())
     }
 
     /// Inserts a stale entry from the checkpoint, unless there is one already.
     pub(crate) fn insert_stale(&self, key: ObjectKey, object: Option<Arc<K>>) {
-        let answer = ObjectCacheEntry {
+        let entry = ObjectCacheEntry {
             at: None,
             object,
             size: 0,
         };
-        self.0.lock().answers.entry(key).or_insert(answer);
+        self.0.lock().answers.entry(key).or_insert(entry);
     }
 
     pub(crate) fn contains(&self, key: &ObjectKey) -> bool {
@@ -96,17 +96,17 @@ impl<K> ObjectCache<K> {
     pub(crate) fn invalidate(&self, is_meant: impl Fn(&ObjectKey) -> bool) {
         let mut state = self.0.lock();
         let meant = state.answers.iter_mut().filter(|(key, _)| is_meant(key));
-        meant.for_each(|(_, answer)| answer.at = None);
+        meant.for_each(|(_, entry)| entry.at = None);
     }
 
     /// Evicts entries that are neither fresh nor needed.
     pub(crate) fn retain(&self, is_needed: impl Fn(&ObjectKey) -> bool, now: Instant) {
-        let is_new = |answer: &ObjectCacheEntry<K>| answer.at.is_some_and(|at| now.duration_since(at) < CACHE_TTL);
+        let is_new = |entry: &ObjectCacheEntry<K>| entry.at.is_some_and(|at| now.duration_since(at) < CACHE_TTL);
         let state = &mut *self.0.lock();
-        state.answers.retain(|key, answer| is_new(answer) || is_needed(key));
+        state.answers.retain(|key, entry| is_new(entry) || is_needed(key));
         state.bytes_by_namespace.clear();
-        for (key, answer) in &state.answers {
-            *state.bytes_by_namespace.entry(key.namespace.clone()).or_default() += answer.size;
+        for (key, entry) in &state.answers {
+            *state.bytes_by_namespace.entry(key.namespace.clone()).or_default() += entry.size;
         }
     }
 }
@@ -130,10 +130,10 @@ mod tests {
             "nobody waits again"
         );
         assert_eq!(answers.get_fresh(&key, after(71)), None);
-        answers.retain(|known| *known == key, after(80));
+        answers.retain(|cached_key| *cached_key == key, after(80));
         answers.insert(key.clone(), None, 0, after(80));
         assert_eq!(answers.get_fresh(&key, after(81)), Some(None), "it is gone");
-        answers.invalidate(|known| known.namespace == "n");
+        answers.invalidate(|cached_key| cached_key.namespace == "n");
         assert_eq!(answers.get_fresh(&key, after(81)), None, "the entry was invalidated");
         answers.retain(|_| false, after(90));
         assert!(!answers.contains(&key));

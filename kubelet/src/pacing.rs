@@ -95,7 +95,7 @@ mod tests {
             Err(ClusterApiError::Refused(String::new())),
             Err(ClusterApiError::Failed(String::new())),
         ];
-        for (pattern, most) in [
+        for (pattern, limit) in [
             (&[0][..], 20),
             (&[1], 20),
             (&[2], 6),
@@ -105,12 +105,12 @@ mod tests {
         ] {
             let (mut pacer, start) = (WritePacer::default(), Instant::now());
             let (mut now, mut requests) = (start, 0);
-            for answer in pattern.iter().cycle().take(10_000) {
+            for index in pattern.iter().cycle().take(10_000) {
                 now += pacer.wait(now).unwrap_or_default();
-                pacer.record(answers[*answer].as_ref().copied(), now);
+                pacer.record(answers[*index].as_ref().copied(), now);
                 requests += u32::from((300..360).contains(&(now - start).as_secs()));
             }
-            assert_eq!(requests, most, "{pattern:?}");
+            assert_eq!(requests, limit, "{pattern:?}");
         }
     }
 }

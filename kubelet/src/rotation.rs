@@ -49,7 +49,7 @@ impl CertificateRotator {
     }
 
     pub(crate) async fn run(self, client: Client) {
-        let trouble = FailureLog::new("renew a certificate of the kubelet", "see `kubectl get csr`");
+        let failure_log = FailureLog::new("renew a certificate of the kubelet", "see `kubectl get csr`");
         let mut backoff = Backoff::new(RETRY_INTERVALS.0, RETRY_INTERVALS.1);
         // Nodes that joined together do not renew together.
         let fraction = rand::random_range(0.7..0.9);
@@ -62,12 +62,12 @@ impl CertificateRotator {
             };
             let pause = match renewed.await {
                 Ok(()) => {
-                    trouble.succeeded();
+                    failure_log.succeeded();
                     backoff.reset();
                     CHECK_INTERVAL
                 }
                 Err(error) => {
-                    trouble.failed(&format!("{}: {error:#}", self.certificate.display()));
+                    failure_log.failed(&format!("{}: {error:#}", self.certificate.display()));
                     backoff.next_delay()
                 }
             };

@@ -18,21 +18,21 @@ impl LoopbackFs {
     /// The error says why it cannot be created.
     fn new(program: &str, arguments: &[&str]) -> Result<Self, String> {
         let directory = tempfile::tempdir().map_err(|error| error.to_string())?;
-        let (disk, place) = (directory.path().join("disk"), directory.path().join("mounted"));
+        let (disk, mount_point) = (directory.path().join("disk"), directory.path().join("mounted"));
         let run = |command: &mut Command| match command.output() {
             Ok(output) if output.status.success() => Ok(()),
             Ok(output) => Err(format!("{command:?}: {}", String::from_utf8_lossy(&output.stderr))),
             Err(error) => Err(format!("{command:?}: {error}")),
         };
         let file = std::fs::File::create(&disk).and_then(|file| file.set_len(512 << 20));
-        file.and_then(|()| std::fs::create_dir(&place))
+        file.and_then(|()| std::fs::create_dir(&mount_point))
             .map_err(|error| error.to_string())?;
         run(Command::new(program).args(arguments).arg(&disk))?;
         run(Command::new("mount")
             .args(["-o", "loop,prjquota"])
-            .args([&disk, &place]))?;
+            .args([&disk, &mount_point]))?;
         Ok(Self {
-            place,
+            place: mount_point,
             _folder: directory,
         })
     }
@@ -58,10 +58,10 @@ fn write(file: &Path, mebibytes: u32) -> anyhow::Result<bool> {
         .args([format!("count={mebibytes}"), format!("of={}", file.display())])
         .output()
         .context("run setpriv")?;
-    let said = String::from_utf8_lossy(&output.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     // XFS reports an exceeded project quota like a full disk.
-    let is_full = said.contains("quota exceeded") || said.contains("No space left");
-    anyhow::ensure!(output.status.success() || is_full, "{said}");
+    let is_full = stderr.contains("quota exceeded") || stderr.contains("No space left");
+    anyhow::ensure!(output.status.success() || is_full, "{stderr}");
     Ok(output.status.success())
 }
 

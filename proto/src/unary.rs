@@ -25,9 +25,9 @@ where
     A: Message + Default,
 {
     let request = request.map(|message| Bytes::from(message.encode_to_vec()));
-    let (metadata, answer, extensions) = service.unary(request, path, Plain).await?.into_parts();
-    let answer = A::decode(answer).map_err(|error| Status::internal(error.to_string()))?;
-    Ok(Response::from_parts(metadata, answer, extensions))
+    let (metadata, response, extensions) = service.unary(request, path, Plain).await?.into_parts();
+    let response = A::decode(response).map_err(|error| Status::internal(error.to_string()))?;
+    Ok(Response::from_parts(metadata, response, extensions))
 }
 
 /// Messages as the bytes that they are.

@@ -154,24 +154,24 @@ impl Benchmark {
     fn schedule(&mut self, name: &str, pods: usize, rules: &dyn Fn(usize) -> Value) {
         let make = |number: usize| pod(&format!("pod-{number}"), &rules(number), None, 0);
         let messages: Vec<Vec<u8>> = (0..pods).map(|number| make(number).encode()).collect();
-        let begun = cpu();
+        let started = cpu();
         let read: Vec<_> = messages
             .iter()
             .map(|it| Arc::new(PodInfo::decode(it).expect("a pod")))
             .collect();
-        let reading = cpu() - begun;
-        let begun = cpu();
+        let reading = cpu() - started;
+        let started = cpu();
         for pod in &read {
             self.handle_input(SchedulerInput::Pod(Event::Added(pod.clone())));
         }
-        let hearing = cpu() - begun;
-        let begun = cpu();
+        let hearing = cpu() - started;
+        let started = cpu();
         let mut decisions = Vec::with_capacity(pods);
         while let Some(SchedulingDecision::Bind { queued, node, .. }) = self.0.schedule_one(tokio::time::Instant::now())
         {
             decisions.push((queued, node));
         }
-        let deciding = cpu() - begun;
+        let deciding = cpu() - started;
         let bound = |(queued, node): &(QueuedPod, String)| {
             let number = queued
                 .pod
@@ -184,7 +184,7 @@ impl Benchmark {
             Arc::new(PodInfo::new(&pod(&queued.pod.key.name, &rules(number), Some(on), 0)))
         };
         let placed: Vec<_> = decisions.iter().map(bound).collect();
-        let begun = cpu();
+        let started = cpu();
         for ((queued, _), new) in decisions.iter().zip(placed) {
             let (key, uid, old) = (new.key.clone(), new.uid().to_owned(), queued.pod.clone());
             self.handle_input(SchedulerInput::Pod(Event::Updated { old, new }));
@@ -194,7 +194,7 @@ impl Benchmark {
                 outcome: Ok(()),
             });
         }
-        let (settling, bound) = (cpu() - begun, decisions.len());
+        let (settling, bound) = (cpu() - started, decisions.len());
         let each = |time: Duration| time.as_secs_f64() * 1e6 / pods as f64;
         line(&format!(
             "{name:<28}{:>8.1}{:>8.1}{:>8.1}{:>8.1}   {bound} bound",
@@ -218,20 +218,20 @@ fn preempt(nodes: usize, pods: usize) {
         let urgent = PodInfo::new(&pod(&format!("urgent-{number}"), &large, None, 10));
         trial.handle_input(SchedulerInput::Pod(Event::Added(Arc::new(urgent))));
     }
-    let (begun, mut made, mut victims) = (cpu(), 0, 0);
+    let (started, mut preemptions, mut victims) = (cpu(), 0, 0);
     while let Some(decision) = trial.0.schedule_one(tokio::time::Instant::now()) {
         if let SchedulingDecision::Explain {
             preemption: Some(preemption),
             ..
         } = decision
         {
-            made += 1;
+            preemptions += 1;
             victims += preemption.victims.len();
         }
     }
-    let each = (cpu() - begun).as_secs_f64() * 1e6 / pods as f64;
+    let each = (cpu() - started).as_secs_f64() * 1e6 / pods as f64;
     line(&format!(
-        "{:<44}{each:>8.1}           {made} of {pods} nominated, {victims} victims",
+        "{:<44}{each:>8.1}           {preemptions} of {pods} nominated, {victims} victims",
         "preemption"
     ));
 }

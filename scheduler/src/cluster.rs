@@ -44,8 +44,8 @@ impl ClusterCache {
     /// Recomputes all totals and indexes from the nodes and the placed pods, except `without`. A node or pod that
     /// causes a panic is left out until it changes.
     pub(crate) fn rebuild(&mut self, without: Option<&ObjectKey>) {
-        let known = self.nodes.iter().filter(|info| self.index.contains_key(info.name()));
-        let mut nodes: Vec<Arc<Node>> = known.map(|info| info.node.clone()).collect();
+        let indexed = self.nodes.iter().filter(|info| self.index.contains_key(info.name()));
+        let mut nodes: Vec<Arc<Node>> = indexed.map(|info| info.node.clone()).collect();
         let mut pods: Vec<PlacedPod> = std::mem::take(&mut self.placed).into_values().collect();
         pods.retain(|placed| Some(&placed.pod.key) != without);
         loop {
@@ -251,10 +251,10 @@ impl ClusterCache {
     /// Adds a bound or assumed pod.
     pub(crate) fn place(&mut self, pod: Arc<PodInfo>, node: &str) {
         self.remove_pod(&pod.key);
-        let known = self.index.get_key_value(node);
-        let at = known.map(|(_, at)| *at);
+        let existing = self.index.get_key_value(node);
+        let at = existing.map(|(_, at)| *at);
         self.volumes.add_pod(&pod);
-        let node = known.map_or_else(|| node.into(), |(name, _)| name.clone());
+        let node = existing.map_or_else(|| node.into(), |(name, _)| name.clone());
         match at {
             Some(at) => {
                 self.counts.add(&pod, self.nodes[at].slot);

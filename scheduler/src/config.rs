@@ -236,9 +236,9 @@ impl KubeSchedulerConfiguration {
     /// `only_theirs` lists resources managed only by extenders.
     fn profiles(&self, only_theirs: &[String]) -> Result<Vec<ProfileConfig>, String> {
         let mut profiles = Vec::<ProfileConfig>::new();
-        for (at, told) in self.profiles.iter().enumerate() {
+        for (at, entry) in self.profiles.iter().enumerate() {
             let key = |what: &str| format!("profiles[{at}].{what}");
-            let name = match (&told.scheduler_name, self.profiles.len()) {
+            let name = match (&entry.scheduler_name, self.profiles.len()) {
                 (Some(name), _) if !name.is_empty() => name.as_str(),
                 (_, 1) => "default-scheduler",
                 _ => return Err(key("schedulerName: required when there are several profiles")),
@@ -246,13 +246,13 @@ impl KubeSchedulerConfiguration {
             if profiles.iter().any(|profile| profile.scheduler_name == name) {
                 return Err(key(&format!("schedulerName: {name:?} is there twice")));
             }
-            let percentage = told
+            let percentage = entry
                 .percentage_of_nodes_to_score
                 .unwrap_or(self.percentage_of_nodes_to_score);
             if percentage > 100 {
                 return Err(key("percentageOfNodesToScore: expected a number from 0 to 100"));
             }
-            let mut settings = told.settings().map_err(|what| key(&what))?;
+            let mut settings = entry.settings().map_err(|what| key(&what))?;
             settings.arguments.ignored.extend_from_slice(only_theirs);
             profiles.push(ProfileConfig {
                 scheduler_name: name.to_owned(),

@@ -165,11 +165,11 @@ impl NodePicker {
     /// The reasons, when no node fits.
     #[cfg(test)]
     pub(crate) fn place(&mut self, pod: &Arc<PodInfo>, cluster: &mut ClusterCache) -> Result<Placement, FitError> {
-        let asked = cluster.register_queries(pod);
+        let queries = cluster.register_queries(pod);
         let cycle = CycleContext {
             pod,
             cluster,
-            asked: &asked,
+            asked: &queries,
         };
         let feasible = self.find_feasible_nodes(cycle, None)?;
         Ok(self.choose(cycle, &feasible))
@@ -222,8 +222,8 @@ impl NodePicker {
         }
         *next = next.wrapping_add(search.looked_at);
         if let (true, Some((naming, (candidates, why)))) = (search.feasible.is_empty(), &named) {
-            let known: HashSet<Id> = candidates.iter().map(|node| node.slot).collect();
-            let others = nodes.iter().filter(|node| !known.contains(&node.slot));
+            let candidate_slots: HashSet<Id> = candidates.iter().map(|node| node.slot).collect();
+            let others = nodes.iter().filter(|node| !candidate_slots.contains(&node.slot));
             others.for_each(|node| search.reject_non_candidate(node, *naming, why));
         }
         let proposed = search.truncate_candidates(self.profile.shortlist);

@@ -41,14 +41,14 @@ async fn answer(admin: &AdminServer, questions: &mpsc::Sender<DebugQuery>, reque
     if let Err(refusal) = admin.authorize(request).await {
         return Some(refusal);
     }
-    let (sender, told) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
     let unknown = format!("pod {pod} is not pending in this scheduler\n");
     let question = DebugQuery { pod, answer: sender };
     // Fails only if the scheduler is shutting down or the queue is full.
     if questions.try_send(question).is_err() {
         return Some(text_response(StatusCode::SERVICE_UNAVAILABLE, "busy, try again\n"));
     }
-    Some(match told.await {
+    Some(match receiver.await {
         Ok(Some(verdicts)) => text_response(StatusCode::OK, verdicts),
         Ok(None) => text_response(StatusCode::NOT_FOUND, unknown),
         Err(_) => text_response(StatusCode::SERVICE_UNAVAILABLE, "shutting down\n"),

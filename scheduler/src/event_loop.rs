@@ -131,23 +131,23 @@ impl SchedulerLoop {
 
     /// Handles input without scheduling while another scheduler leads, so that the cache stays warm and nothing piles
     /// up.
-    pub(crate) async fn run_standby(&mut self, heard: &mut InputChannels) {
+    pub(crate) async fn run_standby(&mut self, channels: &mut InputChannels) {
         loop {
             tokio::select! {
-                Some(question) = heard.questions.recv() => answer(&mut self.scheduler, question),
-                Some(input) = heard.inputs.recv() => self.scheduler.handle_input(input, Instant::now()),
+                Some(question) = channels.questions.recv() => answer(&mut self.scheduler, question),
+                Some(input) = channels.inputs.recv() => self.scheduler.handle_input(input, Instant::now()),
                 else => return,
             }
         }
     }
 
     /// Schedules until shutdown.
-    pub(crate) async fn schedule(&mut self, heard: &mut InputChannels, shutdown: &Shutdown) {
+    pub(crate) async fn schedule(&mut self, channels: &mut InputChannels, shutdown: &Shutdown) {
         loop {
-            while let Ok(input) = heard.inputs.try_recv() {
+            while let Ok(input) = channels.inputs.try_recv() {
                 self.scheduler.handle_input(input, Instant::now());
             }
-            while let Ok(question) = heard.questions.try_recv() {
+            while let Ok(question) = channels.questions.try_recv() {
                 answer(&mut self.scheduler, question);
             }
             let mut cycles = 0;
@@ -172,8 +172,8 @@ impl SchedulerLoop {
             tokio::select! {
                 () = shutdown.cancelled() => return,
                 () = tokio::time::sleep_until(due) => {}
-                Some(question) = heard.questions.recv() => answer(&mut self.scheduler, question),
-                input = heard.inputs.recv() => match input {
+                Some(question) = channels.questions.recv() => answer(&mut self.scheduler, question),
+                input = channels.inputs.recv() => match input {
                     Some(input) => self.scheduler.handle_input(input, Instant::now()),
                     None => return,
                 },
@@ -183,11 +183,11 @@ impl SchedulerLoop {
 
     /// Runs one cycle; returns whether there was a pod to schedule.
     fn cycle(&mut self) -> bool {
-        let begun = Instant::now();
-        let Some(decision) = self.scheduler.schedule_one(begun) else {
+        let started = Instant::now();
+        let Some(decision) = self.scheduler.schedule_one(started) else {
             return false;
         };
-        let elapsed = begun.elapsed();
+        let elapsed = started.elapsed();
         self.metrics.attempt(elapsed);
         self.scheduler.charge(&decision, elapsed);
         match decision {
@@ -198,9 +198,9 @@ impl SchedulerLoop {
                 let extenders = self.extenders.clone();
                 let inputs = self.inputs.clone();
                 daemon::spawn(async move {
-                    let answer = extenders.query(&pod, question).await;
+                    let response = extenders.query(&pod, question).await;
                     // Fails only if the scheduler has stopped.
-                    let _ = inputs.send(SchedulerInput::Answered { number, answer });
+                    let _ = inputs.send(SchedulerInput::Answered { number, answer: response });
                 });
             }
             SchedulingDecision::Explain {

@@ -89,17 +89,17 @@ fn unschedulable_status_patch(explanation: &SchedulingFailure, now: jiff::Timest
         is_error,
     } = explanation;
     let reason = if *is_error { "SchedulerError" } else { "Unschedulable" };
-    let told = pod.wishes.as_ref().map(|wishes| &wishes.told);
+    let reported = pod.wishes.as_ref().map(|details| &details.told);
     let mut status = serde_json::Map::new();
-    if !is_promised && told.is_some_and(|told| told.nominated.is_some()) {
+    if !is_promised && reported.is_some_and(|reported| reported.nominated.is_some()) {
         status.insert("nominatedNodeName".into(), serde_json::Value::Null);
     }
-    let known = told.and_then(|told| told.condition.as_ref());
-    let says = |field: &Option<String>, value: &str| field.as_deref() == Some(value);
+    let reported_condition = reported.and_then(|reported| reported.condition.as_ref());
+    let equals = |field: &Option<String>, value: &str| field.as_deref() == Some(value);
     // The error text may differ between attempts; keep the first.
     let is_known =
-        |c: &PodCondition| c.status == "False" && says(&c.reason, reason) && (*is_error || says(&c.message, why));
-    if !known.is_some_and(is_known) {
+        |c: &PodCondition| c.status == "False" && equals(&c.reason, reason) && (*is_error || equals(&c.message, why));
+    if !reported_condition.is_some_and(is_known) {
         let mut condition = serde_json::json!({
             "type": "PodScheduled",
             "status": "False",
@@ -107,7 +107,7 @@ fn unschedulable_status_patch(explanation: &SchedulingFailure, now: jiff::Timest
             "message": why,
             "observedGeneration": pod.generation(),
         });
-        if known.is_none_or(|condition| condition.status != "False") {
+        if reported_condition.is_none_or(|condition| condition.status != "False") {
             condition["lastTransitionTime"] = serde_json::json!(api::meta::Time(now));
         }
         status.insert("conditions".into(), serde_json::json!([condition]));

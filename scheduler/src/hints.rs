@@ -40,9 +40,9 @@ impl QueueingHint<'_> {
             return true;
         }
         let filters = self.placers.profile_of(pod).filters.iter();
-        let mut asked = filters.filter(|filter| self.is_for(&***filter, by));
+        let mut rejecting = filters.filter(|filter| self.is_for(&***filter, by));
         isolate(&pod.key, || {
-            asked.any(|filter| filter.should_requeue(pod, &self.change, self.cluster))
+            rejecting.any(|filter| filter.should_requeue(pod, &self.change, self.cluster))
         })
         .unwrap_or(true)
     }

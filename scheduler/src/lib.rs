@@ -86,7 +86,7 @@ async fn serve_until(config: Config, listener: TcpListener, shutdown: Shutdown) 
 
     // Informers start before leader election so that a standby takes over with warm caches. They must not block, so
     // their channel is unbounded.
-    let (inputs, heard) = mpsc::unbounded_channel();
+    let (inputs, channels) = mpsc::unbounded_channel();
     let sources = InformerCaches::start(&client, &inputs, &shutdown);
     let files = TlsFiles {
         certificate: config.serving.tls_cert_file.clone(),
@@ -108,14 +108,14 @@ async fn serve_until(config: Config, listener: TcpListener, shutdown: Shutdown) 
         tls,
         access: client::reviews::delegated_access(&client),
     };
-    let (questions, asked) = mpsc::channel(DEBUG_QUERY_CAPACITY);
+    let (questions, question_receiver) = mpsc::channel(DEBUG_QUERY_CAPACITY);
     let admin = daemon::tasks::spawn_critical(
         "pages",
         debug_endpoint::serve(admin, questions, listener, shutdown.clone()),
     );
-    let mut heard = InputChannels {
-        inputs: heard,
-        questions: asked,
+    let mut channels = InputChannels {
+        inputs: channels,
+        questions: question_receiver,
     };
     notify::ready(&shutdown);
 
@@ -127,17 +127,17 @@ async fn serve_until(config: Config, listener: TcpListener, shutdown: Shutdown) 
     shutdown.run_until(sources.synced()).await;
     let lost = match election {
         None => {
-            work.schedule(&mut heard, &shutdown).await;
+            work.schedule(&mut channels, &shutdown).await;
             false
         }
         Some(mut election) => {
             let led = tokio::select! {
                 led = shutdown.run_until(election.acquired()) => led == Some(true),
-                () = work.run_standby(&mut heard) => false,
+                () = work.run_standby(&mut channels) => false,
             };
             if led {
                 tokio::select! {
-                    () = work.schedule(&mut heard, &shutdown) => {}
+                    () = work.schedule(&mut channels, &shutdown) => {}
                     () = election.lost() => {}
                 }
             }
@@ -160,16 +160,16 @@ async fn serve_until(config: Config, listener: TcpListener, shutdown: Shutdown) 
 /// When an extender's certificates are unusable, or metrics cannot be registered (a programming error).
 pub async fn schedule(client: &Client, config: &Config, shutdown: &Shutdown) -> anyhow::Result<()> {
     let metrics = Metrics::new(&daemon::metrics::registry(), &config.scheduler_names().join(","))?;
-    let (inputs, heard) = mpsc::unbounded_channel();
+    let (inputs, channels) = mpsc::unbounded_channel();
     let sources = InformerCaches::start(client, &inputs, shutdown);
     let mut work = SchedulerLoop::start(client, config, inputs, &sources, metrics, shutdown)?;
-    let (_questions, asked) = mpsc::channel(DEBUG_QUERY_CAPACITY);
-    let mut heard = InputChannels {
-        inputs: heard,
-        questions: asked,
+    let (_questions, question_receiver) = mpsc::channel(DEBUG_QUERY_CAPACITY);
+    let mut channels = InputChannels {
+        inputs: channels,
+        questions: question_receiver,
     };
     if shutdown.run_until(sources.synced()).await.is_some() {
-        work.schedule(&mut heard, shutdown).await;
+        work.schedule(&mut channels, shutdown).await;
         work.finish().await;
     }
     Ok(())

@@ -170,8 +170,8 @@ impl PodInfo {
         let mut pod = self.clone();
         pod.affinity = None;
         pod.refusal = Some(why.into());
-        if let Some(wishes) = &mut pod.wishes {
-            Arc::make_mut(wishes).spread = PodSpread::default();
+        if let Some(details) = &mut pod.wishes {
+            Arc::make_mut(details).spread = PodSpread::default();
         }
         pod
     }
@@ -193,7 +193,7 @@ impl PodInfo {
     /// The pod's node requirements; empty for a bound pod.
     pub(crate) fn spec(&self) -> &PodSpec {
         static EMPTY: std::sync::LazyLock<PodSpec> = std::sync::LazyLock::new(PodSpec::default);
-        self.wishes.as_ref().map_or(&EMPTY, |wishes| &wishes.spec)
+        self.wishes.as_ref().map_or(&EMPTY, |details| &details.spec)
     }
 
     pub(crate) fn labels(&self) -> &BTreeMap<String, String> {
@@ -224,32 +224,32 @@ impl PodInfo {
 
     /// Its ResourceClaims, if it is pending.
     pub(crate) fn devices(&self) -> &[PodClaimRef] {
-        self.wishes.as_ref().map_or(&[], |wishes| &wishes.devices)
+        self.wishes.as_ref().map_or(&[], |details| &details.devices)
     }
 
     pub(crate) fn extended_requests(&self) -> &[ExtendedRequest] {
-        self.wishes.as_ref().map_or(&[], |wishes| &wishes.extended)
+        self.wishes.as_ref().map_or(&[], |details| &details.extended)
     }
 
     pub(crate) fn required_features(&self) -> &[&'static str] {
-        self.wishes.as_ref().map_or(&[], |wishes| &wishes.features)
+        self.wishes.as_ref().map_or(&[], |details| &details.features)
     }
 
     pub(crate) fn gates(&self) -> &[String] {
-        self.wishes.as_ref().map_or(&[], |wishes| &wishes.gates)
+        self.wishes.as_ref().map_or(&[], |details| &details.gates)
     }
 
     /// Its topology spread constraints, if it has no node yet.
     pub(crate) fn spread(&self) -> Option<&PodSpread> {
-        self.wishes.as_ref().map(|wishes| &wishes.spread)
+        self.wishes.as_ref().map(|details| &details.spread)
     }
 
     /// A copy of the pod that uses these spread constraints if it has none of its own.
     pub(crate) fn with_default_spread(&self, constraints: &[TopologySpreadConstraint]) -> Self {
         let mut pod = self.clone();
-        if let Some(wishes) = pod.wishes.as_mut().filter(|wishes| !wishes.spread.is_strict) {
-            let spread = PodSpread::by_profile(constraints, self, &wishes.spec);
-            Arc::make_mut(wishes).spread = spread;
+        if let Some(details) = pod.wishes.as_mut().filter(|details| !details.spread.is_strict) {
+            let spread = PodSpread::by_profile(constraints, self, &details.spec);
+            Arc::make_mut(details).spread = spread;
         }
         pod
     }
@@ -420,12 +420,12 @@ fn claims_of(pod: &Pod, spec: &PodSpec) -> impl Iterator<Item = (ObjectKey, bool
 }
 
 /// Requests for scoring, with defaults for a container without a request.
-fn scored(asked: &ContainerRequests<'_>) -> ResourceAmounts {
-    let mut amounts = asked.amounts();
-    if !asked.mentions("cpu") {
+fn scored(requests: &ContainerRequests<'_>) -> ResourceAmounts {
+    let mut amounts = requests.amounts();
+    if !requests.mentions("cpu") {
         amounts.milli_cpu = DEFAULT_MILLI_CPU;
     }
-    if !asked.mentions("memory") {
+    if !requests.mentions("memory") {
         amounts.memory = DEFAULT_MEMORY;
     }
     amounts
@@ -468,11 +468,11 @@ impl Object for PodInfo {
 
     /// Encodes only the metadata; the scheduler never writes a pod from this type.
     fn encode(&self) -> Vec<u8> {
-        let known = Pod {
+        let pod = Pod {
             metadata: self.metadata.clone(),
             ..Pod::default()
         };
-        known.encode()
+        pod.encode()
     }
 }
 

@@ -146,11 +146,11 @@ pub(crate) fn candidates(
     if pod.spec().preemption_policy.as_deref() == Some("Never") {
         return Vec::new();
     }
-    let asked = cluster.register_queries(pod);
+    let queries = cluster.register_queries(pod);
     let mut rehearsal = DryRun {
         placer,
         pod,
-        asked: &asked,
+        asked: &queries,
         cluster,
         budgets,
     };

@@ -229,7 +229,7 @@ impl Scheduler {
                     self.queue.retry(&key, now);
                 }
             }
-            SchedulerInput::Answered { number, answer } => self.on_extender_response(number, answer),
+            SchedulerInput::Answered { number, answer: response } => self.on_extender_response(number, response),
         }
     }
 
@@ -296,12 +296,12 @@ impl Scheduler {
     /// Another scheduler or a previous leader may have set `nominatedNodeName`. Local decisions are newer than the
     /// status.
     fn sync_nomination(&mut self, old: Option<&Arc<PodInfo>>, pod: &Arc<PodInfo>, now: Instant) {
-        let told = |pod: &Arc<PodInfo>| pod.wishes.as_ref().and_then(|wishes| wishes.told.nominated.clone());
-        let old = old.and_then(told);
-        let new = told(pod);
+        let nominated_node = |pod: &Arc<PodInfo>| pod.wishes.as_ref().and_then(|details| details.told.nominated.clone());
+        let old = old.and_then(nominated_node);
+        let new = nominated_node(pod);
         self.nominees.update_pod(pod, &mut self.cluster);
-        let known = self.nominees.node_of(&pod.key);
-        if old == new || (known.is_some() && known != old.as_deref()) {
+        let existing = self.nominees.node_of(&pod.key);
+        if old == new || (existing.is_some() && existing != old.as_deref()) {
             return;
         }
         self.clear_nomination(&pod.key, now);
@@ -334,15 +334,15 @@ impl Scheduler {
 
     /// Handles a bound pod, whose labels or requests may have changed.
     fn on_bound_pod(&mut self, pod: &Arc<PodInfo>, node: &str, now: Instant) {
-        let is_elsewhere = self.cluster.node_of(&pod.key).is_some_and(|known| known != node);
+        let is_elsewhere = self.cluster.node_of(&pod.key).is_some_and(|existing| existing != node);
         if is_elsewhere {
             self.remove_from_node(&pod.key, now);
         }
-        let known = self.cluster.pod(&pod.key).cloned();
-        let change = match &known {
-            Some(known) if known.same_footprint(pod) => {
+        let existing = self.cluster.pod(&pod.key).cloned();
+        let change = match &existing {
+            Some(existing) if existing.same_footprint(pod) => {
                 self.cluster.refresh_pod(pod.clone());
-                if known.wishes.is_none() {
+                if existing.wishes.is_none() {
                     return;
                 }
                 // It was only assumed so far; pods with affinity to it may be waiting.
@@ -448,7 +448,7 @@ impl Scheduler {
                 let others = feasible.into_fit_error(&self.cluster);
                 self.start_extender_call(queued, ExtenderRequest::Nodes(nodes), others, false)
             }
-            Ok((asked, feasible)) => self.bind(queued, &asked, &feasible, |_| 0, now),
+            Ok((queries, feasible)) => self.bind(queued, &queries, &feasible, |_| 0, now),
             Err(why) => self.handle_unschedulable(queued, why, false, now),
         }
     }
@@ -459,28 +459,28 @@ impl Scheduler {
             return Err(FitError::refused(&self.cluster, why));
         }
         self.nominees.apply_for(pod, &mut self.cluster);
-        let asked = self.cluster.register_queries(pod);
+        let queries = self.cluster.register_queries(pod);
         let cluster = &self.cluster;
         let promised = self.nominees.node_of(&pod.key);
         let placer = self.placers.for_pod_mut(pod);
         let cycle = CycleContext {
             pod,
             cluster,
-            asked: &asked,
+            asked: &queries,
         };
         let mut feasible = isolate(&pod.key, || placer.find_feasible_nodes(cycle, promised))
             .map_err(|why| FitError::refused(cluster, why))??;
-        if asked.depends_on_other_pods() && self.nominees.hide(&mut self.cluster) {
-            feasible = self.confirm(pod, &asked, feasible)?;
+        if queries.depends_on_other_pods() && self.nominees.hide(&mut self.cluster) {
+            feasible = self.confirm(pod, &queries, feasible)?;
         }
-        Ok((asked, feasible))
+        Ok((queries, feasible))
     }
 
     /// Rechecks previously found nodes against the current cluster state.
-    fn confirm(&self, pod: &Arc<PodInfo>, asked: &PodQueries, found: FeasibleNodes) -> Result<FeasibleNodes, FitError> {
+    fn confirm(&self, pod: &Arc<PodInfo>, queries: &PodQueries, found: FeasibleNodes) -> Result<FeasibleNodes, FitError> {
         let cluster = &self.cluster;
         let placer = self.placers.for_pod(pod);
-        isolate(&pod.key, || placer.confirm(CycleContext { pod, cluster, asked }, found))
+        isolate(&pod.key, || placer.confirm(CycleContext { pod, cluster, asked: queries }, found))
             .map_err(|why| FitError::refused(cluster, why))?
     }
 
@@ -488,7 +488,7 @@ impl Scheduler {
     fn bind(
         &mut self,
         queued: QueuedPod,
-        asked: &PodQueries,
+        queries: &PodQueries,
         feasible: &FeasibleNodes,
         added: impl Fn(&NodeInfo) -> i64,
         now: Instant,
@@ -497,7 +497,7 @@ impl Scheduler {
         let cluster = &self.cluster;
         let placer = self.placers.for_pod(pod);
         let node = placer
-            .choose_with(CycleContext { pod, cluster, asked }, feasible, added)
+            .choose_with(CycleContext { pod, cluster, asked: queries }, feasible, added)
             .node;
         if let Some((promised, _)) = self.nominees.withdraw(&pod.key, &mut self.cluster)
             && promised != node
@@ -574,11 +574,11 @@ impl Scheduler {
             return None;
         }
         if let Some(at) = self.nominees.node_awaiting_victims(pod, &self.cluster) {
-            let asked = self.cluster.register_queries(pod);
+            let queries = self.cluster.register_queries(pod);
             let cycle = CycleContext {
                 pod,
                 cluster: &self.cluster,
-                asked: &asked,
+                asked: &queries,
             };
             // Victims on a dead node never terminate.
             if placer.is_resolvable(cycle, &self.cluster.nodes()[at]) {

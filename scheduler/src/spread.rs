@@ -78,8 +78,8 @@ impl PodSpread {
         spread
     }
 
-    fn add(&mut self, told: &TopologySpreadConstraint, constraint: SpreadConstraint) {
-        match told.when_unsatisfiable.as_str() {
+    fn add(&mut self, source: &TopologySpreadConstraint, constraint: SpreadConstraint) {
+        match source.when_unsatisfiable.as_str() {
             "DoNotSchedule" => self.hard.push(constraint),
             _ => self.soft.push(constraint),
         }

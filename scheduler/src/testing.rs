@@ -304,17 +304,17 @@ impl PodBuilder {
 /// A cycle for a pod whose rules do not depend on other pods.
 pub(crate) fn cycle<'a>(pod: &'a PodInfo, cluster: &'a ClusterCache) -> CycleContext<'a> {
     static NOTHING: LazyLock<PodQueries> = LazyLock::new(PodQueries::default);
-    let asked = &NOTHING;
-    CycleContext { pod, cluster, asked }
+    let queries = &NOTHING;
+    CycleContext { pod, cluster, asked: queries }
 }
 
 /// The nodes that pass a filter for a pod.
 pub(crate) fn fitting(filter: &dyn Filter, cluster: &mut ClusterCache, pod: &Arc<PodInfo>) -> Vec<String> {
-    let asked = cluster.register_queries(pod);
+    let queries = cluster.register_queries(pod);
     let cycle = CycleContext {
         pod,
         cluster,
-        asked: &asked,
+        asked: &queries,
     };
     let check = filter.prepare(cycle);
     let fits = |node: &&NodeInfo| {

@@ -27,11 +27,11 @@ struct RejectionGroup<'a> {
 
 /// Runs every filter on every node, including nodes that are already rejected.
 pub(crate) fn explain(pod: &Arc<PodInfo>, profile: &SchedulingProfile, cluster: &mut ClusterCache) -> String {
-    let asked = cluster.register_queries(pod);
+    let queries = cluster.register_queries(pod);
     let cycle = CycleContext {
         pod,
         cluster,
-        asked: &asked,
+        asked: &queries,
     };
     let explanation = match cluster.refusal(pod) {
         Some(why) => Err(why),

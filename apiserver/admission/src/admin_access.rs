@@ -15,10 +15,10 @@ pub(super) struct AdminAccess;
 
 /// The path of the first field that newly requests admin access.
 fn requesting_field(request: &AdmissionRequest<'_>, object: &Value) -> Option<String> {
-    let at = |place: &str, pointer: &str, item: &str| {
+    let at = |field_path: &str, pointer: &str, item: &str| {
         let is_asked = |one: &Value| one.at(item) == Some(&Value::Bool(true));
         let index = list(object, pointer).iter().position(is_asked)?;
-        Some(format!("{place}[{index}].adminAccess"))
+        Some(format!("{field_path}[{index}].adminAccess"))
     };
     match (&*request.resource.resource, request.attributes.subresource.as_str()) {
         // Upstream reports the path within the template's claim.
@@ -29,12 +29,12 @@ fn requesting_field(request: &AdmissionRequest<'_>, object: &Value) -> Option<St
         ),
         (_, "status") => {
             let had = request.old.is_some_and(|old| old.at("/status/allocation").is_some());
-            let asked = at(
+            let requesting = at(
                 "status.allocation.devices.results",
                 "/status/allocation/devices/results",
                 "/adminAccess",
             );
-            asked.filter(|_| !had)
+            requesting.filter(|_| !had)
         }
         _ => at(
             "spec.devices.requests",
@@ -108,10 +108,10 @@ mod tests {
             let outcome = fixture
                 .validate(&AdminAccess, AdmissionOperation::Create, GROUP, resource, &object, None)
                 .await;
-            let told = outcome.err().map(|error| error.message).unwrap_or_default();
+            let message = outcome.err().map(|error| error.message).unwrap_or_default();
             assert!(
-                told.contains(expected) && told.is_empty() == expected.is_empty(),
-                "{resource}: {told}"
+                message.contains(expected) && message.is_empty() == expected.is_empty(),
+                "{resource}: {message}"
             );
         }
     }

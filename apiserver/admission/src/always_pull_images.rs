@@ -64,8 +64,8 @@ fn has_new_image(request: &AdmissionRequest<'_>, pod: &Value) -> bool {
             .map(|c| text(c, "/image"))
     }
     request.old.is_none_or(|old| {
-        let known: std::collections::HashSet<&str> = images(old).collect();
-        images(pod).any(|image| !known.contains(image))
+        let old_images: std::collections::HashSet<&str> = images(old).collect();
+        images(pod).any(|image| !old_images.contains(image))
     })
 }
 

@@ -95,8 +95,8 @@ mod tests {
                     Some(&old),
                 )
                 .await;
-            let said = outcome.err().map(|e| e.message).unwrap_or_default();
-            assert!(said.ends_with(want) && said.is_empty() == want.is_empty(), "{said}");
+            let message = outcome.err().map(|e| e.message).unwrap_or_default();
+            assert!(message.ends_with(want) && message.is_empty() == want.is_empty(), "{message}");
         }
     }
 }

@@ -51,12 +51,12 @@ impl AdmissionConfig {
     }
 }
 
-fn names(flag: &str, given: &[String]) -> Result<BTreeSet<String>, ConfigError> {
-    let given = given
+fn names(flag: &str, configured: &[String]) -> Result<BTreeSet<String>, ConfigError> {
+    let configured = configured
         .iter()
         .flat_map(|names| names.split(','))
         .filter(|n| !n.is_empty());
-    given
+    configured
         .map(|name| match plugins::ALL.iter().any(|entry| entry.name == name) {
             true => Ok(name.to_owned()),
             false => Err(ConfigError::Usage(format!(

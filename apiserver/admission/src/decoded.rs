@@ -41,8 +41,8 @@ impl DecodedObjectCache {
                 *kept = CachedObjects::default();
             }
             kept.size += size;
-            let known = (entry.revision, object.clone());
-            kept.objects.insert(entry.key.clone(), known);
+            let cached = (entry.revision, object.clone());
+            kept.objects.insert(entry.key.clone(), cached);
         }
         Ok(object)
     }

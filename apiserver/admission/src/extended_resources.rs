@@ -23,8 +23,8 @@ impl AdmissionPlugin for ExtendedResourceToleration {
         let containers = list(pod, "/spec/containers")
             .iter()
             .chain(list(pod, "/spec/initContainers"));
-        let asked = containers.filter_map(|c| c.at("/resources/requests")?.as_object());
-        let names: BTreeSet<&String> = asked
+        let requests = containers.filter_map(|c| c.at("/resources/requests")?.as_object());
+        let names: BTreeSet<&String> = requests
             .flat_map(|map| map.keys())
             .filter(|name| is_extended(name))
             .collect();

@@ -43,7 +43,7 @@ impl ImagePolicyWebhook {
             return Err("imagePolicy.kubeConfigFile: expected a path".to_owned());
         }
         let (second, minute) = (Duration::from_secs(1), Duration::from_secs(60));
-        let time = |field, unit, least, most, usual| duration(config, field, unit, (least, most), usual);
+        let time = |field, unit, least, max, default| duration(config, field, unit, (least, max), default);
         Ok(Self {
             remote: KubeconfigClient::load(Path::new(path), cx.webhooks.outgoing())
                 .map_err(|error| error.to_string())?,
@@ -64,7 +64,7 @@ impl ImagePolicyWebhook {
             let limits = CallLimits::within(TIMEOUT);
             match self.remote.post(HeaderMap::new(), body.clone(), limits).await {
                 Err(error) if error.is_temporary() && attempt < ATTEMPTS => tokio::time::sleep(pause).await,
-                outcome => return outcome.map(|answer| serde_json::from_slice(&answer).unwrap_or_default()),
+                outcome => return outcome.map(|response| serde_json::from_slice(&response).unwrap_or_default()),
             }
             pause = pause.mul_f32(1.5);
         }
@@ -78,15 +78,15 @@ fn duration(
     field: &str,
     unit: Duration,
     (least, most): (Duration, Duration),
-    usual: Duration,
+    default: Duration,
 ) -> Result<Duration, String> {
-    let given = number(config, &format!("/{field}"));
-    match u32::try_from(given) {
-        Ok(0) => Ok(usual),
+    let seconds = number(config, &format!("/{field}"));
+    match u32::try_from(seconds) {
+        Ok(0) => Ok(default),
         Ok(count) if (least..=most).contains(&(unit * count)) => Ok(unit * count),
-        _ if given == -1 => Ok(Duration::ZERO),
+        _ if seconds == -1 => Ok(Duration::ZERO),
         _ => Err(format!(
-            "imagePolicy.{field}: valid value is between {least:?} and {most:?}, found {given}"
+            "imagePolicy.{field}: valid value is between {least:?} and {most:?}, found {seconds}"
         )),
     }
 }
@@ -127,8 +127,8 @@ impl AdmissionPlugin for ImagePolicyWebhook {
         let status = match remembered.filter(|(until, _)| now < *until) {
             Some((_, status)) => status,
             None => match self.send_review(&spec).await {
-                Ok(answer) => {
-                    let status = answer["status"].clone();
+                Ok(response) => {
+                    let status = response["status"].clone();
                     let ttl = if status["allowed"] == true {
                         self.allow
                     } else {
@@ -175,7 +175,7 @@ mod tests {
     #[test]
     fn times() {
         let second = Duration::from_secs(1);
-        let read = |given: i64| duration(&json!({"t": given}), "t", second, (second, 10 * second), 3 * second);
+        let read = |seconds: i64| duration(&json!({"t": seconds}), "t", second, (second, 10 * second), 3 * second);
         assert_eq!(read(0), Ok(3 * second));
         assert_eq!(read(-1), Ok(Duration::ZERO));
         assert_eq!(read(10), Ok(10 * second));

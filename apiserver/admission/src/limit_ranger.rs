@@ -92,11 +92,11 @@ fn apply_defaults(range: &Value, pod: &mut Value) -> Result<(), Error> {
         for container in each(spec, kind) {
             let name = format!("{what} {}", text(container, "/name"));
             for (field, defaults) in [("requests", &requests), ("limits", &limits)] {
-                let given = default_container(container, field, defaults);
-                if !given.is_empty() {
+                let defaulted = default_container(container, field, defaults);
+                if !defaulted.is_empty() {
                     notes.push(format!(
                         "{} {} for {name}",
-                        given.join(", "),
+                        defaulted.join(", "),
                         field.trim_end_matches('s')
                     ));
                 }
@@ -124,16 +124,16 @@ fn default_container(container: &mut Value, field: &str, defaults: &Map<String, 
     let Some(amounts) = ensure(container, "resources").and_then(|resources| ensure(resources, field)) else {
         return Vec::new();
     };
-    let mut given: Vec<String> = defaults
+    let mut defaulted: Vec<String> = defaults
         .keys()
         .filter(|name| amounts.get(*name).is_none())
         .cloned()
         .collect();
-    for name in &given {
+    for name in &defaulted {
         set(amounts, name, defaults[name].clone());
     }
-    given.sort();
-    given
+    defaulted.sort();
+    defaulted
 }
 
 fn amount(container: &Value, field: &str, name: &str) -> Option<Quantity> {
@@ -159,16 +159,16 @@ fn check(limit: &Value, kind: &str, observe: &dyn Fn(&str, &str) -> Option<Quant
         }
     }
     for (name, bound) in bounds("max") {
-        let Some(most) = parse_quantity(&bound) else { continue };
+        let Some(max) = parse_quantity(&bound) else { continue };
         match (observe("requests", &name), observe("limits", &name)) {
             (_, None) => faults.push(format!(
-                "maximum {name} usage per {kind} is {most}.  No limit is specified"
+                "maximum {name} usage per {kind} is {max}.  No limit is specified"
             )),
-            (_, Some(limit)) if limit > most => faults.push(format!(
-                "maximum {name} usage per {kind} is {most}, but limit is {limit}"
+            (_, Some(limit)) if limit > max => faults.push(format!(
+                "maximum {name} usage per {kind} is {max}, but limit is {limit}"
             )),
-            (Some(request), _) if request > most => faults.push(format!(
-                "maximum {name} usage per {kind} is {most}, but request is {request}"
+            (Some(request), _) if request > max => faults.push(format!(
+                "maximum {name} usage per {kind} is {max}, but request is {request}"
             )),
             _ => {}
         }
@@ -178,15 +178,15 @@ fn check(limit: &Value, kind: &str, observe: &dyn Fn(&str, &str) -> Option<Quant
 /// Compares limit and request with `maxLimitRequestRatio`.
 fn check_ratio(limit: &Value, kind: &str, observe: &dyn Fn(&str, &str) -> Option<Quantity>, faults: &mut Vec<String>) {
     let ratios = limit.get("maxLimitRequestRatio").and_then(Value::as_object);
-    for (name, most) in ratios.into_iter().flatten() {
-        let Some(most) = parse_quantity(most) else { continue };
+    for (name, max) in ratios.into_iter().flatten() {
+        let Some(max) = parse_quantity(max) else { continue };
         let fault = match (observe("requests", name), observe("limits", name)) {
             (request, _) if request.is_none_or(|amount| amount.is_zero()) => {
                 "no request is specified or request is 0".to_owned()
             }
             (Some(request), Some(limit)) if !limit.is_zero() => {
                 let ratio = limit.as_f64() / request.as_f64();
-                if ratio <= most.as_f64() {
+                if ratio <= max.as_f64() {
                     continue;
                 }
                 format!("provided ratio is {ratio:.6}")
@@ -194,7 +194,7 @@ fn check_ratio(limit: &Value, kind: &str, observe: &dyn Fn(&str, &str) -> Option
             _ => "no limit is specified or limit is 0".to_owned(),
         };
         faults.push(format!(
-            "{name} max limit to request ratio per {kind} is {most}, but {fault}"
+            "{name} max limit to request ratio per {kind} is {max}, but {fault}"
         ));
     }
 }
@@ -231,7 +231,7 @@ fn check_claim(limit: &Value, claim: &Value, faults: &mut Vec<String>) {
     if text(limit, "/type") != "PersistentVolumeClaim" {
         return;
     }
-    let asked = |name: &str| {
+    let requested = |name: &str| {
         let requests = claim.at("/spec/resources/requests");
         requests.and_then(|r| r.get(name)).and_then(parse_quantity)
     };
@@ -239,10 +239,10 @@ fn check_claim(limit: &Value, claim: &Value, faults: &mut Vec<String>) {
     for (field, word) in [("min", "minimum"), ("max", "maximum")] {
         for (name, bound) in bounds(field) {
             let Some(bound) = parse_quantity(&bound) else { continue };
-            let fault = match asked(&name) {
+            let fault = match requested(&name) {
                 None => ".  No request is specified".to_owned(),
-                Some(asked) if field == "min" && asked < bound => format!(", but request is {asked}"),
-                Some(asked) if field == "max" && asked > bound => format!(", but request is {asked}"),
+                Some(requested) if field == "min" && requested < bound => format!(", but request is {requested}"),
+                Some(requested) if field == "max" && requested > bound => format!(", but request is {requested}"),
                 Some(_) => continue,
             };
             faults.push(format!(

@@ -21,9 +21,9 @@ impl Metrics {
     /// If a name is registered twice.
     pub fn new(registry: &Registry) -> Result<Self, prometheus::Error> {
         let make = |name: &str, help: &str, labels: &[&str]| {
-            let made = HistogramVec::new(HistogramOpts::new(name, help).buckets(BUCKETS.to_vec()), labels)?;
-            registry.register(Box::new(made.clone()))?;
-            Ok::<_, prometheus::Error>(made)
+            let histogram = HistogramVec::new(HistogramOpts::new(name, help).buckets(BUCKETS.to_vec()), labels)?;
+            registry.register(Box::new(histogram.clone()))?;
+            Ok::<_, prometheus::Error>(histogram)
         };
         Ok(Self {
             plugins: make(
@@ -94,8 +94,8 @@ impl AdmissionTimer {
         if rejected {
             find().observe(seconds);
         } else {
-            let place = operation as usize * 2 + step as usize;
-            self.passed[place].get_or_init(find).observe(seconds);
+            let index = operation as usize * 2 + step as usize;
+            self.passed[index].get_or_init(find).observe(seconds);
         }
         now
     }

@@ -108,7 +108,7 @@ mod tests {
                 .await
         };
         assert_eq!(check().await.unwrap_err().message, "namespaces \"dev\" not found");
-        let made = fixture
+        let result = fixture
             .mutate(
                 &NamespaceAutoProvision,
                 AdmissionOperation::Create,
@@ -118,6 +118,6 @@ mod tests {
                 None,
             )
             .await;
-        assert!(made.is_ok() && check().await.is_ok());
+        assert!(result.is_ok() && check().await.is_ok());
     }
 }

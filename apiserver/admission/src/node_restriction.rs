@@ -186,9 +186,9 @@ async fn mirror_pod(cx: &PluginContext, node: &str, pod: &Value) -> Result<Resul
     let Some(stored) = cx.get("", "nodes", "", node).await? else {
         return Err(Error::not_found(&api::GroupResource::new("", "nodes"), node));
     };
-    let (is, said) = (text(&stored, "/metadata/uid"), text(owner, "/uid"));
-    if is != said {
-        return Ok(Err(format!("node {node} UID mismatch: expected {said} got {is}")));
+    let (is, owner_uid) = (text(&stored, "/metadata/uid"), text(owner, "/uid"));
+    if is != owner_uid {
+        return Ok(Err(format!("node {node} UID mismatch: expected {owner_uid} got {is}")));
     }
     // Every kubelet names them so. With any name, a node could keep a StatefulSet from creating its pods.
     if !text(pod, "/metadata/name").ends_with(&format!("-{}", node.to_lowercase())) {
@@ -587,8 +587,8 @@ mod tests {
             let outcome = fixture
                 .validate(&NodeRestriction, AdmissionOperation::Create, "", "pods", &pod, None)
                 .await;
-            let said = outcome.err().map(|e| e.message).unwrap_or_default();
-            assert!(said.ends_with(want) && said.is_empty() == want.is_empty(), "{said}");
+            let message = outcome.err().map(|e| e.message).unwrap_or_default();
+            assert!(message.ends_with(want) && message.is_empty() == want.is_empty(), "{message}");
         }
         fixture.subresource = "binding";
         let refused = fixture
@@ -646,10 +646,10 @@ mod tests {
                     .validate(&NodeRestriction, operation, "", "nodes", &new, before)
                     .await;
                 // A node may set taints when it is created.
-                let fine = want.is_empty() || (before.is_none() && want.ends_with("taints"));
-                let said = outcome.err().map(|e| e.message).unwrap_or_default();
-                assert!(said.ends_with(want) || fine, "{said}");
-                assert_eq!(said.is_empty(), fine, "{said}");
+                let is_allowed = want.is_empty() || (before.is_none() && want.ends_with("taints"));
+                let message = outcome.err().map(|e| e.message).unwrap_or_default();
+                assert!(message.ends_with(want) || is_allowed, "{message}");
+                assert_eq!(message.is_empty(), is_allowed, "{message}");
             }
         }
     }

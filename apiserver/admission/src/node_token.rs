@@ -189,7 +189,7 @@ mod tests {
         fixture.subresource = "token";
         let ask = async |fixture: &PluginFixture, audiences: Value| {
             let object = json!({"spec": {"audiences": audiences, "boundObjectRef": {"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "u"}}});
-            let asked = fixture.validate(
+            let validation = fixture.validate(
                 &NodeRestriction,
                 AdmissionOperation::Create,
                 "",
@@ -197,7 +197,7 @@ mod tests {
                 &object,
                 None,
             );
-            asked.await.err().map(|e| e.message).unwrap_or_default()
+            validation.await.err().map(|e| e.message).unwrap_or_default()
         };
         assert_eq!(ask(&fixture, json!([])).await, "");
         assert_eq!(ask(&fixture, json!(["vault"])).await, "");
@@ -206,12 +206,12 @@ mod tests {
                 .await
                 .ends_with("node may only request 0 or 1 audiences")
         );
-        let said = ask(&fixture, json!(["other"])).await;
+        let message = ask(&fixture, json!(["other"])).await;
         assert!(
-            said.ends_with(
+            message.ends_with(
                 r#"error validating audience "other": [csidriver.storage.k8s.io "csi" not found, csidriver.storage.k8s.io "file.csi.azure.com" not found, persistentvolumeclaim "unbound" not found]"#
             ),
-            "{said}"
+            "{message}"
         );
         fixture.put("", "persistentvolumeclaims", claim("unbound", "")).await;
         fixture.put("storage.k8s.io", "csidrivers", driver("csi", "one")).await;
@@ -220,12 +220,12 @@ mod tests {
             .await;
         assert_eq!(ask(&fixture, json!(["one"])).await, "");
         assert_eq!(ask(&fixture, json!(["two"])).await, "");
-        let said = ask(&fixture, json!(["other"])).await;
+        let message = ask(&fixture, json!(["other"])).await;
         assert!(
-            said.ends_with(
+            message.ends_with(
                 r#"audience "other" not found in pod spec volume, system:node:n1 is not authorized to request tokens for this audience"#
             ),
-            "{said}"
+            "{message}"
         );
     }
 }

@@ -95,8 +95,8 @@ pub(super) fn enabled(
         .filter(wanted)
         .map(|entry| {
             let settings = config.plugins.get(entry.name).unwrap_or(&Value::Null);
-            let made = (entry.make)(settings, context);
-            made.map(|plugin| (entry.name, plugin))
+            let plugin = (entry.make)(settings, context);
+            plugin.map(|plugin| (entry.name, plugin))
                 .map_err(|what| ConfigError::Usage(format!("--admission-control-config-file: {}: {what}", entry.name)))
         })
         .collect()

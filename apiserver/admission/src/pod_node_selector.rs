@@ -22,13 +22,13 @@ pub(super) struct PodNodeSelector {
 
 impl PodNodeSelector {
     pub(super) fn new(config: &Value) -> Result<Self, String> {
-        let given = config.get("podNodeSelectorPluginConfig").and_then(Value::as_object);
+        let configured = config.get("podNodeSelectorPluginConfig").and_then(Value::as_object);
         let read = |(name, selector): (&String, &Value)| {
             let labels = parse(selector.as_str().unwrap_or_default())
                 .map_err(|why| format!("podNodeSelectorPluginConfig.{name}: {why}"))?;
             Ok((name.clone(), labels))
         };
-        let selectors = given.into_iter().flatten().map(read).collect::<Result<_, String>>()?;
+        let selectors = configured.into_iter().flatten().map(read).collect::<Result<_, String>>()?;
         Ok(Self { selectors })
     }
 

@@ -101,10 +101,10 @@ async fn admit_pod(cx: &PluginContext, request: &AdmissionRequest<'_>, pod: &mut
             ),
         ));
     }
-    let given = text(pod, "/spec/preemptionPolicy");
-    if !given.is_empty() && given != policy {
+    let pod_policy = text(pod, "/spec/preemptionPolicy");
+    if !pod_policy.is_empty() && pod_policy != policy {
         let why = format!(
-            "the string value of PreemptionPolicy ({given}) must not be provided in pod spec; priority admission controller computed {policy} from the given PriorityClass name"
+            "the string value of PreemptionPolicy ({pod_policy}) must not be provided in pod spec; priority admission controller computed {policy} from the given PriorityClass name"
         );
         return Err(forbidden(request, why));
     }

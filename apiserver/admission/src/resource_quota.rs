@@ -156,8 +156,8 @@ impl AdmissionPlugin for ResourceQuota {
         if self.limited.is_empty() && quotas(cx, namespace, ReadAt::Any).await?.is_empty() {
             return Ok(());
         }
-        if let (false, Some(turn)) = (request.dry_run(), self.namespace_lock(namespace)) {
-            reservation.turns.push(turn.lock_owned().await);
+        if let (false, Some(lock)) = (request.dry_run(), self.namespace_lock(namespace)) {
+            reservation.turns.push(lock.lock_owned().await);
         }
         let counted = QuotaEvaluator {
             group: &request.resource.group,

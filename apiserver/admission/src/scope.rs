@@ -76,23 +76,23 @@ impl MatchScope {
         &self,
         cx: &PluginContext,
         request: &AdmissionRequest<'_>,
-        asked: &RequestForm,
+        requested: &RequestForm,
         object: &Value,
     ) -> Result<Option<RequestForm>, Error> {
         let in_namespace = self.namespace_matches(cx, request, object).await;
         if let Ok(false) = in_namespace {
             return Ok(None);
         }
-        let of_object = self.object_matches(request, asked, object);
+        let of_object = self.object_matches(request, requested, object);
         if let Ok(false) = of_object {
             return Ok(None);
         }
-        if self.match_rules(&self.excluded, request, asked).is_some() {
+        if self.match_rules(&self.excluded, request, requested).is_some() {
             return Ok(None);
         }
         let form = match self.rules.is_empty() && self.open {
-            true => Some(asked.clone()),
-            false => self.match_rules(&self.rules, request, asked),
+            true => Some(requested.clone()),
+            false => self.match_rules(&self.rules, request, requested),
         };
         if form.is_some() {
             in_namespace?;
@@ -106,7 +106,7 @@ impl MatchScope {
         &self,
         rules: &[NamedRule],
         request: &AdmissionRequest<'_>,
-        asked: &RequestForm,
+        requested: &RequestForm,
     ) -> Option<RequestForm> {
         let (operation, namespace) = (request.operation.name(), namespace(request));
         let name = &request.attributes.name;
@@ -114,8 +114,8 @@ impl MatchScope {
             (named.names.is_empty() || named.names.contains(name))
                 && named.rule.matches(&form.rule_attributes(operation, namespace))
         };
-        if rules.iter().any(|rule| matches(rule, asked)) {
-            return Some(asked.clone());
+        if rules.iter().any(|rule| matches(rule, requested)) {
+            return Some(requested.clone());
         }
         if self.exact {
             return None;
@@ -123,7 +123,7 @@ impl MatchScope {
         // The first rule that matches one of them applies.
         rules
             .iter()
-            .find_map(|rule| asked.equivalents().find(|form| matches(rule, form)))
+            .find_map(|rule| requested.equivalents().find(|form| matches(rule, form)))
     }
 
     async fn namespace_matches(
@@ -158,14 +158,14 @@ impl MatchScope {
     fn object_matches(
         &self,
         request: &AdmissionRequest<'_>,
-        asked: &RequestForm,
+        requested: &RequestForm,
         object: &Value,
     ) -> Result<bool, Error> {
         let selector = usable(&self.objects)?;
         if selector.is_empty() {
             return Ok(true);
         }
-        let matches = |object: &Value| asked.labels(object).is_some_and(|labels| selector.matches(&labels));
+        let matches = |object: &Value| requested.labels(object).is_some_and(|labels| selector.matches(&labels));
         Ok(matches(object) || request.old.is_some_and(matches))
     }
 }

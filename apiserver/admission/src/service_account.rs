@@ -283,10 +283,10 @@ mod tests {
                 "imagePullSecrets[0].name=\"no\" is not allowed because service account web does not reference that imagePullSecret",
             ),
         ] {
-            let said = check_secrets(&account, &json!({"spec": spec}), &kinds)
+            let message = check_secrets(&account, &json!({"spec": spec}), &kinds)
                 .err()
                 .unwrap_or_default();
-            assert_eq!(said, want);
+            assert_eq!(message, want);
         }
     }
 
@@ -312,8 +312,8 @@ mod tests {
         );
         let account = json!({"metadata": {"name": "robot", "namespace": "dev"}, "automountServiceAccountToken": false, "imagePullSecrets": [{"name": "pull"}]});
         fixture.put("", "serviceaccounts", account).await;
-        let made = run().await.unwrap();
-        assert_eq!(made["spec"]["imagePullSecrets"], json!([{"name": "pull"}]));
-        assert!(made["spec"].get("volumes").is_none());
+        let mutated = run().await.unwrap();
+        assert_eq!(mutated["spec"]["imagePullSecrets"], json!([{"name": "pull"}]));
+        assert!(mutated["spec"].get("volumes").is_none());
     }
 }

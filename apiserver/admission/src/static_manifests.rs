@@ -124,8 +124,8 @@ fn directory(config: &Value) -> Result<Option<PathBuf>, String> {
             "ignoring a setting of an admission plugin; it only supports {SETTING}"
         );
     }
-    let given = &config[SETTING];
-    if given.is_null() || given == "" {
+    let configured = &config[SETTING];
+    if configured.is_null() || configured == "" {
         return Ok(None);
     }
     if !Feature::ManifestBasedAdmissionControlConfig.enabled() {
@@ -133,9 +133,9 @@ fn directory(config: &Value) -> Result<Option<PathBuf>, String> {
             "{SETTING}: requires the feature gate ManifestBasedAdmissionControlConfig"
         ));
     }
-    match given.as_str().map(PathBuf::from).filter(|path| path.is_absolute()) {
+    match configured.as_str().map(PathBuf::from).filter(|path| path.is_absolute()) {
         Some(path) => Ok(Some(path)),
-        None => Err(format!("{SETTING}: expected an absolute path, found {given}")),
+        None => Err(format!("{SETTING}: expected an absolute path, found {configured}")),
     }
 }
 
@@ -201,28 +201,28 @@ fn parse(files: &Files, resources: &[&str], store: &dyn Store) -> Result<Vec<Val
     for (path, stream) in files {
         for object in objects(stream).map_err(|why| format!("{}: {why}", path.display()))? {
             let (kind, name) = (text(&object, "/kind"), text(&object, "/metadata/name"));
-            let place = format!("{}: {kind} {name:?}", path.display());
+            let location = format!("{}: {kind} {name:?}", path.display());
             let is_its_kind =
                 |served: &ServedResource| served.info.kind == kind && object["apiVersion"] == served.api_version();
             let Some(served) = kinds.iter().find(|served| is_its_kind(served)) else {
                 let expected = Vec::from_iter(kinds.iter().map(|served| &*served.info.kind)).join(" or ");
-                return Err(format!("{place}: expected {GROUP}/v1 {expected}"));
+                return Err(format!("{location}: expected {GROUP}/v1 {expected}"));
             };
             if !names.insert((kind.to_owned(), name.to_owned())) {
-                return Err(format!("{place}: the name is used twice"));
+                return Err(format!("{location}: the name is used twice"));
             }
-            let object = validated(served, &object, store).map_err(|why| format!("{place}: {why}"))?;
-            found.push((place, object));
+            let object = validated(served, &object, store).map_err(|why| format!("{location}: {why}"))?;
+            found.push((location, object));
         }
     }
-    for (place, binding) in &found {
+    for (location, binding) in &found {
         let (kind, policy) = (
             text(binding, "/kind").strip_suffix("Binding"),
             text(binding, "/spec/policyName"),
         );
         if kind.is_some_and(|kind| !names.contains(&(kind.to_owned(), policy.to_owned()))) {
             return Err(format!(
-                "{place}: spec.policyName: no policy {policy:?} in this directory"
+                "{location}: spec.policyName: no policy {policy:?} in this directory"
             ));
         }
     }

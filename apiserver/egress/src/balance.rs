@@ -42,7 +42,7 @@ impl Rotation {
     fn update(&mut self, ready: &[SocketAddr], connector: &EgressConnector) {
         self.pools.retain(|(address, _)| ready.contains(address));
         for address in ready {
-            if !self.pools.iter().any(|(known, _)| known == address) {
+            if !self.pools.iter().any(|(existing, _)| existing == address) {
                 self.pools
                     .push_back((*address, new_pool(connector.preferring(*address))));
             }

@@ -24,17 +24,17 @@ mod tests {
 
     #[test]
     fn only_transitions_are_reported() {
-        let told = FailureLatch::default();
-        assert!(!told.record_success());
+        let latch = FailureLatch::default();
+        assert!(!latch.record_success());
         assert_eq!(
             [
-                told.record_failure(),
-                told.record_failure(),
-                told.record_success(),
-                told.record_success()
+                latch.record_failure(),
+                latch.record_failure(),
+                latch.record_success(),
+                latch.record_success()
             ],
             [true, false, true, false]
         );
-        assert!(told.record_failure());
+        assert!(latch.record_failure());
     }
 }

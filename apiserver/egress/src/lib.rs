@@ -104,7 +104,7 @@ impl EgressTarget {
     /// It has no destination, or the bundle is invalid.
     pub fn from_client_config(config: &Value) -> Result<Self, TargetError> {
         let text = |pointer: &str| config.at(pointer).and_then(Value::as_str).unwrap_or("").to_owned();
-        let place = match text("/url") {
+        let destination = match text("/url") {
             url if !url.is_empty() => Destination::Url(url),
             _ if config.get("service").is_some_and(Value::is_object) => {
                 let port = config.at("/service/port").and_then(Value::as_u64);
@@ -122,7 +122,7 @@ impl EgressTarget {
             bundle => TrustRoots::Bundle(STANDARD.decode(bundle).map_err(|_| TargetError::Bundle)?),
         };
         Ok(Self {
-            place,
+            place: destination,
             roots,
             identity: None,
         })

@@ -83,16 +83,16 @@ struct BundleVerifier {
 }
 
 impl BundleVerifier {
-    fn new(known: Vec<CertificateDer<'static>>) -> Result<Self, TargetError> {
+    fn new(pinned: Vec<CertificateDer<'static>>) -> Result<Self, TargetError> {
         let mut roots = RootCertStore::empty();
-        let (added, _) = roots.add_parsable_certificates(known.iter().cloned());
+        let (added, _) = roots.add_parsable_certificates(pinned.iter().cloned());
         let builder = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider());
         let chain = match added {
             // No roots; the handshake will fail.
             0 => None,
             _ => Some(builder.build().map_err(|error| Error::General(error.to_string()))?),
         };
-        Ok(Self { known, chain })
+        Ok(Self { known: pinned, chain })
     }
 
     /// Verifies a server certificate that is itself in the bundle; only name and validity period remain to be checked.
@@ -123,7 +123,7 @@ impl ServerCertVerifier for BundleVerifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if self.known.iter().any(|known| known == leaf) {
+        if self.known.iter().any(|pinned| pinned == leaf) {
             return self.verify_pinned(leaf, name, now);
         }
         let unknown = Error::InvalidCertificate(CertificateError::UnknownIssuer);

@@ -86,9 +86,9 @@ impl From<(Value, WriteResult)> for WriteOutcome {
 }
 
 impl WriteOutcome {
-    fn created(answer: CallResult) -> Self {
+    fn created(result: CallResult) -> Self {
         Self {
-            answer,
+            answer: result,
             created: true,
             warnings: Vec::new(),
         }
@@ -150,8 +150,8 @@ pub(crate) async fn create(
                 })
             }
             "" if kind.is_review() => {
-                let answer = registry.review(access, object).await;
-                answer.map(|answer| WriteOutcome::created(CallResult::Document(answer, expected.message)))
+                let result = registry.review(access, object).await;
+                result.map(|result| WriteOutcome::created(CallResult::Document(result, expected.message)))
             }
             "" if !kind.is_bindings() => registry.create(access, object, options).await.map(WriteOutcome::from),
             _ => {

@@ -84,10 +84,10 @@ impl ConversionWebhooks {
         else {
             return Ok(objects);
         };
-        let known = review_versions
+        let supported = review_versions
             .iter()
             .find(|version| matches!(version.as_str(), "v1" | "v1beta1"));
-        let review_version = known.ok_or_else(|| fail("no supported conversion review versions".into()))?;
+        let review_version = supported.ok_or_else(|| fail("no supported conversion review versions".into()))?;
         let uid = uuid::Uuid::new_v4().to_string();
         let desired = definition.api_version(to);
         let review = json!({
@@ -102,13 +102,13 @@ impl ConversionWebhooks {
             time: CALL_TIMEOUT,
             answer: MAX_RESPONSE_SIZE,
         };
-        let answer = caller
+        let response = caller
             .post("timeout=30s", headers, Bytes::from(review.to_string()), limits)
             .await;
-        let answer = answer.map_err(|error| fail(error.to_string()))?;
-        let answer = api::codec::parse_json(&answer).map_err(|error| fail(error.to_string()))?;
+        let response = response.map_err(|error| fail(error.to_string()))?;
+        let response = api::codec::parse_json(&response).map_err(|error| fail(error.to_string()))?;
         let strict = review_version == "v1";
-        let converted = converted(&answer, strict.then_some(&*uid)).map_err(fail)?;
+        let converted = converted(&response, strict.then_some(&*uid)).map_err(fail)?;
         check(&objects, converted, &desired, definition)
     }
 }
@@ -126,8 +126,8 @@ pub(crate) fn has_readable_bundle(crd: &Value) -> bool {
 }
 
 /// Extracts the converted objects from a response.
-fn converted(answer: &Value, uid: Option<&str>) -> Result<Vec<Value>, String> {
-    let text = |pointer: &str| answer.at(pointer).and_then(Value::as_str).unwrap_or("");
+fn converted(response: &Value, uid: Option<&str>) -> Result<Vec<Value>, String> {
+    let text = |pointer: &str| response.at(pointer).and_then(Value::as_str).unwrap_or("");
     if uid.is_some() && (text("/apiVersion"), text("/kind")) != ("apiextensions.k8s.io/v1", "ConversionReview") {
         return Err(format!(
             "expected webhook response of apiextensions.k8s.io/v1, Kind=ConversionReview, got {}, Kind={}",
@@ -135,7 +135,7 @@ fn converted(answer: &Value, uid: Option<&str>) -> Result<Vec<Value>, String> {
             text("/kind")
         ));
     }
-    if !answer.get("response").is_some_and(Value::is_object) {
+    if !response.get("response").is_some_and(Value::is_object) {
         return Err("no response provided".into());
     }
     let got = text("/response/uid");
@@ -147,7 +147,7 @@ fn converted(answer: &Value, uid: Option<&str>) -> Result<Vec<Value>, String> {
         (status, "") => return Err(format!("response.result.status was '{status}', not 'Success'")),
         (_, message) => return Err(message.to_owned()),
     }
-    Ok(super::definition::list(answer, "/response/convertedObjects").to_vec())
+    Ok(super::definition::list(response, "/response/convertedObjects").to_vec())
 }
 
 /// Checks that the webhook changed no metadata except labels and annotations.
@@ -193,18 +193,18 @@ fn check_identity(old: &Value, new: &Value, desired: &str, definition: &Compiled
 
 /// Restores the original metadata, keeping the labels and annotations that the webhook returned.
 fn restore(old: &Value, new: &mut Value) -> Result<(), String> {
-    let given = new.get("metadata").ok_or("missing metadata in converted object")?;
+    let converted = new.get("metadata").ok_or("missing metadata in converted object")?;
     let mut metadata = old.get("metadata").cloned().unwrap_or_default();
     for field in ["labels", "annotations"] {
         let map = meta::map(&mut metadata);
         let before = map.remove(field).unwrap_or_default();
-        let Some(given) = given.get(field).filter(|given| !given.is_null()) else {
+        let Some(converted) = converted.get(field).filter(|converted| !converted.is_null()) else {
             continue;
         };
-        if *given != before {
-            check_map(field, given)?;
+        if *converted != before {
+            check_map(field, converted)?;
         }
-        map.insert(field.to_owned(), given.clone());
+        map.insert(field.to_owned(), converted.clone());
     }
     metadata::normalize(&mut metadata).map_err(|error| error.to_string())?;
     new["metadata"] = metadata;
@@ -212,10 +212,10 @@ fn restore(old: &Value, new: &mut Value) -> Result<(), String> {
 }
 
 /// Validates labels or annotations that the webhook changed.
-fn check_map(field: &str, given: &Value) -> Result<(), String> {
+fn check_map(field: &str, converted: &Value) -> Result<(), String> {
     let go = api::go::type_name;
-    let map = given.as_object().ok_or_else(|| {
-        let found = go(given);
+    let map = converted.as_object().ok_or_else(|| {
+        let found = go(converted);
         format!("invalid metadata.{field} of type {found} in converted object")
     })?;
     if let Some((key, value)) = map.iter().find(|(_, value)| !value.is_string()) {
@@ -224,7 +224,7 @@ fn check_map(field: &str, given: &Value) -> Result<(), String> {
             "metadata.{field}[{key}] must be a string, but is {found} in converted object"
         ));
     }
-    let faults = meta::validate_labels_and_annotations(&json!({"metadata": {field: given}}));
+    let faults = meta::validate_labels_and_annotations(&json!({"metadata": {field: converted}}));
     match &*faults {
         [] => Ok(()),
         [one] => Err(one.to_string()),
@@ -249,24 +249,24 @@ mod tests {
 
     #[test]
     fn response_must_match_the_review() {
-        let answer = |uid: &str, result: Value| {
+        let response = |uid: &str, result: Value| {
             json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "ConversionReview",
             "response": {"uid": uid, "result": result, "convertedObjects": [{}]}})
         };
         assert_eq!(
-            converted(&answer("u", json!({"status": "Success"})), Some("u"))
+            converted(&response("u", json!({"status": "Success"})), Some("u"))
                 .unwrap()
                 .len(),
             1
         );
-        for (answer, why) in [
+        for (response, why) in [
             (
-                answer("x", json!({"status": "Success"})),
+                response("x", json!({"status": "Success"})),
                 "expected response.uid=\"u\", got \"x\"",
             ),
-            (answer("u", json!({"status": "Failed", "message": "no way"})), "no way"),
+            (response("u", json!({"status": "Failed", "message": "no way"})), "no way"),
             (
-                answer("u", json!({"status": "Failed"})),
+                response("u", json!({"status": "Failed"})),
                 "response.result.status was 'Failed', not 'Success'",
             ),
             (
@@ -274,7 +274,7 @@ mod tests {
                 "no response provided",
             ),
         ] {
-            assert_eq!(converted(&answer, Some("u")).unwrap_err(), why);
+            assert_eq!(converted(&response, Some("u")).unwrap_err(), why);
         }
     }
 

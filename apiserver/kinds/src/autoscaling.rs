@@ -95,18 +95,18 @@ fn fill_behavior(behavior: &mut Value) {
 fn validate(root: &FieldCursor<'_>, errors: &mut ErrorList) {
     let spec = root.get("spec");
     let least = spec.get("minReplicas");
-    let most = spec.get("maxReplicas");
+    let max_replicas = spec.get("maxReplicas");
     let lowest = if Feature::HPAScaleToZero.enabled() { 0 } else { 1 };
     if least.int().is_some_and(|n| n < lowest) {
         least.invalid(errors, format!("must be greater than or equal to {lowest}"));
     }
-    if most.number() == 0 {
-        most.required(errors, "");
-    } else if most.number() < 0 {
-        most.invalid_as(errors, most.number(), "must be greater than 0");
+    if max_replicas.number() == 0 {
+        max_replicas.required(errors, "");
+    } else if max_replicas.number() < 0 {
+        max_replicas.invalid_as(errors, max_replicas.number(), "must be greater than 0");
     }
-    if least.int().is_some_and(|n| most.number() < n) {
-        most.invalid_as(errors, most.number(), "must be greater than or equal to `minReplicas`");
+    if least.int().is_some_and(|n| max_replicas.number() < n) {
+        max_replicas.invalid_as(errors, max_replicas.number(), "must be greater than or equal to `minReplicas`");
     }
     scaled_object(&spec.get("scaleTargetRef"), errors);
     spec.get("metrics")
@@ -156,8 +156,8 @@ fn metric(metric: &FieldCursor<'_>, errors: &mut ErrorList) {
     if kind.is_empty() {
         kind.required(errors, "must specify a metric source type");
     }
-    let known = KINDS.contains(&kind.str());
-    if !known {
+    let is_supported = KINDS.contains(&kind.str());
+    if !is_supported {
         kind.not_supported(errors, KINDS);
     }
     let present: Vec<&str> = SOURCES.into_iter().filter(|name| metric.get(name).exists()).collect();
@@ -168,7 +168,7 @@ fn metric(metric: &FieldCursor<'_>, errors: &mut ErrorList) {
     if let Some(first) = expected.get_mut(..1) {
         first.make_ascii_lowercase();
     }
-    if !known {
+    if !is_supported {
         kind.not_supported(errors, KINDS);
     } else if !present.contains(&expected.as_str()) {
         metric

@@ -297,15 +297,15 @@ fn fill_condition_times(conditions: &mut [Value], old: &Value, now: jiff::Timest
 fn keep_decisions(conditions: &mut [Value], old: &Value) {
     for kind in DECISIONS {
         let before = of_type(old, kind);
-        let given = conditions
+        let submitted = conditions
             .iter_mut()
             .filter(|condition| text(condition, "/type") == kind);
-        let given: Vec<&mut Value> = given.collect();
-        if given.len() == before.len() {
-            given
+        let submitted: Vec<&mut Value> = submitted.collect();
+        if submitted.len() == before.len() {
+            submitted
                 .into_iter()
                 .zip(before)
-                .for_each(|(given, before)| given.clone_from(before));
+                .for_each(|(submitted, before)| submitted.clone_from(before));
         }
     }
 }
@@ -406,18 +406,18 @@ mod tests {
     #[test]
     fn only_approval_subresource_changes_decisions() {
         let old = json!({"status": {"conditions": [{"type": "Approved", "reason": "a"}, {"type": "Other"}]}});
-        let mut given = [
+        let mut submitted = [
             json!({"type": "Failed"}),
             json!({"type": "Approved", "reason": "b"}),
             json!({"type": "Denied"}),
         ];
-        keep_decisions(&mut given, &old);
+        keep_decisions(&mut submitted, &old);
         let expected = [
             json!({"type": "Failed"}),
             json!({"type": "Approved", "reason": "a"}),
             json!({"type": "Denied"}),
         ];
-        assert_eq!(given, expected);
+        assert_eq!(submitted, expected);
         let old = json!({"status": {"conditions": [{"type": "Approved", "status": "True", "lastTransitionTime": "2020-01-01T00:00:00Z"}]}});
         let mut conditions = [
             json!({"type": "Approved", "status": "True"}),

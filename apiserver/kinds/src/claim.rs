@@ -101,12 +101,12 @@ pub(crate) fn fill_spec(spec: &mut Value) {
         remove(spec, "dataSourceRef");
     }
     let kind = (text(spec, "/dataSource/apiGroup"), text(spec, "/dataSource/kind"));
-    let known = [
+    let is_supported = [
         ("", "PersistentVolumeClaim"),
         ("snapshot.storage.k8s.io", "VolumeSnapshot"),
     ]
     .contains(&kind);
-    if !known && spec.get("dataSourceRef").is_none() {
+    if !is_supported && spec.get("dataSourceRef").is_none() {
         remove(spec, "dataSource");
     }
     match (spec.get("dataSource").cloned(), spec.get("dataSourceRef").cloned()) {
@@ -302,13 +302,13 @@ fn status(root: &FieldCursor<'_>, _old: &Value, errors: &mut ErrorList) {
 }
 
 /// Must be `storage` or an extended resource.
-fn resource_key(place: &FieldCursor<'_>, name: &str, errors: &mut ErrorList) -> bool {
+fn resource_key(cursor: &FieldCursor<'_>, name: &str, errors: &mut ErrorList) -> bool {
     let shown = json!(name);
-    let place = place.with_value(&shown);
+    let cursor = cursor.with_value(&shown);
     let before = errors.len();
-    place.check(errors, names::qualified_name);
+    cursor.check(errors, names::qualified_name);
     if errors.len() == before && resource_names::is_native(name) && name != "storage" {
-        place.not_supported(errors, &["storage"]);
+        cursor.not_supported(errors, &["storage"]);
     }
     errors.len() == before
 }

@@ -111,12 +111,12 @@ pub(crate) fn conditions(list: &FieldCursor<'_>, errors: &mut ErrorList) {
         let reason = condition.get("reason");
         let message = condition.get("message");
         let bytes = reason.str().as_bytes();
-        let fine = bytes.iter().all(|b| b.is_ascii_alphanumeric() || b"_,:".contains(b))
+        let is_valid = bytes.iter().all(|b| b.is_ascii_alphanumeric() || b"_,:".contains(b))
             && bytes.first().is_some_and(u8::is_ascii_alphabetic)
             && bytes.last().is_some_and(|b| b.is_ascii_alphanumeric() || *b == b'_');
         if bytes.is_empty() {
             reason.required(errors, "must be set");
-        } else if !fine {
+        } else if !is_valid {
             reason.invalid(errors, FORM);
         }
         for (field, limit) in [(reason, REASON), (message, MESSAGE)] {

@@ -40,8 +40,8 @@ impl Strategy for ComponentStatus {
             Some(_) => "Unhealthy",
             None => "Unknown",
         };
-        let said = |pointer: &str| json!(healthy.map_or("", |condition| text(condition, pointer)));
-        vec![table::name(object), json!(status), said("/message"), said("/error")]
+        let cell = |pointer: &str| json!(healthy.map_or("", |condition| text(condition, pointer)));
+        vec![table::name(object), json!(status), cell("/message"), cell("/error")]
     }
 
     fn is_computed(&self) -> bool {
@@ -78,8 +78,8 @@ async fn read_lease(store: &dyn Store, name: &str) -> Result<Value, String> {
 
 fn is_held(lease: &Value, now: Timestamp) -> Result<(), String> {
     let renewed = text(lease, "/spec/renewTime").parse::<Timestamp>().ok();
-    let lasts = SignedDuration::from_secs(number(lease, "/spec/leaseDurationSeconds"));
-    match renewed.and_then(|renewed| renewed.checked_add(lasts).ok()) {
+    let duration = SignedDuration::from_secs(number(lease, "/spec/leaseDurationSeconds"));
+    match renewed.and_then(|renewed| renewed.checked_add(duration).ok()) {
         Some(end) if end >= now && !text(lease, "/spec/holderIdentity").is_empty() => Ok(()),
         _ => Err("no leader renews its lease".into()),
     }

@@ -152,14 +152,14 @@ fn time_zone(zone: &FieldCursor<'_>, errors: &mut ErrorList) {
     }
     let unknown = format!("unknown time zone {name}");
     let letter = |b: u8| b.is_ascii_alphanumeric() || b".-_+".contains(&b);
-    let fine = |part: &str| {
+    let is_valid = |part: &str| {
         (1..=PART_LIMIT).contains(&part.len())
             && part.bytes().all(letter)
             && !part.starts_with('-')
             && part != "."
             && part != ".."
     };
-    if !name.split('/').all(fine) {
+    if !name.split('/').all(is_valid) {
         return zone.invalid(errors, unknown);
     }
     if name.eq_ignore_ascii_case("local") {
@@ -168,8 +168,8 @@ fn time_zone(zone: &FieldCursor<'_>, errors: &mut ErrorList) {
             "timeZone must be an explicit time zone as defined in https://www.iana.org/time-zones",
         );
     }
-    let known = jiff::tz::TimeZone::get(name).is_ok_and(|zone| zone.iana_name().is_none_or(|iana| iana == name));
-    if !known && name != "Local" {
+    let is_supported = jiff::tz::TimeZone::get(name).is_ok_and(|zone| zone.iana_name().is_none_or(|iana| iana == name));
+    if !is_supported && name != "Local" {
         zone.invalid(errors, unknown);
     }
 }

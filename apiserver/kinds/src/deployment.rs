@@ -206,8 +206,8 @@ mod tests {
         ];
         for (pointer, value, want) in cases {
             let mut broken = object.clone();
-            if let Some(place) = broken.at_mut(pointer) {
-                *place = value;
+            if let Some(target) = broken.at_mut(pointer) {
+                *target = value;
             }
             assert_eq!(messages(&broken), [want]);
         }

@@ -77,10 +77,10 @@ mod tests {
                 &mut CompileBudget::default(),
                 &mut errors,
             );
-            let told = errors
+            let message = errors
                 .first()
                 .map(|error| error.detail.lines().next().unwrap_or("").to_owned());
-            assert_eq!(told.as_deref(), expected, "{text}");
+            assert_eq!(message.as_deref(), expected, "{text}");
         }
     }
 

@@ -217,7 +217,7 @@ const SUBJECTS: [(&str, &str); 3] = [
 
 fn subject(subject: &FieldCursor<'_>, errors: &mut ErrorList) {
     let kind = subject.get("kind");
-    let Some((kind, own)) = SUBJECTS.iter().find(|(known, _)| *known == kind.str()) else {
+    let Some((kind, own)) = SUBJECTS.iter().find(|(candidate, _)| *candidate == kind.str()) else {
         return kind.not_supported(errors, &["Group", "ServiceAccount", "User"]);
     };
     let part = subject.get(own);

@@ -133,12 +133,12 @@ fn validate(root: &FieldCursor<'_>, errors: &mut ErrorList) {
     if class.exists() {
         class.check(errors, names::dns1123_subdomain);
     }
-    let said = text(root.value, "/metadata/annotations/kubernetes.io~1ingress.class");
+    let annotation = text(root.value, "/metadata/annotations/kubernetes.io~1ingress.class");
     let is_new = text(root.value, "/metadata/resourceVersion").is_empty();
-    if is_new && !said.is_empty() && class.exists() && said != class.str() {
+    if is_new && !annotation.is_empty() && class.exists() && annotation != class.str() {
         errors.push(api::FieldError::invalid(
             format!("annotations.{CLASS_ANNOTATION}"),
-            said,
+            annotation,
             "must match `ingressClassName` when both are specified",
         ));
     }

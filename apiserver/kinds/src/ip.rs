@@ -58,9 +58,9 @@ pub fn family(ip: IpAddr) -> &'static str {
 pub(crate) fn parse_cidr(text: &str) -> Option<(IpAddr, u8)> {
     let (address, length) = text.split_once('/')?;
     let address = parse_as_written(address)?;
-    let most = if address.is_ipv4() { 32 } else { 128 };
+    let max_length = if address.is_ipv4() { 32 } else { 128 };
     let plain = !length.is_empty() && length.bytes().all(|b| b.is_ascii_digit());
-    let length = length.parse::<u8>().ok().filter(|n| plain && *n <= most)?;
+    let length = length.parse::<u8>().ok().filter(|n| plain && *n <= max_length)?;
     Some((address, length))
 }
 
@@ -208,9 +208,9 @@ pub(crate) fn warn_cidr(field: &FieldCursor<'_>, warnings: &mut Vec<String>) {
     let first = network(address, length);
     let before = warnings.len();
     if first != address {
-        let most = if address.is_ipv4() { 32 } else { 128 };
+        let max_length = if address.is_ipv4() { 32 } else { 128 };
         warnings.push(format!(
-            "{field}: CIDR value {text:?} is ambiguous in this context (should be \"{first}/{length}\" or \"{address}/{most}\"?)"
+            "{field}: CIDR value {text:?} is ambiguous in this context (should be \"{first}/{length}\" or \"{address}/{max_length}\"?)"
         ));
     }
     let strict = api::names::cidr(text).is_empty();
@@ -233,7 +233,7 @@ mod tests {
 
     #[test]
     fn addresses() {
-        for (text, fine) in [
+        for (text, is_valid) in [
             ("10.0.0.1", true),
             ("010.000.0.1", true),
             ("::1", true),
@@ -243,7 +243,7 @@ mod tests {
             ("", false),
             ("1.2.3.a", false),
         ] {
-            assert_eq!(parse(text).is_some(), fine, "{text}");
+            assert_eq!(parse(text).is_some(), is_valid, "{text}");
         }
         assert!(
             parse_cidr("10.0.0.0/8").is_some()
@@ -275,7 +275,7 @@ mod tests {
 
     #[test]
     fn warnings() {
-        let said = |text: &str| {
+        let warnings_for = |text: &str| {
             let value = json!(text);
             let field = FieldCursor::root("f", &value);
             let mut warnings = Vec::new();
@@ -286,21 +286,21 @@ mod tests {
             }
             warnings
         };
-        assert_eq!(said("10.0.0.1"), Vec::<String>::new());
+        assert_eq!(warnings_for("10.0.0.1"), Vec::<String>::new());
         assert_eq!(
-            said("010.0.0.1"),
+            warnings_for("010.0.0.1"),
             ["f: non-standard IP address \"010.0.0.1\" is invalid: use \"10.0.0.1\""]
         );
         assert_eq!(
-            said("::ffff:10.0.0.1"),
+            warnings_for("::ffff:10.0.0.1"),
             ["f: non-standard IP address \"::ffff:10.0.0.1\" is invalid: use \"10.0.0.1\""]
         );
         assert_eq!(
-            said("2001:DB8::1"),
+            warnings_for("2001:DB8::1"),
             ["f: IPv6 address \"2001:DB8::1\" should be in RFC 5952 canonical format (\"2001:db8::1\")"]
         );
         assert_eq!(
-            said("10.0.0.1/8"),
+            warnings_for("10.0.0.1/8"),
             [
                 "f: CIDR value \"10.0.0.1/8\" is ambiguous in this context (should be \"10.0.0.0/8\" or \"10.0.0.1/32\"?)"
             ]

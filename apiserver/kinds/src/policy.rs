@@ -205,7 +205,7 @@ pub(crate) static POD_TEMPLATE: SimpleStrategy = SimpleStrategy {
 /// Why a `system-` class is not a valid system class.
 fn system_class_error(class: &FieldCursor<'_>) -> Option<String> {
     let name = text(class.value, "/metadata/name");
-    let Some((_, value)) = SYSTEM_CLASSES.iter().find(|(known, _)| *known == name) else {
+    let Some((_, value)) = SYSTEM_CLASSES.iter().find(|(candidate, _)| *candidate == name) else {
         return Some(format!("{name} is not a known system priority class"));
     };
     if class.get("value").number() != *value {

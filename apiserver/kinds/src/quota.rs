@@ -199,13 +199,13 @@ fn validate_limits(root: &FieldCursor<'_>, errors: &mut ErrorList) {
 /// Checks min ≤ default request ≤ default ≤ max for the values that are set.
 fn limit_order(limit: &FieldCursor<'_>, name: &str, errors: &mut ErrorList) {
     let of = |map: &str| parse_quantity(&limit.value[map][name]);
-    let [least, most, given, request, ratio] =
+    let [least, max, default_limit, request, ratio] =
         ["min", "max", "default", "defaultRequest", "maxLimitRequestRatio"].map(of);
     let mut say = |map: &str, shown: Quantity, detail: String| {
         limit.get(map).key(name).invalid_as(errors, shown.to_string(), detail);
     };
     let above = |a: Option<Quantity>, b: Option<Quantity>| a.zip(b).filter(|(a, b)| a > b);
-    if let Some((a, b)) = above(least, most) {
+    if let Some((a, b)) = above(least, max) {
         say("min", a, format!("min value {a} is greater than max value {b}"));
     }
     if let Some((a, b)) = above(least, request) {
@@ -215,31 +215,31 @@ fn limit_order(limit: &FieldCursor<'_>, name: &str, errors: &mut ErrorList) {
             format!("min value {a} is greater than default request value {b}"),
         );
     }
-    if let Some((a, b)) = above(request, most) {
+    if let Some((a, b)) = above(request, max) {
         say(
             "defaultRequest",
             a,
             format!("default request value {a} is greater than max value {b}"),
         );
     }
-    if let Some((a, b)) = above(request, given) {
+    if let Some((a, b)) = above(request, default_limit) {
         say(
             "defaultRequest",
             a,
             format!("default request value {a} is greater than default limit value {b}"),
         );
     }
-    if let Some((a, b)) = above(least, given) {
+    if let Some((a, b)) = above(least, default_limit) {
         say("default", a, format!("min value {a} is greater than default value {b}"));
     }
-    if let Some((a, b)) = above(given, most) {
+    if let Some((a, b)) = above(default_limit, max) {
         say("default", b, format!("default value {a} is greater than max value {b}"));
     }
     if let Some(ratio) = ratio {
         if ratio < Quantity::units(1) {
             say("maxLimitRequestRatio", ratio, format!("ratio {ratio} is less than 1"));
         }
-        if let Some((a, b)) = least.zip(most) {
+        if let Some((a, b)) = least.zip(max) {
             let widest = b.as_f64() / a.as_f64();
             if ratio.as_f64() > widest {
                 say(
@@ -250,7 +250,7 @@ fn limit_order(limit: &FieldCursor<'_>, name: &str, errors: &mut ErrorList) {
             }
         }
     }
-    if let Some((a, b)) = given.zip(request).filter(|(a, b)| a != b)
+    if let Some((a, b)) = default_limit.zip(request).filter(|(a, b)| a != b)
         && !resources::may_overcommit(name)
     {
         say(
@@ -316,7 +316,7 @@ fn scopes(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
 fn scope_selector(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     let selector = spec.get("scopeSelector");
     // Upstream's error paths omit the list index.
-    let place = FieldCursor::root("spec.scopeSelector.matchExpressions", selector.value);
+    let cursor = FieldCursor::root("spec.scopeSelector.matchExpressions", selector.value);
     let list = selector.get("matchExpressions");
     let misapplied = misapplied(spec);
     for requirement in list.items() {
@@ -328,33 +328,33 @@ fn scope_selector(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
         let values = &requirement.value["values"];
         let empty = values.as_array().is_none_or(Vec::is_empty);
         if !SCOPES.contains(&scope) {
-            place.get("scopeName").invalid_as(errors, scope, "unsupported scope");
+            cursor.get("scopeName").invalid_as(errors, scope, "unsupported scope");
         }
         for _ in 0..misapplied(scope) {
-            place.invalid(errors, "unsupported scope applied to resource");
+            cursor.invalid(errors, "unsupported scope applied to resource");
         }
         if PLAIN_SCOPES.contains(&scope) && operator != "Exists" {
-            place.get("operator").invalid_as(errors, operator, ONLY_EXISTS);
+            cursor.get("operator").invalid_as(errors, operator, ONLY_EXISTS);
         }
         match operator {
-            "In" | "NotIn" if empty => place.get("values").required(
+            "In" | "NotIn" if empty => cursor.get("values").required(
                 errors,
                 "must be at least one value when `operator` is 'In' or 'NotIn' for scope selector",
             ),
-            "Exists" | "DoesNotExist" if !empty => place.get("values").invalid_as(
+            "Exists" | "DoesNotExist" if !empty => cursor.get("values").invalid_as(
                 errors,
                 values.clone(),
                 "must be no value when `operator` is 'Exist' or 'DoesNotExist' for scope selector",
             ),
             "In" | "NotIn" | "Exists" | "DoesNotExist" => {}
-            _ => place
+            _ => cursor
                 .get("operator")
                 .invalid_as(errors, operator, "not a valid selector operator"),
         }
     }
     let scopes = list.items().map(|requirement| text(requirement.value, "/scopeName"));
     for _ in 0..conflicts(scopes) {
-        place.invalid_as(errors, spec.get("scopes").value.clone(), "conflicting scopes");
+        cursor.invalid_as(errors, spec.get("scopes").value.clone(), "conflicting scopes");
     }
 }
 

@@ -145,13 +145,13 @@ fn fill_request(request: &mut Value) {
 }
 
 /// Enforces a maximum length; returns whether the items should be validated.
-pub(crate) fn check_max_items(list: &FieldCursor<'_>, most: usize, errors: &mut ErrorList) -> bool {
-    list.too_many(errors, most);
-    list.len() <= most
+pub(crate) fn check_max_items(list: &FieldCursor<'_>, max_items: usize, errors: &mut ErrorList) -> bool {
+    list.too_many(errors, max_items);
+    list.len() <= max_items
 }
 
 fn claim(devices: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let known = requests(devices.value);
+    let request_names = requests(devices.value);
     let all = devices.get("requests");
     if check_max_items(&all, MAX_ITEMS, errors) {
         let mut budget = CompileBudget::default();
@@ -160,12 +160,12 @@ fn claim(devices: &FieldCursor<'_>, errors: &mut ErrorList) {
     }
     let constraints = devices.get("constraints");
     if check_max_items(&constraints, MAX_ITEMS, errors) {
-        constraints.items().for_each(|one| constraint(&one, &known, errors));
+        constraints.items().for_each(|one| constraint(&one, &request_names, errors));
     }
     let configs = devices.get("config");
     if check_max_items(&configs, MAX_ITEMS, errors) {
         for one in configs.items() {
-            references(&one.get("requests"), &known, errors);
+            references(&one.get("requests"), &request_names, errors);
             configuration(&one, errors);
         }
     }
@@ -277,8 +277,8 @@ fn device_toleration(toleration: &FieldCursor<'_>, errors: &mut ErrorList) {
     }
 }
 
-fn constraint(constraint: &FieldCursor<'_>, known: &Requests<'_>, errors: &mut ErrorList) {
-    references(&constraint.get("requests"), known, errors);
+fn constraint(constraint: &FieldCursor<'_>, request_names: &Requests<'_>, errors: &mut ErrorList) {
+    references(&constraint.get("requests"), request_names, errors);
     let matching = constraint.get("matchAttribute");
     let distinct = constraint.get("distinctAttribute");
     let attribute = if matching.exists() { matching } else { distinct };
@@ -298,46 +298,46 @@ fn constraint(constraint: &FieldCursor<'_>, known: &Requests<'_>, errors: &mut E
 }
 
 /// Validates an attribute or capacity name: an identifier with an optional domain prefix.
-pub(crate) fn attribute_name(place: &FieldCursor<'_>, name: &str, errors: &mut ErrorList) {
+pub(crate) fn attribute_name(cursor: &FieldCursor<'_>, name: &str, errors: &mut ErrorList) {
     let parts: Vec<&str> = name.split('/').collect();
     match parts.as_slice() {
-        [id] => identifier(place, id, errors),
+        [id] => identifier(cursor, id, errors),
         [domain, id] => {
             if domain.is_empty() {
-                place.invalid_as(errors, "", "the domain must not be empty");
+                cursor.invalid_as(errors, "", "the domain must not be empty");
             } else {
                 let shown = json!(domain);
-                driver_name(&place.with_value(&shown), errors);
+                driver_name(&cursor.with_value(&shown), errors);
             }
             if id.is_empty() {
-                place.invalid_as(errors, "", "the name must not be empty");
+                cursor.invalid_as(errors, "", "the name must not be empty");
             } else {
-                identifier(place, id, errors);
+                identifier(cursor, id, errors);
             }
         }
         _ => {}
     }
 }
 
-fn identifier(place: &FieldCursor<'_>, id: &str, errors: &mut ErrorList) {
+fn identifier(cursor: &FieldCursor<'_>, id: &str, errors: &mut ErrorList) {
     const LIMIT: usize = 32;
     if id.len() > LIMIT {
-        place.too_long(errors, LIMIT);
+        cursor.too_long(errors, LIMIT);
     }
     let letter = |b: u8| b.is_ascii_alphanumeric() || b == b'_';
     if !id.bytes().all(letter) || id.bytes().next().is_none_or(|b| b.is_ascii_digit()) {
-        place.invalid_as(errors, id, "a valid C identifier must start with alphabetic character or '_', followed by a string of alphanumeric characters or '_' (e.g. 'my_name',  or 'MY_NAME',  or 'MyName', regex used for validation is '[A-Za-z_][A-Za-z0-9_]*')");
+        cursor.invalid_as(errors, id, "a valid C identifier must start with alphabetic character or '_', followed by a string of alphanumeric characters or '_' (e.g. 'my_name',  or 'MY_NAME',  or 'MyName', regex used for validation is '[A-Za-z_][A-Za-z0-9_]*')");
     }
 }
 
-fn references(list: &FieldCursor<'_>, known: &Requests<'_>, errors: &mut ErrorList) {
+fn references(list: &FieldCursor<'_>, request_names: &Requests<'_>, errors: &mut ErrorList) {
     if check_max_items(list, MAX_ITEMS, errors) {
-        list.items().for_each(|one| reference(&one, known, errors));
+        list.items().for_each(|one| reference(&one, request_names, errors));
         crate::common::no_duplicates(list, "", errors);
     }
 }
 
-fn reference(name: &FieldCursor<'_>, known: &Requests<'_>, errors: &mut ErrorList) {
+fn reference(name: &FieldCursor<'_>, request_names: &Requests<'_>, errors: &mut ErrorList) {
     let parts: Vec<&str> = name.str().split('/').collect();
     if parts.len() <= 2 {
         for part in &parts {
@@ -347,8 +347,8 @@ fn reference(name: &FieldCursor<'_>, known: &Requests<'_>, errors: &mut ErrorLis
         }
     }
     let found = match parts.as_slice() {
-        [one] => known.contains_key(one),
-        [one, other] => known.get(one).is_some_and(|names| names.contains(other)),
+        [one] => request_names.contains_key(one),
+        [one, other] => request_names.get(one).is_some_and(|names| names.contains(other)),
         _ => false,
     };
     if !found {
@@ -417,8 +417,8 @@ fn share_id(id: &FieldCursor<'_>, errors: &mut ErrorList) {
     let parts: Vec<&str> = id.str().split('-').collect();
     let lengths: Vec<usize> = parts.iter().map(|part| part.len()).collect();
     let digit = |b: u8| b.is_ascii_digit() || (b'a'..=b'f').contains(&b);
-    let fine = lengths == [8, 4, 4, 4, 12] && parts.iter().all(|part| part.bytes().all(digit));
-    if id.exists() && !fine {
+    let is_valid = lengths == [8, 4, 4, 4, 12] && parts.iter().all(|part| part.bytes().all(digit));
+    if id.exists() && !is_valid {
         id.invalid(errors, "uid must be in RFC 4122 normalized form, `xxxxxxxx-xxxx-xxxx-xxxx-xxxxxxxxxxxx` with lowercase hexadecimal characters");
     }
 }
@@ -426,7 +426,7 @@ fn share_id(id: &FieldCursor<'_>, errors: &mut ErrorList) {
 fn status(root: &FieldCursor<'_>, old: &Value, errors: &mut ErrorList) {
     let spec = root.get("spec");
     let status = root.get("status");
-    let known = requests(&spec.value["devices"]);
+    let request_names = requests(&spec.value["devices"]);
     let consumers = status.get("reservedFor");
     let allocation = status.get("allocation");
     if check_max_items(&consumers, MAX_CONSUMERS, errors) {
@@ -473,7 +473,7 @@ fn status(root: &FieldCursor<'_>, old: &Value, errors: &mut ErrorList) {
             allocation.immutable(errors, before);
         }
     } else if allocation.exists() {
-        allocation_result(&allocation, &known, errors);
+        allocation_result(&allocation, &request_names, errors);
     }
 }
 
@@ -507,13 +507,13 @@ fn device_status(device: &FieldCursor<'_>, allocated: &[String], errors: &mut Er
     }
 }
 
-fn allocation_result(allocation: &FieldCursor<'_>, known: &Requests<'_>, errors: &mut ErrorList) {
+fn allocation_result(allocation: &FieldCursor<'_>, request_names: &Requests<'_>, errors: &mut ErrorList) {
     let devices = allocation.get("devices");
     let results = devices.get("results");
     let configs = devices.get("config");
     if check_max_items(&results, MAX_ITEMS, errors) {
         for result in results.items() {
-            reference(&result.get("request"), known, errors);
+            reference(&result.get("request"), request_names, errors);
             driver_name(&result.get("driver"), errors);
             pool_name(&result.get("pool"), errors);
             result.get("device").check(errors, names::dns1123_label);
@@ -526,7 +526,7 @@ fn allocation_result(allocation: &FieldCursor<'_>, known: &Requests<'_>, errors:
             config
                 .get("source")
                 .required_one_of(errors, &["FromClaim", "FromClass"]);
-            references(&config.get("requests"), known, errors);
+            references(&config.get("requests"), request_names, errors);
             configuration(&config, errors);
         }
     }
@@ -624,7 +624,7 @@ mod tests {
             }
             json!({"devices": {"requests": [{"name": "a", "exactly": exactly}]}})
         };
-        for (old, new, fine) in [
+        for (old, new, is_valid) in [
             (Value::Null, json!(0), true),
             (json!(0), Value::Null, true),
             (json!(0), json!(0), true),
@@ -638,7 +638,7 @@ mod tests {
                 (rules.default)(&mut after);
                 let mut errors = ErrorList::new();
                 (rules.validate_update)(&FieldCursor::root("", &after), &before, &mut errors);
-                assert_eq!(errors.is_empty(), fine, "{what}: {errors:?}");
+                assert_eq!(errors.is_empty(), is_valid, "{what}: {errors:?}");
             }
         }
     }

@@ -73,11 +73,11 @@ pub(crate) fn name(entry: &FieldCursor<'_>, name: &str, errors: &mut ErrorList) 
         entry.invalid_as(errors, name, NOT_STANDARD);
         return false;
     }
-    let fine = faults.is_empty();
+    let is_valid = faults.is_empty();
     faults
         .into_iter()
         .for_each(|detail| entry.invalid_as(errors, name, detail));
-    fine
+    is_valid
 }
 
 /// Validates a container resource name.

@@ -81,18 +81,18 @@ fn validate(root: &FieldCursor<'_>, errors: &mut ErrorList) {
     if generation.number() < 0 {
         generation.invalid(errors, "must be greater than or equal to zero");
     }
-    let mut given = node(&spec, "must be either unset or set to a non-empty string", errors);
+    let mut set_fields = node(&spec, "must be either unset or set to a non-empty string", errors);
     let selector = spec.get("nodeSelector");
     let terms = selector.get("nodeSelectorTerms");
     if selector.exists() && terms.len() != 1 {
         terms.invalid_as(errors, terms.value.clone(), "must have exactly one node selector term");
     }
-    given.extend(true_or_unset(
+    set_fields.extend(true_or_unset(
         &spec.get("perDeviceNodeSelection"),
         "`perDeviceNodeSelection`",
         errors,
     ));
-    match given.as_slice() {
+    match set_fields.as_slice() {
         [] => spec.required(errors, ONE),
         [_] => {}
         many => spec.invalid_as(
@@ -108,12 +108,12 @@ fn validate(root: &FieldCursor<'_>, errors: &mut ErrorList) {
     }
     let elaborate =
         |device: FieldCursor<'_>| !device.get("taints").is_empty() || !device.get("consumesCounters").is_empty();
-    let most = if devices.items().any(elaborate) {
+    let max_items = if devices.items().any(elaborate) {
         MAX_ADVANCED_DEVICES
     } else {
         MAX_DEVICES
     };
-    if check_max_items(&devices, most, errors) {
+    if check_max_items(&devices, max_items, errors) {
         let own_nodes = spec.get("perDeviceNodeSelection").bool();
         devices.items().for_each(|one| device(&one, own_nodes, errors));
         unique(&devices, errors);
@@ -128,24 +128,24 @@ fn validate(root: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 /// Validates the node selection and returns the names of the fields that are set.
-fn node(place: &FieldCursor<'_>, empty: &str, errors: &mut ErrorList) -> Vec<&'static str> {
-    let mut given = Vec::new();
-    let name = place.get("nodeName");
-    let selector = place.get("nodeSelector");
+fn node(cursor: &FieldCursor<'_>, empty: &str, errors: &mut ErrorList) -> Vec<&'static str> {
+    let mut set_fields = Vec::new();
+    let name = cursor.get("nodeName");
+    let selector = cursor.get("nodeSelector");
     if name.exists() {
         if name.is_empty() {
             name.invalid(errors, empty);
         } else {
-            given.push("`nodeName`");
+            set_fields.push("`nodeName`");
             name.check(errors, names::dns1123_subdomain);
         }
     }
     if selector.exists() {
-        given.push("`nodeSelector`");
+        set_fields.push("`nodeSelector`");
         node_selector(&selector, errors);
     }
-    given.extend(true_or_unset(&place.get("allNodes"), "`allNodes`", errors));
-    given
+    set_fields.extend(true_or_unset(&cursor.get("allNodes"), "`allNodes`", errors));
+    set_fields
 }
 
 /// The field must be true or unset.
@@ -283,7 +283,7 @@ fn is_version(text: &str) -> bool {
 }
 
 /// Validates the policy for how much of a capacity one request may consume.
-fn request_policy(policy: &FieldCursor<'_>, most: Option<Quantity>, errors: &mut ErrorList) {
+fn request_policy(policy: &FieldCursor<'_>, capacity: Option<Quantity>, errors: &mut ErrorList) {
     let values = policy.get("validValues");
     let range = policy.get("validRange");
     let preset = policy.get("default");
@@ -293,7 +293,7 @@ fn request_policy(policy: &FieldCursor<'_>, most: Option<Quantity>, errors: &mut
             "exactly one policy can be specified, cannot specify \"validValues\" and \"validRange\" at the same time",
         );
     }
-    let (Some(most), Some(usual)) = (most, parse_quantity(preset.value)) else {
+    let (Some(capacity), Some(default)) = (capacity, parse_quantity(preset.value)) else {
         if !values.is_empty() {
             preset.required(errors, "required when validValues is defined");
         } else if range.exists() {
@@ -302,13 +302,13 @@ fn request_policy(policy: &FieldCursor<'_>, most: Option<Quantity>, errors: &mut
         return;
     };
     if !values.is_empty() {
-        valid_values(&values, usual, most, errors);
+        valid_values(&values, default, capacity, errors);
     } else if range.exists() {
-        valid_range(&range, usual, most, errors);
+        valid_range(&range, default, capacity, errors);
     }
 }
 
-fn valid_values(values: &FieldCursor<'_>, usual: Quantity, most: Quantity, errors: &mut ErrorList) {
+fn valid_values(values: &FieldCursor<'_>, default: Quantity, capacity: Quantity, errors: &mut ErrorList) {
     let amounts: Vec<Quantity> = values.items().filter_map(|value| parse_quantity(value.value)).collect();
     for (index, value) in values.items().enumerate().skip(1) {
         if let Some([before, amount]) = amounts.get(index - 1..=index)
@@ -319,20 +319,20 @@ fn valid_values(values: &FieldCursor<'_>, usual: Quantity, most: Quantity, error
     }
     if check_max_items(values, OPTIONS, errors) {
         for (value, amount) in values.items().zip(&amounts) {
-            if *amount > most {
+            if *amount > capacity {
                 value.invalid_as(
                     errors,
                     amount.to_string(),
-                    format!("option is larger than capacity value: {most}"),
+                    format!("option is larger than capacity value: {capacity}"),
                 );
             }
         }
         values.unique(errors, "");
     }
-    if !amounts.contains(&usual) {
+    if !amounts.contains(&default) {
         values.invalid_as(
             errors,
-            usual.to_string(),
+            default.to_string(),
             "default value is not valid according to the requestPolicy",
         );
     }
@@ -346,7 +346,7 @@ fn is_on_step(value: Quantity, least: Quantity, step: Quantity) -> bool {
         || Feature::DRAFractionalCapacityRange.enabled() && divides(amounts.map(|amount| amount.as_milli()))
 }
 
-fn valid_range(range: &FieldCursor<'_>, usual: Quantity, most: Quantity, errors: &mut ErrorList) {
+fn valid_range(range: &FieldCursor<'_>, default: Quantity, capacity: Quantity, errors: &mut ErrorList) {
     let of = |name: &str| parse_quantity(&range.value[name]);
     let Some(least) = of("min") else {
         return range.get("min").required(errors, "required when validRange is defined");
@@ -354,34 +354,34 @@ fn valid_range(range: &FieldCursor<'_>, usual: Quantity, most: Quantity, errors:
     let mut say = |name: &str, shown: Quantity, detail: String| {
         range.get(name).invalid_as(errors, shown.to_string(), detail);
     };
-    if least > most {
-        say("min", least, format!("min is larger than capacity value: {most}"));
+    if least > capacity {
+        say("min", least, format!("min is larger than capacity value: {capacity}"));
     }
-    if usual < least {
-        say("min", usual, format!("default is less than min: {least}"));
+    if default < least {
+        say("min", default, format!("default is less than min: {least}"));
     }
     let highest = of("max");
     if let Some(highest) = highest {
         if least > highest {
             say("max", least, format!("min is larger than max: {highest}"));
         }
-        if highest > most {
-            say("max", highest, format!("max is larger than capacity value: {most}"));
+        if highest > capacity {
+            say("max", highest, format!("max is larger than capacity value: {capacity}"));
         }
-        if usual > highest {
-            say("max", usual, format!("default is more than max: {highest}"));
+        if default > highest {
+            say("max", default, format!("default is more than max: {highest}"));
         }
     }
     if let Some(step) = of("step") {
         let one = least + step;
-        if one > most {
+        if one > capacity {
             say(
                 "step",
                 step,
-                format!("one step {one} is larger than capacity value: {most}"),
+                format!("one step {one} is larger than capacity value: {capacity}"),
             );
         }
-        for value in [Some(usual), highest].into_iter().flatten() {
+        for value in [Some(default), highest].into_iter().flatten() {
             if !is_on_step(value, least, step) {
                 say(
                     "step",
@@ -399,7 +399,7 @@ mod tests {
 
     #[test]
     fn versions() {
-        for (text, fine) in [
+        for (text, is_valid) in [
             ("1.2.3", true),
             ("1.2.3-alpha.1+b.7", true),
             ("1.2", false),
@@ -407,7 +407,7 @@ mod tests {
             ("1.2.3-01", false),
             ("1.2.3-", false),
         ] {
-            assert_eq!(is_version(text), fine, "{text}");
+            assert_eq!(is_version(text), is_valid, "{text}");
         }
     }
 

@@ -424,14 +424,14 @@ fn attachment_status(status: &FieldCursor<'_>, errors: &mut ErrorList) {
 fn topology_keys(driver: &FieldCursor<'_>, keys: &FieldCursor<'_>, errors: &mut ErrorList) {
     let mut seen = HashSet::new();
     for key in keys.items() {
-        let place = driver.with_value(key.value);
+        let cursor = driver.with_value(key.value);
         if key.is_empty() {
-            place.required(errors, "");
+            cursor.required(errors, "");
         }
         if !seen.insert(key.str()) {
-            place.duplicate(errors);
+            cursor.duplicate(errors);
         }
-        place.check(errors, names::qualified_name);
+        cursor.check(errors, names::qualified_name);
     }
 }
 

@@ -120,12 +120,12 @@ fn update_phase_transition_time(new: &mut Value, old: &Value) {
 /// Access modes must be known, and `ReadWriteOncePod` excludes all others.
 pub(crate) fn access_modes(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     let modes = spec.get("accessModes");
-    let known = values("PersistentVolumeSpec", "accessModes");
-    for mode in modes.items().filter(|m| !known.contains(&m.str())) {
-        modes.with_value(mode.value).not_supported(errors, known);
+    let supported = values("PersistentVolumeSpec", "accessModes");
+    for mode in modes.items().filter(|m| !supported.contains(&m.str())) {
+        modes.with_value(mode.value).not_supported(errors, supported);
     }
     let exclusive = |m: &FieldCursor<'_>| m.str() == "ReadWriteOncePod";
-    let others = modes.items().any(|m| !exclusive(&m) && known.contains(&m.str()));
+    let others = modes.items().any(|m| !exclusive(&m) && supported.contains(&m.str()));
     if others && modes.items().any(|m| exclusive(&m)) {
         modes.forbidden(errors, "may not use ReadWriteOncePod with other access modes");
     }
@@ -143,10 +143,10 @@ pub(crate) fn inline_spec(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     const CONTEXT: &str = "be specified in the context of inline volumes";
     let claim = spec.get("claimRef");
     let affinity = spec.get("nodeAffinity");
-    let given = [spec.get("capacity"), spec.get("storageClassName")]
+    let forbidden = [spec.get("capacity"), spec.get("storageClassName")]
         .into_iter()
         .filter(|field| !field.is_empty());
-    for field in given.chain([claim, affinity].into_iter().filter(FieldCursor::exists)) {
+    for field in forbidden.chain([claim, affinity].into_iter().filter(FieldCursor::exists)) {
         field.forbidden(errors, &format!("may not {CONTEXT}"));
     }
     if !spec.get("csi").exists() {

@@ -164,13 +164,13 @@ fn iscsi_name(field: &FieldCursor<'_>, errors: &mut ErrorList) {
             .and_then(|rest| rest.strip_prefix(|_: char| true))
             .is_some_and(|id| id.len() == length && id.bytes().all(|b| b.is_ascii_alphanumeric()))
     };
-    let fine = match text.get(..3) {
+    let is_valid = match text.get(..3) {
         Some("iqn") => is_qualified_name(text),
         Some("eui") => id("eui", 16),
         Some("naa") => id("naa", 32),
         _ => return field.invalid(errors, "must be valid format starting with iqn, eui, or naa"),
     };
-    if !fine {
+    if !is_valid {
         field.invalid(errors, "must be valid format");
     }
 }
@@ -335,7 +335,7 @@ mod tests {
 
     #[test]
     fn iscsi_names() {
-        for (name, fine) in [
+        for (name, is_valid) in [
             ("iqn.2001-04.com.example:storage.disk1", true),
             ("eui.0123456789abcdef", true),
             ("naa.62004567ba64678d0123456789abcdef", true),
@@ -346,7 +346,7 @@ mod tests {
             let value = Value::from(name);
             let mut errors = ErrorList::new();
             iscsi_name(&FieldCursor::root("iqn", &value), &mut errors);
-            assert_eq!(errors.is_empty(), fine, "{name}");
+            assert_eq!(errors.is_empty(), is_valid, "{name}");
         }
     }
 }

@@ -241,11 +241,11 @@ async fn forward(
         node.wait_for_leader_change(id).await;
         tokio::time::sleep(LEADER_DRAIN_TIMEOUT).await;
     };
-    let answer = tokio::select! {
-        answer = tokio::time::timeout_at(deadline, client.propose(request)) => answer,
+    let result = tokio::select! {
+        result = tokio::time::timeout_at(deadline, client.propose(request)) => result,
         () = lost => return Err(unknown_outcome("the leader was lost")),
     };
-    match answer {
+    match result {
         Err(_) => Err(unknown_outcome("the leader did not answer in time")),
         Ok(Err(status)) if status.code() == tonic::Code::FailedPrecondition || was_never_sent(&status) => Ok(None),
         Ok(Err(status)) if status.code() == tonic::Code::ResourceExhausted => Err(StoreError::Full),

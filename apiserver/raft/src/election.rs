@@ -48,16 +48,16 @@ pub(super) async fn run(node: Arc<RaftNode>, heartbeat: Duration, (shortest, lon
             continue;
         }
         node.set_expired_vote(Some(vote));
-        let asked = Instant::now();
+        let started = Instant::now();
         if may_campaign(&node) && timeout(shortest, wins_pre_vote(&node)).await == Ok(true) {
             // Another member may have started an election in the meantime.
-            let heard = vote_and_age(&node).await;
-            if heard.is_some_and(|(_, silence)| silence > asked.elapsed()) && may_campaign(&node) {
+            let last_vote = vote_and_age(&node).await;
+            if last_vote.is_some_and(|(_, silence)| silence > started.elapsed()) && may_campaign(&node) {
                 let _ = node.raft.trigger().elect().await;
                 election_timeout = rand::random_range(shortest..=longest);
             }
         }
-        tokio::time::sleep_until(asked + PRE_VOTE_RETRY_INTERVAL).await;
+        tokio::time::sleep_until(started + PRE_VOTE_RETRY_INTERVAL).await;
     }
 }
 
@@ -75,8 +75,8 @@ pub(super) async fn has_active_leader(node: &RaftNode) -> bool {
     if node.leader() == CurrentLeader::Here {
         return node.has_quorum();
     }
-    let heard = vote_and_age(node).await;
-    heard.is_some_and(|(vote, silence)| vote.committed && silence <= node.election_max)
+    let last_vote = vote_and_age(node).await;
+    last_vote.is_some_and(|(vote, silence)| vote.committed && silence <= node.election_max)
 }
 
 fn may_campaign(node: &RaftNode) -> bool {

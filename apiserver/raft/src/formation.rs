@@ -85,8 +85,8 @@ enum BootstrapAction {
 }
 
 /// Chooses the next action for member `id`, which has no log.
-fn next_bootstrap_action(id: u64, known: &BootstrapConfig, answers: &[(String, ProbeResult)]) -> BootstrapAction {
-    let clusters = answers.iter().filter_map(|(address, answer)| match answer {
+fn next_bootstrap_action(id: u64, bootstrap: &BootstrapConfig, answers: &[(String, ProbeResult)]) -> BootstrapAction {
+    let clusters = answers.iter().filter_map(|(address, result)| match result {
         ProbeResult::Cluster(cluster) => Some((address, cluster)),
         _ => None,
     });
@@ -95,7 +95,7 @@ fn next_bootstrap_action(id: u64, known: &BootstrapConfig, answers: &[(String, P
         if cluster.voters.contains(&id) {
             return BootstrapAction::Done;
         }
-        let same_address = cluster.members.iter().filter(|m| m.address == known.me.address);
+        let same_address = cluster.members.iter().filter(|m| m.address == bootstrap.me.address);
         return BootstrapAction::Join {
             through: through.clone(),
             gone: same_address.map(|m| m.node_id).filter(|member| *member != id).collect(),
@@ -112,21 +112,21 @@ fn next_bootstrap_action(id: u64, known: &BootstrapConfig, answers: &[(String, P
             names.join(", ")
         ));
     }
-    if known.founders.is_empty() {
+    if bootstrap.founders.is_empty() {
         return BootstrapAction::Wait(
             "the data directory is empty, and no server in --raft-join or --raft-peers is in a cluster: check that its disk is mounted, add a running member to --raft-peers, or restore a backup with `keelson restore --replace`".into(),
         );
     }
-    if known.founders.iter().min() != Some(&known.me.address) {
+    if bootstrap.founders.iter().min() != Some(&bootstrap.me.address) {
         return BootstrapAction::Wait(format!(
             "waiting for {} to form the cluster",
-            known.founders.iter().min().map_or("", |f| f)
+            bootstrap.founders.iter().min().map_or("", |f| f)
         ));
     }
-    let mut members = BTreeMap::from([(id, known.me.clone())]);
-    for (address, answer) in answers {
-        if let ProbeResult::Empty(id, name) = answer
-            && known.founders.contains(address)
+    let mut members = BTreeMap::from([(id, bootstrap.me.clone())]);
+    for (address, result) in answers {
+        if let ProbeResult::Empty(id, name) = result
+            && bootstrap.founders.contains(address)
         {
             let (name, address) = (name.clone(), address.clone());
             members.insert(*id, RaftMember { name, address });
@@ -136,17 +136,17 @@ fn next_bootstrap_action(id: u64, known: &BootstrapConfig, answers: &[(String, P
 }
 
 /// Runs until this member, which has no log, is part of a cluster.
-pub(super) async fn find_cluster(node: Arc<RaftNode>, known: BootstrapConfig) {
-    let to_ask = known.peer_addresses();
-    let (begun, mut pause, mut told) = (Instant::now(), INITIAL_RETRY_INTERVAL, String::new());
+pub(super) async fn find_cluster(node: Arc<RaftNode>, bootstrap: BootstrapConfig) {
+    let to_ask = bootstrap.peer_addresses();
+    let (started, mut pause, mut last_logged) = (Instant::now(), INITIAL_RETRY_INTERVAL, String::new());
     while !node.is_stopping() && !is_voter(&node) {
         let answers = join_all(to_ask.iter().map(|address| probe(&node.peers, address))).await;
         // This member may be listed under an alias of its own address.
         let others = to_ask.iter().cloned().zip(answers);
         let answers: Vec<_> = others
-            .filter(|(_, answer)| !matches!(answer, ProbeResult::Empty(id, _) if *id == node.id))
+            .filter(|(_, result)| !matches!(result, ProbeResult::Empty(id, _) if *id == node.id))
             .collect();
-        let waiting = match next_bootstrap_action(node.id, &known, &answers) {
+        let waiting = match next_bootstrap_action(node.id, &bootstrap, &answers) {
             BootstrapAction::Done => return,
             BootstrapAction::Wait(why) => why,
             BootstrapAction::Form(members) => match node.raft.initialize(members).await {
@@ -156,15 +156,15 @@ pub(super) async fn find_cluster(node: Arc<RaftNode>, known: BootstrapConfig) {
                 }
                 Err(error) => format!("cannot form the cluster: {error}"),
             },
-            BootstrapAction::Join { through, gone } => match join(&node, &known.me, &through, gone).await {
+            BootstrapAction::Join { through, gone } => match join(&node, &bootstrap.me, &through, gone).await {
                 Ok(()) => return,
                 Err(why) => why,
             },
         };
         // A normal start takes a few rounds, which are not worth logging.
-        if waiting != told && begun.elapsed() > BOOTSTRAP_GRACE_PERIOD {
+        if waiting != last_logged && started.elapsed() > BOOTSTRAP_GRACE_PERIOD {
             tracing::warn!("not in a cluster yet: {waiting}");
-            told = waiting;
+            last_logged = waiting;
         }
         tokio::time::sleep(pause).await;
         pause = (pause * 2).min(MAX_RETRY_INTERVAL);
@@ -199,7 +199,7 @@ fn membership_status(
         let mut others = reply.members.iter().filter(|member| member.node_id != id);
         others.any(|member| own.get_node(&member.node_id).is_some())
     };
-    let led = answers.iter().filter_map(|(address, answer)| match answer {
+    let led = answers.iter().filter_map(|(address, result)| match result {
         ProbeResult::Cluster(reply) if reply.leader != 0 && is_ours(reply) => Some((address, reply)),
         _ => None,
     });
@@ -207,13 +207,13 @@ fn membership_status(
     let Some((address, reply)) = led.max_by_key(|(_, reply)| reply.leader == reply.node_id) else {
         return MembershipStatus::Unclear;
     };
-    let known = reply.members.iter().find(|member| member.node_id == id);
+    let listed = reply.members.iter().find(|member| member.node_id == id);
     let voted = own
         .get_joint_config()
         .first()
         .is_some_and(|voters| voters.contains(&id));
-    match known {
-        Some(known) if reply.voters.contains(&id) => match *known == member_to_pb(id, me) {
+    match listed {
+        Some(listed) if reply.voters.contains(&id) => match *listed == member_to_pb(id, me) {
             true => MembershipStatus::Kept,
             false => MembershipStatus::Tell(address.clone()),
         },
@@ -236,7 +236,7 @@ pub(super) async fn maintain_membership(node: Arc<RaftNode>, me: RaftMember) {
     while !node.is_stopping() {
         let own = node.server.borrow().membership_config.membership().clone();
         let leader = node.leader_id();
-        let place = if own.nodes().next().is_none() || leader.is_some() && is_registered(node.id, &me, &own) {
+        let status = if own.nodes().next().is_none() || leader.is_some() && is_registered(node.id, &me, &own) {
             MembershipStatus::Kept
         } else if leader == Some(node.id) && !is_leaving(node.id, &own) {
             let service = super::RaftPeerService { node: node.clone() };
@@ -247,12 +247,12 @@ pub(super) async fn maintain_membership(node: Arc<RaftNode>, me: RaftMember) {
         } else {
             let others = own.nodes().filter(|(id, _)| **id != node.id);
             let answers = join_all(others.map(async |(_, member)| {
-                let answer = probe(&node.peers, &member.address).await;
-                (member.address.clone(), answer)
+                let result = probe(&node.peers, &member.address).await;
+                (member.address.clone(), result)
             }));
             membership_status(node.id, &me, &own, &answers.await)
         };
-        match place {
+        match status {
             MembershipStatus::Kept => node.set_removed(false),
             MembershipStatus::Lost => node.set_removed(true),
             // A failure is retried in the next iteration.
@@ -269,8 +269,8 @@ pub(super) fn is_voter(node: &RaftNode) -> bool {
 }
 
 pub(super) async fn probe(peers: &PeerClients, address: &str) -> ProbeResult {
-    let asked = async { peers.client(address)?.members(pb::MembersRequest {}).await };
-    match timeout(PROBE_TIMEOUT, asked).await {
+    let call = async { peers.client(address)?.members(pb::MembersRequest {}).await };
+    match timeout(PROBE_TIMEOUT, call).await {
         Err(_) => ProbeResult::Nothing(format!("request to {address} timed out")),
         Ok(Err(status)) => ProbeResult::Nothing(format!("{address}: {}", status.message())),
         Ok(Ok(reply)) => {
@@ -312,18 +312,18 @@ async fn request_add_member(node: &RaftNode, me: &RaftMember, through: &str) -> 
         member: Some(member_to_pb(node.id, me)),
     };
     let added = async { node.peers.client(through)?.add_member(request).await };
-    let answer = timeout(MEMBERSHIP_CHANGE_TIMEOUT, added).await;
-    if answer.is_err() && node.server.borrow().current_leader.is_some() {
+    let result = timeout(MEMBERSHIP_CHANGE_TIMEOUT, added).await;
+    if result.is_err() && node.server.borrow().current_leader.is_some() {
         return Err("the data is still being copied".to_owned());
     }
-    membership_change_result(answer, through)
+    membership_change_result(result, through)
 }
 
 fn membership_change_result<T>(
-    answer: Result<Result<T, tonic::Status>, tokio::time::error::Elapsed>,
+    result: Result<Result<T, tonic::Status>, tokio::time::error::Elapsed>,
     through: &str,
 ) -> Result<(), String> {
-    let why = match answer {
+    let why = match result {
         Ok(Ok(_)) => return Ok(()),
         Ok(Err(status)) => status.message().to_owned(),
         Err(_) => "timed out".to_owned(),
@@ -462,7 +462,7 @@ mod tests {
 
     #[test]
     fn removed_member_does_not_rejoin() {
-        let known = [(ME, "a"), (2, "m2"), (3, "m3")];
+        let members = [(ME, "a"), (2, "m2"), (3, "m3")];
         let moved = [(ME, "z"), (2, "m2"), (3, "m3")];
         let without = [(2, "m2"), (3, "m3")];
         let (uniform, leaving) = (
@@ -472,15 +472,15 @@ mod tests {
         let (joining, learning) = (membership(&[&[2, 3], &[ME, 2, 3]], &[]), membership(&[&[2, 3]], &[ME]));
         let tell = || MembershipStatus::Tell("m2".into());
         let without_vote = || {
-            let (address, answer) = cluster("m2", 2, &known);
-            let ProbeResult::Cluster(mut reply) = answer else {
+            let (address, result) = cluster("m2", 2, &members);
+            let ProbeResult::Cluster(mut reply) = result else {
                 unreachable!("it is one")
             };
             reply.voters.retain(|voter| *voter != ME);
             (address, ProbeResult::Cluster(reply))
         };
         for (own, answers, expected) in [
-            (&uniform, vec![cluster("m2", 2, &known)], MembershipStatus::Kept),
+            (&uniform, vec![cluster("m2", 2, &members)], MembershipStatus::Kept),
             (&uniform, vec![cluster("m2", 2, &moved)], tell()),
             // A learner is either joining or leaving.
             (&uniform, vec![without_vote()], MembershipStatus::Unclear),

@@ -27,12 +27,12 @@ pub(super) fn is_legacy_id(id: u64) -> bool {
     id < MIN_GENERATED_ID
 }
 
-/// The member ID for the log directory `dir`. `given` is the value of `--raft-id`; `has_state` is whether a snapshot or
+/// The member ID for the log directory `dir`. `configured` is the value of `--raft-id`; `has_state` is whether a snapshot or
 /// state exists next to the directory.
 pub(super) fn load_or_create_id(
     disk: &dyn Disk,
     dir: &Path,
-    given: u64,
+    configured: u64,
     has_state: bool,
 ) -> Result<u64, StoreStartError> {
     let path = dir.join(MEMBER_ID_FILE);
@@ -55,10 +55,10 @@ pub(super) fn load_or_create_id(
         }
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
             match (has_log(disk, dir)?, has_state) {
-                (true, _) => write_id(disk, dir, given),
+                (true, _) => write_id(disk, dir, configured),
                 (false, false) => write_id(disk, dir, generate_id()),
                 // The log is lost and startup will fail. Write nothing until that is fixed.
-                (false, true) => Ok(given),
+                (false, true) => Ok(configured),
             }
         }
         Err(e) => Err(e).with_path("read", &path),
@@ -100,7 +100,7 @@ pub(super) fn generate_id() -> u64 {
 /// Whether a recovery with this `--raft-recover` value has already run here.
 pub(super) fn has_recovered(disk: &dyn Disk, dir: &Path, text: &str) -> bool {
     disk.read(&dir.join(RECOVERY_MARKER_FILE))
-        .is_ok_and(|noted| noted == text.as_bytes())
+        .is_ok_and(|recorded| recorded == text.as_bytes())
 }
 
 pub(super) fn was_recovered(disk: &dyn Disk, dir: &Path) -> bool {

@@ -42,13 +42,13 @@ pub(super) async fn transfer_leadership(node: &RaftNode) -> Result<(), &'static 
     };
     let successor = successor(&current).ok_or("no other member is caught up")?;
     let vote = Vote::new(current.vote.leader_id.term + 1, successor);
-    let place = LogId::new(
+    let log_id = LogId::new(
         CommittedLeaderId::new(vote.leader_id.term, successor),
         UNREACHABLE_LOG_INDEX,
     );
     let step_down = AppendEntriesRequest {
         vote,
-        prev_log_id: Some(place),
+        prev_log_id: Some(log_id),
         entries: Vec::new(),
         leader_commit: None,
     };
@@ -60,10 +60,10 @@ pub(super) async fn transfer_leadership(node: &RaftNode) -> Result<(), &'static 
     let others = others.filter_map(|id| Some((id, membership.get_node(&id)?)));
     // A member that misses the announcement stays with the old leader for a while, so the successor needs another
     // member's vote instead.
-    join_all(others.map(|(id, member)| timeout(ANNOUNCE_TIMEOUT, announce_successor(node, id, member, &vote, &place))))
+    join_all(others.map(|(id, member)| timeout(ANNOUNCE_TIMEOUT, announce_successor(node, id, member, &vote, &log_id))))
         .await;
     let member = membership.get_node(&successor).ok_or("the successor has no address")?;
-    let asked = async {
+    let call = async {
         let mut client = node.peers.client(&member.address)?;
         let stand = request_for_member(successor, pb::TransferLeadershipRequest {});
         client.transfer_leadership(stand).await
@@ -75,7 +75,7 @@ pub(super) async fn transfer_leadership(node: &RaftNode) -> Result<(), &'static 
     };
     // Writes are blocked until this returns, so return as soon as the election ends, without waiting for the response.
     tokio::select! {
-        Err(_) = asked => Err("the successor does not respond"),
+        Err(_) = call => Err("the successor does not respond"),
         elected = timeout_at(deadline, elected) => match elected {
             Ok(Some(leader)) if leader != node.id => Ok(()),
             _ => Err("timed out waiting for a new leader"),
@@ -95,17 +95,17 @@ fn successor(metrics: &RaftMetrics<u64, RaftMember>) -> Option<u64> {
 }
 
 /// Makes a member abandon its current leader.
-async fn announce_successor(node: &RaftNode, id: u64, member: &RaftMember, vote: &Vote, place: &LogId) {
+async fn announce_successor(node: &RaftNode, id: u64, member: &RaftMember, vote: &Vote, log_id: &LogId) {
     let request = pb::AppendEntriesRequest {
         vote: Some(vote_to_pb(vote)),
-        prev_log_id: Some(log_id_to_pb(place)),
+        prev_log_id: Some(log_id_to_pb(log_id)),
         ..Default::default()
     };
-    let told = match node.peers.client(&member.address) {
+    let result = match node.peers.client(&member.address) {
         Ok(mut client) => client.append_entries(request_for_member(id, request)).await.map(drop),
         Err(status) => Err(status),
     };
-    if let Err(status) = told {
+    if let Err(status) = result {
         tracing::debug!(
             address = member.address,
             why = status.message(),

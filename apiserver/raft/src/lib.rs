@@ -290,21 +290,21 @@ impl RaftStore {
     async fn form(&self, config: RaftConfig, runtime: &tokio::runtime::Handle) -> Result<(), StoreStartError> {
         let raft_error = |e: &dyn std::fmt::Display| StoreStartError::Raft(e.to_string());
         let raft = &self.node.raft;
-        let known = BootstrapConfig::from_config(&config);
+        let bootstrap = BootstrapConfig::from_config(&config);
         if self.node.log.last().is_some() {
             if self.node.log.status().is_sole_voter() {
                 // The sole voter need not wait for an election timeout.
                 raft.trigger().elect().await.map_err(|e| raft_error(&e))?;
             }
             runtime.spawn(formation::maintain_membership(self.node.clone(), config.member));
-        } else if known.is_alone() {
+        } else if bootstrap.is_alone() {
             let alone = BTreeMap::from([(self.node.id, config.member.clone())]);
             raft.initialize(alone).await.map_err(|e| raft_error(&e))?;
             runtime.spawn(formation::maintain_membership(self.node.clone(), config.member));
         } else {
             let node = self.node.clone();
             runtime.spawn(async move {
-                formation::find_cluster(node.clone(), known).await;
+                formation::find_cluster(node.clone(), bootstrap).await;
                 formation::maintain_membership(node, config.member).await;
             });
         }

@@ -443,10 +443,10 @@ impl LogStoreInner {
         }
         let segment = self.active_segment()?;
         segment.write(records, lengths)?;
-        let begun = Instant::now();
+        let started = Instant::now();
         segment.sync()?;
         let half_full = segment.free_bytes() < segment.capacity() as usize / 2;
-        self.metrics.fsync.observe(begun.elapsed().as_secs_f64());
+        self.metrics.fsync.observe(started.elapsed().as_secs_f64());
         if half_full {
             self.spare.start_filling();
         }
@@ -827,7 +827,7 @@ mod tests {
         let (path, mark) = (dir.path().join(segment::file_name(0)), dir.path().join("mark"));
         let log = open(dir.path()).unwrap();
         append(&log, 0..10);
-        let (begun, old_mark) = (position(&log, 10), std::fs::read(&mark).unwrap());
+        let (start, old_mark) = (position(&log, 10), std::fs::read(&mark).unwrap());
         append(&log, 10..41);
         let ends: Vec<_> = (10..41).map(|index| position(&log, index + 1)).collect();
         let end = ends[30];
@@ -844,8 +844,8 @@ mod tests {
             open(dir.path())
         };
 
-        for page in begun / PAGE..=(end - 1) / PAGE {
-            let missing = begun.max(page * PAGE)..end.min((page + 1) * PAGE);
+        for page in start / PAGE..=(end - 1) / PAGE {
+            let missing = start.max(page * PAGE)..end.min((page + 1) * PAGE);
             let whole = ends.iter().filter(|end| **end <= missing.start).count() as u64;
             let lose = |content: &mut [u8]| content[missing.clone()].fill(0);
             let log = start_with(&one_append, &lose).unwrap();
@@ -857,7 +857,7 @@ mod tests {
                 "{refused}"
             );
         }
-        for at in (begun + 20..ends[29]).step_by(977) {
+        for at in (start + 20..ends[29]).step_by(977) {
             let refused = start_with(&one_append, &|content| content[at] ^= 0x10);
             assert!(refused.is_err(), "a flipped bit at {at} is damage");
         }

@@ -117,11 +117,11 @@ impl UnreachablePeers {
     /// Records the result of a call. Returns whether to log that the member became unreachable or recovered.
     fn should_log(&mut self, id: u64, failed: bool, now: Instant) -> bool {
         if !failed {
-            return self.0.remove(&id).is_some_and(|(_, said)| said);
+            return self.0.remove(&id).is_some_and(|(_, is_logged)| is_logged);
         }
-        let (since, said) = self.0.entry(id).or_insert((now, false));
-        !*said && now.duration_since(*since) >= UNREACHABLE_LOG_DELAY && {
-            *said = true;
+        let (since, is_logged) = self.0.entry(id).or_insert((now, false));
+        !*is_logged && now.duration_since(*since) >= UNREACHABLE_LOG_DELAY && {
+            *is_logged = true;
             true
         }
     }
@@ -134,9 +134,9 @@ impl fmt::Debug for PeerClients {
 }
 
 impl PeerClients {
-    pub(super) fn new(ways: PeerTransportFactory) -> Self {
+    pub(super) fn new(factory: PeerTransportFactory) -> Self {
         Self {
-            ways,
+            ways: factory,
             known: Arc::default(),
             silent: Arc::default(),
         }
@@ -167,17 +167,17 @@ impl PeerClients {
     }
 
     pub(super) fn client(&self, address: &str) -> Result<RaftClient<PeerTransport>, tonic::Status> {
-        let mut known = self.known.lock();
-        let way = match known.get(address) {
-            Some(way) => way.clone(),
+        let mut transports = self.known.lock();
+        let transport = match transports.get(address) {
+            Some(transport) => transport.clone(),
             None => {
                 let found = (self.ways)(address);
-                let way = found.map_err(|e| tonic::Status::unavailable(format!("channel to {address}: {e}")))?;
-                known.insert(address.to_owned(), way.clone());
-                way
+                let transport = found.map_err(|e| tonic::Status::unavailable(format!("channel to {address}: {e}")))?;
+                transports.insert(address.to_owned(), transport.clone());
+                transport
             }
         };
-        Ok(RaftClient::new(way)
+        Ok(RaftClient::new(transport)
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES))
     }
@@ -384,8 +384,8 @@ mod tests {
     #[test]
     fn unreachable_peer_is_logged_once_after_delay() {
         let (mut silent, start) = (UnreachablePeers::default(), Instant::now());
-        let mut news = |failed, seconds| silent.should_log(7, failed, start + Duration::from_secs(seconds));
-        let told = [
+        let mut should_log = |failed, seconds| silent.should_log(7, failed, start + Duration::from_secs(seconds));
+        let logged = [
             (true, 0),
             (false, 1),
             (true, 2),
@@ -395,7 +395,7 @@ mod tests {
             (false, 10),
             (false, 11),
         ];
-        let told = told.map(|(failed, seconds)| news(failed, seconds));
-        assert_eq!(told, [false, false, false, false, true, false, true, false]);
+        let logged = logged.map(|(failed, seconds)| should_log(failed, seconds));
+        assert_eq!(logged, [false, false, false, false, true, false, true, false]);
     }
 }

@@ -104,7 +104,7 @@ impl RaftNode {
     /// Records the vote whose leader has timed out, or clears it.
     pub(super) fn set_expired_vote(&self, vote: Option<Vote>) {
         self.given_up
-            .send_if_modified(|known| std::mem::replace(known, vote) != vote);
+            .send_if_modified(|current| std::mem::replace(current, vote) != vote);
     }
 
     /// Waits until the predicate holds for the current leader. `None` once Raft has stopped.
@@ -225,7 +225,7 @@ impl RaftNode {
         if self.is_stopping() {
             return Err(unavailable("the store is stopping"));
         }
-        let (reply, answer) = oneshot::channel();
+        let (reply, result) = oneshot::channel();
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         let unknown = |why: &str| ProposalError::Store(StoreError::Unknown(why.into()));
         let sent = tokio::time::timeout_at(
@@ -241,8 +241,8 @@ impl RaftNode {
         sent.await
             .map_err(|_| unavailable("too many writes are waiting"))?
             .map_err(|_| unavailable("the store has stopped"))?;
-        match tokio::time::timeout_at(deadline + PROPOSAL_REPLY_GRACE, answer).await {
-            Ok(answer) => answer.map_err(|_| unknown("the store has stopped"))?,
+        match tokio::time::timeout_at(deadline + PROPOSAL_REPLY_GRACE, result).await {
+            Ok(result) => result.map_err(|_| unknown("the store has stopped"))?,
             Err(_) => Err(unknown("it timed out")),
         }
     }
@@ -250,9 +250,9 @@ impl RaftNode {
     /// Waits until the local state includes every write acknowledged by any member before this call.
     pub(super) async fn linearize(&self) -> Result<(), StoreError> {
         let stopped = || StoreError::Unavailable("the store has stopped".into());
-        let (reply, answer) = oneshot::channel();
+        let (reply, result) = oneshot::channel();
         self.reads.send(reply).await.map_err(|_| stopped())?;
-        answer.await.map_err(|_| stopped())?
+        result.await.map_err(|_| stopped())?
     }
 }
 

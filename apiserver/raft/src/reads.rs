@@ -19,10 +19,10 @@ pub(super) const READ_QUEUE_CAPACITY: usize = 4096;
 pub(super) async fn run(node: Arc<RaftNode>, mut waiting: mpsc::Receiver<oneshot::Sender<Result<(), StoreError>>>) {
     let mut readers = Vec::new();
     while waiting.recv_many(&mut readers, READ_QUEUE_CAPACITY).await > 0 {
-        let answer = read_index_round(&node).await;
+        let result = read_index_round(&node).await;
         for reader in readers.drain(..) {
             // The reader may have been cancelled.
-            let _ = reader.send(answer.clone());
+            let _ = reader.send(result.clone());
         }
     }
 }
@@ -66,8 +66,8 @@ pub(super) async fn read_index_as_leader(node: &RaftNode) -> Result<(), StoreErr
 async fn read_index_as_follower(node: &RaftNode, id: u64, leader: &str) -> Result<(), StoreError> {
     let unavailable = |e: tonic::Status| StoreError::Unavailable(format!("read index: {}", e.message()));
     let mut client = node.peers.client(leader).map_err(unavailable)?;
-    let asked = client.read_index(request_for_member(id, proto::raft::ReadIndexRequest {}));
-    let reply = tokio::time::timeout(READ_INDEX_TIMEOUT, asked)
+    let call = client.read_index(request_for_member(id, proto::raft::ReadIndexRequest {}));
+    let reply = tokio::time::timeout(READ_INDEX_TIMEOUT, call)
         .await
         .map_err(|_| StoreError::Unavailable("timed out waiting for the leader".into()))?
         .map_err(unavailable)?

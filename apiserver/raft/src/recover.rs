@@ -38,9 +38,9 @@ pub(super) async fn pending_recovery<'a>(
     let Some(text) = config.recover.as_deref() else {
         return Ok(None);
     };
-    let (known, dir) = (BootstrapConfig::from_config(config), opened.log.dir());
+    let (bootstrap, dir) = (BootstrapConfig::from_config(config), opened.log.dir());
     if opened.log.last().is_none() {
-        return match known.is_alone() {
+        return match bootstrap.is_alone() {
             true => Err(StoreStartError::NothingToRecover { path: dir }),
             // It will join its peers, or learn that they have no data either.
             false => Ok(None),
@@ -59,7 +59,7 @@ pub(super) async fn pending_recovery<'a>(
     let membership = membership.effective().membership().clone();
     let others = membership.nodes().filter(|(id, _)| **id != opened.id);
     let mut addresses: BTreeSet<String> = others.map(|(_, member)| member.address.clone()).collect();
-    addresses.extend(known.peer_addresses());
+    addresses.extend(bootstrap.peer_addresses());
     let peers = PeerClients::new(config.ways.clone());
     let answers = join_all(addresses.iter().map(|address| probe(&peers, address))).await;
     let Some(why) = reason_to_skip_recovery(opened.id, &config.member, &membership, &answers) else {
@@ -76,20 +76,20 @@ fn reason_to_skip_recovery(
     membership: &Membership,
     answers: &[ProbeResult],
 ) -> Option<String> {
-    let clusters = answers.iter().filter_map(|answer| match answer {
+    let clusters = answers.iter().filter_map(|result| match result {
         ProbeResult::Cluster(reply) => Some(reply),
         _ => None,
     });
-    let mut there = BTreeSet::from([id]);
+    let mut responding = BTreeSet::from([id]);
     for reply in clusters {
         // Right after this member stopped, the others may still report it as their leader.
         let leader = reply.members.iter().find(|member| member.node_id == reply.leader);
         if let Some(leader) = leader.filter(|leader| leader.node_id != id && leader.address != me.address) {
             return Some(format!("{} is the leader of the cluster", leader.name));
         }
-        there.insert(reply.node_id);
+        responding.insert(reply.node_id);
     }
-    let can_elect = there.len() > 1 && is_quorum(membership, &there);
+    let can_elect = responding.len() > 1 && is_quorum(membership, &responding);
     can_elect.then(|| "a quorum of the cluster is reachable".to_owned())
 }
 

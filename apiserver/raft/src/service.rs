@@ -87,8 +87,8 @@ impl RaftPeerService {
     pub(super) async fn add_voter(&self, id: u64, member: RaftMember) -> Result<(), Status> {
         let raft = &self.node.raft;
         let one_at_a_time = self.node.changing.lock().await;
-        let known = self.members();
-        let change = match known.members.iter().find(|m| m.node_id == id) {
+        let membership = self.members();
+        let change = match membership.members.iter().find(|m| m.node_id == id) {
             // Any membership change restarts a transfer in progress.
             Some(m) if *m == types::member_to_pb(id, &member) => None,
             Some(_) => Some(ChangeMembers::SetNodes([(id, member)].into())),
@@ -100,7 +100,7 @@ impl RaftPeerService {
             let changed = raft.change_membership(change, true).await.map_err(unavailable)?;
             since = Some(changed.log_id);
         }
-        if known.voters.contains(&id) {
+        if membership.voters.contains(&id) {
             return Ok(());
         }
         drop(one_at_a_time);
@@ -134,13 +134,13 @@ impl RaftPeerService {
     }
 
     /// Fails if removing member `id` would leave no reachable quorum.
-    async fn check_quorum_without(&self, id: u64, known: &pb::MembersReply) -> Result<(), Status> {
-        let staying = known
+    async fn check_quorum_without(&self, id: u64, membership: &pb::MembersReply) -> Result<(), Status> {
+        let staying = membership
             .members
             .iter()
-            .filter(|m| m.node_id != id && known.voters.contains(&m.node_id));
+            .filter(|m| m.node_id != id && membership.voters.contains(&m.node_id));
         let staying: Vec<_> = staying.collect();
-        let asked = staying.iter().map(async |member| {
+        let probes = staying.iter().map(async |member| {
             if member.node_id == self.node.id {
                 return true;
             }
@@ -150,7 +150,7 @@ impl RaftPeerService {
                 _ => false,
             }
         });
-        let answered = join_all(asked).await;
+        let answered = join_all(probes).await;
         match quorum_loss_error(&staying, &answered) {
             Some(why) => Err(Status::failed_precondition(why)),
             None => Ok(()),
@@ -181,8 +181,8 @@ fn replication_progress(metrics: &RaftMetrics<u64, RaftMember>, id: u64, end: Op
 
 /// An error message if the remaining members have no reachable quorum.
 fn quorum_loss_error(staying: &[&pb::Member], answered: &[bool]) -> Option<String> {
-    let there = answered.iter().filter(|answered| **answered).count();
-    if staying.is_empty() || there > staying.len() / 2 {
+    let reachable = answered.iter().filter(|answered| **answered).count();
+    if staying.is_empty() || reachable > staying.len() / 2 {
         return None;
     }
     let silent = staying.iter().zip(answered).filter(|(_, answered)| !**answered);
@@ -277,9 +277,9 @@ impl RaftService for RaftPeerService {
         let snapshots = &self.node.state_machine.snapshots;
         let received = receive_snapshot(&mut parts, &data.path, length, snapshots).await;
         let kept = received.and_then(|()| {
-            let room = self.node.log.reserve_segment();
+            let reservation = self.node.log.reserve_segment();
             // Persist it before telling openraft, which purges the log immediately.
-            let kept = room.and_then(|()| snapshots.persist(&data.path, &meta));
+            let kept = reservation.and_then(|()| snapshots.persist(&data.path, &meta));
             kept.map_err(|e| self.handle_io_error(&e))
         });
         match kept {
@@ -360,7 +360,7 @@ impl RaftService for RaftPeerService {
         }
         let id = request.node_id;
         let _one_at_a_time = self.node.changing.lock().await;
-        let known = self.members();
+        let membership = self.members();
         // Includes a voter in only one half of a joint configuration.
         let votes = {
             let server = self.node.server.borrow();
@@ -368,12 +368,12 @@ impl RaftService for RaftPeerService {
             voters.any(|voter| voter == id)
         };
         let gone = if votes {
-            self.check_quorum_without(id, &known).await?;
+            self.check_quorum_without(id, &membership).await?;
             ChangeMembers::RemoveVoters([id].into())
-        } else if known.members.iter().any(|m| m.node_id == id) {
+        } else if membership.members.iter().any(|m| m.node_id == id) {
             ChangeMembers::RemoveNodes([id].into())
         } else {
-            return Ok(Response::new(known));
+            return Ok(Response::new(membership));
         };
         let raft = &self.node.raft;
         raft.change_membership(gone, false).await.map_err(unavailable)?;

@@ -106,12 +106,12 @@ impl StateFile {
             tally: RecordDigest::default(),
         };
         let marker = file.clean_marker_path();
-        let noted = disk.read(&marker).ok();
+        let marker_bytes = disk.read(&marker).ok();
         // The state counts as unclean from now until the next clean shutdown.
         disk.remove_if_present(&marker).with_path("remove", &marker)?;
         disk.sync_dir(dir).with_path("sync", dir)?;
-        if let Some(noted) = noted {
-            match catch_sled_panic(|| file.restore(&noted)) {
+        if let Some(marker_bytes) = marker_bytes {
+            match catch_sled_panic(|| file.restore(&marker_bytes)) {
                 Ok(restored) => return Ok((file, Some(restored))),
                 Err(why) => tracing::warn!(dir = %dir.display(), why, "the state database is corrupt, rebuilding it"),
             }

@@ -28,9 +28,9 @@ const SNAPSHOT_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// stale, and a partition may be one-way.
 pub(super) async fn probe_reads(node: Arc<RaftNode>) {
     while !node.is_stopping() {
-        let begun = Instant::now();
+        let started = Instant::now();
         match node.linearize().await {
-            Ok(()) => *node.read.lock() = begun,
+            Ok(()) => *node.read.lock() = started,
             Err(error) => tracing::debug!(%error, "read probe failed"),
         }
         tokio::time::sleep(READ_PROBE_INTERVAL).await;
@@ -163,13 +163,13 @@ fn update_gauges(node: &RaftNode) {
 }
 
 pub(super) async fn log_leader_changes(node: Arc<RaftNode>) {
-    let mut told = CurrentLeader::Unknown;
-    while node.wait_until(|leader| *leader != told).await.is_some() {
+    let mut last_logged = CurrentLeader::Unknown;
+    while node.wait_until(|leader| *leader != last_logged).await.is_some() {
         // Do not log the brief gap between two leaders.
         drop(node.wait_for_leader(Instant::now() + NO_LEADER_WARNING_DELAY).await);
         let leader = node.leader();
-        if told == leader || node.is_stopping() {
-            told = leader;
+        if last_logged == leader || node.is_stopping() {
+            last_logged = leader;
             continue;
         }
         match &leader {
@@ -179,7 +179,7 @@ pub(super) async fn log_leader_changes(node: Arc<RaftNode>) {
                 "no leader: a majority of API servers must be running and able to reach each other; use --raft-recover only if they are permanently lost"
             ),
         }
-        told = leader;
+        last_logged = leader;
     }
 }
 

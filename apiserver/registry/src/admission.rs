@@ -183,10 +183,10 @@ pub fn add_warnings(texts: impl IntoIterator<Item = String>) -> Vec<String> {
 }
 
 /// Runs a request handler and returns its result with the collected warnings.
-pub async fn collecting_warnings<T>(answer: impl Future<Output = T>) -> (T, Vec<String>) {
+pub async fn collecting_warnings<T>(call: impl Future<Output = T>) -> (T, Vec<String>) {
     RESPONSE_WARNINGS
         .scope(Mutex::default(), async {
-            let outcome = answer.await;
+            let outcome = call.await;
             (
                 outcome,
                 RESPONSE_WARNINGS.with(|left| std::mem::take(&mut *left.lock())),

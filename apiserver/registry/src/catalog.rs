@@ -22,9 +22,9 @@ pub struct CustomKindTable {
 impl CustomKindTable {
     pub(crate) fn new(kinds: Vec<Arc<ServedResource>>) -> Self {
         let mut index: HashMap<String, HashMap<String, Vec<usize>>> = HashMap::new();
-        for (place, kind) in kinds.iter().enumerate() {
+        for (position, kind) in kinds.iter().enumerate() {
             let group = index.entry(kind.info.group.to_string()).or_default();
-            group.entry(kind.info.resource.to_string()).or_default().push(place);
+            group.entry(kind.info.resource.to_string()).or_default().push(position);
         }
         Self { kinds, index }
     }
@@ -35,8 +35,8 @@ impl CustomKindTable {
 
     /// The kind by group, version and plural.
     pub(crate) fn find(&self, group: &str, version: &str, resource: &str) -> Option<Arc<ServedResource>> {
-        let places = self.index.get(group)?.get(resource)?;
-        let mut found = places.iter().filter_map(|place| self.kinds.get(*place));
+        let positions = self.index.get(group)?.get(resource)?;
+        let mut found = positions.iter().filter_map(|position| self.kinds.get(*position));
         found.find(|kind| kind.info.version == version).cloned()
     }
 }

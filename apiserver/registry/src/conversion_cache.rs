@@ -37,8 +37,8 @@ impl ConversionCache {
     pub(crate) fn get(&self, object: &Value, api_version: &str) -> Option<Value> {
         let mut table = self.0.lock();
         let is = |wanted: &ConversionRequest| wanted.1 == api_version && wanted.0 == *object;
-        if let Some((_, made)) = table.made.iter().find(|(wanted, _)| is(wanted)) {
-            return Some(made.clone());
+        if let Some((_, converted)) = table.made.iter().find(|(wanted, _)| is(wanted)) {
+            return Some(converted.clone());
         }
         if table.made.len() + table.wanted.len() < MAX_CONVERSIONS && !table.wanted.iter().any(is) {
             table.wanted.push((object.clone(), api_version.to_owned()));

@@ -98,7 +98,7 @@ impl StoreConsumer for CrdController {
                 EntryChange::Put { entry, .. }
                     if before
                         .as_ref()
-                        .is_some_and(|known| known.entry.revision >= entry.revision) =>
+                        .is_some_and(|crd| crd.entry.revision >= entry.revision) =>
                 {
                     self.known.extend(before.map(|before| (key, before)));
                 }
@@ -122,22 +122,22 @@ impl CrdController {
         };
         let value = summary(whole.clone());
         let before = before.and_then(|before| Some((before.value, before.made?)));
-        let (made, retired) = match before {
-            Some((old, made)) if serves_same_kinds(&old, &value) => {
+        let (served, retired) = match before {
+            Some((old, served)) if serves_same_kinds(&old, &value) => {
                 if condition(&old, "Terminating") == condition(&value, "Terminating") {
-                    (Some(made), None)
+                    (Some(served), None)
                 } else {
                     // Keep watches open until the last object is deleted.
-                    (parse_crd(&whole, made.definition.retired.clone()), None)
+                    (parse_crd(&whole, served.definition.retired.clone()), None)
                 }
             }
             before => (
                 parse_crd(&whole, CancellationToken::new()),
-                before.map(|(_, made)| made.definition.retired.clone()),
+                before.map(|(_, served)| served.definition.retired.clone()),
             ),
         };
         let key = entry.key.to_string();
-        self.known.insert(key, CachedCrd { entry, value, made });
+        self.known.insert(key, CachedCrd { entry, value, made: served });
         if let Some(retired) = retired {
             // Retire the old kinds only after the new ones are in the catalog.
             self.update_catalog(Vec::new());
@@ -147,11 +147,11 @@ impl CrdController {
 
     /// Publishes the kinds to the catalog and ends the watches of deleted CRDs.
     fn update_catalog(&self, gone: Vec<CachedCrd>) {
-        let kinds = self.known.values().filter_map(|known| known.made.as_ref());
-        let kinds = kinds.flat_map(|made| made.kinds.iter().cloned()).collect();
+        let kinds = self.known.values().filter_map(|crd| crd.made.as_ref());
+        let kinds = kinds.flat_map(|served| served.kinds.iter().cloned()).collect();
         self.registry.catalog().replace(CustomKindTable::new(kinds));
-        for made in gone.into_iter().filter_map(|known| known.made) {
-            made.definition.retired.cancel();
+        for served in gone.into_iter().filter_map(|crd| crd.made) {
+            served.definition.retired.cancel();
         }
     }
 
@@ -159,36 +159,36 @@ impl CrdController {
     async fn reconcile_status(&mut self) {
         let keys: Vec<String> = self.known.keys().cloned().collect();
         for key in keys {
-            let Some(known) = self.known.get(&key) else { continue };
-            if meta::is_deleting(&known.value) {
+            let Some(crd) = self.known.get(&key) else { continue };
+            if meta::is_deleting(&crd.value) {
                 self.start_cleanup(&key);
                 continue;
             }
-            if status::is_status_current(&known.value) {
+            if status::is_status_current(&crd.value) {
                 continue;
             }
-            let group = known.value.at("/spec/group");
+            let group = crd.value.at("/spec/group");
             let others: Vec<&CachedCrd> = self
                 .known
                 .iter()
-                .filter(|(other, known)| **other != key && known.value.at("/spec/group") == group)
-                .map(|(_, known)| known)
+                .filter(|(other, crd)| **other != key && crd.value.at("/spec/group") == group)
+                .map(|(_, crd)| crd)
                 .collect();
-            let values: Vec<&Value> = others.iter().map(|known| &known.value).collect();
+            let values: Vec<&Value> = others.iter().map(|crd| &crd.value).collect();
             let now = Timestamp::now();
-            let Some(mut desired) = status::desired_status(&known.value, &values, now) else {
+            let Some(mut desired) = status::desired_status(&crd.value, &values, now) else {
                 continue;
             };
-            let Ok(whole) = self.kind.stored_value(&known.entry) else {
+            let Ok(whole) = self.kind.stored_value(&crd.entry) else {
                 continue;
             };
             let mut settled = whole.clone();
             settled["status"] = desired["status"].take();
             crate::apply::track_own_status(&self.kind, &whole, &mut settled, now);
             // Names must be unique in the group, so no other CRD of the group may change concurrently.
-            let conditions = std::iter::once(known).chain(others).map(|known| TxnCondition {
-                key: known.entry.key.to_string(),
-                expect: KeyExpectation::Revision(known.entry.revision),
+            let conditions = std::iter::once(crd).chain(others).map(|crd| TxnCondition {
+                key: crd.entry.key.to_string(),
+                expect: KeyExpectation::Revision(crd.entry.revision),
             });
             self.write_status(&key, settled, conditions.collect()).await;
         }
@@ -204,11 +204,11 @@ impl CrdController {
             }
         };
         let summary = summary(settled.clone());
-        if let Some(known) = self.known.get_mut(key) {
-            let same = serves_same_kinds(&known.value, &summary);
+        if let Some(crd) = self.known.get_mut(key) {
+            let same = serves_same_kinds(&crd.value, &summary);
             let before = match same {
                 true => None,
-                false => std::mem::replace(&mut known.made, parse_crd(&settled, CancellationToken::new())),
+                false => std::mem::replace(&mut crd.made, parse_crd(&settled, CancellationToken::new())),
             };
             self.update_catalog(Vec::new());
             if let Some(before) = before {
@@ -225,13 +225,13 @@ impl CrdController {
         };
         match self.registry.store().transact(txn).await {
             Ok(TxnOutcome::Committed { entries, .. }) => {
-                let (Some(Some(entry)), Some(known)) = (entries.into_iter().next(), self.known.get_mut(key)) else {
+                let (Some(Some(entry)), Some(crd)) = (entries.into_iter().next(), self.known.get_mut(key)) else {
                     return;
                 };
-                known.value = summary;
-                meta::metadata_mut(&mut known.value)
+                crd.value = summary;
+                meta::metadata_mut(&mut crd.value)
                     .insert("resourceVersion".into(), entry.revision.to_string().into());
-                known.entry = entry;
+                crd.entry = entry;
             }
             // Another server won or the CRD changed; an event will follow.
             Ok(TxnOutcome::Conflict { .. }) => {}
@@ -242,8 +242,8 @@ impl CrdController {
     /// Spawns a task that deletes the CRD's objects.
     fn start_cleanup(&mut self, key: &str) {
         self.cleaning.retain(|_, task| !task.is_finished());
-        let Some(known) = self.known.get(key) else { return };
-        let ours = meta::finalizers(&known.value).contains(&status::CLEANUP);
+        let Some(crd) = self.known.get(key) else { return };
+        let ours = meta::finalizers(&crd.value).contains(&status::CLEANUP);
         if !ours || self.cleaning.contains_key(key) {
             return;
         }

@@ -154,8 +154,8 @@ pub(crate) fn try_normalize(
 ) -> Result<Value, codec::Error> {
     // An empty `managedFields` list requests a reset, but the protobuf message cannot represent empty lists.
     const MANAGED_FIELDS: &str = "managedFields";
-    let given = object.get("metadata").and_then(|metadata| metadata.get(MANAGED_FIELDS));
-    let forgets = given.and_then(Value::as_array).is_some_and(Vec::is_empty);
+    let managed_fields = object.get("metadata").and_then(|metadata| metadata.get(MANAGED_FIELDS));
+    let forgets = managed_fields.and_then(Value::as_array).is_some_and(Vec::is_empty);
     match expected.custom {
         Some(custom) => {
             codec::whole_numbers(&mut object);

@@ -107,8 +107,8 @@ fn normalize_grace_period(seconds: i64) -> i64 {
     if seconds < 0 { 1 } else { seconds }
 }
 
-fn set_deletion(object: &mut Value, asked: Timestamp, grace: i64) {
-    let end = asked.checked_add(SignedDuration::from_secs(grace));
+fn set_deletion(object: &mut Value, requested_at: Timestamp, grace: i64) {
+    let end = requested_at.checked_add(SignedDuration::from_secs(grace));
     mark_deletion(object, end.unwrap_or(Timestamp::MAX), grace);
 }
 

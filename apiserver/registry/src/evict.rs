@@ -37,14 +37,14 @@ impl Registry {
         if name != access.attributes.name {
             return Err(Error::bad_request("name in URL does not match name in Eviction object"));
         }
-        let wish = eviction.get("deleteOptions").cloned().unwrap_or_else(|| json!({}));
-        let mut wish = DeleteOptions::from_value(&wish)
+        let delete_options = eviction.get("deleteOptions").cloned().unwrap_or_else(|| json!({}));
+        let mut delete_options = DeleteOptions::from_value(&delete_options)
             .map_err(|faults| Error::invalid(&GroupKind::new("policy", "Eviction"), name, faults))?;
-        if wish.ignore_read_errors {
+        if delete_options.ignore_read_errors {
             return Err(crate::unsafe_delete::eviction_error(name));
         }
-        wish.dry_run |= dry_run;
-        self.evict(access, &wish).await
+        delete_options.dry_run |= dry_run;
+        self.evict(access, &delete_options).await
     }
 
     /// Deletes a pod if its disruption budget allows. `access` is for `pods/eviction`.
@@ -236,11 +236,11 @@ fn exhausted_message(budget: &Value) -> String {
         status_count(budget, "desiredHealthy"),
         status_count(budget, "currentHealthy"),
     );
-    let told = condition(budget, "DisruptionAllowed")
-        .filter(|told| told["status"] == "False")
-        .map(|told| ["reason", "message"].map(|field| told[field].as_str().unwrap_or_default()))
+    let disruption_allowed = condition(budget, "DisruptionAllowed")
+        .filter(|disruption_allowed| disruption_allowed["status"] == "False")
+        .map(|disruption_allowed| ["reason", "message"].map(|field| disruption_allowed[field].as_str().unwrap_or_default()))
         .filter(|[_, message]| !message.is_empty());
-    match told {
+    match disruption_allowed {
         // The counts are meaningless in this case.
         Some(["SyncFailed", message]) => {
             format!(
@@ -293,7 +293,7 @@ mod tests {
         assert_eq!(after["status"]["disruptionsAllowed"], 0);
         assert_eq!(after["status"]["disruptedPods"]["p"], "2026-01-01T00:00:00Z");
         assert_eq!(after["status"]["conditions"][0]["reason"], "InsufficientPods");
-        let told =
+        let conditions =
             |reason: &str| json!([{"type": "DisruptionAllowed", "status": "False", "reason": reason, "message": "m"}]);
         let processed = "is still being processed by the server.";
         for (status, code, why) in [
@@ -310,12 +310,12 @@ mod tests {
             ),
             (json!({}), 429, "does not allow evicting pods currently"),
             (
-                json!({"conditions": told("x")}),
+                json!({"conditions": conditions("x")}),
                 429,
                 "does not allow evicting pods currently (x): m",
             ),
             (
-                json!({"conditions": told("SyncFailed"), "currentHealthy": 1}),
+                json!({"conditions": conditions("SyncFailed"), "currentHealthy": 1}),
                 429,
                 "does not allow evicting pods currently because it failed sync: m",
             ),

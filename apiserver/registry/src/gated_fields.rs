@@ -206,7 +206,7 @@ mod tests {
         }
         let listed = GATED_FIELDS.iter().flat_map(|(_, fields)| *fields);
         let missing: Vec<_> = listed
-            .filter(|name| !found.iter().any(|known| known == *name))
+            .filter(|name| !found.iter().any(|field| field == *name))
             .collect();
         assert!(missing.is_empty(), "{missing:?}");
     }

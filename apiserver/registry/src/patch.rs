@@ -163,8 +163,8 @@ fn operation_field_errors(patch: &Value, duplicates: &[String]) -> Vec<String> {
     let operations = patch.as_array().into_iter().flatten().enumerate();
     let strangers = operations.flat_map(|(index, operation)| {
         let fields = operation.as_object().into_iter().flatten();
-        let strange = fields.filter(|(field, _)| !matches!(field.as_str(), "op" | "path" | "from" | "value"));
-        strange.map(move |(field, _)| format!("json patch unknown field \"[{index}].{field}\""))
+        let unexpected = fields.filter(|(field, _)| !matches!(field.as_str(), "op" | "path" | "from" | "value"));
+        unexpected.map(move |(field, _)| format!("json patch unknown field \"[{index}].{field}\""))
     });
     duplicates
         .iter()

@@ -52,8 +52,8 @@ impl Registry {
             Some(revision) => ReadAt::AtLeast(revision),
         };
         if access.kind.strategy.is_computed() {
-            let mut made = self.computed_entries(&access.kind).await?.into_iter();
-            return made
+            let mut computed = self.computed_entries(&access.kind).await?.into_iter();
+            return computed
                 .find(|entry| *entry.key == *access.key())
                 .ok_or_else(|| access.not_found());
         }
@@ -141,17 +141,17 @@ impl Registry {
                 limit,
                 at: query_at,
             };
-            let answer = match filter.topic() {
+            let listed = match filter.topic() {
                 Some(topic) => self.store.list_topic(query, topic).await,
                 None => self.store.list(query).await,
             };
-            let answer = answer.map_err(|error| list_error(error, !options.continue_.is_empty()))?;
-            page.revision = answer.revision;
+            let listed = listed.map_err(|error| list_error(error, !options.continue_.is_empty()))?;
+            page.revision = listed.revision;
             // Later chunks must come from the same snapshot.
-            query_at = ReadAt::Exact(answer.revision);
-            let total = answer.entries.len();
+            query_at = ReadAt::Exact(listed.revision);
+            let total = listed.entries.len();
             let mut taken = 0;
-            let mut entries = answer.entries;
+            let mut entries = listed.entries;
             if conversion_cache::may_be_needed(&access.kind) {
                 shared_conversion::convert_missing(self.catalog.webhooks(), &access.kind, entries.clone()).await?;
                 for entry in &mut entries {
@@ -170,7 +170,7 @@ impl Registry {
                     page.entries.push(entry);
                 }
             }
-            let more = answer.more || taken < total;
+            let more = listed.more || taken < total;
             if !more {
                 return Ok(page);
             }
@@ -179,8 +179,8 @@ impl Registry {
                     .as_deref()
                     .and_then(|key| key.strip_prefix(access.kind.prefix.as_str()))
                     .unwrap_or_default();
-                page.continue_ = encode_continue(i64::try_from(answer.revision).unwrap_or(-1), start);
-                page.remaining = unfiltered.then_some(answer.remaining);
+                page.continue_ = encode_continue(i64::try_from(listed.revision).unwrap_or(-1), start);
+                page.remaining = unfiltered.then_some(listed.remaining);
                 return Ok(page);
             }
         }

@@ -57,8 +57,8 @@ const POD_FIELDS: &[FieldProjection] = &[
 
 /// Whether the caller gets redacted pods.
 pub(crate) fn applies_to(access: &AuthorizedRequest) -> bool {
-    let asked = &access.attributes;
-    access.user.name == KUBE_PROXY_USER && asked.group.is_empty() && asked.resource == "pods"
+    let attributes = &access.attributes;
+    access.user.name == KUBE_PROXY_USER && attributes.group.is_empty() && attributes.resource == "pods"
 }
 
 /// Like [`redact_pod`], for lists. A list holds all its pods at once, so the lists of all nodes share one copy.

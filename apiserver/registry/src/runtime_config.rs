@@ -41,7 +41,7 @@ impl RuntimeConfig {
                 .strip_prefix("api/")
                 .filter(|rest| rest.starts_with("v1"))
                 .unwrap_or(key);
-            let exists = |info| keys(info).iter().any(|known| known == key);
+            let exists = |info| keys(info).iter().any(|candidate| candidate == key);
             if enabled && !GROUP_KEYS.contains(&key) && !resources::all().iter().any(exists) {
                 return Err(format!("Keelson does not have the API {key}; remove it"));
             }
@@ -62,7 +62,7 @@ impl RuntimeConfig {
     }
 
     pub(crate) fn serves(&self, info: &ResourceInfo) -> bool {
-        let setting = |key: &String| self.0.iter().rfind(|(given, _)| given == key);
+        let setting = |key: &String| self.0.iter().rfind(|(candidate, _)| candidate == key);
         info.gate.is_none_or(api::features::Feature::enabled)
             && (self.0.is_empty() || keys(info).iter().find_map(setting).is_none_or(|(_, enabled)| *enabled))
     }

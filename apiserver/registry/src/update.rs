@@ -630,7 +630,7 @@ mod tests {
         let options = WriteOptions::default();
         let maps = ("", "configmaps");
         let creation = testing::access(&free, "create", maps, "b", "").await;
-        let made = free.create(&creation, map("yes"), &options).await.unwrap();
+        let created = free.create(&creation, map("yes"), &options).await.unwrap();
 
         let update = testing::access(&guarded, "update", maps, "b", "a").await;
         let refused = guarded.update(&update, map("no"), &options).await.unwrap_err();
@@ -640,7 +640,7 @@ mod tests {
         );
 
         free.update(&update, map("no"), &options).await.unwrap();
-        *store.old.lock() = Some(made.entry);
+        *store.old.lock() = Some(created.entry);
         guarded.update(&update, map("maybe"), &options).await.unwrap();
         assert_eq!(frozen.0.load(Ordering::SeqCst), 3);
     }

@@ -293,14 +293,14 @@ impl ResourceRuleFile {
 
 impl ProviderFile {
     fn check(&self) -> Result<Vec<Option<Arc<dyn KeyProvider>>>, String> {
-        let given = [
+        let configured = [
             self.aesgcm.is_some(),
             self.aescbc.is_some(),
             self.secretbox.is_some(),
             self.identity.is_some(),
             self.kms.is_some(),
         ];
-        if given.iter().filter(|g| **g).count() != 1 {
+        if configured.iter().filter(|g| **g).count() != 1 {
             return Err("expected exactly one of aesgcm, aescbc, secretbox, kms and identity".into());
         }
         if let Some(keys) = &self.aesgcm {

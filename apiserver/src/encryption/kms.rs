@@ -50,11 +50,11 @@ impl KmsProvider {
         &self,
         call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>> + Send + 'static,
     ) -> Result<T, String> {
-        let (answer, answered) = std::sync::mpsc::sync_channel(1);
+        let (sender, answered) = std::sync::mpsc::sync_channel(1);
         let limited = tokio::time::timeout(self.timeout, call);
         self.runtime.spawn(async move {
             // The receiver may have timed out.
-            let _ = answer.send(limited.await);
+            let _ = sender.send(limited.await);
         });
         match answered.recv_timeout(self.timeout + Duration::from_secs(1)) {
             Ok(Ok(Ok(response))) => Ok(response.into_inner()),
@@ -101,20 +101,20 @@ impl KeyProvider for KmsProvider {
             uid: uuid::Uuid::new_v4().to_string(),
         };
         let mut client = self.client.clone();
-        let answer = self.wait(async move { client.encrypt(request).await })?;
-        check_key_id(&answer.key_id)?;
-        if answer.ciphertext.is_empty() || answer.ciphertext.len() > MAX_CIPHERTEXT_LEN {
+        let response = self.wait(async move { client.encrypt(request).await })?;
+        check_key_id(&response.key_id)?;
+        if response.ciphertext.is_empty() || response.ciphertext.len() > MAX_CIPHERTEXT_LEN {
             return Err(format!(
                 "the ciphertext is {} bytes, expected 1 to {MAX_CIPHERTEXT_LEN}",
-                answer.ciphertext.len()
+                response.ciphertext.len()
             ));
         }
         Ok(WrappedKey {
             provider: self.kind().to_owned(),
             name: self.name.clone(),
-            key_id: answer.key_id,
-            key: answer.ciphertext,
-            annotations: answer.annotations.into_iter().collect(),
+            key_id: response.key_id,
+            key: response.ciphertext,
+            annotations: response.annotations.into_iter().collect(),
         })
     }
 
@@ -127,7 +127,7 @@ impl KeyProvider for KmsProvider {
         };
         let mut client = self.client.clone();
         self.wait(async move { client.decrypt(request).await })
-            .map(|answer| answer.plaintext)
+            .map(|response| response.plaintext)
     }
 
     fn check(&self, wrapped: &WrappedKey) -> Result<bool, String> {

@@ -59,8 +59,8 @@ fn data_is_readable_after_key_rotation() {
 #[test]
 fn unknown_resource_name_is_rejected() {
     let key = key("aesgcm", "one", ONE);
-    for fine in ["configmaps", "deployments.apps", "'*.*'", "'*.'", "widgets.example.com"] {
-        assert!(source_of(fine, &key).is_ok(), "{fine}");
+    for resource in ["configmaps", "deployments.apps", "'*.*'", "'*.'", "widgets.example.com"] {
+        assert!(source_of(resource, &key).is_ok(), "{resource}");
     }
     let plural = "expected the plural of a resource, such as secrets or deployments.apps";
     for (slip, why) in [
@@ -146,10 +146,10 @@ fn default_key_for_secrets_is_generated_once() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("encryption.key");
     let read = || EncryptionSource::read(None, false, path.clone()).unwrap();
-    let made = EncryptionKeys::new(&read().config, &prometheus::Registry::new()).unwrap();
+    let keys = EncryptionKeys::new(&read().config, &prometheus::Registry::new()).unwrap();
     assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-    let sealed = made.seal("core/secrets/a/b", b"", b"plain").unwrap();
-    assert!(made.seal("core/configmaps/a/b", b"", b"plain").is_none());
+    let sealed = keys.seal("core/secrets/a/b", b"", b"plain").unwrap();
+    assert!(keys.seal("core/configmaps/a/b", b"", b"plain").is_none());
     let again = EncryptionKeys::new(&read().config, &prometheus::Registry::new()).unwrap();
     assert_eq!(again.open(b"", &sealed).as_deref(), Ok(&b"plain"[..]));
 }
@@ -265,14 +265,14 @@ async fn kms_plugin_wraps_data_keys_and_rotates() {
     let work = move || {
         let source = source(&providers).unwrap();
         let keys = EncryptionKeys::new(&source.config, &prometheus::Registry::new()).unwrap();
-        let asked = plugin.decryptions.load(Ordering::Relaxed);
+        let decryptions = plugin.decryptions.load(Ordering::Relaxed);
         let sealed = keys.seal("core/secrets/a/b", b"", b"plain").unwrap();
         for _ in 0..10 {
             assert_eq!(keys.open(b"", &sealed).as_deref(), Ok(&b"plain"[..]));
         }
         assert_eq!(
             plugin.decryptions.load(Ordering::Relaxed),
-            asked + 1,
+            decryptions + 1,
             "the data key is remembered"
         );
         assert_eq!(keys.check(&source.config), Ok(()));

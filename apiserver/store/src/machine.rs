@@ -208,10 +208,10 @@ impl StoreStateMachine {
             })
             .map(|p| Arc::new(StoreEvent::new(p.revision, p.change.clone())))
             .collect();
-        let place = hub.subscribe(prefix, topic);
+        let subscription = hub.subscribe(prefix, topic);
         drop(guard);
         let part = (prefix, topic.map(|topic| topic.name));
-        Ok(StoreWatcher::new(self.clone(), part, after, backlog, place))
+        Ok(StoreWatcher::new(self.clone(), part, after, backlog, subscription))
     }
 
     /// The current revision, if the cursor has consumed all events. Events and the revision advance under one lock.

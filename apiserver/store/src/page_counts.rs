@@ -24,10 +24,10 @@ impl PageCountCache {
     /// The number of entries from the query's start on, if an earlier page ended there.
     pub(super) fn remaining(&self, query: &ListQuery<'_>, revision: Revision) -> Option<usize> {
         let last = query.start_after?;
-        let places = self.0.lock();
-        let mut newest_first = places.iter().rev();
-        let place = newest_first.find(|p| p.revision == revision && *p.last == *last && *p.prefix == *query.prefix);
-        place.map(|place| place.remaining)
+        let counts = self.0.lock();
+        let mut newest_first = counts.iter().rev();
+        let count = newest_first.find(|p| p.revision == revision && *p.last == *last && *p.prefix == *query.prefix);
+        count.map(|count| count.remaining)
     }
 
     /// Records the end of a page that has a successor.
@@ -35,11 +35,11 @@ impl PageCountCache {
         let Some(last) = page.entries.last().filter(|_| page.more) else {
             return;
         };
-        let mut places = self.0.lock();
-        if places.len() == MAX_CACHED_PAGES {
-            places.pop_front();
+        let mut counts = self.0.lock();
+        if counts.len() == MAX_CACHED_PAGES {
+            counts.pop_front();
         }
-        places.push_back(PageEnd {
+        counts.push_back(PageEnd {
             prefix: query.prefix.into(),
             last: (&*last.key).into(),
             revision: page.revision,

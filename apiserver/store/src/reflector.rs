@@ -145,17 +145,17 @@ mod tests {
         let write = async |key: &str| drop(store.transact(Txn::create(key.to_owned(), "x".into())).await.unwrap());
         write("a/1").await;
         write("b/1").await;
-        let (told, mut heard) = mpsc::channel(1);
-        let following = StoreReflector::new(store.clone(), &["a/", "b/"], RecordingConsumer(told))
+        let (sender, mut receiver) = mpsc::channel(1);
+        let following = StoreReflector::new(store.clone(), &["a/", "b/"], RecordingConsumer(sender))
             .with_initial_list()
             .await
             .unwrap();
-        assert_eq!(heard.recv().await.unwrap(), "all [1, 1]");
+        assert_eq!(receiver.recv().await.unwrap(), "all [1, 1]");
         let task = tokio::spawn(following.run());
         for key in ["a/2", "b/2", "c/1", "a/3"] {
             write(key).await;
             if !key.starts_with('c') {
-                assert_eq!(heard.recv().await.unwrap(), key);
+                assert_eq!(receiver.recv().await.unwrap(), key);
             }
         }
         // The consumer is blocked while more changes happen than a watcher can buffer.
@@ -163,9 +163,9 @@ mod tests {
             write(&format!("a/many/{number}")).await;
         }
         let all = loop {
-            let said = heard.recv().await.unwrap();
-            if said.starts_with("all") {
-                break said;
+            let message = receiver.recv().await.unwrap();
+            if message.starts_with("all") {
+                break message;
             }
         };
         assert_eq!(all, "all [10003, 2]");

@@ -320,16 +320,16 @@ impl StoreWatcher {
         loop {
             let channel = self.channel.clone();
             let mut notified = std::pin::pin!(channel.notify.notified());
-            if let Some(answer) = self.try_next() {
-                return Some(answer);
+            if let Some(result) = self.try_next() {
+                return Some(result);
             }
             if self.lagged {
                 return None;
             }
             // Register before checking again, so that a wake-up in between is not lost.
             notified.as_mut().enable();
-            if let Some(answer) = self.try_next() {
-                return Some(answer);
+            if let Some(result) = self.try_next() {
+                return Some(result);
             }
             if self.channel.closed.load(Ordering::Acquire) {
                 return None;
@@ -427,7 +427,7 @@ mod tests {
         let mut whole = machine.watch("core/pods/", None, 0).unwrap();
         let mut one = machine.watch("core/pods/", Some(topic("one")), 0).unwrap();
         let mut two = machine.watch("core/pods/", Some(topic("two")), 1).unwrap();
-        let mut heard = |name: &str| {
+        let mut received = |name: &str| {
             let watcher = match name {
                 "whole" => &mut whole,
                 "one" => &mut one,
@@ -438,7 +438,7 @@ mod tests {
                 .count()
         };
         assert_eq!(
-            [heard("whole"), heard("one"), heard("two")],
+            [received("whole"), received("one"), received("two")],
             [1, 0, 0],
             "missed events are filtered too"
         );
@@ -449,10 +449,10 @@ mod tests {
             ("none", [1, 0, 1]),
         ] {
             write("core/pods/a/p", value);
-            assert_eq!([heard("whole"), heard("one"), heard("two")], expected, "{value}");
+            assert_eq!([received("whole"), received("one"), received("two")], expected, "{value}");
         }
         write("core/nodes//one", "one");
-        assert_eq!([heard("whole"), heard("one"), heard("two")], [0, 0, 0]);
+        assert_eq!([received("whole"), received("one"), received("two")], [0, 0, 0]);
         assert_eq!(one.progress(), machine.revision());
         drop((whole, one, two));
         machine.with_hub(|hub| assert_eq!(hub.all().count(), 0));

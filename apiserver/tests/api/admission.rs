@@ -14,8 +14,8 @@ const MERGE: &str = "application/merge-patch+json";
 /// Creates a namespace and its default service account, since no controller runs here.
 async fn namespace(admin: &TestClient, name: &str, labels: Value) -> String {
     let body = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": labels}});
-    let (code, made) = admin.create("/api/v1/namespaces", body).await;
-    assert_eq!(code, StatusCode::CREATED, "{made}");
+    let (code, created) = admin.create("/api/v1/namespaces", body).await;
+    assert_eq!(code, StatusCode::CREATED, "{created}");
     let path = format!("/api/v1/namespaces/{name}");
     let account = json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "default"}});
     admin.create(&format!("{path}/serviceaccounts"), account).await;
@@ -57,10 +57,10 @@ async fn concurrent_pod_creation_respects_quota() {
         let (admin, path) = (admin.clone(), format!("{path}/pods"));
         tokio::spawn(async move { admin.create(&path, pod(&format!("p{i}"), json!({}))).await })
     });
-    let mut made = 0;
+    let mut created = 0;
     for creation in creations.collect::<Vec<_>>() {
         match creation.await.unwrap() {
-            (StatusCode::CREATED, _) => made += 1,
+            (StatusCode::CREATED, _) => created += 1,
             (code, body) => {
                 assert_eq!(code, StatusCode::FORBIDDEN, "{body}");
                 let want = "exceeded quota: q, requested: pods=1, used: pods=10, limited: pods=10";
@@ -68,7 +68,7 @@ async fn concurrent_pod_creation_respects_quota() {
             }
         }
     }
-    assert_eq!(made, 10);
+    assert_eq!(created, 10);
     let (_, quota) = admin.get(&at).await;
     assert_eq!(quota["status"]["used"], json!({"pods": "10"}));
     let (_, pods) = admin.get(&format!("{path}/pods")).await;
@@ -133,15 +133,15 @@ async fn last_cluster_ips_are_allocated_once() {
             .0,
         StatusCode::OK
     );
-    let (code, made) = admin.create(path, service("again", json!({"ports": ports}))).await;
+    let (code, created) = admin.create(path, service("again", json!({"ports": ports}))).await;
     assert_eq!(
-        (code, &made["spec"]["clusterIP"]),
+        (code, &created["spec"]["clusterIP"]),
         (StatusCode::CREATED, &gone["spec"]["clusterIP"])
     );
     // An IPAddress deleted while in use is recreated.
     let address = format!(
         "/apis/networking.k8s.io/v1/ipaddresses/{}",
-        made["spec"]["clusterIP"].as_str().unwrap()
+        created["spec"]["clusterIP"].as_str().unwrap()
     );
     let (_, before) = admin.get(&address).await;
     assert_eq!(before["spec"]["parentRef"]["name"], "again");
@@ -151,9 +151,9 @@ async fn last_cluster_ips_are_allocated_once() {
         assert!(Instant::now() < timeout, "the address does not come back");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    let taken = service("taken", json!({"ports": ports, "clusterIP": made["spec"]["clusterIP"]}));
+    let taken = service("taken", json!({"ports": ports, "clusterIP": created["spec"]["clusterIP"]}));
     let (code, refused) = admin.create(path, taken).await;
-    let ip = made["spec"]["clusterIP"].as_str().unwrap();
+    let ip = created["spec"]["clusterIP"].as_str().unwrap();
     let want = format!(
         "Service \"taken\" is invalid: spec.clusterIPs: Invalid value: [\"{ip}\"]: failed to allocate IP {ip}: provided IP is already allocated"
     );
@@ -182,7 +182,7 @@ async fn pod_security_level_is_enforced() {
     );
     let deployment = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "d"}, "spec": {
         "selector": {"matchLabels": {"a": "b"}}, "template": {"metadata": {"labels": {"a": "b"}}, "spec": privileged["spec"]}}});
-    let answer = admin
+    let response = admin
         .send(
             Method::POST,
             "/apis/apps/v1/namespaces/safe/deployments",
@@ -190,17 +190,17 @@ async fn pod_security_level_is_enforced() {
             deployment,
         )
         .await;
-    assert_eq!(answer.status(), StatusCode::CREATED);
-    let warning = answer.headers().get("warning").unwrap().to_str().unwrap().to_owned();
+    assert_eq!(response.status(), StatusCode::CREATED);
+    let warning = response.headers().get("warning").unwrap().to_str().unwrap().to_owned();
     assert!(warning.contains("would violate PodSecurity"), "{warning}");
     assert_eq!(
         admin.create(&format!("{path}/pods"), pod("good", json!({}))).await.0,
         StatusCode::CREATED
     );
     let tighter = json!({"metadata": {"labels": {"pod-security.kubernetes.io/enforce": "restricted"}}});
-    let answer = admin.send(Method::PATCH, &path, MERGE, tighter).await;
-    assert_eq!(answer.status(), StatusCode::OK);
-    let warnings: Vec<&str> = answer
+    let response = admin.send(Method::PATCH, &path, MERGE, tighter).await;
+    assert_eq!(response.status(), StatusCode::OK);
+    let warnings: Vec<&str> = response
         .headers()
         .get_all("warning")
         .iter()
@@ -239,17 +239,17 @@ async fn limits_accounts_and_namespaces() {
         admin.create(&format!("{path}/limitranges"), range).await.0,
         StatusCode::CREATED
     );
-    let (code, made) = admin
+    let (code, created) = admin
         .create(&format!("{path}/pods"), pod("a", json!({"hostNetwork": true})))
         .await;
-    assert_eq!(code, StatusCode::CREATED, "{made}");
-    let container = &made["spec"]["containers"][0];
+    assert_eq!(code, StatusCode::CREATED, "{created}");
+    let container = &created["spec"]["containers"][0];
     assert_eq!(
         container["resources"],
         json!({"limits": {"cpu": "200m"}, "requests": {"cpu": "200m"}})
     );
     assert_eq!(container["imagePullPolicy"], "Always");
-    let keys: Vec<&Value> = made["spec"]["tolerations"]
+    let keys: Vec<&Value> = created["spec"]["tolerations"]
         .as_array()
         .unwrap()
         .iter()
@@ -299,10 +299,10 @@ async fn limits_accounts_and_namespaces() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn image_policy_webhook_is_enforced() {
-    let asked = Arc::new(std::sync::Mutex::new(Vec::new()));
-    let heard = asked.clone();
-    let judge = super::remote::FakeHttpsServer::start(move |_, review| {
-        heard.lock().unwrap().push(review.clone());
+    let received = Arc::new(std::sync::Mutex::new(Vec::new()));
+    let recorded = received.clone();
+    let webhook = super::remote::FakeHttpsServer::start(move |_, review| {
+        recorded.lock().unwrap().push(review.clone());
         let image = &review["spec"]["containers"][0]["image"];
         let status = match image.as_str() {
             Some("good") => json!({"allowed": true}),
@@ -317,7 +317,7 @@ async fn image_policy_webhook_is_enforced() {
     let (server, admin) = TestApiServer::start_with(|dir, settings| {
         let path = dir.join("admission.json");
         let plugin = json!({"name": "ImagePolicyWebhook",
-            "configuration": {"imagePolicy": {"kubeConfigFile": judge.kubeconfig(), "retryBackoff": 1}}});
+            "configuration": {"imagePolicy": {"kubeConfigFile": webhook.kubeconfig(), "retryBackoff": 1}}});
         let file =
             json!({"apiVersion": "apiserver.config.k8s.io/v1", "kind": "AdmissionConfiguration", "plugins": [plugin]});
         std::fs::write(&path, file.to_string()).unwrap();
@@ -338,18 +338,18 @@ async fn image_policy_webhook_is_enforced() {
     ] {
         let mut pod = pod(name, json!({"containers": [{"name": "c", "image": image}]}));
         pod["metadata"]["annotations"] = json!({"x.image-policy.k8s.io/ticket": "1", "other": "2"});
-        let (code, answer) = admin.create(&path, pod).await;
-        let said = answer["message"].as_str().unwrap_or_default();
-        assert!(said.starts_with(refusal), "{answer}");
-        assert_eq!(code == StatusCode::CREATED, refusal.is_empty(), "{answer}");
+        let (code, response) = admin.create(&path, pod).await;
+        let message = response["message"].as_str().unwrap_or_default();
+        assert!(message.starts_with(refusal), "{response}");
+        assert_eq!(code == StatusCode::CREATED, refusal.is_empty(), "{response}");
     }
-    let asked = asked.lock().unwrap().clone();
+    let received = received.lock().unwrap().clone();
     assert_eq!(
-        asked[0]["spec"],
+        received[0]["spec"],
         json!({"containers": [{"image": "good"}], "namespace": "images", "annotations": {"x.image-policy.k8s.io/ticket": "1"}})
     );
     assert_eq!(
-        asked[1]["spec"]["containers"][0]["image"], "bad",
+        received[1]["spec"]["containers"][0]["image"], "bad",
         "the first answer is remembered"
     );
     server.stop().await;

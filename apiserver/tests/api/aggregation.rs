@@ -13,10 +13,10 @@ use crate::{TestApiServer, TestClient};
 const SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
 
 /// An extension API server with one resource, which echoes requests.
-fn extension(asked: ReceivedRequest) -> CannedResponse {
-    let path = asked.path.split('?').next().unwrap();
+fn extension(request: ReceivedRequest) -> CannedResponse {
+    let path = request.path.split('?').next().unwrap();
     let header = |name: &str| -> Vec<String> {
-        asked
+        request
             .headers
             .get_all(name)
             .iter()
@@ -31,7 +31,7 @@ fn extension(asked: ReceivedRequest) -> CannedResponse {
         let to = vec![("location", "https://elsewhere.test/".into())];
         return (StatusCode::FOUND, to, Bytes::new());
     }
-    let answer = match path {
+    let response = match path {
         "/apis/ext.test.io/v1" => {
             json!({"kind": "APIResourceList", "apiVersion": "v1", "groupVersion": "ext.test.io/v1", "resources": [
             {"name": "things", "singularName": "thing", "namespaced": true, "kind": "Thing", "verbs": ["get", "list", "create"]},
@@ -42,14 +42,14 @@ fn extension(asked: ReceivedRequest) -> CannedResponse {
         }
         "/openapi/v3/apis/ext.test.io/v1" => json!({"openapi": "3.0.0"}),
         _ => {
-            json!({"kind": "Thing", "path": asked.path, "method": asked.method.as_str(), "user": header("x-remote-user"),
-            "groups": header("x-remote-group"), "authorization": header("authorization"), "body": String::from_utf8_lossy(&asked.body)})
+            json!({"kind": "Thing", "path": request.path, "method": request.method.as_str(), "user": header("x-remote-user"),
+            "groups": header("x-remote-group"), "authorization": header("authorization"), "body": String::from_utf8_lossy(&request.body)})
         }
     };
     (
         StatusCode::OK,
         vec![("content-type", "application/json".into())],
-        Bytes::from(answer.to_string()),
+        Bytes::from(response.to_string()),
     )
 }
 
@@ -79,19 +79,19 @@ async fn extension_server_serves_a_group() {
     let service = json!({"group": "ext.test.io", "version": "v1", "groupPriorityMinimum": 100, "versionPriority": 10,
         "caBundle": backend.bundle, "service": {"namespace": "default", "name": "ext", "port": backend.address.port()}});
     let object = json!({"apiVersion": "apiregistration.k8s.io/v1", "kind": "APIService", "metadata": {"name": "v1.ext.test.io"}, "spec": service});
-    let (code, made) = admin.create(SERVICES, object).await;
-    assert_eq!(code, StatusCode::CREATED, "{made}");
+    let (code, created) = admin.create(SERVICES, object).await;
+    assert_eq!(code, StatusCode::CREATED, "{created}");
     let one = format!("{SERVICES}/v1.ext.test.io");
     eventually(&admin, &one, |object| condition(object) == ("False", "ServiceNotFound")).await;
     let things = "/apis/ext.test.io/v1/namespaces/default/things";
     assert_eq!(admin.get(things).await.0, StatusCode::SERVICE_UNAVAILABLE);
 
     let target = json!({"metadata": {"name": "ext"}, "spec": {"type": "ExternalName", "externalName": "localhost"}});
-    let (code, made) = admin.create("/api/v1/namespaces/default/services", target).await;
-    assert_eq!(code, StatusCode::CREATED, "{made}");
+    let (code, created) = admin.create("/api/v1/namespaces/default/services", target).await;
+    assert_eq!(code, StatusCode::CREATED, "{created}");
     eventually(&admin, &one, |object| condition(object) == ("True", "Passed")).await;
 
-    let (code, answer) = admin
+    let (code, response) = admin
         .call(
             Method::POST,
             &format!("{things}?a=b"),
@@ -100,17 +100,17 @@ async fn extension_server_serves_a_group() {
         )
         .await;
     assert_eq!(
-        (code, &answer["method"], &answer["path"], &answer["body"]),
+        (code, &response["method"], &response["path"], &response["body"]),
         (
             StatusCode::OK,
             &json!("POST"),
             &json!(format!("{things}?a=b")),
             &json!("{\"x\":1}")
         ),
-        "{answer}"
+        "{response}"
     );
     assert_eq!(
-        (&answer["user"], &answer["authorization"]),
+        (&response["user"], &response["authorization"]),
         (&json!(["admin"]), &json!([]))
     );
     // A client would follow the redirect with its credentials.
@@ -122,18 +122,18 @@ async fn extension_server_serves_a_group() {
         (StatusCode::BAD_GATEWAY, None)
     );
     assert!(
-        answer["groups"].as_array().unwrap().contains(&json!("system:masters")),
-        "{answer}"
+        response["groups"].as_array().unwrap().contains(&json!("system:masters")),
+        "{response}"
     );
     let as_other = [
         ("impersonate-user", "jürgen"),
         ("impersonate-group", "Büro"),
         ("impersonate-group", "system:masters"),
     ];
-    let answer = admin.send_with(Method::GET, things, &as_other, Value::Null).await;
-    let answer: Value = serde_json::from_slice(&answer.into_body().collect().await.unwrap().to_bytes()).unwrap();
+    let response = admin.send_with(Method::GET, things, &as_other, Value::Null).await;
+    let response: Value = serde_json::from_slice(&response.into_body().collect().await.unwrap().to_bytes()).unwrap();
     assert_eq!(
-        (&answer["user"], &answer["groups"]),
+        (&response["user"], &response["groups"]),
         (
             &json!(["jürgen"]),
             &json!(["Büro", "system:masters", "system:authenticated"])
@@ -226,23 +226,23 @@ async fn extension_servers_can_delegate_authn_and_authz() {
     ] {
         let binding = json!({"metadata": {"name": "ext"}, "subjects": [{"kind": "User", "name": "bob"}],
             "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": kind, "name": role}});
-        let (code, made) = admin.create(&format!("{rbac}/{path}"), binding).await;
-        assert_eq!(code, StatusCode::CREATED, "{made}");
+        let (code, created) = admin.create(&format!("{rbac}/{path}"), binding).await;
+        assert_eq!(code, StatusCode::CREATED, "{created}");
     }
     eventually(&extension, map, |object| object["data"]["client-ca-file"].is_string()).await;
-    let (code, answer) = extension.create(accesses, access).await;
+    let (code, response) = extension.create(accesses, access).await;
     assert_eq!(
-        (code, &answer["status"]["allowed"]),
+        (code, &response["status"]["allowed"]),
         (StatusCode::CREATED, &json!(true)),
-        "{answer}"
+        "{response}"
     );
-    let (code, answer) = extension.create(tokens, token).await;
+    let (code, response) = extension.create(tokens, token).await;
     assert_eq!(
-        (code, &answer["kind"]),
+        (code, &response["kind"]),
         (StatusCode::CREATED, &json!("TokenReview")),
-        "{answer}"
+        "{response}"
     );
-    assert_ne!(answer["status"]["authenticated"], json!(true));
+    assert_ne!(response["status"]["authenticated"], json!(true));
     server.stop().await;
 }
 

@@ -40,11 +40,11 @@ async fn dual_stack_services() {
     );
 
     let before = count(&admin, ADDRESSES).await;
-    let (code, made) = admin
+    let (code, created) = admin
         .create(SERVICES, service("a", json!({"ipFamilyPolicy": "PreferDualStack"})))
         .await;
-    assert_eq!(code, StatusCode::CREATED, "{made}");
-    let ips: Vec<&str> = made["spec"]["clusterIPs"]
+    assert_eq!(code, StatusCode::CREATED, "{created}");
+    let ips: Vec<&str> = created["spec"]["clusterIPs"]
         .as_array()
         .unwrap()
         .iter()
@@ -52,9 +52,9 @@ async fn dual_stack_services() {
         .collect();
     assert!(
         ips[0].starts_with("10.96.0.") && ips[1].starts_with("fd00:10::"),
-        "{made}"
+        "{created}"
     );
-    assert_eq!(made["spec"]["ipFamilies"], json!(["IPv4", "IPv6"]));
+    assert_eq!(created["spec"]["ipFamilies"], json!(["IPv4", "IPv6"]));
     let (_, address) = admin.get(&format!("{ADDRESSES}/{}", ips[1])).await;
     assert_eq!(
         (
@@ -113,10 +113,10 @@ async fn servers_never_allocate_duplicates() {
     let clients: Vec<Arc<TestClient>> = clients.into_iter().map(Arc::new).collect();
 
     // All request the same address and port; one wins.
-    let wish = json!({"type": "NodePort", "clusterIP": "10.96.0.20", "ports": [{"port": 80, "nodePort": 30007}]});
-    let answers = at_once(&clients, 9, wish).await;
-    let made = answers.iter().filter(|(code, _)| *code == StatusCode::CREATED).count();
-    assert_eq!(made, 1, "{answers:?}");
+    let spec = json!({"type": "NodePort", "clusterIP": "10.96.0.20", "ports": [{"port": 80, "nodePort": 30007}]});
+    let answers = at_once(&clients, 9, spec).await;
+    let created = answers.iter().filter(|(code, _)| *code == StatusCode::CREATED).count();
+    assert_eq!(created, 1, "{answers:?}");
     for (code, refused) in answers.iter().filter(|(code, _)| *code != StatusCode::CREATED) {
         assert_eq!(*code, StatusCode::UNPROCESSABLE_ENTITY, "{refused}");
         assert!(
@@ -133,10 +133,10 @@ async fn servers_never_allocate_duplicates() {
     // Dynamic allocation: each gets its own until all 28 addresses are used.
     let answers = at_once(&clients, 28, json!({"type": "NodePort"})).await;
     let (mut ips, mut ports) = (BTreeSet::new(), BTreeSet::new());
-    for (code, made) in &answers {
-        assert_eq!(*code, StatusCode::CREATED, "{made}");
-        assert!(ips.insert(made["spec"]["clusterIP"].to_string()), "{made}");
-        assert!(ports.insert(made["spec"]["ports"][0]["nodePort"].to_string()), "{made}");
+    for (code, created) in &answers {
+        assert_eq!(*code, StatusCode::CREATED, "{created}");
+        assert!(ips.insert(created["spec"]["clusterIP"].to_string()), "{created}");
+        assert!(ports.insert(created["spec"]["ports"][0]["nodePort"].to_string()), "{created}");
     }
     let (_, full) = clients[1].create(SERVICES, service("more", json!({}))).await;
     assert!(full["message"].as_str().unwrap().ends_with("range is full"), "{full}");

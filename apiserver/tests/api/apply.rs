@@ -144,11 +144,11 @@ async fn hpa_fields_are_managed_per_version() {
     let target = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "w"});
     let v1 = json!({"apiVersion": "autoscaling/v1", "kind": "HorizontalPodAutoscaler", "metadata": {"name": "h"},
         "spec": {"maxReplicas": 3, "minReplicas": 1, "scaleTargetRef": target, "targetCPUUtilizationPercentage": 80}});
-    let (code, made) = http
+    let (code, created) = http
         .write(Method::PATCH, &path("v1", "one"), APPLY, v1.to_string())
         .await;
-    assert_eq!(code, 201, "{made}");
-    let own = entry(&made, "one", "Apply");
+    assert_eq!(code, 201, "{created}");
+    let own = entry(&created, "one", "Apply");
     assert_eq!(
         (
             &own["apiVersion"],
@@ -197,12 +197,12 @@ async fn managers_are_added_shared_and_removed() {
         let http = &http;
         async move { http.write(Method::PATCH, &path, APPLY, body).await }
     };
-    let (code, made) = apply("a", json!({"x": "1", "y": "1"})).await;
-    assert_eq!(code, 201, "{made}");
+    let (code, created) = apply("a", json!({"x": "1", "y": "1"})).await;
+    assert_eq!(code, 201, "{created}");
     let (code, same) = apply("a", json!({"x": "1", "y": "1"})).await;
     assert_eq!(
         (code, &same),
-        (200, &made),
+        (200, &created),
         "an apply that changes nothing changes nothing"
     );
     apply("b", json!({"x": "1"})).await;

@@ -54,7 +54,7 @@ async fn audit_events_match_upstream() {
         ("user-agent", "tester/1"),
         ("x-forwarded-for", "10.1.2.3, nonsense"),
     ];
-    let made = send(
+    let response = send(
         &server,
         Some(&as_admin),
         Method::POST,
@@ -64,7 +64,7 @@ async fn audit_events_match_upstream() {
     )
     .await;
     assert_eq!(
-        (made.code, &made.headers["audit-id"]),
+        (response.code, &response.headers["audit-id"]),
         (StatusCode::CREATED, &"my-id".parse().unwrap())
     );
     let event = find(&events(&server), "create", "configmaps", "ResponseComplete");
@@ -217,8 +217,8 @@ async fn audit_events_match_upstream() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn events_reach_a_webhook_in_batches() {
-    let heard = std::sync::Arc::new(std::sync::Mutex::new(Vec::<Value>::new()));
-    let log = heard.clone();
+    let received = std::sync::Arc::new(std::sync::Mutex::new(Vec::<Value>::new()));
+    let log = received.clone();
     let failures = std::sync::atomic::AtomicUsize::new(0);
     let remote = super::remote::FakeHttpsServer::start(move |_, batch| {
         // The first batch fails and is retried.
@@ -241,7 +241,7 @@ async fn events_reach_a_webhook_in_batches() {
     admin.create(MAPS, map("m")).await;
     let timeout = Instant::now() + Duration::from_secs(30);
     let created = |e: &Value| e["verb"] == "create" && e["objectRef"]["name"] == "m";
-    while !heard.lock().unwrap().iter().any(created) {
+    while !received.lock().unwrap().iter().any(created) {
         assert!(Instant::now() < timeout, "the webhook hears nothing");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }

@@ -43,11 +43,11 @@ async fn bad_certificate_gets_401_unless_token_is_valid() {
     let expired = for_years(&server, &ours, "expired", 2020, 2021);
     let early = for_years(&server, &ours, "early", 4000, 4001);
     for identity in [dir.join("stranger"), expired, early.clone()] {
-        let answer = send(&server, Some(&identity), Method::GET, "/version", &[], Value::Null).await;
-        assert_eq!(answer.code, StatusCode::UNAUTHORIZED, "{}", identity.display());
-        assert_eq!(answer.message(), "Unauthorized");
+        let response = send(&server, Some(&identity), Method::GET, "/version", &[], Value::Null).await;
+        assert_eq!(response.code, StatusCode::UNAUTHORIZED, "{}", identity.display());
+        assert_eq!(response.message(), "Unauthorized");
         assert_eq!(
-            (&answer.body["kind"], &answer.body["reason"]),
+            (&response.body["kind"], &response.body["reason"]),
             (&json!("Status"), &json!("Unauthorized"))
         );
     }
@@ -55,7 +55,7 @@ async fn bad_certificate_gets_401_unless_token_is_valid() {
     admin.create(accounts, json!({"metadata": {"name": "a"}})).await;
     let (_, issued) = admin.create(&format!("{accounts}/a/token"), json!({})).await;
     let bearer = format!("Bearer {}", issued["status"]["token"].as_str().unwrap());
-    let answer = send(
+    let response = send(
         &server,
         Some(&early),
         Method::POST,
@@ -65,9 +65,9 @@ async fn bad_certificate_gets_401_unless_token_is_valid() {
     )
     .await;
     assert_eq!(
-        answer.body["status"]["userInfo"]["username"], "system:serviceaccount:default:a",
+        response.body["status"]["userInfo"]["username"], "system:serviceaccount:default:a",
         "{}",
-        answer.body
+        response.body
     );
     server.stop().await;
 }
@@ -87,8 +87,8 @@ async fn who(server: &TestApiServer, token: &str) -> super::http::TestResponse {
 
 /// The token's username, or empty if it is rejected.
 async fn name(server: &TestApiServer, token: &str) -> String {
-    let answer = who(server, token).await;
-    answer.body["status"]["userInfo"]["username"]
+    let response = who(server, token).await;
+    response.body["status"]["userInfo"]["username"]
         .as_str()
         .unwrap_or_default()
         .to_owned()
@@ -146,12 +146,12 @@ async fn oidc_issuers_are_loaded_and_reloaded() {
     let claims = |sub: &str, audience: &str, lives: u64| json!({"iss": issuer.url(), "aud": audience, "sub": sub, "exp": now() + lives, "roles": ["dev"]});
     let sign = |claims: Value| keys.lock().unwrap().sign(&claims).unwrap();
 
-    let answer = who(&server, &sign(claims("amy", "keelson", 60))).await;
+    let response = who(&server, &sign(claims("amy", "keelson", 60))).await;
     assert_eq!(
-        answer.body["status"]["userInfo"],
+        response.body["status"]["userInfo"],
         json!({"username": "idp:amy", "groups": ["dev", "system:authenticated"]}),
         "{}",
-        answer.body
+        response.body
     );
     for bad in [claims("amy", "other", 60), claims("amy", "keelson", 0)] {
         assert_eq!(who(&server, &sign(bad)).await.code, StatusCode::UNAUTHORIZED);
@@ -201,16 +201,16 @@ async fn oidc_issuers_are_loaded_and_reloaded() {
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_issuer_does_not_block_valid_tokens() {
     let (keys, url) = (signer(), Arc::new(Mutex::new(String::new())));
-    let (asked, stalled) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
+    let (requests, stalled) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
     let issuer = {
-        let (keys, url, asked, stalled) = (keys.clone(), url.clone(), asked.clone(), stalled.clone());
+        let (keys, url, requests, stalled) = (keys.clone(), url.clone(), requests.clone(), stalled.clone());
         FakeHttpsServer::start(move |path, _| match path {
             "/.well-known/openid-configuration" => {
                 let url = url.lock().unwrap().clone();
                 (200, json!({"issuer": url, "jwks_uri": format!("{url}/keys")}))
             }
             "/keys" => {
-                asked.fetch_add(1, Ordering::SeqCst);
+                requests.fetch_add(1, Ordering::SeqCst);
                 tokio::task::block_in_place(|| {
                     while stalled.load(Ordering::SeqCst) {
                         std::thread::sleep(Duration::from_millis(10));
@@ -241,12 +241,12 @@ async fn slow_issuer_does_not_block_valid_tokens() {
     // The issuer hangs while an unknown key triggers a key fetch.
     stalled.store(true, Ordering::SeqCst);
     let forge = async {
-        while asked.load(Ordering::SeqCst) < 2 {
+        while requests.load(Ordering::SeqCst) < 2 {
             assert_eq!(who(&server, &forged).await.code, StatusCode::UNAUTHORIZED);
         }
     };
     let login = async {
-        eventually("nobody asks for keys", async || asked.load(Ordering::SeqCst) == 2).await;
+        eventually("nobody asks for keys", async || requests.load(Ordering::SeqCst) == 2).await;
         let found = async {
             assert_eq!(name(&server, &good).await, "amy");
             // A reload does not block requests either.
@@ -268,11 +268,11 @@ async fn slow_issuer_does_not_block_valid_tokens() {
 #[tokio::test(flavor = "multi_thread")]
 async fn distributed_group_claims_are_resolved() {
     let signers = [signer(), signer()];
-    let (served, place) = (signers.clone(), Arc::new(Mutex::new(String::new())));
+    let (served, claims_url) = (signers.clone(), Arc::new(Mutex::new(String::new())));
     let issuer = {
-        let place = place.clone();
+        let claims_url = claims_url.clone();
         FakeHttpsServer::start(move |path, _| {
-            let url = place.lock().unwrap().clone();
+            let url = claims_url.lock().unwrap().clone();
             let key = |of: usize| (200, json!({"keys": [served[of].public().jwk()]}));
             let about = |url: String| (200, json!({"issuer": url, "jwks_uri": format!("{url}/keys")}));
             match path {
@@ -288,7 +288,7 @@ async fn distributed_group_claims_are_resolved() {
             }
         })
     };
-    *place.lock().unwrap() = issuer.url();
+    *claims_url.lock().unwrap() = issuer.url();
     let (server, _admin) = TestApiServer::start_with(|dir, settings| {
         let file = json!({"apiVersion": "apiserver.config.k8s.io/v1", "kind": "AuthenticationConfiguration",
             "jwt": [{"issuer": {"url": issuer.url(), "certificateAuthority": issuer.ca_pem(), "audiences": ["keelson"]},
@@ -303,12 +303,12 @@ async fn distributed_group_claims_are_resolved() {
             "_claim_sources": {"there": {"endpoint": format!("{}/of/{user}", issuer.url()), "access_token": "t"}}});
         signers[0].sign(&claims).unwrap()
     };
-    let answer = who(&server, &token("amy")).await;
+    let response = who(&server, &token("amy")).await;
     assert_eq!(
-        answer.body["status"]["userInfo"]["groups"],
+        response.body["status"]["userInfo"]["groups"],
         json!(["g:a", "g:b", "system:authenticated"]),
         "{}",
-        answer.body
+        response.body
     );
     assert_eq!(who(&server, &token("bob")).await.code, StatusCode::UNAUTHORIZED);
     server.stop().await;
@@ -316,8 +316,8 @@ async fn distributed_group_claims_are_resolved() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn token_webhook_is_called_and_cached() {
-    let asked = Arc::new(Mutex::new(Vec::new()));
-    let log = asked.clone();
+    let received = Arc::new(Mutex::new(Vec::new()));
+    let log = received.clone();
     let remote = FakeHttpsServer::start(move |_, review| {
         log.lock().unwrap().push(review.clone());
         let status = match review["spec"]["token"].as_str() {
@@ -340,12 +340,12 @@ async fn token_webhook_is_called_and_cached() {
     })
     .await;
     for _ in 0..3 {
-        let answer = who(&server, "good").await;
+        let response = who(&server, "good").await;
         let user = json!({"username": "remote-amy", "uid": "7", "groups": ["r", "system:authenticated"], "extra": {"k": ["v"]}});
-        assert_eq!(answer.body["status"]["userInfo"], user, "{}", answer.body);
+        assert_eq!(response.body["status"]["userInfo"], user, "{}", response.body);
     }
-    assert_eq!(asked.lock().unwrap().len(), 1, "the answer is remembered");
-    assert_eq!(asked.lock().unwrap()[0]["apiVersion"], "authentication.k8s.io/v1");
+    assert_eq!(received.lock().unwrap().len(), 1, "the answer is remembered");
+    assert_eq!(received.lock().unwrap()[0]["apiVersion"], "authentication.k8s.io/v1");
     assert_eq!(name(&server, "static-token").await, "static-amy");
     assert_eq!(who(&server, "bad").await.code, StatusCode::UNAUTHORIZED);
     let reviews = "/apis/authentication.k8s.io/v1/tokenreviews";
@@ -388,15 +388,15 @@ async fn bootstrap_token_is_valid_while_its_secret_exists() {
     let secrets = "/api/v1/namespaces/kube-system/secrets";
     let secret = json!({"metadata": {"name": "bootstrap-token-abcdef"}, "type": "bootstrap.kubernetes.io/token",
         "stringData": {"token-id": "abcdef", "token-secret": "0123456789abcdef", "usage-bootstrap-authentication": "true", "auth-extra-groups": "system:bootstrappers:x"}});
-    let (code, made) = admin.create(secrets, secret).await;
-    assert_eq!(code, StatusCode::CREATED, "{made}");
-    let answer = who(&server, token).await;
+    let (code, created) = admin.create(secrets, secret).await;
+    assert_eq!(code, StatusCode::CREATED, "{created}");
+    let response = who(&server, token).await;
     let groups = json!(["system:bootstrappers", "system:bootstrappers:x", "system:authenticated"]);
     assert_eq!(
-        answer.body["status"]["userInfo"],
+        response.body["status"]["userInfo"],
         json!({"username": "system:bootstrap:abcdef", "groups": groups}),
         "{}",
-        answer.body
+        response.body
     );
     admin
         .call(
@@ -524,16 +524,16 @@ async fn only_front_proxy_may_assert_identity() {
     ];
     let ask =
         async |identity: PathBuf| send(&server, Some(&identity), Method::POST, WHO_AM_I, &headers, json!({})).await;
-    let answer = ask(proxies.path().join("aggregator")).await;
+    let response = ask(proxies.path().join("aggregator")).await;
     let user = json!({"username": "jürgen", "uid": "9", "groups": ["Büro", "ops", "system:authenticated"], "extra": {"acme.io/tenant": ["t"]}});
-    assert_eq!(answer.body["status"]["userInfo"], user, "{}", answer.body);
+    assert_eq!(response.body["status"]["userInfo"], user, "{}", response.body);
     assert_eq!(
         ask(proxies.path().join("impostor")).await.code,
         StatusCode::UNAUTHORIZED
     );
-    let answer = ask(server.dir.path().join("bob")).await;
+    let response = ask(server.dir.path().join("bob")).await;
     assert_eq!(
-        answer.body["status"]["userInfo"]["username"], "bob",
+        response.body["status"]["userInfo"]["username"], "bob",
         "an ordinary client's headers say nothing"
     );
     server.stop().await;
@@ -571,7 +571,7 @@ async fn token_request_is_for_the_existing_account() {
         assert_eq!(status.as_u16(), code, "{body}");
         assert!(body["message"].as_str().unwrap().contains(why), "{body}");
     }
-    let answer = send(
+    let response = send(
         &server,
         Some(&server.dir.path().join("admin")),
         Method::POST,
@@ -581,13 +581,13 @@ async fn token_request_is_for_the_existing_account() {
     )
     .await;
     assert_eq!(
-        answer.headers["warning"],
+        response.headers["warning"],
         "299 - \"requested expiration of 7800 seconds shortened to 7200 seconds\""
     );
     assert_eq!(
         (
-            &answer.body["metadata"]["uid"],
-            &answer.body["spec"]["expirationSeconds"]
+            &response.body["metadata"]["uid"],
+            &response.body["spec"]["expirationSeconds"]
         ),
         (&uid, &json!(7200))
     );
@@ -606,10 +606,10 @@ async fn legacy_token_is_valid_while_in_its_secret() {
         .await;
     let secret = json!({"metadata": {"name": "s", "annotations": {"kubernetes.io/service-account.name": "a"}},
         "type": "kubernetes.io/service-account-token"});
-    let (code, made) = admin.create(&format!("{default}/secrets"), secret).await;
-    assert_eq!(code, StatusCode::CREATED, "{made}");
+    let (code, created) = admin.create(&format!("{default}/secrets"), secret).await;
+    assert_eq!(code, StatusCode::CREATED, "{created}");
     // Simulates kube-controller-manager.
-    let bound = json!({"apiVersion": "v1", "kind": "Secret", "name": "s", "uid": made["metadata"]["uid"]});
+    let bound = json!({"apiVersion": "v1", "kind": "Secret", "name": "s", "uid": created["metadata"]["uid"]});
     let request = json!({"spec": {"boundObjectRef": bound, "expirationSeconds": 1_u64 << 32}});
     let (_, issued) = admin
         .create(&format!("{default}/serviceaccounts/a/token"), request)
@@ -661,8 +661,8 @@ async fn non_expiring_token_is_valid_while_in_its_secret() {
         json!({"metadata": {"name": "s", "annotations": {"kubernetes.io/service-account.name": "a"}},
             "type": "kubernetes.io/service-account-token", "stringData": {"token": token}})
     };
-    let (code, made) = admin.create(&format!("{default}/secrets"), secret(&token)).await;
-    assert_eq!(code, StatusCode::CREATED, "{made}");
+    let (code, created) = admin.create(&format!("{default}/secrets"), secret(&token)).await;
+    assert_eq!(code, StatusCode::CREATED, "{created}");
     assert_eq!(name(&server, &token).await, "system:serviceaccount:default:a");
     let reviews = "/apis/authentication.k8s.io/v1/tokenreviews";
     let question = json!({"spec": {"token": token, "audiences": ["vault"]}});
@@ -697,8 +697,8 @@ async fn kubelet_can_create_token_and_access_reviews() {
             object: object.into(),
             ..CreateRequest::default()
         };
-        let answer = kubelet.create(request).await.unwrap().into_inner();
-        api::codec::proto_to_value(schema, &answer.object).unwrap()["status"].clone()
+        let response = kubelet.create(request).await.unwrap().into_inner();
+        api::codec::proto_to_value(schema, &response.object).unwrap()["status"].clone()
     };
     let accounts = "/api/v1/namespaces/default/serviceaccounts";
     admin.create(accounts, json!({"metadata": {"name": "a"}})).await;
@@ -717,8 +717,8 @@ async fn kubelet_can_create_token_and_access_reviews() {
         (&json!(true), &json!("system:serviceaccount:default:a")),
         "{review}"
     );
-    let figures = json!({"verb": "get", "resource": "nodes", "subresource": "metrics", "name": "n"});
-    let spec = json!({"user": user["username"], "groups": user["groups"], "resourceAttributes": figures});
+    let metrics_access = json!({"verb": "get", "resource": "nodes", "subresource": "metrics", "name": "n"});
+    let spec = json!({"user": user["username"], "groups": user["groups"], "resourceAttributes": metrics_access});
     let (group, resource, kind) = ("authorization.k8s.io", "subjectaccessreviews", "SubjectAccessReview");
     assert_eq!(ask(group, resource, kind, spec.clone()).await["allowed"], json!(false));
     let binding = json!({"metadata": {"name": "a"}, "subjects": [{"kind": "ServiceAccount", "namespace": "default", "name": "a"}],

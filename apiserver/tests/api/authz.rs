@@ -26,9 +26,9 @@ fn message(body: &Value) -> &str {
 }
 
 /// A webhook that allows `allowed`, denies `denied` and has no opinion on others.
-fn authz_webhook(asked: Arc<Mutex<Vec<Value>>>) -> FakeHttpsServer {
+fn authz_webhook(received: Arc<Mutex<Vec<Value>>>) -> FakeHttpsServer {
     FakeHttpsServer::start(move |_, review| {
-        asked.lock().unwrap().push(review.clone());
+        received.lock().unwrap().push(review.clone());
         let spec = &review["spec"]["resourceAttributes"];
         let status = match spec["resource"].as_str() {
             Some("configmaps") => json!({"allowed": true, "reason": "maps are free"}),
@@ -44,8 +44,8 @@ fn authz_webhook(asked: Arc<Mutex<Vec<Value>>>) -> FakeHttpsServer {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn webhook_decision_is_applied_and_cached() {
-    let asked = Arc::new(Mutex::new(Vec::new()));
-    let remote = authz_webhook(asked.clone());
+    let received = Arc::new(Mutex::new(Vec::new()));
+    let remote = authz_webhook(received.clone());
     let (server, _) = TestApiServer::start_with(|_, settings| {
         let authorization = &mut settings.authorization;
         authorization.authorization_mode = ["Webhook", "RBAC"].map(str::to_owned).into();
@@ -86,7 +86,7 @@ async fn webhook_decision_is_applied_and_cached() {
             &json!("webhook authorizer does not support user rule resolution")
         )
     );
-    let mut maps = std::mem::take(&mut *asked.lock().unwrap());
+    let mut maps = std::mem::take(&mut *received.lock().unwrap());
     maps.retain(|r| r["spec"]["resourceAttributes"]["resource"] == "configmaps");
     assert_eq!(maps.len(), 1, "the answer is remembered");
     assert_eq!(maps[0]["apiVersion"], "authorization.k8s.io/v1beta1");
@@ -111,8 +111,8 @@ fn configuration(dir: &Path, remote: &FakeHttpsServer, condition: &str, policy: 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn authorization_config_is_reloaded() {
-    let asked = Arc::new(Mutex::new(Vec::new()));
-    let remote = authz_webhook(asked.clone());
+    let received = Arc::new(Mutex::new(Vec::new()));
+    let remote = authz_webhook(received.clone());
     let (server, _) = TestApiServer::start_with(|dir, settings| {
         configuration(
             dir,
@@ -130,7 +130,7 @@ async fn authorization_config_is_reloaded() {
         StatusCode::OK
     );
     assert!(
-        asked
+        received
             .lock()
             .unwrap()
             .iter()
@@ -199,18 +199,18 @@ async fn kubelet_reads_only_what_its_pods_need() {
     }
     let volume = json!({"metadata": {"name": "pv"}, "spec": {"accessModes": ["ReadOnlyMany"], "capacity": {"storage": "1"},
         "claimRef": {"namespace": "default", "name": "claim"}, "azureFile": {"shareName": "s", "secretName": "on-volume"}}});
-    let (code, made) = admin.create("/api/v1/persistentvolumes", volume).await;
-    assert_eq!(code, StatusCode::CREATED, "{made}");
+    let (code, created) = admin.create("/api/v1/persistentvolumes", volume).await;
+    assert_eq!(code, StatusCode::CREATED, "{created}");
     let nodes = "/api/v1/nodes";
     for (kubelet, name) in [(&one, "n1"), (&two, "n2")] {
-        let (code, made) = kubelet.create(nodes, json!({"metadata": {"name": name}})).await;
-        assert_eq!(code, StatusCode::CREATED, "{made}");
+        let (code, created) = kubelet.create(nodes, json!({"metadata": {"name": name}})).await;
+        assert_eq!(code, StatusCode::CREATED, "{created}");
     }
     let mut pod = crate::pod("p");
     pod["spec"]["nodeName"] = json!("n1");
     pod["spec"]["volumes"] = json!([{"name": "s", "secret": {"secretName": "used"}}, {"name": "c", "persistentVolumeClaim": {"claimName": "claim"}}]);
-    let (code, made) = admin.create(PODS, pod).await;
-    assert_eq!(code, StatusCode::CREATED, "{made}");
+    let (code, created) = admin.create(PODS, pod).await;
+    assert_eq!(code, StatusCode::CREATED, "{created}");
     let own_pods = "/api/v1/pods?fieldSelector=spec.nodeName%3D";
     for (path, with_one, with_two) in [
         (format!("{default}/secrets/used"), 200, 403),
@@ -243,11 +243,11 @@ async fn invalid_review_reports_all_errors() {
     let admin = server.dir.path().join("admin");
     let path = "/apis/authorization.k8s.io/v1/namespaces/default/localsubjectaccessreviews";
     let body = json!({"spec": {"nonResourceAttributes": {"path": "/", "verb": "get"}}});
-    let answer = send(&server, Some(&admin), Method::POST, path, &[], body).await;
-    assert_eq!(answer.code, StatusCode::UNPROCESSABLE_ENTITY);
-    let causes = answer.body["details"]["causes"].as_array().unwrap();
+    let response = send(&server, Some(&admin), Method::POST, path, &[], body).await;
+    assert_eq!(response.code, StatusCode::UNPROCESSABLE_ENTITY);
+    let causes = response.body["details"]["causes"].as_array().unwrap();
     let fields: Vec<&Value> = causes.iter().map(|cause| &cause["field"]).collect();
-    assert_eq!(fields, ["spec.user", "spec.nonResourceAttributes"], "{}", answer.body);
+    assert_eq!(fields, ["spec.user", "spec.nonResourceAttributes"], "{}", response.body);
     server.stop().await;
 }
 
@@ -255,8 +255,8 @@ async fn invalid_review_reports_all_errors() {
 async fn ask_as(server: &TestApiServer, user: [&str; 2], method: Method, path: &str) -> (StatusCode, Value) {
     let admin = server.dir.path().join("admin");
     let headers = [("impersonate-user", user[0]), ("impersonate-group", user[1])];
-    let answer = send(server, Some(&admin), method, path, &headers, Value::Null).await;
-    (answer.code, answer.body)
+    let response = send(server, Some(&admin), method, path, &headers, Value::Null).await;
+    (response.code, response.body)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -285,8 +285,8 @@ async fn kube_proxy_sees_only_redacted_pods() {
     let mut pod = crate::pod("p");
     pod["metadata"]["labels"] = json!({"app": "web"});
     pod["spec"]["containers"][0]["env"] = json!([{"name": "A", "value": "hidden"}]);
-    let (code, made) = admin.create(PODS, pod).await;
-    assert_eq!(code, StatusCode::CREATED, "{made}");
+    let (code, created) = admin.create(PODS, pod).await;
+    assert_eq!(code, StatusCode::CREATED, "{created}");
     let proxy = ["system:kube-proxy", "system:node-proxier"];
     for path in [
         format!("{PODS}/p"),

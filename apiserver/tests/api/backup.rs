@@ -59,13 +59,13 @@ async fn server_resumes_from_backup_taken_under_load() {
     let (admin, done) = (Arc::new(admin), Arc::new(AtomicBool::new(false)));
     let (writing, until) = (admin.clone(), done.clone());
     let writer = tokio::spawn(async move {
-        let mut made = Vec::new();
+        let mut written = Vec::new();
         while !until.load(Ordering::Relaxed) {
-            let (code, object) = writing.create(MAPS, map(&format!("m{}", made.len()))).await;
+            let (code, object) = writing.create(MAPS, map(&format!("m{}", written.len()))).await;
             assert_eq!(code, StatusCode::CREATED, "{object}");
-            made.push(object);
+            written.push(object);
         }
-        made
+        written
     });
     let count = async || admin.get(MAPS).await.1["items"].as_array().map_or(0, Vec::len);
     while count().await < 10 {}
@@ -73,7 +73,7 @@ async fn server_resumes_from_backup_taken_under_load() {
     let then = count().await;
     while count().await < then + 10 {}
     done.store(true, Ordering::Relaxed);
-    let made = writer.await.unwrap();
+    let written = writer.await.unwrap();
     server.stop().await;
 
     let data = dir.path().join("new");
@@ -81,36 +81,36 @@ async fn server_resumes_from_backup_taken_under_load() {
     std::fs::write(data.join("restore"), copied).unwrap();
     let (server, admin) = start(&dir, "new").await;
     let (_, list) = admin.get(MAPS).await;
-    let there = |object: &&Value| {
+    let is_listed = |object: &&Value| {
         list["items"]
             .as_array()
             .unwrap()
             .iter()
             .any(|item| item["metadata"] == object["metadata"])
     };
-    let restored = made.iter().take_while(there).count();
+    let restored = written.iter().take_while(is_listed).count();
     assert!(restored >= 10 && restored <= then, "{restored} of {then}");
     assert!(
-        !made[restored..].iter().any(|object| there(&object)),
+        !written[restored..].iter().any(|object| is_listed(&object)),
         "nothing in between is missing"
     );
     let (_, secret) = admin.get("/api/v1/namespaces/default/secrets/s").await;
     assert_eq!(secret["data"]["a"], "Yg==");
 
     // An informer that is ahead of the backup must relist, and then sees only newer revisions.
-    let last = version(made.last().unwrap());
+    let last = version(written.last().unwrap());
     assert!(version(&list) > last);
     let watch = format!("{MAPS}?watch=true&timeoutSeconds=5&resourceVersion={last}");
-    let (code, told) = admin.call(Method::GET, &watch, "", Value::Null).await;
-    let told = if told["type"] == "ERROR" {
-        &told["object"]
+    let (code, status) = admin.call(Method::GET, &watch, "", Value::Null).await;
+    let status = if status["type"] == "ERROR" {
+        &status["object"]
     } else {
-        &told
+        &status
     };
     assert_eq!(
-        (&told["code"], &told["reason"]),
+        (&status["code"], &status["reason"]),
         (&json!(410), &json!("Expired")),
-        "{code}: {told}"
+        "{code}: {status}"
     );
     server.stop().await;
 }

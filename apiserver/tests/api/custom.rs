@@ -70,9 +70,9 @@ pub(super) fn condition<'a>(crd: &'a Value, ty: &str) -> &'a Value {
 
 pub(super) async fn establish(admin: &TestClient, crd: Value) -> Value {
     let path = format!("{CRDS}/{}", crd["metadata"]["name"].as_str().unwrap());
-    let (code, made) = admin.create(CRDS, crd).await;
-    assert_eq!(code, StatusCode::CREATED, "{made}");
-    assert_eq!(made["metadata"]["generation"], 1);
+    let (code, created) = admin.create(CRDS, crd).await;
+    assert_eq!(code, StatusCode::CREATED, "{created}");
+    assert_eq!(created["metadata"]["generation"], 1);
     until(admin, &path, |_, crd| condition(crd, "Established") == "True").await
 }
 
@@ -90,8 +90,8 @@ async fn status_is_defaulted_from_the_schema() {
     establish(&admin, crd).await;
     let mut sent = foo("one", json!({"color": "red"}));
     sent["status"] = json!({"replicas": 7});
-    let (code, made) = admin.create(FOOS, sent).await;
-    assert_eq!((code, &made["status"]), (StatusCode::CREATED, &waiting), "{made}");
+    let (code, created) = admin.create(FOOS, sent).await;
+    assert_eq!((code, &created["status"]), (StatusCode::CREATED, &waiting), "{created}");
     let (_, read) = admin.get(&format!("{FOOS}/one")).await;
     assert_eq!(read["status"], waiting);
     server.stop().await;
@@ -100,10 +100,10 @@ async fn status_is_defaulted_from_the_schema() {
 #[tokio::test(flavor = "multi_thread")]
 async fn crd_serves_a_new_kind() {
     let (server, admin) = TestApiServer::start().await;
-    let made = establish(&admin, crd()).await;
-    assert_eq!(made["spec"]["names"]["singular"], "foo");
-    assert_eq!(made["status"]["acceptedNames"], made["spec"]["names"]);
-    assert_eq!(made["status"]["storedVersions"], json!(["v1"]));
+    let created = establish(&admin, crd()).await;
+    assert_eq!(created["spec"]["names"]["singular"], "foo");
+    assert_eq!(created["status"]["acceptedNames"], created["spec"]["names"]);
+    assert_eq!(created["status"]["storedVersions"], json!(["v1"]));
 
     let (_, groups) = admin.get("/apis").await;
     assert!(
@@ -189,7 +189,7 @@ async fn crd_serves_a_new_kind() {
     assert_eq!(green["items"][0]["metadata"]["name"], "two");
     let (code, _) = admin.get(&format!("{FOOS}?fieldSelector=spec.replicas%3D1")).await;
     assert_eq!(code, StatusCode::BAD_REQUEST);
-    let answer = super::http::send(
+    let response = super::http::send(
         &server,
         Some(&server.dir.path().join("admin")),
         Method::GET,
@@ -198,9 +198,9 @@ async fn crd_serves_a_new_kind() {
         Value::Null,
     )
     .await;
-    assert_eq!(answer.body["rows"][0]["cells"], json!(["one", "red", 1, null]));
-    assert_eq!(answer.body["columnDefinitions"][3]["priority"], 1);
-    let answer = super::http::send(
+    assert_eq!(response.body["rows"][0]["cells"], json!(["one", "red", 1, null]));
+    assert_eq!(response.body["columnDefinitions"][3]["priority"], 1);
+    let response = super::http::send(
         &server,
         Some(&server.dir.path().join("admin")),
         Method::GET,
@@ -209,7 +209,7 @@ async fn crd_serves_a_new_kind() {
         Value::Null,
     )
     .await;
-    assert_eq!(answer.code, StatusCode::NOT_ACCEPTABLE);
+    assert_eq!(response.code, StatusCode::NOT_ACCEPTABLE);
     server.stop().await;
 }
 
@@ -218,10 +218,10 @@ async fn custom_resources_support_all_writes() {
     let (server, admin) = TestApiServer::start().await;
     establish(&admin, crd()).await;
     let one = format!("{FOOS}/one");
-    let (_, made) = admin.create(FOOS, foo("one", json!({"color": "red"}))).await;
+    let (_, created) = admin.create(FOOS, foo("one", json!({"color": "red"}))).await;
 
     // An update needs a resourceVersion and does not touch the status.
-    let mut changed = made.clone();
+    let mut changed = created.clone();
     changed["spec"]["replicas"] = 3.into();
     changed["status"] = json!({"replicas": 9});
     let mut blind = changed.clone();
@@ -249,9 +249,9 @@ async fn custom_resources_support_all_writes() {
     );
 
     // Scale, and a subresource that does not exist.
-    let (code, strange) = admin.get(&format!("{one}/log")).await;
+    let (code, not_found) = admin.get(&format!("{one}/log")).await;
     assert_eq!(
-        (code, &strange["message"]),
+        (code, &not_found["message"]),
         (StatusCode::NOT_FOUND, &json!("foos.a.example \"one\" not found"))
     );
     let (_, scale) = admin.get(&format!("{one}/scale")).await;
@@ -401,12 +401,12 @@ impl WatchStream {
 #[tokio::test(flavor = "multi_thread")]
 async fn schema_change_takes_effect_immediately() {
     let (server, admin) = TestApiServer::start().await;
-    let made = establish(&admin, crd()).await;
+    let created = establish(&admin, crd()).await;
     admin.create(FOOS, foo("one", json!({"color": "red"}))).await;
     let mut events = WatchStream::watch(&admin, &format!("{FOOS}?watch=true")).await;
     assert_eq!(events.next().await.unwrap()["object"]["metadata"]["name"], "one");
 
-    let mut wider = made.clone();
+    let mut wider = created.clone();
     wider["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["spec"]["properties"]["size"] =
         json!({"type": "string", "default": "M"});
     let (code, wider) = admin
@@ -592,8 +592,8 @@ async fn cel_rules_are_compiled_and_enforced() {
         status["details"]["causes"][0]["message"],
         "Invalid value: \"object\": min 2 > max"
     );
-    let (code, made) = admin.create(FOOS, foo("a", json!({"min": 2, "fixed": "x"}))).await;
-    assert_eq!(code, StatusCode::CREATED, "{made}");
+    let (code, created) = admin.create(FOOS, foo("a", json!({"min": 2, "fixed": "x"}))).await;
+    assert_eq!(code, StatusCode::CREATED, "{created}");
     let change = json!({"spec": {"fixed": "y"}});
     let (code, status) = patch(&admin, &format!("{FOOS}/a"), "application/merge-patch+json", change).await;
     assert_eq!(code, StatusCode::UNPROCESSABLE_ENTITY, "{status}");
@@ -661,9 +661,9 @@ async fn openapi_and_metadata_include_custom_kinds() {
         "accept",
         "application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io",
     )];
-    let answer = super::http::send(&server, Some(&as_admin), Method::GET, FOOS, &accept, Value::Null).await;
+    let response = super::http::send(&server, Some(&as_admin), Method::GET, FOOS, &accept, Value::Null).await;
     assert_eq!(
-        (&answer.body["kind"], &answer.body["items"][0]["metadata"]["name"]),
+        (&response.body["kind"], &response.body["items"][0]["metadata"]["name"]),
         (&json!("PartialObjectMetadataList"), &json!("one"))
     );
 
@@ -715,8 +715,8 @@ async fn crds_propagate_to_all_servers() {
     // Once established, it is usable on every server.
     let foos = format!("/apis/a.example/v1/namespaces/default/foos{winner}");
     for (i, client) in clients.iter().enumerate() {
-        let (code, made) = client.create(&foos, foo(&format!("f{i}"), json!({}))).await;
-        assert_eq!(code, StatusCode::CREATED, "{made}");
+        let (code, created) = client.create(&foos, foo(&format!("f{i}"), json!({}))).await;
+        assert_eq!(code, StatusCode::CREATED, "{created}");
     }
     // Its deletion reaches all servers and frees the name.
     let path = format!("{CRDS}/foos{winner}.a.example");

@@ -60,8 +60,8 @@ async fn versions_differ_in_name_and_schema() {
 }
 
 /// A webhook between v1 (`spec.color`) and v2 (`spec.paint`).
-fn convert(asked: &[u8]) -> Value {
-    let review: Value = serde_json::from_slice(asked).unwrap();
+fn convert(request: &[u8]) -> Value {
+    let review: Value = serde_json::from_slice(request).unwrap();
     let request = &review["request"];
     let to = request["desiredAPIVersion"].as_str().unwrap();
     let (from, into) = match to {
@@ -89,8 +89,8 @@ fn convert(asked: &[u8]) -> Value {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_webhook_converts_between_versions() {
     let (server, admin) = TestApiServer::start().await;
-    let hook = tls_server::serve(&["localhost", "127.0.0.1"], |asked| {
-        (StatusCode::OK, Vec::new(), convert(&asked.body).to_string().into())
+    let hook = tls_server::serve(&["localhost", "127.0.0.1"], |request| {
+        (StatusCode::OK, Vec::new(), convert(&request.body).to_string().into())
     })
     .await;
     establish(&admin, two_version_crd(hook.address.port(), &hook.bundle)).await;
@@ -98,11 +98,11 @@ async fn a_webhook_converts_between_versions() {
     let foos2 = FOOS2;
     let two =
         json!({"apiVersion": "a.example/v2", "kind": "Foo", "metadata": {"name": "two"}, "spec": {"paint": "green"}});
-    let (code, made) = admin.create(foos2, two).await;
+    let (code, created) = admin.create(foos2, two).await;
     assert_eq!(
-        (code, &made["apiVersion"], &made["spec"]["paint"]),
+        (code, &created["apiVersion"], &created["spec"]["paint"]),
         (StatusCode::CREATED, &json!("a.example/v2"), &json!("green")),
-        "{made}"
+        "{created}"
     );
     let (_, stored) = admin.get(&format!("{FOOS}/two")).await;
     assert_eq!(stored["spec"], json!({"color": "green", "replicas": 1}), "{stored}");
@@ -156,12 +156,12 @@ async fn a_webhook_converts_between_versions() {
 
     // A watch with a v2-only field selector sees objects enter and leave.
     let mut greens = WatchStream::watch(&admin, &format!("{foos2}?watch=true&fieldSelector=spec.paint%3Dgreen")).await;
-    let mut told = async || {
+    let mut next_event = async || {
         let event = greens.next().await.unwrap();
         let text = |pointer: &str| event.at(pointer).unwrap().as_str().unwrap().to_owned();
         [text("/type"), text("/object/metadata/name"), text("/object/spec/paint")]
     };
-    assert_eq!(told().await, ["ADDED", "two", "green"]);
+    assert_eq!(next_event().await, ["ADDED", "two", "green"]);
     for color in ["green", "green", "red", "green"] {
         let change = json!({"spec": {"color": color, "replicas": 2}});
         let merge = "application/merge-patch+json";
@@ -172,12 +172,12 @@ async fn a_webhook_converts_between_versions() {
         "ADDED", "MODIFIED", "MODIFIED", "MODIFIED", "DELETED", "ADDED", "MODIFIED",
     ];
     for kind in expected {
-        assert_eq!(told().await, [kind, "one", "green"]);
+        assert_eq!(next_event().await, [kind, "one", "green"]);
     }
     admin
         .call(Method::DELETE, &format!("{FOOS}/two"), "", Value::Null)
         .await;
-    assert_eq!(told().await, ["DELETED", "two", "green"]);
+    assert_eq!(next_event().await, ["DELETED", "two", "green"]);
 
     // A webhook that only handles v2 sees and mutates objects written in v1.
     let green = json!([{"op": "replace", "path": "/spec/paint", "value": "green"}]);
@@ -186,15 +186,15 @@ async fn a_webhook_converts_between_versions() {
         json!([{"operations": ["CREATE"], "apiGroups": ["a.example"], "apiVersions": ["v2"], "resources": ["foos"]}]);
     let hook = painter.hook("/m", &[], json!({"rules": rules}));
     webhooks::configure(&admin, webhooks::MUTATING, "m", json!([hook])).await;
-    let (code, made) = admin.create(FOOS, foo("three", json!({"color": "red"}))).await;
+    let (code, created) = admin.create(FOOS, foo("three", json!({"color": "red"}))).await;
     assert_eq!(
-        (code, &made["apiVersion"], &made["spec"]["color"]),
+        (code, &created["apiVersion"], &created["spec"]["color"]),
         (StatusCode::CREATED, &json!("a.example/v1"), &json!("green")),
-        "{made}"
+        "{created}"
     );
-    let asked = painter.take();
+    let request = painter.take();
     assert_eq!(
-        (asked.len(), &asked[0].1["object"]["spec"]["paint"]),
+        (request.len(), &request[0].1["object"]["spec"]["paint"]),
         (1, &json!("red"))
     );
     server.stop().await;
@@ -203,11 +203,11 @@ async fn a_webhook_converts_between_versions() {
 #[tokio::test(flavor = "multi_thread")]
 async fn conversion_webhook_failure_is_reported() {
     let (server, admin) = TestApiServer::start().await;
-    let hook = tls_server::serve(&["localhost", "127.0.0.1"], |asked| {
-        let review: Value = serde_json::from_slice(&asked.body).unwrap();
-        let answer = json!({"apiVersion": review["apiVersion"], "kind": "ConversionReview", "response": {
+    let hook = tls_server::serve(&["localhost", "127.0.0.1"], |request| {
+        let review: Value = serde_json::from_slice(&request.body).unwrap();
+        let response = json!({"apiVersion": review["apiVersion"], "kind": "ConversionReview", "response": {
             "uid": review["request"]["uid"], "result": {"status": "Failed", "message": "no such paint"}}});
-        (StatusCode::OK, Vec::new(), answer.to_string().into())
+        (StatusCode::OK, Vec::new(), response.to_string().into())
     })
     .await;
     let mut crd = crd();
@@ -254,13 +254,13 @@ async fn apply(admin: &TestClient, path: &str, manager: &str, version: &str, spe
 #[tokio::test(flavor = "multi_thread")]
 async fn fields_are_managed_across_versions_that_a_webhook_converts() {
     let (server, admin) = TestApiServer::start().await;
-    let hook = tls_server::serve(&["localhost", "127.0.0.1"], |asked| {
-        (StatusCode::OK, Vec::new(), convert(&asked.body).to_string().into())
+    let hook = tls_server::serve(&["localhost", "127.0.0.1"], |request| {
+        (StatusCode::OK, Vec::new(), convert(&request.body).to_string().into())
     })
     .await;
     establish(&admin, two_version_crd(hook.address.port(), &hook.bundle)).await;
-    let (code, made) = apply(&admin, FOOS, "a", "v1", json!({"color": "red", "replicas": 2})).await;
-    assert_eq!(code, StatusCode::CREATED, "{made}");
+    let (code, created) = apply(&admin, FOOS, "a", "v1", json!({"color": "red", "replicas": 2})).await;
+    assert_eq!(code, StatusCode::CREATED, "{created}");
     // The v1 manager owns the field whatever v2 calls it; the conflict uses the v1 name.
     let (code, conflict) = apply(&admin, FOOS2, "b", "v2", json!({"paint": "green"})).await;
     assert_eq!(code, StatusCode::CONFLICT, "{conflict}");
@@ -367,11 +367,11 @@ async fn empty_patch_rewrites_an_object_in_the_storage_version() {
 async fn bookmark_does_not_skip_an_event_that_is_being_converted() {
     let (server, admin) = TestApiServer::start().await;
     let (called, mut calls) = tokio::sync::mpsc::unbounded_channel();
-    let hook = tls_server::serve(&["localhost", "127.0.0.1"], move |asked| {
+    let hook = tls_server::serve(&["localhost", "127.0.0.1"], move |request| {
         let (release, released) = std::sync::mpsc::channel::<()>();
         drop(called.send(release));
         tokio::task::block_in_place(|| released.recv().unwrap_err());
-        (StatusCode::OK, Vec::new(), convert(&asked.body).to_string().into())
+        (StatusCode::OK, Vec::new(), convert(&request.body).to_string().into())
     })
     .await;
     establish(&admin, two_version_crd(hook.address.port(), &hook.bundle)).await;

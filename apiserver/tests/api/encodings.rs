@@ -25,7 +25,7 @@ fn save(dir: &Path, name: &str, text: &str) -> PathBuf {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn files_and_bodies_may_be_in_utf_16() {
-    let judge = FakeHttpsServer::start(|_, review| {
+    let webhook = FakeHttpsServer::start(|_, review| {
         let allowed = review["spec"]["resourceAttributes"]["resource"] == "configmaps";
         (
             200,
@@ -33,8 +33,8 @@ async fn files_and_bodies_may_be_in_utf_16() {
         )
     });
     let (server, admin) = TestApiServer::start_with(|dir, settings| {
-        let kubeconfig = judge.kubeconfig();
-        for file in [&kubeconfig, &judge.dir.path().join("ca.crt")] {
+        let kubeconfig = webhook.kubeconfig();
+        for file in [&kubeconfig, &webhook.dir.path().join("ca.crt")] {
             std::fs::write(file, utf16(&std::fs::read_to_string(file).unwrap())).unwrap();
         }
         let config = "apiVersion: apiserver.config.k8s.io/v1\nkind:";
@@ -82,8 +82,8 @@ async fn files_and_bodies_may_be_in_utf_16() {
     let send = async |method, path: &str, kind: &str, text: &str| {
         let headers = [("content-type", kind)];
         let body = Bytes::from(utf16(text));
-        let (parts, answer) = send_bytes(&server, Some(&identity), method, path, &headers, body).await;
-        assert!(parts.status.is_success(), "{kind}: {answer:?}");
+        let (parts, response) = send_bytes(&server, Some(&identity), method, path, &headers, body).await;
+        assert!(parts.status.is_success(), "{kind}: {response:?}");
         parts.headers
     };
     let yaml = "apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: a\ndata:\n  yaml: Jürgen 🦀\n";
@@ -110,7 +110,7 @@ async fn files_and_bodies_may_be_in_utf_16() {
     // The audit log has the decoded text.
     let log = std::fs::read_to_string(server.dir.path().join("audit.log")).unwrap();
     let events = log.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
-    let made = events.filter(|event| event["requestObject"]["data"]["yaml"] == "Jürgen 🦀");
-    assert_eq!(made.count(), 1);
+    let matching = events.filter(|event| event["requestObject"]["data"]["yaml"] == "Jürgen 🦀");
+    assert_eq!(matching.count(), 1);
     server.stop().await;
 }

@@ -80,8 +80,8 @@ async fn schema_without_priority_level_is_reported_dangling() {
     let (server, admin) = TestApiServer::start().await;
     let schema = json!({"apiVersion": "flowcontrol.apiserver.k8s.io/v1", "kind": "FlowSchema", "metadata": {"name": "lost"},
         "spec": {"priorityLevelConfiguration": {"name": "nowhere"}, "matchingPrecedence": 500, "rules": []}});
-    let (code, made) = admin.create(SCHEMAS, schema).await;
-    assert_eq!(code, StatusCode::CREATED, "{made}");
+    let (code, created) = admin.create(SCHEMAS, schema).await;
+    assert_eq!(code, StatusCode::CREATED, "{created}");
     let timeout = Instant::now() + Duration::from_secs(30);
     loop {
         let (_, schema) = admin.get(&format!("{SCHEMAS}/lost")).await;
@@ -206,7 +206,7 @@ async fn oversized_requests_are_rejected() {
         (StatusCode::PAYLOAD_TOO_LARGE, &json!("RequestEntityTooLarge")),
         "{status}"
     );
-    let answer = send(
+    let response = send(
         &server,
         None,
         Method::GET,
@@ -215,9 +215,9 @@ async fn oversized_requests_are_rejected() {
         Value::Null,
     )
     .await;
-    assert_eq!(answer.code, StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE);
+    assert_eq!(response.code, StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE);
     assert_eq!(
-        (&answer.body["kind"], &answer.body["code"]),
+        (&response.body["kind"], &response.body["code"]),
         (&json!("Status"), &json!(431))
     );
     let long = format!("/api/v1/pods?labelSelector={}", "x".repeat(65_600));
@@ -259,10 +259,10 @@ async fn raw(client: &TestClient, path: &str) -> (u16, Value) {
     let mut stream = connect(client, "http/1.1").await;
     let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    let code = answer.split(' ').nth(1).unwrap().parse().unwrap();
-    let body = answer.split_once("\r\n\r\n").unwrap().1;
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    let code = response.split(' ').nth(1).unwrap().parse().unwrap();
+    let body = response.split_once("\r\n\r\n").unwrap().1;
     (code, serde_json::from_str(body).unwrap())
 }
 
@@ -342,10 +342,10 @@ async fn requests_are_classified_and_floods_are_isolated() {
         ["noxu", "foo"].map(|name| json!({"kind": "User", "name": name, "apiGroup": "rbac.authorization.k8s.io"}));
     let bind = json!({"metadata": {"name": "view"}, "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "view"},
         "subjects": subjects});
-    let (code, made) = admin
+    let (code, created) = admin
         .create("/apis/rbac.authorization.k8s.io/v1/clusterrolebindings", bind)
         .await;
-    assert_eq!(code, StatusCode::CREATED, "{made}");
+    assert_eq!(code, StatusCode::CREATED, "{created}");
     let maps = "/api/v1/namespaces/default/configmaps";
     for number in 0..40 {
         let map = json!({"metadata": {"name": format!("m{number}")}, "data": {"a": "x".repeat(200_000)}});

@@ -34,8 +34,8 @@ async fn gateway_can_read_only_tls_secrets() {
     let certificate =
         json!({"metadata": {"name": "shop"}, "type": "kubernetes.io/tls", "data": {"tls.crt": "", "tls.key": ""}});
     for secret in [certificate, json!({"metadata": {"name": "password"}})] {
-        let (code, made) = admin.create(secrets, secret).await;
-        assert_eq!(code, StatusCode::CREATED, "{made}");
+        let (code, created) = admin.create(secrets, secret).await;
+        assert_eq!(code, StatusCode::CREATED, "{created}");
     }
     TestPki::load(server.dir.path()).issue("system:keelson-gateway", "keelson:gateways");
     let gateway = server.client("system:keelson-gateway");
@@ -74,7 +74,7 @@ async fn gateway_can_read_only_tls_secrets() {
             ..Default::default()
         };
         let listed = match grpc.list(list).await {
-            Ok(answer) => answer
+            Ok(response) => response
                 .into_inner()
                 .message()
                 .await
@@ -118,13 +118,13 @@ async fn gateway_writes_only_gateway_leases() {
         ("kube-scheduler", StatusCode::FORBIDDEN, StatusCode::FORBIDDEN),
         ("apiserver-10-0-0-9-6443", StatusCode::FORBIDDEN, StatusCode::FORBIDDEN),
     ] {
-        let (code, answer) = gateway.create(leases, lease(name)).await;
-        assert_eq!(code, created, "{answer}");
+        let (code, response) = gateway.create(leases, lease(name)).await;
+        assert_eq!(code, created, "{response}");
         let path = format!("{leases}/{name}");
-        let (code, answer) = gateway
+        let (code, response) = gateway
             .call(Method::PATCH, &path, "application/merge-patch+json", lease(name))
             .await;
-        assert_eq!(code, updated, "{answer}");
+        assert_eq!(code, updated, "{response}");
     }
     server.stop().await;
 }
@@ -161,8 +161,8 @@ async fn gateway_api_is_installed_and_deleted_classes_are_not_recreated() {
     assert_eq!(class["metadata"]["annotations"][default], "true");
     let (_, first) = admin.get(&format!("{CRDS}/{DEFINITION}")).await;
     for path in [GATEWAY_CLASS, &format!("{INGRESS_CLASSES}/keelson")] {
-        let (code, answer) = admin.call(Method::DELETE, path, "", Value::Null).await;
-        assert_eq!(code, StatusCode::OK, "{answer}");
+        let (code, response) = admin.call(Method::DELETE, path, "", Value::Null).await;
+        assert_eq!(code, StatusCode::OK, "{response}");
     }
     server.stop().await;
 

@@ -79,9 +79,9 @@ async fn hottest_requests_keep_their_allocation_counts() {
         let mut counts = Vec::new();
         for i in 10..60 {
             let (path, body, before) = (format!("{path}?fieldManager=test"), body(i), COUNT.get());
-            let (code, answer) = admin.call(method.clone(), &path, content_type, body).await;
+            let (code, response) = admin.call(method.clone(), &path, content_type, body).await;
             counts.push(COUNT.get() - before);
-            assert!(code.is_success(), "{path}: {answer}");
+            assert!(code.is_success(), "{path}: {response}");
         }
         // The first request finds another state, and background tasks add to some.
         let count = *counts[1..].iter().min().unwrap();

@@ -22,8 +22,8 @@ fn named(name: &str, rest: Value) -> Value {
 async fn start() -> (TestApiServer, crate::TestClient) {
     let (server, admin) = TestApiServer::start().await;
     let path = format!("{CORE}/serviceaccounts");
-    let (code, made) = admin.create(&path, named("default", json!({}))).await;
-    assert_eq!(code, 201, "{made}");
+    let (code, created) = admin.create(&path, named("default", json!({}))).await;
+    assert_eq!(code, 201, "{created}");
     (server, admin)
 }
 
@@ -110,12 +110,12 @@ async fn validation_errors_have_messages_and_causes() {
         );
         let causes = status["details"]["causes"].as_array().unwrap();
         for cause in causes {
-            let told = format!(
+            let expected_message = format!(
                 "{}: {}",
                 cause["field"].as_str().unwrap(),
                 cause["message"].as_str().unwrap()
             );
-            assert!(message.contains(&told), "{told}");
+            assert!(message.contains(&expected_message), "{expected_message}");
         }
     }
     // Core Events require fewer fields.
@@ -174,12 +174,12 @@ async fn immutable_fields_cannot_change() {
         assert_eq!(code, 201, "{object}");
         let path = format!("{path}/{}", object["metadata"]["name"].as_str().unwrap());
         match object.at_mut(pointer) {
-            Some(place) => *place = new,
+            Some(target) => *target = new,
             None => object["spec"]["hostNetwork"] = new,
         }
         let (code, status) = http.write(Method::PUT, &path, JSON, object.to_string()).await;
-        let told = status["message"].as_str().unwrap_or("");
-        assert_eq!((code, told.split('\n').next().unwrap_or("")), (422, message), "{path}");
+        let expected_message = status["message"].as_str().unwrap_or("");
+        assert_eq!((code, expected_message.split('\n').next().unwrap_or("")), (422, message), "{path}");
     }
 }
 
@@ -282,11 +282,11 @@ async fn questionable_fields_get_warnings() {
 async fn binding_is_not_a_pod_spec_change() {
     let (server, admin) = start().await;
     let pods = format!("{CORE}/pods");
-    let (_, made) = admin.create(&pods, pod("p", json!({}))).await;
-    assert_eq!(made["metadata"]["generation"], 1, "{made}");
+    let (_, created) = admin.create(&pods, pod("p", json!({}))).await;
+    assert_eq!(created["metadata"]["generation"], 1, "{created}");
     let binding = json!({"metadata": {"name": "p"}, "target": {"kind": "Node", "name": "n"}});
-    let (code, answer) = admin.create(&format!("{pods}/p/binding"), binding).await;
-    assert_eq!(code, 201, "{answer}");
+    let (code, response) = admin.create(&format!("{pods}/p/binding"), binding).await;
+    assert_eq!(code, 201, "{response}");
     let (_, bound) = admin.get(&format!("{pods}/p")).await;
     assert_eq!(
         (&bound["spec"]["nodeName"], &bound["metadata"]["generation"]),
@@ -307,11 +307,11 @@ async fn binding_is_not_a_pod_spec_change() {
     let (at, merge) = (format!("{pods}/p/ephemeralcontainers"), "application/merge-patch+json");
     let debug = |list: Value| json!({"spec": {"ephemeralContainers": list}});
     let one = json!([{"name": "d", "image": "tools"}]);
-    let (code, answer) = admin.call(Method::PATCH, &at, merge, debug(one)).await;
-    assert_eq!(code, 200, "{answer}");
+    let (code, response) = admin.call(Method::PATCH, &at, merge, debug(one)).await;
+    assert_eq!(code, 200, "{response}");
     for none in [json!([]), Value::Null] {
-        let (code, answer) = admin.call(Method::PATCH, &at, merge, debug(none)).await;
-        assert_eq!(code, 422, "{answer}");
+        let (code, response) = admin.call(Method::PATCH, &at, merge, debug(none)).await;
+        assert_eq!(code, 422, "{response}");
     }
     server.stop().await;
 }
@@ -322,7 +322,7 @@ async fn evictions_respect_disruption_budgets() {
     let (pods, merge) = (format!("{CORE}/pods"), "application/merge-patch+json");
     let budgets = "/apis/policy/v1/namespaces/default/poddisruptionbudgets";
     let set = async |path: String, status: Value| {
-        let (code, answer) = admin
+        let (code, response) = admin
             .call(
                 Method::PATCH,
                 &format!("{path}/status"),
@@ -330,7 +330,7 @@ async fn evictions_respect_disruption_budgets() {
                 json!({"status": status}),
             )
             .await;
-        assert_eq!(code, 200, "{answer}");
+        assert_eq!(code, 200, "{response}");
     };
     let evict = async |name: &str| {
         let eviction = json!({"metadata": {"name": name}});
@@ -348,19 +348,19 @@ async fn evictions_respect_disruption_budgets() {
     for name in ["p", "q"] {
         let mut pod = pod(name, json!({}));
         pod["metadata"]["finalizers"] = json!(["example.com/wait"]);
-        let (code, made) = admin.create(&pods, pod).await;
-        assert_eq!(code, 201, "{made}");
+        let (code, created) = admin.create(&pods, pod).await;
+        assert_eq!(code, 201, "{created}");
         set(format!("{pods}/{name}"), running("True")).await;
     }
 
-    let (code, answer) = evict("p").await;
-    assert_eq!(code, 201, "{answer}");
+    let (code, response) = evict("p").await;
+    assert_eq!(code, 201, "{response}");
     let (_, evicted) = admin.get(&format!("{pods}/p")).await;
     assert!(evicted["metadata"]["deletionTimestamp"].is_string(), "{evicted}");
     let conditions = evicted["status"]["conditions"].as_array().unwrap();
-    let told = conditions.iter().find(|c| c["type"] == "DisruptionTarget").unwrap();
+    let condition = conditions.iter().find(|c| c["type"] == "DisruptionTarget").unwrap();
     assert_eq!(
-        (&told["status"], &told["reason"]),
+        (&condition["status"], &condition["reason"]),
         (&json!("True"), &json!("EvictionByEvictionAPI"))
     );
 
@@ -390,13 +390,13 @@ async fn csr_for_system_masters_is_rejected() {
         let request = wanted.serialize_request(&key).unwrap().pem().unwrap();
         let signer = "kubernetes.io/kube-apiserver-client";
         let spec = json!({"signerName": signer, "usages": ["client auth"], "request": STANDARD.encode(request)});
-        let (found, answer) = admin
+        let (found, response) = admin
             .create(path, json!({"metadata": {"generateName": "a-"}, "spec": spec}))
             .await;
-        assert_eq!(found.as_u16(), code, "{answer}");
+        assert_eq!(found.as_u16(), code, "{response}");
         if code == 403 {
             let why = format!("use of {signer} signer with {group} group is not allowed");
-            assert!(answer["message"].as_str().unwrap().ends_with(&why), "{answer}");
+            assert!(response["message"].as_str().unwrap().ends_with(&why), "{response}");
         }
     }
     server.stop().await;
@@ -407,10 +407,10 @@ async fn csr_approval_may_update_more_than_conditions() {
     let (server, admin) = TestApiServer::start().await;
     let path = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
     let spec = json!({"signerName": "test.io/s", "usages": ["any"], "request": include_str!("request.csr").trim()});
-    let (code, made) = admin
+    let (code, created) = admin
         .create(path, json!({"metadata": {"name": "a"}, "spec": spec}))
         .await;
-    assert_eq!(code, 201, "{made}");
+    assert_eq!(code, 201, "{created}");
     let types = |object: &Value| -> Vec<String> {
         let conditions = object["status"]["conditions"].as_array().cloned().unwrap_or_default();
         conditions
@@ -434,9 +434,9 @@ async fn csr_approval_may_update_more_than_conditions() {
         (code.as_u16(), types(&approved)),
         (200, vec!["Checked".into(), "Approved".into()])
     );
-    let (code, noted) = patch("status", &["Approved", "Signed"]).await;
+    let (code, patched) = patch("status", &["Approved", "Signed"]).await;
     assert_eq!(
-        (code.as_u16(), types(&noted)),
+        (code.as_u16(), types(&patched)),
         (200, vec!["Approved".into(), "Signed".into()])
     );
     // The signer cannot approve or deny.

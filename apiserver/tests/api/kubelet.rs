@@ -151,10 +151,10 @@ pub async fn running_pod(admin: &TestClient, port: u16) {
         .await;
     let mut wanted = pod("p");
     wanted["spec"]["nodeName"] = "n".into();
-    let (code, mut made) = admin.create("/api/v1/namespaces/default/pods", wanted).await;
-    assert_eq!(code, StatusCode::CREATED, "{made}");
-    made["status"]["phase"] = "Running".into();
+    let (code, mut created) = admin.create("/api/v1/namespaces/default/pods", wanted).await;
+    assert_eq!(code, StatusCode::CREATED, "{created}");
+    created["status"]["phase"] = "Running".into();
     let path = "/api/v1/namespaces/default/pods/p/status";
-    let written = admin.call(Method::PUT, path, "application/json", made).await;
+    let written = admin.call(Method::PUT, path, "application/json", created).await;
     assert_eq!(written.0, StatusCode::OK, "{}", written.1);
 }

@@ -257,16 +257,16 @@ fn note(name: &str) -> Value {
 
 /// Read-modify-write, retried on conflict with the server's own controllers.
 async fn replace(http: &RawAdminClient<'_>, path: &str, name: &str) -> (u16, Value) {
-    let mut answer = (0, Value::Null);
+    let mut response = (0, Value::Null);
     for _ in 0..5 {
         let (_, mut object) = http.read(path).await;
         object["metadata"]["annotations"][name] = "true".into();
-        answer = http.write(Method::PUT, path, JSON, object.to_string()).await;
-        if answer.0 != 409 {
+        response = http.write(Method::PUT, path, JSON, object.to_string()).await;
+        if response.0 != 409 {
             break;
         }
     }
-    answer
+    response
 }
 
 /// Runs one object through every verb. Returns errors, so that one run reports all failing kinds.
@@ -288,10 +288,10 @@ async fn exercise_verbs(http: &RawAdminClient<'_>, kind: &KindFixture) -> Result
     };
     let selected = format!("labelSelector=walk%3D{}", kind.resource);
 
-    let made = expect("create", http.write(Method::POST, &own, JSON, named("one")).await, 201)?;
+    let created = expect("create", http.write(Method::POST, &own, JSON, named("one")).await, 201)?;
     let one = format!("{own}/one");
     let read = expect("get", http.read(&one).await, 200)?;
-    if read["metadata"]["uid"] != made["metadata"]["uid"] {
+    if read["metadata"]["uid"] != created["metadata"]["uid"] {
         return Err("get: not what was created".into());
     }
     for path in [&own, &all] {
@@ -320,7 +320,7 @@ async fn exercise_verbs(http: &RawAdminClient<'_>, kind: &KindFixture) -> Result
         .await;
     expect("delete", gone, 200)?;
     expect("get of what is gone", http.read(&one).await, 404)?;
-    let from = made["metadata"]["resourceVersion"].as_str().unwrap_or_default();
+    let from = created["metadata"]["resourceVersion"].as_str().unwrap_or_default();
     let watch = format!("{own}?watch=true&timeoutSeconds=1&resourceVersion={from}&{selected}");
     let (_, events) = http.get(&watch, &[]).await;
     let lines = events.split(|b| *b == b'\n').filter(|line| !line.is_empty());
@@ -448,12 +448,12 @@ async fn server_owned_fields_are_set_and_preserved() {
 
     // A Job without labels inherits those of its template, which the server generates.
     let jobs = "/apis/batch/v1/namespaces/default/jobs";
-    let (_, made) = http.write(Method::POST, jobs, JSON, named("j", job())).await;
+    let (_, created) = http.write(Method::POST, jobs, JSON, named("j", job())).await;
     assert_eq!(
-        made["metadata"]["labels"],
-        made["spec"]["template"]["metadata"]["labels"]
+        created["metadata"]["labels"],
+        created["spec"]["template"]["metadata"]["labels"]
     );
-    assert_eq!(made["metadata"]["labels"]["job-name"], "j");
+    assert_eq!(created["metadata"]["labels"]["job-name"], "j");
 
     // An explicit update strategy type gets no further defaults.
     let sets = "/apis/apps/v1/namespaces/default/statefulsets";
@@ -479,9 +479,9 @@ async fn server_owned_fields_are_set_and_preserved() {
     ] {
         range["spec"]["cidrs"] = cidrs;
         range["metadata"]["resourceVersion"] = Value::Null;
-        let answer = http
+        let response = http
             .write(Method::PUT, &format!("{ranges}/r"), JSON, range.to_string())
             .await;
-        assert_eq!(answer.0, code, "{}", answer.1);
+        assert_eq!(response.0, code, "{}", response.1);
     }
 }

@@ -76,14 +76,14 @@ async fn no_op_write_leaves_managed_fields_unchanged() {
             "metadata": {"name": "m", "creationTimestamp": null, "resourceVersion": null}, "data": {"k": "v"}}),
         ),
     ];
-    let mut made = Vec::new();
+    let mut stored_objects = Vec::new();
     for (path, object) in &objects {
         let (code, created) = apply(&http, path, "a", object).await;
         assert_eq!(code, 201, "{created}");
-        made.push(created);
+        stored_objects.push(created);
     }
     next_second().await;
-    for ((path, object), created) in objects.iter().zip(&made) {
+    for ((path, object), created) in objects.iter().zip(&stored_objects) {
         assert_eq!(apply(&http, path, "a", object).await, (200, created.clone()), "apply");
         let (code, put) = http.write(Method::PUT, path, JSON, created.to_string()).await;
         assert_eq!((code, &put), (200, created), "put");
@@ -117,13 +117,13 @@ async fn duplicate_list_items_are_managed_as_one() {
         "env": [env("E", "1"), env("PATH", "/bin"), env("PATH", "$PATH:/x")]}),
     );
     let all = format!("{APPS}/daemonsets?fieldManager=create");
-    let (code, made) = http.write(Method::POST, &all, JSON, body.to_string()).await;
-    assert_eq!(code, 201, "{made}");
+    let (code, stored) = http.write(Method::POST, &all, JSON, body.to_string()).await;
+    assert_eq!(code, 201, "{stored}");
     // Defaulted fields belong to the creator; fields set by admission or the server have no owner.
     let created = "create Update : {\"f:metadata\":{\"f:annotations\":{\".\":{},\"f:deprecated.daemonset.template.generation\":{}}},\"f:spec\":{\"f:revisionHistoryLimit\":{},\"f:selector\":{},\"f:template\":{\"f:metadata\":{\"f:labels\":{\".\":{},\"f:app\":{}}},\"f:spec\":{\"f:containers\":{\"k:{\\\"name\\\":\\\"c\\\"}\":{\".\":{},\"f:env\":{\".\":{},\"k:{\\\"name\\\":\\\"E\\\"}\":{\".\":{},\"f:name\":{},\"f:value\":{}},\"k:{\\\"name\\\":\\\"PATH\\\"}\":{}},\"f:image\":{},\"f:imagePullPolicy\":{},\"f:name\":{},\"f:ports\":{\".\":{},\"k:{\\\"containerPort\\\":1,\\\"protocol\\\":\\\"TCP\\\"}\":{\".\":{},\"f:containerPort\":{},\"f:name\":{},\"f:protocol\":{}},\"k:{\\\"containerPort\\\":80,\\\"protocol\\\":\\\"TCP\\\"}\":{}},\"f:resources\":{},\"f:terminationMessagePath\":{},\"f:terminationMessagePolicy\":{}}},\"f:dnsPolicy\":{},\"f:restartPolicy\":{},\"f:schedulerName\":{},\"f:securityContext\":{},\"f:terminationGracePeriodSeconds\":{}}},\"f:updateStrategy\":{\"f:rollingUpdate\":{\".\":{},\"f:maxSurge\":{},\"f:maxUnavailable\":{}},\"f:type\":{}}}}";
-    assert_eq!(managers(&made), [created]);
+    assert_eq!(managers(&stored), [created]);
     let annotation = "deprecated.daemonset.template.generation";
-    assert_eq!(made["metadata"]["annotations"][annotation], "1");
+    assert_eq!(stored["metadata"]["annotations"][annotation], "1");
     // Other entries are added alongside them.
     let more = daemon(json!({"name": "c", "image": "i", "ports": [port("z", 443)], "env": [env("HOME", "/")]}));
     let (code, both) = apply(&http, &path, "apply", &more).await;
@@ -171,10 +171,10 @@ async fn entries_may_be_rewritten_but_not_through_a_subresource() {
         pod
     };
     let spec = json!({"spec": {"containers": [{"name": "c", "image": "i"}]}});
-    let (code, made) = apply(&http, &path, "first", &pod(spec)).await;
-    assert_eq!(code, 201, "{made}");
+    let (code, created) = apply(&http, &path, "first", &pod(spec)).await;
+    assert_eq!(code, 201, "{created}");
     let first = "first Apply : {\"f:spec\":{\"f:containers\":{\"k:{\\\"name\\\":\\\"c\\\"}\":{\".\":{},\"f:image\":{},\"f:name\":{}}}}}";
-    assert_eq!(managers(&made), [first]);
+    assert_eq!(managers(&created), [first]);
     // The status has its own managers, and those that a client sends are ignored.
     let label = |name: &str| pod(json!({"metadata": {"name": "p", "labels": {name: "x"}}}));
     apply(&http, &path, "m", &label("a")).await;
@@ -242,8 +242,8 @@ async fn another_manager_may_complete_a_reference() {
         "capacity": {"storage": "16Mi"}, "hostPath": {"path": "/x"}, "claimRef": claim}})
     };
     let claim = json!({"name": "c", "namespace": "default"});
-    let (code, made) = apply(&http, path, "owner", &volume(claim.clone())).await;
-    assert_eq!(code, 201, "{made}");
+    let (code, created) = apply(&http, path, "owner", &volume(claim.clone())).await;
+    assert_eq!(code, 201, "{created}");
     let bound = r#"{"spec":{"claimRef":{"uid":"u","resourceVersion":"5"}}}"#;
     http.write(Method::PATCH, &format!("{path}?fieldManager=binder"), MERGE, bound)
         .await;
@@ -265,10 +265,10 @@ async fn large_object_drops_managed_fields() {
     let object =
         |data: Value| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "m"}, "data": data});
     let path = format!("{MAPS}/m");
-    let (code, made) = http
+    let (code, created) = http
         .write(Method::POST, MAPS, JSON, object(data("A").into()).to_string())
         .await;
-    assert_eq!((code, managers(&made)), (201, Vec::new()));
+    assert_eq!((code, managers(&created)), (201, Vec::new()));
     let mut map = object(Value::Null);
     map.as_object_mut().unwrap().remove("data");
     let (code, status) = apply(&http, &path, "a", &map).await;
@@ -307,7 +307,7 @@ fn kinds_with_status() -> Vec<(&'static str, &'static str, Value, Value, Value, 
     let spec = |spec: Value| json!({"spec": spec});
     let balancer = |ip: &str| json!({"loadBalancer": {"ingress": [{"ip": ip}]}});
     let target = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "w"});
-    let scaler = |most: i32| spec(json!({"maxReplicas": most, "scaleTargetRef": target}));
+    let scaler = |max_replicas: i32| spec(json!({"maxReplicas": max_replicas, "scaleTargetRef": target}));
     let volume = |size: &str| {
         spec(json!({"accessModes": ["ReadWriteOnce"], "capacity": {"storage": size}, "hostPath": {"path": "/x"}}))
     };
@@ -490,10 +490,10 @@ async fn object_writer_does_not_own_status() {
             object
         };
         let (one, two) = (object(spec, &status), object(other_spec, &other_status));
-        let (code, made) = apply(&http, &path, "one", &one).await;
-        assert_eq!(code, 201, "{names}: {made}");
-        let (code, made) = apply(&http, &format!("{path}/status"), "two", &two).await;
-        assert_eq!(code, 200, "{names}: {made}");
+        let (code, created) = apply(&http, &path, "one", &one).await;
+        assert_eq!(code, 201, "{names}: {created}");
+        let (code, created) = apply(&http, &format!("{path}/status"), "two", &two).await;
+        assert_eq!(code, 200, "{names}: {created}");
         // Each manager conflicts only on the fields that the other wrote.
         let (code, conflict) = apply(&http, &path, "two", &two).await;
         let own = |conflict: &Value, field: &str| {

@@ -176,8 +176,8 @@ impl FailoverClient {
         let stream = tls.connect(name, tcp).await;
         let stream = TokioIo::new(stream.map_err(|e| format!("handshake: {e}"))?);
         if self.http2 {
-            let made = http2::handshake(TokioExecutor::new(), stream).await;
-            let (sender, connection) = made.map_err(|e| e.to_string())?;
+            let handshake = http2::handshake(TokioExecutor::new(), stream).await;
+            let (sender, connection) = handshake.map_err(|e| e.to_string())?;
             tokio::spawn(connection);
             return Ok(HttpSender::Two(sender));
         }
@@ -227,16 +227,16 @@ impl FailoverClient {
             body.to_string()
         });
         let start = Instant::now();
-        let mut answer = self.ask(&method, path, &body).await;
-        if let Err(first) = &answer {
+        let mut response = self.ask(&method, path, &body).await;
+        if let Err(first) = &response {
             let first = first.clone();
             self.retried += 1;
             self.at = (self.at + 1) % self.ports.len();
-            answer = self.ask(&method, path, &body).await;
-            answer = answer.map_err(|second| format!("{method} {path}: {first}, then {second}"));
+            response = self.ask(&method, path, &body).await;
+            response = response.map_err(|second| format!("{method} {path}: {first}, then {second}"));
         }
         self.slowest = self.slowest.max(start.elapsed());
-        answer
+        response
     }
 
     /// Writes, reads and deletes objects, each step on the next server, until `done`. Returns the request count and the
@@ -339,12 +339,12 @@ async fn three_servers_serve_one_consistent_api() {
     // Read-after-write holds across servers without a resourceVersion.
     for round in 0..9 {
         let name = format!("r{round}");
-        let (code, made) = clients[round % 3].create(MAPS, map(&name)).await;
-        assert_eq!(code, StatusCode::CREATED, "{made}");
+        let (code, created) = clients[round % 3].create(MAPS, map(&name)).await;
+        assert_eq!(code, StatusCode::CREATED, "{created}");
         for client in &clients {
             assert_eq!(
                 client.get(&format!("{MAPS}/{name}")).await,
-                (StatusCode::OK, made.clone())
+                (StatusCode::OK, created.clone())
             );
             let (_, list) = client.get(MAPS).await;
             assert_eq!(list["items"].as_array().map(Vec::len), Some(round + 1));
@@ -427,8 +427,8 @@ async fn allocations(clients: &[Arc<TestClient>]) {
 async fn expiry(clients: &[Arc<TestClient>]) {
     const EVENTS: &str = "/api/v1/namespaces/default/events";
     let event = json!({"metadata": {"name": "e"}, "involvedObject": {"kind": "Pod", "namespace": "default", "name": "p"}, "reason": "Tested", "type": "Normal"});
-    let (code, made) = clients[0].create(EVENTS, event).await;
-    assert_eq!(code, StatusCode::CREATED, "{made}");
+    let (code, created) = clients[0].create(EVENTS, event).await;
+    assert_eq!(code, StatusCode::CREATED, "{created}");
     let start = Instant::now();
     for client in clients {
         while client.get(&format!("{EVENTS}/e")).await.0 != StatusCode::NOT_FOUND {
@@ -445,8 +445,8 @@ async fn definitions(clients: &[Arc<TestClient>]) {
         "spec": {"group": "a.example", "scope": "Namespaced", "names": {"plural": "foos", "kind": "Foo"}, "versions": [
             {"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}}}]}});
     let path = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
-    let (code, made) = clients[2].create(path, definition).await;
-    assert_eq!(code, StatusCode::CREATED, "{made}");
+    let (code, created) = clients[2].create(path, definition).await;
+    assert_eq!(code, StatusCode::CREATED, "{created}");
     let start = Instant::now();
     for client in clients {
         while client.get("/apis/a.example/v1/namespaces/default/foos").await.0 != StatusCode::OK {
@@ -457,10 +457,10 @@ async fn definitions(clients: &[Arc<TestClient>]) {
     tracing::info!("custom resource served by all after {:?}", start.elapsed());
     for (index, client) in clients.iter().enumerate() {
         let object = json!({"apiVersion": "a.example/v1", "kind": "Foo", "metadata": {"name": format!("f{index}")}});
-        let made = client
+        let created = client
             .create("/apis/a.example/v1/namespaces/default/foos", object)
             .await;
-        assert_eq!(made.0, StatusCode::CREATED, "{}", made.1);
+        assert_eq!(created.0, StatusCode::CREATED, "{}", created.1);
     }
 }
 

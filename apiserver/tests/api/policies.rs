@@ -33,8 +33,8 @@ fn binding(name: &str, policy: &str, more: Value) -> Value {
 }
 
 async fn create(admin: &TestClient, path: &str, object: Value) {
-    let (code, answer) = admin.create(path, object).await;
-    assert_eq!(code, StatusCode::CREATED, "{answer}");
+    let (code, response) = admin.create(path, object).await;
+    assert_eq!(code, StatusCode::CREATED, "{response}");
 }
 
 fn labelled(name: &str, labels: Value) -> Value {
@@ -330,12 +330,12 @@ async fn type_check_warnings_appear_in_status() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     };
     let warnings = status["typeChecking"]["expressionWarnings"].as_array().unwrap();
-    let places: Vec<&str> = warnings
+    let field_refs: Vec<&str> = warnings
         .iter()
         .map(|warning| warning["fieldRef"].as_str().unwrap())
         .collect();
     assert_eq!(
-        places,
+        field_refs,
         [
             "spec.validations[0].expression",
             "spec.validations[2].expression",
@@ -520,14 +520,14 @@ async fn policies_are_reinvoked_and_errors_are_reported() {
         policy["spec"]["failurePolicy"] = json!(if ignored { "Ignore" } else { "Fail" });
         create(&admin, MUTATING, policy).await;
         create(&admin, MUTATING_BINDINGS, mutating_binding("p")).await;
-        let (got, answer) = admin.create(&format!("{secrets}?dryRun=All"), secret.clone()).await;
+        let (got, response) = admin.create(&format!("{secrets}?dryRun=All"), secret.clone()).await;
         assert_eq!(
-            (got.as_u16(), answer["message"].as_str().unwrap_or("")),
+            (got.as_u16(), response["message"].as_str().unwrap_or("")),
             (code, message),
-            "{answer}"
+            "{response}"
         );
         if code == 403 {
-            assert_eq!(answer["reason"], "Invalid");
+            assert_eq!(response["reason"], "Invalid");
         }
         for path in [MUTATING, MUTATING_BINDINGS] {
             admin.call(Method::DELETE, &format!("{path}/p"), "", Value::Null).await;

@@ -55,7 +55,7 @@ async fn backend(ip: IpAddr) -> SocketAddr {
                 }
                 let path = first.split(' ').nth(1).unwrap_or("").to_owned();
                 let page = format!("<a href=\"/x\">{path}</a>");
-                let answer = match path.as_str() {
+                let response = match path.as_str() {
                     _ if upgrade => format!(
                         "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: echo\r\nX-Offered: {offered}\r\n\r\n"
                     ),
@@ -68,7 +68,7 @@ async fn backend(ip: IpAddr) -> SocketAddr {
                         page.len()
                     ),
                 };
-                stream.write_all(answer.as_bytes()).await.unwrap();
+                stream.write_all(response.as_bytes()).await.unwrap();
                 let mut buffer = [0; 64];
                 if !upgrade {
                     return;
@@ -125,9 +125,9 @@ async fn unreachable_backend_is_reported() {
         (format!("{pods}/ftp:p:1/proxy/"), 400, "invalid pod request \"ftp:p:1\""),
         ("/api/v1/nodes/none/proxy/".into(), 404, "nodes \"none\" not found"),
     ] {
-        let (got, answer) = admin.get(&path).await;
+        let (got, response) = admin.get(&path).await;
         assert_eq!(
-            (got.as_u16(), answer["message"].as_str().unwrap_or("")),
+            (got.as_u16(), response["message"].as_str().unwrap_or("")),
             (code, message),
             "{path}"
         );
@@ -160,9 +160,9 @@ async fn proxy_to_local_host_is_rejected() {
             .call(Method::PATCH, &format!("{nodes}/n/status"), merge, status)
             .await;
         assert_eq!(code, StatusCode::OK, "{node}");
-        let (code, answer) = admin.get(&format!("{nodes}/n:{own}/proxy/")).await;
+        let (code, response) = admin.get(&format!("{nodes}/n:{own}/proxy/")).await;
         assert_eq!(
-            (code.as_u16(), &answer["message"]),
+            (code.as_u16(), &response["message"]),
             (400, &json!("address not allowed")),
             "{address}"
         );
@@ -172,9 +172,9 @@ async fn proxy_to_local_host_is_rejected() {
         .call(Method::PATCH, &format!("{pods}/p/status"), merge, status)
         .await;
     assert_eq!(code, StatusCode::OK, "{changed}");
-    let (code, answer) = admin.get(&format!("{pods}/p:{own}/proxy/")).await;
+    let (code, response) = admin.get(&format!("{pods}/p:{own}/proxy/")).await;
     assert_eq!(
-        (code.as_u16(), &answer["message"]),
+        (code.as_u16(), &response["message"]),
         (400, &json!("address not allowed"))
     );
     server.stop().await;
@@ -192,10 +192,10 @@ async fn requests_and_upgrades_are_proxied() {
     admin.create("/api/v1/namespaces/default/services", service).await;
     let slice = json!({"metadata": {"name": "s-1", "labels": {"kubernetes.io/service-name": "s"}}, "addressType": "IPv4",
         "ports": [{"name": "web", "port": backend.port(), "protocol": "TCP"}], "endpoints": [{"addresses": [ip.to_string()]}]});
-    let (code, made) = admin
+    let (code, created) = admin
         .create("/apis/discovery.k8s.io/v1/namespaces/default/endpointslices", slice)
         .await;
-    assert_eq!(code, StatusCode::CREATED, "{made}");
+    assert_eq!(code, StatusCode::CREATED, "{created}");
     let proxy = "/api/v1/namespaces/default/services/s:80/proxy";
 
     let (code, headers, _) = text(&admin, Method::GET, &format!("{proxy}?q=1")).await;

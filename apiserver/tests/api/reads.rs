@@ -553,11 +553,11 @@ async fn browser_can_watch_over_websocket() {
          sec-websocket-version: 13\r\nsec-websocket-key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n"
     );
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     // The connection may end without a TLS close_notify.
-    let _ = stream.read_to_end(&mut answer).await;
-    let end = answer.windows(4).position(|w| w == b"\r\n\r\n").unwrap() + 4;
-    let (head, frames) = answer.split_at(end);
+    let _ = stream.read_to_end(&mut response).await;
+    let end = response.windows(4).position(|w| w == b"\r\n\r\n").unwrap() + 4;
+    let (head, frames) = response.split_at(end);
     let head = String::from_utf8_lossy(head);
     assert!(head.starts_with("HTTP/1.1 101"), "{head}");
     assert!(head.contains("s3pPLMBiTxaQ9kYGzzhZRbK+xOo="), "{head}");

@@ -23,21 +23,21 @@ pub struct FakeHttpsServer {
 
 impl FakeHttpsServer {
     /// Serves `https://localhost:<port>`; its CA is `ca.crt` in `dir`.
-    pub fn start(answer: impl Fn(&str, Value) -> (u16, Value) + Send + Sync + 'static) -> FakeHttpsServer {
+    pub fn start(respond: impl Fn(&str, Value) -> (u16, Value) + Send + Sync + 'static) -> FakeHttpsServer {
         let dir = tempfile::tempdir().unwrap();
         let files = TestPki::new(dir.path(), "ca").issue("remote", "remotes");
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let tls = ServerTls::load(files, ClientAuth::Requested).unwrap();
         let shutdown = Shutdown::new();
-        let answer = Arc::new(answer);
+        let respond = Arc::new(respond);
         tokio::spawn(daemon::http::serve(
             listener,
             tls.config(&["http/1.1"]).unwrap(),
             ServerLimits::default(),
             shutdown.clone(),
             move |request: Request<Incoming>| {
-                let answer = answer.clone();
+                let respond = respond.clone();
                 async move {
                     let path = request.uri().path().to_owned();
                     let body = request
@@ -46,7 +46,7 @@ impl FakeHttpsServer {
                         .await
                         .map(|b| b.to_bytes())
                         .unwrap_or_default();
-                    let (code, value) = answer(&path, serde_json::from_slice(&body).unwrap_or(Value::Null));
+                    let (code, value) = respond(&path, serde_json::from_slice(&body).unwrap_or(Value::Null));
                     let body = match value {
                         Value::String(text) => text,
                         value => value.to_string(),

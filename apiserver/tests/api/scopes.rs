@@ -27,15 +27,15 @@ fn encoded(group: &str, resource: &str, object: &Value) -> bytes::Bytes {
 /// Grants bob a role in the namespace `default`, and waits until it takes effect.
 async fn allow(server: &TestApiServer, admin: &TestClient, role: Value, rules: Value, proof: &str) -> TestClient {
     if !rules.is_null() {
-        let made = json!({"metadata": {"name": "r"}, "rules": rules});
-        let (code, made) = admin.create(&format!("{RBAC}/namespaces/default/roles"), made).await;
-        assert_eq!(code, 201, "{made}");
+        let body = json!({"metadata": {"name": "r"}, "rules": rules});
+        let (code, body) = admin.create(&format!("{RBAC}/namespaces/default/roles"), body).await;
+        assert_eq!(code, 201, "{body}");
     }
     let binding = json!({"metadata": {"name": "bob"}, "roleRef": role, "subjects": [{"kind": "User", "name": "bob"}]});
-    let (code, made) = admin
+    let (code, body) = admin
         .create(&format!("{RBAC}/namespaces/default/rolebindings"), binding)
         .await;
-    assert_eq!(code, 201, "{made}");
+    assert_eq!(code, 201, "{body}");
     let (bob, timeout) = (server.client("bob"), Instant::now() + Duration::from_secs(30));
     while bob.get(proof).await.0 == 403 {
         assert!(Instant::now() < timeout, "the role does not count");
@@ -77,8 +77,8 @@ async fn namespace_admin_has_no_access_elsewhere() {
         ..Default::default()
     };
     // There are none in a namespace, whatever the cluster has.
-    let (code, made) = admin.create("/api/v1/nodes", json!({"metadata": {"name": "n"}})).await;
-    assert_eq!(code, 201, "{made}");
+    let (code, created) = admin.create("/api/v1/nodes", json!({"metadata": {"name": "n"}})).await;
+    assert_eq!(code, 201, "{created}");
     let mut found = grpc.list(all).await.unwrap().into_inner();
     let found = found.message().await.unwrap().unwrap();
     assert!(found.objects.is_empty() && found.resource_version != "0", "{found:?}");
@@ -86,11 +86,11 @@ async fn namespace_admin_has_no_access_elsewhere() {
     let other = "/api/v1/namespaces/default/namespaces/prod";
     for method in [Method::GET, Method::DELETE, Method::PATCH] {
         let label = json!({"metadata": {"labels": {"a": "b"}}});
-        let (code, answer) = bob
+        let (code, response) = bob
             .call(method.clone(), other, "application/merge-patch+json", label)
             .await;
-        assert_eq!(code, 404, "{method}: {answer}");
-        assert_eq!(answer["message"], "the server could not find the requested resource");
+        assert_eq!(code, 404, "{method}: {response}");
+        assert_eq!(response["message"], "the server could not find the requested resource");
     }
     assert_eq!(bob.get("/api/v1/namespaces/default/namespaces").await.0, 404);
     let (code, prod) = admin.get("/api/v1/namespaces/prod").await;
@@ -149,15 +149,15 @@ async fn subresource_access_does_not_grant_the_rest() {
     }
 
     // Permission to scale does not allow setting labels or owners in the same apply.
-    let wish = json!({"apiVersion": "autoscaling/v1", "kind": "Scale", "metadata": {"name": "web", "labels": {"x": "y"}}, "spec": {"replicas": 2}});
+    let scale_patch = json!({"apiVersion": "autoscaling/v1", "kind": "Scale", "metadata": {"name": "web", "labels": {"x": "y"}}, "spec": {"replicas": 2}});
     let path = format!("{scale}?fieldManager=rest&force=true");
-    let (code, answer) = bob
-        .call(Method::PATCH, &path, "application/apply-patch+yaml", wish.clone())
+    let (code, response) = bob
+        .call(Method::PATCH, &path, "application/apply-patch+yaml", scale_patch.clone())
         .await;
     assert_eq!(
-        (code.as_u16(), &answer["spec"]["replicas"]),
+        (code.as_u16(), &response["spec"]["replicas"]),
         (200, &json!(2)),
-        "{answer}"
+        "{response}"
     );
     let apply = |patch: Value| PatchRequest {
         resource: resource("apps", "deployments"),
@@ -172,7 +172,7 @@ async fn subresource_access_does_not_grant_the_rest() {
     };
     let object = json!({"apiVersion": "apps/v1", "kind": "Deployment", "spec": {"paused": true}});
     assert!(grpc.patch(apply(object)).await.is_err(), "no Scale");
-    let mut more = wish;
+    let mut more = scale_patch;
     more["spec"]["replicas"] = json!(3);
     grpc.patch(apply(more)).await.unwrap();
     let (_, web) = admin.get(&format!("{apps}/deployments/web")).await;
@@ -225,12 +225,12 @@ async fn permission_for_one_name_cannot_create_another() {
         assert_eq!(refused.code(), Code::PermissionDenied, "{name:?} {object}: {refused}");
     }
     // A PUT has the name in its path, before the object is decoded, and may create the named object.
-    let (code, made) = bob.call(Method::PUT, &mine, "application/json", map("mine")).await;
-    assert_eq!(code, 404, "{made}");
+    let (code, created) = bob.call(Method::PUT, &mine, "application/json", map("mine")).await;
+    assert_eq!(code, 404, "{created}");
     let path = format!("{mine}?fieldManager=t");
-    let (code, made) = bob
+    let (code, created) = bob
         .call(Method::PATCH, &path, "application/apply-patch+yaml", map("mine"))
         .await;
-    assert_eq!(code, 201, "{made}");
+    assert_eq!(code, 201, "{created}");
     server.stop().await;
 }

@@ -39,17 +39,17 @@ pub(super) async fn websocket(client: &TestClient, path: &str, protocols: &str) 
 
 /// Reads all messages up to a clean close.
 pub(super) async fn rest(mut socket: Socket) -> Vec<Message> {
-    let mut heard = Vec::new();
+    let mut received = Vec::new();
     while let Some(message) = socket.next().await {
         match message.unwrap() {
             Message::Close(frame) => {
                 assert_eq!(frame.map(|frame| u16::from(frame.code)), Some(1000));
-                return heard;
+                return received;
             }
-            message => heard.push(message),
+            message => received.push(message),
         }
     }
-    panic!("the connection ended without a word after {heard:?}");
+    panic!("the connection ended without a word after {received:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -83,20 +83,20 @@ async fn logs_and_commands_stream_over_websocket() {
         let (mut socket, chosen) = websocket(&admin, &exec, protocol).await;
         assert_eq!(chosen, protocol);
         socket.send(Message::binary(&b"\0hello"[..])).await.unwrap();
-        let heard = async |socket: &mut Socket| loop {
+        let received = async |socket: &mut Socket| loop {
             let message = socket.next().await.unwrap().unwrap().into_data();
             if message.len() > 1 {
                 return message;
             }
         };
-        assert_eq!(heard(&mut socket).await, &b"\x01hello"[..], "{protocol}");
+        assert_eq!(received(&mut socket).await, &b"\x01hello"[..], "{protocol}");
         socket
             .send(Message::binary(&b"\x04{\"Width\":80,\"Height\":24}"[..]))
             .await
             .unwrap();
-        assert_eq!(heard(&mut socket).await, &b"\x0280x24"[..], "{protocol}");
+        assert_eq!(received(&mut socket).await, &b"\x0280x24"[..], "{protocol}");
         socket.send(Message::binary(end)).await.unwrap();
-        let status = heard(&mut socket).await;
+        let status = received(&mut socket).await;
         assert_eq!(status[0], 3, "{protocol}");
         let status: Value = serde_json::from_slice(&status[1..]).unwrap();
         assert_eq!(status["details"]["causes"][0]["message"], "3", "{protocol}");

@@ -218,11 +218,11 @@ async fn every_kind_has_its_columns() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     let listed = api::resources::all().iter().filter(|kind| kind.verbs.contains(&"list"));
     for kind in listed {
-        let known = COLUMNS
+        let is_listed = COLUMNS
             .iter()
             .any(|(path, _)| path.ends_with(&format!("/{}", kind.resource)));
         assert!(
-            known || kind.resource.starts_with("mutatingadmission"),
+            is_listed || kind.resource.starts_with("mutatingadmission"),
             "{}",
             kind.resource
         );

@@ -32,10 +32,10 @@ pub struct TestTlsServer {
     pub bundle: String,
 }
 
-/// Serves `answer` under these names until the test ends.
+/// Serves `respond` under these names until the test ends.
 pub async fn serve(
     names: &[&str],
-    answer: impl Fn(ReceivedRequest) -> CannedResponse + Send + Sync + 'static,
+    respond: impl Fn(ReceivedRequest) -> CannedResponse + Send + Sync + 'static,
 ) -> TestTlsServer {
     let mut params = CertificateParams::new(names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>()).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -50,13 +50,13 @@ pub async fn serve(
         .unwrap();
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let (acceptor, answer) = (tokio_rustls::TlsAcceptor::from(Arc::new(config)), Arc::new(answer));
+    let (acceptor, respond) = (tokio_rustls::TlsAcceptor::from(Arc::new(config)), Arc::new(respond));
     tokio::spawn(async move {
         while let Ok((tcp, _)) = listener.accept().await {
-            let (acceptor, answer) = (acceptor.clone(), answer.clone());
+            let (acceptor, respond) = (acceptor.clone(), respond.clone());
             tokio::spawn(async move {
                 let Ok(tls) = acceptor.accept(tcp).await else { return };
-                let service = service_fn(move |request| handle(request, answer.clone()));
+                let service = service_fn(move |request| handle(request, respond.clone()));
                 let builder = hyper::server::conn::http1::Builder::new();
                 let _ = builder.serve_connection(TokioIo::new(tls), service).await;
             });
@@ -70,16 +70,16 @@ pub async fn serve(
 
 async fn handle(
     request: http::Request<hyper::body::Incoming>,
-    answer: Arc<impl Fn(ReceivedRequest) -> CannedResponse>,
+    respond: Arc<impl Fn(ReceivedRequest) -> CannedResponse>,
 ) -> Result<http::Response<Full<Bytes>>, Infallible> {
     let (parts, body) = request.into_parts();
-    let asked = ReceivedRequest {
+    let request = ReceivedRequest {
         method: parts.method,
         path: parts.uri.path_and_query().map_or("/", |p| p.as_str()).to_owned(),
         headers: parts.headers,
         body: body.collect().await.map(|body| body.to_bytes()).unwrap_or_default(),
     };
-    let (status, headers, body) = answer(asked);
+    let (status, headers, body) = respond(request);
     let mut response = http::Response::builder().status(status);
     for (name, value) in headers {
         response = response.header(name, value);

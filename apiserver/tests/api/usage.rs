@@ -52,22 +52,22 @@ async fn node_and_pod_metrics_are_served() {
         assert_eq!(pods["items"], json!([]), "{path}");
     }
 
-    let (code, answer) = admin.get(&format!("{ROOT}/nodes/silent")).await;
+    let (code, response) = admin.get(&format!("{ROOT}/nodes/silent")).await;
     let expected = (
         StatusCode::NOT_FOUND,
         json!("nodes.metrics.k8s.io \"silent\" not found"),
     );
-    assert_eq!((code, answer["message"].clone()), expected);
+    assert_eq!((code, response["message"].clone()), expected);
     for (method, path, expected) in [
         (Method::GET, "deployments", StatusCode::NOT_FOUND),
         (Method::GET, "namespaces/default/nodes", StatusCode::NOT_FOUND),
         (Method::DELETE, "nodes/n", StatusCode::METHOD_NOT_ALLOWED),
         (Method::GET, "pods?labelSelector=a%20b%20c", StatusCode::BAD_REQUEST),
     ] {
-        let answer = admin
+        let response = admin
             .call(method, &format!("{ROOT}/{path}"), "application/json", Value::Null)
             .await;
-        assert_eq!(answer.0, expected, "{path}: {}", answer.1);
+        assert_eq!(response.0, expected, "{path}: {}", response.1);
     }
 
     // An APIService for the group takes precedence.
@@ -75,8 +75,8 @@ async fn node_and_pod_metrics_are_served() {
         "spec": {"group": "metrics.k8s.io", "version": "v1beta1", "groupPriorityMinimum": 100, "versionPriority": 100,
             "insecureSkipTLSVerify": true, "service": {"namespace": "kube-system", "name": "metrics-server"}}});
     let services = "/apis/apiregistration.k8s.io/v1/apiservices";
-    let (code, made) = admin.create(services, service).await;
-    assert_eq!(code, StatusCode::CREATED, "{made}");
+    let (code, created) = admin.create(services, service).await;
+    assert_eq!(code, StatusCode::CREATED, "{created}");
     until(&admin, &format!("{ROOT}/nodes"), |code, _| {
         code == StatusCode::SERVICE_UNAVAILABLE
     })

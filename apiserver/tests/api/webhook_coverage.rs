@@ -240,11 +240,11 @@ impl CoverageRun {
     }
 
     async fn send(&mut self, method: Method, path: &str, kind: &str, body: Value) -> Value {
-        let (code, answer) = self.admin.call(method.clone(), path, kind, body).await;
+        let (code, response) = self.admin.call(method.clone(), path, kind, body).await;
         if !code.is_success() {
-            self.faults.push(format!("{method} {path}: {answer}"));
+            self.faults.push(format!("{method} {path}: {response}"));
         }
-        answer
+        response
     }
 
     /// Read-modify-write, retried on conflict.
@@ -253,10 +253,10 @@ impl CoverageRun {
             let mut object = self.admin.get(from).await.1;
             object["metadata"]["annotations"]["updated"] = json!(to);
             self.hooks.take();
-            let (code, answer) = self.admin.call(Method::PUT, to, "application/json", object).await;
+            let (code, response) = self.admin.call(Method::PUT, to, "application/json", object).await;
             if code != StatusCode::CONFLICT {
                 if !code.is_success() {
-                    self.faults.push(format!("PUT {to}: {answer}"));
+                    self.faults.push(format!("PUT {to}: {response}"));
                 }
                 return;
             }
@@ -277,7 +277,7 @@ impl CoverageRun {
 
     /// Checks the reviews received since the last call.
     fn check(&mut self, expected: ExpectedReview<'_>) {
-        let asked = self.hooks.take();
+        let received = self.hooks.take();
         let served = expected.served;
         let what = format!(
             "{} {} {}/{}",
@@ -307,7 +307,7 @@ impl CoverageRun {
                     && request["operation"] == expected.operation
                     && request["name"].as_str().unwrap_or("") == expected.name
             };
-            let of_path = asked.iter().filter(|(asked, _)| asked.split('?').next() == Some(path));
+            let of_path = received.iter().filter(|(received, _)| received.split('?').next() == Some(path));
             let found = of_path.map(|(_, request)| request).find(|request| matches(request));
             let Some(request) = found else {
                 if !exempt {
@@ -360,7 +360,7 @@ impl CoverageRun {
             old,
             options,
         };
-        let has = |verb: &str| served.verbs.iter().any(|known| known == verb);
+        let has = |verb: &str| served.verbs.iter().any(|served_verb| served_verb == verb);
         if served.resource == "bindings" {
             return self.pod(served, &collection).await;
         }
@@ -449,7 +449,7 @@ impl CoverageRun {
             old,
             options,
         };
-        let has = |verb: &str| served.verbs.iter().any(|known| known == verb);
+        let has = |verb: &str| served.verbs.iter().any(|served_verb| served_verb == verb);
         match served.subresource.as_str() {
             "log" => return,
             "binding" | "eviction" => return self.pod(served, &path).await,
@@ -507,10 +507,10 @@ async fn define(admin: &TestClient) {
     let definition = json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
         "metadata": {"name": "pandas.bears.test.io"}, "spec": {"group": "bears.test.io", "scope": "Cluster",
             "names": {"plural": "pandas", "kind": "Panda"}, "versions": [version("v1"), version("v3")]}});
-    let (code, made) = admin
+    let (code, created) = admin
         .create("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", definition)
         .await;
-    assert_eq!(code, StatusCode::CREATED, "{made}");
+    assert_eq!(code, StatusCode::CREATED, "{created}");
     eventually(admin, "/apis/bears.test.io/v3/pandas", |list| {
         list["kind"] == "PandaList"
     })
@@ -540,8 +540,8 @@ async fn every_write_calls_the_webhooks() {
         .await;
     let mut first: Vec<DiscoveredResource> = Vec::new();
     for served in &all {
-        let same = |known: &&DiscoveredResource| {
-            (&known.resource, &known.subresource) == (&served.resource, &served.subresource)
+        let same = |other: &&DiscoveredResource| {
+            (&other.resource, &other.subresource) == (&served.resource, &served.subresource)
         };
         if first.iter().find(same).is_none() {
             first.push(served.clone());
@@ -557,10 +557,10 @@ async fn every_write_calls_the_webhooks() {
     });
     let named: Value = named.collect();
     let every = json!([{"operations": ["*"], "apiGroups": ["*"], "apiVersions": ["*"], "resources": ["*/*"]}]);
-    for (path, way) in [(MUTATING, "mutate"), (VALIDATING, "validate")] {
+    for (path, phase) in [(MUTATING, "mutate"), (VALIDATING, "validate")] {
         let hook = |form: &str, rules: &Value, version: &str| {
             hooks.hook(
-                &format!("/{form}/{way}"),
+                &format!("/{form}/{phase}"),
                 &[],
                 json!({"rules": rules, "admissionReviewVersions": [version]}),
             )

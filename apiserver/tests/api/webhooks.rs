@@ -23,9 +23,9 @@ pub struct FakeWebhookServer {
 }
 
 impl FakeWebhookServer {
-    pub async fn start(answer: impl Fn(&str, &Value) -> Value + Send + Sync + 'static) -> Self {
-        let asked: Arc<Mutex<Vec<(String, Value)>>> = Arc::default();
-        let seen = asked.clone();
+    pub async fn start(respond: impl Fn(&str, &Value) -> Value + Send + Sync + 'static) -> Self {
+        let received: Arc<Mutex<Vec<(String, Value)>>> = Arc::default();
+        let seen = received.clone();
         let server = tls_server::serve(&["localhost", "127.0.0.1"], move |request| {
             assert_eq!(
                 (&request.method, &request.headers["content-type"]),
@@ -33,14 +33,14 @@ impl FakeWebhookServer {
             );
             let review: Value = serde_json::from_slice(&request.body).unwrap();
             let path = request.path.split('?').next().unwrap().to_owned();
-            let mut response = answer(&path, &review["request"]);
+            let mut response = respond(&path, &review["request"]);
             response["uid"] = review["request"]["uid"].clone();
             seen.lock().unwrap().push((request.path, review["request"].clone()));
             let body = json!({"apiVersion": review["apiVersion"], "kind": "AdmissionReview", "response": response});
             (StatusCode::OK, Vec::new(), body.to_string().into())
         })
         .await;
-        Self { server, asked }
+        Self { server, asked: received }
     }
 
     /// A webhook at this path, for writes of these resources of the core group in namespaces without the label `skip`.
@@ -69,8 +69,8 @@ pub async fn configure(admin: &TestClient, path: &str, name: &str, hooks: Value)
         "ValidatingWebhookConfiguration"
     };
     let object = json!({"apiVersion": "admissionregistration.k8s.io/v1", "kind": kind, "metadata": {"name": name}, "webhooks": hooks});
-    let (code, made) = admin.create(path, object).await;
-    assert_eq!(code, StatusCode::CREATED, "{made}");
+    let (code, created) = admin.create(path, object).await;
+    assert_eq!(code, StatusCode::CREATED, "{created}");
 }
 
 pub fn patch(operations: Value) -> Value {
@@ -126,12 +126,12 @@ async fn webhooks_mutate_in_order_then_validate() {
     assert_eq!(warnings, ["299 - \"first\"", "299 - \"second\""]);
     assert_eq!(response.status(), StatusCode::CREATED);
     let body = response.into_body().collect().await.unwrap().to_bytes();
-    let made: Value = serde_json::from_slice(&body).unwrap();
-    assert_eq!(made["data"]["trace"], "/zero/one/two");
-    assert!(made["metadata"]["uid"].is_string() && made["metadata"]["creationTimestamp"].is_string());
-    let asked = hooks.take();
-    let paths: Vec<&str> = asked.iter().map(|(path, _)| path.as_str()).collect();
-    for (path, request) in &asked {
+    let created: Value = serde_json::from_slice(&body).unwrap();
+    assert_eq!(created["data"]["trace"], "/zero/one/two");
+    assert!(created["metadata"]["uid"].is_string() && created["metadata"]["creationTimestamp"].is_string());
+    let received = hooks.take();
+    let paths: Vec<&str> = received.iter().map(|(path, _)| path.as_str()).collect();
+    for (path, request) in &received {
         // This is how mutating webhooks recognize a new object.
         let metadata = &request["object"]["metadata"];
         let is_born = path.starts_with("/validate");
@@ -150,7 +150,7 @@ async fn webhooks_mutate_in_order_then_validate() {
             "/validate?timeout=5s"
         ]
     );
-    let request = &asked[0].1;
+    let request = &received[0].1;
     assert_eq!(
         request["kind"],
         json!({"group": "", "version": "v1", "kind": "ConfigMap"})
@@ -193,8 +193,8 @@ async fn webhooks_mutate_in_order_then_validate() {
         .call(Method::DELETE, &format!("{MAPS}/m?dryRun=All"), "", Value::Null)
         .await;
     assert_eq!(code, StatusCode::OK);
-    let asked = hooks.take();
-    let request = &asked.last().unwrap().1;
+    let received = hooks.take();
+    let request = &received.last().unwrap().1;
     assert_eq!(
         (&request["operation"], &request["dryRun"]),
         (&json!("DELETE"), &json!(true))
@@ -233,10 +233,10 @@ async fn webhook_failures_follow_failure_policy() {
         ("/patch", json!({"failurePolicy": "Ignore"}), 500, "Internal error occurred: ".to_owned()),
     ] {
         configure(&admin, MUTATING, "c", json!([hooks.hook(path, &["configmaps"], more)])).await;
-        let (got, answer) = admin.create(&format!("{MAPS}?dryRun=All"), map("m")).await;
-        assert_eq!(got.as_u16(), code, "{path}: {answer}");
-        let told = answer["message"].as_str().unwrap_or("");
-        assert!(told == message || message.ends_with(": ") && told.starts_with(&message), "{path}: {told}");
+        let (got, response) = admin.create(&format!("{MAPS}?dryRun=All"), map("m")).await;
+        assert_eq!(got.as_u16(), code, "{path}: {response}");
+        let expected_message = response["message"].as_str().unwrap_or("");
+        assert!(expected_message == message || message.ends_with(": ") && expected_message.starts_with(&message), "{path}: {expected_message}");
         // Webhook configurations are exempt from webhooks.
         let (code, _) = admin.call(Method::DELETE, &format!("{MUTATING}/c"), "", Value::Null).await;
         assert_eq!(code, StatusCode::OK);
@@ -276,8 +276,8 @@ async fn webhooks_are_matched_by_rules() {
         hooks.hook("/scale", &[], json!({"rules": scale})),
         hooks.hook("/sub", &["pods/*", "namespaces"], Value::Null),
     ])).await;
-    let paths = |asked: &[(String, Value)]| -> Vec<String> {
-        asked
+    let paths = |received: &[(String, Value)]| -> Vec<String> {
+        received
             .iter()
             .map(|(path, _)| path.split('?').next().unwrap().to_owned())
             .collect()
@@ -303,13 +303,13 @@ async fn webhooks_are_matched_by_rules() {
 
     let scaler = json!({"metadata": {"name": "s"}, "spec": {"maxReplicas": 3, "targetCPUUtilizationPercentage": 50,
         "scaleTargetRef": {"kind": "Deployment", "name": "d", "apiVersion": "apps/v1"}}});
-    let (code, made) = admin
+    let (code, created) = admin
         .create("/apis/autoscaling/v1/namespaces/loud/horizontalpodautoscalers", scaler)
         .await;
-    assert_eq!(code, StatusCode::CREATED, "{made}");
-    let asked = hooks.take();
-    assert_eq!(paths(&asked), ["/equivalent"]);
-    let request = &asked[0].1;
+    assert_eq!(code, StatusCode::CREATED, "{created}");
+    let received = hooks.take();
+    assert_eq!(paths(&received), ["/equivalent"]);
+    let request = &received[0].1;
     assert_eq!(
         (&request["kind"]["version"], &request["requestKind"]["version"]),
         (&json!("v2"), &json!("v1"))
@@ -334,9 +334,9 @@ async fn webhooks_are_matched_by_rules() {
             json!({"spec": {"replicas": 4}}),
         )
         .await;
-    let asked = hooks.take();
-    assert_eq!(paths(&asked), ["/scale"]);
-    let request = &asked[0].1;
+    let received = hooks.take();
+    assert_eq!(paths(&received), ["/scale"]);
+    let request = &received[0].1;
     assert_eq!(
         (&request["kind"]["kind"], &request["subResource"]),
         (&json!("Scale"), &json!("scale"))
@@ -352,9 +352,9 @@ async fn webhooks_are_matched_by_rules() {
     admin
         .create("/api/v1/namespaces", json!({"metadata": {"name": "third"}}))
         .await;
-    let asked = hooks.take();
+    let received = hooks.take();
     assert_eq!(
-        (paths(&asked), &asked[0].1["namespace"]),
+        (paths(&received), &received[0].1["namespace"]),
         (vec!["/sub".to_owned()], &json!("third"))
     );
     server.stop().await;
@@ -378,8 +378,8 @@ async fn custom_objects_are_pruned_and_sent_in_the_version_of_the_rule() {
         "metadata": {"name": "toys.hooks.test.io"}, "spec": {"group": "hooks.test.io", "scope": "Namespaced",
             "names": {"plural": "toys", "kind": "Toy"}, "versions": [version("v1"), version("v2")]}});
     let definitions = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
-    let (code, made) = admin.create(definitions, definition).await;
-    assert_eq!(code, StatusCode::CREATED, "{made}");
+    let (code, created) = admin.create(definitions, definition).await;
+    assert_eq!(code, StatusCode::CREATED, "{created}");
     let toys = |version: &str| format!("/apis/hooks.test.io/{version}/namespaces/default/toys");
     eventually(&admin, &toys("v1"), |list| list["kind"] == "ToyList").await;
     let rules =
@@ -388,13 +388,13 @@ async fn custom_objects_are_pruned_and_sent_in_the_version_of_the_rule() {
     configure(&admin, MUTATING, "toys", json!([hook])).await;
     for version in ["v1", "v2"] {
         let toy = json!({"apiVersion": format!("hooks.test.io/{version}"), "kind": "Toy", "metadata": {"name": version}, "spec": {"a": "b"}});
-        let (code, made) = admin.create(&toys(version), toy).await;
-        assert_eq!(code, StatusCode::CREATED, "{made}");
-        assert_eq!(made["apiVersion"], format!("hooks.test.io/{version}"));
-        assert_eq!(made["spec"], json!({"a": "b", "seen": "v2"}), "{version}");
-        let (_, asked) = hooks.take().pop().unwrap();
+        let (code, created) = admin.create(&toys(version), toy).await;
+        assert_eq!(code, StatusCode::CREATED, "{created}");
+        assert_eq!(created["apiVersion"], format!("hooks.test.io/{version}"));
+        assert_eq!(created["spec"], json!({"a": "b", "seen": "v2"}), "{version}");
+        let (_, request) = hooks.take().pop().unwrap();
         assert_eq!(
-            (&asked["object"]["apiVersion"], &asked["requestKind"]["version"]),
+            (&request["object"]["apiVersion"], &request["requestKind"]["version"]),
             (&json!("hooks.test.io/v2"), &json!(version))
         );
     }
@@ -429,33 +429,33 @@ async fn names_are_generated_and_objects_normalized_after_mutation() {
     let warnings = response.headers().get_all("warning").iter();
     let warnings: Vec<_> = warnings.map(|warning| warning.to_str().unwrap().to_owned()).collect();
     let body = response.into_body().collect().await.unwrap().to_bytes();
-    let made: Value = serde_json::from_slice(&body).unwrap();
+    let created: Value = serde_json::from_slice(&body).unwrap();
     assert!(
         warnings.len() == 2
             && warnings[0].contains("ownerReferences contains duplicate entries after mutating admission happens")
             && warnings[1].contains(".metadata.managedFields was in an invalid state after admission"),
         "{warnings:?}"
     );
-    assert_eq!(made["metadata"]["ownerReferences"].as_array().unwrap().len(), 1);
-    assert_eq!(made["metadata"]["managedFields"][0]["operation"], "Update");
-    let name = made["metadata"]["name"].as_str().unwrap();
+    assert_eq!(created["metadata"]["ownerReferences"].as_array().unwrap().len(), 1);
+    assert_eq!(created["metadata"]["managedFields"][0]["operation"], "Update");
+    let name = created["metadata"]["name"].as_str().unwrap();
     assert!(name.starts_with("gen-") && name.len() == 9, "{name}");
 
-    let asked = hooks.take();
-    for (_, review) in &asked {
+    let received = hooks.take();
+    for (_, review) in &received {
         assert_eq!(
             review["object"]["metadata"]["managedFields"][0]["fieldsV1"]["f:metadata"]["f:generateName"],
             json!({})
         );
     }
     // The webhook timeouts may exceed the request timeout.
-    assert_eq!(asked[0].0, "/mutate?timeout=3s");
+    assert_eq!(received[0].0, "/mutate?timeout=3s");
     assert_eq!(
-        (&asked[0].1["name"], &asked[0].1["object"]["metadata"]["name"]),
+        (&received[0].1["name"], &received[0].1["object"]["metadata"]["name"]),
         (&Value::Null, &Value::Null)
     );
     assert_eq!(
-        (&asked[1].1["name"], &asked[1].1["object"]["metadata"]["name"]),
+        (&received[1].1["name"], &received[1].1["object"]["metadata"]["name"]),
         (&json!(name), &json!(name))
     );
     server.stop().await;

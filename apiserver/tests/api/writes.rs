@@ -25,9 +25,9 @@ async fn create_is_intact_when_namespace_changes_concurrently() {
         let change = http.write(Method::PATCH, "/api/v1/namespaces/default", MERGE, label);
         let wanted = json!({"metadata": {"generateName": "m-", "labels": {"a": "b"}}, "data": {"k": "v"}});
         let makes = futures_util::future::join_all((0..8).map(|_| admin.create(MAPS, wanted.clone())));
-        let ((code, _), made) = tokio::join!(change, makes);
+        let ((code, _), results) = tokio::join!(change, makes);
         assert_eq!(code, 200);
-        for (code, map) in made {
+        for (code, map) in results {
             assert_eq!((code.as_u16(), &map["data"]), (201, &wanted["data"]), "{map}");
             assert_eq!(map["metadata"]["labels"], wanted["metadata"]["labels"]);
         }
@@ -37,10 +37,10 @@ async fn create_is_intact_when_namespace_changes_concurrently() {
 #[tokio::test(flavor = "multi_thread")]
 async fn object_identity_must_match_path() {
     let (server, admin) = TestApiServer::start().await;
-    let (_, made) = admin.create(MAPS, map("one")).await;
+    let (_, created) = admin.create(MAPS, map("one")).await;
     let http = RawAdminClient::new(&server);
     let one = format!("{MAPS}/one");
-    let uid = made["metadata"]["uid"].as_str().unwrap();
+    let uid = created["metadata"]["uid"].as_str().unwrap();
     let with = |field: &str, value: Value| {
         let mut body = map("one");
         body["metadata"][field] = value;
@@ -80,7 +80,7 @@ async fn object_identity_must_match_path() {
     assert_eq!(code, 200, "{kept}");
     assert_eq!(
         kept["metadata"]["creationTimestamp"],
-        made["metadata"]["creationTimestamp"]
+        created["metadata"]["creationTimestamp"]
     );
     assert_eq!(
         (kept["metadata"].get("generation"), kept["metadata"].get("selfLink")),
@@ -294,7 +294,7 @@ async fn unknown_fields_are_reported() {
 #[tokio::test(flavor = "multi_thread")]
 async fn inapplicable_patches_are_rejected() {
     let (server, admin) = TestApiServer::start().await;
-    let (_, made) = admin.create(MAPS, map("one")).await;
+    let (_, created) = admin.create(MAPS, map("one")).await;
     let http = RawAdminClient::new(&server);
     let one = format!("{MAPS}/one");
     let json_patch = "application/json-patch+json";
@@ -360,7 +360,7 @@ async fn inapplicable_patches_are_rejected() {
         assert_eq!((got, status["message"].as_str().unwrap_or("")), (code, message));
     }
     let (code, same) = http.write(Method::PATCH, &one, MERGE, r#"{"data":{"a":"1"}}"#).await;
-    assert_eq!((code, &same["metadata"]), (200, &made["metadata"]));
+    assert_eq!((code, &same["metadata"]), (200, &created["metadata"]));
     server.stop().await;
 }
 
@@ -371,7 +371,7 @@ async fn owner_references_are_validated_and_deduplicated() {
     let owner = |name: &str, controller: bool| json!({"apiVersion": "v1", "kind": "ConfigMap", "name": name, "uid": name, "controller": controller});
     let mut body = map("o");
     body["metadata"]["ownerReferences"] = json!([owner("a", false), owner("a", false)]);
-    let (parts, made) = http
+    let (parts, created) = http
         .ask(Method::POST, MAPS, &[("content-type", JSON)], body.to_string())
         .await;
     assert!(
@@ -381,7 +381,7 @@ async fn owner_references_are_validated_and_deduplicated() {
             .contains("duplicate UID(s) observed: a")
     );
     assert_eq!(
-        super::reads::value(&made)["metadata"]["ownerReferences"]
+        super::reads::value(&created)["metadata"]["ownerReferences"]
             .as_array()
             .map(Vec::len),
         Some(1)
@@ -463,8 +463,8 @@ async fn events_are_served_in_both_groups() {
     );
     let event = json!({"metadata": {"name": "e"}, "regarding": {"kind": "Pod", "namespace": "default", "name": "p"}, "reason": "Tested", "note": "text",
         "type": "Normal", "action": "Do", "reportingController": "c", "reportingInstance": "c-1", "eventTime": "2026-01-01T00:00:00.000000Z"});
-    let (code, made) = http.write(Method::POST, new, JSON, event.to_string()).await;
-    assert_eq!((code, &made["note"]), (201, &json!("text")), "{made}");
+    let (code, created) = http.write(Method::POST, new, JSON, event.to_string()).await;
+    assert_eq!((code, &created["note"]), (201, &json!("text")), "{created}");
     let (_, read) = http.read(&format!("{old}/e")).await;
     assert_eq!(
         (
@@ -475,7 +475,7 @@ async fn events_are_served_in_both_groups() {
         ),
         (&json!("v1"), &json!("text"), &json!("p"), &json!("c"))
     );
-    assert_eq!(read["metadata"]["uid"], made["metadata"]["uid"]);
+    assert_eq!(read["metadata"]["uid"], created["metadata"]["uid"]);
     for path in [
         format!("{new}?fieldSelector=regarding.name%3Dp,reportingController%3Dc"),
         format!("{old}?fieldSelector=involvedObject.name%3Dp,reason%3DTested,type%3DNormal"),
@@ -510,8 +510,8 @@ async fn status_and_spec_are_written_separately() {
         )
         .await;
     let pods = "/api/v1/namespaces/default/pods";
-    let (code, made) = admin.create(pods, crate::pod("p")).await;
-    assert_eq!(code.as_u16(), 201, "{made}");
+    let (code, created) = admin.create(pods, crate::pod("p")).await;
+    assert_eq!(code.as_u16(), 201, "{created}");
     let both = r#"{"metadata":{"labels":{"a":"b"}},"spec":{"containers":[{"name":"c","image":"other"}]},"status":{"phase":"Running"}}"#;
     let strategic = "application/strategic-merge-patch+json";
     let (code, pod) = http

@@ -28,7 +28,7 @@ fn print_line(line: std::fmt::Arguments<'_>) {
 }
 
 async fn creates(name: &str, store: Arc<dyn Store>, in_flight: usize, count: usize, size: usize) {
-    let (begun, used) = (Instant::now(), cpu());
+    let (started, used) = (Instant::now(), cpu());
     let tasks: Vec<_> = (0..in_flight)
         .map(|task| {
             let store = store.clone();
@@ -36,10 +36,10 @@ async fn creates(name: &str, store: Arc<dyn Store>, in_flight: usize, count: usi
                 let mut slowest = Vec::new();
                 for i in 0..count / in_flight {
                     let key = format!("core/pods/ns-{in_flight}-{size}/{task:03}-{i:06}");
-                    let begun = Instant::now();
+                    let started = Instant::now();
                     let outcome = store.transact(Txn::create(key, vec![b'x'; size].into())).await.unwrap();
                     assert!(matches!(outcome, TxnOutcome::Committed { .. }));
-                    slowest.push(begun.elapsed());
+                    slowest.push(started.elapsed());
                 }
                 slowest
             })
@@ -50,7 +50,7 @@ async fn creates(name: &str, store: Arc<dyn Store>, in_flight: usize, count: usi
         latencies.extend(task.await.unwrap());
     }
     latencies.sort();
-    let (elapsed, used) = (begun.elapsed(), cpu() - used);
+    let (elapsed, used) = (started.elapsed(), cpu() - used);
     print_line(format_args!(
         "{name}: {in_flight:2} in flight, {size} B: {:.0} writes/s, p50 {:?}, p99 {:?}, {:.1} us of CPU a write",
         count as f64 / elapsed.as_secs_f64(),
@@ -73,7 +73,7 @@ async fn deliveries(store: Arc<dyn Store>, watchers: usize, writes: usize) {
             })
         })
         .collect();
-    let (begun, used) = (Instant::now(), cpu());
+    let (started, used) = (Instant::now(), cpu());
     for i in 0..writes {
         store
             .transact(Txn::create(format!("core/leases/a/{i}"), vec![b'x'; 300].into()))
@@ -83,7 +83,7 @@ async fn deliveries(store: Arc<dyn Store>, watchers: usize, writes: usize) {
     for reader in readers {
         reader.await.unwrap();
     }
-    let (elapsed, used) = (begun.elapsed(), cpu() - used);
+    let (elapsed, used) = (started.elapsed(), cpu() - used);
     let count = (watchers * writes) as f64;
     print_line(format_args!(
         "{watchers} watchers: {:.0} deliveries/s, {:.2} us of CPU a delivery",
@@ -108,18 +108,18 @@ async fn figures() {
 
     let root = std::env::var_os("FIGURES_DIR").map_or_else(std::env::temp_dir, Into::into);
     let dir = tempfile::tempdir_in(root).unwrap();
-    let begun = Instant::now();
+    let started = Instant::now();
     let before = resident();
     let raft = Arc::new(raft::RaftStore::start(single(dir.path())).await.unwrap());
     print_line(format_args!(
         "raft: first start {:?}, {} kB",
-        begun.elapsed(),
+        started.elapsed(),
         (resident() - before) / 1024
     ));
     creates("raft", raft.clone(), 1, 5_000, 1024).await;
     creates("raft", raft.clone(), 1, 5_000, 300).await;
     creates("raft", raft.clone(), 64, 64_000, 1024).await;
-    let begun = Instant::now();
+    let started = Instant::now();
     let listed = crate::fixture::list(&*raft, "core/pods/ns-64-1024/", ReadAt::Latest)
         .await
         .unwrap()
@@ -127,23 +127,23 @@ async fn figures() {
         .len();
     print_line(format_args!(
         "raft: list of {listed} {:?}, {} MB resident",
-        begun.elapsed(),
+        started.elapsed(),
         resident() >> 20
     ));
     deliveries(raft.clone(), 1000, 500).await;
-    let begun = Instant::now();
+    let started = Instant::now();
     raft.shutdown().await;
-    print_line(format_args!("raft: orderly stop {:?}", begun.elapsed()));
+    print_line(format_args!("raft: orderly stop {:?}", started.elapsed()));
     drop(raft);
     for (how, orderly) in [("after an orderly stop", true), ("after a crash", false)] {
         if !orderly {
             std::fs::remove_dir_all(dir.path().join("state")).unwrap();
         }
-        let begun = Instant::now();
+        let started = Instant::now();
         let raft = raft::RaftStore::start(single(dir.path())).await.unwrap();
         print_line(format_args!(
             "raft: start {how} {:?}, revision {}",
-            begun.elapsed(),
+            started.elapsed(),
             raft.revision()
         ));
         raft.shutdown().await;

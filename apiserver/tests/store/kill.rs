@@ -51,11 +51,11 @@ fn writer() {
 }
 
 async fn count_up(store: Arc<RaftStore>, writer: usize) {
-    for turn in 0.. {
-        let key = format!("core/leases/{writer}/{}", turn % KEYS);
+    for round in 0.. {
+        let key = format!("core/leases/{writer}/{}", round % KEYS);
         let old = store.get(&key, ReadAt::Latest).await.unwrap();
         let next = old.as_ref().map_or(0, |e| count(&text(e))) + 1;
-        let content = value(&format!("{next} {}", "x".repeat(turn * 37 % 900)));
+        let content = value(&format!("{next} {}", "x".repeat(round * 37 % 900)));
         let txn = match old {
             Some(old) => Txn::update(&key, old.revision, content),
             None => Txn::create(&key, content),
@@ -106,7 +106,7 @@ fn run_and_kill(dir: &Path, after: Duration) -> Vec<(String, u64)> {
 #[tokio::test]
 async fn acknowledged_writes_survive_kill_9() {
     let dir = tempfile::tempdir().unwrap();
-    let mut known: HashMap<String, u64> = HashMap::new();
+    let mut counters: HashMap<String, u64> = HashMap::new();
     let (mut writes, mut revision) = (0, 0);
     for round in 0..ROUNDS * 10 {
         // A busy machine needs more rounds for the same number of writes.
@@ -116,7 +116,7 @@ async fn acknowledged_writes_survive_kill_9() {
         // The kill time ranges from mid-startup to a few hundred writes later.
         let acknowledged = run_and_kill(dir.path(), Duration::from_millis(10 + round * 67 % 190));
         writes += acknowledged.len();
-        known.extend(acknowledged);
+        counters.extend(acknowledged);
         let store = RaftStore::start(config(dir.path())).await.unwrap();
         let found = list(&store, "core/leases/", ReadAt::Latest).await.unwrap();
         assert!(found.revision >= revision);
@@ -126,7 +126,7 @@ async fn acknowledged_writes_survive_kill_9() {
             .iter()
             .map(|e| (e.key.to_string(), count(&text(e))))
             .collect();
-        for (key, acknowledged) in &known {
+        for (key, acknowledged) in &counters {
             let stored = found.get(key).copied().unwrap_or(0);
             // An in-flight write may have been applied.
             assert!(
@@ -134,13 +134,13 @@ async fn acknowledged_writes_survive_kill_9() {
                 "round {round}: {key} {acknowledged} {stored}"
             );
         }
-        known = found;
+        counters = found;
         if round % 3 == 0 {
             store.shutdown().await;
         }
     }
     assert!(writes > MIN_WRITES, "only {writes} writes were made");
-    assert_eq!(known.values().sum::<u64>(), revision, "one revision a write");
+    assert_eq!(counters.values().sum::<u64>(), revision, "one revision a write");
 }
 
 /// Configuration of a member at the second address that joins the first.

@@ -138,17 +138,17 @@ impl RaftTestCluster {
     }
 
     fn channels(&self, from: u64) -> ChannelFactory {
-        let ways = self.links.iter().filter(|((start, _), _)| *start == from);
-        let ways: BTreeMap<String, String> = ways
+        let routes = self.links.iter().filter(|((start, _), _)| *start == from);
+        let routes: BTreeMap<String, String> = routes
             .map(|((_, to), link)| (self.address(*to), link.address.to_string()))
             .collect();
-        Arc::new(move |address| Ok(endpoint(ways.get(address).map_or(address, String::as_str))?.connect_lazy()))
+        Arc::new(move |address| Ok(endpoint(routes.get(address).map_or(address, String::as_str))?.connect_lazy()))
     }
 
     /// Sets the link between two members, in both directions.
     pub fn set_link(&self, one: u64, other: u64, cable: LinkState) {
-        for way in [(one, other), (other, one)] {
-            self.links[&way].cable.send_replace(cable);
+        for direction in [(one, other), (other, one)] {
+            self.links[&direction].cable.send_replace(cable);
         }
     }
 

@@ -115,7 +115,7 @@ mod tests {
 
     #[test]
     fn many_or_large_errors_are_truncated() {
-        for (count, bytes, told, is_cut) in [
+        for (count, bytes, reported, is_cut) in [
             (1_000, 1, 1_000, false),
             (1_001, 1, 1_001, true),
             (usize::MAX, 1, 1_001, true),
@@ -125,7 +125,7 @@ mod tests {
             let errors: ErrorList = (0..count).map(|_| error_with_value_size(bytes)).collect();
             assert_eq!(
                 (errors.len(), errors.is_truncated()),
-                (told, is_cut),
+                (reported, is_cut),
                 "{count} of {bytes}"
             );
             assert_eq!(errors.last() == Some(&truncation_error()), is_cut);

@@ -355,11 +355,11 @@ pub fn validate_labels_and_annotations(object: &Value) -> ErrorList {
     errors
 }
 
-fn validate_finalizers(object: &Value, known: &HashSet<&str>) -> ErrorList {
+fn validate_finalizers(object: &Value, existing: &HashSet<&str>) -> ErrorList {
     const FIELD: &str = "metadata.finalizers";
     let mut errors = ErrorList::new();
     let all = finalizers(object);
-    for finalizer in all.iter().filter(|finalizer| !known.contains(*finalizer)) {
+    for finalizer in all.iter().filter(|finalizer| !existing.contains(*finalizer)) {
         let faults = names::qualified_name(finalizer).into_iter();
         errors.extend(faults.map(|why| FieldError::invalid(FIELD, *finalizer, why)));
     }
@@ -385,12 +385,12 @@ pub fn validate_finalizer_names(object: &Value, resource: &ResourceInfo) -> Erro
         return ErrorList::new();
     }
     let all = finalizers(object).into_iter().enumerate();
-    let strange = all.filter(|(_, name)| !name.contains('/') && !STANDARD_FINALIZERS.contains(name));
+    let unexpected = all.filter(|(_, name)| !name.contains('/') && !STANDARD_FINALIZERS.contains(name));
     let fault = |(index, name): (usize, &str)| {
         let why = "name is neither a standard finalizer name nor is it fully qualified";
         FieldError::invalid(format!("metadata.finalizers[{index}]"), name, why)
     };
-    strange.map(fault).collect()
+    unexpected.map(fault).collect()
 }
 
 fn validate_owner_references(object: &Value) -> ErrorList {

@@ -158,8 +158,8 @@ impl DeleteOptions {
             Some(policy) => Self::parse_propagation(policy),
         };
         if let (Some(policy), None) = (policy, propagation) {
-            let known = ["Foreground", "Background", "Orphan", "nil"];
-            errors.push(FieldError::not_supported("propagationPolicy", policy, &known));
+            let supported = ["Foreground", "Background", "Orphan", "nil"];
+            errors.push(FieldError::not_supported("propagationPolicy", policy, &supported));
         }
         let all: Vec<&str> = value
             .get("dryRun")
@@ -263,8 +263,8 @@ pub fn validate_field_manager(manager: &str) -> Vec<FieldError> {
     if manager.len() > MAX_FIELD_MANAGER_BYTES {
         errors.push(FieldError::too_long("fieldManager", MAX_FIELD_MANAGER_BYTES));
     }
-    let strange = manager.char_indices().filter(|(_, c)| !is_printable(*c));
-    errors.extend(strange.map(|(at, c)| {
+    let unexpected = manager.char_indices().filter(|(_, c)| !is_printable(*c));
+    errors.extend(unexpected.map(|(at, c)| {
         let why = format!("invalid character U+{:04X} (at position {at})", u32::from(c));
         FieldError::invalid("fieldManager", manager, why)
     }));

@@ -38,7 +38,7 @@ fn write_object(out: &mut Vec<u8>, map: &Map<String, Value>, ty: Option<FieldTyp
         }
     };
     // Keys arrive sorted by name, and the stable sort keeps that order for ties.
-    fields.sort_by_key(|(place, ..)| *place);
+    fields.sort_by_key(|(position, ..)| *position);
     out.push(b'{');
     for (index, (_, key, value, ty)) in fields.into_iter().enumerate() {
         if index > 0 {
@@ -57,15 +57,15 @@ fn with_position<'a>(
     key: &'a String,
     value: &'a Value,
 ) -> (usize, &'a String, &'a Value, Option<FieldType>) {
-    let known = message.and_then(|m| m.json_fields().enumerate().find(|(_, field)| field.json == key));
-    let place = match (key.as_str(), &known) {
+    let schema_field = message.and_then(|m| m.json_fields().enumerate().find(|(_, field)| field.json == key));
+    let position = match (key.as_str(), &schema_field) {
         ("kind", None) => 0,
         ("apiVersion", None) => 1,
         (_, Some((at, _))) => 3 + at,
         ("metadata", None) => 2,
         _ => usize::MAX,
     };
-    (place, key, value, known.map(|(_, field)| field.ty))
+    (position, key, value, schema_field.map(|(_, field)| field.ty))
 }
 
 /// Pretty-prints JSON with two spaces per level.

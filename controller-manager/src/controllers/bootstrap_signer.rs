@@ -56,10 +56,10 @@ fn plan(info: &ConfigMap, tokens: &[Arc<Secret>], now: Timestamp) -> Option<BTre
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue("bootstrap_signer_queue");
     let key = || ObjectKey::new("kube-public", "cluster-info");
-    let waking = queue.clone();
-    setup.informers.cluster_info.on_event(move |_| waking.add(key()));
-    let waking = queue.clone();
-    setup.informers.bootstrap_tokens.on_event(move |_| waking.add(key()));
+    let handler_queue = queue.clone();
+    setup.informers.cluster_info.on_event(move |_| handler_queue.add(key()));
+    let handler_queue = queue.clone();
+    setup.informers.bootstrap_tokens.on_event(move |_| handler_queue.add(key()));
     let client = setup.client.clone();
     setup.run("bootstrap_signer_queue", queue, 1, move |caches| {
         let infos = caches.cluster_info;
@@ -87,12 +87,12 @@ async fn reconcile(
             data: Some(data),
             ..(*info).clone()
         };
-        let doing = format!("sign ConfigMap {key}");
+        let operation = format!("sign ConfigMap {key}");
         client
             .api::<ConfigMap>()
             .update(&written)
             .await
-            .map_err(Error::client(doing))?;
+            .map_err(Error::client(operation))?;
     }
     Ok(Action::Done)
 }

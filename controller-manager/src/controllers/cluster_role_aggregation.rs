@@ -39,12 +39,12 @@ pub(crate) fn plan(role: &ClusterRole, all: &[Arc<ClusterRole>]) -> Option<Clust
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue("cluster_role_aggregation");
     setup.informers.cluster_roles.on_event(enqueue(&queue));
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     let roles = setup.informers.cluster_roles.lazy_cache();
     setup.informers.cluster_roles.on_event(move |_| {
         let roles = roles.list();
         let aggregated = roles.iter().filter(|role| role.aggregation_rule.is_some());
-        aggregated.for_each(|role| waking.add(role.key()));
+        aggregated.for_each(|role| handler_queue.add(role.key()));
     });
     let client = setup.client.clone();
     setup.run("cluster_role_aggregation", queue, 1, move |caches| {
@@ -70,12 +70,12 @@ impl AggregationController {
             return Ok(Action::Done);
         };
         if let Some(written) = plan(&role, &self.roles.list()) {
-            let doing = format!("aggregate ClusterRole {key}");
+            let operation = format!("aggregate ClusterRole {key}");
             self.client
                 .api::<ClusterRole>()
                 .update(&written)
                 .await
-                .map_err(Error::client(doing))?;
+                .map_err(Error::client(operation))?;
         }
         Ok(Action::Done)
     }

@@ -365,9 +365,9 @@ impl CronJobController {
             self.delete(&cron, job).await?;
         }
         if let Some((job, time)) = plan.create.take()
-            && let Some(made) = self.create(&cron, job).await?
+            && let Some(created) = self.create(&cron, job).await?
         {
-            plan.status.active.get_or_insert_default().push(reference(&made));
+            plan.status.active.get_or_insert_default().push(reference(&created));
             plan.status.last_schedule_time = Some(Time(time));
         }
         let written = CronJob {
@@ -375,10 +375,10 @@ impl CronJobController {
             ..(*cron).clone()
         };
         if !semantic::equal(&*cron, &written) {
-            let doing = format!("write the status of CronJob {key}");
+            let operation = format!("write the status of CronJob {key}");
             let stored = self.client.api::<CronJob>().update_status(&written).await;
             self.writes
-                .created(key, stored.map_err(Error::client(doing))?.resource_version());
+                .created(key, stored.map_err(Error::client(operation))?.resource_version());
         }
         Ok(plan.wait.map_or(Action::Done, Action::RequeueAfter))
     }
@@ -423,17 +423,17 @@ impl CronJobController {
     async fn create(&self, cron: &CronJob, job: Job) -> Result<Option<Job>, Error> {
         let api = self.client.api::<Job>();
         match api.create(&job).await {
-            Ok(made) => {
-                let message = format!("Created job {}", made.name());
+            Ok(created) => {
+                let message = format!("Created job {}", created.name());
                 self.events.event(cron, EventType::Normal, "SuccessfulCreate", message);
-                Ok(Some(made))
+                Ok(Some(created))
             }
             Err(error) if error.is_already_exists() => {
-                let doing = format!("read Job {}", job.key());
+                let operation = format!("read Job {}", job.key());
                 let found = api
                     .get(job.namespace(), job.name())
                     .await
-                    .map_err(Error::client(doing))?;
+                    .map_err(Error::client(operation))?;
                 let ours = found.controller().is_some_and(|owner| owner.uid == cron.uid());
                 Ok(Some(found).filter(|_| ours))
             }
@@ -516,8 +516,8 @@ mod tests {
         // 100 s to the next one, plus the padding.
         assert_eq!(first.wait, Some(Duration::from_millis(100_100)));
 
-        let met = cron(|_, status| status.last_schedule_time = Some(Time(time)));
-        let second = planned(&met, &[]);
+        let scheduled = cron(|_, status| status.last_schedule_time = Some(Time(time)));
+        let second = planned(&scheduled, &[]);
         assert!(second.create.is_none());
         assert_eq!(second.wait, first.wait);
     }
@@ -525,7 +525,7 @@ mod tests {
     #[test]
     fn concurrency_policy_applies_to_active_jobs() {
         let running = job("c-28333325", None, 300);
-        for (policy, created, deleted, told) in [
+        for (policy, created, deleted, event_reasons) in [
             ("Allow", true, 0, vec![]),
             ("Forbid", false, 0, vec!["JobAlreadyActive"]),
             ("Replace", true, 1, vec![]),
@@ -537,7 +537,7 @@ mod tests {
             let plan = planned(&cron, std::slice::from_ref(&running));
             assert_eq!(
                 (plan.create.is_some(), plan.delete.len(), reasons(&plan)),
-                (created, deleted, told),
+                (created, deleted, event_reasons),
                 "{policy}"
             );
         }

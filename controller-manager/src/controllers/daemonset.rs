@@ -261,9 +261,9 @@ pub(crate) fn plan(observed: &DaemonSetState<'_>, now: Timestamp) -> DaemonSetPl
     status.number_unavailable = Some(status.desired_number_scheduled - available);
     let desired = status.desired_number_scheduled;
     if surges {
-        let most = max_surge(&spec, desired);
+        let surge_limit = max_surge(&spec, desired);
         for (node, serves) in waiting {
-            if !serves || surging < most {
+            if !serves || surging < surge_limit {
                 surging += i32::from(serves);
                 plan.create.push(node.to_owned());
             }
@@ -285,8 +285,8 @@ pub(crate) fn plan(observed: &DaemonSetState<'_>, now: Timestamp) -> DaemonSetPl
 fn max_surge(spec: &DaemonSetSpec, nodes: i32) -> i32 {
     let strategy = spec.update_strategy.as_ref();
     let rolling = strategy.filter(|strategy| strategy.type_.as_deref() != Some("OnDelete"));
-    let most = rolling.and_then(|strategy| strategy.rolling_update.as_ref()?.max_surge.as_ref());
-    most.and_then(|most| scaled(most, nodes, Rounding::Up)).unwrap_or(0)
+    let surge_limit = rolling.and_then(|strategy| strategy.rolling_update.as_ref()?.max_surge.as_ref());
+    surge_limit.and_then(|surge_limit| scaled(surge_limit, nodes, Rounding::Up)).unwrap_or(0)
 }
 
 /// A node's oldest up-to-date pod and oldest outdated pod.
@@ -345,20 +345,20 @@ fn outdated_pods_to_delete(
     if strategy.and_then(|strategy| strategy.type_.as_deref()) == Some("OnDelete") {
         return Vec::new();
     }
-    let most = strategy
+    let unavailable_limit = strategy
         .and_then(|it| it.rolling_update.as_ref())
         .and_then(|it| it.max_unavailable.as_ref());
-    let most = scaled(most.unwrap_or(&IntOrString::Int(1)), desired, Rounding::Up)
+    let unavailable_limit = scaled(unavailable_limit.unwrap_or(&IntOrString::Int(1)), desired, Rounding::Up)
         .unwrap_or(1)
         .max(1);
     let available = current.iter().filter(|(_, available)| *available).count();
-    let mut room = most - (desired - i32::try_from(available).unwrap_or(desired));
+    let mut capacity = unavailable_limit - (desired - i32::try_from(available).unwrap_or(desired));
     let mut going = Vec::new();
     for (pod, available) in current.iter().filter(|(pod, _)| !is_updated(pod, observed)) {
         if !available {
             going.push((*pod).clone());
-        } else if room > 0 {
-            room -= 1;
+        } else if capacity > 0 {
+            capacity -= 1;
             going.push((*pod).clone());
         }
     }
@@ -373,23 +373,23 @@ fn selector(set: &DaemonSet) -> Option<Selector> {
 
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue("daemonset");
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     setup.informers.daemon_sets.on_event(move |event| {
         let set = event.object();
-        let wish = |set: &DaemonSet| (set.metadata.generation, set.labels().clone(), set.annotations().clone());
+        let desired_state = |set: &DaemonSet| (set.metadata.generation, set.labels().clone(), set.annotations().clone());
         // Ignore status-only updates.
-        if !matches!(event, Event::Updated { old, new } if wish(old) == wish(new)) {
-            waking.add_urgent(set.key());
+        if !matches!(event, Event::Updated { old, new } if desired_state(old) == desired_state(new)) {
+            handler_queue.add_urgent(set.key());
         }
     });
     let sets = setup.informers.daemon_sets.lazy_cache();
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     let owners = sets.clone();
     setup
         .informers
         .pods
-        .on_event(move |event| wake_owners(event, &owners, |key| waking.add(key)));
-    let waking = queue.clone();
+        .on_event(move |event| wake_owners(event, &owners, |key| handler_queue.add(key)));
+    let handler_queue = queue.clone();
     let pods = setup.informers.pods.lazy_cache();
     setup.informers.nodes.on_event(move |event| {
         let node = event.object();
@@ -411,14 +411,14 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
         let concerned = sets
             .iter()
             .filter(|set| is_counted_anew(set) || is_affected_by(node, set, has_pod(set)));
-        concerned.for_each(|set| waking.add(set.key()));
+        concerned.for_each(|set| handler_queue.add(set.key()));
     });
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     let owners = setup.informers.daemon_sets.lazy_cache();
     setup
         .informers
         .revisions
-        .on_event(move |event| wake_owners(event, &owners, |key| waking.add(key)));
+        .on_event(move |event| wake_owners(event, &owners, |key| handler_queue.add(key)));
     let client = setup.client.clone();
     let events = setup.events("daemonset-controller");
     let workers = setup.config.concurrent_daemonset_syncs;
@@ -516,12 +516,12 @@ impl DaemonSetController {
             ..(*set).clone()
         };
         if !semantic::equal(&*set, &written) {
-            let doing = format!("write the status of DaemonSet {key}");
+            let operation = format!("write the status of DaemonSet {key}");
             self.client
                 .api::<DaemonSet>()
                 .update_status(&written)
                 .await
-                .map_err(Error::client(doing))?;
+                .map_err(Error::client(operation))?;
         }
         into_reconcile_result(&*set, failure)?;
         Ok(plan.wait.map_or(Action::Done, Action::RequeueAfter))
@@ -709,9 +709,9 @@ mod tests {
     }
 
     fn daemon_for(node: &str) -> Pod {
-        let mut made = new_daemon_pod(&set(), node, "new");
-        made.metadata.name = Some("stranded".into());
-        made
+        let mut pod = new_daemon_pod(&set(), node, "new");
+        pod.metadata.name = Some("stranded".into());
+        pod
     }
 
     #[test]

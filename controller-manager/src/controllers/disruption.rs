@@ -104,9 +104,9 @@ fn expected_and_desired_healthy(
 ) -> Result<(i32, i32), String> {
     let spec = budget.spec.clone().unwrap_or_default();
     let invalid = || "the budget is neither a number nor a percentage".to_owned();
-    if let Some(most) = &spec.max_unavailable {
+    if let Some(unavailable_limit) = &spec.max_unavailable {
         let expected = wanted()?;
-        let unavailable = scaled(most, expected, Rounding::Up).ok_or_else(invalid)?;
+        let unavailable = scaled(unavailable_limit, expected, Rounding::Up).ok_or_else(invalid)?;
         return Ok((expected, (expected - unavailable).max(0)));
     }
     match &spec.min_available {
@@ -151,9 +151,9 @@ fn still_disrupted(
     let mut wait: Option<Duration> = None;
     let mut disrupted = BTreeMap::new();
     for (name, since) in before.disrupted_pods.iter().flatten() {
-        let there = pods.iter().any(|pod| pod.name() == name && !pod.is_deleting());
+        let pod_exists = pods.iter().any(|pod| pod.name() == name && !pod.is_deleting());
         let left = DELETION_TIMEOUT.saturating_sub(elapsed(since.0, now));
-        if there && !left.is_zero() {
+        if pod_exists && !left.is_zero() {
             disrupted.insert(name.clone(), since.clone());
             wait = Some(wait.map_or(left, |shortest| shortest.min(left)));
         }
@@ -186,11 +186,11 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     let informers = &mut setup.informers;
     informers.budgets.on_event(enqueue(&queue));
     let budgets = informers.budgets.lazy_cache();
-    let waking = queue.clone();
-    let known = budgets.clone();
+    let handler_queue = queue.clone();
+    let handler_budgets = budgets.clone();
     informers
         .pods
-        .on_event(move |event| enqueue_for_pod(event, &known, &waking));
+        .on_event(move |event| enqueue_for_pod(event, &handler_budgets, &handler_queue));
     enqueue_on_scale(&mut informers.deployments, &budgets, &queue);
     enqueue_on_scale(&mut informers.replica_sets, &budgets, &queue);
     enqueue_on_scale(&mut informers.replication_controllers, &budgets, &queue);
@@ -266,9 +266,9 @@ impl DisruptionController {
         for change in plan(&budget, &pods, || wanted, Timestamp::now()) {
             match change {
                 BudgetChange::Status(written) => {
-                    let doing = format!("write the status of PodDisruptionBudget {key}");
+                    let operation = format!("write the status of PodDisruptionBudget {key}");
                     let api = self.client.api::<PodDisruptionBudget>();
-                    api.update_status(&written).await.map_err(Error::client(doing))?;
+                    api.update_status(&written).await.map_err(Error::client(operation))?;
                 }
                 BudgetChange::LookAgain(after) => action = Action::RequeueAfter(after),
             }

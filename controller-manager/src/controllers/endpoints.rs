@@ -157,13 +157,13 @@ fn subsets(service: &Service, pods: &[Arc<CachedPod>]) -> (Vec<EndpointSubset>, 
         .filter(|(_, addresses)| !addresses.is_empty())
         .collect();
     let total: usize = groups.values().map(Vec::len).sum();
-    let mut room = MAX_ADDRESSES;
+    let mut capacity = MAX_ADDRESSES;
     let subset = |(ports, mut addresses): (BTreeSet<SubsetPort>, Vec<(EndpointAddress, bool)>)| {
         // Truncate not-ready addresses first.
         addresses
             .sort_by(|(left, left_ready), (right, right_ready)| (right_ready, &left.ip).cmp(&(left_ready, &right.ip)));
-        addresses.truncate(room);
-        room -= addresses.len();
+        addresses.truncate(capacity);
+        capacity -= addresses.len();
         let (ready, not_ready): (Vec<_>, Vec<_>) = addresses.into_iter().partition(|(_, ready)| *ready);
         let list = |addresses: Vec<(EndpointAddress, bool)>| {
             Some(addresses.into_iter().map(|(address, _)| address).collect::<Vec<_>>()).filter(|list| !list.is_empty())
@@ -188,11 +188,11 @@ fn endpoint_port(port: SubsetPort) -> EndpointPort {
 
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue("endpoint");
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     setup
         .informers
         .endpoints
-        .on_event(move |event| waking.add(event.object().key()));
+        .on_event(move |event| handler_queue.add(event.object().key()));
     let admitted = AdmittedLabels::tracking(&mut setup.informers.endpoints);
     let deleted = Arc::new(Mutex::new(HashSet::new()));
     let going = deleted.clone();

@@ -303,8 +303,8 @@ fn plan_group(
     for (slice, endpoints) in &mut contents {
         let changes = endpoints.is_empty() || meta.updated(slice, ports, endpoints.clone()).is_some();
         if changes {
-            let room = (MAX_ENDPOINTS - endpoints.len()).min(fresh.len());
-            endpoints.extend(fresh.drain(..room));
+            let capacity = (MAX_ENDPOINTS - endpoints.len()).min(fresh.len());
+            endpoints.extend(fresh.drain(..capacity));
         }
     }
     let with_room = contents
@@ -335,14 +335,14 @@ fn plan_group(
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue("endpoint_slice");
     service_pods::register_handlers(&mut setup.informers, &queue);
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     setup.informers.endpoint_slices.on_event(move |event| {
         let slice = event.object();
         if let Some(service) = slice.labels().get(SERVICE_NAME).filter(|_| is_managed(slice)) {
-            waking.add(ObjectKey::new(slice.namespace(), service.clone()));
+            handler_queue.add(ObjectKey::new(slice.namespace(), service.clone()));
         }
     });
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     let pods = setup.informers.pods.lazy_cache();
     let services = setup.informers.services.lazy_cache();
     setup.informers.nodes.on_event(move |event| {
@@ -351,7 +351,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
                 .list()
                 .into_iter()
                 .filter(|service| topology_hints::is_requested(service));
-            concerned.for_each(|service| waking.add(service.key()));
+            concerned.for_each(|service| handler_queue.add(service.key()));
         }
         // A pod may be cached before its node, and a zone label may be added late.
         let zone = |node: &Node| node.labels().get(ZONE).cloned();
@@ -365,7 +365,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
                 .list()
                 .into_iter()
                 .filter(|service| namespaces.contains(service.namespace()));
-            concerned.for_each(|service| waking.add(service.key()));
+            concerned.for_each(|service| handler_queue.add(service.key()));
         }
     });
     let admitted = AdmittedLabels::tracking(&mut setup.informers.endpoint_slices);
@@ -464,7 +464,7 @@ impl EndpointSliceController {
 
     async fn apply(&self, key: &ObjectKey, change: SliceChange) -> Result<(), Error> {
         let api = self.client.api::<EndpointSlice>();
-        let doing = |verb: &str| format!("{verb} an EndpointSlice of service {key}");
+        let operation = |verb: &str| format!("{verb} an EndpointSlice of service {key}");
         match change {
             SliceChange::Create(slice) => match api.create(&slice).await {
                 Ok(created) => {
@@ -472,14 +472,14 @@ impl EndpointSliceController {
                     self.writes.created(key.clone(), created.resource_version());
                 }
                 Err(error) if error.is_namespace_terminating() => {}
-                Err(error) => return Err(Error::client(doing("create"))(error)),
+                Err(error) => return Err(Error::client(operation("create"))(error)),
             },
             SliceChange::Update(slice) => {
                 let current = self.slices.get(&slice.key());
                 if current.is_some_and(|current| self.admitted.is_futile(&*current, &slice)) {
                     return Ok(());
                 }
-                let written = api.update(&slice).await.map_err(Error::client(doing("write")))?;
+                let written = api.update(&slice).await.map_err(Error::client(operation("write")))?;
                 self.admitted.record(&*slice, &written);
                 self.writes.created(key.clone(), written.resource_version());
             }
@@ -492,7 +492,7 @@ impl EndpointSliceController {
                     )
                     .await
                 {
-                    Err(error) if !error.is_not_found() => return Err(Error::client(doing("delete"))(error)),
+                    Err(error) if !error.is_not_found() => return Err(Error::client(operation("delete"))(error)),
                     _ => self.writes.removed(key.clone(), slice.uid()),
                 }
             }
@@ -538,8 +538,8 @@ mod tests {
                     slices.push(slice);
                 }
                 SliceChange::Update(slice) => {
-                    let place = slices.iter_mut().find(|other| other.name() == slice.name()).unwrap();
-                    *place = *slice;
+                    let stored = slices.iter_mut().find(|other| other.name() == slice.name()).unwrap();
+                    *stored = *slice;
                 }
                 SliceChange::Delete(slice) => slices.retain(|other| other.name() != slice.name()),
             }

@@ -150,7 +150,7 @@ fn groups<'a>(subsets: &'a [EndpointSubset], plan: &mut MirrorPlan) -> Vec<Addre
             }
             mirrored += 1;
             let family = if ip.is_ipv6() { "IPv6" } else { "IPv4" };
-            let place = *by_family[usize::from(ip.is_ipv6())].get_or_insert_with(|| {
+            let index = *by_family[usize::from(ip.is_ipv6())].get_or_insert_with(|| {
                 groups.push(AddressGroup {
                     family,
                     ports: ports.clone(),
@@ -158,7 +158,7 @@ fn groups<'a>(subsets: &'a [EndpointSubset], plan: &mut MirrorPlan) -> Vec<Addre
                 });
                 groups.len() - 1
             });
-            groups[place]
+            groups[index]
                 .addresses
                 .entry(&address.ip)
                 .or_insert((address, is_ready));
@@ -226,17 +226,17 @@ fn new_slice(
 
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue("endpoint_slice_mirroring");
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     setup
         .informers
         .endpoints
-        .on_event(move |event| waking.add_urgent(event.object().key()));
+        .on_event(move |event| handler_queue.add_urgent(event.object().key()));
     setup.informers.services.on_event(enqueue(&queue));
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     setup.informers.endpoint_slices.on_event(move |event| {
         let slice = event.object();
         if let Some(name) = slice.labels().get(SERVICE_NAME).filter(|_| is_managed(slice)) {
-            waking.add(ObjectKey::new(slice.namespace(), name.clone()));
+            handler_queue.add(ObjectKey::new(slice.namespace(), name.clone()));
         }
     });
     let client = setup.client.clone();
@@ -320,18 +320,18 @@ impl MirroringController {
 
     async fn apply(&self, key: &ObjectKey, change: MirrorChange) -> Result<(), Error> {
         let api = self.client.api::<EndpointSlice>();
-        let doing = |verb: &str| format!("{verb} an EndpointSlice of Endpoints {key}");
+        let operation = |verb: &str| format!("{verb} an EndpointSlice of Endpoints {key}");
         match change {
             MirrorChange::Create(slice) => match api.create(&slice).await {
                 Ok(created) => self.writes.created(key.clone(), created.resource_version()),
                 Err(error) if error.is_namespace_terminating() => {}
-                Err(error) => return Err(Error::client(doing("create"))(error)),
+                Err(error) => return Err(Error::client(operation("create"))(error)),
             },
-            MirrorChange::Update(slice) => drop(api.update(&slice).await.map_err(Error::client(doing("update")))?),
+            MirrorChange::Update(slice) => drop(api.update(&slice).await.map_err(Error::client(operation("update")))?),
             MirrorChange::Delete(slice) => {
                 let only = DeleteParams::default().uid(slice.uid());
                 match api.delete(slice.namespace(), slice.name(), &only).await {
-                    Err(error) if !error.is_not_found() => return Err(Error::client(doing("delete"))(error)),
+                    Err(error) if !error.is_not_found() => return Err(Error::client(operation("delete"))(error)),
                     _ => self.writes.removed(key.clone(), slice.uid()),
                 }
             }

@@ -69,15 +69,15 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     let client = setup.client.clone();
     let events = setup.events("ephemeral-volume-controller");
     setup.run("ephemeral_volume", queue, 2, move |caches| {
-        let maker = Arc::new(EphemeralVolumeController {
+        let controller = Arc::new(EphemeralVolumeController {
             client,
             events,
             pods: caches.pods,
             claims: caches.persistent_volume_claims,
         });
         move |key| {
-            let maker = maker.clone();
-            async move { maker.reconcile(key).await }
+            let controller = controller.clone();
+            async move { controller.reconcile(key).await }
         }
     });
 }
@@ -137,8 +137,8 @@ mod tests {
             }),
             ..Default::default()
         }]);
-        let made = plan(&cached(&pod), |_| None).unwrap();
-        let [claim] = &made[..] else { panic!("{made:?}") };
+        let claims = plan(&cached(&pod), |_| None).unwrap();
+        let [claim] = &claims[..] else { panic!("{claims:?}") };
         assert_eq!(
             (claim.name(), claim.controller().unwrap().uid.as_str()),
             ("web-scratch", pod.uid())

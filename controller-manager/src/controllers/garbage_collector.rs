@@ -167,9 +167,9 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
                 .clone()
                 .collect_aggregated(watched.client.clone(), shutdown.clone()),
         );
-        let reconcile = move |place| {
+        let reconcile = move |object_id| {
             let collector = collector.clone();
-            async move { collector.reconcile(place).await }
+            async move { collector.reconcile(object_id).await }
         };
         controller::run("garbage_collector", queue, workers, reconcile, shutdown.token()).await;
     });
@@ -334,7 +334,7 @@ fn handle_event(
             .into_iter()
             .flat_map(owners)
             .filter_map(|owner| owner_id(kinds, owner, namespace));
-        waited.for_each(|(_, place)| queue.add(place));
+        waited.for_each(|(_, object_id)| queue.add(object_id));
     }
 }
 
@@ -365,17 +365,17 @@ struct GarbageCollector {
 }
 
 impl GarbageCollector {
-    fn kind(&self, place: &ObjectId) -> Option<Arc<MonitoredResource>> {
-        self.kinds.get(&place.group, &place.resource)
+    fn kind(&self, object_id: &ObjectId) -> Option<Arc<MonitoredResource>> {
+        self.kinds.get(&object_id.group, &object_id.resource)
     }
 
-    async fn reconcile(&self, place: ObjectId) -> Result<Action, Error> {
-        let Some(kind) = self.kind(&place) else {
+    async fn reconcile(&self, object_id: ObjectId) -> Result<Action, Error> {
+        let Some(kind) = self.kind(&object_id) else {
             return Ok(Action::Done);
         };
         let Some(object) = kind
             .cache
-            .get(&place.key)
+            .get(&object_id.key)
             .filter(|object| needs_processing(&object.metadata))
         else {
             return Ok(Action::Done);
@@ -394,7 +394,7 @@ impl GarbageCollector {
         let mut states = Vec::new();
         if meta.deletion_timestamp.is_none() {
             for owner in owners(meta) {
-                let state = self.owner_state(owner, &place.key.namespace).await?;
+                let state = self.owner_state(owner, &object_id.key.namespace).await?;
                 if state == OwnerState::Foreign {
                     let text = format!(
                         "ownerRef [{}/{}, name: {}, uid: {}] does not exist in namespace \"\"",
@@ -407,7 +407,7 @@ impl GarbageCollector {
         }
         let dependents = dependents(&self.kinds, meta.uid.as_deref().unwrap_or(""));
         for change in plan(meta, &states, &dependents) {
-            self.apply(&kind, &place, meta, change).await?;
+            self.apply(&kind, &object_id, meta, change).await?;
         }
         Ok(Action::Done)
     }
@@ -481,9 +481,9 @@ impl GarbageCollector {
     }
 
     async fn owner_state(&self, owner: &OwnerReference, namespace: &str) -> Result<OwnerState, Error> {
-        let known = owner_id(&self.kinds, owner, namespace);
-        let known = known.and_then(|(namespaced, place)| Some((namespaced, self.kind(&place)?, place)));
-        let Some((namespaced, kind, place)) = known else {
+        let resolved = owner_id(&self.kinds, owner, namespace);
+        let resolved = resolved.and_then(|(namespaced, object_id)| Some((namespaced, self.kind(&object_id)?, object_id)));
+        let Some((namespaced, kind, object_id)) = resolved else {
             return Ok(match self.kinds.absent.lock().was_deleted(&owner.uid) {
                 true => OwnerState::Absent,
                 // An unknown kind cannot be looked up.
@@ -501,34 +501,34 @@ impl GarbageCollector {
                 OwnerState::Solid
             }
         };
-        if let Some(cached) = kind.cache.get(&place.key).filter(|object| is_it(object)) {
+        if let Some(cached) = kind.cache.get(&object_id.key).filter(|object| is_it(object)) {
             return Ok(of(&cached));
         }
         if self
             .kinds
             .absent
             .lock()
-            .was_not_found(&owner.uid, &place, Instant::now(), ABSENT_OWNER_TTL)
+            .was_not_found(&owner.uid, &object_id, Instant::now(), ABSENT_OWNER_TTL)
         {
             return Ok(OwnerState::Absent);
         }
-        match kind.dynamic.get(&place.key.namespace, &place.key.name).await {
+        match kind.dynamic.get(&object_id.key.namespace, &object_id.key.name).await {
             Ok(found) if is_it(&found) => return Ok(of(&found)),
             Ok(_) => {}
             Err(error) if error.is_object_not_found() => {}
-            Err(error) => return Err(Error::client(format!("look for owner {place}"))(error)),
+            Err(error) => return Err(Error::client(format!("look for owner {object_id}"))(error)),
         }
         self.kinds
             .absent
             .lock()
-            .record_not_found(&owner.uid, place, Instant::now(), ABSENT_OWNER_TTL);
+            .record_not_found(&owner.uid, object_id, Instant::now(), ABSENT_OWNER_TTL);
         Ok(OwnerState::Absent)
     }
 
     async fn apply(
         &self,
         kind: &MonitoredResource,
-        place: &ObjectId,
+        object_id: &ObjectId,
         meta: &ObjectMeta,
         change: OwnerChange<ObjectId>,
     ) -> Result<(), Error> {
@@ -546,24 +546,24 @@ impl GarbageCollector {
                     resource_version: meta.resource_version.clone().unwrap_or_default(),
                     grace_period_seconds: None,
                 };
-                tracing::debug!(object = %place, ?policy, "collecting");
+                tracing::debug!(object = %object_id, ?policy, "collecting");
                 ignore_not_found(
-                    kind.dynamic.delete(&place.key.namespace, &place.key.name, &how).await,
+                    kind.dynamic.delete(&object_id.key.namespace, &object_id.key.name, &how).await,
                     "collect",
-                    place,
+                    object_id,
                 )
             }
             OwnerChange::DropOwners(uids) => {
                 let kept = |owner: &&OwnerReference| !uids.contains(&owner.uid);
                 let rest = owners(meta).filter(kept).cloned().collect();
-                self.set_owners(kind, place, meta, rest).await
+                self.set_owners(kind, object_id, meta, rest).await
             }
             OwnerChange::Unblock => {
                 let freed = owners(meta).cloned().map(|owner| OwnerReference {
                     block_owner_deletion: Some(false),
                     ..owner
                 });
-                self.set_owners(kind, place, meta, freed.collect()).await
+                self.set_owners(kind, object_id, meta, freed.collect()).await
             }
             OwnerChange::Release(dependent) => {
                 let Some(its) = self.kind(&dependent) else {
@@ -587,8 +587,8 @@ impl GarbageCollector {
                     .collect();
                 let patch =
                     Patch::Merge(json!({"metadata": {"resourceVersion": meta.resource_version, "finalizers": rest}}));
-                let patched = kind.dynamic.patch(&place.key.namespace, &place.key.name, &patch).await;
-                ignore_not_found(patched.map(drop), "remove a finalizer of", place)
+                let patched = kind.dynamic.patch(&object_id.key.namespace, &object_id.key.name, &patch).await;
+                ignore_not_found(patched.map(drop), "remove a finalizer of", object_id)
             }
             OwnerChange::Visit(dependent) => {
                 self.queue.add(dependent);
@@ -601,7 +601,7 @@ impl GarbageCollector {
     async fn set_owners(
         &self,
         kind: &MonitoredResource,
-        place: &ObjectId,
+        object_id: &ObjectId,
         meta: &ObjectMeta,
         owners: Vec<OwnerReference>,
     ) -> Result<(), Error> {
@@ -610,15 +610,15 @@ impl GarbageCollector {
             json!({"metadata": {"uid": meta.uid, "resourceVersion": meta.resource_version, "ownerReferences": owners}});
         let patched = kind
             .dynamic
-            .patch(&place.key.namespace, &place.key.name, &Patch::Merge(patch))
+            .patch(&object_id.key.namespace, &object_id.key.name, &Patch::Merge(patch))
             .await;
-        ignore_not_found(patched.map(drop), "change the owners of", place)
+        ignore_not_found(patched.map(drop), "change the owners of", object_id)
     }
 }
 
-fn ignore_not_found(outcome: client::Result<()>, verb: &str, place: &ObjectId) -> Result<(), Error> {
+fn ignore_not_found(outcome: client::Result<()>, verb: &str, object_id: &ObjectId) -> Result<(), Error> {
     match outcome {
         Err(error) if error.is_not_found() => Ok(()),
-        outcome => outcome.map_err(Error::client(format!("{verb} {place}"))),
+        outcome => outcome.map_err(Error::client(format!("{verb} {object_id}"))),
     }
 }

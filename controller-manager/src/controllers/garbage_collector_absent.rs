@@ -41,18 +41,18 @@ impl<P: Clone + Eq + Hash> AbsentOwnerCache<P> {
     }
 
     /// Records that the API server has no object with this UID at this location.
-    pub(crate) fn record_not_found(&mut self, uid: &str, place: P, now: Instant, valid: Duration) {
+    pub(crate) fn record_not_found(&mut self, uid: &str, owner_id: P, now: Instant, valid: Duration) {
         if self.missed.len() >= MAX_ENTRIES {
             self.missed.retain(|_, at| now.duration_since(*at) < valid);
         }
         if self.missed.len() < MAX_ENTRIES {
-            self.missed.insert((uid.to_owned(), place), now);
+            self.missed.insert((uid.to_owned(), owner_id), now);
         }
     }
 
     /// Whether such a result was recorded within `valid`.
-    pub(crate) fn was_not_found(&self, uid: &str, place: &P, now: Instant, valid: Duration) -> bool {
-        let at = self.missed.get(&(uid.to_owned(), place.clone()));
+    pub(crate) fn was_not_found(&self, uid: &str, owner_id: &P, now: Instant, valid: Duration) -> bool {
+        let at = self.missed.get(&(uid.to_owned(), owner_id.clone()));
         at.is_some_and(|at| now.duration_since(*at) < valid)
     }
 }

@@ -139,10 +139,10 @@ pub(crate) fn service(wanted: &DesiredGatewayService, key: &ObjectKey, before: O
     // Preserves the client's address, and only nodes with a gateway respond.
     spec.external_traffic_policy = Some("Local".to_owned());
     spec.load_balancer_ip.clone_from(&wanted.address);
-    let there = spec.ports.take().unwrap_or_default();
+    let existing = spec.ports.take().unwrap_or_default();
     let ports = wanted.ports.iter().map(|port| {
         let (name, protocol) = port_name_and_protocol(*port);
-        let old = there.iter().find(|old| old.name.as_ref() == Some(&name));
+        let old = existing.iter().find(|old| old.name.as_ref() == Some(&name));
         ServicePort {
             name: Some(name),
             port: i32::from(port.0),
@@ -159,9 +159,9 @@ pub(crate) fn service(wanted: &DesiredGatewayService, key: &ObjectKey, before: O
 fn needs_node_port_service(gateway: &CustomObject<GatewaySpec>, before: Option<&Service>) -> bool {
     let listeners = gateway.status["listeners"].as_array().into_iter().flatten();
     let mut conditions = listeners.filter_map(|one| one["conditions"].as_array()).flatten();
-    let said = &gateway.spec.infrastructure;
+    let infrastructure = &gateway.spec.infrastructure;
     let is_needed = conditions.any(|condition| condition["reason"] == "PortUnavailable")
-        || !(said.labels.is_empty() && said.annotations.is_empty());
+        || !(infrastructure.labels.is_empty() && infrastructure.annotations.is_empty());
     match before {
         None => is_needed,
         // Leave an unrelated Service with that name alone.
@@ -174,7 +174,7 @@ fn needs_node_port_service(gateway: &CustomObject<GatewaySpec>, before: Option<&
 pub(crate) fn slice(
     wanted: &DesiredGatewayService,
     service: &Service,
-    doors: &BTreeSet<GatewayEndpoint>,
+    gateways: &BTreeSet<GatewayEndpoint>,
     before: Option<&EndpointSlice>,
 ) -> EndpointSlice {
     let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
@@ -191,9 +191,9 @@ pub(crate) fn slice(
             ..EndpointPort::default()
         })
     });
-    let endpoint = |door: &GatewayEndpoint| Endpoint {
-        addresses: vec![door.address.clone()],
-        node_name: Some(door.node.clone()),
+    let endpoint = |gateway: &GatewayEndpoint| Endpoint {
+        addresses: vec![gateway.address.clone()],
+        node_name: Some(gateway.node.clone()),
         conditions: Some(EndpointConditions {
             ready: Some(true),
             serving: Some(true),
@@ -220,9 +220,9 @@ pub(crate) fn slice(
         },
         address_type: "IPv4".to_owned(),
         endpoints: Some(
-            doors
+            gateways
                 .iter()
-                .filter(|door| !door.address.contains(':'))
+                .filter(|gateway| !gateway.address.contains(':'))
                 .map(endpoint)
                 .collect(),
         ),
@@ -248,10 +248,10 @@ fn is_same_service(before: &Service, after: &Service) -> bool {
 type LeaseObservations = BTreeMap<String, Instant>;
 
 /// The live gateways, based on their Leases.
-fn live_gateways(leases: &[Arc<Lease>], heard: &LeaseObservations, now: Instant) -> BTreeSet<GatewayEndpoint> {
+fn live_gateways(leases: &[Arc<Lease>], observations: &LeaseObservations, now: Instant) -> BTreeSet<GatewayEndpoint> {
     let alive = leases
         .iter()
-        .filter(|lease| heard.get(lease.name()).is_none_or(|at| now - *at < LEASE_TIMEOUT));
+        .filter(|lease| observations.get(lease.name()).is_none_or(|at| now - *at < LEASE_TIMEOUT));
     let alive = alive.filter_map(|lease| Some((lease.name(), lease.spec.as_ref()?.holder_identity.as_deref()?)));
     alive
         .flat_map(|(name, addresses)| {
@@ -334,20 +334,20 @@ impl GatewayState {
     /// Whether a Service is unwanted only because an object is missing from a cache. That proves nothing, a class may
     /// return shortly, and deleting would lose the address. The garbage collector handles deleted Gateways.
     fn may_still_be_needed(&self, gateway: &ObjectKey, service: &Service) -> bool {
-        let known = &self.entrances;
+        let caches = &self.entrances;
         if gateway.name.is_empty() {
-            let classes = known.ingress_classes.list();
-            return known
+            let classes = caches.ingress_classes.list();
+            return caches
                 .ingresses
                 .list()
                 .iter()
                 .any(|ingress| lacks_class(ingress, &classes));
         }
-        let Some(gateway) = known.gateways.get(gateway) else {
+        let Some(gateway) = caches.gateways.get(gateway) else {
             return service.controller().is_some();
         };
         let class = ObjectKey::new("", gateway.spec.gateway_class_name.clone());
-        gateway.metadata.deletion_timestamp.is_none() && known.classes.get(&class).is_none()
+        gateway.metadata.deletion_timestamp.is_none() && caches.classes.get(&class).is_none()
     }
 
     /// The Service for Ingresses, TCP services and UDP services, if there are any.
@@ -414,8 +414,8 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     });
     following.classes.on_event(move |_| by_class());
     following.sets.on_event(move |event| by_set.add(parent(event.object())));
-    let heard = Arc::<Mutex<LeaseObservations>>::default();
-    let hears = heard.clone();
+    let observations = Arc::<Mutex<LeaseObservations>>::default();
+    let hears = observations.clone();
     let leases = Informer::<Lease>::new(
         &client,
         &ListParams::namespace(INGRESS_SERVICE.0).labels(LEASE_SELECTOR),
@@ -438,7 +438,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     let own = GatewayState {
         entrances,
         leases,
-        heard,
+        heard: observations,
     };
     setup.informers.load_balancing.on_event(move |_| by_pool());
     setup.informers.tcp_services.on_event(move |_| by_tcp());
@@ -497,8 +497,8 @@ impl GatewayAddressController {
         };
         let Some(wanted) = wanted else {
             // Only Services created by this controller have this annotation.
-            let made = before.filter(|service| service.annotations().contains_key(GATEWAY_ANNOTATION));
-            if let Some(service) = made.filter(|service| !self.own.may_still_be_needed(gateway, service)) {
+            let managed = before.filter(|service| service.annotations().contains_key(GATEWAY_ANNOTATION));
+            if let Some(service) = managed.filter(|service| !self.own.may_still_be_needed(gateway, service)) {
                 let params = DeleteParams {
                     uid: service.metadata.uid.clone().unwrap_or_default(),
                     ..DeleteParams::default()
@@ -515,7 +515,7 @@ impl GatewayAddressController {
         let after = service(&wanted, &key, before.as_deref());
         let written = match &before {
             None => match services.create(&after).await {
-                Ok(made) => made,
+                Ok(managed) => managed,
                 Err(error) => {
                     self.report(&wanted, &key, &error);
                     return handle_create_error(error, format!("create Service {key}"));
@@ -536,15 +536,15 @@ impl GatewayAddressController {
             .endpoint_slices
             .get(&ObjectKey::new(key.namespace.clone(), name));
         let after = slice(&wanted, &written, &nodes, before.as_deref());
-        let doing = || format!("write the endpoints of Service {key}");
+        let operation = || format!("write the endpoints of Service {key}");
         match &before {
             None => {
                 if let Err(error) = slices.create(&after).await {
-                    return handle_create_error(error, doing());
+                    return handle_create_error(error, operation());
                 }
             }
             Some(before) if is_same_slice(before, &after) => {}
-            Some(_) => drop(slices.update(&after).await.map_err(Error::client(doing()))?),
+            Some(_) => drop(slices.update(&after).await.map_err(Error::client(operation()))?),
         }
         Ok(Action::RequeueAfter(RESYNC_INTERVAL))
     }
@@ -574,12 +574,12 @@ fn rejection_event(
     ))
 }
 
-fn handle_create_error(error: client::Error, doing: String) -> Result<Action, Error> {
+fn handle_create_error(error: client::Error, operation: String) -> Result<Action, Error> {
     match error {
         error if error.is_already_exists() => Ok(Action::RequeueAfter(CACHE_LAG_RETRY_INTERVAL)),
         // The Gateway is deleted with its namespace.
         error if error.is_namespace_terminating() => Ok(Action::Done),
-        error => Err(Error::client(doing)(error)),
+        error => Err(Error::client(operation)(error)),
     }
 }
 
@@ -660,8 +660,8 @@ mod tests {
             address: "10.0.0.1".to_owned(),
             node: "one".to_owned(),
         }];
-        let made = slice(&more, &second, &nodes.into(), None);
-        let seen: Vec<_> = made.ports.unwrap().into_iter().map(|port| port.port).collect();
+        let generated = slice(&more, &second, &nodes.into(), None);
+        let seen: Vec<_> = generated.ports.unwrap().into_iter().map(|port| port.port).collect();
         assert_eq!(seen, [Some(30_001), Some(30_002)]);
     }
 
@@ -710,18 +710,18 @@ mod tests {
             lease("keelson-gateway-two", "2099-01-01T00:00:00.000000Z"),
         ];
         let start = Instant::now();
-        let heard = [
+        let observations = [
             ("keelson-gateway-one", start + LEASE_TIMEOUT / 2),
             ("keelson-gateway-two", start),
         ];
         let found = live_gateways(
             &leases,
-            &heard.map(|(name, at)| (name.to_owned(), at)).into(),
+            &observations.map(|(name, at)| (name.to_owned(), at)).into(),
             start + LEASE_TIMEOUT,
         );
         let found: Vec<_> = found
             .iter()
-            .map(|door| (door.node.as_str(), door.address.as_str()))
+            .map(|gateway| (gateway.node.as_str(), gateway.address.as_str()))
             .collect();
         assert_eq!(found, [("one", "10.0.0.1"), ("one", "fd00::1")]);
     }

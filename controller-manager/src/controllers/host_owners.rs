@@ -131,14 +131,14 @@ pub(crate) struct OwnershipSnapshot {
 impl OwnershipSnapshot {
     /// Reads the caches once they have synced, since a missing claim would release its host.
     pub(crate) async fn take(sources: &OwnershipCaches) -> Self {
-        let known = &sources.known;
-        tokio::join!(known.synced(), sources.policy.synced(), sources.ledger.synced());
+        let caches = &sources.known;
+        tokio::join!(caches.synced(), sources.policy.synced(), sources.ledger.synced());
         sources.namespaces.synced().await;
         for routes in &sources.routes {
             routes.synced().await;
         }
-        let ingresses = known.ingresses.list();
-        let classes = known.ingress_classes.list();
+        let ingresses = caches.ingresses.list();
+        let classes = caches.ingress_classes.list();
         let served = ingresses.iter().filter(|ingress| is_served(ingress, &classes));
         let mut claims = claims::of_ingresses(served);
         let ingress_claims = claims.len();
@@ -208,12 +208,12 @@ fn gateway_claims(sources: &OwnershipCaches) -> Vec<HostClaim> {
             parents: parents.collect(),
         }
     }
-    let known = &sources.known;
-    let classes = known.classes.list();
+    let caches = &sources.known;
+    let classes = caches.classes.list();
     let classes = classes.iter().filter(|class| class.spec.controller_name == CONTROLLER);
     let classes: BTreeSet<&str> = classes.filter_map(|class| class.metadata.name.as_deref()).collect();
-    let mut gateways = known.gateways.list();
-    let sets = known.sets.list();
+    let mut gateways = caches.gateways.list();
+    let sets = caches.sets.list();
     gateways.retain(|gateway| classes.contains(gateway.spec.gateway_class_name.as_str()));
     let routes: Vec<_> = sources.routes.iter().flat_map(Cache::list).collect();
     claims::of_gateway_api(

@@ -167,7 +167,7 @@ impl LegacyTokenCleaner {
                 continue;
             };
             let used = match mounted.entry(secret.namespace().to_owned()) {
-                Entry::Occupied(known) => known.into_mut(),
+                Entry::Occupied(occupied) => occupied.into_mut(),
                 Entry::Vacant(unknown) => {
                     let pods = self
                         .client

@@ -226,17 +226,17 @@ fn condition(
 
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue("namespace");
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     setup.informers.namespaces.on_event(move |event| {
         // A status change, often this controller's own, needs no sweep.
         let namespace = event.object();
         if is_new_spec(event) {
-            waking.add_urgent(namespace.key());
+            handler_queue.add_urgent(namespace.key());
         } else if event.previous().is_some_and(|old| old.spec != namespace.spec) {
-            waking.add(namespace.key());
+            handler_queue.add(namespace.key());
         }
     });
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     let namespaces = setup.informers.namespaces.lazy_cache();
     setup.informers.pods.on_event(move |event| {
         // Pods usually take longest to go.
@@ -246,7 +246,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
                 .get(&key)
                 .is_some_and(|namespace| needs_finalization(&namespace))
         {
-            waking.add_urgent(key);
+            handler_queue.add_urgent(key);
         }
     });
     let client = setup.client.clone();
@@ -300,8 +300,8 @@ impl NamespaceController {
         for change in plan(&namespace, &contents, Timestamp::now()) {
             match change {
                 NamespaceChange::Status(written) => {
-                    let doing = format!("write the status of namespace {key}");
-                    let written = api.update_status(&written).await.map_err(Error::client(doing))?;
+                    let operation = format!("write the status of namespace {key}");
+                    let written = api.update_status(&written).await.map_err(Error::client(operation))?;
                     version = written.metadata.resource_version;
                 }
                 NamespaceChange::Finalize(mut written) => {

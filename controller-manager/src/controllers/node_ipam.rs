@@ -190,24 +190,24 @@ impl NodeCidrAllocator {
             return Ok(Action::Done);
         }
         let planned = plan(&self.pools, &key.name, &taken, &self.owners.lock());
-        let given = planned.map_err(|pool| {
+        let assigned = planned.map_err(|pool| {
             let message = format!("Node {key} status is now: CIDRNotAvailable");
             self.events
                 .event(&*node, EventType::Normal, "CIDRNotAvailable", message);
             Error::Object(format!("no pod CIDR is left for node {key} in {pool}"))
         })?;
-        let text: Vec<String> = given.iter().map(ToString::to_string).collect();
+        let text: Vec<String> = assigned.iter().map(ToString::to_string).collect();
         let patch = Patch::Strategic(
             json!({"metadata": {"uid": node.uid()}, "spec": {"podCIDR": text.first(), "podCIDRs": text}}),
         );
-        let doing = format!("assign pod CIDR {} to node {key}", text.join(", "));
+        let operation = format!("assign pod CIDR {} to node {key}", text.join(", "));
         self.client
             .api::<Node>()
             .patch("", &key.name, "", &patch)
             .await
-            .map_err(Error::client(doing))?;
+            .map_err(Error::client(operation))?;
         tracing::info!(node = %key, ranges = text.join(","), "assigned pod CIDR to node");
-        self.given.lock().insert(key.name, given);
+        self.given.lock().insert(key.name, assigned);
         Ok(Action::Done)
     }
 }
@@ -297,8 +297,8 @@ mod tests {
             ("c", &["10.244.2.0/24"], "10.244.3.0/24"),
         ];
         for (node, used, expected) in cases {
-            let given = super::plan(&pools, node, &taken(used), &owners).unwrap();
-            assert_eq!(text(given), [expected], "{node} {used:?}");
+            let assigned = super::plan(&pools, node, &taken(used), &owners).unwrap();
+            assert_eq!(text(assigned), [expected], "{node} {used:?}");
         }
     }
 }

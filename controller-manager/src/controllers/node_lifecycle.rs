@@ -240,7 +240,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     if has_fast_failover {
         fast_failover::start(setup, queue.clone());
     }
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     let beats = heartbeats.clone();
     setup.informers.leases.on_event(move |event| {
         if matches!(event, Event::Deleted(_)) {
@@ -251,15 +251,15 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
         // Other nodes have their own timers, because 5000 nodes renew 500 times per second. This one must lose its
         // taint before it is fenced.
         if was_lost {
-            waking.add(ObjectKey::new("", lease.name()));
+            handler_queue.add(ObjectKey::new("", lease.name()));
         }
     });
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     let beats = heartbeats.clone();
     setup
         .informers
         .nodes
-        .on_event(move |event| handle_node_event(event, &beats, &waking));
+        .on_event(move |event| handle_node_event(event, &beats, &handler_queue));
     let client = setup.client.clone();
     let events = setup.events("node-controller");
     let telling = events.clone();
@@ -367,9 +367,9 @@ impl NodeLifecycleController {
                 // Apply the taints even if marking a pod fails.
                 NodeChange::PodsNotReady => marked = self.mark_pods_not_ready(&node, alive, now).await,
                 NodeChange::Status(shown) => {
-                    let doing = format!("mark node {key} as unreachable");
+                    let operation = format!("mark node {key} as unreachable");
                     let written = self.client.api::<Node>().update_status(&shown).await;
-                    version = written.map_err(Error::client(doing))?.resource_version().to_owned();
+                    version = written.map_err(Error::client(operation))?.resource_version().to_owned();
                     let message = format!("Node {key} status is now: NodeNotReady");
                     self.events.event(&*node, EventType::Normal, "NodeNotReady", message);
                     tracing::warn!(node = %key, "node stopped sending heartbeats, setting its conditions to Unknown");
@@ -416,9 +416,9 @@ impl NodeLifecycleController {
             patch["metadata"]["labels"] = json!({LOST: label});
         }
         let patch = Patch::Merge(patch);
-        let doing = format!("taint node {}", node.name());
+        let operation = format!("taint node {}", node.name());
         let patched = self.client.api::<Node>().patch("", node.name(), "", &patch).await;
-        patched.map(drop).map_err(Error::client(doing))
+        patched.map(drop).map_err(Error::client(operation))
     }
 
     /// Marks the pods of a node that became not ready. A live kubelet may mark a pod ready again afterwards, and is
@@ -711,7 +711,7 @@ mod tests {
         for (number, last) in [100, 102, 105, 108, 148].into_iter().enumerate() {
             beat(number, last);
         }
-        let turn = |seconds| {
+        let verdict_at = |seconds| {
             let is_well = |other: &Node| is_ready(other) && !beats.is_late(other.name(), grace, at(seconds));
             ZoneEvictionLimiter::default().try_acquire(
                 &nodes[0],
@@ -720,11 +720,11 @@ mod tests {
                 Instant::now(),
             )
         };
-        assert_eq!(turn(150), Err(None));
+        assert_eq!(verdict_at(150), Err(None));
         // Two were only late.
         beat(1, 151);
         beat(2, 151);
-        assert_eq!(turn(152), Ok(()));
+        assert_eq!(verdict_at(152), Ok(()));
     }
 
     #[test]

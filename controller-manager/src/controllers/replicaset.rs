@@ -171,12 +171,12 @@ replicated!(
 pub(crate) fn start<K: Replicated>(setup: &mut ControllerSetup, workers: usize) {
     let queue = setup.queue(K::QUEUE);
     K::informer(&mut setup.informers).on_event(enqueue(&queue));
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     let owners = K::informer(&mut setup.informers).lazy_cache();
     setup
         .informers
         .pods
-        .on_event(move |event| wake_owners(event, &owners, |key| waking.add(key)));
+        .on_event(move |event| wake_owners(event, &owners, |key| handler_queue.add(key)));
     requeue_failed_on_policy_change::<K>(&mut setup.informers, &queue);
     let client = setup.client.clone();
     let events = setup.events(K::COMPONENT);
@@ -284,12 +284,12 @@ impl<K: Replicated> ReplicaController<K> {
                     let status = with_failure(status, failed.as_ref(), Timestamp::now());
                     let written = object.with_status(status);
                     if !semantic::equal(object, &written) {
-                        let doing = format!("write the status of {} {}", K::KIND, object.key());
+                        let operation = format!("write the status of {} {}", K::KIND, object.key());
                         self.client
                             .api::<K>()
                             .update_status(&written)
                             .await
-                            .map_err(Error::client(doing))?;
+                            .map_err(Error::client(operation))?;
                     }
                 }
                 ReplicaChange::LookAgain(after) => wait = Some(after.min(wait.unwrap_or(after))),

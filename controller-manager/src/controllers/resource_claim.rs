@@ -63,20 +63,20 @@ pub(crate) fn plan_pod(
         if plan.missing.len() + plan.unreserved.len() == MAX_WRITES_PER_SYNC || planned_bytes >= MAX_BYTES_PER_SYNC {
             break;
         }
-        let known = named.name().and_then(&claim);
+        let existing = named.name().and_then(&claim);
         let is_usable =
-            |known: &ResourceClaim| !matches!(named, PodClaimRef::Made(_)) || claim::is_generated_for(known, pod.uid());
-        match (&named, known.filter(|known| is_usable(known))) {
-            (_, Some(known)) => {
-                let is_allocated = known.status.as_ref().is_some_and(|status| status.allocation.is_some());
+            |existing: &ResourceClaim| !matches!(named, PodClaimRef::Made(_)) || claim::is_generated_for(existing, pod.uid());
+        match (&named, existing.filter(|existing| is_usable(existing))) {
+            (_, Some(existing)) => {
+                let is_allocated = existing.status.as_ref().is_some_and(|status| status.allocation.is_some());
                 if !pods::node(pod).is_empty()
                     && !pods::is_terminated(pod)
                     && is_allocated
-                    && !claim::is_reserved_for(&known, pod.uid())
-                    && !plan.unreserved.iter().any(|planned| planned.name() == known.name())
+                    && !claim::is_reserved_for(&existing, pod.uid())
+                    && !plan.unreserved.iter().any(|planned| planned.name() == existing.name())
                 {
-                    planned_bytes += known.encode().len();
-                    plan.unreserved.push(with_reservation(&known, pod));
+                    planned_bytes += existing.encode().len();
+                    plan.unreserved.push(with_reservation(&existing, pod));
                 }
             }
             (PodClaimRef::Made(_) | PodClaimRef::Awaited, None) if !pods::is_terminated(pod) => {
@@ -208,17 +208,17 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
 
 fn start_pods(setup: &mut ControllerSetup) {
     let queue = setup.queue("resource_claim_pods");
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     setup.informers.pods.on_event(move |event| {
         let pod = event.object();
         if pod.claims_devices {
-            waking.add(pod.key());
+            handler_queue.add(pod.key());
         }
     });
     let owners = enqueue_owner::<ResourceClaim, Pod>(&queue);
     setup.informers.resource_claims.on_event(owners);
     // A template may be created after its pods.
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     let pods = setup.informers.pods.lazy_cache();
     setup.informers.resource_claim_templates.on_event(move |event| {
         let template = event.object();
@@ -230,12 +230,12 @@ fn start_pods(setup: &mut ControllerSetup) {
         let pods = pods.by_index(NAMESPACE, template.namespace());
         pods.iter()
             .filter(|pod| pod.claims_devices && waits(pod))
-            .for_each(|pod| waking.add(pod.key()));
+            .for_each(|pod| handler_queue.add(pod.key()));
     });
     let client = setup.client.clone();
     let events = setup.events("resource_claim");
     setup.run("resource_claim_pods", queue, 2, move |caches| {
-        let maker = Arc::new(PodClaimController {
+        let controller = Arc::new(PodClaimController {
             client,
             events,
             pods: caches.pods,
@@ -244,8 +244,8 @@ fn start_pods(setup: &mut ControllerSetup) {
             writes: Expectations::new(),
         });
         move |key| {
-            let maker = maker.clone();
-            async move { maker.reconcile(key).await }
+            let controller = controller.clone();
+            async move { controller.reconcile(key).await }
         }
     });
 }
@@ -290,7 +290,7 @@ impl PodClaimController {
         let is_partial = plan.missing.len() + plan.unreserved.len() == MAX_WRITES_PER_SYNC;
         let mut found = plan.found;
         for (entry, claim) in plan.missing {
-            let made = match api.create(&claim).await {
+            let created = match api.create(&claim).await {
                 Ok(claim) => claim,
                 Err(error) if error.is_namespace_terminating() => return Ok(Action::Done),
                 Err(error) => {
@@ -300,8 +300,8 @@ impl PodClaimController {
                     return Err(Error::client(format!("create a ResourceClaim for pod {key}"))(error));
                 }
             };
-            self.writes.created(key.clone(), made.resource_version());
-            found.insert(entry, made.name().to_owned());
+            self.writes.created(key.clone(), created.resource_version());
+            found.insert(entry, created.name().to_owned());
         }
         if !found.is_empty() {
             let statuses = found
@@ -325,8 +325,8 @@ impl PodClaimController {
             }
         }
         for claim in plan.unreserved {
-            let doing = format!("reserve ResourceClaim {} for pod {key}", claim.key());
-            api.update_status(&claim).await.map_err(Error::client(doing))?;
+            let operation = format!("reserve ResourceClaim {} for pod {key}", claim.key());
+            api.update_status(&claim).await.map_err(Error::client(operation))?;
         }
         if is_partial {
             return Ok(Action::RequeueAfter(std::time::Duration::from_millis(100)));
@@ -338,7 +338,7 @@ impl PodClaimController {
 fn start_claims(setup: &mut ControllerSetup) {
     let queue = setup.queue("resource_claim");
     setup.informers.resource_claims.on_event(enqueue(&queue));
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     let claims = setup.informers.resource_claims.lazy_cache();
     setup.informers.pods.on_event(move |event| {
         let pod = event.object();
@@ -349,10 +349,10 @@ fn start_claims(setup: &mut ControllerSetup) {
         claims
             .by_index(OWNER, pod.uid())
             .iter()
-            .for_each(|claim| waking.add_urgent(claim.key()));
+            .for_each(|claim| handler_queue.add_urgent(claim.key()));
         if pod.claims_devices {
             for name in claim::names(&pod.to_pod()) {
-                waking.add_urgent(ObjectKey::new(pod.namespace(), name));
+                handler_queue.add_urgent(ObjectKey::new(pod.namespace(), name));
             }
         }
     });
@@ -424,22 +424,22 @@ impl ResourceClaimController {
             owner,
         );
         let api = self.client.api::<ResourceClaim>();
-        let doing = || Error::client(format!("release ResourceClaim {key}"));
+        let operation = || Error::client(format!("release ResourceClaim {key}"));
         match change {
             None => {}
             Some(ResourceClaimChange::Status(status)) => {
                 let mut claim = ResourceClaim::clone(&claim);
                 claim.status = Some(*status);
-                let claim = api.update_status(&claim).await.map_err(doing())?;
+                let claim = api.update_status(&claim).await.map_err(operation())?;
                 if claim.status.as_ref().is_none_or(|status| status.allocation.is_none()) {
-                    api.update(&without_finalizer(&claim)).await.map_err(doing())?;
+                    api.update(&without_finalizer(&claim)).await.map_err(operation())?;
                 }
             }
-            Some(ResourceClaimChange::Release) => drop(api.update(&without_finalizer(&claim)).await.map_err(doing())?),
+            Some(ResourceClaimChange::Release) => drop(api.update(&without_finalizer(&claim)).await.map_err(operation())?),
             Some(ResourceClaimChange::Delete) => {
                 let params = DeleteParams::default().uid(claim.uid());
                 match api.delete(&key.namespace, &key.name, &params).await {
-                    Err(error) if !error.is_not_found() => return Err(doing()(error)),
+                    Err(error) if !error.is_not_found() => return Err(operation()(error)),
                     _ => {}
                 }
             }
@@ -481,10 +481,10 @@ mod tests {
     use super::*;
     use crate::pods::testing::{cached, pod};
 
-    fn pod_with(entries: serde_json::Value, made: serde_json::Value) -> Pod {
+    fn pod_with(entries: serde_json::Value, statuses: serde_json::Value) -> Pod {
         let mut pod = pod("web", "Pending");
         pod.spec.get_or_insert_default().resource_claims = serde_json::from_value(entries).unwrap();
-        pod.status.get_or_insert_default().resource_claim_statuses = serde_json::from_value(made).unwrap();
+        pod.status.get_or_insert_default().resource_claim_statuses = serde_json::from_value(statuses).unwrap();
         pod
     }
 
@@ -514,12 +514,12 @@ mod tests {
         let plan = plan_pod(&cached(&pod), std::slice::from_ref(&claim), |_| None, |_| None).unwrap();
         assert_eq!(plan.found, BTreeMap::from([("gpu".to_owned(), "web-gpu-x".to_owned())]));
 
-        let told = pod_with(
+        let with_status = pod_with(
             json!([{"name": "gpu", "resourceClaimTemplateName": "gpu"}]),
             json!([{"name": "gpu", "resourceClaimName": "web-gpu-x"}]),
         );
         let plan = plan_pod(
-            &cached(&told),
+            &cached(&with_status),
             std::slice::from_ref(&claim),
             |_| Some(claim.clone()),
             |_| None,

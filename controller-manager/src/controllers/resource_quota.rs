@@ -258,8 +258,8 @@ impl ResourceQuotaController {
         };
         let mut count = self.count(&quota).await?;
         if let Some(written) = plan(&quota, &count.used, &count.unknown) {
-            let doing = format!("write the usage of ResourceQuota {key}");
-            quotas.update_status(&written).await.map_err(Error::client(doing))?;
+            let operation = format!("write the usage of ResourceQuota {key}");
+            quotas.update_status(&written).await.map_err(Error::client(operation))?;
         }
         // Retry whatever could not be counted.
         count

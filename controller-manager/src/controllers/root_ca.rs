@@ -66,11 +66,11 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     let Some(ca) = setup.config.root_ca.clone() else { return };
     let queue = setup.queue("root_ca_cert_publisher");
     setup.informers.namespaces.on_event(enqueue(&queue));
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     setup
         .informers
         .root_cas
-        .on_event(move |event| waking.add(ObjectKey::new("", event.object().namespace())));
+        .on_event(move |event| handler_queue.add(ObjectKey::new("", event.object().namespace())));
     let client = setup.client.clone();
     setup.run("root_ca_cert_publisher", queue, 1, move |caches| {
         let publisher = Arc::new(RootCaPublisher {

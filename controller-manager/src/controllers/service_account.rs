@@ -28,11 +28,11 @@ pub(crate) fn plan(namespace: &Namespace, account: Option<&ServiceAccount>) -> O
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue("serviceaccount");
     setup.informers.namespaces.on_event(enqueue(&queue));
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     setup.informers.service_accounts.on_event(move |event| {
         let account = event.object();
         if account.name() == DEFAULT {
-            waking.add(ObjectKey::new("", account.namespace()));
+            handler_queue.add(ObjectKey::new("", account.namespace()));
         }
     });
     let client = setup.client.clone();

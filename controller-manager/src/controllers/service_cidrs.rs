@@ -125,7 +125,7 @@ pub(crate) fn plan(
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue("servicecidrs");
     setup.informers.service_cidrs.on_event(enqueue(&queue));
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     let late = setup.informers.service_cidrs.lazy_cache();
     let cidrs = queue.clone();
     let all = late.clone();
@@ -150,7 +150,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             .list()
             .into_iter()
             .filter(|cidr| ranges(cidr).iter().any(|range| range.contains(&ip)));
-        containing.for_each(|cidr| waking.add(cidr.key()));
+        containing.for_each(|cidr| handler_queue.add(cidr.key()));
     });
     let client = setup.client.clone();
     setup.run("servicecidrs", queue, 1, move |caches| {
@@ -177,19 +177,19 @@ impl ServiceCidrController {
         let Some(cidr) = self.cidrs.get(&key) else {
             return Ok(Action::Done);
         };
-        let doing = format!("update ServiceCIDR {key}");
+        let operation = format!("update ServiceCIDR {key}");
         let api = self.client.api::<ServiceCIDR>();
         match plan(&cidr, &self.cidrs.list(), &self.addresses.list(), Timestamp::now()) {
             None => {}
             Some(ServiceCidrChange::Later(wait)) => return Ok(Action::RequeueAfter(wait)),
             Some(ServiceCidrChange::Update(written)) => {
-                api.update(&written).await.map(drop).map_err(Error::client(doing))?
+                api.update(&written).await.map(drop).map_err(Error::client(operation))?
             }
             Some(ServiceCidrChange::Status(written)) => {
                 api.update_status(&written)
                     .await
                     .map(drop)
-                    .map_err(Error::client(doing))?;
+                    .map_err(Error::client(operation))?;
             }
         }
         Ok(Action::Done)

@@ -19,15 +19,15 @@ fn namespace_key(event: &Event<impl Object>) -> ObjectKey {
 
 pub(super) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue("service_limits");
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     setup
         .informers
         .services
-        .on_event(move |event| waking.add(namespace_key(event)));
-    let waking = queue.clone();
+        .on_event(move |event| handler_queue.add(namespace_key(event)));
+    let handler_queue = queue.clone();
     setup.informers.endpoint_slices.on_event(move |event| {
         if !matches!(event, Event::Updated { old, new } if services::has_same_cost(old, new)) {
-            waking.add(namespace_key(event));
+            handler_queue.add(namespace_key(event));
         }
     });
     let client = setup.client.clone();

@@ -135,10 +135,10 @@ pub(crate) fn trigger_time<'a>(service: &Service, pods: impl IntoIterator<Item =
 
 /// Enqueues Services when they or the pods they select change.
 pub(crate) fn register_handlers(informers: &mut Informers, queue: &Queue<ObjectKey>) {
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     informers
         .services
-        .on_event(move |event| enqueue_service(event, &waking));
+        .on_event(move |event| enqueue_service(event, &handler_queue));
     let queue = queue.clone();
     let services = informers.services.lazy_cache();
     informers

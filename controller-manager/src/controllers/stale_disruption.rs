@@ -35,10 +35,10 @@ pub(crate) fn time_until_stale(pod: &CachedPod, now: Timestamp) -> Option<Durati
 
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue("stale_disruption");
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     setup.informers.pods.on_event(move |event| {
         if time_until_stale(event.object(), Timestamp::now()).is_some() {
-            waking.add(event.object().key());
+            handler_queue.add(event.object().key());
         }
     });
     let client = setup.client.clone();

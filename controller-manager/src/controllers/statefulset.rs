@@ -157,9 +157,9 @@ fn partition(spec: &StatefulSetSpec) -> i32 {
 /// How many pods an update may leave unavailable.
 fn max_unavailable(spec: &StatefulSetSpec) -> usize {
     let rolling = spec.update_strategy.as_ref().and_then(|it| it.rolling_update.as_ref());
-    let most = rolling.and_then(|rolling| rolling.max_unavailable.as_ref());
-    let most = most.and_then(|most| scaled(most, spec.replicas.unwrap_or(1), Rounding::Down));
-    usize::try_from(most.unwrap_or(1)).unwrap_or(1).max(1)
+    let unavailable_limit = rolling.and_then(|rolling| rolling.max_unavailable.as_ref());
+    let unavailable_limit = unavailable_limit.and_then(|unavailable_limit| scaled(unavailable_limit, spec.replicas.unwrap_or(1), Rounding::Down));
+    usize::try_from(unavailable_limit.unwrap_or(1)).unwrap_or(1).max(1)
 }
 
 /// The next outdated pods to delete, from the highest ordinal down, within `maxUnavailable`. An unhealthy one is
@@ -180,11 +180,11 @@ fn outdated_pods_to_delete(
         return Vec::new();
     }
     let first = start.saturating_add(partition(spec));
-    let most = max_unavailable(spec);
+    let unavailable_limit = max_unavailable(spec);
     let mut missing = 0;
     let mut going = Vec::new();
     for (_, pod) in by_ordinal.range(first..).rev() {
-        if missing == most {
+        if missing == unavailable_limit {
             break;
         }
         let is_outdated = revision_of(pod) != observed.update && !pod.is_deleting();
@@ -314,18 +314,18 @@ fn selector(set: &StatefulSet) -> Option<Selector> {
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue("statefulset");
     setup.informers.stateful_sets.on_event(enqueue(&queue));
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     let sets = setup.informers.stateful_sets.lazy_cache();
     setup
         .informers
         .revisions
-        .on_event(move |event| wake_owners(event, &sets, |key| waking.add(key)));
-    let waking = queue.clone();
+        .on_event(move |event| wake_owners(event, &sets, |key| handler_queue.add(key)));
+    let handler_queue = queue.clone();
     let sets = setup.informers.stateful_sets.lazy_cache();
     setup
         .informers
         .pods
-        .on_event(move |event| wake_owners(event, &sets, |key| waking.add(key)));
+        .on_event(move |event| wake_owners(event, &sets, |key| handler_queue.add(key)));
     let client = setup.client.clone();
     let events = setup.events("statefulset-controller");
     let workers = setup.config.concurrent_statefulset_syncs;
@@ -373,19 +373,19 @@ impl StatefulSetController {
             return Ok(Action::Done);
         };
         let revisions = history::claim_revisions(&self.client, &self.revisions, &*set, &selector).await?;
-        let known = set
+        let current_revision = set
             .status
             .as_ref()
             .and_then(|status| status.current_revision.as_deref());
         let in_use =
-            |it: &ControllerRevision| known == Some(it.name()) || pods.iter().any(|pod| revision_of(pod) == it.name());
+            |it: &ControllerRevision| current_revision == Some(it.name()) || pods.iter().any(|pod| revision_of(pod) == it.name());
         let limit = spec.revision_history_limit.unwrap_or(10);
         let history = history::plan(&*set, &spec.template, &revisions, in_use, limit);
         let update = history.current.name().to_owned();
         if !set.is_deleting() {
             history::apply(&self.client, history.changes).await?;
         }
-        let old = revisions.iter().find(|it| known == Some(it.name()));
+        let old = revisions.iter().find(|it| current_revision == Some(it.name()));
         let current = old.map_or(update.as_str(), |it| it.name());
         let observed = StatefulSetState {
             set: &set,
@@ -425,12 +425,12 @@ impl StatefulSetController {
             ..(*set).clone()
         };
         if !semantic::equal(&*set, &written) {
-            let doing = format!("write the status of StatefulSet {key}");
+            let operation = format!("write the status of StatefulSet {key}");
             self.client
                 .api::<StatefulSet>()
                 .update_status(&written)
                 .await
-                .map_err(Error::client(doing))?;
+                .map_err(Error::client(operation))?;
         }
         into_reconcile_result(&*set, failure)?;
         Ok(plan.wait.map_or(Action::Done, Action::RequeueAfter))
@@ -450,17 +450,17 @@ impl StatefulSetController {
         for pod in pods {
             let Some(ordinal) = ordinal(set, pod) else { continue };
             for claim in claims_of(set, ordinal) {
-                let Some(there) = self.claims.get(&claim.key()) else {
+                let Some(existing) = self.claims.get(&claim.key()) else {
                     if pods::phase(pod) == "Pending" && !pod.is_deleting() {
                         self.create_claim(set, pod.name(), &claim).await?;
                     }
                     continue;
                 };
-                if let Some(owners) = owners(set, &there, pod, !wanted.contains(&ordinal), retention) {
-                    let mut written = (*there).clone();
+                if let Some(owners) = owners(set, &existing, pod, !wanted.contains(&ordinal), retention) {
+                    let mut written = (*existing).clone();
                     written.metadata.owner_references = Some(owners);
-                    let doing = format!("write the owners of PersistentVolumeClaim {}", claim.key());
-                    api.update(&written).await.map_err(Error::client(doing))?;
+                    let operation = format!("write the owners of PersistentVolumeClaim {}", claim.key());
+                    api.update(&written).await.map_err(Error::client(operation))?;
                 }
             }
         }
@@ -471,8 +471,8 @@ impl StatefulSetController {
     fn waits_for_claims(&self, set: &StatefulSet, ordinal: i32) -> bool {
         let pod = format!("{}-{ordinal}", set.name());
         let claims = claims_of(set, ordinal);
-        let mut there = claims.iter().filter_map(|claim| self.claims.get(&claim.key()));
-        there.any(|claim| is_stale_claim(&claim, &pod))
+        let mut existing = claims.iter().filter_map(|claim| self.claims.get(&claim.key()));
+        existing.any(|claim| is_stale_claim(&claim, &pod))
     }
 
     async fn create_claim(&self, set: &StatefulSet, pod: &str, claim: &PersistentVolumeClaim) -> Result<(), Error> {

@@ -60,13 +60,13 @@ fn with_usage(claim: &PersistentVolumeClaim, pods: &[Arc<CachedPod>], now: Times
     let is_user = |pod: &Arc<CachedPod>| needs_volumes(pod) && pod.claims.iter().any(|it| it.name == claim.name());
     let is_unused = !pods.iter().any(is_user);
     let status = conditions::status(is_unused);
-    let mut known = claim
+    let mut conditions = claim
         .status
         .iter()
         .flat_map(|status| status.conditions.iter().flatten());
     // A write to an unbound claim would conflict with its binding.
     let is_bound = claim.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Bound");
-    if !is_bound || claim.is_deleting() || known.any(|it| it.type_ == UNUSED && it.status == status) {
+    if !is_bound || claim.is_deleting() || conditions.any(|it| it.type_ == UNUSED && it.status == status) {
         return None;
     }
     let (reason, message) = if is_unused {
@@ -91,7 +91,7 @@ fn with_usage(claim: &PersistentVolumeClaim, pods: &[Arc<CachedPod>], now: Times
 pub(crate) fn start_claims(setup: &mut ControllerSetup) {
     let queue = setup.queue("pvcprotection");
     setup.informers.persistent_volume_claims.on_event(enqueue(&queue));
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     setup.informers.pods.on_event(move |event| {
         if matches!(event, client::Event::Updated { old, new } if old.uid() == new.uid() && needs_volumes(new)) {
             return;
@@ -99,7 +99,7 @@ pub(crate) fn start_claims(setup: &mut ControllerSetup) {
         for pod in event.previous().into_iter().chain([event.object()]) {
             claims_of(pod)
                 .iter()
-                .for_each(|claim| waking.add(ObjectKey::new(pod.namespace(), claim.as_str())));
+                .for_each(|claim| handler_queue.add(ObjectKey::new(pod.namespace(), claim.as_str())));
         }
     });
     let client = setup.client.clone();
@@ -144,15 +144,15 @@ impl PvcProtectionController {
         if let Some(finalizers) = plan(&claim.metadata, PVC_FINALIZER, in_use) {
             let mut written = PersistentVolumeClaim::clone(&claim);
             written.metadata.finalizers = Some(finalizers);
-            let doing = format!("protect PersistentVolumeClaim {key}");
+            let operation = format!("protect PersistentVolumeClaim {key}");
             let api = self.client.api::<PersistentVolumeClaim>();
-            api.update(&written).await.map_err(Error::client(doing))?;
+            api.update(&written).await.map_err(Error::client(operation))?;
         } else if Feature::PersistentVolumeClaimUnusedSinceTime.enabled()
             && let Some(written) = with_usage(&claim, &pods, Timestamp::now())
         {
-            let doing = format!("record the usage of PersistentVolumeClaim {key}");
+            let operation = format!("record the usage of PersistentVolumeClaim {key}");
             let api = self.client.api::<PersistentVolumeClaim>();
-            api.update_status(&written).await.map_err(Error::client(doing))?;
+            api.update_status(&written).await.map_err(Error::client(operation))?;
         }
         Ok(Action::Done)
     }
@@ -180,9 +180,9 @@ async fn reconcile_volume(client: &Client, volumes: &Cache<PersistentVolume>, ke
     if let Some(finalizers) = plan(&volume.metadata, PV_FINALIZER, in_use) {
         let mut written = PersistentVolume::clone(&volume);
         written.metadata.finalizers = Some(finalizers);
-        let doing = format!("protect PersistentVolume {key}");
+        let operation = format!("protect PersistentVolume {key}");
         let api = client.api::<PersistentVolume>();
-        api.update(&written).await.map_err(Error::client(doing))?;
+        api.update(&written).await.map_err(Error::client(operation))?;
     }
     Ok(Action::Done)
 }

@@ -41,8 +41,8 @@ pub(crate) fn plan(
 ) -> EvictionDecision {
     let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
     let scheduled = conditions.find(|condition| condition.type_ == "PodScheduled");
-    let came = scheduled.and_then(|condition| condition.last_transition_time.as_ref());
-    let came = came.map_or(Timestamp::MIN, |time| time.0);
+    let scheduled_at = scheduled.and_then(|condition| condition.last_transition_time.as_ref());
+    let scheduled_at = scheduled_at.map_or(Timestamp::MIN, |time| time.0);
     let tolerations = pod.spec.and_then(|spec| spec.tolerations).unwrap_or_default();
     let mut left: Option<Duration> = None;
     for taint in taints.iter().filter(|taint| taint.effect == "NoExecute") {
@@ -60,7 +60,7 @@ pub(crate) fn plan(
             .min();
         let Some(seconds) = seconds else { continue };
         let allowed = Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
-        let since = taint.time_added.as_ref().map_or(seen, |time| time.0).max(came);
+        let since = taint.time_added.as_ref().map_or(seen, |time| time.0).max(scheduled_at);
         let rest = allowed.saturating_sub(elapsed(since, now_for(since)));
         left = Some(left.map_or(rest, |shortest| shortest.min(rest)));
     }
@@ -73,7 +73,7 @@ pub(crate) fn plan(
 
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue("taint_eviction_controller");
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     let nodes = setup.informers.nodes.lazy_cache();
     setup.informers.pods.on_event(move |event| {
         let pod = event.object();
@@ -82,10 +82,10 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             && pods::is_active(pod)
             && node().is_some_and(|node| !no_execute_taints(&node).is_empty())
         {
-            waking.add(pod.key());
+            handler_queue.add(pod.key());
         }
     });
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     let pods = setup.informers.pods.lazy_cache();
     setup.informers.nodes.on_event(move |event| {
         let node = event.object();
@@ -94,7 +94,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
         if !matches!(event, Event::Deleted(_)) && before != state(node) {
             pods.by_index(NODE, node.name())
                 .iter()
-                .for_each(|pod| waking.add(pod.key()));
+                .for_each(|pod| handler_queue.add(pod.key()));
         }
     });
     let client = setup.client.clone();
@@ -145,9 +145,9 @@ impl TaintEvictionController {
     fn decide(&self, key: &ObjectKey, pod: &CachedPod, node: &Node) -> EvictionDecision {
         let mut seen = self.seen.lock();
         let now = Now::read();
-        let known = seen.remove(key).filter(|known| known.uid == pod.uid());
-        let was_known = known.is_some();
-        let mut state = known.unwrap_or_else(|| ToleratingPod {
+        let previous = seen.remove(key).filter(|previous| previous.uid == pod.uid());
+        let was_known = previous.is_some();
+        let mut state = previous.unwrap_or_else(|| ToleratingPod {
             uid: pod.uid().to_owned(),
             first_seen: now.wall,
             clock: AnchoredClock::default(),

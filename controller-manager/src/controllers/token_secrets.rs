@@ -58,12 +58,12 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue("serviceaccount_tokens_secret");
     setup.informers.token_secrets.on_event(enqueue(&queue));
     let late = setup.informers.token_secrets.lazy_cache();
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     setup.informers.service_accounts.on_event(move |event| {
         let changed = event.object();
         let secrets = late.by_index(NAMESPACE, changed.namespace());
         let own = secrets.iter().filter(|secret| account(secret) == changed.name());
-        own.for_each(|secret| waking.add(secret.key()));
+        own.for_each(|secret| handler_queue.add(secret.key()));
     });
     let client = setup.client.clone();
     let ca = setup.config.root_ca.clone();

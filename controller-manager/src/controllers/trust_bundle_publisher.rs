@@ -89,12 +89,12 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     let wanted = Arc::new(bundle(anchors));
     let queue = setup.queue::<ObjectKey>(NAME);
     queue.add(wanted.key());
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     let key = wanted.key();
     setup
         .informers
         .serving_trust_bundles
-        .on_event(move |_| waking.add(key.clone()));
+        .on_event(move |_| handler_queue.add(key.clone()));
     let client = setup.client.clone();
     setup.run(NAME, queue, 1, move |caches| {
         move |_| {

@@ -42,7 +42,7 @@ fn class_of_volume(volume: &PersistentVolume) -> Option<&str> {
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue::<ObjectKey>("vacprotection");
     // A class may become removable when its last user changes class or is deleted.
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     setup.informers.persistent_volume_claims.on_event(move |event| {
         let before = event
             .previous()
@@ -50,22 +50,22 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             .unwrap_or_default();
         before
             .into_iter()
-            .for_each(|class| waking.add(ObjectKey::new("", class)));
+            .for_each(|class| handler_queue.add(ObjectKey::new("", class)));
     });
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     setup.informers.persistent_volumes.on_event(move |event| {
         let before = event.previous().and_then(|volume| class_of_volume(volume));
         before
             .into_iter()
-            .for_each(|class| waking.add(ObjectKey::new("", class)));
+            .for_each(|class| handler_queue.add(ObjectKey::new("", class)));
     });
     let resource = GroupVersionResource::new("storage.k8s.io", "v1", "volumeattributesclasses");
     let classes = setup.client.dynamic(&resource);
     let shutdown = setup.shutdown.clone();
     setup.task(move |caches| async move {
-        let waking = queue.clone();
+        let handler_queue = queue.clone();
         let cache = Informer::partial(&classes, &ListParams::default())
-            .on_event(move |event: &Event<PartialObject>| waking.add(event.object().key()))
+            .on_event(move |event: &Event<PartialObject>| handler_queue.add(event.object().key()))
             .start(&shutdown);
         let volume_manager = Arc::new(VacProtectionController {
             classes,

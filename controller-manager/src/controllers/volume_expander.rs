@@ -74,10 +74,10 @@ pub(crate) fn plan(claim: &PersistentVolumeClaim, volume: Option<&PersistentVolu
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue("volume_expand");
     setup.informers.persistent_volume_claims.on_event(enqueue(&queue));
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     setup.informers.persistent_volumes.on_event(move |event| {
         if let Some(claim) = event.object().spec.as_ref().and_then(|spec| spec.claim_ref.clone()) {
-            waking.add(ObjectKey::new(
+            handler_queue.add(ObjectKey::new(
                 claim.namespace.unwrap_or_default(),
                 claim.name.unwrap_or_default(),
             ));

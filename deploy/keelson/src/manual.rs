@@ -86,10 +86,10 @@ fn documented_units_exist() {
         .expect("the units")
         .flatten()
         .map(|unit| unit.file_name().to_string_lossy().into_owned());
-    let mut known: Vec<String> = own
+    let mut units: Vec<String> = own
         .filter_map(|file| Some(file.split_once('.')?.0.to_owned()))
         .collect();
-    known.extend(OTHER_UNITS.map(str::to_owned));
+    units.extend(OTHER_UNITS.map(str::to_owned));
     for line in manual() {
         let words: Vec<&str> = line.text.split_whitespace().collect();
         let unit = match words.as_slice() {
@@ -99,7 +99,7 @@ fn documented_units_exist() {
         };
         let name = unit.trim_end_matches(".timer").trim_end_matches(".service");
         assert!(
-            known.iter().any(|own| own == name),
+            units.iter().any(|own| own == name),
             "{}: {}: no unit {name}",
             line.place,
             line.text
@@ -111,23 +111,23 @@ fn documented_units_exist() {
 fn documented_flags_exist() {
     let directory = std::env::current_exe().expect("this program");
     let directory = directory.ancestors().nth(2).expect("cargo's directory").to_owned();
-    let mut known = BTreeSet::new();
+    let mut valid_flags = BTreeSet::new();
     for (daemon, _) in node::UNITS {
         let help = Command::new(directory.join(daemon)).arg("--help").output();
         let help = help.unwrap_or_else(|error| panic!("{daemon}: {error}; run cargo build --workspace first"));
         let help = String::from_utf8_lossy(&help.stdout).into_owned();
         let flags = help.split(|c: char| !c.is_ascii_alphanumeric() && c != '-');
-        known.extend(flags.filter(|word| word.starts_with("--")).map(str::to_owned));
+        valid_flags.extend(flags.filter(|word| word.starts_with("--")).map(str::to_owned));
     }
     let mut commands = vec![Invocation::command()];
     while let Some(command) = commands.pop() {
         let flags = command.get_arguments().filter_map(clap::Arg::get_long);
-        known.extend(flags.map(|flag| format!("--{flag}")));
+        valid_flags.extend(flags.map(|flag| format!("--{flag}")));
         commands.extend(command.get_subcommands().cloned());
     }
     let is_flag = |line: &&Line| line.text.starts_with("--");
     for line in manual().iter().filter(is_flag) {
         let flag = line.text.split([' ', '=', '[']).next().unwrap_or_default();
-        assert!(known.contains(flag), "{}: no flag {flag}", line.place);
+        assert!(valid_flags.contains(flag), "{}: no flag {flag}", line.place);
     }
 }

@@ -163,12 +163,12 @@ fn exited_daemon_is_reported_and_down_leaves_nothing() {
     let fixture = LocalClusterFixture::new();
     let output = fixture.keelson("up", &["--nodes", "2"]);
     assert_eq!(output.status.code(), Some(1));
-    let complaint = text(&output.stderr);
+    let stderr = text(&output.stderr);
     assert!(
-        complaint.contains("node-1: kube-apiserver exited (exit status: 3)"),
-        "{complaint}"
+        stderr.contains("node-1: kube-apiserver exited (exit status: 3)"),
+        "{stderr}"
     );
-    assert!(complaint.contains("--data-dir: read-only file system"), "{complaint}");
+    assert!(stderr.contains("--data-dir: read-only file system"), "{stderr}");
     let output = text(&output.stdout);
     let id = output.split_once("cluster ").expect("the cluster's id").1[..6].to_owned();
 
@@ -305,7 +305,7 @@ fn usage_error_is_one_line_with_exit_status_2() {
 #[test]
 fn invalid_or_mismatched_cluster_size_is_rejected() {
     let fixture = LocalClusterFixture::new();
-    for (arguments, complaint) in [
+    for (arguments, expected_error) in [
         (&["--nodes", "0"][..], "--nodes must be between 1 and"),
         (
             &["--nodes", "2", "--control-planes", "3"],
@@ -313,7 +313,7 @@ fn invalid_or_mismatched_cluster_size_is_rejected() {
         ),
     ] {
         let output = fixture.keelson("up", arguments);
-        assert!(text(&output.stderr).contains(complaint), "{}", text(&output.stderr));
+        assert!(text(&output.stderr).contains(expected_error), "{}", text(&output.stderr));
     }
     fixture.keelson("up", &[]);
     let output = fixture.keelson("up", &["--nodes", "3"]);

@@ -47,12 +47,12 @@ fn systemd_accepts_every_unit_without_warnings() {
         .args(units)
         .output()
         .expect("run systemd-analyze");
-    let complaint = String::from_utf8_lossy(&output.stderr).into_owned();
-    let ours: Vec<&str> = complaint
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    let ours: Vec<&str> = stderr
         .lines()
         .filter(|line| DAEMONS.iter().any(|(daemon, _)| line.contains(daemon)))
         .collect();
-    assert!(output.status.success() && ours.is_empty(), "{complaint}");
+    assert!(output.status.success() && ours.is_empty(), "{stderr}");
 }
 
 #[test]
@@ -70,10 +70,10 @@ fn systemd_accepts_the_backup_units() {
         .args(units)
         .output();
     let output = output.expect("run systemd-analyze");
-    let complaint = String::from_utf8_lossy(&output.stderr).into_owned();
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(
-        output.status.success() && !complaint.contains("keelson-backup"),
-        "{complaint}"
+        output.status.success() && !stderr.contains("keelson-backup"),
+        "{stderr}"
     );
 }
 

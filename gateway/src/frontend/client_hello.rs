@@ -24,12 +24,12 @@ pub(crate) struct PendingHandshake(StartHandshake<ReplayStream>);
 ///
 /// If the client sends something else.
 pub(crate) async fn read(stream: TcpStream) -> io::Result<PendingHandshake> {
-    let heard = ReplayStream {
+    let replay = ReplayStream {
         stream,
         memory: ReplayState::Hears(Vec::new()),
     };
     Ok(PendingHandshake(
-        LazyConfigAcceptor::new(Acceptor::default(), heard).await?,
+        LazyConfigAcceptor::new(Acceptor::default(), replay).await?,
     ))
 }
 
@@ -57,11 +57,11 @@ impl PendingHandshake {
 
     /// The stream, rewound to its first byte.
     pub(crate) fn into_rewound_stream(self) -> ReplayStream {
-        let mut heard = self.0.io;
-        if let ReplayState::Hears(bytes) = heard.memory {
-            heard.memory = ReplayState::Says(bytes.into());
+        let mut replay = self.0.io;
+        if let ReplayState::Hears(bytes) = replay.memory {
+            replay.memory = ReplayState::Says(bytes.into());
         }
-        heard
+        replay
     }
 }
 

@@ -61,19 +61,19 @@ pub(crate) async fn detect_protocol(mut stream: TcpStream) -> std::io::Result<Op
     if !tokio::time::timeout(IDLE_TIMEOUT, reading).await.unwrap_or(Ok(false))? {
         return Ok(None);
     }
-    let speaks = if first.starts_with(PREFACE) {
+    let protocol = if first.starts_with(PREFACE) {
         ClientProtocol::Http2
     } else {
         ClientProtocol::Http1
     };
-    Ok(Some((speaks, ReplayStream::replaying(stream, first))))
+    Ok(Some((protocol, ReplayStream::replaying(stream, first))))
 }
 
 /// Serves requests until the client disconnects or the gateway closes. `elsewhere` is the `Alt-Svc` header.
 pub(crate) fn serve<S>(
     stream: S,
-    speaks: ClientProtocol,
-    visit: ConnectionInfo,
+    protocol: ClientProtocol,
+    connection: ConnectionInfo,
     elsewhere: Option<HeaderValue>,
     proxy: &Arc<HttpProxy>,
     closing: &Shutdown,
@@ -82,13 +82,13 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let client = Arc::new(ClientConnection {
-        visit,
+        visit: connection,
         elsewhere,
         proxy: proxy.clone(),
         // Every request checks the token under a lock; a child token avoids contention between CPUs.
         closing: closing.child(),
     });
-    match speaks {
+    match protocol {
         ClientProtocol::Http1 => serve_http1(stream, client),
         ClientProtocol::Http2 => Box::pin(serve_http2(stream, client)),
     }
@@ -107,12 +107,12 @@ impl ClientConnection {
     async fn handle(&self, request: Request<Incoming>) -> Result<ProxyResponse, Infallible> {
         let (parts, body) = request.into_parts();
         let body = IncomingBody::new(http_body_util::Either::Left(body), &parts.headers);
-        let mut answer = self.proxy.handle(Request::from_parts(parts, body), &self.visit).await;
+        let mut response = self.proxy.handle(Request::from_parts(parts, body), &self.visit).await;
         if let Some(elsewhere) = &self.elsewhere {
             // A backend's own `Alt-Svc` header takes precedence.
-            answer.headers_mut().entry(ALT_SVC).or_insert_with(|| elsewhere.clone());
+            response.headers_mut().entry(ALT_SVC).or_insert_with(|| elsewhere.clone());
         }
-        Ok(answer)
+        Ok(response)
     }
 }
 
@@ -120,12 +120,12 @@ fn serve_http1(stream: impl AsyncStream + 'static, client: Arc<ClientConnection>
     idle::serve(stream, client.closing.clone(), move |request| {
         let client = client.clone();
         Box::pin(async move {
-            let Ok(mut answer) = client.handle(request).await;
-            if client.closing.is_requested() && answer.status() != StatusCode::SWITCHING_PROTOCOLS {
+            let Ok(mut response) = client.handle(request).await;
+            if client.closing.is_requested() && response.status() != StatusCode::SWITCHING_PROTOCOLS {
                 let close = HeaderValue::from_static("close");
-                answer.headers_mut().insert(CONNECTION, close);
+                response.headers_mut().insert(CONNECTION, close);
             }
-            answer
+            response
         })
     })
 }
@@ -144,7 +144,7 @@ async fn serve_http2(stream: impl AsyncStream + 'static, client: Arc<ClientConne
         })
     });
     let stream = CoalescingStream::new(stream);
-    let mut turns = CoalescingPoller::new(stream.clone());
+    let mut poller = CoalescingPoller::new(stream.clone());
     let mut builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
     builder
         .timer(TokioTimer::new())
@@ -156,12 +156,12 @@ async fn serve_http2(stream: impl AsyncStream + 'static, client: Arc<ClientConne
         .keep_alive_timeout(Duration::from_secs(20));
     let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service));
     tokio::select! {
-        outcome = poll_fn(|cx| turns.poll(connection.as_mut(), cx)) => return Ok(outcome?),
+        outcome = poll_fn(|cx| poller.poll(connection.as_mut(), cx)) => return Ok(outcome?),
         () = client.closing.cancelled() => connection.as_mut().graceful_shutdown(),
         () = activity.stalled_for(IDLE_TIMEOUT) => connection.as_mut().graceful_shutdown(),
     }
     tokio::select! {
-        outcome = poll_fn(|cx| turns.poll(connection.as_mut(), cx)) => Ok(outcome?),
+        outcome = poll_fn(|cx| poller.poll(connection.as_mut(), cx)) => Ok(outcome?),
         () = activity.stalled_for(IDLE_TIMEOUT + SEND_TIMEOUT) => Ok(()),
     }
 }
@@ -184,7 +184,7 @@ mod tests {
         };
         let metrics = Metrics::new(&daemon::metrics::registry()).unwrap();
         let proxy = Arc::new(HttpProxy::new(settings, Arc::default(), metrics, None));
-        let visit = ConnectionInfo {
+        let connection = ConnectionInfo {
             socket: SocketKey::tcp(80),
             peer: std::net::IpAddr::from([127, 0, 0, 1]).into(),
             server_name: None,
@@ -193,7 +193,7 @@ mod tests {
         };
         let (mut client, server) = tokio::io::duplex(4096);
         client.write_all(b"PRI").await.unwrap();
-        let serving = serve(server, ClientProtocol::Http2, visit, None, &proxy, &Shutdown::new());
+        let serving = serve(server, ClientProtocol::Http2, connection, None, &proxy, &Shutdown::new());
         tokio::time::timeout(IDLE_TIMEOUT * 2, serving).await.unwrap().unwrap();
     }
 }

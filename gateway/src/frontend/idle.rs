@@ -37,7 +37,7 @@ const CLOSE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 const IDLE_CHECK_INTERVALS: (Duration, Duration) = (Duration::from_millis(25), Duration::from_secs(4));
 
 /// Serves requests until the client disconnects or the gateway closes.
-pub(crate) fn serve<S, A, F>(stream: S, closing: Shutdown, answer: A) -> ConnectionFuture
+pub(crate) fn serve<S, A, F>(stream: S, closing: Shutdown, respond: A) -> ConnectionFuture
 where
     S: AsyncStream + 'static,
     A: Fn(Request<Incoming>) -> F + Clone + Send + Unpin + 'static,
@@ -54,7 +54,7 @@ where
         let mut until = Instant::now() + IDLE_TIMEOUT;
         let mut answered = 0;
         loop {
-            match Box::pin(serve_until_idle(lent, &closing, answer.clone(), &mut pause)).await? {
+            match Box::pin(serve_until_idle(lent, &closing, respond.clone(), &mut pause)).await? {
                 Some(back) => lent = back,
                 None => return Ok(()),
             }
@@ -75,7 +75,7 @@ pub(crate) async fn with_grace_period<T>(closing: &Shutdown, hearing: impl Futur
     let mut hearing = pin!(hearing);
     match closing.run_until(&mut hearing).await {
         None => timeout(CLOSE_GRACE_PERIOD, hearing).await.ok(),
-        heard => heard,
+        result => result,
     }
 }
 
@@ -83,7 +83,7 @@ pub(crate) async fn with_grace_period<T>(closing: &Shutdown, hearing: impl Futur
 async fn serve_until_idle<S, F>(
     lent: Box<ReclaimableStream<S>>,
     closing: &Shutdown,
-    answer: impl Fn(Request<Incoming>) -> F + Unpin,
+    respond: impl Fn(Request<Incoming>) -> F + Unpin,
     pause: &mut Duration,
 ) -> anyhow::Result<Option<Box<ReclaimableStream<S>>>>
 where
@@ -94,7 +94,7 @@ where
     let own = lent.signs.clone();
     let service = service_fn(move |request: Request<Incoming>| {
         let busy = InFlightGuard::with(&request, &own);
-        answer(request).map(|answer| Ok::<_, Infallible>(answer.map(|body| GuardedBody::new(body, busy))))
+        respond(request).map(|respond| Ok::<_, Infallible>(respond.map(|body| GuardedBody::new(body, busy))))
     });
     let mut builder = hyper::server::conn::http1::Builder::new();
     builder
@@ -192,15 +192,15 @@ impl<S: AsyncStream> ReclaimableStream<S> {
     async fn wait(&mut self, closing: &Shutdown, until: Instant) -> io::Result<bool> {
         let more = poll_fn(|cx| {
             if self.unread.is_empty() {
-                let mut room = [0; 1024];
-                let mut first = ReadBuf::new(&mut room);
+                let mut buffer = [0; 1024];
+                let mut first = ReadBuf::new(&mut buffer);
                 ready!(Pin::new(&mut self.stream).poll_read(cx, &mut first))?;
                 self.unread = Bytes::copy_from_slice(first.filled());
             }
             Poll::Ready(Ok(!self.unread.is_empty()))
         });
-        let heard = with_grace_period(closing, timeout_at(until, more)).await;
-        heard.and_then(Result::ok).unwrap_or(Ok(false))
+        let result = with_grace_period(closing, timeout_at(until, more)).await;
+        result.and_then(Result::ok).unwrap_or(Ok(false))
     }
 }
 
@@ -296,14 +296,14 @@ mod tests {
     async fn connection_resumes_after_idling_without_losing_bytes() {
         let closing = Shutdown::new();
         let (mut client, mut rests) = connect(&closing);
-        for (said, expected) in [
+        for (request, expected) in [
             ("GET /one HTTP/1.1\r\n\r\n", "/one."),
             ("GET /two HTTP/1.1\r\n\r\nGET /three HTTP/1.1\r\n\r\nGET /fo", "/three."),
             ("ur HTTP/1.1\r\n\r\n", "/four."),
         ] {
-            client.write_all(said.as_bytes()).await.unwrap();
-            let heard = read_until(&mut client, expected).await;
-            assert!(heard.starts_with("HTTP/1.1 200") && !heard.contains("close"), "{heard}");
+            client.write_all(request.as_bytes()).await.unwrap();
+            let response = read_until(&mut client, expected).await;
+            assert!(response.starts_with("HTTP/1.1 200") && !response.contains("close"), "{response}");
             rests.recv().await.unwrap();
         }
         closing.request();
@@ -314,14 +314,14 @@ mod tests {
     async fn connection_is_idle_only_between_requests() {
         // Started and finished requests, whether the last had a body, and whether its response is blocked on the
         // client.
-        for (begun, ended, had_body, is_blocked, expected) in [
+        for (started, ended, had_body, is_blocked, expected) in [
             (1, 1, false, false, true),
             (2, 1, false, false, false),
             (1, 1, true, false, false),
             (1, 1, false, true, false),
         ] {
             let signs = ConnectionActivity {
-                begun: AtomicUsize::new(begun),
+                begun: AtomicUsize::new(started),
                 ended: AtomicUsize::new(ended),
                 had_body: had_body.into(),
                 is_blocked: is_blocked.into(),

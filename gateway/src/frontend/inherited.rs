@@ -20,15 +20,15 @@ impl InheritedSockets {
     }
 
     pub(crate) fn tcp(&mut self, port: u16) -> Option<std::net::TcpListener> {
-        let there = std::net::TcpListener::from(self.0.remove(&fd_name(SocketKey::tcp(port)))?);
-        there.set_nonblocking(true).ok()?;
-        Some(there)
+        let inherited = std::net::TcpListener::from(self.0.remove(&fd_name(SocketKey::tcp(port)))?);
+        inherited.set_nonblocking(true).ok()?;
+        Some(inherited)
     }
 
     pub(crate) fn udp(&mut self, port: u16) -> Option<std::net::UdpSocket> {
-        let there = std::net::UdpSocket::from(self.0.remove(&fd_name(SocketKey { port, is_udp: true }))?);
-        there.set_nonblocking(true).ok()?;
-        Some(there)
+        let inherited = std::net::UdpSocket::from(self.0.remove(&fd_name(SocketKey { port, is_udp: true }))?);
+        inherited.set_nonblocking(true).ok()?;
+        Some(inherited)
     }
 
     /// Closes the unclaimed sockets.

@@ -188,7 +188,7 @@ impl SocketManager {
         let address = SocketAddr::new(bind_address(self.address), socket.port);
         let task = if socket.is_udp {
             let own = match self.inherited.udp(socket.port) {
-                Some(there) => there,
+                Some(inherited) => inherited,
                 None => {
                     let own = std::net::UdpSocket::bind(address)?;
                     own.set_nonblocking(true)?;
@@ -206,7 +206,7 @@ impl SocketManager {
             }
         } else {
             let listener = match self.inherited.tcp(socket.port) {
-                Some(there) => TcpListener::from_std(there)?,
+                Some(inherited) => TcpListener::from_std(inherited)?,
                 None => {
                     let listener = listen(address)?;
                     inherited::store(&listener, socket);
@@ -233,11 +233,11 @@ fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
 }
 
 /// `::` means dual stack; on a host without IPv6, use `0.0.0.0` instead.
-fn bind_address(given: IpAddr) -> IpAddr {
+fn bind_address(configured: IpAddr) -> IpAddr {
     let has_ipv6 = || std::net::UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).is_ok();
-    match given {
+    match configured {
         IpAddr::V6(Ipv6Addr::UNSPECIFIED) if !has_ipv6() => Ipv4Addr::UNSPECIFIED.into(),
-        given => given,
+        configured => configured,
     }
 }
 
@@ -292,16 +292,16 @@ impl SocketContext {
                     continue;
                 }
             };
-            let Some(place) = self.workers.assign() else { break };
-            let runtime = place.runtime.clone();
+            let Some(assignment) = self.workers.assign() else { break };
+            let runtime = assignment.runtime.clone();
             let own = self.clone();
             let is_early = !self.stop.leaving.is_requested();
             let tracker = if is_early { &self.stop.early } else { &late };
-            let held = Arc::new((slot, place, tracker.token()));
+            let held = Arc::new((slot, assignment, tracker.token()));
             let receive = async move {
                 // Box each stage separately, so that an idle connection holds only the last stage's memory.
-                let begun = Box::pin(own.dispatch(TcpStream::from_std(stream)?, peer, held)).await;
-                let outcome = match begun {
+                let serving = Box::pin(own.dispatch(TcpStream::from_std(stream)?, peer, held)).await;
+                let outcome = match serving {
                     Ok(rest) => rest.await,
                     Err(error) => Err(error),
                 };
@@ -349,7 +349,7 @@ impl SocketContext {
                 .clone()
                 .forward_stream(Box::new(stream), false, streams.clone(), (peer, own), held));
         }
-        let mut visit = ConnectionInfo {
+        let mut connection = ConnectionInfo {
             socket: self.socket,
             peer: peer.ip().into(),
             server_name: None,
@@ -358,13 +358,13 @@ impl SocketContext {
         };
         if !port_config.is_tls() {
             drop(plan);
-            let Some(Some((speaks, stream))) = idle::with_grace_period(&self.closing, http::detect_protocol(stream))
+            let Some(Some((protocol, stream))) = idle::with_grace_period(&self.closing, http::detect_protocol(stream))
                 .await
                 .transpose()?
             else {
                 return Ok(close_connection());
             };
-            return Ok(http::serve(stream, speaks, visit, None, &self.proxy, &self.closing));
+            return Ok(http::serve(stream, protocol, connection, None, &self.proxy, &self.closing));
         }
         let hello = tokio::time::timeout(HANDSHAKE_TIMEOUT, client_hello::read(stream)).await??;
         let name = hello.server_name().to_ascii_lowercase();
@@ -387,7 +387,7 @@ impl SocketContext {
                         policy.tls_config(tls)
                     }
                     Some(HostHandshake::Passthrough(backends))
-                        if table.admits_passthrough(&name, backends, visit.peer.address) =>
+                        if table.admits_passthrough(&name, backends, connection.peer.address) =>
                     {
                         let stream = Box::new(hello.into_rewound_stream());
                         return Ok(self
@@ -426,17 +426,17 @@ impl SocketContext {
             return Ok(close_connection());
         };
         let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, hello.finish(config)).await??;
-        let speaks = match stream.get_ref().1.alpn_protocol() {
+        let protocol = match stream.get_ref().1.alpn_protocol() {
             Some(b"h2") => http::ClientProtocol::Http2,
             _ => http::ClientProtocol::Http1,
         };
-        visit.server_name = Some(name);
+        connection.server_name = Some(name);
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        visit.certificates = asks_for_certificate.then(|| Arc::new(PeerCertificates::new(chain)));
+        connection.certificates = asks_for_certificate.then(|| Arc::new(PeerCertificates::new(chain)));
         Ok(http::serve(
             stream,
-            speaks,
-            visit,
+            protocol,
+            connection,
             elsewhere,
             &self.proxy,
             &self.closing,
@@ -471,11 +471,11 @@ impl SocketContext {
             for endpoint in endpoints.choose(&self.resting, usize::MAX) {
                 match slot.pool.connect(endpoint, is_sealed).await {
                     Ok(mut service) => {
-                        if let Some(told) = endpoints
+                        if let Some(version) = endpoints
                             .told
                             .or(streams.sends_proxy_protocol.then_some(ProxyProtocolVersion::V1))
                         {
-                            told.write_header(&mut service, peer, own).await?;
+                            version.write_header(&mut service, peer, own).await?;
                         }
                         // An error only means that one side closed the connection.
                         let _ = tokio::io::copy_bidirectional(&mut client, &mut service).await;

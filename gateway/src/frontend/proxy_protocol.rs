@@ -149,21 +149,21 @@ mod tests {
     fn header_round_trips() {
         for (client, own) in [("10.0.0.9:4711", "10.0.0.1:443"), ("[fd00::9]:4711", "[fd00::1]:443")] {
             let (client, own): (SocketAddr, SocketAddr) = (client.parse().unwrap(), own.parse().unwrap());
-            for told in [ProxyProtocolVersion::V1, ProxyProtocolVersion::V2] {
-                let mut bytes = told.header(client, own).unwrap();
+            for version in [ProxyProtocolVersion::V1, ProxyProtocolVersion::V2] {
+                let mut bytes = version.header(client, own).unwrap();
                 let length = bytes.len();
                 for part in 1..length {
                     assert_eq!(
                         parse_header(&bytes[..part]).unwrap(),
                         ParsedHeader::Part,
-                        "{told:?} {part} of {length}"
+                        "{version:?} {part} of {length}"
                     );
                 }
                 bytes.extend(b"GET / HTTP/1.1\r\n");
                 assert_eq!(
                     parse_header(&bytes).unwrap(),
                     ParsedHeader::All(length, Some(client)),
-                    "{told:?}"
+                    "{version:?}"
                 );
             }
         }
@@ -183,8 +183,8 @@ mod tests {
             proxy.write_all(b"PROXY TCP4 ").await.unwrap();
             stream.readable().await.unwrap();
             let finish = async move { proxy.write_all(rest.as_bytes()).await.unwrap() };
-            let (heard, ()) = tokio::join!(read_client_address(&mut stream, peer), finish);
-            assert_eq!(heard.ok(), (!rest.is_empty()).then(|| "10.0.0.9:1".parse().unwrap()));
+            let (result, ()) = tokio::join!(read_client_address(&mut stream, peer), finish);
+            assert_eq!(result.ok(), (!rest.is_empty()).then(|| "10.0.0.9:1".parse().unwrap()));
             let mut left = String::new();
             stream.read_to_string(&mut left).await.unwrap();
             assert_eq!(left, rest.rsplit('\n').next().unwrap());

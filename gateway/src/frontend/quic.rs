@@ -144,11 +144,11 @@ impl SocketContext {
         slot: OwnedSemaphorePermit,
     ) -> anyhow::Result<()> {
         let connection = tokio::time::timeout(HANDSHAKE_TIMEOUT, incoming.accept()?).await??;
-        let known = connection
+        let handshake = connection
             .handshake_data()
             .and_then(|data| data.downcast::<HandshakeData>().ok());
-        let name = known.and_then(|data| data.server_name).unwrap_or_default();
-        let visit = Arc::new(ConnectionInfo {
+        let name = handshake.and_then(|data| data.server_name).unwrap_or_default();
+        let connection_info = Arc::new(ConnectionInfo {
             socket: self.socket,
             peer: peer.ip().into(),
             server_name: Some(name.to_ascii_lowercase()),
@@ -173,10 +173,10 @@ impl SocketContext {
             };
             let Some(asking) = asking else { return Ok(()) };
             let proxy = self.proxy.clone();
-            let visit = visit.clone();
+            let connection_info = connection_info.clone();
             let activity = activity.clone();
             daemon::spawn(async move {
-                if let Err(error) = handle_request(&proxy, &visit, &activity, asking).await {
+                if let Err(error) = handle_request(&proxy, &connection_info, &activity, asking).await {
                     tracing::debug!(%error, "HTTP/3 request failed");
                 }
             });
@@ -186,7 +186,7 @@ impl SocketContext {
 
 async fn handle_request(
     proxy: &HttpProxy,
-    visit: &ConnectionInfo,
+    connection: &ConnectionInfo,
     activity: &StreamActivity,
     asking: H3RequestResolver,
 ) -> anyhow::Result<()> {
@@ -200,17 +200,17 @@ async fn handle_request(
     let body = H3RequestBody::new(receiving, &parts.method, &parts.headers).await?;
     let body = IncomingBody::new(http_body_util::Either::Right(body.boxed_unsync()), &parts.headers);
     let wait = activity.wait_for_backend();
-    let answer = proxy.handle(Request::from_parts(parts, body), visit).await;
+    let response = proxy.handle(Request::from_parts(parts, body), connection).await;
     drop(wait);
-    let sent = send_response(&mut client, answer.map(|body| activity.track(body).boxed_unsync())).await;
+    let sent = send_response(&mut client, response.map(|body| activity.track(body).boxed_unsync())).await;
     if sent.is_err() {
         client.stop_stream(h3::error::Code::H3_INTERNAL_ERROR);
     }
     sent
 }
 
-async fn send_response(client: &mut H3SendStream, answer: crate::proxy::ProxyResponse) -> anyhow::Result<()> {
-    let (parts, mut body) = answer.into_parts();
+async fn send_response(client: &mut H3SendStream, response: crate::proxy::ProxyResponse) -> anyhow::Result<()> {
+    let (parts, mut body) = response.into_parts();
     client.send_response(Response::from_parts(parts, ())).await?;
     while let Some(frame) = body.frame().await {
         match frame?.into_data() {
@@ -250,7 +250,7 @@ impl H3RequestBody {
         let left = left
             .map(|left| left.context("invalid content-length header"))
             .transpose()?;
-        let mut asked = Self {
+        let mut body = Self {
             stream,
             first: None,
             left,
@@ -258,15 +258,15 @@ impl H3RequestBody {
         };
         let is_bare = matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS | Method::DELETE);
         if left == Some(0) {
-            asked.is_at = BodyPhase::End;
+            body.is_at = BodyPhase::End;
         } else if left.is_none() && is_bare {
-            let first = poll_fn(|cx| asked.poll_data(cx)).await;
-            asked.first = first.map_err(anyhow::Error::from_boxed)?;
-            if asked.first.is_none() {
-                asked.is_at = BodyPhase::End;
+            let first = poll_fn(|cx| body.poll_data(cx)).await;
+            body.first = first.map_err(anyhow::Error::from_boxed)?;
+            if body.first.is_none() {
+                body.is_at = BodyPhase::End;
             }
         }
-        Ok(asked)
+        Ok(body)
     }
 
     fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, BodyError>> {

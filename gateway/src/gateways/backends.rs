@@ -56,7 +56,7 @@ impl BackendResolver<'_> {
         &mut self,
         from: ReferenceSource<'_>,
         to: &BackendRef,
-        speaks: BackendProtocol,
+        protocol: BackendProtocol,
     ) -> Result<Option<Arc<BackendHandle>>, BackendRefError> {
         if self.budget.charge(costs::BACKEND).is_err() {
             return Ok(None);
@@ -96,14 +96,14 @@ impl BackendResolver<'_> {
         let reference = ServicePortRef {
             service: key.clone(),
             port: PortSelector::Number(i32::from(number)),
-            is_udp: speaks == BackendProtocol::Udp,
+            is_udp: protocol == BackendProtocol::Udp,
         };
         let port = match find_service_port(&service, &reference) {
             Ok(port) => port,
             Err(error) => return problem("BackendNotFound", format!("Service {key}: {error}")),
         };
         let is_udp = port.protocol.as_deref() == Some("UDP");
-        if is_udp != (speaks == BackendProtocol::Udp) {
+        if is_udp != (protocol == BackendProtocol::Udp) {
             let message = format!("Service {key}: the protocol of port {number} does not match the route");
             return problem("UnsupportedProtocol", message);
         }
@@ -119,7 +119,7 @@ impl BackendResolver<'_> {
         Ok(Some(self.kept.services.get(&BackendTarget {
             port: reference,
             external_name: None,
-            is_http2: speaks == BackendProtocol::Http2,
+            is_http2: protocol == BackendProtocol::Http2,
             trust,
         })))
     }

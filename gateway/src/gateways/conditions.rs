@@ -50,7 +50,7 @@ impl DesiredCondition {
 pub(crate) fn merge(
     before: &Value,
     own: &[DesiredCondition],
-    known: &[&str],
+    own_types: &[&str],
     generation: i64,
     now: Timestamp,
 ) -> Value {
@@ -69,7 +69,7 @@ pub(crate) fn merge(
             "lastTransitionTime": since.map_or_else(|| format!("{now:.0}"), str::to_owned),
         })
     });
-    merge_in_place(before, own, "type", |one| known.iter().any(|name| one["type"] == *name))
+    merge_in_place(before, own, "type", |one| own_types.iter().any(|name| one["type"] == *name))
 }
 
 /// Replaces the gateway's entries in a list in place, matching them by field `key`, and appends new ones. Reordering
@@ -182,7 +182,7 @@ impl DesiredStatus {
             _ => json!({}),
         };
         let merged =
-            |place: &Value, own: &[DesiredCondition], known| merge(&place["conditions"], own, known, generation, now);
+            |entry: &Value, own: &[DesiredCondition], own_types| merge(&entry["conditions"], own, own_types, generation, now);
         match self {
             Self::Class(conditions) => {
                 status["conditions"] = merged(before, conditions, CLASS_CONDITIONS);
@@ -212,16 +212,16 @@ impl DesiredStatus {
             Self::Route(parents) => {
                 let own = parents.iter().map(|(parent, conditions)| {
                     let parent = defaulted_parent_ref(parent);
-                    let there = find_own_entry(&before["parents"], "parentRef", &parent);
-                    json!({"parentRef": parent, "controllerName": CONTROLLER, "conditions": merged(&there, conditions, ROUTE_CONDITIONS)})
+                    let existing = find_own_entry(&before["parents"], "parentRef", &parent);
+                    json!({"parentRef": parent, "controllerName": CONTROLLER, "conditions": merged(&existing, conditions, ROUTE_CONDITIONS)})
                 });
                 status["parents"] = merge_per_controller(&before["parents"], own, "parentRef");
             }
             Self::Policy(gateways) => {
                 let own = gateways.iter().map(|(gateway, conditions)| {
                     let ancestor = json!({"group": super::objects::GROUP, "kind": "Gateway", "namespace": gateway.namespace, "name": gateway.name});
-                    let there = find_own_entry(&before["ancestors"], "ancestorRef", &ancestor);
-                    json!({"ancestorRef": ancestor, "controllerName": CONTROLLER, "conditions": merged(&there, conditions, ROUTE_CONDITIONS)})
+                    let existing = find_own_entry(&before["ancestors"], "ancestorRef", &ancestor);
+                    json!({"ancestorRef": ancestor, "controllerName": CONTROLLER, "conditions": merged(&existing, conditions, ROUTE_CONDITIONS)})
                 });
                 status["ancestors"] = merge_per_controller(&before["ancestors"], own, "ancestorRef");
             }
@@ -238,15 +238,15 @@ fn merge_per_controller(before: &Value, own: impl Iterator<Item = Value>, key: &
 
 fn find_own_entry(all: &Value, name: &str, reference: &Value) -> Value {
     let mut all = all.as_array().into_iter().flatten();
-    let there = all.find(|one| one["controllerName"] == CONTROLLER && one[name] == *reference);
-    there.cloned().unwrap_or(Value::Null)
+    let existing = all.find(|one| one["controllerName"] == CONTROLLER && one[name] == *reference);
+    existing.cloned().unwrap_or(Value::Null)
 }
 
 fn listener_statuses(before: &Value, listeners: &[DesiredListenerStatus], generation: i64, now: Timestamp) -> Value {
     let of = |listener: &DesiredListenerStatus| {
         let mut all = before.as_array().into_iter().flatten();
-        let there = all.find(|one| one["name"] == listener.name.as_str());
-        let conditions = there.and_then(|one| one.get("conditions")).unwrap_or(&Value::Null);
+        let existing = all.find(|one| one["name"] == listener.name.as_str());
+        let conditions = existing.and_then(|one| one.get("conditions")).unwrap_or(&Value::Null);
         let kinds = listener.kinds.iter();
         json!({
             "name": listener.name,
@@ -260,21 +260,21 @@ fn listener_statuses(before: &Value, listeners: &[DesiredListenerStatus], genera
 
 /// Fills in the CRD's defaults, so that the result equals the stored value.
 fn defaulted_parent_ref(parent: &Reference) -> Value {
-    let mut made = json!({
+    let mut reference = json!({
         "group": parent.group.as_deref().unwrap_or(super::objects::GROUP),
         "kind": parent.kind.as_deref().unwrap_or("Gateway"),
         "name": parent.name,
     });
     if let Some(namespace) = &parent.namespace {
-        made["namespace"] = json!(namespace);
+        reference["namespace"] = json!(namespace);
     }
     if let Some(section) = &parent.section_name {
-        made["sectionName"] = json!(section);
+        reference["sectionName"] = json!(section);
     }
     if let Some(port) = parent.port {
-        made["port"] = json!(port);
+        reference["port"] = json!(port);
     }
-    made
+    reference
 }
 
 #[cfg(test)]

@@ -27,14 +27,14 @@ impl ServiceAllocation {
     /// Uses the Service's load balancer addresses.
     pub fn load_balancer(service: &Service) -> Self {
         let status = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
-        let given = status.into_iter().flat_map(|status| status.ingress.iter().flatten());
-        Self::with_addresses(given.filter_map(|one| one.ip.clone()).collect(), service)
+        let addresses = status.into_iter().flat_map(|status| status.ingress.iter().flatten());
+        Self::with_addresses(addresses.filter_map(|one| one.ip.clone()).collect(), service)
     }
 
     /// Uses the Service's cluster IP.
     pub fn cluster_ip(service: &Service) -> Self {
-        let given = service.spec.iter().filter_map(|spec| spec.cluster_ip.clone());
-        Self::with_addresses(given.collect(), service)
+        let addresses = service.spec.iter().filter_map(|spec| spec.cluster_ip.clone());
+        Self::with_addresses(addresses.collect(), service)
     }
 
     fn with_addresses(addresses: Vec<String>, service: &Service) -> Self {

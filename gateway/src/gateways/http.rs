@@ -146,11 +146,11 @@ pub(crate) fn parse_grpc_route(
 }
 
 impl<'a, 'b> RouteParser<'a, 'b> {
-    fn new(finder: &'a mut BackendResolver<'b>, owner: RouteOwner, speaks: BackendProtocol) -> Self {
+    fn new(finder: &'a mut BackendResolver<'b>, owner: RouteOwner, protocol: BackendProtocol) -> Self {
         Self {
             finder,
             owner: Arc::new(owner),
-            speaks,
+            speaks: protocol,
             resolved: DesiredCondition::satisfied("ResolvedRefs", "ResolvedRefs"),
         }
     }
@@ -226,20 +226,20 @@ impl<'a, 'b> RouteParser<'a, 'b> {
     }
 
     fn filters(&mut self, all: &[Filter]) -> Result<RouteFilters, String> {
-        let mut made = RouteFilters::default();
+        let mut filters = RouteFilters::default();
         for filter in all {
             match filter.r#type.as_str() {
-                "RequestHeaderModifier" => made.request = header_edits(filter.request_header_modifier.as_ref())?,
+                "RequestHeaderModifier" => filters.request = header_edits(filter.request_header_modifier.as_ref())?,
                 "ResponseHeaderModifier" => {
-                    made.response = Some(Arc::new(header_edits(filter.response_header_modifier.as_ref())?))
+                    filters.response = Some(Arc::new(header_edits(filter.response_header_modifier.as_ref())?))
                 }
                 "RequestRedirect" => {
-                    made.redirect = Some(redirect(filter.request_redirect.clone().unwrap_or_default()));
+                    filters.redirect = Some(redirect(filter.request_redirect.clone().unwrap_or_default()));
                 }
                 "URLRewrite" => {
                     let rewrite = filter.url_rewrite.clone().unwrap_or_default();
                     let host = rewrite.hostname.map(|host| HeaderValue::from_str(&host));
-                    made.rewrite = Some(RewriteFilter {
+                    filters.rewrite = Some(RewriteFilter {
                         host: host.transpose().map_err(|error| error.to_string())?,
                         path: rewrite.path.map(path_rewrite),
                     });
@@ -251,14 +251,14 @@ impl<'a, 'b> RouteParser<'a, 'b> {
                         (None, percent) => (percent.unwrap_or(100), 100),
                     };
                     let service = self.service(&mirror.backend_ref);
-                    made.mirrors
+                    filters.mirrors
                         .extend(service.map(|service| MirrorFilter { service, share }));
                 }
-                "CORS" => made.cors = filter.cors.clone().map(cors),
+                "CORS" => filters.cors = filter.cors.clone().map(cors),
                 other => return Err(format!("filter {other} is not supported")),
             }
         }
-        Ok(made)
+        Ok(filters)
     }
 }
 

@@ -409,14 +409,14 @@ impl ManagedGateway {
     }
 
     /// Adds its listeners to the ports and computes its statuses.
-    pub(crate) fn finish(mut self, made: &mut Translation, around: &ClusterLookups<'_>) {
-        let place = (around.place)(&self.key);
+    pub(crate) fn finish(mut self, translation: &mut Translation, around: &ClusterLookups<'_>) {
+        let exposure = (around.place)(&self.key);
         let refused = self.rejection();
         let entries = std::mem::take(&mut self.entries).into_iter();
         let entries: Vec<(PlanListener, ListenerState)> = entries
             .map(|mut entry| {
                 let namespace = self.namespace_of(entry.set);
-                if matches!(place, GatewayExposure::Nodes(..)) {
+                if matches!(exposure, GatewayExposure::Nodes(..)) {
                     entry.excluded = around
                         .sharing
                         .exclusion_reason(&entry.spec, namespace, &self.key.namespace);
@@ -431,18 +431,18 @@ impl ManagedGateway {
         let excluded = own.find_map(|(_, entry)| entry.excluded.clone());
         // A ListenerSet may belong to someone else, so it never displaces the Gateway.
         let is_displaced = entries.iter().any(|(listener, entry)| {
-            let port_config = made.port_configs.get(&entry.socket());
+            let port_config = translation.port_configs.get(&entry.socket());
             entry.set.is_none()
                 && entry.accepted.status == "True"
                 && (entry.excluded.is_some()
                     || port_config.is_some_and(|port_config| conflicting_listener(port_config, listener).is_some()))
         });
-        let (way, beside) = place.access_paths(is_displaced);
+        let (access_path, beside) = exposure.access_paths(is_displaced);
         let mut states: Vec<(Option<usize>, DesiredListenerStatus)> = Vec::new();
         for (listener, entry) in entries {
             states.push((
                 entry.set,
-                entry.program(&listener, (way, beside), refused.is_some(), made),
+                entry.program(&listener, (access_path, beside), refused.is_some(), translation),
             ));
         }
         let of = |number: Option<usize>| {
@@ -454,11 +454,11 @@ impl ManagedGateway {
         let is_open = states.iter().any(|(_, listener)| listener.has_condition("Programmed"));
         let all = of(None).count();
         // It is about to get a Service. Until then, the nodes' addresses would lead clients to another Gateway.
-        let is_moving = is_displaced && matches!(way, AccessPath::Nodes(_));
+        let is_moving = is_displaced && matches!(access_path, AccessPath::Nodes(_));
         let mut addresses = if is_moving {
             Vec::new()
         } else {
-            way.addresses().to_vec()
+            access_path.addresses().to_vec()
         };
         let accepted = match refused {
             Some(refused) => refused,
@@ -473,7 +473,7 @@ impl ManagedGateway {
         if !named.is_empty() && named.len() == wanted.len() {
             addresses.retain(|address| named.contains(&address));
         }
-        let has_too_many = named.len() > 1 && matches!(place, GatewayExposure::Pool(_));
+        let has_too_many = named.len() > 1 && matches!(exposure, GatewayExposure::Pool(_));
         let missing = named.into_iter().find(|value| !addresses.contains(value));
         let programmed = match missing {
             _ if accepted.status != "True" => DesiredCondition::unsatisfied("Programmed", "Invalid", "see the Accepted condition"),
@@ -486,7 +486,7 @@ impl ManagedGateway {
                 DesiredCondition::unsatisfied("Programmed", "AddressNotAssigned", message)
             }
             None if !is_open => DesiredCondition::unsatisfied("Programmed", "Invalid", "no listener is valid"),
-            None if excluded.is_some() && matches!(way, AccessPath::Own(_)) => DesiredCondition {
+            None if excluded.is_some() && matches!(access_path, AccessPath::Own(_)) => DesiredCondition {
                 message: format!("this address is only reachable inside the cluster: {}", excluded.unwrap_or_default()),
                 ..DesiredCondition::satisfied("Programmed", "Programmed")
             },
@@ -518,7 +518,7 @@ impl ManagedGateway {
             let conditions = set.conditions(&listeners, is_accepted);
             attached += usize::from(conditions[0].status == "True");
             let status = DesiredStatus::Set(conditions, listeners);
-            made.statuses
+            translation.statuses
                 .push(StatusReport::new("listenersets", &set.object.metadata, status));
         }
         let status = DesiredStatus::Gateway {
@@ -527,7 +527,7 @@ impl ManagedGateway {
             listeners: of(None).cloned().collect(),
             sets: attached,
         };
-        made.statuses
+        translation.statuses
             .push(StatusReport::new("gateways", &self.gateway.metadata, status));
     }
 
@@ -729,9 +729,9 @@ impl ListenerState {
     fn program(
         mut self,
         listener: &PlanListener,
-        (way, beside): (AccessPath<'_>, Option<AccessPath<'_>>),
+        (access_path, beside): (AccessPath<'_>, Option<AccessPath<'_>>),
         is_refused: bool,
-        made: &mut Translation,
+        translation: &mut Translation,
     ) -> DesiredListenerStatus {
         let socket = self.socket();
         let is_good = self.accepted.status == "True" && !is_refused;
@@ -741,7 +741,7 @@ impl ListenerState {
             (ListenerHandler::Nothing, "TCP" | "UDP")
         );
         let can_serve = !matches!(serves, ListenerHandler::Nothing | ListenerHandler::Waits) || is_waiting;
-        let mut programmed = match (is_good, can_serve, way.local_socket(socket)) {
+        let mut programmed = match (is_good, can_serve, access_path.local_socket(socket)) {
             (false, ..) => DesiredCondition::unsatisfied(
                 "Programmed",
                 self.conflict.unwrap_or("Invalid"),
@@ -756,11 +756,11 @@ impl ListenerState {
             _ => DesiredCondition::satisfied("Programmed", "Programmed"),
         };
         if self.conflict.is_none() {
-            let mut put = |way: AccessPath<'_>| match (way, &self.excluded) {
+            let mut put = |access_path: AccessPath<'_>| match (access_path, &self.excluded) {
                 (AccessPath::Nodes(_), Some(reason)) => Err(reason.clone()),
-                _ => way.add_listener(&mut made.port_configs, socket, listener),
+                _ => access_path.add_listener(&mut translation.port_configs, socket, listener),
             };
-            if let Err(error) = put(way)
+            if let Err(error) = put(access_path)
                 && self.accepted.status == "True"
             {
                 // This reason tells kube-controller-manager that the Gateway needs its own Service.

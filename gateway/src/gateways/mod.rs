@@ -96,12 +96,12 @@ impl Translation {
             return;
         }
         let by_host = &mut self.port_configs.entry(socket).or_default().rejected_listeners;
-        let known = by_host.entry(listener.hosts.key().to_owned()).or_default();
+        let rejected = by_host.entry(listener.hosts.key().to_owned()).or_default();
         let is_equivalent = |other: &PlanListener| {
             other.namespace == listener.namespace && other.gateway_namespace == listener.gateway_namespace
         };
-        if !known.iter().any(is_equivalent) {
-            known.push(listener);
+        if !rejected.iter().any(is_equivalent) {
+            rejected.push(listener);
         }
     }
 }
@@ -150,7 +150,7 @@ pub fn translate(
     objects
         .grants
         .sort_by(|a, b| a.metadata.namespace.cmp(&b.metadata.namespace));
-    let mut made = Translation::default();
+    let mut translation = Translation::default();
     let classes: HashMap<&str, bool> = objects
         .classes
         .iter()
@@ -171,7 +171,7 @@ pub fn translate(
                 DesiredCondition::satisfied("SupportedVersion", "SupportedVersion"),
             ];
             let report = StatusReport::new("gatewayclasses", &class.metadata, DesiredStatus::Class(conditions));
-            made.statuses.push(report);
+            translation.statuses.push(report);
             (name, is_good)
         })
         .collect();
@@ -192,24 +192,24 @@ pub fn translate(
     let policies = policies::BackendTlsPolicies::evaluate(&objects, around, &budgets);
     let mut used = policies::GatewaysByService::default();
     let statuses = routes::attach(&objects, around, kept, &policies, &mut used, &mut fronts, &budgets);
-    made.statuses.extend(statuses);
-    made.statuses.extend(policies.statuses(&used));
+    translation.statuses.extend(statuses);
+    translation.statuses.extend(policies.statuses(&used));
     let mut rejected = Vec::new();
     for front in fronts {
         rejected.extend(front.rejected_listeners(around));
-        front.finish(&mut made, around);
+        front.finish(&mut translation, around);
     }
     let is_open = |listener: &PlanListener| !matches!(listener.serves, ListenerHandler::Nothing);
-    made.port_configs
+    translation.port_configs
         .retain(|_, port_config| port_config.listeners.iter().any(is_open));
-    for port_config in made.port_configs.values_mut() {
+    for port_config in translation.port_configs.values_mut() {
         // The sort is stable, so the older Gateway's listeners come first.
         port_config
             .listeners
             .sort_by_key(|listener| std::cmp::Reverse(listener.hosts.specificity()));
     }
     for (socket, listener) in rejected {
-        made.add_rejected_listener(socket, listener, around.sharing);
+        translation.add_rejected_listener(socket, listener, around.sharing);
     }
-    made
+    translation
 }

@@ -199,7 +199,7 @@ fn translate_stream_route(
     position: usize,
     finder: &mut BackendResolver<'_>,
 ) -> (TranslatedRoute, Vec<DesiredCondition>) {
-    let speaks = if kind == "UDPRoute" {
+    let protocol = if kind == "UDPRoute" {
         BackendProtocol::Udp
     } else {
         BackendProtocol::Tcp
@@ -211,7 +211,7 @@ fn translate_stream_route(
             kind: owner.kind,
             namespace: &owner.key.namespace,
         };
-        let service = finder.resolve(from, backend, speaks).unwrap_or_else(|problem| {
+        let service = finder.resolve(from, backend, protocol).unwrap_or_else(|problem| {
             resolved = DesiredCondition::unsatisfied("ResolvedRefs", problem.reason, problem.message);
             None
         });
@@ -251,7 +251,7 @@ pub(crate) fn attach(
     let grpc = objects.grpc.iter().cloned().map(AnyRoute::Grpc);
     let mut routes: Vec<AnyRoute> = http.chain(grpc).chain(streams).collect();
     routes.sort_by_cached_key(AnyRoute::precedence);
-    let places: HashMap<ObjectKey, usize> = fronts
+    let indexes: HashMap<ObjectKey, usize> = fronts
         .iter()
         .enumerate()
         .map(|(number, front)| (front.key.clone(), number))
@@ -280,13 +280,13 @@ pub(crate) fn attach(
         for parent in route.parents() {
             let namespace = parent.namespace.as_deref().unwrap_or(&key.namespace);
             let named = ObjectKey::new(namespace, parent.name.clone());
-            let place = match parent.kind.as_deref().unwrap_or("Gateway") {
+            let target = match parent.kind.as_deref().unwrap_or("Gateway") {
                 _ if parent.group.as_deref().unwrap_or(GROUP) != GROUP => None,
-                "Gateway" => places.get(&named).map(|front| (*front, None)),
+                "Gateway" => indexes.get(&named).map(|front| (*front, None)),
                 "ListenerSet" => sets.get(&named).map(|(front, set)| (*front, Some(*set))),
                 _ => None,
             };
-            let Some((number, set)) = place else { continue };
+            let Some((number, set)) = target else { continue };
             parents.push(Parent {
                 reference: parent,
                 gateway: number,

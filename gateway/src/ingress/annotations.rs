@@ -148,17 +148,17 @@ fn unreadable_secret(annotation: &str, key: &ObjectKey) -> String {
 pub(super) fn client_auth(
     settings: &ClientCertificateSettings,
     key: &ObjectKey,
-    means: &IngressBuildContext<'_>,
+    context: &IngressBuildContext<'_>,
     budget: &Budget,
 ) -> Result<Arc<ClientAuth>, String> {
     let subject = settings
         .subject
         .as_ref()
-        .map(|text| means.patterns.compile(text, Anchoring::Anywhere, budget));
+        .map(|text| context.patterns.compile(text, Anchoring::Anywhere, budget));
     let subject = subject
         .transpose()
         .map_err(|error| format!("auth-tls-match-cn: the Ingress returns 503: {error}"))?;
-    let secret = (means.secret)(key).ok_or_else(|| unreadable_secret("auth-tls-secret", key))?;
+    let secret = (context.secret)(key).ok_or_else(|| unreadable_secret("auth-tls-secret", key))?;
     let part = |name| {
         secret
             .data
@@ -175,14 +175,14 @@ pub(super) fn client_auth(
 /// The headers in a ConfigMap that the administrator's settings name.
 fn global_headers(
     reference: Option<&(String, String)>,
-    means: &IngressBuildContext<'_>,
+    context: &IngressBuildContext<'_>,
     faults: &mut Vec<String>,
 ) -> Vec<(HeaderName, Template)> {
     let Some((namespace, name)) = reference else {
         return Vec::new();
     };
     let key = ObjectKey::new(namespace.clone(), name.clone());
-    let Some(map) = (means.config_map)(&key) else {
+    let Some(map) = (context.config_map)(&key) else {
         faults.push(format!("the ConfigMap {key} with the cluster's headers was not found"));
         return Vec::new();
     };
@@ -207,10 +207,10 @@ fn apply_forwarding(
     extras: &mut ActionExtras,
     annotations: &NginxAnnotations,
     ingress: &ObjectKey,
-    means: &IngressBuildContext<'_>,
+    context: &IngressBuildContext<'_>,
     faults: &mut Vec<String>,
 ) {
-    let settings = means.settings;
+    let settings = context.settings;
     extras.settings = settings.is_present.then(|| settings.clone());
     let scheme = settings.is_present.then_some("$scheme");
     let mut request_headers = Vec::new();
@@ -222,18 +222,18 @@ fn apply_forwarding(
     ] {
         request_headers.extend(value.map(|value| (HeaderName::from_static(name), Template::parse(value))));
     }
-    request_headers.extend(global_headers(settings.request_headers.as_ref(), means, faults));
+    request_headers.extend(global_headers(settings.request_headers.as_ref(), context, faults));
     extras.request_headers = request_headers.into();
     let hidden = settings
         .hidden_headers
         .iter()
         .filter_map(|name| Some((name.parse().ok()?, Template::default())));
     extras.response_headers = hidden
-        .chain(global_headers(settings.response_headers.as_ref(), means, faults))
+        .chain(global_headers(settings.response_headers.as_ref(), context, faults))
         .collect();
     extras.hash_by = annotations.hash_by.as_deref().map(Template::parse);
     let first_port = |namespace: &str, name: &str| {
-        means.backend(
+        context.backend(
             ServicePortRef::tcp(ObjectKey::new(namespace, name), PortSelector::First),
             NginxBackendProtocol::Http,
             None,
@@ -262,7 +262,7 @@ pub(crate) fn apply(
     action: &mut RouteAction,
     nginx_annotations: &NginxAnnotations,
     ingress: &ObjectKey,
-    means: &IngressBuildContext<'_>,
+    context: &IngressBuildContext<'_>,
     budget: &Budget,
 ) -> Result<Vec<String>, Rejection> {
     let mut faults = Vec::new();
@@ -292,18 +292,18 @@ pub(crate) fn apply(
     let mut is_closed = !nginx_annotations.unenforceable.is_empty();
     if let Some(name) = &nginx_annotations.headers {
         let key = ObjectKey::new(ingress.namespace.clone(), name.clone());
-        action.filters.response = custom_headers(&key, means, &mut faults).map(Arc::new);
+        action.filters.response = custom_headers(&key, context, &mut faults).map(Arc::new);
         is_closed |= action.filters.response.is_none();
     }
     let mut passwords = None;
     if let Some(basic) = &nginx_annotations.basic {
         let key = ObjectKey::new(ingress.namespace.clone(), basic.secret.clone());
-        let secret = (means.secret)(&key);
+        let secret = (context.secret)(&key);
         if secret.is_none() {
             is_closed = true;
             faults.push(unreadable_secret("auth-secret", &key));
         }
-        let (auth, unsupported) = basic_auth(basic, &key, secret.as_deref(), means.counts, budget)?;
+        let (auth, unsupported) = basic_auth(basic, &key, secret.as_deref(), context.counts, budget)?;
         // Do not name the users: readers of events may not be allowed to read Secrets.
         if unsupported > 0 {
             faults.push(format!("auth-secret: {unsupported} of the passwords in the Secret {key} are in an unsupported format; use `htpasswd -B` with a cost of at most {MAX_BCRYPT_COST}"));
@@ -314,7 +314,7 @@ pub(crate) fn apply(
         budget.charge_shared(external.url_parts().1, costs::SYSTEM_CAS)?;
     }
     let external_auth = nginx_annotations.external.as_ref().map(|external| {
-        let external_auth = build_external_auth(external, ingress, means);
+        let external_auth = build_external_auth(external, ingress, context);
         if external_auth.seat.is_none() {
             is_closed = true;
             faults.push(format!(
@@ -326,7 +326,7 @@ pub(crate) fn apply(
     });
     let rates = nginx_annotations.limits.are_set().then(|| {
         let own = format!("{ingress} {:?}", nginx_annotations.limits);
-        let mut all = means.counts.rates.lock();
+        let mut all = context.counts.rates.lock();
         all.entry(own)
             .or_insert_with(|| Arc::new(ClientRateLimiter::new(&nginx_annotations.limits)))
             .clone()
@@ -346,7 +346,7 @@ pub(crate) fn apply(
     extras.is_closed = is_closed;
     extras.body = nginx_annotations.body;
     extras.cookie = nginx_annotations.cookie.clone().map(Arc::new);
-    apply_forwarding(extras, nginx_annotations, ingress, means, &mut faults);
+    apply_forwarding(extras, nginx_annotations, ingress, context, &mut faults);
     // An Ingress's `custom-headers` override the cluster's.
     if let Some(custom) = &action.filters.response {
         let remaining = extras
@@ -414,7 +414,7 @@ fn basic_auth(
 fn build_external_auth(
     external: &ExternalAuthSettings,
     ingress: &ObjectKey,
-    means: &IngressBuildContext<'_>,
+    context: &IngressBuildContext<'_>,
 ) -> ExternalAuth {
     if external.is_on_request_host() {
         return ExternalAuth::new(external.clone(), Some(AuthBackend::RequestHost));
@@ -435,7 +435,7 @@ fn build_external_auth(
             } else {
                 NginxBackendProtocol::Http
             };
-            return means
+            return context
                 .backend(
                     ServicePortRef::tcp(service, PortSelector::Number(port.into())),
                     protocol,
@@ -446,10 +446,10 @@ fn build_external_auth(
         // An https URL must never be contacted without TLS: not after an error, and not over the connections of
         // another Ingress's http URL.
         let trust = is_safe
-            .then(|| means.configs.for_external_host(host))
+            .then(|| context.configs.for_external_host(host))
             .transpose()
             .ok()?;
-        let mut all = means.counts.pools.lock();
+        let mut all = context.counts.pools.lock();
         let pool = all
             .entry(format!("{host}:{port} {is_safe}"))
             .or_insert_with(|| Arc::new(ConnectionPool::new(trust)));

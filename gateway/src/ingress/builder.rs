@@ -287,8 +287,8 @@ impl TableBuilder<'_> {
                 };
                 // The host owner's certificate takes precedence over another namespace's, regardless of age.
                 let is_owners = |secret: &ObjectKey| owners.owner(host.as_str()) == Some(secret.namespace.as_str());
-                let known = self.table.secrets.get(host.as_str());
-                if known.is_none_or(|known| is_owners(&secret) && !is_owners(known)) {
+                let existing = self.table.secrets.get(host.as_str());
+                if existing.is_none_or(|existing| is_owners(&secret) && !is_owners(existing)) {
                     self.table.secrets.insert(host.as_str().to_owned(), secret.clone());
                 }
             }

@@ -213,7 +213,7 @@ mod tests {
         };
         let owners =
             hostnames::OwnershipTracker::default().decide(&claims, hostnames::HostPolicy::default(), None, present);
-        let means = IngressBuildContext {
+        let context = IngressBuildContext {
             owners: &Arc::new(owners),
             services: &services,
             configs: &configs,
@@ -225,7 +225,7 @@ mod tests {
             config_map: &|_| panic!("a bug"),
         };
         let mut problems = IngressProblems::default();
-        (build_table(&ingresses, &means, &mut problems), problems.into_vec())
+        (build_table(&ingresses, &context, &mut problems), problems.into_vec())
     }
 
     fn find<'a>(table: &'a IngressTable, host: &str, path: &str) -> Option<&'a RoutingRule> {
@@ -319,13 +319,13 @@ mod tests {
     #[test]
     fn host_cannot_be_taken_from_another_namespace() {
         let one = |name: &str, path: &str, service: &str, shared: &str| {
-            let made = ingress(
+            let object = ingress(
                 name,
                 json!({"rules": [rule("h.test", &[("Prefix", path, service)])], "tls": [{"secretName": service}]}),
             );
-            let mut made = Arc::unwrap_or_clone(made);
-            made.metadata.annotations = Some([(SHARED_WITH_ANNOTATION.to_owned(), shared.to_owned())].into());
-            Arc::new(made)
+            let mut object = Arc::unwrap_or_clone(object);
+            object.metadata.annotations = Some([(SHARED_WITH_ANNOTATION.to_owned(), shared.to_owned())].into());
+            Arc::new(object)
         };
         let (closed, problems) = table(vec![
             one("a/first", "/", "mine", ""),
@@ -370,11 +370,11 @@ mod tests {
     #[test]
     fn nginx_annotations_change_rules() {
         let with = |name: &str, annotations: Value, spec: Value| {
-            let mut made = Arc::unwrap_or_clone(ingress(name, spec));
+            let mut object = Arc::unwrap_or_clone(ingress(name, spec));
             let all = annotations.as_object().unwrap().iter();
             let all = all.map(|(name, value)| (format!("{}{name}", nginx::PREFIX), value.as_str().unwrap().to_owned()));
-            made.metadata.annotations = Some(all.collect());
-            Arc::new(made)
+            object.metadata.annotations = Some(all.collect());
+            Arc::new(object)
         };
         let spec =
             |service: &str| json!({"rules": [rule("a.test", &[("ImplementationSpecific", "/api(/|$)(.*)", service)])]});

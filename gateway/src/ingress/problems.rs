@@ -47,7 +47,7 @@ impl IngressProblems {
     pub(crate) fn record(&mut self, ingress: &ObjectKey, reason: &'static str, message: &str) {
         let message = &message[..message.floor_char_boundary(MAX_MESSAGE_BYTES)];
         let messages = self.0.entry((ingress.clone(), reason)).or_default();
-        if messages.len() < MAX_PER_REASON && !messages.iter().any(|known| known == message) {
+        if messages.len() < MAX_PER_REASON && !messages.iter().any(|recorded| recorded == message) {
             messages.push(message.to_owned());
         }
     }

@@ -16,12 +16,12 @@ use crate::services::{BackendRegistry, BackendTarget, PortSelector, ServicePortR
 
 /// The valid entries with their ConfigMaps, by the port that clients connect to, and the errors of the others.
 pub(crate) fn entries(
-    known: &dyn ClusterView,
+    cluster: &dyn ClusterView,
 ) -> (BTreeMap<SocketKey, (&'static str, StreamService)>, Vec<IngressProblem>) {
     let mut entries = BTreeMap::new();
     let mut problems = Vec::new();
     for (name, is_udp) in streams::CONFIG_MAPS {
-        let map = known.config_map(&ObjectKey::new(hostnames::NAMESPACE, name));
+        let map = cluster.config_map(&ObjectKey::new(hostnames::NAMESPACE, name));
         for (key, value) in map.iter().flat_map(|map| map.data.iter().flatten()) {
             match streams::parse(key, value, is_udp) {
                 Ok(entry) => drop(entries.insert(
@@ -42,12 +42,12 @@ pub(crate) fn entries(
 /// address does not conflict with the nodes' own SSH servers.
 pub(crate) fn add_to_plan(
     plan: &mut RoutingPlan,
-    known: &dyn ClusterView,
+    cluster: &dyn ClusterView,
     services: &BackendRegistry,
     has_pool: bool,
 ) -> Vec<IngressProblem> {
-    let (entries, mut problems) = entries(known);
-    let balancer = known.service(&ObjectKey::new(INGRESS_SERVICE.0, INGRESS_SERVICE.1));
+    let (entries, mut problems) = entries(cluster);
+    let balancer = cluster.service(&ObjectKey::new(INGRESS_SERVICE.0, INGRESS_SERVICE.1));
     let node_ports = balancer
         .as_deref()
         .map(ServiceAllocation::load_balancer)
@@ -62,7 +62,7 @@ pub(crate) fn add_to_plan(
             },
             is_udp: socket.is_udp,
         };
-        if let Some(error) = known.port_error(&backend) {
+        if let Some(error) = cluster.port_error(&backend) {
             problems.push(IngressProblem::in_config_map(map, format!("{}: {error}", socket.port)));
         }
         let local = if has_pool {

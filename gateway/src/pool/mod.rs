@@ -163,17 +163,17 @@ impl ConnectionPool {
                 _ => None,
             };
             match taken.sender.try_send_request(request).await {
-                Ok(answer) => {
-                    let is_rejection = !answer.status().is_success();
-                    let mut answer = answer.map(|body| PooledResponseBody {
+                Ok(response) => {
+                    let is_rejection = !response.status().is_success();
+                    let mut response = response.map(|body| PooledResponseBody {
                         body,
                         taken: Some(taken),
                         upload,
                         is_rejection,
                         _stream: None,
                     });
-                    answer.body_mut().release_if_done();
-                    return Ok(answer);
+                    response.body_mut().release_if_done();
+                    return Ok(response);
                 }
                 Err(mut error) => match error.take_message() {
                     // The idle connection was closed just before.
@@ -215,12 +215,12 @@ impl ConnectionPool {
         mut request: Request<BackendBody>,
     ) -> Result<Response<PooledResponseBody>, SendFailure> {
         loop {
-            let place = (to, workers::current_index());
+            let key = (to, workers::current_index());
             let may_reuse = request.extensions().get::<FreshConnection>().is_none();
             let shared = self
                 .shared
                 .lock()
-                .get(&place)
+                .get(&key)
                 .and_then(|all| all.iter().find(|one| may_reuse && one.has_capacity()).cloned());
             let is_fresh = shared.is_none();
             let connection = match shared {
@@ -231,8 +231,8 @@ impl ConnectionPool {
                 },
             };
             match connection.sender.clone().try_send_request(request).await {
-                Ok(answer) => {
-                    return Ok(answer.map(|body| PooledResponseBody {
+                Ok(response) => {
+                    return Ok(response.map(|body| PooledResponseBody {
                         body,
                         taken: None,
                         upload: None,
@@ -302,17 +302,17 @@ impl ConnectionPool {
     fn mark_in_use(
         self: &Arc<Self>,
         workers: &mut Vec<WorkerConnections>,
-        place: ConnectionKey,
+        key: ConnectionKey,
         sender: http1::SendRequest<BackendBody>,
     ) -> CheckedOutConnection {
-        workers.resize_with(workers.len().max(place.1 + 1), WorkerConnections::default);
-        workers[place.1].busy += 1;
+        workers.resize_with(workers.len().max(key.1 + 1), WorkerConnections::default);
+        workers[key.1].busy += 1;
         let pool = self.clone();
         CheckedOutConnection {
             sender,
             busy: InUseGuard {
                 pool,
-                place,
+                place: key,
                 freed: None,
             },
         }

@@ -12,9 +12,9 @@ use crate::gateways::{CLASS, get, head};
 
 /// An Ingress `namespace/name` that routes a host's path to the Service of the same name. `~` stands for
 /// ingress-nginx's annotation prefix.
-pub fn ingress(name: &str, place: &str, annotations: &str) -> String {
+pub fn ingress(name: &str, url: &str, annotations: &str) -> String {
     let (namespace, name) = name.split_once('/').unwrap_or(("shop", name));
-    let (host, path) = place.split_at(place.find('/').unwrap());
+    let (host, path) = url.split_at(url.find('/').unwrap());
     format!(
         "kind: Ingress
 metadata: {{namespace: {namespace}, name: {name}, annotations: {{{}}}}}
@@ -50,8 +50,8 @@ fn over_http2(port: u16, url: &str, cookies: &[&str]) -> (u16, String) {
         let request = cookies
             .iter()
             .fold(request, |request, one| request.header("cookie", *one));
-        let answer = sender.send_request(request.body(Empty::<Bytes>::new()).unwrap()).await;
-        let (head, body) = answer.unwrap().into_parts();
+        let response = sender.send_request(request.body(Empty::<Bytes>::new()).unwrap()).await;
+        let (head, body) = response.unwrap().into_parts();
         let body = body.collect().await.unwrap().to_bytes();
         (head.status.as_u16(), String::from_utf8_lossy(&body).into_owned())
     })
@@ -103,8 +103,8 @@ fn restricted_path_is_restricted_in_every_spelling() {
         ("e.test", "/my%20caf%C3%A9%2B/x", 403),
         ("e.test", "/my%20caf%c3%a9+", 403),
     ] {
-        let answer = send_raw(port, &get(host, path, ""));
-        assert_eq!(head(&answer).0, expected.to_string(), "{host}{path}: {answer}");
+        let response = send_raw(port, &get(host, path, ""));
+        assert_eq!(head(&response).0, expected.to_string(), "{host}{path}: {response}");
         assert_eq!(
             over_http2(port, &format!("{host}{path}"), &[]).0,
             expected,
@@ -115,8 +115,8 @@ fn restricted_path_is_restricted_in_every_spelling() {
     assert_eq!(head(&without_path).0, "400", "{without_path}");
     // Object stores and GitLab need the raw path.
     for (host, path) in [("a.test", "/bucket//a%2Fb;v=1"), ("b.test", "/%70ub/a%2Fb")] {
-        let answer = send_raw(port, &get(host, path, ""));
-        assert!(answer.contains(&format!("web\nGET {path} HTTP/1.1")), "{answer}");
+        let response = send_raw(port, &get(host, path, ""));
+        assert!(response.contains(&format!("web\nGET {path} HTTP/1.1")), "{response}");
     }
 }
 
@@ -176,11 +176,11 @@ spec:
 
 #[test]
 fn client_cannot_spoof_auth_url_request_or_response_headers() {
-    let (sender, asked) = std::sync::mpsc::channel();
+    let (sender, received) = std::sync::mpsc::channel();
     let auth = start_backend("127.0.0.1", move |stream| {
         sender.send(read_until(stream, "\r\n\r\n")).unwrap();
-        let answer = "HTTP/1.1 200 OK\r\nremote-user: guest\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
-        stream.write_all(answer.as_bytes()).unwrap();
+        let response = "HTTP/1.1 200 OK\r\nremote-user: guest\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
+        stream.write_all(response.as_bytes()).unwrap();
     });
     let annotations = "~auth-url: 'http://auth.shop.svc/check', ~auth-response-headers: 'Remote-User, Remote-Groups'";
     let mut world = world(&[ingress("web", "a.test/", annotations)], &["web"]);
@@ -189,7 +189,7 @@ fn client_cannot_spoof_auth_url_request_or_response_headers() {
     let send = |names: &[&str]| {
         let forged: String = names.iter().map(|name| format!("{name}: forged\r\n")).collect();
         let request = get("a.test", "/x?y", &format!("{forged}Cookie: a=1\r\nCookie: b=2\r\n"));
-        (send_raw(gateway.port.number(), &request), asked.try_recv().unwrap())
+        (send_raw(gateway.port.number(), &request), received.try_recv().unwrap())
     };
     let (seen, _) = send(&[
         "Remote-User",
@@ -203,7 +203,7 @@ fn client_cannot_spoof_auth_url_request_or_response_headers() {
         seen.contains("remote-user: guest\r\n") && !seen.contains("forged"),
         "{seen}"
     );
-    let (_, heard) = send(&[
+    let (_, received) = send(&[
         "X-Forwarded-For",
         "X-Real-IP",
         "X_Forwarded_For",
@@ -211,7 +211,7 @@ fn client_cannot_spoof_auth_url_request_or_response_headers() {
         "X-Forwarded-Uri",
         "X_Original_URL",
     ]);
-    assert!(!heard.contains("forged"), "{heard}");
+    assert!(!received.contains("forged"), "{received}");
     for line in [
         "x-forwarded-for: 127.0.0.1",
         "x-real-ip: 127.0.0.1",
@@ -219,7 +219,7 @@ fn client_cannot_spoof_auth_url_request_or_response_headers() {
         "x-original-url: http://a.test/x?y",
         "cookie: a=1; b=2",
     ] {
-        assert!(heard.contains(&format!("\r\n{line}\r\n")), "{line}: {heard}");
+        assert!(received.contains(&format!("\r\n{line}\r\n")), "{line}: {received}");
     }
 }
 
@@ -271,12 +271,12 @@ fn unenforceable_access_control_returns_503_with_an_event() {
 #[test]
 fn cors_for_all_origins_allows_no_credentials() {
     let gateway = world(&[ingress("web", "a.test/", "~enable-cors: 'true'")], &["web"]).serve();
-    let answer = send_raw(
+    let response = send_raw(
         gateway.port.number(),
         &get("a.test", "/", "Origin: https://other.test\r\n"),
     );
-    assert!(answer.contains("access-control-allow-origin: *\r\n"), "{answer}");
-    assert!(!answer.contains("access-control-allow-credentials"), "{answer}");
+    assert!(response.contains("access-control-allow-origin: *\r\n"), "{response}");
+    assert!(!response.contains("access-control-allow-credentials"), "{response}");
 }
 
 #[test]

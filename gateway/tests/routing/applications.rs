@@ -213,8 +213,8 @@ fn dns_is_served_over_tcp_and_udp_on_one_port() {
         let script = format!(
             "import dns.query; print(dns.query.{protocol}(dns.message.make_query('a.test', 'A'), '127.0.0.1', 60))"
         );
-        let answer = run(python("-c").arg(script));
-        assert!(answer.contains(&format!("_{protocol}.a.test.")), "{answer}");
+        let response = run(python("-c").arg(script));
+        assert!(response.contains(&format!("_{protocol}.a.test.")), "{response}");
     }
 }
 

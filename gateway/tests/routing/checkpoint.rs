@@ -24,10 +24,10 @@ fn routes_are_served_from_the_checkpoint() {
     world.service("web", None, &[echo("known")]);
 
     let gateway = LiveGateway::start(&world, &[own.number()]);
-    let answer = send_raw(
+    let response = send_raw(
         own.number(),
         "GET / HTTP/1.1\r\nHost: a.test\r\nConnection: close\r\n\r\n",
     );
-    assert!(answer.contains("x-from: known"), "{answer}");
+    assert!(response.contains("x-from: known"), "{response}");
     gateway.stop();
 }

@@ -56,10 +56,10 @@ fn backend_ref_can_have_its_own_cors_filter() {
         ("PUT", "https://a.test", ("200", "one"), false),
     ] {
         let more = format!("Origin: {origin}\r\nAccess-Control-Request-Method: PUT\r\n");
-        let answer = send_raw(port.number(), &get("a.test", "/", &more).replace("GET", method));
-        assert_eq!(head(&answer), expected, "{answer}");
+        let response = send_raw(port.number(), &get("a.test", "/", &more).replace("GET", method));
+        assert_eq!(head(&response), expected, "{response}");
         let allowed = format!("access-control-allow-origin: {origin}\r\n");
-        assert_eq!(answer.contains(&allowed), is_allowed, "{answer}");
+        assert_eq!(response.contains(&allowed), is_allowed, "{response}");
     }
 }
 
@@ -74,14 +74,14 @@ fn redirect_has_the_headers_of_both_filters() {
         adds("x-service")
     );
     let (port, _gateway) = serve(&rule, &[("one", echo("one"))]);
-    let answer = send_raw(port.number(), &get("a.test", "/x", ""));
+    let response = send_raw(port.number(), &get("a.test", "/x", ""));
     for expected in [
         "HTTP/1.1 302",
         "location: http://a.test/x\r\n",
         "x-rule: a\r\n",
         "x-service: a\r\n",
     ] {
-        assert!(answer.contains(expected), "{answer}");
+        assert!(response.contains(expected), "{response}");
     }
 }
 
@@ -120,7 +120,7 @@ fn request_is_retried_per_the_route_policy() {
         (&post, &["500", "200"], "500", 1),
     ];
     for (request, steps, expected, count) in cases {
-        let (sender, asked) = std::sync::mpsc::channel();
+        let (sender, received) = std::sync::mpsc::channel();
         let steps = std::sync::Mutex::new(
             steps
                 .iter()
@@ -137,18 +137,18 @@ fn request_is_retried_per_the_route_policy() {
                 "hang up" => {}
                 "wait" => drop(read_until(stream, "what nobody says")),
                 code => {
-                    let answer = format!("HTTP/1.1 {code} So\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
-                    stream.write_all(answer.as_bytes()).unwrap();
+                    let response = format!("HTTP/1.1 {code} So\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
+                    stream.write_all(response.as_bytes()).unwrap();
                 }
             }
         });
         let rule = "{retry: {codes: [500], attempts: 2, backoff: 1ms}, backendRefs: [{name: one, port: 80}]}";
         let (port, _gateway) = serve(rule, &[("one", endpoint)]);
-        let answer = send_raw(port.number(), request);
+        let response = send_raw(port.number(), request);
         assert_eq!(
-            (head(&answer).0, asked.try_iter().count()),
+            (head(&response).0, received.try_iter().count()),
             (expected, count),
-            "{answer}"
+            "{response}"
         );
     }
 }

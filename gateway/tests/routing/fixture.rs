@@ -245,7 +245,7 @@ impl FakeCluster {
 
     /// The rules of the Ingresses, and their events.
     pub fn table(&self) -> (ingress::IngressTable, Vec<ingress::IngressProblem>) {
-        let means = IngressBuildContext {
+        let context = IngressBuildContext {
             services: &self.kept.0,
             configs: &self.kept.1,
             patterns: &self.patterns,
@@ -257,7 +257,7 @@ impl FakeCluster {
             config_map: &|key| self.maps.get(key).cloned(),
         };
         let mut problems = ingress::IngressProblems::default();
-        let table = ingress::build_table(&self.ingresses, &means, &mut problems);
+        let table = ingress::build_table(&self.ingresses, &context, &mut problems);
         (table, problems.into_vec())
     }
 
@@ -370,17 +370,17 @@ pub fn send_raw(port: u16, text: &str) -> String {
 
 pub fn send_raw_over(stream: &mut (impl Read + Write), text: &str) -> String {
     stream.write_all(text.as_bytes()).unwrap();
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     // A peer may reset a connection that it rejects.
-    let _ = stream.read_to_end(&mut answer);
-    String::from_utf8_lossy(&answer).into_owned()
+    let _ = stream.read_to_end(&mut response);
+    String::from_utf8_lossy(&response).into_owned()
 }
 
-/// Starts a backend on a loopback address that calls `answer` for each connection.
-pub fn start_backend(ip: &str, answer: impl Fn(&mut TcpStream) + Send + 'static) -> SocketAddr {
+/// Starts a backend on a loopback address that calls `respond` for each connection.
+pub fn start_backend(ip: &str, respond: impl Fn(&mut TcpStream) + Send + 'static) -> SocketAddr {
     let listener = TcpListener::bind((ip.parse::<IpAddr>().unwrap(), 0)).unwrap();
     let address = listener.local_addr().unwrap();
-    std::thread::spawn(move || listener.incoming().flatten().for_each(|mut stream| answer(&mut stream)));
+    std::thread::spawn(move || listener.incoming().flatten().for_each(|mut stream| respond(&mut stream)));
     address
 }
 

@@ -16,9 +16,9 @@ spec: {controllerName: keelson.dev/gateway}
 ";
 
 /// The status line, and the name of the backend that responded.
-pub fn head(answer: &str) -> (&str, &str) {
-    let status = answer.split(' ').nth(1).unwrap_or("");
-    let from = answer.lines().find_map(|line| line.strip_prefix("x-from: "));
+pub fn head(response: &str) -> (&str, &str) {
+    let status = response.split(' ').nth(1).unwrap_or("");
+    let from = response.lines().find_map(|line| line.strip_prefix("x-from: "));
     (status, from.unwrap_or(""))
 }
 
@@ -86,8 +86,8 @@ spec:
         ("b.wild.test", "/v2/x", "", ("404", "")),
         ("elsewhere.test", "/x", "", ("404", "")),
     ] {
-        let answer = ask(host, path, more);
-        assert_eq!(head(&answer), expected, "{host}{path} {more}: {answer}");
+        let response = ask(host, path, more);
+        assert_eq!(head(&response), expected, "{host}{path} {more}: {response}");
     }
     let moved = ask("any.test", "/moved/x?q=1", "");
     assert!(
@@ -118,8 +118,8 @@ fn mirrored_body_reaches_the_mirror_backend() {
     });
     let main = start_backend("127.0.0.1", |stream| {
         read_until(stream, "the whole body");
-        let answer = b"HTTP/1.1 200 OK\r\ncontent-length: 4\r\nconnection: close\r\n\r\ngood";
-        stream.write_all(answer).unwrap();
+        let response = b"HTTP/1.1 200 OK\r\ncontent-length: 4\r\nconnection: close\r\n\r\ngood";
+        stream.write_all(response).unwrap();
     });
     let mut world = FakeCluster::from_yaml(&format!(
         "{CLASS}
@@ -150,15 +150,15 @@ spec:
 }
 
 pub fn secret(name: &str, hosts: &[&str]) -> (String, rcgen::CertifiedKey<rcgen::KeyPair>) {
-    let made = rcgen::generate_simple_self_signed(hosts.iter().map(|host| (*host).to_owned()).collect::<Vec<_>>());
-    let made = made.unwrap();
+    let certificate = rcgen::generate_simple_self_signed(hosts.iter().map(|host| (*host).to_owned()).collect::<Vec<_>>());
+    let certificate = certificate.unwrap();
     let coded = |text: String| base64::Engine::encode(&base64::engine::general_purpose::STANDARD, text);
     let yaml = format!(
         "kind: Secret\nmetadata: {{name: {name}}}\ntype: kubernetes.io/tls\ndata: {{tls.crt: {}, tls.key: {}}}\n---\n",
-        coded(made.cert.pem()),
-        coded(made.signing_key.serialize_pem())
+        coded(certificate.cert.pem()),
+        coded(certificate.signing_key.serialize_pem())
     );
-    (yaml, made)
+    (yaml, certificate)
 }
 
 /// Sends a request over TLS; the server must present this certificate.
@@ -276,19 +276,19 @@ spec:
         ("other.test", "c.test", ("200", "passed")),
         ("a.ended.test", "any.test", ("200", "one")),
     ] {
-        let answer = request_over_tls(port.number(), name, &front_pair.cert, &get(host, "/", "")).unwrap();
-        assert_eq!(head(&answer), expected, "{name} {host}: {answer}");
+        let response = request_over_tls(port.number(), name, &front_pair.cert, &get(host, "/", "")).unwrap();
+        assert_eq!(head(&response), expected, "{name} {host}: {response}");
     }
-    let answer = request_over_tls(port.number(), "own.test", &own_pair.cert, &get("own.test", "/", "")).unwrap();
-    assert_eq!(head(&answer), ("200", "passed"), "{answer}");
+    let response = request_over_tls(port.number(), "own.test", &own_pair.cert, &get("own.test", "/", "")).unwrap();
+    assert_eq!(head(&response), ("200", "passed"), "{response}");
 }
 
 #[test]
 fn tcp_and_udp_are_forwarded() {
     let (tcp, udp) = (testing::ReservedPort::reserve(), testing::ReservedPort::reserve());
-    let there = start_backend("127.0.0.1", |stream| {
-        let said = read_until(stream, "!");
-        stream.write_all(said.to_uppercase().as_bytes()).unwrap();
+    let backend = start_backend("127.0.0.1", |stream| {
+        let received = read_until(stream, "!");
+        stream.write_all(received.to_uppercase().as_bytes()).unwrap();
     });
     let datagrams = UdpSocket::bind("127.0.0.1:0").unwrap();
     let at = datagrams.local_addr().unwrap();
@@ -321,7 +321,7 @@ spec: {{ports: [{{name: web, port: 53, protocol: UDP}}]}}
         tcp.number(),
         udp.number()
     ));
-    world.service("tcp", None, &[there]);
+    world.service("tcp", None, &[backend]);
     world.slice("udp", at);
     let _gateway = world.serve();
     let mut stream = connect(tcp.number());

@@ -18,7 +18,7 @@ use crate::gateways::CLASS;
 async fn grpc_backend(name: &'static str) -> SocketAddr {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
-    let answer = move |request: Request<Incoming>| async move {
+    let respond = move |request: Request<Incoming>| async move {
         assert_eq!(request.headers()[header::TE], "trailers");
         let message = request.into_body().collect().await.unwrap().to_bytes();
         let mut status = HeaderMap::new();
@@ -29,7 +29,7 @@ async fn grpc_backend(name: &'static str) -> SocketAddr {
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
-            tokio::spawn(builder.serve_connection(TokioIo::new(stream), service_fn(answer)));
+            tokio::spawn(builder.serve_connection(TokioIo::new(stream), service_fn(respond)));
         }
     });
     address

@@ -82,10 +82,10 @@ spec:
     let forms = start_backend("127.0.0.1", |stream| {
         let text = read_until(stream, "0\r\n\r\n");
         let is_whole = text.contains("transfer-encoding: chunked\r\n") && text.contains("the whole form");
-        let answer = if is_whole { "good" } else { "half" };
+        let response = if is_whole { "good" } else { "half" };
         write!(
             stream,
-            "HTTP/1.1 200 OK\r\ncontent-length: 4\r\nconnection: close\r\n\r\n{answer}"
+            "HTTP/1.1 200 OK\r\ncontent-length: 4\r\nconnection: close\r\n\r\n{response}"
         )
         .unwrap();
     });
@@ -151,8 +151,8 @@ spec: {{parentRefs: [{{name: front}}], rules: [{{backendRefs: [{{name: pages, po
     world.service("pages", None, &[echo("pages")]);
     let _gateway = world.serve();
     // One of two CAs is missing, which must not admit anyone.
-    let answer = request_over_tls(port.number(), "a.test", &pair.cert, &get("a.test", "/", ""));
-    assert_eq!(answer.unwrap_or_default(), "");
+    let response = request_over_tls(port.number(), "a.test", &pair.cert, &get("a.test", "/", ""));
+    assert_eq!(response.unwrap_or_default(), "");
     let nobody = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, port.number()));
     assert!(nobody.is_ok(), "there is no HTTP/3 for it");
 }

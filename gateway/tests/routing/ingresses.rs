@@ -23,7 +23,7 @@ spec:
 
 #[test]
 fn body_reaches_the_next_endpoint_intact_when_the_first_is_down() {
-    let there = start_backend("127.0.0.2", |stream| {
+    let backend = start_backend("127.0.0.2", |stream| {
         let text = read_until(stream, "the whole body");
         assert!(
             text.contains("x-forwarded-for: 127.0.0.1\r\n") && text.contains("host: A.test:81\r\n"),
@@ -34,13 +34,13 @@ fn body_reaches_the_next_endpoint_intact_when_the_first_is_down() {
             .unwrap();
     });
     // Nothing listens on the first address.
-    let gateway = gateway(&[(std::net::Ipv4Addr::new(127, 0, 0, 3), there.port()).into(), there]);
+    let gateway = gateway(&[(std::net::Ipv4Addr::new(127, 0, 0, 3), backend.port()).into(), backend]);
     for _ in 0..4 {
         let request = "POST /x HTTP/1.1\r\nHost: A.test:81\r\nX-Forwarded-For: 1.2.3.4\r\nContent-Length: 14\r\nConnection: close\r\n\r\nthe whole body";
-        let answer = send_raw(gateway.port.number(), request);
+        let response = send_raw(gateway.port.number(), request);
         assert!(
-            answer.starts_with("HTTP/1.1 200") && answer.ends_with("good"),
-            "{answer}"
+            response.starts_with("HTTP/1.1 200") && response.ends_with("good"),
+            "{response}"
         );
     }
 }
@@ -49,7 +49,7 @@ fn body_reaches_the_next_endpoint_intact_when_the_first_is_down() {
 fn backend_connection_is_reused_until_it_closes() {
     let connections = std::sync::Arc::new(std::sync::atomic::AtomicUsize::new(0));
     let counted = connections.clone();
-    let there = start_backend("127.0.0.1", move |stream| {
+    let backend = start_backend("127.0.0.1", move |stream| {
         counted.fetch_add(1, std::sync::atomic::Ordering::SeqCst);
         for _ in 0..3 {
             if read_until(stream, "\r\n\r\n").is_empty() {
@@ -61,31 +61,31 @@ fn backend_connection_is_reused_until_it_closes() {
         }
         // The backend closes the connection silently.
     });
-    let gateway = gateway(&[there]);
+    let gateway = gateway(&[backend]);
     for _ in 0..9 {
-        let answer = send_raw(
+        let response = send_raw(
             gateway.port.number(),
             "GET /x HTTP/1.1\r\nHost: a.test\r\nConnection: close\r\n\r\n",
         );
-        assert!(answer.ends_with("good"), "{answer}");
+        assert!(response.ends_with("good"), "{response}");
     }
     assert_eq!(connections.load(std::sync::atomic::Ordering::SeqCst), 3);
 }
 
 #[test]
 fn websocket_is_proxied_both_ways() {
-    let there = start_backend("127.0.0.1", |stream| {
+    let backend = start_backend("127.0.0.1", |stream| {
         let text = read_until(stream, "\r\n\r\n");
         assert!(text.contains("upgrade: websocket\r\n"), "{text}");
         stream
             .write_all(b"HTTP/1.1 101 Switching Protocols\r\nupgrade: websocket\r\nconnection: upgrade\r\n\r\n")
             .unwrap();
         for end in ["o", "!"] {
-            let said = read_until(stream, end);
-            stream.write_all(said.to_uppercase().as_bytes()).unwrap();
+            let received = read_until(stream, end);
+            stream.write_all(received.to_uppercase().as_bytes()).unwrap();
         }
     });
-    let gateway = gateway(&[there]);
+    let gateway = gateway(&[backend]);
     let mut stream = connect(gateway.port.number());
     stream
         .write_all(b"GET / HTTP/1.1\r\nHost: a.test\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n")
@@ -102,7 +102,7 @@ fn websocket_is_proxied_both_ways() {
 #[test]
 fn response_counts_towards_the_connection_limit_until_sent() {
     let (go_on, may_go_on) = std::sync::mpsc::channel::<()>();
-    let there = start_backend("127.0.0.1", move |stream| {
+    let backend = start_backend("127.0.0.1", move |stream| {
         read_until(stream, "\r\n\r\n");
         stream
             .write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 8\r\nconnection: close\r\n\r\nhalf")
@@ -119,7 +119,7 @@ spec:
   - {host: a.test, http: {paths: [{path: /, pathType: Prefix, backend: {service: {name: web, port: {number: 80}}}}]}}
 ",
     );
-    world.service("web", None, &[there]);
+    world.service("web", None, &[backend]);
     let gateway = world.serve();
     let request = "GET / HTTP/1.1\r\nHost: a.test\r\nConnection: close\r\n\r\n";
     let mut first = connect(gateway.port.number());
@@ -137,11 +137,11 @@ spec:
 
 #[test]
 fn unservable_requests_get_the_right_status() {
-    let there = start_backend("127.0.0.1", |stream| {
+    let backend = start_backend("127.0.0.1", |stream| {
         read_until(stream, "\r\n\r\n");
         std::thread::sleep(Duration::from_secs(2));
     });
-    let gateway = gateway(&[there]);
+    let gateway = gateway(&[backend]);
     let ask = |text: &str| send_raw(gateway.port.number(), text);
     for (request, expected) in [
         ("GET / HTTP/1.1\r\nHost: a.test", "504"),
@@ -155,10 +155,10 @@ fn unservable_requests_get_the_right_status() {
             "400",
         ),
     ] {
-        let answer = ask(&format!("{request}\r\nConnection: close\r\n\r\n"));
+        let response = ask(&format!("{request}\r\nConnection: close\r\n\r\n"));
         assert!(
-            answer.starts_with(&format!("HTTP/1.1 {expected}")),
-            "{request}: {answer}"
+            response.starts_with(&format!("HTTP/1.1 {expected}")),
+            "{request}: {response}"
         );
     }
     let moved = ask("GET /?a=b HTTP/1.1\r\nHost: secure.test\r\nConnection: close\r\n\r\n");

@@ -29,9 +29,9 @@ impl LiveGateway {
         let [http, https] = [(); 2].map(|()| testing::ReservedPort::reserve());
         let directory = tempfile::tempdir().unwrap();
         let file = |name: &str| directory.path().join(name);
-        let made = rcgen::generate_simple_self_signed(vec!["gateway".to_owned()]).unwrap();
-        std::fs::write(file("own.crt"), made.cert.pem()).unwrap();
-        std::fs::write(file("own.key"), made.signing_key.serialize_pem()).unwrap();
+        let certificate = rcgen::generate_simple_self_signed(vec!["gateway".to_owned()]).unwrap();
+        std::fs::write(file("own.crt"), certificate.cert.pem()).unwrap();
+        std::fs::write(file("own.key"), certificate.signing_key.serialize_pem()).unwrap();
         CheckpointStore::new(directory.path(), &file("own.key"))
             .save(&world.snapshot())
             .unwrap();

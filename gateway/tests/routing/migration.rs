@@ -197,7 +197,7 @@ fn client_certificate_is_checked_for_each_request() {
         ),
         "kind: Ingress\nmetadata: {name: rest}\nspec: {defaultBackend: {service: {name: web, port: {number: 80}}}}\n---\n".to_owned(),
     ];
-    objects.extend(CLIENT_CERTIFICATE_HOSTS.map(|(place, annotations)| ingress("web", place, annotations)));
+    objects.extend(CLIENT_CERTIFICATE_HOSTS.map(|(url, annotations)| ingress("web", url, annotations)));
     let user = |name: &str, url: &str| format!("--cert {}/{name} https://{url}", directory.path().display());
     LiveGateway::start(&cluster(&objects, &["web"]), &[]).expect(&[
         (

@@ -68,9 +68,9 @@ spec: {parentRefs: [{name: front}], rules: [{backendRefs: [{name: web, port: 80}
 #[test]
 fn client_certificate_is_validated_per_port() {
     let ports = [(); 3].map(|()| testing::ReservedPort::reserve());
-    let [usual, own, lax] = ports.each_ref().map(testing::ReservedPort::number);
+    let [default, own, lax] = ports.each_ref().map(testing::ReservedPort::number);
     let (first, second) = (TestCa::new(), TestCa::new());
-    let listeners = [usual, own, lax].map(|port| {
+    let listeners = [default, own, lax].map(|port| {
         format!("{{name: at-{port}, port: {port}, protocol: HTTPS, tls: {{certificateRefs: [{{name: front}}]}}}}")
     });
     let gateway = format!(
@@ -112,14 +112,14 @@ spec:
             None => builder.with_no_client_auth(),
         });
         // The same client resumes its sessions, which are valid only on their own port.
-        let answers = [usual, own, lax].map(|port| {
+        let answers = [default, own, lax].map(|port| {
             let session = ClientConnection::new(config.clone(), "a.test".try_into().unwrap()).unwrap();
             let mut stream = StreamOwned::new(session, connect(port));
             // The rejection may arrive before the request is sent.
             let _ = stream.write_all(get("a.test", "/", "").as_bytes());
             read_until(&mut stream, "\r\n\r\n")
         });
-        assert_eq!(answers.each_ref().map(|answer| head(answer).0), expected);
+        assert_eq!(answers.each_ref().map(|response| head(response).0), expected);
     }
 }
 
@@ -180,7 +180,7 @@ spec:
         let mut world = FakeCluster::from_yaml(&[CLASS, ROUTE, &others, &gateway].concat());
         world.service("web", None, &[endpoint]);
         let _gateway = world.serve();
-        let answer = send_raw(port.number(), &get("shop.test", "/", ""));
-        assert_eq!(head(&answer), expected, "{tls} {signer} {name} {names}");
+        let response = send_raw(port.number(), &get("shop.test", "/", ""));
+        assert_eq!(head(&response), expected, "{tls} {signer} {name} {names}");
     }
 }

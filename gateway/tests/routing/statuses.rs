@@ -77,8 +77,8 @@ fn rejected_route_has_the_reason_in_its_status() {
     }
     let stranger =
         route("{parentRefs: [{name: front, namespace: shop}]}").replace("{name: a}", "{name: a, namespace: other}");
-    let told = FakeCluster::from_yaml(&stranger).condition_summary("httproutes", "other/a");
-    assert_eq!(told, ["Accepted=False/NotAllowedByListeners", good]);
+    let conditions = FakeCluster::from_yaml(&stranger).condition_summary("httproutes", "other/a");
+    assert_eq!(conditions, ["Accepted=False/NotAllowedByListeners", good]);
 }
 
 fn listeners(yaml: &str) -> Vec<String> {

@@ -54,7 +54,7 @@ fn responders<const N: usize>(objects: &[String], events: &[&'static str], urls:
 
 #[test]
 fn ingress_gets_no_request_for_another_namespaces_host() {
-    let theirs = |place: &str, annotations: &str| ingress("other/theirs", place, annotations);
+    let theirs = |url: &str, annotations: &str| ingress("other/theirs", url, annotations);
     let taken = &["HostTaken"][..];
     for (tenant, events) in [
         (theirs("shop.a.test/", ""), taken),
@@ -197,10 +197,10 @@ fn listener_for_a_taken_host_is_reported_unless_it_has_its_own_address() {
     assert_eq!(world.table().1, []);
     world.has_pool = false;
     world.add(&ledger("shop.test shop"));
-    let told = world.condition_summary("gateways", "other/front");
+    let conditions = world.condition_summary("gateways", "other/front");
     assert!(
-        told.contains(&"web: Accepted=False/PortUnavailable".to_owned()),
-        "{told:?}"
+        conditions.contains(&"web: Accepted=False/PortUnavailable".to_owned()),
+        "{conditions:?}"
     );
 }
 

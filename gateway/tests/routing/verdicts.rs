@@ -91,11 +91,11 @@ fn gateway_behaves_as_the_check_predicts() {
     ];
     let mut requests = Vec::new();
     for (number, (annotations, arguments, expected)) in CASES.iter().enumerate() {
-        let (host, place) = (format!("h{number}.test"), format!("h{number}.test/"));
+        let (host, url) = (format!("h{number}.test"), format!("h{number}.test/"));
         objects.push(match annotations.split(':').next().unwrap() {
-            "~canary" => ingress("web", &place, "") + &ingress("canary", &place, annotations),
-            "~ssl-redirect" => with_tls(ingress("web", &place, annotations)),
-            _ => ingress("web", &place, annotations),
+            "~canary" => ingress("web", &url, "") + &ingress("canary", &url, annotations),
+            "~ssl-redirect" => with_tls(ingress("web", &url, annotations)),
+            _ => ingress("web", &url, annotations),
         });
         let worst = findings(annotations).into_iter().map(|(verdict, _)| verdict).max();
         assert_eq!(

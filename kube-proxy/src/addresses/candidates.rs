@@ -36,7 +36,7 @@ pub(crate) fn for_services(
     nodes: &[Arc<Node>],
     slices: impl Fn(&Service) -> Vec<Arc<EndpointSlice>>,
 ) -> VipCandidates {
-    let mut places = VipCandidates::new();
+    let mut candidates = VipCandidates::new();
     for service in services {
         let addresses = addresses(service);
         if addresses.is_empty() {
@@ -49,10 +49,10 @@ pub(crate) fn for_services(
                 && with_endpoints.as_ref().is_none_or(|with| with.contains(node.name()))
         };
         for address in addresses {
-            places.insert(address, order(address, nodes.iter().filter(may)));
+            candidates.insert(address, order(address, nodes.iter().filter(may)));
         }
     }
-    places
+    candidates
 }
 
 /// The candidates for the API's virtual IP: the nodes that run an API server.
@@ -88,7 +88,7 @@ pub(crate) fn own_server(servers: &[SocketAddr], node: &Node) -> Option<SocketAd
 }
 
 fn order<'a>(address: IpAddr, nodes: impl Iterator<Item = &'a Arc<Node>>) -> Vec<VipCandidate> {
-    let place = |node: &Arc<Node>| {
+    let to_candidate = |node: &Arc<Node>| {
         let mut hasher = DefaultHasher::new();
         (address, node.name()).hash(&mut hasher);
         VipCandidate {
@@ -97,9 +97,9 @@ fn order<'a>(address: IpAddr, nodes: impl Iterator<Item = &'a Arc<Node>>) -> Vec
             node: node.name().to_owned(),
         }
     };
-    let mut places: Vec<VipCandidate> = nodes.filter(|node| !node.is_deleting()).map(place).collect();
-    places.sort();
-    places
+    let mut candidates: Vec<VipCandidate> = nodes.filter(|node| !node.is_deleting()).map(to_candidate).collect();
+    candidates.sort();
+    candidates
 }
 
 fn is_spare(node: &Node) -> bool {
@@ -157,8 +157,8 @@ mod tests {
         Arc::new(EndpointSlice::from_value(slice).unwrap())
     }
 
-    fn names(places: &[VipCandidate]) -> BTreeSet<&str> {
-        places.iter().map(|place| place.node.as_str()).collect()
+    fn names(candidates: &[VipCandidate]) -> BTreeSet<&str> {
+        candidates.iter().map(|candidate| candidate.node.as_str()).collect()
     }
 
     #[test]
@@ -171,8 +171,8 @@ mod tests {
             node("e", "10.0.0.5", json!({})),
         ];
         let web = service("Cluster", json!({"ip": "10.0.0.200"}));
-        let places = for_services(&[web], &nodes, |_| Vec::new());
-        let found = &places[&IpAddr::from([10, 0, 0, 200])];
+        let candidates = for_services(&[web], &nodes, |_| Vec::new());
+        let found = &candidates[&IpAddr::from([10, 0, 0, 200])];
         assert_eq!(names(&found[..2]), BTreeSet::from(["b", "e"]));
         assert_eq!(names(&found[2..]), BTreeSet::from(["a", "d"]));
         assert!(found[2].is_spare && !found[1].is_spare);
@@ -185,8 +185,8 @@ mod tests {
             {"addresses": ["10.244.1.2"], "nodeName": "a", "conditions": {"ready": false, "serving": true, "terminating": true}},
             {"addresses": ["10.244.2.2"], "nodeName": "b", "conditions": {"ready": true}}]));
         let web = service("Local", json!({"ip": "10.0.0.200"}));
-        let places = for_services(&[web], &nodes, |_| vec![endpoints.clone()]);
-        assert_eq!(names(&places[&IpAddr::from([10, 0, 0, 200])]), BTreeSet::from(["b"]));
+        let candidates = for_services(&[web], &nodes, |_| vec![endpoints.clone()]);
+        assert_eq!(names(&candidates[&IpAddr::from([10, 0, 0, 200])]), BTreeSet::from(["b"]));
     }
 
     #[test]
@@ -195,16 +195,16 @@ mod tests {
         let mut foreign = Service::clone(&service("Cluster", json!({"ip": "10.0.0.200"})));
         foreign.metadata.annotations = None;
         let proxied = service("Cluster", json!({"ip": "10.0.0.200", "ipMode": "Proxy"}));
-        let places = for_services(&[Arc::new(foreign), proxied], &nodes, |_| Vec::new());
-        assert!(places.is_empty());
+        let candidates = for_services(&[Arc::new(foreign), proxied], &nodes, |_| Vec::new());
+        assert!(candidates.is_empty());
     }
 
     #[test]
     fn api_address_is_announced_by_api_server_nodes() {
         let nodes = [node("a", "10.0.0.1", json!({})), node("b", "10.0.0.2", json!({}))];
         let slices = [slice(json!([{"addresses": ["10.0.0.2"]}, {"addresses": ["10.0.0.7"]}]))];
-        let places = for_api([10, 0, 0, 100].into(), &nodes, &slices);
-        assert_eq!(names(&places), BTreeSet::from(["b"]));
+        let candidates = for_api([10, 0, 0, 100].into(), &nodes, &slices);
+        assert_eq!(names(&candidates), BTreeSet::from(["b"]));
         let own = own_server(&api_servers(&slices), &nodes[1]);
         assert_eq!(own, Some(([10, 0, 0, 2], 6443).into()));
     }

@@ -90,11 +90,11 @@ impl VipElection {
 
     /// The holders that missed a heartbeat and that this node would succeed; they are worth probing on the link. Call
     /// it twice per tick while [`Self::is_next`].
-    pub(crate) fn suspects<'a>(&mut self, places: &VipCandidates, leases: &'a LeaseSnapshot) -> BTreeSet<&'a String> {
+    pub(crate) fn suspects<'a>(&mut self, candidates: &VipCandidates, leases: &'a LeaseSnapshot) -> BTreeSet<&'a String> {
         let is_next = |address, holder: &String| {
-            let next = places
+            let next = candidates
                 .get(address)
-                .and_then(|places| places.iter().find(|place| place.node != *holder));
+                .and_then(|candidates| candidates.iter().find(|candidate| candidate.node != *holder));
             next.is_some_and(|next| next.node == self.own)
         };
         let ahead = leases
@@ -121,23 +121,23 @@ impl VipElection {
     }
 
     /// Call it once per tick.
-    pub(crate) fn decide(&mut self, places: &VipCandidates, leases: &LeaseSnapshot) -> ElectionDecision {
+    pub(crate) fn decide(&mut self, candidates: &VipCandidates, leases: &LeaseSnapshot) -> ElectionDecision {
         count_misses(&mut self.signs, &leases.holders.values().collect(), leases);
         let mut decision = ElectionDecision::default();
         for (address, holder) in &leases.holders {
-            let place = places.get(address).and_then(|places| self.own_candidate(places));
+            let candidate = candidates.get(address).and_then(|candidates| self.own_candidate(candidates));
             let is_own = *holder == self.own;
-            if is_own && place.is_some() {
+            if is_own && candidate.is_some() {
                 decision.held.insert(*address);
-            } else if is_own || (!places.contains_key(address) && self.is_silent(holder)) {
+            } else if is_own || (!candidates.contains_key(address) && self.is_silent(holder)) {
                 decision.steps.insert(LeaseAction::Leave(*address));
             }
         }
-        for (address, places) in places {
+        for (address, candidates) in candidates {
             let holder = leases.holders.get(address);
             let timeout = match holder {
                 Some(holder) if *holder == self.own => None,
-                _ => self.takeover_delay(*address, places, leases),
+                _ => self.takeover_delay(*address, candidates, leases),
             };
             let Some(timeout) = timeout else {
                 self.open.remove(address);
@@ -149,7 +149,7 @@ impl VipElection {
             }
             *waited += 1;
         }
-        self.open.retain(|address, _| places.contains_key(address));
+        self.open.retain(|address, _| candidates.contains_key(address));
         if !decision.held.is_empty() || decision.steps.iter().any(|step| matches!(step, LeaseAction::Take(_))) {
             decision.steps.insert(LeaseAction::Sign);
         } else if leases.signs.contains_key(&self.own) {
@@ -164,29 +164,29 @@ impl VipElection {
             .is_some_and(|(_, missed)| *missed >= MAX_MISSED_HEARTBEATS)
     }
 
-    fn own_candidate<'a>(&self, places: &'a [VipCandidate]) -> Option<&'a VipCandidate> {
-        places.iter().find(|place| place.node == self.own)
+    fn own_candidate<'a>(&self, candidates: &'a [VipCandidate]) -> Option<&'a VipCandidate> {
+        candidates.iter().find(|candidate| candidate.node == self.own)
     }
 
     /// The ticks that this node waits before taking an IP, or `None` if it must not take it.
-    fn takeover_delay(&self, address: IpAddr, places: &[VipCandidate], leases: &LeaseSnapshot) -> Option<usize> {
+    fn takeover_delay(&self, address: IpAddr, candidates: &[VipCandidate], leases: &LeaseSnapshot) -> Option<usize> {
         let holder = leases.holders.get(&address);
-        let own = self.own_candidate(places)?;
-        let others = places.iter().filter(|place| Some(&place.node) != holder);
+        let own = self.own_candidate(candidates)?;
+        let others = candidates.iter().filter(|candidate| Some(&candidate.node) != holder);
         let rank = others
-            .take_while(|place| place.node != own.node)
+            .take_while(|candidate| candidate.node != own.node)
             .count()
             .min(MAX_TAKEOVER_DELAY);
         match holder {
             Some(holder) if !self.is_silent(holder) => {
-                let place = places.iter().find(|place| place.node == *holder);
+                let candidate = candidates.iter().find(|candidate| candidate.node == *holder);
                 // A live but ineligible holder releases the IP itself. If it does not, its view or ours is stale, so
                 // wait.
                 let is_off_link = self.off_link.contains(&address);
                 let reported = leases.off_link.get(holder);
                 let is_holder_off_link = reported.map_or(is_off_link, |addresses| addresses.contains(&address));
                 let is_worse =
-                    place.is_none_or(|place| (is_holder_off_link, place.is_spare) > (is_off_link, own.is_spare));
+                    candidate.is_none_or(|candidate| (is_holder_off_link, candidate.is_spare) > (is_off_link, own.is_spare));
                 is_worse.then_some(rank + 1)
             }
             _ => Some(rank),
@@ -239,14 +239,14 @@ pub(super) mod tests {
         }
 
         /// One tick in which the `alive` nodes decide in turn. Returns the holder.
-        fn beat(&mut self, alive: &str, places: &VipCandidates) -> Option<&str> {
+        fn beat(&mut self, alive: &str, candidates: &VipCandidates) -> Option<&str> {
             self.beats += 1;
             for (name, contest) in self
                 .contests
                 .iter_mut()
                 .filter(|(name, _)| alive.contains(name.as_str()))
             {
-                for step in contest.decide(places, &self.leases).steps {
+                for step in contest.decide(candidates, &self.leases).steps {
                     match step {
                         LeaseAction::Sign => {
                             self.leases.signs.insert(name.clone(), self.beats.to_string());
@@ -264,40 +264,40 @@ pub(super) mod tests {
             self.leases.holders.get(&ADDRESS).map(String::as_str)
         }
 
-        fn beats_until(&mut self, alive: &str, places: &VipCandidates, done: impl Fn(Option<&str>) -> bool) -> u32 {
+        fn beats_until(&mut self, alive: &str, candidates: &VipCandidates, done: impl Fn(Option<&str>) -> bool) -> u32 {
             (1..20)
-                .find(|_| done(self.beat(alive, places)))
+                .find(|_| done(self.beat(alive, candidates)))
                 .expect("it never happened")
         }
     }
 
     #[test]
     fn dead_holder_is_replaced_and_live_holder_is_not() {
-        let places = places("abc", "");
+        let candidates = places("abc", "");
         let mut cluster = FakeCluster::new("abc");
         let first = cluster
-            .beat("abc", &places)
+            .beat("abc", &candidates)
             .expect("the best one takes it at once")
             .to_owned();
         for _ in 0..10 {
-            assert_eq!(cluster.beat("abc", &places), Some(first.as_str()));
+            assert_eq!(cluster.beat("abc", &candidates), Some(first.as_str()));
         }
         let left = "abc".replace(&first, "");
-        let took = cluster.beats_until(&left, &places, |holder| holder != Some(&first));
+        let took = cluster.beats_until(&left, &candidates, |holder| holder != Some(&first));
         assert!(
             (MAX_MISSED_HEARTBEATS..=MAX_MISSED_HEARTBEATS + 1).contains(&took),
             "{took}"
         );
-        let second = cluster.beat(&left, &places).unwrap().to_owned();
+        let second = cluster.beat(&left, &candidates).unwrap().to_owned();
         for _ in 0..10 {
             assert_eq!(
-                cluster.beat("abc", &places),
+                cluster.beat("abc", &candidates),
                 Some(second.as_str()),
                 "it stays where it is"
             );
         }
         let last = left.replace(&second, "");
-        let took = cluster.beats_until(&last, &places, |holder| holder == Some(&last));
+        let took = cluster.beats_until(&last, &candidates, |holder| holder == Some(&last));
         assert!(
             took <= MAX_MISSED_HEARTBEATS + 3,
             "the best one is dead as well, and is waited for: {took}"
@@ -344,9 +344,9 @@ pub(super) mod tests {
 
     #[test]
     fn only_the_lease_determines_the_holder() {
-        let places = places("a", "");
+        let candidates = places("a", "");
         let mut contest = VipElection::new("a");
-        let decision = contest.decide(&places, &LeaseSnapshot::default());
+        let decision = contest.decide(&candidates, &LeaseSnapshot::default());
         assert!(decision.held.is_empty(), "it is not taken yet");
         assert_eq!(
             decision.steps,
@@ -356,25 +356,25 @@ pub(super) mod tests {
             holders: [(ADDRESS, "a".into())].into(),
             ..LeaseSnapshot::default()
         };
-        assert_eq!(contest.decide(&places, &taken).held, BTreeSet::from([ADDRESS]));
+        assert_eq!(contest.decide(&candidates, &taken).held, BTreeSet::from([ADDRESS]));
     }
 
     #[test]
     fn successor_probes_after_one_tick_and_replaces_a_dead_host() {
-        let places = places("abc", "");
-        let [first, next, last] = [0, 1, 2].map(|rank| places[&ADDRESS][rank].node.clone());
+        let candidates = places("abc", "");
+        let [first, next, last] = [0, 1, 2].map(|rank| candidates[&ADDRESS][rank].node.clone());
         let mut cluster = FakeCluster::new("abc");
         let suspects = |cluster: &mut FakeCluster, node: &str| {
             let contest = cluster.contests.get_mut(node).unwrap();
-            (contest.suspects(&places, &cluster.leases).len(), contest.is_next())
+            (contest.suspects(&candidates, &cluster.leases).len(), contest.is_next())
         };
-        cluster.beat("abc", &places);
-        assert_eq!(cluster.beat("abc", &places), Some(first.as_str()));
+        cluster.beat("abc", &candidates);
+        assert_eq!(cluster.beat("abc", &candidates), Some(first.as_str()));
         // Its last heartbeat, which only the checks between two ticks see.
-        cluster.beat(&first, &places);
+        cluster.beat(&first, &candidates);
         let looks = [(); 3].map(|()| [&next, &last].map(|node| suspects(&mut cluster, node)));
         assert_eq!(looks, [0, 0, 1].map(|count| [(count, true), (0, false)]));
         cluster.contests.get_mut(&next).unwrap().mark_dead(&first);
-        assert_eq!(cluster.beat(&next, &places), Some(next.as_str()));
+        assert_eq!(cluster.beat(&next, &candidates), Some(next.as_str()));
     }
 }

@@ -195,8 +195,8 @@ mod tests {
 
     #[test]
     fn reply_goes_to_the_requester() {
-        let asked = arp(REQUEST, (OTHER, [10, 0, 0, 9].into()), ([0; 6], [10, 0, 0, 200].into()));
-        let Some(NeighborMessage::Asks { wanted, by }) = read_arp(&asked) else {
+        let request = arp(REQUEST, (OTHER, [10, 0, 0, 9].into()), ([0; 6], [10, 0, 0, 200].into()));
+        let Some(NeighborMessage::Asks { wanted, by }) = read_arp(&request) else {
             panic!("a question")
         };
         assert_eq!((wanted, by), ([10, 0, 0, 200].into(), [10, 0, 0, 9].into()));

@@ -101,8 +101,8 @@ impl L2Announcer {
 
     /// Probes which of these addresses another host has; taking one would break that host's connections.
     pub async fn owners(&self, wanted: &BTreeMap<IpAddr, Vec<AnnounceDevice>>) -> BTreeMap<IpAddr, Mac> {
-        let asked = wanted.iter().map(|(address, ports)| (*address, (ports.clone(), None)));
-        *self.asked.lock() = asked.collect();
+        let requested = wanted.iter().map(|(address, ports)| (*address, (ports.clone(), None)));
+        *self.asked.lock() = requested.collect();
         for _ in 0..PROBE_COUNT {
             for (address, ports) in wanted {
                 for port in ports {
@@ -111,8 +111,8 @@ impl L2Announcer {
             }
             tokio::time::sleep(PROBE_TIMEOUT).await;
         }
-        let asked = std::mem::take(&mut *self.asked.lock());
-        let owned = asked
+        let requested = std::mem::take(&mut *self.asked.lock());
+        let owned = requested
             .into_iter()
             .filter_map(|(address, (_, owner))| Some((address, owner?)));
         owned.collect()
@@ -143,8 +143,8 @@ impl L2Announcer {
             });
             match received {
                 Ok(Ok((bytes, from))) => {
-                    if let (Some(heard), Some((device, mac))) = (read(&bytes), sender(from)) {
-                        self.handle_message(&heard, device, mac);
+                    if let (Some(message), Some((device, mac))) = (read(&bytes), sender(from)) {
+                        self.handle_message(&message, device, mac);
                     }
                 }
                 // A device that went down reports an error; avoid a busy loop.
@@ -154,9 +154,9 @@ impl L2Announcer {
         }
     }
 
-    fn handle_message(&self, heard: &NeighborMessage, device: u32, mac: Mac) {
-        let (NeighborMessage::Asks { wanted: address, .. } | NeighborMessage::Claims(address)) = heard;
-        if matches!(heard, NeighborMessage::Claims(_))
+    fn handle_message(&self, message: &NeighborMessage, device: u32, mac: Mac) {
+        let (NeighborMessage::Asks { wanted: address, .. } | NeighborMessage::Claims(address)) = message;
+        if matches!(message, NeighborMessage::Claims(_))
             && let Some((ports, owner)) = self.asked.lock().get_mut(address)
             && ports.iter().all(|port| port.mac != mac)
         {
@@ -172,7 +172,7 @@ impl L2Announcer {
             ports.iter().copied().find(|port| port.device == device && !is_own)
         };
         let Some(port) = port else { return };
-        match heard {
+        match message {
             NeighborMessage::Asks { by, .. } => {
                 if let Some(packet) = frames::reply(*address, port.mac, port.source, *by, mac) {
                     self.send(*address, device, packet);

@@ -68,8 +68,8 @@ pub async fn run(
     let params = ListParams::namespace(namespace).fields(&format!("metadata.name={name}"));
     let settings = Informer::<ConfigMap>::new(&client, &params).start(&shutdown);
     // An older API server does not permit reading the settings.
-    let known = async { tokio::join!(caches.synced(), timeout(SETTINGS_SYNC_TIMEOUT, settings.synced())) };
-    if shutdown.run_until(known).await.is_none() {
+    let synced = async { tokio::join!(caches.synced(), timeout(SETTINGS_SYNC_TIMEOUT, settings.synced())) };
+    if shutdown.run_until(synced).await.is_none() {
         return;
     }
     let mut unreachable = wakes.unreachable.subscribe();
@@ -209,16 +209,16 @@ impl VipAnnouncer {
     }
 
     async fn tick(&mut self) {
-        let mut places = self.candidates().await;
-        if let Err(error) = self.check_links(&mut places).await {
+        let mut candidates = self.candidates().await;
+        if let Err(error) = self.check_links(&mut candidates).await {
             tracing::debug!(%error, "cannot read the state of the node's links");
         }
-        let places = Arc::new(places);
-        self.places = places.clone();
-        if places.is_empty() && self.is_idle {
+        let candidates = Arc::new(candidates);
+        self.places = candidates.clone();
+        if candidates.is_empty() && self.is_idle {
             return;
         }
-        let done = self.reconcile(&places).await;
+        let done = self.reconcile(&candidates).await;
         self.has_buried = false;
         self.failed = if done.is_ok() { 0 } else { self.failed.saturating_add(1) };
         match done {
@@ -233,8 +233,8 @@ impl VipAnnouncer {
         }
     }
 
-    async fn reconcile(&mut self, places: &VipCandidates) -> Result<(), String> {
-        if !places.is_empty() {
+    async fn reconcile(&mut self, candidates: &VipCandidates) -> Result<(), String> {
+        if !candidates.is_empty() {
             self.open_link()?;
         }
         let seen = match self.list().await {
@@ -247,14 +247,14 @@ impl VipAnnouncer {
         let leases = parse_leases(&seen);
         self.stand_ins.record_holders(&leases.holders);
         if !self.has_buried {
-            self.mark_dead_holders(places, &leases).await;
+            self.mark_dead_holders(candidates, &leases).await;
         }
-        let decision = self.contest.decide(places, &leases);
+        let decision = self.contest.decide(candidates, &leases);
         let mut held = decision.held;
         let is_claimed =
             |address: &IpAddr| held.contains(address) || decision.steps.contains(&LeaseAction::Take(*address));
         self.claimed_off_link = self.contest.off_link.iter().copied().filter(is_claimed).collect();
-        self.is_idle = places.is_empty() && decision.steps.is_empty();
+        self.is_idle = candidates.is_empty() && decision.steps.is_empty();
         let mut outcome = Ok(());
         let owners = self.probe_conflicts(&decision.steps, &seen).await?;
         for step in decision.steps {
@@ -283,8 +283,8 @@ impl VipAnnouncer {
     /// Keeps the addresses that this node holds, and adds those of unreachable nodes that nobody else answers for.
     async fn hold_without_leases(&mut self) -> Result<(), String> {
         let is_eligible = |address: &IpAddr| {
-            let places = self.places.get(address);
-            places.is_some_and(|places| places.iter().any(|place| place.node == self.node))
+            let candidates = self.places.get(address);
+            candidates.is_some_and(|candidates| candidates.iter().any(|candidate| candidate.node == self.node))
         };
         let mut held: BTreeSet<IpAddr> = self.held.keys().copied().filter(is_eligible).collect();
         let unreachable = self.wakes.unreachable.borrow().names.clone();
@@ -310,15 +310,15 @@ impl VipAnnouncer {
 
     /// Withdraws this node from the addresses whose network it has no link to. Its Leases would not show that, because
     /// they may be renewed over another interface.
-    async fn check_links(&mut self, places: &mut VipCandidates) -> Result<(), NetworkError> {
-        if places.is_empty() {
+    async fn check_links(&mut self, vip_candidates: &mut VipCandidates) -> Result<(), NetworkError> {
+        if vip_candidates.is_empty() {
             return Ok(());
         }
         let links = self.kernel.links().await?;
         let own = self.own_addresses();
         let mut carriers = BTreeMap::new();
         let mut unplugged = BTreeSet::new();
-        for address in places.keys() {
+        for address in vip_candidates.keys() {
             let devices = announce_devices(*address, &links, &own);
             for device in &devices {
                 if let Entry::Vacant(entry) = carriers.entry(*device) {
@@ -332,12 +332,12 @@ impl VipAnnouncer {
         for address in unplugged.difference(&self.unplugged) {
             tracing::warn!(%address, "cannot announce the virtual IP, because the interface to its network has no link");
         }
-        for (_, candidates) in places.iter_mut().filter(|(address, _)| unplugged.contains(address)) {
-            candidates.retain(|place| place.node != self.node);
+        for (_, candidates) in vip_candidates.iter_mut().filter(|(address, _)| unplugged.contains(address)) {
+            candidates.retain(|candidate| candidate.node != self.node);
         }
         self.unplugged = unplugged;
         let is_off_link = |address: &IpAddr| announce_devices(*address, &links, &[]).is_empty();
-        self.contest.off_link = places.keys().copied().filter(is_off_link).collect();
+        self.contest.off_link = vip_candidates.keys().copied().filter(is_off_link).collect();
         Ok(())
     }
 
@@ -358,9 +358,9 @@ impl VipAnnouncer {
     }
 
     /// Probes holders whose heartbeat is late. Returns whether any is dead.
-    async fn mark_dead_holders(&mut self, places: &VipCandidates, leases: &LeaseSnapshot) -> bool {
+    async fn mark_dead_holders(&mut self, candidates: &VipCandidates, leases: &LeaseSnapshot) -> bool {
         let mut has_buried = false;
-        for suspect in self.contest.suspects(places, leases) {
+        for suspect in self.contest.suspects(candidates, leases) {
             let is_unreachable = self.wakes.unreachable.borrow().names.contains(suspect);
             // An answer on the link outweighs the probes, which also fail between two healthy nodes.
             if self.is_node_dead(suspect).await.unwrap_or(is_unreachable) {
@@ -496,7 +496,7 @@ impl VipAnnouncer {
     async fn candidates(&mut self) -> VipCandidates {
         let nodes = self.caches.nodes.list();
         let slices = |service: &api::core::v1::Service| self.caches.slices(service.namespace(), service.name());
-        let mut places = if self.announces_services {
+        let mut candidates = if self.announces_services {
             candidates::for_services(&self.caches.services.list(), &nodes, slices)
         } else {
             VipCandidates::new()
@@ -512,8 +512,8 @@ impl VipAnnouncer {
         let mut frontend = None;
         if let Some(address) = address {
             let mut of_api = candidates::for_api(address, &nodes, &slices);
-            of_api.retain(|place| ready.is_some() || place.node != self.node);
-            places.insert(address, of_api);
+            of_api.retain(|candidate| ready.is_some() || candidate.node != self.node);
+            candidates.insert(address, of_api);
             frontend = match ready {
                 Some(server) => Some((SocketAddr::new(address, server.port()), server)),
                 None => self.draining_frontend(address).await,
@@ -528,7 +528,7 @@ impl VipAnnouncer {
         if before != frontend {
             self.wakes.rules.notify_one();
         }
-        places
+        candidates
     }
 
     /// The frontend and backend to keep while the local API server is draining.
@@ -788,7 +788,7 @@ impl LocalApiServerProbe {
     /// Returns `address` if the server there is ready.
     async fn ready(&mut self, address: Option<SocketAddr>) -> Option<SocketAddr> {
         let address = address?;
-        if self.client.as_ref().is_none_or(|(known, _)| *known != address) {
+        if self.client.as_ref().is_none_or(|(connected, _)| *connected != address) {
             let target = client::Config {
                 servers: [address.to_string()].into(),
                 ..self.target.clone()

@@ -47,7 +47,7 @@ impl StandIns {
         &mut self,
         own: &str,
         node_count: usize,
-        places: &VipCandidates,
+        vip_candidates: &VipCandidates,
         unreachable: &BTreeSet<String>,
     ) -> BTreeSet<IpAddr> {
         if self.unreachable != *unreachable {
@@ -59,7 +59,7 @@ impl StandIns {
         let is_cut_off = unreachable.len() * 2 > node_count;
         let mut addresses = BTreeSet::new();
         for (address, holder) in self.holders.iter().filter(|(_, holder)| !is_cut_off || *holder == own) {
-            let candidates = places.get(address).into_iter().flatten().map(|place| &place.node);
+            let candidates = vip_candidates.get(address).into_iter().flatten().map(|candidate| &candidate.node);
             let mut succession = std::iter::once(holder).chain(candidates.clone());
             let is_first = succession
                 .find(|node| !unreachable.contains(*node))
@@ -79,14 +79,14 @@ mod tests {
 
     #[test]
     fn first_reachable_candidate_stands_in_for_the_holder() {
-        let places = places("abc", "");
-        let [first, second, holder] = [0, 1, 2].map(|rank| places[&ADDRESS][rank].node.clone());
+        let candidates = places("abc", "");
+        let [first, second, holder] = [0, 1, 2].map(|rank| candidates[&ADDRESS][rank].node.clone());
         let mut stand_ins = StandIns::default();
         stand_ins.record_holders(&[(ADDRESS, holder.clone())].into());
         let announcers = |stand_ins: &mut StandIns, unreachable: &[&String]| {
             let unreachable = unreachable.iter().copied().cloned().collect();
             let mut nodes = vec![&first, &second, &holder];
-            nodes.retain(|node| !stand_ins.decide(node, 5, &places, &unreachable).is_empty());
+            nodes.retain(|node| !stand_ins.decide(node, 5, &candidates, &unreachable).is_empty());
             nodes
         };
         assert_eq!(announcers(&mut stand_ins, &[&first]), [&holder]);
@@ -100,15 +100,15 @@ mod tests {
 
     #[test]
     fn node_that_is_cut_off_stands_in_for_none_and_a_holder_keeps_asking() {
-        let places = places("abc", "");
-        let [first, second, holder] = [0, 1, 2].map(|rank| places[&ADDRESS][rank].node.clone());
+        let candidates = places("abc", "");
+        let [first, second, holder] = [0, 1, 2].map(|rank| candidates[&ADDRESS][rank].node.clone());
         let mut stand_ins = StandIns::default();
         stand_ins.record_holders(&[(ADDRESS, holder.clone())].into());
         let others = [second.clone(), holder.clone()].into();
-        assert!(stand_ins.decide(&first, 3, &places, &others).is_empty());
+        assert!(stand_ins.decide(&first, 3, &candidates, &others).is_empty());
         let others = [first, second].into();
-        assert_eq!(stand_ins.decide(&holder, 3, &places, &others), [ADDRESS].into());
+        assert_eq!(stand_ins.decide(&holder, 3, &candidates, &others), [ADDRESS].into());
         stand_ins.give_way(&holder, ADDRESS);
-        assert_eq!(stand_ins.decide(&holder, 3, &places, &others), [ADDRESS].into());
+        assert_eq!(stand_ins.decide(&holder, 3, &candidates, &others), [ADDRESS].into());
     }
 }

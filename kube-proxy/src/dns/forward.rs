@@ -189,8 +189,8 @@ mod tests {
     fn resolver(ip: &str, port: u16, code: Option<u8>) -> std::io::Result<(u16, Arc<AtomicUsize>)> {
         let socket = std::net::UdpSocket::bind((ip, port))?;
         let port = socket.local_addr()?.port();
-        let asked = Arc::new(AtomicUsize::new(0));
-        let count = asked.clone();
+        let queries = Arc::new(AtomicUsize::new(0));
+        let count = queries.clone();
         std::thread::spawn(move || {
             let mut buffer = [0; 512];
             while let Ok((size, peer)) = socket.recv_from(&mut buffer) {
@@ -201,7 +201,7 @@ mod tests {
                 let _ = socket.send_to(&buffer[..size], peer);
             }
         });
-        Ok((port, asked))
+        Ok((port, queries))
     }
 
     #[tokio::test]
@@ -223,9 +223,9 @@ mod tests {
             let answer = forwarder.query(&packet, DnsTransport::Udp).await.unwrap_or_default();
             assert_eq!(answer.get(3), Some(&0));
         }
-        let asked = [&silent, &helpless, &good].map(|count| count.load(Ordering::Relaxed));
+        let queries = [&silent, &helpless, &good].map(|count| count.load(Ordering::Relaxed));
         assert_eq!(
-            asked,
+            queries,
             [1, 3, 3],
             "a resolver that responds with SERVFAIL keeps its place"
         );

@@ -227,8 +227,8 @@ fn truncate_response(message: &Message, limit: usize) -> DnsAction {
         shorter.to_vec().ok().filter(|packet| packet.len() <= limit)
     };
     let counts: Vec<usize> = (0..=message.answers.len()).collect();
-    let most = counts.partition_point(|count| shortened(*count).is_some());
-    let packet = most.checked_sub(1).and_then(shortened);
+    let fitting = counts.partition_point(|count| shortened(*count).is_some());
+    let packet = fitting.checked_sub(1).and_then(shortened);
     let packet = packet.or_else(|| message.truncate().to_vec().ok());
     packet.map_or(DnsAction::Ignore, DnsAction::Reply)
 }

@@ -42,22 +42,22 @@ impl DnsResponseCache {
         packet.get_mut(..2)?.copy_from_slice(question.get(..2)?);
         let age = u32::try_from(now.duration_since(kept.since).as_secs()).unwrap_or(u32::MAX);
         for at in &kept.lives {
-            let life = read_u32(&packet, *at)?.saturating_sub(age);
-            packet.get_mut(*at..at + 4)?.copy_from_slice(&life.to_be_bytes());
+            let ttl = read_u32(&packet, *at)?.saturating_sub(age);
+            packet.get_mut(*at..at + 4)?.copy_from_slice(&ttl.to_be_bytes());
         }
         Some(packet)
     }
 
     /// Caches a response if it has a non-zero TTL.
     pub(super) fn put(&self, question: &[u8], transport: DnsTransport, answer: &[u8], now: Instant) {
-        let Some((lives, life)) = parse_ttls(answer).filter(|(_, life)| !life.is_zero()) else {
+        let Some((lives, ttl)) = parse_ttls(answer).filter(|(_, ttl)| !ttl.is_zero()) else {
             return;
         };
         let kept = CachedDnsResponse {
             packet: answer.to_vec(),
             lives,
             since: now,
-            until: now + life.min(MAX_TTL),
+            until: now + ttl.min(MAX_TTL),
         };
         let mut all = self.0.lock();
         if all.len() >= MAX_ENTRIES {
@@ -163,11 +163,11 @@ mod tests {
     }
 
     fn answer(code: ResponseCode, ttl: Option<u32>, minimum: Option<u32>) -> Vec<u8> {
-        let asked = question(7);
+        let query = question(7);
         let name = Name::from_ascii("example.org.").unwrap();
         let mut message = Message::response(7, OpCode::Query);
-        message.queries = asked.queries;
-        message.edns = asked.edns;
+        message.queries = query.queries;
+        message.edns = query.edns;
         message.metadata.response_code = code;
         if let Some(ttl) = ttl {
             let address = RData::A(A(Ipv4Addr::new(192, 0, 2, 1)));
@@ -194,11 +194,11 @@ mod tests {
         ] {
             let answers = DnsResponseCache::default();
             let now = Instant::now();
-            let asked = question(1).to_vec().unwrap();
-            answers.put(&asked, DnsTransport::Udp, &answer(code, ttl, minimum), now);
+            let query = question(1).to_vec().unwrap();
+            answers.put(&query, DnsTransport::Udp, &answer(code, ttl, minimum), now);
             let holds = |seconds| {
                 answers
-                    .get(&asked, DnsTransport::Udp, now + Duration::from_secs(seconds))
+                    .get(&query, DnsTransport::Udp, now + Duration::from_secs(seconds))
                     .is_some()
             };
             let held = (0..40).take_while(|seconds| holds(*seconds)).count();
@@ -212,13 +212,13 @@ mod tests {
         let now = Instant::now();
         let kept = answer(ResponseCode::NoError, Some(25), None);
         answers.put(&question(1).to_vec().unwrap(), DnsTransport::Udp, &kept, now);
-        let asked = question(0xabcd).to_vec().unwrap();
+        let query = question(0xabcd).to_vec().unwrap();
         let later = now + Duration::from_secs(10);
-        let found = Message::from_vec(&answers.get(&asked, DnsTransport::Udp, later).unwrap()).unwrap();
+        let found = Message::from_vec(&answers.get(&query, DnsTransport::Udp, later).unwrap()).unwrap();
         assert_eq!((found.metadata.id, found.answers[0].ttl), (0xabcd, 15));
         assert!(found.edns.is_some());
         assert_eq!(
-            answers.get(&asked, DnsTransport::Tcp, later),
+            answers.get(&query, DnsTransport::Tcp, later),
             None,
             "it may have been cut"
         );
@@ -243,10 +243,10 @@ mod tests {
     #[test]
     fn queries_that_differ_in_their_cookie_become_equal() {
         let plain = question(1).to_vec().unwrap();
-        let mut asked = question(1);
+        let mut query = question(1);
         let cookie = hickory_proto::rr::rdata::opt::EdnsOption::Unknown(10, vec![7; 8]);
-        asked.edns.as_mut().unwrap().options_mut().insert(cookie);
+        query.edns.as_mut().unwrap().options_mut().insert(cookie);
         assert_eq!(without_cookie(&plain), None);
-        assert_eq!(without_cookie(&asked.to_vec().unwrap()), Some(plain));
+        assert_eq!(without_cookie(&query.to_vec().unwrap()), Some(plain));
     }
 }

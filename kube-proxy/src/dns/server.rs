@@ -85,8 +85,8 @@ impl CacheSyncGate {
     /// Returns whether the caches synced before the deadline.
     async fn wait_for_sync(&self) -> bool {
         let mut synced = self.synced.clone();
-        let known = timeout_at(self.until, synced.wait_for(|known| *known));
-        known.await.is_ok_and(|known| known.is_ok()) || self.is_synced()
+        let is_synced = timeout_at(self.until, synced.wait_for(|is_synced| *is_synced));
+        is_synced.await.is_ok_and(|is_synced| is_synced.is_ok()) || self.is_synced()
     }
 }
 
@@ -222,10 +222,10 @@ impl DnsServer {
 
     async fn serve_tcp(self: Arc<Self>, listener: TcpListener) {
         let clients = KeyedSemaphore::new(MAX_CONNECTIONS_PER_CLIENT);
-        let places = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+        let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         loop {
             // Further clients wait in the listen backlog.
-            let Ok(place) = Arc::clone(&places).acquire_owned().await else {
+            let Ok(slot) = Arc::clone(&slots).acquire_owned().await else {
                 return;
             };
             match listener.accept().await {
@@ -238,7 +238,7 @@ impl DnsServer {
                         if let Err(error) = server.serve_connection(stream).await {
                             tracing::debug!(%error, "DNS connection failed");
                         }
-                        drop((place, permit));
+                        drop((slot, permit));
                     });
                 }
                 Err(error) => {

@@ -218,10 +218,10 @@ impl ZoneQuery<'_> {
         }
     }
 
-    fn with_service(&self, namespace: &str, name: &str, answer: impl FnOnce(&Service) -> ZoneAnswer) -> ZoneAnswer {
+    fn with_service(&self, namespace: &str, name: &str, respond: impl FnOnce(&Service) -> ZoneAnswer) -> ZoneAnswer {
         self.directory
             .service(namespace, name)
-            .map_or(ZoneAnswer::NameError, |service| answer(&service))
+            .map_or(ZoneAnswer::NameError, |service| respond(&service))
     }
 
     fn service(&self, service: &Service) -> ZoneAnswer {

@@ -22,7 +22,7 @@ pub fn allow_pods_script(rules: &str, pods: &[IpNet]) -> Option<String> {
         .map(|bridge| format!("-A {FORWARD_CHAIN} -o {bridge} -j RETURN"))
         .collect();
     for pods in pods {
-        wanted.extend(["-s", "-d"].map(|way| format!("-A {FORWARD_CHAIN} {way} {pods} -j ACCEPT")));
+        wanted.extend(["-s", "-d"].map(|direction| format!("-A {FORWARD_CHAIN} {direction} {pods} -j ACCEPT")));
     }
     let own = format!("-A {FORWARD_CHAIN} ");
     let present = rules.lines().map(str::trim).filter(|line| line.starts_with(&own));
@@ -37,8 +37,8 @@ pub fn allow_pods_script(rules: &str, pods: &[IpNet]) -> Option<String> {
     if !is_asked {
         // After the operator's rules, which may block outside traffic, and before the final RETURN of older Docker
         // versions.
-        let place = insert_position(rules);
-        _ = writeln!(text, "-I {DOCKER_USER_CHAIN} {place} -j {FORWARD_CHAIN}");
+        let position = insert_position(rules);
+        _ = writeln!(text, "-I {DOCKER_USER_CHAIN} {position} -j {FORWARD_CHAIN}");
     }
     Some(text + "COMMIT\n")
 }
@@ -57,13 +57,13 @@ fn insert_position(rules: &str) -> usize {
 pub fn cleanup_script(rules: &str) -> Option<String> {
     let has = |line: &str| rules.lines().any(|l| l.trim() == line);
     let jump = format!("{DOCKER_USER_CHAIN} -j {FORWARD_CHAIN}");
-    let asked = if has(&format!("-A {jump}")) {
+    let delete_jump = if has(&format!("-A {jump}")) {
         format!("-D {jump}\n")
     } else {
         String::new()
     };
     has(&format!("-N {FORWARD_CHAIN}"))
-        .then(|| format!("*filter\n:{FORWARD_CHAIN} - [0:0]\n{asked}-X {FORWARD_CHAIN}\nCOMMIT\n"))
+        .then(|| format!("*filter\n:{FORWARD_CHAIN} - [0:0]\n{delete_jump}-X {FORWARD_CHAIN}\nCOMMIT\n"))
 }
 
 /// Docker's bridges: the devices whose packets it sends to its chain for published ports.

@@ -257,6 +257,6 @@ pub(super) async fn run_command(
         return Ok(text);
     }
     // CNI plugins report errors on stdout.
-    let complaint = String::from_utf8_lossy(&output.stderr) + text.as_str();
-    Err(format!("{name}: {}", complaint.trim().replace('\n', " ")))
+    let stderr = String::from_utf8_lossy(&output.stderr) + text.as_str();
+    Err(format!("{name}: {}", stderr.trim().replace('\n', " ")))
 }

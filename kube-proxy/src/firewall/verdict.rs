@@ -119,9 +119,9 @@ fn line_mentions_pods(line: &str, pods: &IpNet, wanted: Direction) -> bool {
 
 /// Whether a table accepts DNS queries from any source.
 fn accepts_dns(text: &str) -> bool {
-    let asks = |line: &str| line.split([' ', ',']).any(|word| matches!(word, "53" | "domain"));
+    let mentions_dns = |line: &str| line.split([' ', ',']).any(|word| matches!(word, "53" | "domain"));
     text.lines()
-        .any(|line| line.contains("dport") && line.ends_with("accept") && asks(line))
+        .any(|line| line.contains("dport") && line.ends_with("accept") && mentions_dns(line))
 }
 
 fn remedy(text: &str, table: &str, chain: &str, hook: &str, pods: &[IpNet]) -> String {
@@ -149,7 +149,7 @@ fn remedy(text: &str, table: &str, chain: &str, hook: &str, pods: &[IpNet]) -> S
     }
     each(&|pods| {
         let ip = if pods.addr().is_ipv4() { "ip" } else { "ip6" };
-        let rule = |way: &str| format!("nft insert rule {table} {chain} {ip} {way} {pods} accept");
+        let rule = |direction: &str| format!("nft insert rule {table} {chain} {ip} {direction} {pods} accept");
         match hook {
             "input" => rule("saddr"),
             _ => format!("{}; {}", rule("saddr"), rule("daddr")),

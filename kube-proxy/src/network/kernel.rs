@@ -310,8 +310,8 @@ impl NetlinkClient {
             IpAddr::V4(ip) => message.local(ip),
             IpAddr::V6(ip) => message.local6(ip),
         };
-        let made = self.handle.link().add(message.build()).execute().await;
-        made.map_err(netlink_error("cannot create the tunnel device"))?;
+        let created = self.handle.link().add(message.build()).execute().await;
+        created.map_err(netlink_error("cannot create the tunnel device"))?;
         let Some(device) = self.device_index(TUNNEL_DEVICE).await? else {
             return Err(netlink_error("cannot find the tunnel device")(
                 rtnetlink::Error::RequestFailed,
@@ -463,7 +463,7 @@ impl NetlinkClient {
             let outer = outer.flags(NeighbourFlags::Own).replace().execute().await;
             result = result.and(outer.map_err(netlink_error(format!("cannot add the tunnel to {}", end.node))));
         }
-        let known: HashSet<Vec<u8>> = ends.iter().map(|end| end.mac().to_vec()).collect();
+        let wanted_macs: HashSet<Vec<u8>> = ends.iter().map(|end| end.mac().to_vec()).collect();
         for family in [AddressFamily::Inet, AddressFamily::Inet6, AddressFamily::Bridge] {
             let list = self.handle.neighbours().get().set_address_family(family).execute();
             let found: Vec<NeighbourMessage> = list
@@ -471,7 +471,7 @@ impl NetlinkClient {
                 .await
                 .map_err(netlink_error("cannot list neighbours"))?;
             for message in found {
-                let gone = neighbour_mac(&message).is_some_and(|mac| !known.contains(mac));
+                let gone = neighbour_mac(&message).is_some_and(|mac| !wanted_macs.contains(mac));
                 let permanent = message.header.state == NeighbourState::Permanent;
                 if message.header.ifindex == device && permanent && gone {
                     self.handle

@@ -132,8 +132,8 @@ impl NodeDetector {
     pub fn set_peers(&mut self, peers: &[Arc<Peer>]) {
         let mut before = std::mem::take(&mut self.peers);
         for peer in peers {
-            let known = before.remove(&peer.name).filter(|state| state.applies_to(peer));
-            let mut state = known.unwrap_or_else(|| PeerState::new(peer));
+            let previous = before.remove(&peer.name).filter(|state| state.applies_to(peer));
+            let mut state = previous.unwrap_or_else(|| PeerState::new(peer));
             state.peer = Arc::clone(peer);
             self.peers.insert(peer.name.clone(), state);
         }
@@ -152,7 +152,7 @@ impl NodeDetector {
             }
         }
         let mut suspects = self.peers.values().filter(|state| state.is_suspect()).count();
-        for (turn, state) in (self.now..).zip(self.peers.values_mut()) {
+        for (tick, state) in (self.now..).zip(self.peers.values_mut()) {
             let probes = match state.silence {
                 Some(silence) if state.health == PeerHealth::Reachable => {
                     if silence + 1 == RETRY_AFTER {
@@ -165,7 +165,7 @@ impl NodeDetector {
                     step.has_changed |= state.is_unreachable();
                     probes
                 }
-                _ if turn.is_multiple_of(state.period(period)) => state.routine_probes(period),
+                _ if tick.is_multiple_of(state.period(period)) => state.routine_probes(period),
                 _ => continue,
             };
             step.probes.extend(probes.into_iter().map(|probe| PeerProbe {

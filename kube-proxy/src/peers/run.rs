@@ -107,22 +107,22 @@ async fn plan(config: &Arc<Config>, caches: &ProxyCaches, kernel: &NetlinkClient
 }
 
 async fn serve_feed(wakes: &SyncSignals) {
-    let trouble = FailureLog::new(
+    let failure_log = FailureLog::new(
         "tell the gateway about unreachable nodes",
         "find the process that has the socket with `ss -xlp | grep keelson`",
     );
-    let listener = open_with_retries(reachability::listen, &trouble).await;
+    let listener = open_with_retries(reachability::listen, &failure_log).await;
     reachability::publish(listener, wakes.unreachable.subscribe()).await;
 }
 
-async fn open_with_retries<T>(open: fn() -> std::io::Result<T>, trouble: &FailureLog) -> T {
+async fn open_with_retries<T>(open: fn() -> std::io::Result<T>, failure_log: &FailureLog) -> T {
     loop {
         match open() {
             Ok(opened) => {
-                trouble.succeeded();
+                failure_log.succeeded();
                 return opened;
             }
-            Err(error) => trouble.failed(&error),
+            Err(error) => failure_log.failed(&error),
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
@@ -135,8 +135,8 @@ async fn probe_peers(
     wakes: Arc<SyncSignals>,
     metrics: PeerMetrics,
 ) {
-    let trouble = FailureLog::new("probe the other nodes", "kube-proxy needs CAP_NET_RAW");
-    let mut prober = open_with_retries(Prober::open, &trouble).await;
+    let failure_log = FailureLog::new("probe the other nodes", "kube-proxy needs CAP_NET_RAW");
+    let mut prober = open_with_retries(Prober::open, &failure_log).await;
     let mut ticks = tokio::time::interval(TICK);
     // Catching up after a pause would leave no time for answers.
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -42,7 +42,7 @@ fn write(directory: &Path, boot_id: Vec<u8>, peers: Vec<SavedPeer>) -> std::io::
 /// Saves each change of `peers`.
 pub(super) async fn run_writer(directory: Option<&Path>, mut peers: watch::Receiver<Vec<SavedPeer>>) {
     let Some(directory) = directory else { return };
-    let trouble = FailureLog::new(
+    let failure_log = FailureLog::new(
         "save the unreachable nodes for the next start",
         "check the file system of /var/lib/kube-proxy",
     );
@@ -51,8 +51,8 @@ pub(super) async fn run_writer(directory: Option<&Path>, mut peers: watch::Recei
         let directory = directory.to_owned();
         let written = tokio::task::spawn_blocking(move || write(&directory, boot_id(), latest)).await;
         match written.unwrap_or_else(|error| Err(error.into())) {
-            Ok(()) => trouble.succeeded(),
-            Err(error) => trouble.failed(&error),
+            Ok(()) => failure_log.succeeded(),
+            Err(error) => failure_log.failed(&error),
         }
         tokio::time::sleep(MIN_WRITE_INTERVAL).await;
     }

@@ -25,11 +25,11 @@ impl BootRules {
     pub(super) fn new(directory: Option<&Path>) -> Self {
         let path = directory.map(|directory| directory.join(FILE));
         let saved = path.as_ref().and_then(|path| std::fs::read_to_string(path).ok());
-        let trouble = FailureLog::new(
+        let failure_log = FailureLog::new(
             "save network policy rules for the next boot",
             "check the file system of /var/lib/kube-proxy",
         );
-        Self { path, saved, trouble }
+        Self { path, saved, trouble: failure_log }
     }
 
     /// Loads the rules. Those left by a previous process are more precise and stay, because the kernel refuses to

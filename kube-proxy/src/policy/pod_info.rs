@@ -77,8 +77,8 @@ impl From<Pod> for PolicyPod {
 
 fn intern_labels(labels: Labels) -> Arc<Labels> {
     let mut all = INTERNED_LABELS.lock();
-    if let Some(known) = all.get(&labels) {
-        return known.clone();
+    if let Some(interned) = all.get(&labels) {
+        return interned.clone();
     }
     if all.len() == all.capacity() {
         all.retain(|labels| Arc::strong_count(labels) > 1);

@@ -57,7 +57,7 @@ fn render_tables(policies: &PolicySet, families: &[NftFamily], exempt: &[IpAddr]
                 _ = writeln!(text, "add rule {ip} {TABLE} {name} {rule}");
             }
         };
-        let known = "ct state established,related accept".to_string();
+        let established = "ct state established,related accept".to_string();
         let from = format!("{ip} saddr vmap @egress");
         let to = format!("{ip} daddr vmap @ingress");
         // A pod can always reach itself, including through its own Service.
@@ -69,10 +69,10 @@ fn render_tables(policies: &PolicySet, families: &[NftFamily], exempt: &[IpAddr]
         chain(
             "forward",
             "forward",
-            &[known.clone(), new_from.clone(), new_to, itself.clone(), from.clone()],
+            &[established.clone(), new_from.clone(), new_to, itself.clone(), from.clone()],
         );
-        chain("forward-ingress", "forward", &[known.clone(), itself, to]);
-        let mut input = vec![known];
+        chain("forward-ingress", "forward", &[established.clone(), itself, to]);
+        let mut input = vec![established];
         // IPv6 cannot work without neighbour discovery.
         input.extend((*family == NftFamily::V6).then(|| "meta l4proto ipv6-icmp accept".to_string()));
         let exempt = exempt.iter().filter(|e| e.is_ipv6() == (*family == NftFamily::V6));

@@ -57,12 +57,12 @@ pub async fn run(
     let mut current: Option<PolicySet> = None;
     let mut loaded = LoadedTable::new(tables, TABLE, supported_families());
     let mut backoff = Backoff::new(INITIAL_BACKOFF, config.sync_period);
-    let trouble = PlanLog::new(
+    let plan_log = PlanLog::new(
         "apply network policies",
         "check that the nftables package is installed, and see the kernel's error",
     );
-    let known = async { tokio::join!(policies.synced(), nodes.synced()) };
-    if shutdown.run_until(known).await.is_none() {
+    let synced = async { tokio::join!(policies.synced(), nodes.synced()) };
+    if shutdown.run_until(synced).await.is_none() {
         return;
     }
     loop {
@@ -78,7 +78,7 @@ pub async fn run(
             selected = Some((pods, namespaces));
         }
         // Only from here on, because the wait above lasts as long as an API outage.
-        let attempt = trouble.attempt();
+        let attempt = plan_log.attempt();
         let around = node_topology(&config, &nodes.list());
         // Until the plan is computed, it may depend on any pod.
         *reach.lock() = PeerScope::All;
@@ -105,8 +105,8 @@ pub async fn run(
         let done = run_nft(&text).await;
         drop(attempt);
         match &done {
-            Ok(()) => trouble.succeeded(),
-            Err(error) => trouble.failed(&crate::error_chain(error)),
+            Ok(()) => plan_log.succeeded(),
+            Err(error) => plan_log.failed(&crate::error_chain(error)),
         }
         if done.is_ok() && current.is_none() {
             loaded.record_handles();

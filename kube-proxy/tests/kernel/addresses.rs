@@ -150,9 +150,9 @@ fn client_reaches_the_holder_and_follows_failover() {
 }
 
 fn eventually(what: &str, condition: impl Fn() -> bool) {
-    let begun = Instant::now();
+    let started = Instant::now();
     while !condition() {
-        assert!(begun.elapsed() < Duration::from_secs(90), "timed out: {what}");
+        assert!(started.elapsed() < Duration::from_secs(90), "timed out: {what}");
         std::thread::sleep(Duration::from_millis(50));
     }
 }

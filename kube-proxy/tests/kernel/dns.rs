@@ -137,13 +137,13 @@ impl DnsTestNetwork {
         // The second is the server itself, which would be a forwarding loop.
         std::fs::write(&path, "nameserver 192.0.2.53\nnameserver 10.96.0.10\n").unwrap();
         let shutdown = Shutdown::new();
-        let known = watch::Sender::new(false);
-        serve(&node, path, known.subscribe(), shutdown.clone());
+        let is_synced = watch::Sender::new(false);
+        serve(&node, path, is_synced.subscribe(), shutdown.clone());
         Self {
             node,
             pod,
             resolver,
-            known,
+            known: is_synced,
             shutdown,
             _files: files,
         }
@@ -180,14 +180,14 @@ impl Drop for DnsTestNetwork {
     }
 }
 
-fn serve(node: &NetnsHost, resolv_conf: PathBuf, known: watch::Receiver<bool>, shutdown: Shutdown) {
+fn serve(node: &NetnsHost, resolv_conf: PathBuf, is_synced: watch::Receiver<bool>, shutdown: Shutdown) {
     node.run(move || {
         let own: Vec<IpAddr> = vec!["10.96.0.10".parse().unwrap()];
         let bound = DnsSockets::bind(&own, 53, &mut StoredDnsSockets::default()).unwrap();
         let server = DnsServer {
             zone: ClusterZone::new("cluster.local", own.clone(), 1).unwrap(),
             directory: Arc::new(FakeServices),
-            known: CacheSyncGate::new(known),
+            known: CacheSyncGate::new(is_synced),
             earlier: None,
             forwarder: DnsForwarder::new(resolv_conf, 53, own),
             metrics: DnsMetrics::new(&prometheus::Registry::new()).unwrap(),
@@ -231,10 +231,10 @@ fn query_waits_for_cache_sync() {
         ["192.0.2.77"],
         "others' names need no cluster"
     );
-    let known = net.known.clone();
+    let is_synced = net.known.clone();
     let later = std::thread::spawn(move || {
         std::thread::sleep(Duration::from_millis(300));
-        known.send_replace(true);
+        is_synced.send_replace(true);
     });
     assert_eq!(addresses(&net.ask_udp("web.default.svc.cluster.local.")), ["10.96.0.7"]);
     later.join().unwrap();

@@ -244,8 +244,8 @@ fn dual_stack_pods_reach_other_nodes_directly_and_over_vxlan() {
             (&pod_two, "[fd00:1:1::2]:8080", "one", "fd00:1:2::2"),
             (&pod_one, "10.244.2.2:8080", "two", "::ffff:10.244.1.2"),
         ] {
-            let answer = pod.ask(to).unwrap_or_else(|error| panic!("{mode:?} {to}: {error}"));
-            assert_eq!(answer, (name.to_owned(), ip(source)), "{mode:?}");
+            let response = pod.ask(to).unwrap_or_else(|error| panic!("{mode:?} {to}: {error}"));
+            assert_eq!(response, (name.to_owned(), ip(source)), "{mode:?}");
         }
         assert!(
             one.ask("[fd00:1:2::2]:8080").is_ok(),

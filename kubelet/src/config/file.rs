@@ -478,24 +478,24 @@ impl KubeletConfiguration {
 
     /// kubeadm writes every field, mostly as Go's zero value, which means the default.
     fn apply_defaults(&mut self) {
-        let usual = Self::default();
-        let authentication = (&mut self.authentication.webhook, usual.authentication.webhook);
-        let authorization = (&mut self.authorization.webhook, usual.authorization.webhook);
-        for (value, usual) in [
+        let defaults = Self::default();
+        let authentication = (&mut self.authentication.webhook, defaults.authentication.webhook);
+        let authorization = (&mut self.authorization.webhook, defaults.authorization.webhook);
+        for (value, defaults) in [
             (
                 &mut self.node_status_update_frequency,
-                usual.node_status_update_frequency,
+                defaults.node_status_update_frequency,
             ),
             (
                 &mut self.node_status_report_frequency,
-                usual.node_status_report_frequency,
+                defaults.node_status_report_frequency,
             ),
-            (&mut self.image_minimum_gc_age, usual.image_minimum_gc_age),
-            (&mut self.file_check_frequency, usual.file_check_frequency),
-            (&mut self.http_check_frequency, usual.http_check_frequency),
+            (&mut self.image_minimum_gc_age, defaults.image_minimum_gc_age),
+            (&mut self.file_check_frequency, defaults.file_check_frequency),
+            (&mut self.http_check_frequency, defaults.http_check_frequency),
             (
                 &mut self.eviction_pressure_transition_period,
-                usual.eviction_pressure_transition_period,
+                defaults.eviction_pressure_transition_period,
             ),
             (&mut authentication.0.cache_ttl, authentication.1.cache_ttl),
             (
@@ -508,19 +508,19 @@ impl KubeletConfiguration {
             ),
         ] {
             if value.is_zero() {
-                *value = usual;
+                *value = defaults;
             }
         }
         if self.merge_default_eviction_settings {
-            for (signal, floor) in usual.eviction_hard {
+            for (signal, floor) in defaults.eviction_hard {
                 self.eviction_hard.entry(signal).or_insert(floor);
             }
         }
         if self.volume_stats_agg_period.is_zero() {
-            self.volume_stats_agg_period = usual.volume_stats_agg_period;
+            self.volume_stats_agg_period = defaults.volume_stats_agg_period;
         }
         if self.container_runtime_endpoint.is_empty() {
-            self.container_runtime_endpoint = usual.container_runtime_endpoint;
+            self.container_runtime_endpoint = defaults.container_runtime_endpoint;
         }
     }
 }

@@ -130,9 +130,9 @@ impl ResourceFlags {
             (&self.eviction_soft_grace_period, &mut file.eviction_soft_grace_period),
             (&self.eviction_minimum_reclaim, &mut file.eviction_minimum_reclaim),
         ];
-        for (given, key) in maps {
-            if let Some(given) = given {
-                *key = given.iter().cloned().collect();
+        for (configured, key) in maps {
+            if let Some(configured) = configured {
+                *key = configured.iter().cloned().collect();
             }
         }
         if let Some(cpus) = &self.reserved_cpus {
@@ -414,10 +414,10 @@ pub struct SecondaryNodeIp {
 }
 
 /// The node's addresses from `--node-ip`, detecting any that are missing.
-fn node_addresses(given: &[IpAddr]) -> Result<(IpAddr, Option<SecondaryNodeIp>), ConfigError> {
+fn node_addresses(configured: &[IpAddr]) -> Result<(IpAddr, Option<SecondaryNodeIp>), ConfigError> {
     let usage = |text: &str| ConfigError::Usage(format!("--node-ip: {text}"));
     let is_second = |first: IpAddr, second: IpAddr| first.is_ipv4() != second.is_ipv4();
-    match given {
+    match configured {
         [] => {
             let default = daemon::address::default_source_address(false)
                 .or_else(|| daemon::address::default_source_address(true));

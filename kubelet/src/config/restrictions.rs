@@ -85,7 +85,7 @@ mod tests {
 
     #[test]
     fn invalid_restriction_takes_its_strictest_value() {
-        for (key, given, expected) in [
+        for (key, configured, expected) in [
             ("enableDebuggingHandlers", json!("flase"), json!(false)),
             ("enableDebuggingHandlers", json!(true), json!(true)),
             ("enableServer", json!(0), json!(false)),
@@ -101,10 +101,10 @@ mod tests {
             ("tlsCurvePreferences", json!([4588]), json!([24])),
             ("tlsCurvePreferences", json!([4588, 29]), json!([4588, 29])),
         ] {
-            let document = Map::from_iter([(key.to_owned(), given.clone())]);
+            let document = Map::from_iter([(key.to_owned(), configured.clone())]);
             let (file, problems) = KubeletConfiguration::from_document(document, "kubelet.yaml".as_ref()).unwrap();
             assert_eq!(file.to_configz()[key], expected, "{key}");
-            assert_eq!(problems.invalid.len(), usize::from(given != expected), "{key}");
+            assert_eq!(problems.invalid.len(), usize::from(configured != expected), "{key}");
         }
     }
 }

@@ -58,25 +58,25 @@ const UNSUPPORTED_KEYS: &[(&str, &str)] = &[
 ];
 
 pub(super) fn neutral_values() -> Map<String, Value> {
-    let value = |(key, usual): &(&str, &str)| Some(((*key).to_owned(), serde_json::from_str(usual).ok()?));
+    let value = |(key, neutral): &(&str, &str)| Some(((*key).to_owned(), serde_json::from_str(neutral).ok()?));
     let all = UNSUPPORTED_KEYS.iter().filter_map(value);
     all.filter(|(_, value): &(String, Value)| !value.is_null()).collect()
 }
 
 /// Removes the unsupported keys from a document. Returns, sorted, those with a non-neutral value.
 pub(super) fn remove_unsupported(document: &mut Map<String, Value>) -> Vec<String> {
-    let mut asked = Vec::new();
-    for (key, usual) in UNSUPPORTED_KEYS {
+    let mut unsupported = Vec::new();
+    for (key, neutral) in UNSUPPORTED_KEYS {
         let Some(value) = document.remove(*key) else { continue };
-        let usual: Value = serde_json::from_str(usual).unwrap_or_default();
+        let neutral: Value = serde_json::from_str(neutral).unwrap_or_default();
         // If the neutral value is true, false is an explicit request.
-        let unset = is_unset(&value) && usual != Value::Bool(true);
-        if !unset && value != usual {
-            asked.push((*key).to_owned());
+        let unset = is_unset(&value) && neutral != Value::Bool(true);
+        if !unset && value != neutral {
+            unsupported.push((*key).to_owned());
         }
     }
-    asked.sort();
-    asked
+    unsupported.sort();
+    unsupported
 }
 
 /// Whether this is Go's zero value.
@@ -97,21 +97,21 @@ mod tests {
 
     #[test]
     fn non_neutral_values_are_reported() {
-        let asked = |document: Value| match document {
+        let remove = |document: Value| match document {
             Value::Object(mut document) => (remove_unsupported(&mut document), document.len()),
             _ => Default::default(),
         };
         let quiet = serde_json::json!({"cgroupsPerQOS": true, "eventBurst": 0, "podCIDR": "", "maxPods": 10});
-        assert_eq!(asked(quiet), (Vec::new(), 1));
+        assert_eq!(remove(quiet), (Vec::new(), 1));
         let loud = serde_json::json!({"podCIDR": "10.0.0.0/8", "cgroupsPerQOS": false, "hairpinMode": "none"});
         let names = ["cgroupsPerQOS", "hairpinMode", "podCIDR"].map(str::to_owned);
-        assert_eq!(asked(loud), (names.to_vec(), 0));
+        assert_eq!(remove(loud), (names.to_vec(), 0));
     }
 
     #[test]
     fn neutral_values_are_valid_json() {
-        for (key, usual) in UNSUPPORTED_KEYS {
-            assert!(serde_json::from_str::<Value>(usual).is_ok(), "{key}: {usual}");
+        for (key, neutral) in UNSUPPORTED_KEYS {
+            assert!(serde_json::from_str::<Value>(neutral).is_ok(), "{key}: {neutral}");
         }
         assert!(
             UNSUPPORTED_KEYS.is_sorted_by_key(|(key, _)| key.to_lowercase()),

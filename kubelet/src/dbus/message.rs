@@ -84,8 +84,8 @@ fn write_array(bytes: &mut Vec<u8>, alignment: usize, elements: impl FnOnce(&mut
     let start = bytes.len();
     elements(bytes);
     let length = u32::try_from(bytes.len() - start).unwrap_or(0).to_le_bytes();
-    if let Some(place) = bytes.get_mut(length_at..length_at + 4) {
-        place.copy_from_slice(&length);
+    if let Some(length_field) = bytes.get_mut(length_at..length_at + 4) {
+        length_field.copy_from_slice(&length);
     }
 }
 

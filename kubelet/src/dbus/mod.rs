@@ -45,9 +45,9 @@ impl DbusConnection {
             ("NEGOTIATE_UNIX_FD\r\n".to_owned(), "AGREE_UNIX_FD"),
         ] {
             stream.write_all(line.as_bytes())?;
-            let answer = read_line(&mut stream)?;
-            if !answer.starts_with(expected) {
-                return Err(protocol_error(&format!("expected {expected:?}, got {answer:?}")));
+            let reply = read_line(&mut stream)?;
+            if !reply.starts_with(expected) {
+                return Err(protocol_error(&format!("expected {expected:?}, got {reply:?}")));
             }
         }
         stream.write_all(b"BEGIN\r\n")?;

@@ -111,30 +111,30 @@ mod tests {
         let owner = |pod: &str, container: &str| (pod.to_owned(), container.to_owned());
         let grant = |id: &str| DeviceAllocation::new(vec![id.to_owned()], &ContainerAllocateResponse::default());
         let all = || ["a", "b", "c"].map(str::to_owned).into_iter();
-        let mut given = DeviceCheckpoint::default();
-        given.insert(owner("1", "init"), "r", grant("b"));
-        given.insert(owner("2", "main"), "r", grant("a"));
+        let mut checkpoint = DeviceCheckpoint::default();
+        checkpoint.insert(owner("1", "init"), "r", grant("b"));
+        checkpoint.insert(owner("2", "main"), "r", grant("a"));
         let inits = BTreeSet::from(["init"]);
         assert_eq!(
-            given.available_devices(&owner("1", "main"), "r", all(), &inits),
+            checkpoint.available_devices(&owner("1", "main"), "r", all(), &inits),
             ["b", "c"]
         );
-        assert_eq!(given.available_devices(&owner("3", "main"), "r", all(), &inits), ["c"]);
+        assert_eq!(checkpoint.available_devices(&owner("3", "main"), "r", all(), &inits), ["c"]);
         assert_eq!(
-            given
+            checkpoint
                 .available_devices(&owner("3", "main"), "other", all(), &inits)
                 .len(),
             3
         );
-        given.insert(owner("1", "main"), "r", grant("b"));
+        checkpoint.insert(owner("1", "main"), "r", grant("b"));
         assert_eq!(
-            given.available_devices(&owner("1", "second"), "r", all(), &inits),
+            checkpoint.available_devices(&owner("1", "second"), "r", all(), &inits),
             ["c"]
         );
 
         let directory = tempfile::tempdir()?;
         let path = directory.path().join("given.json");
-        state_file::write(&path, &given)?;
+        state_file::write(&path, &checkpoint)?;
         let mut again = state_file::read::<DeviceCheckpoint>(&path);
         assert_eq!(again.get(&owner("2", "main"), "r"), Some(&grant("a")));
         assert!(again.retain(|uid| uid == "1") && !again.retain(|uid| uid == "1"));

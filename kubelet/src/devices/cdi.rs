@@ -173,12 +173,12 @@ impl CdiRegistry {
         if names.is_empty() {
             return Ok(needs);
         }
-        let known = self.load_specs();
+        let specs = self.load_specs();
         let mut general = Vec::new();
         for CdiDevice { name } in names {
             let found = name.split_once('=').and_then(|(kind, device)| {
-                let mut with = known.iter().rev().filter(|known| known.kind == kind);
-                with.find_map(|known| Some((known, known.devices.iter().find(|one| one.name == device)?)))
+                let mut with = specs.iter().rev().filter(|specs| specs.kind == kind);
+                with.find_map(|specs| Some((specs, specs.devices.iter().find(|one| one.name == device)?)))
             });
             let Some((specification, device)) = found else {
                 return Err(CdiError::Unknown(name));

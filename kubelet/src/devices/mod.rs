@@ -219,10 +219,10 @@ impl DeviceManager {
                         devices_ids: ids.clone(),
                     }],
                 };
-                let answer: AllocateResponse = socket.call(method::ALLOCATE, request).await.map_err(refused)?;
+                let response: AllocateResponse = socket.call(method::ALLOCATE, request).await.map_err(refused)?;
                 let grant =
-                    DeviceAllocation::new(ids, &answer.container_responses.into_iter().next().unwrap_or_default());
-                self.update_checkpoint(|given| given.insert(owner, name, grant.clone()));
+                    DeviceAllocation::new(ids, &response.container_responses.into_iter().next().unwrap_or_default());
+                self.update_checkpoint(|checkpoint| checkpoint.insert(owner, name, grant.clone()));
                 grant
             }
         };
@@ -232,10 +232,10 @@ impl DeviceManager {
     /// The devices with a known NUMA node. Those of the pod `uid` count as free.
     pub(crate) fn numa_devices(&self, uid: &str) -> Vec<NumaDevice> {
         let plugins = self.plugins.lock();
-        let given = self.given.lock();
+        let checkpoint = self.given.lock();
         let mut all = Vec::new();
         for (resource, plugin) in plugins.iter() {
-            let taken = given.held_by_other_pods(uid, resource);
+            let taken = checkpoint.held_by_other_pods(uid, resource);
             all.extend(plugin.devices.iter().map(|(id, state)| NumaDevice {
                 resource: resource.clone(),
                 nodes: state.numa_nodes(),
@@ -269,14 +269,14 @@ impl DeviceManager {
             .collect();
         let plugins = self.plugins.lock();
         let devices = plugins.get(name).into_iter().flat_map(|plugin| &plugin.devices);
-        let healthy = devices.filter(|(_, known)| known.is_usable).map(|(id, _)| id.clone());
+        let healthy = devices.filter(|(_, state)| state.is_usable).map(|(id, _)| id.clone());
         self.given.lock().available_devices(owner, name, healthy, &inits)
     }
 
     /// The entries of a container's `allocatedResourcesStatus` for its devices.
     pub(crate) fn container_health(&self, uid: &str, container: &str) -> Vec<ResourceStatus> {
         let plugins = self.plugins.lock();
-        let given = self.given.lock();
+        let checkpoint = self.given.lock();
         let status = |(resource, grant): (&String, &DeviceAllocation)| {
             let health = |id: &String| {
                 let health = match plugins
@@ -298,25 +298,25 @@ impl DeviceManager {
                 resources: Some(grant.ids.iter().map(health).collect()),
             }
         };
-        given.for_container(uid, container).map(status).collect()
+        checkpoint.for_container(uid, container).map(status).collect()
     }
 
     /// Releases the devices of pods for which `keeps` is false.
     pub(crate) fn retain_pods(&self, keeps: impl Fn(&str) -> bool) {
-        let mut given = self.given.lock();
-        if given.retain(keeps) {
-            self.write_checkpoint(&given);
+        let mut checkpoint = self.given.lock();
+        if checkpoint.retain(keeps) {
+            self.write_checkpoint(&checkpoint);
         }
     }
 
     fn update_checkpoint(&self, change: impl FnOnce(&mut DeviceCheckpoint)) {
-        let mut given = self.given.lock();
-        change(&mut given);
-        self.write_checkpoint(&given);
+        let mut checkpoint = self.given.lock();
+        change(&mut checkpoint);
+        self.write_checkpoint(&checkpoint);
     }
 
-    fn write_checkpoint(&self, given: &DeviceCheckpoint) {
-        if let Err(error) = state_file::write(&self.directory.join(CHECKPOINT_FILE), given) {
+    fn write_checkpoint(&self, checkpoint: &DeviceCheckpoint) {
+        if let Err(error) = state_file::write(&self.directory.join(CHECKPOINT_FILE), checkpoint) {
             tracing::warn!(%error, directory = %self.directory.display(), "cannot checkpoint device allocations");
         }
     }
@@ -324,14 +324,14 @@ impl DeviceManager {
     fn update_devices(&self, name: &str, number: u64, devices: Vec<Device>) {
         let mut plugins = self.plugins.lock();
         if let Some(plugin) = plugins.get_mut(name).filter(|plugin| plugin.number == number) {
-            let known = |device: Device| {
-                let known = DeviceState {
+            let state = |device: Device| {
+                let state = DeviceState {
                     is_usable: device.health == "Healthy",
                     topology: device.topology,
                 };
-                (device.id, known)
+                (device.id, state)
             };
-            plugin.devices = devices.into_iter().map(known).collect();
+            plugin.devices = devices.into_iter().map(state).collect();
         }
         drop(plugins);
         self.changed.send_replace(());
@@ -356,7 +356,7 @@ impl DevicePlugin {
     fn allocatable(&self) -> usize {
         match self.gone {
             Some(_) => 0,
-            None => self.devices.values().filter(|known| known.is_usable).count(),
+            None => self.devices.values().filter(|state| state.is_usable).count(),
         }
     }
 }
@@ -371,8 +371,8 @@ async fn preferred_allocation(socket: &PluginClient, free: &[String], count: usi
     let request = PreferredAllocationRequest {
         container_requests: vec![choice],
     };
-    let answer: PreferredAllocationResponse = socket.call(method::GET_PREFERRED_ALLOCATION, request).await?;
-    let ids = answer
+    let response: PreferredAllocationResponse = socket.call(method::GET_PREFERRED_ALLOCATION, request).await?;
+    let ids = response
         .container_responses
         .into_iter()
         .next()
@@ -388,8 +388,8 @@ async fn preferred_allocation(socket: &PluginClient, free: &[String], count: usi
 
 /// Adds device settings to a container's configuration. The pod's own environment variables come later and take
 /// precedence.
-pub(crate) fn apply_to_container_config(config: &mut cri::ContainerConfig, given: Vec<ContainerAllocateResponse>) {
-    for needs in given {
+pub(crate) fn apply_to_container_config(config: &mut cri::ContainerConfig, allocations: Vec<ContainerAllocateResponse>) {
+    for needs in allocations {
         let envs = needs.envs.into_iter().map(|(key, value)| cri::KeyValue { key, value });
         config.envs.splice(0..0, envs);
         config.mounts.extend(needs.mounts.into_iter().map(|mount| cri::Mount {

@@ -51,11 +51,11 @@ fn device_entries(resource: &str, id: &str, topology: Option<&device_plugin::Top
 impl DeviceManager {
     fn container_devices(&self, uid: &str, container: &str) -> Vec<ContainerDevices> {
         let plugins = self.plugins.lock();
-        let given = self.given.lock();
-        let devices = given.for_container(uid, container).flat_map(|(resource, grant)| {
-            let known = plugins.get(resource).map(|plugin| &plugin.devices);
+        let checkpoint = self.given.lock();
+        let devices = checkpoint.for_container(uid, container).flat_map(|(resource, grant)| {
+            let states = plugins.get(resource).map(|plugin| &plugin.devices);
             grant.ids.iter().flat_map(move |id| {
-                let topology = known.and_then(|known| known.get(id)?.topology.as_ref());
+                let topology = states.and_then(|states| states.get(id)?.topology.as_ref());
                 device_entries(resource, id, topology)
             })
         });
@@ -66,8 +66,8 @@ impl DeviceManager {
         let plugins = self.plugins.lock();
         let present = plugins.iter().filter(|(_, plugin)| plugin.gone.is_none());
         let devices = present.flat_map(|(resource, plugin)| {
-            let usable = plugin.devices.iter().filter(|(_, known)| known.is_usable);
-            usable.flat_map(move |(id, known)| device_entries(resource, id, known.topology.as_ref()))
+            let usable = plugin.devices.iter().filter(|(_, state)| state.is_usable);
+            usable.flat_map(move |(id, state)| device_entries(resource, id, state.topology.as_ref()))
         });
         devices.collect()
     }
@@ -142,11 +142,11 @@ pub async fn serve(deps: Arc<PodWorkerDeps>, stop: CancellationToken) -> std::io
     let path = deps.node.root.join(SOCKET);
     std::fs::create_dir_all(path.parent().unwrap_or(Path::new("/")))?;
     let listener = plugin::listen(&path)?;
-    let answer = move |request| {
+    let respond = move |request| {
         let deps = deps.clone();
         async move { handle_request(request, &deps).await }
     };
-    plugin::serve(listener, stop, answer).await
+    plugin::serve(listener, stop, respond).await
 }
 
 async fn handle_request(request: Request<Incoming>, deps: &PodWorkerDeps) -> Response<Body> {
@@ -176,7 +176,7 @@ async fn handle_request(request: Request<Incoming>, deps: &PodWorkerDeps) -> Res
             })
             .await
         }
-        method::GET => unary(request, |asked| get_pod_resources(&pods, deps, &asked)).await,
+        method::GET => unary(request, |request| get_pod_resources(&pods, deps, &request)).await,
         _ => Status::unimplemented("unknown method").into_http(),
     }
 }
@@ -184,16 +184,16 @@ async fn handle_request(request: Request<Incoming>, deps: &PodWorkerDeps) -> Res
 fn get_pod_resources(
     pods: &[Arc<Pod>],
     deps: &PodWorkerDeps,
-    asked: &GetPodResourcesRequest,
+    request: &GetPodResourcesRequest,
 ) -> Result<GetPodResourcesResponse, Status> {
     let is_it = |pod: &&Arc<Pod>| {
         let meta = &pod.metadata;
-        meta.name.as_ref() == Some(&asked.pod_name) && meta.namespace.as_ref() == Some(&asked.pod_namespace)
+        meta.name.as_ref() == Some(&request.pod_name) && meta.namespace.as_ref() == Some(&request.pod_namespace)
     };
     let missing = || {
         Status::unknown(format!(
             "pod {} in namespace {} not found",
-            asked.pod_name, asked.pod_namespace
+            request.pod_name, request.pod_namespace
         ))
     };
     let pod = pods.iter().find(is_it).ok_or_else(missing)?;
@@ -211,12 +211,12 @@ mod tests {
         let topology = |ids: &[i64]| device_plugin::TopologyInfo {
             nodes: ids.iter().map(|id| device_plugin::NumaNode { id: *id }).collect(),
         };
-        let places = |told: Option<device_plugin::TopologyInfo>| {
-            let told = device_entries("example.com/gpu", "a", told.as_ref());
-            let place = |one: ContainerDevices| one.topology.map(|topology| topology.nodes[0].id);
-            told.into_iter().map(place).collect::<Vec<_>>()
+        let numa_nodes = |topology_info: Option<device_plugin::TopologyInfo>| {
+            let topology_info = device_entries("example.com/gpu", "a", topology_info.as_ref());
+            let numa_node = |one: ContainerDevices| one.topology.map(|topology| topology.nodes[0].id);
+            topology_info.into_iter().map(numa_node).collect::<Vec<_>>()
         };
-        assert_eq!(places(None), [None]);
-        assert_eq!(places(Some(topology(&[0, 1]))), [Some(0), Some(1)]);
+        assert_eq!(numa_nodes(None), [None]);
+        assert_eq!(numa_nodes(Some(topology(&[0, 1]))), [Some(0), Some(1)]);
     }
 }

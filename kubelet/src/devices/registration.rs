@@ -29,19 +29,19 @@ impl DeviceManager {
         let listener = plugin::listen(&self.directory.join(SOCKET))?;
         let devices = self;
         let ends = stop.clone();
-        let answer = move |request| {
+        let respond = move |request| {
             let devices = devices.clone();
             let stop = ends.clone();
             async move { handle_request(request, &devices, &stop).await }
         };
-        plugin::serve(listener, stop, answer).await
+        plugin::serve(listener, stop, respond).await
     }
 
     /// Registers a plugin and starts watching its devices.
-    fn register(self: &Arc<Self>, asked: RegisterRequest, stop: &CancellationToken) -> Result<(), Status> {
-        validate_registration(&asked).map_err(Status::invalid_argument)?;
-        let socket = PluginClient::new(&self.directory.join(&asked.endpoint))?;
-        self.add_plugin(asked.resource_name, socket, asked.options.unwrap_or_default(), stop);
+    fn register(self: &Arc<Self>, request: RegisterRequest, stop: &CancellationToken) -> Result<(), Status> {
+        validate_registration(&request).map_err(Status::invalid_argument)?;
+        let socket = PluginClient::new(&self.directory.join(&request.endpoint))?;
+        self.add_plugin(request.resource_name, socket, request.options.unwrap_or_default(), stop);
         Ok(())
     }
 
@@ -87,8 +87,8 @@ impl DeviceManager {
             gone: None,
         };
         if !self.given.lock().resources.contains(&name) {
-            self.update_checkpoint(|given| {
-                given.resources.insert(name.clone());
+            self.update_checkpoint(|checkpoint| {
+                checkpoint.resources.insert(name.clone());
             });
         }
         self.plugins.lock().insert(name.clone(), plugin);
@@ -103,10 +103,10 @@ impl DeviceManager {
     /// Runs `ListAndWatch` until the plugin disconnects.
     async fn watch_plugin(&self, name: &str, number: u64, socket: PluginClient) {
         let outcome = async {
-            let mut news = socket
+            let mut stream = socket
                 .stream::<_, ListAndWatchResponse>(method::LIST_AND_WATCH, Empty {})
                 .await?;
-            while let Some(all) = news.message().await? {
+            while let Some(all) = stream.message().await? {
                 self.update_devices(name, number, all.devices);
             }
             Ok::<_, Status>(())
@@ -144,21 +144,21 @@ fn is_extended_resource(resource: &str) -> bool {
     })
 }
 
-fn validate_registration(asked: &RegisterRequest) -> Result<(), String> {
-    let is_file = Path::new(&asked.endpoint)
+fn validate_registration(request: &RegisterRequest) -> Result<(), String> {
+    let is_file = Path::new(&request.endpoint)
         .file_name()
-        .is_some_and(|name| name == asked.endpoint.as_str());
+        .is_some_and(|name| name == request.endpoint.as_str());
     match () {
-        () if asked.version != API_VERSION => Err(format!(
+        () if request.version != API_VERSION => Err(format!(
             "requested API version {:?} is not supported by kubelet. Supported version is {API_VERSION:?}",
-            asked.version
+            request.version
         )),
-        () if !is_extended_resource(&asked.resource_name) => {
-            Err(format!("the ResourceName {:?} is invalid", asked.resource_name))
+        () if !is_extended_resource(&request.resource_name) => {
+            Err(format!("the ResourceName {:?} is invalid", request.resource_name))
         }
         () if !is_file => Err(format!(
             "the endpoint {:?} is not the name of a socket beside {SOCKET}",
-            asked.endpoint
+            request.endpoint
         )),
         () => Ok(()),
     }
@@ -186,26 +186,26 @@ mod tests {
 
     #[test]
     fn invalid_registrations_are_rejected() {
-        let asked = |version: &str, resource: &str, endpoint: &str| {
-            let asked = RegisterRequest {
+        let request = |version: &str, resource: &str, endpoint: &str| {
+            let request = RegisterRequest {
                 version: version.into(),
                 resource_name: resource.into(),
                 endpoint: endpoint.into(),
                 options: None,
             };
-            validate_registration(&asked).err().unwrap_or_default()
+            validate_registration(&request).err().unwrap_or_default()
         };
-        assert_eq!(asked(API_VERSION, "example.com/gpu", "gpu.sock"), "");
-        assert!(asked("v1", "example.com/gpu", "gpu.sock").starts_with("requested API version"));
+        assert_eq!(request(API_VERSION, "example.com/gpu", "gpu.sock"), "");
+        assert!(request("v1", "example.com/gpu", "gpu.sock").starts_with("requested API version"));
         for resource in ["cpu", "kubernetes.io/gpu", "node.kubernetes.io/gpu", "example.com/"] {
             assert!(
-                asked(API_VERSION, resource, "gpu.sock").contains("is invalid"),
+                request(API_VERSION, resource, "gpu.sock").contains("is invalid"),
                 "{resource}"
             );
         }
         for endpoint in ["", "../gpu.sock", "/run/gpu.sock"] {
             assert!(
-                asked(API_VERSION, "example.com/gpu", endpoint).contains("endpoint"),
+                request(API_VERSION, "example.com/gpu", endpoint).contains("endpoint"),
                 "{endpoint}"
             );
         }

@@ -49,8 +49,8 @@ impl DraManager {
     ) -> Result<Arc<DriverInstance>, String> {
         let is_offered = |ours: &str| versions.iter().any(|theirs| theirs == ours);
         let version = VERSIONS.into_iter().find(|ours| is_offered(ours.name)).ok_or_else(|| {
-            let known = VERSIONS.map(|version| version.name).join(", ");
-            format!("none of the versions {versions:?} is supported: expected one of {known}")
+            let supported = VERSIONS.map(|version| version.name).join(", ");
+            format!("none of the versions {versions:?} is supported: expected one of {supported}")
         })?;
         tracing::info!(driver = name, version = version.name, "registered DRA driver");
         let health = Arc::new(DriverHealth::new(self.changed.clone()));
@@ -77,7 +77,7 @@ impl DraManager {
             _tasks: stop.drop_guard(),
         });
         let mut drivers = self.drivers.lock();
-        drivers.retain(|known| known.strong_count() > 0);
+        drivers.retain(|supported| supported.strong_count() > 0);
         drivers.push(Arc::downgrade(&instance));
         self.changed.send_replace(());
         Ok(instance)

@@ -159,24 +159,24 @@ impl DraManager {
         let request = NodePrepareResourcesRequest {
             claims: vec![entry.to_wire(uid)],
         };
-        let answer: Result<NodePrepareResourcesResponse, Status> =
+        let response: Result<NodePrepareResourcesResponse, Status> =
             driver.socket.call(driver.version.prepare, request).await;
-        let mut answer =
-            answer.map_err(|status| DraError::Driver(format!("NodePrepareResources: {}", status.message())))?;
+        let mut response =
+            response.map_err(|status| DraError::Driver(format!("NodePrepareResources: {}", status.message())))?;
         let claim = &entry.name;
-        let answer = answer.claims.remove(uid);
-        let answer =
-            answer.ok_or_else(|| DraError::Driver(format!("NodePrepareResources skipped ResourceClaim {claim}")))?;
-        if !answer.error.is_empty() {
+        let response = response.claims.remove(uid);
+        let response =
+            response.ok_or_else(|| DraError::Driver(format!("NodePrepareResources skipped ResourceClaim {claim}")))?;
+        if !response.error.is_empty() {
             let why = format!(
                 "NodePrepareResources failed for ResourceClaim {claim}: {}",
-                answer.error
+                response.error
             );
             return Err(DraError::Driver(why));
         }
         self.update_checkpoint(|prepared| {
             if let Some(entry) = prepared.0.get_mut(uid) {
-                entry.mark_prepared(name, &answer.devices);
+                entry.mark_prepared(name, &response.devices);
             }
         })
     }
@@ -286,15 +286,15 @@ impl DraManager {
         let request = NodeUnprepareResourcesRequest {
             claims: vec![entry.to_wire(uid)],
         };
-        let answer: Result<NodeUnprepareResourcesResponse, Status> =
+        let response: Result<NodeUnprepareResourcesResponse, Status> =
             driver.socket.call(driver.version.unprepare, request).await;
-        let answer =
-            answer.map_err(|status| DraError::Driver(format!("NodeUnprepareResources: {}", status.message())))?;
-        match answer.claims.get(uid) {
-            Some(answer) if answer.error.is_empty() => Ok(()),
-            Some(answer) => Err(DraError::Driver(format!(
+        let response =
+            response.map_err(|status| DraError::Driver(format!("NodeUnprepareResources: {}", status.message())))?;
+        match response.claims.get(uid) {
+            Some(response) if response.error.is_empty() => Ok(()),
+            Some(response) => Err(DraError::Driver(format!(
                 "NodeUnprepareResources failed for ResourceClaim {}: {}",
-                entry.name, answer.error
+                entry.name, response.error
             ))),
             None => Err(DraError::Driver(format!(
                 "NodeUnprepareResources skipped ResourceClaim {}",

@@ -39,7 +39,7 @@ impl ClaimInfo {
     }
 
     pub(super) fn pending_drivers(&self) -> Vec<String> {
-        let open = self.drivers.iter().filter(|(_, answer)| answer.is_none());
+        let open = self.drivers.iter().filter(|(_, devices)| devices.is_none());
         open.map(|(driver, _)| driver.clone()).collect()
     }
 

@@ -44,13 +44,13 @@ pub(crate) enum EnvError {
     Cluster(#[from] ClusterApiError),
 }
 
-/// Resolves the environment of `container`. `places` are the host paths of the pod's volumes.
+/// Resolves the environment of `container`. `volume_paths` are the host paths of the pod's volumes.
 pub(crate) async fn resolve(
     cluster: &dyn ClusterApi,
     pod: &Pod,
     container: &Container,
     facts: &PodRuntimeInfo,
-    places: &VolumePaths,
+    volume_paths: &VolumePaths,
 ) -> Result<Vec<(String, String)>, EnvError> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let links = pod.spec.as_ref().and_then(|spec| spec.enable_service_links) != Some(false);
@@ -67,7 +67,7 @@ pub(crate) async fn resolve(
             Some(EnvVarSource {
                 file_key_ref: Some(selector),
                 ..
-            }) => from_file(places, selector).await?,
+            }) => from_file(volume_paths, selector).await?,
             Some(source) => value_from(cluster, pod, container, facts, source).await?,
             None => Some(literal(variable, &result, &service_variables, budget)?),
         };
@@ -227,7 +227,7 @@ async fn value_from(
 }
 
 /// Reads a variable from a file that an init container wrote to a volume.
-async fn from_file(places: &VolumePaths, selector: &FileKeySelector) -> Result<Option<String>, EnvError> {
+async fn from_file(volume_paths: &VolumePaths, selector: &FileKeySelector) -> Result<Option<String>, EnvError> {
     let FileKeySelector {
         key,
         path,
@@ -235,7 +235,7 @@ async fn from_file(places: &VolumePaths, selector: &FileKeySelector) -> Result<O
         optional,
     } = selector;
     let failed = |text: String| Err(EnvError::File(text));
-    let Some(volume) = places.get(volume_name) else {
+    let Some(volume) = volume_paths.get(volume_name) else {
         return failed(format!(
             "cannot find the volume \"{volume_name}\" referenced by FileKeyRef"
         ));

@@ -160,9 +160,9 @@ mod tests {
             ),
         ] {
             let mut remembered = ThresholdHistory::default();
-            for (second, free, room, pressures, reclaim) in looks {
+            for (second, free, disk_free, pressures, reclaim) in looks {
                 let observations =
-                    [(EvictionSignal::Memory, free), (EvictionSignal::NodeFs, room)].map(|(signal, available)| {
+                    [(EvictionSignal::Memory, free), (EvictionSignal::NodeFs, disk_free)].map(|(signal, available)| {
                         let observation = SignalObservation {
                             available,
                             capacity: 1000,

@@ -89,7 +89,7 @@ impl EvictionManager {
         let mut memory = ThresholdHistory::default();
         let mut images = None;
         let mut progress = ReclaimProgress::default();
-        let trouble = FailureLog::new(
+        let failure_log = FailureLog::new(
             "reclaim node resources",
             "stop some pods, or free disk space on the node",
         );
@@ -104,16 +104,16 @@ impl EvictionManager {
             let verdict =
                 evaluate::evaluate_thresholds(thresholds, *transition, &mut memory, &observations, monotonic_now());
             self.pressures
-                .send_if_modified(|known| std::mem::replace(known, verdict.pressures.clone()) != verdict.pressures);
+                .send_if_modified(|current| std::mem::replace(current, verdict.pressures.clone()) != verdict.pressures);
             let acted = match verdict.reclaim {
                 None => {
-                    trouble.succeeded();
+                    failure_log.succeeded();
                     false
                 }
                 Some(threshold) => {
-                    let reclaim = self.reclaim(&threshold, images.as_ref(), &observations, &trouble, &mut progress);
+                    let reclaim = self.reclaim(&threshold, images.as_ref(), &observations, &failure_log, &mut progress);
                     catch_panic(reclaim).await.unwrap_or_else(|error| {
-                        trouble.failed(&format!("{error:#}"));
+                        failure_log.failed(&format!("{error:#}"));
                         false
                     })
                 }
@@ -127,10 +127,10 @@ impl EvictionManager {
     }
 
     async fn find_image_fs(&self) -> Option<ImageFsLocation> {
-        let place = self.meter.runtime.image_fs_path().await?;
+        let path = self.meter.runtime.image_fs_path().await?;
         Some(ImageFsLocation {
-            is_dedicated: stats::on_different_file_systems(&place, &self.meter.root),
-            place,
+            is_dedicated: stats::on_different_file_systems(&path, &self.meter.root),
+            place: path,
         })
     }
 
@@ -156,14 +156,14 @@ impl EvictionManager {
                 let left = limit.saturating_sub(memory.working_set);
                 all.insert(EvictionSignal::AllocatableMemory, observation(left, limit));
             }
-            let (most, now) = machine::tasks();
-            all.insert(EvictionSignal::Pids, observation(most.saturating_sub(now), most));
+            let (max_pids, now) = machine::tasks();
+            all.insert(EvictionSignal::Pids, observation(max_pids.saturating_sub(now), max_pids));
             let file_systems = [
                 (Some(root), EvictionSignal::NodeFs, EvictionSignal::NodeFsInodes),
                 (images, EvictionSignal::ImageFs, EvictionSignal::ImageFsInodes),
             ];
-            for (place, bytes, inodes) in file_systems {
-                let Some(disk) = place.and_then(|place| FsSpace::read(&place).ok()) else {
+            for (path, bytes, inodes) in file_systems {
+                let Some(disk) = path.and_then(|path| FsSpace::read(&path).ok()) else {
                     continue;
                 };
                 all.insert(bytes, observation(disk.available, disk.total));
@@ -183,7 +183,7 @@ impl EvictionManager {
         threshold: &EvictionThreshold,
         images: Option<&ImageFsLocation>,
         observations: &SignalObservations,
-        trouble: &FailureLog,
+        failure_log: &FailureLog,
         progress: &mut ReclaimProgress,
     ) -> anyhow::Result<bool> {
         let signal = threshold.signal;
@@ -204,7 +204,7 @@ impl EvictionManager {
                     .collection
                     .run((), COLLECTION_TIMEOUT, async move { collector.reclaim_all().await });
             if let Err(error) = collected.await.context("garbage collection").flatten() {
-                trouble.failed(&format!("{error:#}"));
+                failure_log.failed(&format!("{error:#}"));
             }
             if evaluate::is_resolved(&self.policy.thresholds, &self.observe(images).await) {
                 return Ok(false);
@@ -221,7 +221,7 @@ impl EvictionManager {
                 .get(pod.uid())
                 .is_none_or(|deadline| *deadline > Instant::now())
         });
-        let figures = if signal.pressure() == PressureCondition::Disk {
+        let stats = if signal.pressure() == PressureCondition::Disk {
             let measured = self.meter.disks.measure_pods(pods.clone(), SignedDuration::ZERO);
             let _ = tokio::time::timeout(MEASUREMENT_TIMEOUT, measured).await;
             self.meter
@@ -231,7 +231,7 @@ impl EvictionManager {
             self.meter.collect(StatsDetail::CpuAndMemory).await?
         };
         let uses: Vec<Option<PodEvictionUsage>> =
-            pods.iter().map(|pod| pod_usage(pod, &figures, is_dedicated)).collect();
+            pods.iter().map(|pod| pod_usage(pod, &stats, is_dedicated)).collect();
         let candidates: Vec<EvictionCandidate<'_>> = pods
             .iter()
             .map(AsRef::as_ref)
@@ -272,7 +272,7 @@ impl EvictionManager {
         self.metrics.evictions.with_label_values(&[signal]).inc();
         let grace = match (threshold.is_hard(), self.policy.max_grace) {
             (true, _) => Some(HARD_EVICTION_GRACE_SECONDS),
-            (false, most) => Some(most).filter(|most| *most >= 0),
+            (false, max_grace) => Some(max_grace).filter(|max_grace| *max_grace >= 0),
         };
         let own_grace = pod
             .spec
@@ -300,8 +300,8 @@ impl EvictionManager {
 }
 
 /// `None` if the pod has no stats yet.
-fn pod_usage(pod: &Pod, figures: &StatsSnapshot, images_apart: bool) -> Option<PodEvictionUsage> {
-    let seen = figures.pod(pod.metadata.uid.as_deref()?)?;
+fn pod_usage(pod: &Pod, stats: &StatsSnapshot, images_apart: bool) -> Option<PodEvictionUsage> {
+    let seen = stats.pod(pod.metadata.uid.as_deref()?)?;
     let amount = |amount: u64| i64::try_from(amount).unwrap_or(i64::MAX);
     let on_disk = seen.on_disk.clone().unwrap_or_default();
     let layers: DiskUsage = seen.containers.iter().filter_map(|container| container.layer).sum();

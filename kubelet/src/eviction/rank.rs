@@ -102,10 +102,10 @@ pub(crate) fn eviction_message(
             .as_ref()
             .and_then(|resources| resources.requests.as_ref());
         let request = requests.and_then(|requests| requests.get(resource));
-        let asked = request
+        let requested = request
             .and_then(|request| Quantity::parse(&request.0).ok())
             .map_or(0, |request| request.as_i64());
-        if used > asked {
+        if used > requested {
             let request = request.map_or("0", |request| request.0.as_str());
             text.push_str(&format!(
                 "Container {} was using {}, request is {request}, has larger consumption of {resource}. ",

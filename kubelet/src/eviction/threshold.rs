@@ -202,8 +202,8 @@ fn parse_signal(key: &str, name: &str) -> Result<Option<EvictionSignal>, String>
     if CONTAINERFS_SIGNALS.contains(&name) {
         return Ok(None);
     }
-    let known = SIGNAL_NAMES.iter().find(|(_, known)| *known == name);
-    known.map(|(signal, _)| Some(*signal)).ok_or_else(|| {
+    let entry = SIGNAL_NAMES.iter().find(|(_, entry)| *entry == name);
+    entry.map(|(signal, _)| Some(*signal)).ok_or_else(|| {
         let names: Vec<&str> = SIGNAL_NAMES.iter().map(|(_, name)| *name).collect();
         format!("{key}: expected one of {}, found {name:?}", names.join(", "))
     })

@@ -32,15 +32,15 @@ mod tests {
 
     #[test]
     fn first_error_is_reported_and_others_are_counted() {
-        let told = |outcomes: &[Result<(), &'static str>]| {
+        let first_error = |outcomes: &[Result<(), &'static str>]| {
             let mut failures = ErrorCollector::default();
             for outcome in outcomes {
                 failures.record(outcome.map_err(anyhow::Error::msg));
             }
             failures.into_result().map_err(|error| error.to_string())
         };
-        assert_eq!(told(&[Ok(())]), Ok(()));
-        assert_eq!(told(&[Ok(()), Err("a")]), Err("a".to_owned()));
-        assert_eq!(told(&[Err("a"), Ok(()), Err("b")]), Err("a (and 1 more)".to_owned()));
+        assert_eq!(first_error(&[Ok(())]), Ok(()));
+        assert_eq!(first_error(&[Ok(()), Err("a")]), Err("a".to_owned()));
+        assert_eq!(first_error(&[Err("a"), Ok(()), Err("b")]), Err("a (and 1 more)".to_owned()));
     }
 }

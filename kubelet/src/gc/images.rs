@@ -110,11 +110,11 @@ impl ImageGcManager {
 
     pub(super) async fn collect(&mut self, store: &ImageGcDeps) -> anyhow::Result<()> {
         let unused = self.list_unused(store).await?;
-        let answer = store.runtime.image_fs().await?;
-        let Some(place) = answer.image_filesystems.first().and_then(|fs| fs.fs_id.as_ref()) else {
+        let response = store.runtime.image_fs().await?;
+        let Some(file_system) = response.image_filesystems.first().and_then(|fs| fs.fs_id.as_ref()) else {
             return Ok(());
         };
-        let excess = bytes_to_free(FsSpace::read(Path::new(&place.mountpoint))?, &self.policy);
+        let excess = bytes_to_free(FsSpace::read(Path::new(&file_system.mountpoint))?, &self.policy);
         let freed = self.remove(store, unused, excess).await?;
         // Upstream also only reports this: the remaining images are in use.
         if freed < excess {
@@ -155,10 +155,10 @@ impl ImageGcManager {
     }
 
     async fn list_unused(&mut self, store: &ImageGcDeps) -> anyhow::Result<Vec<UnusedImage>> {
-        let known = store.puller.pull_records().snapshot();
+        let records = store.puller.pull_records().snapshot();
         let (images, containers) = tokio::try_join!(store.runtime.list_images(), store.runtime.list_containers(None))?;
-        let there = images.iter().map(|image| image.id.as_str()).collect();
-        store.puller.pull_records().prune(known, &there)?;
+        let present = images.iter().map(|image| image.id.as_str()).collect();
+        store.puller.pull_records().prune(records, &present)?;
         let mut used = store.volumes.images_in_use();
         used.extend(containers.into_iter().map(|container| container.image_ref));
         Ok(self.update_records(images, &used, monotonic_now()))
@@ -299,13 +299,13 @@ mod tests {
             };
             ids.iter().map(image).collect()
         };
-        let mut known = ImageGcManager::new(POLICY);
+        let mut manager = ImageGcManager::new(POLICY);
         assert!(
-            known
+            manager
                 .update_records(images(&["old"]), &["old".to_owned()].into(), at(0))
                 .is_empty()
         );
-        let unused = known.update_records(images(&["old", "new"]), &BTreeSet::new(), at(120));
+        let unused = manager.update_records(images(&["old", "new"]), &BTreeSet::new(), at(120));
         let gone = removed(unused, u64::MAX, &POLICY, 120, "");
         assert_eq!(
             gone,

@@ -74,15 +74,15 @@ impl GarbageCollector {
     /// Anything that belongs to `pods` is kept. `policy` applies to images.
     pub fn new(
         pods: Arc<PodWorkers>,
-        places: GcTargets,
+        targets: GcTargets,
         policy: ImageGcPolicy,
         puller: Arc<Puller>,
         metrics: Arc<Metrics>,
     ) -> Arc<Self> {
-        let (runtime, volumes) = (places.runtime.clone(), places.volumes.clone());
+        let (runtime, volumes) = (targets.runtime.clone(), targets.volumes.clone());
         Arc::new(Self {
             pods,
-            places: Arc::new(places),
+            places: Arc::new(targets),
             removals: KeyedSemaphore::default(),
             store: ImageGcDeps {
                 runtime,
@@ -97,12 +97,12 @@ impl GarbageCollector {
     /// Removes unused images until `stop`. Image age counts from the first scan, which does not wait for the API
     /// server.
     pub(crate) async fn run_image_gc(self: Arc<Self>, stop: CancellationToken) {
-        let trouble = FailureLog::new("remove unused images", "free space on the image file system");
+        let failure_log = FailureLog::new("remove unused images", "free space on the image file system");
         let mut outcome = self.images.lock().await.detect_images(&self.store).await;
         loop {
             match outcome {
-                Ok(()) => trouble.succeeded(),
-                Err(error) => trouble.failed(&format!("{error:#}")),
+                Ok(()) => failure_log.succeeded(),
+                Err(error) => failure_log.failed(&format!("{error:#}")),
             }
             let pause = tokio::time::sleep(IMAGE_GC_PERIOD);
             if stop.run_until_cancelled(pause).await.is_none() {
@@ -115,14 +115,14 @@ impl GarbageCollector {
     /// Collects pods and containers until `stop`, starting with pods deleted while the kubelet was down. Call once all
     /// pods are known.
     pub(crate) async fn run(&self, stop: CancellationToken) {
-        let trouble = FailureLog::new(
+        let failure_log = FailureLog::new(
             "garbage collect pods and containers",
             "check that the container runtime is running",
         );
         loop {
             match catch_panic(self.collect_pods()).await {
-                Ok(()) => trouble.succeeded(),
-                Err(error) => trouble.failed(&format!("{error:#}")),
+                Ok(()) => failure_log.succeeded(),
+                Err(error) => failure_log.failed(&format!("{error:#}")),
             }
             tokio::select! {
                 () = tokio::time::sleep(CONTAINER_GC_PERIOD) => {}
@@ -155,9 +155,9 @@ impl GarbageCollector {
     /// Removes a dead container, and its log first, which could not be found afterwards.
     fn container_removal(&self, container: &cri::Container) -> Removal {
         let owned = container.clone();
-        self.removal(&container.id, |places| async move {
-            links::remove_logs(&places.log_root, &owned)?;
-            Ok(places.runtime.remove_container(&owned.id).await?)
+        self.removal(&container.id, |targets| async move {
+            links::remove_logs(&targets.log_root, &owned)?;
+            Ok(targets.runtime.remove_container(&owned.id).await?)
         })
     }
 
@@ -181,35 +181,35 @@ impl GarbageCollector {
     }
 
     async fn collect_pods(&self) -> anyhow::Result<()> {
-        let Self { pods, places, .. } = self;
+        let Self { pods, places: targets, .. } = self;
         let (sandboxes, containers) = tokio::try_join!(
-            places.runtime.list_sandboxes(None),
-            places.runtime.list_containers(None)
+            targets.runtime.list_sandboxes(None),
+            targets.runtime.list_containers(None)
         )?;
-        let directories = places.volumes.pods();
-        let cgroups = places.cgroups.pods();
+        let directories = targets.volumes.pods();
+        let cgroups = targets.cgroups.pods();
         // Read after the listings, so that a pod added in between is known.
-        let known = pods.uids();
-        places.cluster.retain_for_pods(&pods.list());
+        let active_uids = pods.uids();
+        targets.cluster.retain_for_pods(&pods.list());
         let mut removals = Vec::from_iter(
             surplus_containers(&containers)
                 .into_iter()
                 .map(|container| self.container_removal(container)),
         );
         for id in surplus_sandboxes(&sandboxes, &containers) {
-            removals.push(self.removal(&id.clone(), |places| async move {
-                Ok(places.runtime.remove_sandbox(&id).await?)
+            removals.push(self.removal(&id.clone(), |targets| async move {
+                Ok(targets.runtime.remove_sandbox(&id).await?)
             }));
         }
         // Before the orphans, whose removal includes the same containers.
         let mut failures = self.remove_all(std::mem::take(&mut removals)).await;
-        links::remove_dangling(&places.log_root);
+        links::remove_dangling(&targets.log_root);
         let now = i64::try_from(Timestamp::now().as_nanosecond()).unwrap_or(i64::MAX);
         for sandbox in &sandboxes {
             let Some(uid) = sandbox.labels.get(labels::POD_UID) else {
                 continue;
             };
-            if known.contains(uid) || now.abs_diff(sandbox.created_at) < ORPHAN_GRACE_NANOS {
+            if active_uids.contains(uid) || now.abs_diff(sandbox.created_at) < ORPHAN_GRACE_NANOS {
                 continue;
             }
             tracing::info!(uid, sandbox = sandbox.id, "stopping the sandbox of a deleted pod");
@@ -220,8 +220,8 @@ impl GarbageCollector {
                     .filter(|container| container.pod_sandbox_id == id)
                     .cloned(),
             );
-            removals.push(self.removal(&sandbox.id, |places| async move {
-                Ok(remove_orphan(&id, &inside, &places).await?)
+            removals.push(self.removal(&sandbox.id, |targets| async move {
+                Ok(remove_orphan(&id, &inside, &targets).await?)
             }));
         }
         let in_use: BTreeSet<&String> = sandboxes
@@ -231,27 +231,27 @@ impl GarbageCollector {
         // Read again: a pod that arrived since may already have devices and CPUs.
         let current = pods.uids();
         let keeps = |uid: &str| current.contains(uid) || in_use.iter().any(|used| used.as_str() == uid);
-        places.devices.retain_pods(keeps);
-        places.pinning.retain_pods(keeps);
-        let is_gone = |uid: &String| !known.contains(uid) && !keeps(uid);
-        for uid in BTreeSet::from_iter(places.claims.pods()).into_iter().filter(is_gone) {
-            removals.push(self.removal(&format!("the claims of pod {uid}"), |places| async move {
+        targets.devices.retain_pods(keeps);
+        targets.pinning.retain_pods(keeps);
+        let is_gone = |uid: &String| !active_uids.contains(uid) && !keeps(uid);
+        for uid in BTreeSet::from_iter(targets.claims.pods()).into_iter().filter(is_gone) {
+            removals.push(self.removal(&format!("the claims of pod {uid}"), |targets| async move {
                 // Its driver may be gone; the next round retries.
-                if let Err(error) = places.claims.release(&uid).await {
+                if let Err(error) = targets.claims.release(&uid).await {
                     tracing::debug!(%error, uid, "cannot unprepare the claims of a deleted pod");
                 }
                 Ok(())
             }));
         }
         for uid in directories.into_iter().filter(is_gone) {
-            removals.push(self.removal(&format!("the volumes of pod {uid}"), |places| async move {
-                Ok(places.volumes.tear_down(&uid).await?)
+            removals.push(self.removal(&format!("the volumes of pod {uid}"), |targets| async move {
+                Ok(targets.volumes.tear_down(&uid).await?)
             }));
         }
         for (uid, path) in cgroups.into_iter().filter(|(uid, _)| is_gone(uid)) {
             tracing::info!(uid, "removing the cgroup of a deleted pod");
-            removals.push(self.removal(&format!("the cgroup of pod {uid}"), |places| async move {
-                Ok(tokio::task::spawn_blocking(move || places.cgroups.remove(&path)).await??)
+            removals.push(self.removal(&format!("the cgroup of pod {uid}"), |targets| async move {
+                Ok(tokio::task::spawn_blocking(move || targets.cgroups.remove(&path)).await??)
             }));
         }
         failures.record(self.remove_all(removals).await.into_result());
@@ -260,14 +260,14 @@ impl GarbageCollector {
 }
 
 /// Stops and removes an orphaned sandbox and its containers.
-async fn remove_orphan(sandbox: &str, containers: &[cri::Container], places: &GcTargets) -> Result<(), CriError> {
+async fn remove_orphan(sandbox: &str, containers: &[cri::Container], targets: &GcTargets) -> Result<(), CriError> {
     for container in containers {
         if ObservedContainerState::from_cri(container.state) == ObservedContainerState::Running {
-            places.runtime.stop_container(&container.id, 30).await?;
+            targets.runtime.stop_container(&container.id, 30).await?;
         }
     }
-    places.runtime.stop_sandbox(sandbox).await?;
-    places.runtime.remove_sandbox(sandbox).await
+    targets.runtime.stop_sandbox(sandbox).await?;
+    targets.runtime.remove_sandbox(sandbox).await
 }
 
 /// Dead containers other than, per pod and name, the newest and `DEAD_CONTAINERS_TO_KEEP` before it.

@@ -349,9 +349,9 @@ mod tests {
         let line = "2026-11-20T16:00:00Z stdout F before\n";
         std::fs::write(&path, line.repeat(50_000))?;
         let (out, mut chunks) = tokio::sync::mpsc::channel(1);
-        let asked = path.clone();
+        let log_path = path.clone();
         let reader =
-            tokio::spawn(async move { read(&asked, &LogReadOptions::default(), &out, || async { true }).await });
+            tokio::spawn(async move { read(&log_path, &LogReadOptions::default(), &out, || async { true }).await });
         let mut all = chunks.recv().await.unwrap_or_default().to_vec();
         let mut log = std::fs::OpenOptions::new().append(true).open(&path)?;
         log.write_all(b"2026-11-20T16:00:01Z stdout F after\n")?;

@@ -24,7 +24,7 @@ pub struct LogRotatePolicy {
 
 /// Rotates until `stop`.
 pub async fn run(runtime: CriClient, policy: LogRotatePolicy, stop: CancellationToken) {
-    let trouble = FailureLog::new(
+    let failure_log = FailureLog::new(
         "rotate logs",
         "check that the container runtime is running and the disk has free space",
     );
@@ -37,7 +37,7 @@ pub async fn run(runtime: CriClient, policy: LogRotatePolicy, stop: Cancellation
         let containers = match runtime.list_containers(None).await {
             Ok(containers) => containers,
             Err(error) => {
-                trouble.failed(&error);
+                failure_log.failed(&error);
                 continue;
             }
         };
@@ -52,12 +52,12 @@ pub async fn run(runtime: CriClient, policy: LogRotatePolicy, stop: Cancellation
                 rotate_one(&runtime, &id, policy).await
             });
             if let Err(error) = rotation.await.context("rotation").flatten() {
-                trouble.failed(&format!("{}: {error:#}", container.id));
+                failure_log.failed(&format!("{}: {error:#}", container.id));
                 has_failed = true;
             }
         }
         if !has_failed {
-            trouble.succeeded();
+            failure_log.succeeded();
         }
     }
 }

@@ -17,32 +17,32 @@ const LIMITS: ResponseLimits = ResponseLimits {
 /// Returns the body of a 200 response; anything else is an error. Headers are dropped on a redirect to another host,
 /// since they may hold credentials.
 pub(super) async fn get(url: &Uri, headers: &HeaderMap) -> anyhow::Result<Bytes> {
-    let mut place = url.clone();
+    let mut current_url = url.clone();
     let mut headers = headers.clone();
     let web = PooledHttpClient::new(http_client::tls_config_with_roots(http_client::system_roots())?, LIMITS);
     for _ in 0..=MAX_REDIRECTS {
-        let mut request = Request::get(&place).body(Default::default())?;
+        let mut request = Request::get(&current_url).body(Default::default())?;
         let own = request.headers_mut();
         own.insert(header::USER_AGENT, HeaderValue::from_static("kubelet"));
         own.extend(headers.clone());
-        let answer = web.send(request).await?;
-        let status = answer.status();
-        let location = answer
+        let response = web.send(request).await?;
+        let status = response.status();
+        let location = response
             .headers()
             .get(header::LOCATION)
             .filter(|_| status.is_redirection());
         if let Some(location) = location {
-            let next = resolve(&place, location.to_str()?)?;
-            if next.authority() != place.authority() {
+            let next = resolve(&current_url, location.to_str()?)?;
+            if next.authority() != current_url.authority() {
                 headers.clear();
             }
-            place = next;
+            current_url = next;
             continue;
         }
         if status != http::StatusCode::OK {
             bail!("{status}");
         }
-        return Ok(answer.into_body());
+        return Ok(response.into_body());
     }
     bail!("stopped after {MAX_REDIRECTS} redirects")
 }

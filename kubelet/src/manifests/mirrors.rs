@@ -106,7 +106,7 @@ impl MirrorPodManager {
 
     /// Reconciles mirror pods until `stop`. Call once the API's pods are known.
     pub async fn run(&self, cluster: &dyn ClusterApi, metrics: &Metrics, stop: CancellationToken) {
-        let trouble = FailureLog::new("publish the node's mirror pods", API_REMEDY);
+        let failure_log = FailureLog::new("publish the node's mirror pods", API_REMEDY);
         let refusals = FailureLog::new(
             "publish a mirror pod",
             "correct the static pod's manifest, or the policy that rejects it; the pod runs regardless",
@@ -140,7 +140,7 @@ impl MirrorPodManager {
                     let log = if matches!(error, ClusterApiError::Refused(_)) {
                         &refusals
                     } else {
-                        &trouble
+                        &failure_log
                     };
                     log.failed(&format!("{}: {error}", pod.key()));
                 }
@@ -148,7 +148,7 @@ impl MirrorPodManager {
                 pause = pause.min(pacer.wait(Instant::now()).unwrap_or(RECREATE_DELAY));
             }
             if held.is_empty() {
-                trouble.succeeded();
+                failure_log.succeeded();
                 refusals.succeeded();
             }
             pacers.retain(|_, pacer| !pacer.is_idle(Instant::now()));
@@ -164,8 +164,8 @@ impl MirrorPodManager {
         match change {
             MirrorChange::Create(pod) => {
                 // If it already exists, the informer will report it.
-                if let Some(made) = cluster.create_pod(&build_mirror_pod(pod, &cluster.node())).await? {
-                    self.observe(Arc::new(made));
+                if let Some(created) = cluster.create_pod(&build_mirror_pod(pod, &cluster.node())).await? {
+                    self.observe(Arc::new(created));
                 }
             }
             MirrorChange::Delete(mirror) => match cluster

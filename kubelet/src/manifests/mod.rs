@@ -49,10 +49,10 @@ pub struct StaticPodSource {
 impl StaticPodSource {
     /// `own` is the static pod path, and `of_url` the cached response of the URL.
     pub fn new(own: Option<&Path>, of_url: Option<&Path>, node: &str) -> Self {
-        let places = [(own, ManifestOrigin::File), (of_url, ManifestOrigin::Url)];
-        let places = places.map(|(place, origin)| place.map(|place| (place.to_path_buf(), origin)));
+        let sources = [(own, ManifestOrigin::File), (of_url, ManifestOrigin::Url)];
+        let sources = sources.map(|(source_path, origin)| source_path.map(|source_path| (source_path.to_path_buf(), origin)));
         Self {
-            places: places.into_iter().flatten().collect(),
+            places: sources.into_iter().flatten().collect(),
             node: node.to_owned(),
             files: BTreeMap::new(),
             trouble: FailureLog::new(
@@ -102,10 +102,10 @@ impl StaticPodSource {
     /// Rereads changed files and returns the desired pods.
     fn scan(mut self) -> (Self, BTreeMap<StaticPodKey, Arc<Pod>>) {
         let mut problems = Vec::new();
-        for (place, origin) in self.places.clone() {
-            match list(&place) {
-                Ok(there) => problems.extend(self.read(&place, origin, there)),
-                Err(error) => problems.push(format!("{}: {error}", place.display())),
+        for (source_path, origin) in self.places.clone() {
+            match list(&source_path) {
+                Ok(listed) => problems.extend(self.read(&source_path, origin, listed)),
+                Err(error) => problems.push(format!("{}: {error}", source_path.display())),
             }
         }
         if problems.is_empty() {
@@ -115,8 +115,8 @@ impl StaticPodSource {
             self.trouble.failed(&problem);
         }
         let mut found: BTreeMap<StaticPodKey, Vec<(&PathBuf, &Arc<Pod>)>> = BTreeMap::new();
-        for (path, known) in &self.files {
-            for pod in &known.pods {
+        for (path, file) in &self.files {
+            for pod in &file.pods {
                 found.entry(key(pod)).or_default().push((path, pod));
             }
         }
@@ -150,19 +150,19 @@ impl StaticPodSource {
         (self, wanted)
     }
 
-    /// Rereads the changed files under `place` and returns their errors.
+    /// Rereads the changed files under `source_path` and returns their errors.
     fn read(
         &mut self,
-        place: &Path,
+        source_path: &Path,
         origin: ManifestOrigin,
-        there: BTreeMap<PathBuf, Result<FileStamp>>,
+        listed: BTreeMap<PathBuf, Result<FileStamp>>,
     ) -> Vec<String> {
         self.files
-            .retain(|path, _| !path.starts_with(place) || there.contains_key(path));
+            .retain(|path, _| !path.starts_with(source_path) || listed.contains_key(path));
         let mut problems = Vec::new();
-        for (path, stamp) in there {
+        for (path, stamp) in listed {
             let stamp = match stamp {
-                Ok(stamp) if self.files.get(&path).is_some_and(|known| known.stamp == stamp) => continue,
+                Ok(stamp) if self.files.get(&path).is_some_and(|file| file.stamp == stamp) => continue,
                 Ok(stamp) => stamp,
                 Err(error) => {
                     problems.push(format!("{}: {error}", path.display()));
@@ -183,10 +183,10 @@ impl StaticPodSource {
 }
 
 /// Lists manifests, skipping hidden files, which editors leave behind. A missing path has none.
-fn list(place: &Path) -> Result<BTreeMap<PathBuf, Result<FileStamp>>> {
-    let paths: Vec<PathBuf> = match std::fs::read_dir(place) {
+fn list(source_path: &Path) -> Result<BTreeMap<PathBuf, Result<FileStamp>>> {
+    let paths: Vec<PathBuf> = match std::fs::read_dir(source_path) {
         Ok(entries) => entries.map(|entry| Ok(entry?.path())).collect::<Result<_>>()?,
-        Err(error) if error.kind() == ErrorKind::NotADirectory => vec![place.to_path_buf()],
+        Err(error) if error.kind() == ErrorKind::NotADirectory => vec![source_path.to_path_buf()],
         Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
         Err(error) => return Err(error),
     };
@@ -317,19 +317,19 @@ mod tests {
     #[test]
     fn unreadable_directory_is_not_treated_as_empty() -> Result<()> {
         let directory = tempfile::tempdir()?;
-        let place = directory.path().join("manifests");
+        let source_path = directory.path().join("manifests");
         let aside = directory.path().join("aside");
-        std::fs::create_dir(&place)?;
+        std::fs::create_dir(&source_path)?;
         let text = "apiVersion: v1\nkind: Pod\nmetadata: {name: a}\nspec: {containers: [{name: c, image: i}]}\n";
-        std::fs::write(place.join("a.yaml"), text)?;
-        let (manifests, wanted) = StaticPodSource::new(Some(&place), None, "n").scan();
+        std::fs::write(source_path.join("a.yaml"), text)?;
+        let (manifests, wanted) = StaticPodSource::new(Some(&source_path), None, "n").scan();
         assert_eq!(wanted.len(), 1);
         // A symlink loop is unreadable even for root.
-        std::fs::rename(&place, &aside)?;
-        std::os::unix::fs::symlink(&place, &place)?;
+        std::fs::rename(&source_path, &aside)?;
+        std::os::unix::fs::symlink(&source_path, &source_path)?;
         let (manifests, still) = manifests.scan();
         assert_eq!(still, wanted);
-        std::fs::remove_file(&place)?;
+        std::fs::remove_file(&source_path)?;
         assert!(manifests.scan().1.is_empty(), "a folder that is gone is one");
         Ok(())
     }

@@ -92,8 +92,8 @@ fn parse_pod(document: Value, path: &Path, node: &str, origin: ManifestOrigin) -
     let spec = pod.spec.as_mut().ok_or("spec: expected a pod spec")?;
     spec.node_name = Some(node.to_owned());
     let class = spec.priority_class_name.as_deref().unwrap_or_default();
-    let known = BUILTIN_PRIORITY_CLASSES.iter().find(|(name, _)| *name == class);
-    spec.priority = spec.priority.or(known.map(|(_, priority)| *priority));
+    let builtin = BUILTIN_PRIORITY_CLASSES.iter().find(|(name, _)| *name == class);
+    spec.priority = spec.priority.or(builtin.map(|(_, priority)| *priority));
     if origin == ManifestOrigin::File {
         // Node problems must not evict the node's own static pods.
         spec.tolerations.get_or_insert_default().push(Toleration {

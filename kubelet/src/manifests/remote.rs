@@ -28,14 +28,14 @@ pub struct StaticPodUrl {
 impl StaticPodUrl {
     /// Polls every `period` until `stop`.
     pub(crate) async fn run(self, period: Duration, stop: CancellationToken) {
-        let trouble = FailureLog::new(
+        let failure_log = FailureLog::new(
             "fetch static pods from staticPodURL; pods that already run are not affected",
             "check that the URL returns a Pod or a PodList",
         );
         while !stop.is_cancelled() {
             match self.refresh().await {
-                Ok(()) => trouble.succeeded(),
-                Err(error) => trouble.failed(&format!("{}: {error:#}", self.url)),
+                Ok(()) => failure_log.succeeded(),
+                Err(error) => failure_log.failed(&format!("{}: {error:#}", self.url)),
             }
             let pause = tokio::time::sleep(period);
             stop.run_until_cancelled(pause).await;
@@ -80,13 +80,13 @@ mod tests {
     /// Serves one request and returns it.
     async fn serve_once(listener: &TcpListener, head: &str, body: &str) -> anyhow::Result<String> {
         let (mut stream, _) = listener.accept().await?;
-        let mut asked = Vec::new();
-        while !asked.ends_with(b"\r\n\r\n") {
-            asked.push(stream.read_u8().await?);
+        let mut request = Vec::new();
+        while !request.ends_with(b"\r\n\r\n") {
+            request.push(stream.read_u8().await?);
         }
         let text = format!("HTTP/1.1 {head}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
         stream.write_all(text.as_bytes()).await?;
-        Ok(String::from_utf8(asked)?)
+        Ok(String::from_utf8(request)?)
     }
 
     #[tokio::test]
@@ -107,9 +107,9 @@ mod tests {
             ("a page", "200 OK", "<html>log in</html>", POD, false),
             ("a way that leads nowhere", "302 Found\r\nLocation: x", "", POD, false),
         ] {
-            let (outcome, asked) = tokio::join!(remote.refresh(), serve_once(&listener, head, body));
+            let (outcome, request) = tokio::join!(remote.refresh(), serve_once(&listener, head, body));
             assert_eq!((outcome.is_ok(), kept().as_str()), (is_good, expected), "{what}");
-            assert!(asked?.contains("authorization: Basic eDp5"), "{what}");
+            assert!(request?.contains("authorization: Basic eDp5"), "{what}");
         }
         let (outcome, _) = tokio::join!(remote.refresh(), serve_once(&listener, "200 OK", ""));
         assert!(outcome.is_err() && kept().contains("PodList"));

@@ -81,14 +81,14 @@ mod tests {
     #[test]
     fn node_ip_must_be_on_an_interface() {
         let ours: [IpAddr; 2] = [[127, 0, 0, 1].into(), [192, 0, 2, 1].into()];
-        let judge = |ip: [u8; 4]| validate_node_ip(ip.into(), ours).map_err(|error| error.to_string());
-        assert_eq!(judge([192, 0, 2, 1]), Ok(()));
+        let validate = |ip: [u8; 4]| validate_node_ip(ip.into(), ours).map_err(|error| error.to_string());
+        assert_eq!(validate([192, 0, 2, 1]), Ok(()));
         assert_eq!(
-            judge([192, 0, 2, 99]),
+            validate([192, 0, 2, 99]),
             Err("node IP: \"192.0.2.99\" not found in the host's network interfaces".into())
         );
-        assert_eq!(judge([127, 0, 0, 1]), Err("nodeIP can't be loopback address".into()));
-        assert!(judge([0, 0, 0, 0]).is_err());
+        assert_eq!(validate([127, 0, 0, 1]), Err("nodeIP can't be loopback address".into()));
+        assert!(validate([0, 0, 0, 0]).is_err());
         assert!(check([192, 0, 2, 1].into()).is_err(), "an address of documentation");
     }
 }

@@ -21,11 +21,11 @@ pub(crate) async fn run(client: Client, node: Node, duration_seconds: i32, stop:
     let api = client.api::<Lease>();
     let period = Duration::from_secs(duration_seconds.max(4) as u64 / 4);
     let name = node.name().to_owned();
-    let mut known: Option<Lease> = None;
-    let trouble = FailureLog::new("renew the node's lease", API_REMEDY);
+    let mut last_lease: Option<Lease> = None;
+    let failure_log = FailureLog::new("renew the node's lease", API_REMEDY);
     let mut pacer = WritePacer::default();
     loop {
-        let outcome = match known.take() {
+        let outcome = match last_lease.take() {
             Some(lease) => api.update(&renewed(lease, &node, duration_seconds)).await,
             None => match api.get(NAMESPACE, &name).await {
                 Ok(lease) => api.update(&renewed(lease, &node, duration_seconds)).await,
@@ -37,13 +37,13 @@ pub(crate) async fn run(client: Client, node: Node, duration_seconds: i32, stop:
         };
         let pause = match outcome {
             Ok(lease) => {
-                trouble.succeeded();
+                failure_log.succeeded();
                 pacer.reset_backoff();
-                known = Some(lease);
+                last_lease = Some(lease);
                 period
             }
             Err(error) => {
-                trouble.failed(&error);
+                failure_log.failed(&error);
                 pacer.record(Err(&(&error).into()), Instant::now());
                 pacer.wait(Instant::now()).unwrap_or(RETRY_INTERVAL)
             }

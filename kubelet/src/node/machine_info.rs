@@ -27,8 +27,8 @@ const HUGE_PAGES_DIR: &str = "/sys/kernel/mm/hugepages";
 
 /// The reserved huge pages. The common sizes are always listed, even if zero.
 pub(crate) fn huge_pages(directory: &Path) -> BTreeMap<String, u64> {
-    let usual = ["hugepages-1Gi", "hugepages-2Mi"].map(|name| (name.to_owned(), 0));
-    let mut found = BTreeMap::from(usual);
+    let standard = ["hugepages-1Gi", "hugepages-2Mi"].map(|name| (name.to_owned(), 0));
+    let mut found = BTreeMap::from(standard);
     for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {
         let name = entry.file_name();
         let size = name

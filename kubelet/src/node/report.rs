@@ -101,7 +101,7 @@ impl NodeStatusReporter {
     /// Creates the Node object or adopts the existing one, retrying until it succeeds.
     pub(crate) async fn register(&self, stop: &CancellationToken) -> Option<Node> {
         let api = self.client.api::<Node>();
-        let trouble = FailureLog::new("register the node", API_REMEDY);
+        let failure_log = FailureLog::new("register the node", API_REMEDY);
         let mut pacer = WritePacer::default();
         while !stop.is_cancelled() {
             let state = self.runtime_state().await;
@@ -124,9 +124,9 @@ impl NodeStatusReporter {
                     return Some(node);
                 }
                 // A new cluster is waiting for its first node, so retry quickly while the API server starts.
-                Err(error) if error.is_transport() || error.is_not_served() => trouble.failed(&error),
+                Err(error) if error.is_transport() || error.is_not_served() => failure_log.failed(&error),
                 Err(error) => {
-                    trouble.failed(&error);
+                    failure_log.failed(&error);
                     pacer.record(Err(&ClusterApiError::from(&error)), Instant::now().into());
                 }
             }
@@ -181,7 +181,7 @@ impl NodeStatusReporter {
             report: self.settings.file.node_status_report_frequency,
             ..Default::default()
         };
-        let trouble = FailureLog::new("report the node's status", API_REMEDY);
+        let failure_log = FailureLog::new("report the node's status", API_REMEDY);
         let (mut pressures, mut ends) = (self.pressures.clone(), self.ends.clone());
         let (mut volumes, mut devices) = (self.volumes.clone(), self.devices.changes());
         let mut silence = RuntimeOutage::default();
@@ -190,7 +190,7 @@ impl NodeStatusReporter {
             let ready = state.problem.is_empty() && state.network_problem.is_empty();
             self.publish(&state);
             if !silence.is_within_grace(state.is_silent, Instant::now()) {
-                self.report_if_due(&state, &mut due, &trouble).await;
+                self.report_if_due(&state, &mut due, &failure_log).await;
             }
             let pause = match (ready, due.last.is_some()) {
                 (false, _) => NETWORK_POLL,
@@ -209,7 +209,7 @@ impl NodeStatusReporter {
         }
     }
 
-    async fn report_if_due(&self, state: &RuntimeState, due: &mut ReportSchedule, trouble: &FailureLog) {
+    async fn report_if_due(&self, state: &RuntimeState, due: &mut ReportSchedule, failure_log: &FailureLog) {
         let status = self.status(state).await;
         if !due.is_check_due(&status) {
             return;
@@ -236,13 +236,13 @@ impl NodeStatusReporter {
         }
         match outcome {
             Ok(written) => {
-                trouble.succeeded();
+                failure_log.succeeded();
                 due.record_success(status, written);
             }
             // A concurrent write.
             Err(error) if error.is_conflict() => due.record_failure(),
             Err(error) => {
-                trouble.failed(&error);
+                failure_log.failed(&error);
                 due.record_failure();
             }
         }
@@ -252,7 +252,7 @@ impl NodeStatusReporter {
     fn publish(&self, state: &RuntimeState) {
         let ready = state.problem.is_empty() && state.network_problem.is_empty();
         self.network_ready
-            .send_if_modified(|known| std::mem::replace(known, ready) != ready);
+            .send_if_modified(|current| std::mem::replace(current, ready) != ready);
         if state.problem.is_empty() && *self.features.borrow() != Some(state.features.clone()) {
             self.features.send_replace(Some(state.features.clone()));
         }
@@ -312,9 +312,9 @@ impl NodeStatusReporter {
             }
         }
         let status = match self.runtime.status().await {
-            Ok(answer) => {
-                state.features = RuntimeFeatures::from_status(&answer);
-                answer.status.unwrap_or_default()
+            Ok(response) => {
+                state.features = RuntimeFeatures::from_status(&response);
+                response.status.unwrap_or_default()
             }
             Err(error) => {
                 state.problem = format!("container runtime status check may not have completed yet: {error}");

@@ -64,8 +64,8 @@ impl PluginClient {
 
     /// Whether a gRPC server is at the other end. Most plugins answer that they do not implement this call.
     pub(crate) async fn responds(&self) -> bool {
-        let answer = self.call::<(), ()>("/grpc.health.v1.Health/Check", ()).await;
-        answer
+        let result = self.call::<(), ()>("/grpc.health.v1.Health/Check", ()).await;
+        result
             .err()
             .is_none_or(|status| matches!(status.code(), tonic::Code::Unimplemented | tonic::Code::NotFound))
     }
@@ -77,16 +77,16 @@ impl PluginClient {
         O: Message + Default + Send + Sync + 'static,
     {
         let mut grpc = Grpc::new(self.0.clone());
-        let answer = async {
+        let result = async {
             let ready = grpc.ready().await;
             ready.map_err(|error| Status::unavailable(format!("{error}")))?;
             let codec = ProstCodec::<I, O>::default();
             grpc.unary(Request::new(request), PathAndQuery::from_static(call), codec)
                 .await
         };
-        let answer = tokio::time::timeout(CALL_TIMEOUT, answer).await;
+        let result = tokio::time::timeout(CALL_TIMEOUT, result).await;
         let late = |_| Status::deadline_exceeded(format!("no response within {} s", CALL_TIMEOUT.as_secs()));
-        Ok(answer.map_err(late)??.into_inner())
+        Ok(result.map_err(late)??.into_inner())
     }
 
     /// Makes a server-streaming call.
@@ -124,17 +124,17 @@ pub fn listen(path: &Path) -> io::Result<UnixListener> {
 /// # Errors
 ///
 /// If accepting a connection fails.
-pub async fn serve<A, F>(listener: UnixListener, stop: CancellationToken, answer: A) -> io::Result<()>
+pub async fn serve<A, F>(listener: UnixListener, stop: CancellationToken, respond: A) -> io::Result<()>
 where
     A: Fn(HttpRequest<Incoming>) -> F + Clone + Send + 'static,
     F: Future<Output = Response<Body>> + Send + 'static,
 {
     while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
         let (stream, _) = accepted?;
-        let (answer, stop) = (answer.clone(), stop.clone());
+        let (respond, stop) = (respond.clone(), stop.clone());
         let service = service_fn(move |request| {
-            let answer = answer(request);
-            async { Ok::<_, Infallible>(answer.await) }
+            let respond = answer(request);
+            async { Ok::<_, Infallible>(respond.await) }
         });
         let (reader, writer) = stream.into_split();
         let stream = TokioIo::new(tokio::io::join(authority::rewritten(reader), writer));
@@ -153,18 +153,18 @@ where
 /// Answers a unary call.
 pub(crate) async fn unary<I, O>(
     request: HttpRequest<Incoming>,
-    answer: impl FnOnce(I) -> Result<O, Status>,
+    respond: impl FnOnce(I) -> Result<O, Status>,
 ) -> Response<Body>
 where
     I: Message + Default + 'static,
     O: Message + 'static,
 {
-    let mut answer = Some(answer);
+    let mut respond = Some(respond);
     let service = tower::service_fn(|request: tonic::Request<I>| {
         // A unary service is called only once.
-        let answer = answer.take().map(|answer| answer(request.into_inner()));
-        let answer = answer.unwrap_or_else(|| Err(Status::internal("unary handler called twice")));
-        async { answer.map(tonic::Response::new) }
+        let respond = respond.take().map(|respond| respond(request.into_inner()));
+        let respond = respond.unwrap_or_else(|| Err(Status::internal("unary handler called twice")));
+        async { respond.map(tonic::Response::new) }
     });
     let codec = tonic_prost::ProstCodec::<O, I>::default();
     tonic::server::Grpc::new(codec).unary(service, request).await
@@ -178,8 +178,8 @@ mod tests {
     async fn socket_with_a_long_path_is_reached() {
         let directory = tempfile::tempdir().unwrap();
         let (short, long) = (directory.path().join("s"), directory.path().join("s".repeat(120)));
-        let answer = |_| async { Status::unimplemented("unknown method").into_http() };
-        tokio::spawn(serve(listen(&short).unwrap(), CancellationToken::new(), answer));
+        let respond = |_| async { Status::unimplemented("unknown method").into_http() };
+        tokio::spawn(serve(listen(&short).unwrap(), CancellationToken::new(), respond));
         std::fs::rename(&short, &long).unwrap();
         assert!(PluginClient::new(&long).unwrap().responds().await);
         assert!(!PluginClient::new(&short).unwrap().responds().await);

@@ -58,13 +58,13 @@ impl PodAdmitter {
         })
     }
 
-    fn try_admit<E>(&self, pod: &Arc<Pod>, judge: impl FnOnce(Vec<&Pod>) -> Result<(), E>) -> Result<(), E> {
+    fn try_admit<E>(&self, pod: &Arc<Pod>, admit: impl FnOnce(Vec<&Pod>) -> Result<(), E>) -> Result<(), E> {
         // Ignore force-deleted pods: their controller has already created a replacement, and would keep doing so if
         // that were rejected.
         let gone = self.pod_workers.deleted_uids();
         self.admitted.try_insert(pod, |mut others| {
             others.retain(|other| !gone.contains(other.uid()));
-            judge(others)
+            admit(others)
         })
     }
 

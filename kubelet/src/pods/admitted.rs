@@ -42,16 +42,16 @@ impl AdmittedPods {
         let _ = self.pods.subscribe().wait_for(have_left).await;
     }
 
-    /// Atomically inserts or updates a pod, unless `judge` rejects it given the others.
+    /// Atomically inserts or updates a pod, unless `admit` rejects it given the others.
     pub(super) fn try_insert<E>(
         &self,
         pod: &Arc<Pod>,
-        judge: impl FnOnce(Vec<&Pod>) -> Result<(), E>,
+        admit: impl FnOnce(Vec<&Pod>) -> Result<(), E>,
     ) -> Result<(), E> {
         let mut outcome = Ok(());
         self.modify(|pods| {
             let others = pods.values().filter(|other| other.uid() != pod.uid());
-            outcome = judge(others.map(AsRef::as_ref).collect());
+            outcome = admit(others.map(AsRef::as_ref).collect());
             if outcome.is_ok() {
                 pods.insert(pod.uid().to_owned(), pod.clone());
             }

@@ -178,7 +178,7 @@ fn initialized(spec: &PodSpec, status: &PodStatus, phase: &str) -> ConditionValu
             ..ConditionValue::met(KIND)
         };
     }
-    let begun = status.container_statuses.iter().flatten().any(|status| {
+    let has_started = status.container_statuses.iter().flatten().any(|status| {
         status.state.as_ref().is_some_and(|state| {
             let reason = state.waiting.as_ref().and_then(|waiting| waiting.reason.as_deref());
             state.running.is_some() || state.terminated.is_some() || reason == Some(restart_all::WAITING_REASON)
@@ -193,9 +193,9 @@ fn initialized(spec: &PodSpec, status: &PodStatus, phase: &str) -> ConditionValu
             .find(|status| status.name == container.name);
         let done = found.is_some_and(|found| {
             if is_sidecar(container) {
-                found.started == Some(true) || begun
+                found.started == Some(true) || has_started
             } else {
-                found.ready || begun
+                found.ready || has_started
             }
         });
         if !done {

@@ -204,18 +204,18 @@ impl ActionPlanner<'_> {
 
     /// Processes the init containers in order. Returns true when the regular containers may start.
     fn init(&self, plan: &mut PodActions) -> bool {
-        let begun = self
+        let has_started = self
             .spec
             .containers
             .iter()
             .any(|container| self.current_container(&container.name).is_some());
         for container in self.spec.init_containers.iter().flatten() {
             let passed = if is_sidecar(container) {
-                self.sidecar(plan, container, begun)
+                self.sidecar(plan, container, has_started)
             } else {
-                begun || self.init_once(plan, container)
+                has_started || self.init_once(plan, container)
             };
-            if !passed && !begun {
+            if !passed && !has_started {
                 return false;
             }
         }
@@ -241,12 +241,12 @@ impl ActionPlanner<'_> {
     }
 
     /// Returns true once the sidecar has started, so that later containers may start.
-    fn sidecar(&self, plan: &mut PodActions, container: &Container, begun: bool) -> bool {
+    fn sidecar(&self, plan: &mut PodActions, container: &Container, has_started: bool) -> bool {
         let Some(seen) = self
             .current_container(&container.name)
             .filter(|seen| seen.state == ObservedContainerState::Running)
         else {
-            let over = begun && self.all_main_done();
+            let over = has_started && self.all_main_done();
             if !over {
                 self.try_start(plan, ContainerRole::Sidecar, &container.name);
             }

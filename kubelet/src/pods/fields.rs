@@ -237,32 +237,32 @@ fn walk(message: &'static Message, seen: &mut BTreeSet<&'static str>, visit: &mu
 
 #[test]
 fn every_field_is_implemented_rejected_or_handled_elsewhere() {
-    let mut known: BTreeMap<(String, String), bool> = BTreeMap::new();
+    let mut classified: BTreeMap<(String, String), bool> = BTreeMap::new();
     for (list, is_implemented) in [(IMPLEMENTED, true), (GATED, false)] {
         for line in list.lines() {
             let mut words = line.split_whitespace().map(str::to_owned);
             let Some(message) = words.next() else { continue };
-            known.extend(words.map(|field| ((message.clone(), field), is_implemented)));
+            classified.extend(words.map(|field| ((message.clone(), field), is_implemented)));
         }
     }
     let refused = rejected_fields();
     let others = HANDLED_ELSEWHERE.iter().map(|(message, field, _)| (*message, *field));
     for (message, field) in others.chain(refused.iter().map(|(message, field, _)| (*message, *field))) {
-        let twice = known.insert((message.to_owned(), field.to_owned()), false);
+        let twice = classified.insert((message.to_owned(), field.to_owned()), false);
         assert_eq!(twice, None, "{message}.{field} stands in two lists");
     }
     let pod = Pod::schema().fields.iter().find(|field| field.json == "spec").unwrap();
     let FieldType::Message(spec) = pod.ty else {
         panic!("a pod has a spec")
     };
-    let (mut unknown, mut met) = (Vec::new(), BTreeSet::new());
+    let (mut unknown, mut seen) = (Vec::new(), BTreeSet::new());
     walk(spec, &mut BTreeSet::new(), &mut |message, field| {
         let key = (message.to_owned(), field.to_owned());
-        let done = known.get(&key).copied();
+        let done = classified.get(&key).copied();
         if done.is_none() {
             unknown.push(format!("{message} {field}"));
         }
-        met.insert(key);
+        seen.insert(key);
         done != Some(false)
     });
     assert!(
@@ -270,7 +270,7 @@ fn every_field_is_implemented_rejected_or_handled_elsewhere() {
         "what does the kubelet do about these?\n{}",
         unknown.join("\n")
     );
-    let stale: Vec<_> = known.keys().filter(|key| !met.contains(*key)).collect();
+    let stale: Vec<_> = classified.keys().filter(|key| !seen.contains(*key)).collect();
     assert!(stale.is_empty(), "no field of a pod any more: {stale:?}");
     for (message, field, spec) in &refused {
         assert!(is_rejected(spec), "{message}.{field} is taken and ignored: {spec}");

@@ -76,8 +76,8 @@ impl ProbeTarget {
     /// Runs a command and returns its output if it exits with 0.
     pub(crate) async fn exec(&self, action: &ExecAction, timeout: Duration) -> Result<String> {
         let command: Vec<String> = action.command.clone().unwrap_or_default();
-        let answer = match self.runtime.exec(&self.id, &command, timeout).await {
-            Ok(answer) => answer,
+        let response = match self.runtime.exec(&self.id, &command, timeout).await {
+            Ok(response) => response,
             Err(error) if error.is_deadline() => {
                 return Err(failed(format!(
                     "command timed out: {command:?} timed out after {}s",
@@ -86,11 +86,11 @@ impl ProbeTarget {
             }
             Err(error) => return Err(unknown(error)),
         };
-        let mut output = answer.stdout;
-        output.extend(answer.stderr);
+        let mut output = response.stdout;
+        output.extend(response.stderr);
         output.truncate(MAX_BODY);
         let output = String::from_utf8_lossy(&output).into_owned();
-        if answer.exit_code == 0 {
+        if response.exit_code == 0 {
             Ok(output)
         } else {
             Err(failed(output))
@@ -105,15 +105,15 @@ impl ProbeTarget {
     /// GETs a URL, following same-host redirects; the status must be 200 to 399. A redirect to another host succeeds
     /// with a warning.
     pub(crate) async fn http(&self, action: &HTTPGetAction, timeout: Duration) -> Result<Option<String>> {
-        let answer = self.get(action, timeout).await?;
-        match answer.status {
+        let response = self.get(action, timeout).await?;
+        match response.status {
             200..300 => Ok(None),
             300..400 => Ok(Some(format!(
                 "Probe terminated redirects, Response body: {}",
-                answer.body
+                response.body
             ))),
             status => {
-                tracing::debug!(status, body = answer.body, "HTTP handler returned an error status");
+                tracing::debug!(status, body = response.body, "HTTP handler returned an error status");
                 Err(failed(format!("HTTP probe failed with statuscode: {status}")))
             }
         }
@@ -124,7 +124,7 @@ impl ProbeTarget {
         let (host, port) = (self.host(action.host.as_deref())?, self.port(&action.port)?);
         let scheme = action.scheme.as_deref();
         let path = action.path.as_deref().unwrap_or_default();
-        let place = ProbeUrl {
+        let probe_url = ProbeUrl {
             tls: scheme.is_some_and(|scheme| scheme.eq_ignore_ascii_case("https")),
             host,
             port,
@@ -134,11 +134,11 @@ impl ProbeTarget {
         let headers = headers
             .map(|header| (header.name.clone(), header.value.clone()))
             .collect();
-        let url = place.to_string();
-        let answer = tokio::time::timeout(timeout, http_get::get(place, headers)).await;
+        let url = probe_url.to_string();
+        let response = tokio::time::timeout(timeout, http_get::get(probe_url, headers)).await;
         let late = "context deadline exceeded (Client.Timeout exceeded while awaiting headers)";
-        let answer = answer.map_err(|_| failed(late)).flatten();
-        answer.map_err(|error| match error {
+        let response = response.map_err(|_| failed(late)).flatten();
+        response.map_err(|error| match error {
             HandlerError::Failed(why) => failed(format!("Get \"{url}\": {why}")),
             error => error,
         })
@@ -166,9 +166,9 @@ impl ProbeTarget {
                 .map_err(|status| failed(status.message()))
         };
         let limit = tokio::time::timeout(timeout, check).await;
-        let answer =
+        let response =
             limit.map_err(|_| failed(format!("timeout: health rpc did not complete within {timeout:?}")))??;
-        match answer.into_inner().status {
+        match response.into_inner().status {
             1 => Ok(()),
             other => Err(failed(format!("service unhealthy (responded with {other})"))),
         }

@@ -9,8 +9,8 @@ pub(crate) async fn run(target: &ProbeTarget, hook: &LifecycleHandler) -> Result
     const LONG: Duration = Duration::from_secs(3600);
     if let Some(action) = &hook.exec {
         let command = action.command.clone().unwrap_or_default();
-        let told = |error: HandlerError| failed(format!("Exec lifecycle hook ({command:?}) failed: {error}"));
-        target.exec(action, Duration::ZERO).await.map(|_| ()).map_err(told)
+        let exec_error = |error: HandlerError| failed(format!("Exec lifecycle hook ({command:?}) failed: {error}"));
+        target.exec(action, Duration::ZERO).await.map(|_| ()).map_err(exec_error)
     } else if let Some(action) = &hook.http_get {
         // The response status is ignored.
         target.get(action, LONG).await.map(|_| ())

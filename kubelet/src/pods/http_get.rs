@@ -61,13 +61,13 @@ impl ProbeUrl {
         };
         let (authority, path) = whole.split_at(whole.find(['/', '?']).unwrap_or(whole.len()));
         let authority: http::uri::Authority = authority.parse().ok()?;
-        let place = Self {
+        let probe_url = Self {
             tls,
             host: authority.host().trim_matches(['[', ']']).to_owned(),
             port: authority.port_u16().unwrap_or(if tls { 443 } else { 80 }),
             path: format!("/{}", path.strip_prefix('/').unwrap_or(path)),
         };
-        Some((place, true))
+        Some((probe_url, true))
     }
 }
 
@@ -101,49 +101,49 @@ fn go_error_text(error: &std::io::Error) -> String {
 }
 
 /// GETs a URL, following redirects to the same host.
-pub(super) async fn get(mut place: ProbeUrl, mut headers: Vec<(String, String)>) -> Result<ProbeResponse> {
+pub(super) async fn get(mut probe_url: ProbeUrl, mut headers: Vec<(String, String)>) -> Result<ProbeResponse> {
     for _ in 0..MAX_REDIRECTS {
-        let answer = get_one(&place, &headers).await?;
-        let leads = matches!(answer.status, 301 | 302 | 303 | 307 | 308);
-        let next = answer
+        let response = get_one(&probe_url, &headers).await?;
+        let leads = matches!(response.status, 301 | 302 | 303 | 307 | 308);
+        let next = response
             .location
             .as_deref()
             .filter(|_| leads)
-            .and_then(|to| place.resolve_redirect(to));
-        let Some((next, is_whole)) = next.filter(|(next, _)| next.host == place.host) else {
-            return Ok(answer);
+            .and_then(|to| probe_url.resolve_redirect(to));
+        let Some((next, is_whole)) = next.filter(|(next, _)| next.host == probe_url.host) else {
+            return Ok(response);
         };
         if is_whole {
             // An absolute redirect overrides the Host header.
             headers.retain(|(name, _)| !name.eq_ignore_ascii_case("host"));
         }
-        place = next;
+        probe_url = next;
     }
     Err(failed(format!(
-        "Get \"{place}\": stopped after {MAX_REDIRECTS} redirects"
+        "Get \"{probe_url}\": stopped after {MAX_REDIRECTS} redirects"
     )))
 }
 
-async fn get_one(place: &ProbeUrl, headers: &[(String, String)]) -> Result<ProbeResponse> {
-    let stream = connect(&place.host, place.port, Duration::from_secs(3600)).await?;
-    if !place.tls {
-        return exchange(TokioIo::new(stream), place, headers).await;
+async fn get_one(probe_url: &ProbeUrl, headers: &[(String, String)]) -> Result<ProbeResponse> {
+    let stream = connect(&probe_url.host, probe_url.port, Duration::from_secs(3600)).await?;
+    if !probe_url.tls {
+        return exchange(TokioIo::new(stream), probe_url, headers).await;
     }
-    let name = ServerName::try_from(place.host.clone()).map_err(failed)?;
+    let name = ServerName::try_from(probe_url.host.clone()).map_err(failed)?;
     let stream = connector()?.connect(name, stream).await.map_err(failed)?;
-    exchange(TokioIo::new(stream), place, headers).await
+    exchange(TokioIo::new(stream), probe_url, headers).await
 }
 
-async fn exchange<I>(io: I, place: &ProbeUrl, headers: &[(String, String)]) -> Result<ProbeResponse>
+async fn exchange<I>(io: I, probe_url: &ProbeUrl, headers: &[(String, String)]) -> Result<ProbeResponse>
 where
     I: hyper::rt::Read + hyper::rt::Write + Unpin + Send + 'static,
 {
     let (mut sender, connection) = hyper::client::conn::http1::handshake(io).await.map_err(failed)?;
     let driver = daemon::spawn(connection);
-    let mut request = http::Request::get(&place.path);
+    let mut request = http::Request::get(&probe_url.path);
     let own = |name: &str| headers.iter().any(|(header, _)| header.eq_ignore_ascii_case(name));
     if !own("host") {
-        request = request.header("Host", authority(&place.host, place.port));
+        request = request.header("Host", authority(&probe_url.host, probe_url.port));
     }
     if !own("user-agent") {
         request = request.header("User-Agent", USER_AGENT);
@@ -158,11 +158,11 @@ where
         .header("Connection", "close")
         .body(Empty::<bytes::Bytes>::new())
         .map_err(failed)?;
-    let answer = sender.send_request(request).await.map_err(failed)?;
-    let location = answer.headers().get(http::header::LOCATION);
+    let response = sender.send_request(request).await.map_err(failed)?;
+    let location = response.headers().get(http::header::LOCATION);
     let location = location.and_then(|value| value.to_str().ok()).map(str::to_owned);
-    let status = answer.status().as_u16();
-    let body = match Limited::new(answer.into_body(), MAX_BODY).collect().await {
+    let status = response.status().as_u16();
+    let body = match Limited::new(response.into_body(), MAX_BODY).collect().await {
         Ok(body) => String::from_utf8_lossy(&body.to_bytes()).into_owned(),
         Err(_) => String::new(),
     };
@@ -243,7 +243,7 @@ mod tests {
 
     #[test]
     fn redirect_location_is_resolved() {
-        let place = ProbeUrl {
+        let probe_url = ProbeUrl {
             tls: false,
             host: "10.0.0.1".into(),
             port: 8080,
@@ -257,7 +257,7 @@ mod tests {
             ("HTTP://other:81", "http://other:81/"),
             ("//[fd00::1]:82/x", "http://[fd00::1]:82/x"),
         ] {
-            let found = place.resolve_redirect(location).map(|(place, _)| place.to_string());
+            let found = probe_url.resolve_redirect(location).map(|(probe_url, _)| probe_url.to_string());
             assert_eq!(found.as_deref(), Some(expected), "{location}");
         }
     }
@@ -268,14 +268,14 @@ mod tests {
             let mut request = vec![0; 4096];
             let length = stream.read(&mut request).await.unwrap_or(0);
             let request = String::from_utf8_lossy(&request[..length]).into_owned();
-            let answer = match request.split(' ').nth(1).unwrap_or_default() {
+            let response = match request.split(' ').nth(1).unwrap_or_default() {
                 "/" => "302 Found\r\nLocation: /login",
                 "/login" => "503 Unavailable",
                 "/away" => "302 Found\r\nLocation: http://elsewhere.invalid/",
                 _ => "302 Found\r\nLocation: /round",
             };
-            let answer = format!("HTTP/1.1 {answer}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
-            let _ = stream.write_all(answer.as_bytes()).await;
+            let response = format!("HTTP/1.1 {response}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
+            let _ = stream.write_all(response.as_bytes()).await;
         }
     }
 
@@ -285,13 +285,13 @@ mod tests {
         let address = listener.local_addr()?;
         let serving = tokio::spawn(serve(listener));
         let ask = |path: &str| {
-            let place = ProbeUrl {
+            let probe_url = ProbeUrl {
                 tls: false,
                 host: "127.0.0.1".into(),
                 port: address.port(),
                 path: path.into(),
             };
-            get(place, Vec::new())
+            get(probe_url, Vec::new())
         };
         assert_eq!(ask("/").await?.status, 503, "it is what the login page says");
         assert_eq!(ask("/away").await?.status, 302);

@@ -13,12 +13,12 @@ use std::collections::BTreeMap;
 pub(super) type RuntimeImageMounts = BTreeMap<String, cri::ImageSpec>;
 
 impl PodWorker {
-    /// Prepares a container's image volumes, and adds those that the kubelet mounts to `places`.
+    /// Prepares a container's image volumes, and adds those that the kubelet mounts to `volume_paths`.
     pub(super) async fn image_volumes(
         &self,
         container: &Container,
         sandbox: &cri::PodSandboxConfig,
-        places: &mut VolumePaths,
+        volume_paths: &mut VolumePaths,
     ) -> Result<RuntimeImageMounts, ContainerStartError> {
         let (uid, volumes, runtime) = (self.uid(), &self.deps.volumes, &self.deps.runtime);
         let failed = |error: &dyn std::fmt::Display| {
@@ -34,11 +34,11 @@ impl PodWorker {
                 _ => continue,
             };
             let reference = source.reference.as_deref().unwrap_or_default();
-            let known = match volumes.volume_image(&uid, name) {
+            let existing = match volumes.volume_image(&uid, name) {
                 Some(id) => runtime.image(&id).await.map_err(|error| failed(&error))?,
                 None => None,
             };
-            let image = match known {
+            let image = match existing {
                 Some(image) => image,
                 None => {
                     let policy = source.pull_policy.as_deref();
@@ -65,8 +65,8 @@ impl PodWorker {
                 };
                 by_runtime.insert(name.clone(), spec);
             } else {
-                let place = volumes.mount_image(&uid, name, &image.id).await;
-                places.insert(name.clone(), place.map_err(|error| failed(&error))?);
+                let path = volumes.mount_image(&uid, name, &image.id).await;
+                volume_paths.insert(name.clone(), path.map_err(|error| failed(&error))?);
             }
         }
         Ok(by_runtime)

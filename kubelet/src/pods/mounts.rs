@@ -25,7 +25,7 @@ impl PodWorker {
         container: &Container,
         env: &[(String, String)],
         ips: &[String],
-        places: &VolumePaths,
+        volume_paths: &VolumePaths,
         images: &RuntimeImageMounts,
     ) -> anyhow::Result<Vec<cri::Mount>> {
         let uid = self.uid();
@@ -55,13 +55,13 @@ impl PodWorker {
                 continue;
             }
             let volumes = &self.deps.volumes;
-            let own = places.get(&mount.name).is_some_and(|place| {
-                volumes.is_pod_owned(&uid, place)
-                    && !volumes::csi::has_mount_context(place)
+            let own = volume_paths.get(&mount.name).is_some_and(|path| {
+                volumes.is_pod_owned(&uid, path)
+                    && !volumes::csi::has_mount_context(path)
                     && !volumes::is_image_volume(&self.pod, &mount.name)
             });
             let source = volumes
-                .mount_source(&self.pod, &container.name, index, mount, places, sub_path)
+                .mount_source(&self.pod, &container.name, index, mount, volume_paths, sub_path)
                 .await?;
             let propagation = match mount.mount_propagation.as_deref() {
                 Some("HostToContainer") => cri::MountPropagation::PropagationHostToContainer,
@@ -136,21 +136,21 @@ impl PodWorker {
 }
 
 /// The container's raw block devices. Blocks if a volume does not respond.
-pub(super) fn devices(pod: &Pod, container: &Container, places: &VolumePaths) -> anyhow::Result<Vec<cri::Device>> {
+pub(super) fn devices(pod: &Pod, container: &Container, volume_paths: &VolumePaths) -> anyhow::Result<Vec<cri::Device>> {
     let devices = container.volume_devices.iter().flatten();
     devices
         .map(|device| {
-            let place = places.get(&device.name);
-            let place = place.ok_or_else(|| anyhow::anyhow!("volume \"{}\" is not defined in the pod", device.name))?;
+            let path = volume_paths.get(&device.name);
+            let path = path.ok_or_else(|| anyhow::anyhow!("volume \"{}\" is not defined in the pod", device.name))?;
             // containerd would grant access to every device node in a directory, and a pod can create those. An
             // ephemeral container may be added after the volume's mode was checked.
             anyhow::ensure!(
-                !place.is_dir(),
+                !path.is_dir(),
                 crate::volumes::VolumeError::NotBlock(device.name.clone())
             );
             Ok(cri::Device {
                 container_path: device.device_path.clone(),
-                host_path: place.to_string_lossy().into_owned(),
+                host_path: path.to_string_lossy().into_owned(),
                 permissions: if is_read_only(pod, &device.name) { "r" } else { "mrw" }.into(),
             })
         })
@@ -306,8 +306,8 @@ mod tests {
             }]),
             ..Default::default()
         };
-        let places: VolumePaths = [("disk".to_owned(), PathBuf::from("/dev/loop7"))].into();
-        let found = devices(&Pod::default(), &container, &places)?;
+        let volume_paths: VolumePaths = [("disk".to_owned(), PathBuf::from("/dev/loop7"))].into();
+        let found = devices(&Pod::default(), &container, &volume_paths)?;
         assert_eq!(
             found.first().map(|device| device.host_path.as_str()),
             Some("/dev/loop7")
@@ -319,8 +319,8 @@ mod tests {
     #[test]
     fn directory_is_not_passed_as_a_device() -> anyhow::Result<()> {
         let container = serde_json::json!({"name": "a", "volumeDevices": [{"name": "v", "devicePath": "/dev/v"}]});
-        let places = [("v".to_owned(), std::env::temp_dir())].into();
-        let error = devices(&Pod::default(), &serde_json::from_value(container)?, &places).unwrap_err();
+        let volume_paths = [("v".to_owned(), std::env::temp_dir())].into();
+        let error = devices(&Pod::default(), &serde_json::from_value(container)?, &volume_paths).unwrap_err();
         assert_eq!(
             error.to_string(),
             "volume v has volumeMode Filesystem, but is specified in volumeDevices"

@@ -266,18 +266,18 @@ fn probes_of(container: &Container) -> impl Iterator<Item = (ProbeKind, &Probe)>
 /// kubelet restarted.
 fn initial_state(pod: &Pod, seen: &Seen, kind: ProbeKind) -> Option<bool> {
     let status = pod.status.as_ref();
-    let known = status.and_then(|status| {
+    let reported = status.and_then(|status| {
         let mut all = status
             .container_statuses
             .iter()
             .chain(&status.init_container_statuses)
             .flatten();
-        all.find(|known| known.container_id.as_deref().is_some_and(|id| id.ends_with(&seen.id)))
+        all.find(|reported| reported.container_id.as_deref().is_some_and(|id| id.ends_with(&seen.id)))
     });
     match kind {
         ProbeKind::Liveness => Some(true),
-        ProbeKind::Readiness => Some(known.is_some_and(|known| known.ready)),
-        ProbeKind::Startup => known.and_then(|known| known.started).filter(|started| *started),
+        ProbeKind::Readiness => Some(reported.is_some_and(|reported| reported.ready)),
+        ProbeKind::Startup => reported.and_then(|reported| reported.started).filter(|started| *started),
     }
 }
 
@@ -314,7 +314,7 @@ impl ProbeWorker {
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             }
-            let begun = Instant::now();
+            let started = Instant::now();
             let result = match self.probe_once().await {
                 Err(error @ HandlerError::Unknown(_)) => {
                     // The runtime may be restarting, so this does not count as a result.
@@ -335,7 +335,7 @@ impl ProbeWorker {
             let (container, kind) = (&self.target.container.name, self.kind.name());
             self.metrics
                 .probes
-                .record(&self.pod, container, kind, result.is_ok(), begun.elapsed());
+                .record(&self.pod, container, kind, result.is_ok(), started.elapsed());
             match &result {
                 Ok(None) => {}
                 Ok(Some(warning)) => self.record_event(&format!("probe warning: {warning}"), "ProbeWarning"),

@@ -14,16 +14,16 @@ use jiff::Timestamp;
 impl PodWorker {
     /// Generates the status, submits it if it changed, and returns the phase.
     pub(super) fn publish_status(&mut self, now: Timestamp, over: bool) -> String {
-        let known = self
+        let reported = self
             .pod
             .status
             .as_ref()
             .and_then(|status| status.phase.clone())
             .unwrap_or_default();
         let last = self.reporter.last_status();
-        if last.is_none() && matches!(known.as_str(), "Succeeded" | "Failed") {
+        if last.is_none() && matches!(reported.as_str(), "Succeeded" | "Failed") {
             // The pod finished before this kubelet started; its status is more complete than the runtime's state.
-            return known;
+            return reported;
         }
         // The kubelet's last status, plus what others have written since.
         let theirs = self.pod.status.clone().unwrap_or_default();

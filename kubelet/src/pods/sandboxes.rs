@@ -83,9 +83,9 @@ impl PodWorker {
             self.deps.node.pod_pids_limit,
         );
         let timer = self.deps.metrics.cgroups.with_label_values(&["create"]).start_timer();
-        let made = tokio::task::spawn_blocking(move || cgroups.prepare_pod(&pod, limit)).await;
+        let prepared = tokio::task::spawn_blocking(move || cgroups.prepare_pod(&pod, limit)).await;
         timer.observe_duration();
-        made.map_err(|error| failed(&error))?.map_err(|error| {
+        prepared.map_err(|error| failed(&error))?.map_err(|error| {
             (
                 "FailedCreatePodContainer",
                 format!("unable to ensure pod container exists: {error}"),
@@ -120,12 +120,12 @@ impl PodWorker {
             return Ok(None);
         }
         let (pods, uid) = (self.deps.node.root.join("pods"), self.uid());
-        let most = units(Some(&self.deps.node.allocatable), "pods");
-        let most = most.and_then(|most| u32::try_from(most).ok()).unwrap_or(0);
+        let max_pods = units(Some(&self.deps.node.allocatable), "pods");
+        let max_pods = max_pods.and_then(|max_pods| u32::try_from(max_pods).ok()).unwrap_or(0);
         let length = self.deps.node.ids_per_pod;
-        let given = tokio::task::spawn_blocking(move || userns::allocate(&pods, &uid, most, length)).await;
-        let given = given.map_err(|error| error.to_string())?;
-        given
+        let range = tokio::task::spawn_blocking(move || userns::allocate(&pods, &uid, max_pods, length)).await;
+        let range = range.map_err(|error| error.to_string())?;
+        range
             .map(Some)
             .map_err(|error| format!("cannot create user namespace: {error}"))
     }

@@ -200,7 +200,7 @@ mod tests {
         let named = |name: &str| {
             stages
                 .iter()
-                .find(|(known, _)| known == name)
+                .find(|(stage_name, _)| stage_name == name)
                 .map(|(_, stage)| stage.clone())
         };
         for line in table.trim().lines().skip(1) {

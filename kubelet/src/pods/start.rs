@@ -131,21 +131,21 @@ impl PodWorker {
         );
         let image = self.ensure_image(container, name, policy, &sandbox_config).await?;
         let facts = self.deps.runtime_info(&self.pod, &sandbox.ips);
-        let mut places = self
+        let mut volume_paths = self
             .volume_paths(container)
             .await
             .map_err(|error| config_error(&error))?;
-        let images = self.image_volumes(container, &sandbox_config, &mut places).await?;
+        let images = self.image_volumes(container, &sandbox_config, &mut volume_paths).await?;
         let cluster = self.deps.cluster.clone();
-        let env = env::resolve(cluster.as_ref(), &self.pod, container, &facts, &places).await;
+        let env = env::resolve(cluster.as_ref(), &self.pod, container, &facts, &volume_paths).await;
         let env = env.map_err(|error| self.start_failed(container, CONFIG_ERROR, &error))?;
         let mounts = self
-            .mounts(container, &env, &sandbox.ips, &places, &images)
+            .mounts(container, &env, &sandbox.ips, &volume_paths, &images)
             .await
             .map_err(|error| self.start_failed(container, CONFIG_ERROR, &error))?;
         let pod = self.pod.clone();
         let spec = container.clone();
-        let devices = on_own_thread(move || mounts::devices(&pod, &spec, &places)).await;
+        let devices = on_own_thread(move || mounts::devices(&pod, &spec, &volume_paths)).await;
         let devices = devices
             .unwrap_or_else(|error| Err(error.into()))
             .map_err(|error| config_error(&error))?;
@@ -153,14 +153,14 @@ impl PodWorker {
             .await
             .map_err(|error| self.start_failed(container, CONFIG_ERROR, &error))?;
         let nodes = self.deps.pinning.assignment(&self.uid(), &container.name).nodes;
-        let given = self
+        let allocations = self
             .deps
             .devices
             .allocate(&self.pod, container, &nodes)
             .await
             .map_err(|error| self.start_failed(container, CONFIG_ERROR, &error))?;
-        let given = self
-            .resolve_devices(container, given)
+        let allocations = self
+            .resolve_devices(container, allocations)
             .await
             .map_err(|error| self.start_failed(container, CONFIG_ERROR, &error))?;
         let target_id = self.target_id(start);
@@ -186,7 +186,7 @@ impl PodWorker {
                 .supplemental_groups
                 .extend(supplemental_groups::recorded(&directory));
         }
-        devices::apply_to_container_config(&mut config, given);
+        devices::apply_to_container_config(&mut config, allocations);
         if let Some(users) = &users {
             userns::apply_to_container(&mut config, users);
         }
@@ -209,13 +209,13 @@ impl PodWorker {
     async fn resolve_devices(
         &self,
         container: &Container,
-        mut given: Vec<ContainerAllocateResponse>,
+        mut allocations: Vec<ContainerAllocateResponse>,
     ) -> Result<Vec<ContainerAllocateResponse>, CdiError> {
-        given.push(self.deps.claims.container_devices(&self.pod, container));
+        allocations.push(self.deps.claims.container_devices(&self.pod, container));
         let node = self.deps.cluster.node();
         let info = node.status.as_ref().and_then(|status| status.node_info.as_ref());
         let runtime = info.map_or("", |info| info.container_runtime_version.as_str());
-        let resolved = given.into_iter().map(|needs| self.deps.cdi.resolve(needs, runtime));
+        let resolved = allocations.into_iter().map(|needs| self.deps.cdi.resolve(needs, runtime));
         let resolved: Vec<_> = resolved.collect::<Result<_, _>>()?;
         // Such a runtime would start the container without the device.
         if let Some(device) = resolved.iter().find_map(|needs| needs.cdi_devices.first())

@@ -57,12 +57,12 @@ pub(crate) fn generate(inputs: &PodStatusInputs<'_>) -> PodStatus {
     let spec = pod.spec.as_ref().unwrap_or(&empty);
     let old = pod.status.clone().unwrap_or_default();
     let has_init = spec.init_containers.as_ref().is_some_and(|list| !list.is_empty());
-    let maker = ContainerStatusBuilder { inputs, spec };
+    let builder = ContainerStatusBuilder { inputs, spec };
     let init: Vec<_> = spec
         .init_containers
         .iter()
         .flatten()
-        .map(|container| maker.container(container, old.init_container_statuses.as_ref(), "PodInitializing", true))
+        .map(|container| builder.container(container, old.init_container_statuses.as_ref(), "PodInitializing", true))
         .collect();
     let waiting_reason = if has_init {
         "PodInitializing"
@@ -72,7 +72,7 @@ pub(crate) fn generate(inputs: &PodStatusInputs<'_>) -> PodStatus {
     let main: Vec<_> = spec
         .containers
         .iter()
-        .map(|container| maker.container(container, old.container_statuses.as_ref(), waiting_reason, false))
+        .map(|container| builder.container(container, old.container_statuses.as_ref(), waiting_reason, false))
         .collect();
     let ephemeral: Vec<_> = spec
         .ephemeral_containers
@@ -84,7 +84,7 @@ pub(crate) fn generate(inputs: &PodStatusInputs<'_>) -> PodStatus {
                 image: container.image.clone(),
                 ..Default::default()
             };
-            maker.container(&plain, old.ephemeral_container_statuses.as_ref(), waiting_reason, false)
+            builder.container(&plain, old.ephemeral_container_statuses.as_ref(), waiting_reason, false)
         })
         .collect();
     // Report Failed only once everything has stopped, so that others do not consider its resources free.
@@ -426,12 +426,12 @@ fn phase(spec: &PodSpec, init: &[ContainerStatus], main: &[ContainerStatus], ove
             _ => pending_init = true,
         }
     }
-    let (mut begun, mut waiting, mut stopped, mut succeeded, mut again) = (false, 0, 0, 0, 0);
+    let (mut has_started, mut waiting, mut stopped, mut succeeded, mut again) = (false, 0, 0, 0, 0);
     for (container, status) in spec.containers.iter().zip(main) {
         let state = status.state.clone().unwrap_or_default();
         if state.running.is_some() {
             running += 1;
-            begun = true;
+            has_started = true;
         } else if let Some(ended) = state.terminated {
             stopped += 1;
             succeeded += usize::from(ended.exit_code == 0);
@@ -443,11 +443,11 @@ fn phase(spec: &PodSpec, init: &[ContainerStatus], main: &[ContainerStatus], ove
             waiting += 1;
         }
     }
-    begun |= stopped > 0;
+    has_started |= stopped > 0;
     match () {
         () if over && waiting == 0 && stopped > 0 && stopped == succeeded => "Succeeded",
         () if over => "Failed",
-        () if pending_init && !begun => "Pending",
+        () if pending_init && !has_started => "Pending",
         () if waiting > 0 => "Pending",
         () if running > 0 || again > 0 => "Running",
         () if stopped == 0 => "Pending",

@@ -105,7 +105,7 @@ fn with_readiness(pod: &Pod, status: &PodStatus, board: &ProbeResults, now: Time
         let mut init = spec.init_containers.iter().flatten();
         init.any(|container| container.name == name && !is_sidecar(container))
     };
-    let mut news = Vec::new();
+    let mut changes = Vec::new();
     for container in [&status.container_statuses, &status.init_container_statuses]
         .into_iter()
         .flatten()
@@ -119,16 +119,16 @@ fn with_readiness(pod: &Pod, status: &PodStatus, board: &ProbeResults, now: Time
         if let Some((started, ready)) = board.started_and_ready(id)
             && (container.started, container.ready) != (Some(started), ready)
         {
-            news.push((container.name.clone(), started, ready));
+            changes.push((container.name.clone(), started, ready));
         }
     }
-    if news.is_empty() {
+    if changes.is_empty() {
         return None;
     }
     let mut status = status.clone();
     let lists = [&mut status.container_statuses, &mut status.init_container_statuses];
     for container in lists.into_iter().flatten().flatten() {
-        if let Some((_, started, ready)) = news.iter().find(|(name, ..)| *name == container.name) {
+        if let Some((_, started, ready)) = changes.iter().find(|(name, ..)| *name == container.name) {
             (container.started, container.ready) = (Some(*started), *ready);
         }
     }
@@ -163,12 +163,12 @@ mod tests {
             board.set("id-a", ProbeKind::Readiness, a);
             board
         };
-        let told = |pod: &Pod, board: &ProbeResults| {
+        let readiness = |pod: &Pod, board: &ProbeResults| {
             let status = pod.status.as_ref()?;
             with_readiness(pod, status, board, now)
         };
-        assert_eq!(told(&pod, &board(Some(true))), None, "what has no probe stays as it is");
-        pod.status = told(&pod, &board(None));
+        assert_eq!(readiness(&pod, &board(Some(true))), None, "what has no probe stays as it is");
+        pod.status = readiness(&pod, &board(None));
         let status = pod.status.clone().unwrap_or_default();
         let shown: Vec<bool> = status.container_statuses.iter().flatten().map(|it| it.ready).collect();
         assert_eq!(shown, [false, true]);
@@ -183,7 +183,7 @@ mod tests {
             (of("Ready"), of("ContainersReady"), of("Own")),
             (Some("False"), Some("False"), Some("True"))
         );
-        assert_eq!(told(&pod, &board(Some(false))), None);
+        assert_eq!(readiness(&pod, &board(Some(false))), None);
         Ok(())
     }
 }

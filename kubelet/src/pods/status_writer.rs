@@ -201,8 +201,8 @@ impl PodStatusWriter {
         if objects.is_empty() {
             return;
         }
-        for ((update, version), answer) in updates.into_iter().zip(cluster.update_statuses(objects).await) {
-            self.finish(update, Some(version), answer, cluster, metrics);
+        for ((update, version), result) in updates.into_iter().zip(cluster.update_statuses(objects).await) {
+            self.finish(update, Some(version), result, cluster, metrics);
         }
     }
 
@@ -211,18 +211,18 @@ impl PodStatusWriter {
         &self,
         update: PendingStatus,
         sent: Option<u64>,
-        answer: Result<(), ClusterApiError>,
+        result: Result<(), ClusterApiError>,
         cluster: &dyn ClusterApi,
         metrics: &Metrics,
     ) {
         let (mut pods, pod) = (self.pods.lock(), &update.pod);
-        if matches!(answer, Err(ClusterApiError::NotFound(_))) {
+        if matches!(result, Err(ClusterApiError::NotFound(_))) {
             pods.remove(pod.uid());
         }
         let Some(entry) = pods.get_mut(pod.uid()) else { return };
         entry.is_in_flight = false;
         entry.superseded = sent.unwrap_or(entry.superseded);
-        if (sent.is_some() || answer.is_err()) && entry.pacer.record(answer.as_ref().copied(), Instant::now()) {
+        if (sent.is_some() || result.is_err()) && entry.pacer.record(result.as_ref().copied(), Instant::now()) {
             metrics.budgets_exhausted.with_label_values(&["pods"]).inc();
             cluster.event(
                 pod,
@@ -233,9 +233,9 @@ impl PodStatusWriter {
         }
         let was_refused = std::mem::replace(
             &mut entry.is_refused,
-            matches!(answer, Err(ClusterApiError::Refused(_))),
+            matches!(result, Err(ClusterApiError::Refused(_))),
         );
-        match answer {
+        match result {
             Ok(()) => {
                 self.trouble.succeeded();
                 for waiter in update.waiting {

@@ -27,7 +27,7 @@ impl PodWorker {
     /// Stops all containers within `grace` seconds, then all sandboxes. All hooks run concurrently; sidecars are
     /// signalled after the other containers.
     pub(super) async fn stop_everything(&self, grace: i64) {
-        let begun = Instant::now();
+        let started = Instant::now();
         let running: Vec<&Seen> = self
             .observed
             .containers
@@ -53,17 +53,17 @@ impl PodWorker {
             };
             prepared.boxed()
         });
-        let turns = async {
+        let ordered_stop = async {
             let others = others
                 .iter()
                 .map(|seen| self.stop_one(seen, grace, message(seen)).boxed());
             join_all(others).await;
             for (seen, done) in sidecars.iter().zip(&hooks) {
                 done.cancelled().await;
-                self.stop_with_remaining_grace(seen, grace, begun).await;
+                self.stop_with_remaining_grace(seen, grace, started).await;
             }
         };
-        tokio::join!(join_all(prepare), turns.boxed());
+        tokio::join!(join_all(prepare), ordered_stop.boxed());
         let mut work = Vec::new();
         for sandbox in self.observed.sandboxes.iter().filter(|sandbox| sandbox.ready) {
             work.push(self.stop_sandbox(&sandbox.id).boxed());
@@ -143,9 +143,9 @@ impl PodWorker {
     }
 
     async fn stop_one(&self, seen: &Seen, grace: i64, message: String) {
-        let begun = Instant::now();
+        let started = Instant::now();
         self.prepare_stop(seen, grace, &message).await;
-        self.stop_with_remaining_grace(seen, grace, begun).await;
+        self.stop_with_remaining_grace(seen, grace, started).await;
     }
 
     /// Records the event and runs the preStop hook, the latter once per container.
@@ -157,9 +157,9 @@ impl PodWorker {
         }
     }
 
-    /// Stops a container within what is left of `grace` seconds since `begun`.
-    async fn stop_with_remaining_grace(&self, seen: &Seen, grace: i64, begun: Instant) {
-        let used = i64::try_from(begun.elapsed().as_secs()).unwrap_or(grace);
+    /// Stops a container within what is left of `grace` seconds since `started`.
+    async fn stop_with_remaining_grace(&self, seen: &Seen, grace: i64, started: Instant) {
+        let used = i64::try_from(started.elapsed().as_secs()).unwrap_or(grace);
         let left = if grace == 0 {
             0
         } else {

@@ -140,16 +140,16 @@ impl PodWorker {
 
     async fn storage_usage(&self) -> anyhow::Result<EphemeralStorageUsage> {
         let mut directories: Vec<(String, PathBuf)> = Vec::new();
-        let places = self.deps.volumes.paths(&self.uid());
+        let volume_paths = self.deps.volumes.paths(&self.uid());
         let volumes = self.pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
         for volume in volumes.filter(|volume| {
             let medium = volume.empty_dir.as_ref().map(|source| source.medium.as_deref());
             medium.is_some_and(|medium| medium != Some("Memory"))
         }) {
             directories.extend(
-                places
+                volume_paths
                     .get(&volume.name)
-                    .map(|place| (volume.name.clone(), place.clone())),
+                    .map(|path| (volume.name.clone(), path.clone())),
             );
         }
         let meta = &self.pod.metadata;
@@ -170,8 +170,8 @@ impl PodWorker {
             containers: names
                 .into_iter()
                 .map(|name| {
-                    let said = size(&own.join(TERMINATION_LOG_DIR).join(&name));
-                    (name.clone(), size(&logs.join(name)) + said)
+                    let termination_log = size(&own.join(TERMINATION_LOG_DIR).join(&name));
+                    (name.clone(), size(&logs.join(name)) + termination_log)
                 })
                 .collect(),
             hosts: size(&own.join(HOSTS_FILE)),

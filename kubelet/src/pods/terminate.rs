@@ -72,8 +72,8 @@ impl PodWorker {
             .map(|grace| grace.max(1));
         let own = deletion.unwrap_or_else(|| self.spec_grace());
         let eviction = self.stage.termination_cause().and_then(|why| why.eviction());
-        let most = eviction.and_then(|eviction| eviction.grace);
-        most.map_or(own, |most| own.min(most.max(1)))
+        let max_grace = eviction.and_then(|eviction| eviction.grace);
+        max_grace.map_or(own, |max_grace| own.min(max_grace.max(1)))
     }
 
     /// Stops all containers, but returns early if the grace period is shortened.

@@ -49,12 +49,12 @@ impl PodWorker {
     pub(super) async fn volume_paths(&self, container: &Container) -> Result<VolumePaths, String> {
         // After a kubelet restart they may still be being set up.
         self.volumes_ready().await;
-        let places = self.deps.volumes.paths(&self.uid());
+        let volume_paths = self.deps.volumes.paths(&self.uid());
         let missing = volumes::used_by(container)
-            .find(|name| !places.contains_key(*name) && !volumes::is_image_volume(&self.pod, name));
+            .find(|name| !volume_paths.contains_key(*name) && !volumes::is_image_volume(&self.pod, name));
         match missing {
             Some(name) => Err(format!("volume \"{name}\" is not ready yet: see the pod's events")),
-            None => Ok(places),
+            None => Ok(volume_paths),
         }
     }
 }

@@ -159,7 +159,7 @@ impl PodWorker {
 
     /// Runs until the pod is fully cleaned up.
     pub(super) async fn run(mut self) {
-        let trouble = FailureLog::new(
+        let failure_log = FailureLog::new(
             "inspect a pod's containers",
             "check that the container runtime is running",
         );
@@ -179,11 +179,11 @@ impl PodWorker {
                 self.transition(PodStageEvent::Evicted(eviction));
             }
             if let Err(error) = self.observe().await {
-                trouble.failed(&error);
+                failure_log.failed(&error);
                 self.wait(Timestamp::now().checked_add(RETRY_INTERVAL).ok()).await;
                 continue;
             }
-            trouble.succeeded();
+            failure_log.succeeded();
             self.release_dead_sandboxes().await;
             let timer = self.deps.metrics.pod_worker.with_label_values(&["sync"]).start_timer();
             let next = match self.stage {

@@ -57,7 +57,7 @@ impl PodWorkers {
             });
             return None;
         }
-        let (updates, heard) = watch::channel(PodUpdate {
+        let (updates, receiver) = watch::channel(PodUpdate {
             pod,
             gone: false,
             eviction: None,
@@ -66,7 +66,7 @@ impl PodWorkers {
         let changed = woken.clone();
         workers.insert(uid, PodWorkerHandle { updates, changed });
         self.update_metrics(&workers);
-        Some((heard, woken))
+        Some((receiver, woken))
     }
 
     pub(super) fn remove(&self, uid: &str) {

@@ -627,8 +627,8 @@ mod tests {
             let cgroups = CgroupManager::from_mounts(&line, Path::new("/")).with_driver(driver);
             let path = cgroups.pod_path(&pod);
             assert_eq!(cgroups.container_path(&path, "c"), Path::new(container));
-            for made in cgroups.directories(&path) {
-                std::fs::create_dir_all(made)?;
+            for directory in cgroups.directories(&path) {
+                std::fs::create_dir_all(directory)?;
             }
             assert_eq!(cgroups.pods(), [("1-2".to_owned(), path)]);
         }

@@ -67,14 +67,14 @@ mod tests {
     #[test]
     fn runtime_driver_takes_precedence() {
         use CgroupDriver::{Cgroupfs, Systemd};
-        for (ours, runtime, driver, told) in [
+        for (ours, runtime, driver, disagrees) in [
             (Systemd, None, Systemd, false),
             (Systemd, Some(Systemd), Systemd, false),
             (Systemd, Some(Cgroupfs), Cgroupfs, true),
             (Cgroupfs, Some(Systemd), Systemd, true),
         ] {
             let (agreed, disagreement) = resolve(ours, runtime);
-            assert_eq!((agreed, disagreement.is_some()), (driver, told), "{ours:?} {runtime:?}");
+            assert_eq!((agreed, disagreement.is_some()), (driver, disagrees), "{ours:?} {runtime:?}");
         }
     }
 }

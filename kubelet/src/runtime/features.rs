@@ -18,7 +18,7 @@ pub struct RuntimeHandlerFeatures {
 }
 
 impl RuntimeFeatures {
-    pub fn from_status(answer: &cri::StatusResponse) -> Self {
+    pub fn from_status(response: &cri::StatusResponse) -> Self {
         let handler = |handler: &cri::RuntimeHandler| {
             let features = handler.features.unwrap_or_default();
             let features = RuntimeHandlerFeatures {
@@ -28,10 +28,10 @@ impl RuntimeFeatures {
             (handler.name.clone(), features)
         };
         Self {
-            supplemental_groups_policy: answer
+            supplemental_groups_policy: response
                 .features
                 .is_some_and(|features| features.supplemental_groups_policy),
-            handlers: answer.runtime_handlers.iter().map(handler).collect(),
+            handlers: response.runtime_handlers.iter().map(handler).collect(),
         }
     }
 
@@ -75,14 +75,14 @@ mod tests {
                 user_namespaces: true,
             }),
         };
-        let answer = cri::StatusResponse {
+        let response = cri::StatusResponse {
             runtime_handlers: vec![handler],
             features: Some(cri::RuntimeFeatures {
                 supplemental_groups_policy: true,
             }),
             ..Default::default()
         };
-        let features = RuntimeFeatures::from_status(&answer);
+        let features = RuntimeFeatures::from_status(&response);
         assert!(features.supplemental_groups_policy && features.handler("runc").recursive_read_only);
         assert!(!features.handler("").recursive_read_only);
         let (_, handlers) = features.to_node_status();

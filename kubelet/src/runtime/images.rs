@@ -122,8 +122,8 @@ impl ImagePuller {
         }
         let key = format!("{key}_{image}");
         self.check_backoff(&key, image)?;
-        let asked = Instant::now();
-        let mut started = asked;
+        let start = Instant::now();
+        let mut started = start;
         let pull = async {
             report(PullProgress::Pulling);
             started = Instant::now();
@@ -136,7 +136,7 @@ impl ImagePuller {
                 self.backoff.lock().remove(&key);
                 report(PullProgress::Pulled {
                     took: started.elapsed(),
-                    waited: asked.elapsed(),
+                    waited: start.elapsed(),
                     size: pulled.size,
                 });
                 Ok(pulled)
@@ -179,12 +179,12 @@ impl ImagePuller {
     ) -> Result<cri::Image, PullError> {
         self.pulled.record_intent(name, before)?;
         // The pull is cancelled if the pod terminates.
-        let begun = PullGuard {
+        let pull = PullGuard {
             pulled: &self.pulled,
             name,
         };
         let (image, key) = self.pull(name, credentials, sandbox).await?;
-        begun.succeeded(&image, key)?;
+        pull.succeeded(&image, key)?;
         Ok(image)
     }
 

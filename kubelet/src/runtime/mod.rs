@@ -142,10 +142,10 @@ impl CriClient {
             .runtime_duration
             .with_label_values(&[operation])
             .start_timer();
-        let answer = tokio::time::timeout(limit, call).await;
+        let response = tokio::time::timeout(limit, call).await;
         timer.observe_duration();
-        let failed = match answer {
-            Ok(Ok(answer)) => return Ok(answer.into_inner()),
+        let failed = match response {
+            Ok(Ok(response)) => return Ok(response.into_inner()),
             Ok(Err(status)) => CriError::Call {
                 operation,
                 status: Box::new(status),
@@ -176,9 +176,9 @@ impl CriClient {
     pub(crate) async fn cgroup_driver(&self) -> Option<CgroupDriver> {
         let request = cri::RuntimeConfigRequest {};
         let mut runtime = self.runtime.clone();
-        let asked = runtime.runtime_config(request);
-        if let Ok(answer) = self.call("runtime_config", REQUEST_TIMEOUT, asked).await
-            && let Some(linux) = answer.linux
+        let call = runtime.runtime_config(request);
+        if let Ok(response) = self.call("runtime_config", REQUEST_TIMEOUT, call).await
+            && let Some(linux) = response.linux
         {
             return Some(driver::from_runtime_config(&linux));
         }
@@ -188,10 +188,10 @@ impl CriClient {
     /// An entry of containerd's verbose status, as JSON.
     async fn verbose_status(&self, key: &str) -> Option<String> {
         let request = cri::StatusRequest { verbose: true };
-        let answer = self
+        let response = self
             .call("status", REQUEST_TIMEOUT, self.runtime.clone().status(request))
             .await;
-        answer.ok()?.info.remove(key)
+        response.ok()?.info.remove(key)
     }
 
     /// This is the default of containerd 1.7.
@@ -246,14 +246,14 @@ impl CriClient {
             pod_sandbox_id: id.to_owned(),
             verbose: false,
         };
-        let answer = self
+        let response = self
             .call(
                 "podsandbox_status",
                 REQUEST_TIMEOUT,
                 self.runtime.clone().pod_sandbox_status(request),
             )
             .await?;
-        answer.status.ok_or(CriError::Incomplete {
+        response.status.ok_or(CriError::Incomplete {
             operation: "podsandbox_status",
             field: "status",
         })
@@ -321,14 +321,14 @@ impl CriClient {
             container_id: id.to_owned(),
             verbose: false,
         };
-        let answer = self
+        let response = self
             .call(
                 "container_status",
                 REQUEST_TIMEOUT,
                 self.runtime.clone().container_status(request),
             )
             .await?;
-        answer.status.ok_or(CriError::Incomplete {
+        response.status.ok_or(CriError::Incomplete {
             operation: "container_status",
             field: "status",
         })
@@ -480,12 +480,12 @@ impl CriClient {
     /// there is no timeout.
     pub(crate) async fn container_events(&self) -> Result<tonic::Streaming<cri::ContainerEventResponse>> {
         let request = cri::GetEventsRequest {};
-        let answer = self.runtime.clone().get_container_events(request).await;
-        let answer = answer.map_err(|status| CriError::Call {
+        let response = self.runtime.clone().get_container_events(request).await;
+        let response = response.map_err(|status| CriError::Call {
             operation: "get_container_events",
             status: Box::new(status),
         });
-        answer.map(tonic::Response::into_inner)
+        response.map(tonic::Response::into_inner)
     }
 
     /// Changes the limits of a running container.
@@ -527,10 +527,10 @@ impl CriClient {
             verbose: true,
         };
         let mut images = self.images.clone();
-        let mut answer = self
+        let mut response = self
             .call("image_status", REQUEST_TIMEOUT, images.image_status(request))
             .await?;
-        Ok(answer.info.remove("info").unwrap_or_default())
+        Ok(response.info.remove("info").unwrap_or_default())
     }
 
     pub(crate) async fn list_images(&self) -> Result<Vec<cri::Image>> {

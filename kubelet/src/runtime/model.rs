@@ -109,20 +109,20 @@ impl ObservedPod {
 }
 
 impl CriClient {
-    /// Reads a pod's state from the runtime. `known` saves calls: an exited container and its sandbox never change.
-    pub async fn observe(&self, pod_uid: &str, known: &ObservedPod) -> Result<ObservedPod, CriError> {
+    /// Reads a pod's state from the runtime. `previous` saves calls: an exited container and its sandbox never change.
+    pub async fn observe(&self, pod_uid: &str, previous: &ObservedPod) -> Result<ObservedPod, CriError> {
         let (sandboxes, containers) =
             tokio::try_join!(self.list_sandboxes(Some(pod_uid)), self.list_containers(Some(pod_uid)))?;
         let mut observed = ObservedPod::default();
         for listed in sandboxes {
-            match self.observe_sandbox(&listed, known).await {
+            match self.observe_sandbox(&listed, previous).await {
                 Ok(sandbox) => observed.sandboxes.push(sandbox),
                 Err(error) if error.is_not_found() => {}
                 Err(error) => return Err(error),
             }
         }
         for listed in containers {
-            match self.observe_container(&listed, known).await {
+            match self.observe_container(&listed, previous).await {
                 Ok(container) => observed.containers.push(container),
                 Err(error) if error.is_not_found() => {}
                 Err(error) => return Err(error),
@@ -135,10 +135,10 @@ impl CriClient {
     async fn observe_sandbox(
         &self,
         listed: &cri::PodSandbox,
-        known: &ObservedPod,
+        previous: &ObservedPod,
     ) -> Result<ObservedSandbox, CriError> {
         let ready = listed.state == cri::PodSandboxState::SandboxReady as i32;
-        let before = known.sandboxes.iter().find(|sandbox| sandbox.id == listed.id);
+        let before = previous.sandboxes.iter().find(|sandbox| sandbox.id == listed.id);
         if let Some(before) = before.filter(|before| before.ready == ready && (!ready || !before.ips.is_empty())) {
             return Ok(before.clone());
         }
@@ -162,10 +162,10 @@ impl CriClient {
     async fn observe_container(
         &self,
         listed: &cri::Container,
-        known: &ObservedPod,
+        previous: &ObservedPod,
     ) -> Result<ObservedContainer, CriError> {
         let state = ObservedContainerState::from_cri(listed.state);
-        let before = known.containers.iter().find(|container| container.id == listed.id);
+        let before = previous.containers.iter().find(|container| container.id == listed.id);
         if let Some(before) = before.filter(|before| before.state == state && state != ObservedContainerState::Unknown)
         {
             return Ok(before.clone());

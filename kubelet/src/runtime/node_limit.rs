@@ -11,7 +11,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Retries until the kernel accepts the limit, or until `stop`.
 pub(crate) async fn enforce(cgroups: CgroupManager, memory: i64, stop: CancellationToken) {
-    let trouble = FailureLog::new(
+    let failure_log = FailureLog::new(
         "limit the memory of all pods",
         "stop some pods, or lower systemReserved and kubeReserved",
     );
@@ -19,9 +19,9 @@ pub(crate) async fn enforce(cgroups: CgroupManager, memory: i64, stop: Cancellat
         let pods = cgroups.clone();
         let limited = tokio::task::spawn_blocking(move || pods.set_pods_memory_limit(memory)).await;
         match limited.map_err(anyhow::Error::from) {
-            Ok(Ok(())) => return trouble.succeeded(),
-            Ok(Err(error)) => trouble.failed(&error),
-            Err(error) => trouble.failed(&error),
+            Ok(Ok(())) => return failure_log.succeeded(),
+            Ok(Err(error)) => failure_log.failed(&error),
+            Err(error) => failure_log.failed(&error),
         }
         let pause = tokio::time::sleep(RETRY_INTERVAL);
         if stop.run_until_cancelled(pause).await.is_none() {

@@ -246,10 +246,10 @@ impl ImagePullRecords {
     pub(crate) fn prune(
         &self,
         PullRecordsSnapshot(begun, mut gone): PullRecordsSnapshot,
-        there: &BTreeSet<&str>,
+        present: &BTreeSet<&str>,
     ) -> std::io::Result<()> {
         let mut state = self.state.lock();
-        gone.retain(|id| !there.contains(id.as_str()));
+        gone.retain(|id| !present.contains(id.as_str()));
         if gone.is_empty() || state.begun != begun || state.pulls.values().any(|pull| pull.count > 0) {
             return Ok(());
         }
@@ -282,7 +282,7 @@ fn allow(access: &mut ImageAccess, key: Option<&PullSecretId>) -> bool {
     }
     access
         .secrets
-        .retain(|known| known.uid != key.uid || known.uid.is_empty());
+        .retain(|recorded| recorded.uid != key.uid || recorded.uid.is_empty());
     if access.secrets.len() >= MAX_SECRETS_PER_IMAGE {
         access.secrets.remove(0);
     }
@@ -387,10 +387,10 @@ mod tests {
             pulled.is_accessible(NAME, "sha256:new", &[]),
             "the registry gives it to everybody"
         );
-        let known = pulled.snapshot();
+        let records = pulled.snapshot();
         pulled.record_intent("other", None)?;
         pulled.record_outcome("other", None)?;
-        pulled.prune(known, &BTreeSet::new())?;
+        pulled.prune(records, &BTreeSet::new())?;
         assert_eq!(pulled.snapshot().1.len(), 1, "it may have come again meanwhile");
         pulled.prune(pulled.snapshot(), &["sha256:new"].into())?;
         assert_eq!(pulled.snapshot().1.len(), 1);

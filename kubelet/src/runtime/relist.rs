@@ -97,17 +97,17 @@ impl Relister {
         stop: CancellationToken,
     ) {
         let mut seen = RuntimeListing::default();
-        let trouble = PlanLog::new("list containers", "check that the container runtime is running");
-        let mut begun: Option<Instant> = None;
+        let plan_log = PlanLog::new("list containers", "check that the container runtime is running");
+        let mut last_start: Option<Instant> = None;
         loop {
-            if let Some(before) = begun.replace(Instant::now()) {
+            if let Some(before) = last_start.replace(Instant::now()) {
                 metrics.relist_interval.observe(before.elapsed().as_secs_f64());
             }
             let timer = metrics.relist.start_timer();
-            let attempt = trouble.attempt();
+            let attempt = plan_log.attempt();
             match tokio::try_join!(runtime.list_sandboxes(None), runtime.list_containers(None)) {
                 Ok((sandboxes, containers)) => {
-                    trouble.succeeded();
+                    plan_log.succeeded();
                     let next = RuntimeListing::from_lists(&sandboxes, &containers);
                     seen.changed_pods(&next).iter().for_each(|uid| changed(uid));
                     seen = next;
@@ -115,7 +115,7 @@ impl Relister {
                     *self.last.lock() = Instant::now();
                     metrics.relist_last_seen.set(jiff::Timestamp::now().as_second() as f64);
                 }
-                Err(error) => trouble.failed(&error),
+                Err(error) => plan_log.failed(&error),
             }
             drop(attempt);
             timer.observe_duration();

@@ -254,8 +254,8 @@ fn check_non_root(pod: &Pod, container: &Container, image: &cri::Image) -> Resul
             pod: pod_text,
             container: name,
         }),
-        Some((whose, user)) if user != 0 && !(1..=MAX_USER).contains(&user) => Err(SecurityContextError::NoUser {
-            whose,
+        Some((subject, user)) if user != 0 && !(1..=MAX_USER).contains(&user) => Err(SecurityContextError::NoUser {
+            whose: subject,
             user,
             pod: pod_text,
             container: name,
@@ -390,7 +390,7 @@ mod tests {
 
     #[test]
     fn user_namespace_never_falls_back_to_the_host() {
-        let asks = |host_users: Option<bool>| {
+        let pod_with = |host_users: Option<bool>| {
             pod(PodSpec {
                 host_users,
                 ..Default::default()
@@ -405,10 +405,10 @@ mod tests {
             handlers: [(String::new(), able)].into(),
             ..Default::default()
         };
-        assert_eq!(check_user_namespace(&asks(None), "", &old), Ok(()));
-        assert_eq!(check_user_namespace(&asks(Some(true)), "", &old), Ok(()));
+        assert_eq!(check_user_namespace(&pod_with(None), "", &old), Ok(()));
+        assert_eq!(check_user_namespace(&pod_with(Some(true)), "", &old), Ok(()));
         let refusal = |handler: &str, features: &RuntimeFeatures| {
-            let refusal = check_user_namespace(&asks(Some(false)), handler, features).unwrap_err();
+            let refusal = check_user_namespace(&pod_with(Some(false)), handler, features).unwrap_err();
             refusal.to_string()
         };
         assert_eq!(
@@ -419,15 +419,15 @@ mod tests {
             refusal("gvisor", &old),
             "can't set `spec.hostUsers: false`, RuntimeClass handler \"gvisor\" does not support user namespaces"
         );
-        assert_eq!(check_user_namespace(&asks(Some(false)), "", &new), Ok(()));
+        assert_eq!(check_user_namespace(&pod_with(Some(false)), "", &new), Ok(()));
     }
 
     #[test]
     fn interrupts_and_power_are_masked_unless_unmasked_or_privileged() {
         let paths = |own: SecurityContext| context_for(&pod(PodSpec::default()), own).masked_paths;
-        let usual = paths(SecurityContext::default());
+        let defaults = paths(SecurityContext::default());
         for path in ["/proc/interrupts", "/sys/devices/virtual/powercap", "/proc/kcore"] {
-            assert!(usual.iter().any(|masked| masked == path), "{path}");
+            assert!(defaults.iter().any(|masked| masked == path), "{path}");
         }
         assert!(
             paths(SecurityContext {
@@ -483,8 +483,8 @@ mod tests {
                 security_context: Some(own),
                 ..Default::default()
             };
-            let made = container(&pod(PodSpec::default()), &own, &cri::Image::default(), &profiles(false));
-            made.err().map(|error| error.to_string()).unwrap_or_default()
+            let context = container(&pod(PodSpec::default()), &own, &cri::Image::default(), &profiles(false));
+            context.err().map(|error| error.to_string()).unwrap_or_default()
         };
         for (own, expected) in [
             (
@@ -527,8 +527,8 @@ mod tests {
                 username: username.into(),
                 ..Default::default()
             };
-            let made = container(&pod(PodSpec::default()), &own, &image, &profiles(false));
-            made.err().map(|error| error.to_string()).unwrap_or_default()
+            let context = container(&pod(PodSpec::default()), &own, &image, &profiles(false));
+            context.err().map(|error| error.to_string()).unwrap_or_default()
         };
         for (wanted, uid, username, expected) in [
             (Some(1000), Some(0), "", ""),
@@ -566,10 +566,10 @@ mod tests {
                 "container has runAsNonRoot and runAsUser is an invalid user id",
             ),
         ] {
-            let said = judged(wanted, uid, username);
+            let message = judged(wanted, uid, username);
             assert!(
-                said.starts_with(expected) && said.is_empty() == expected.is_empty(),
-                "{said}"
+                message.starts_with(expected) && message.is_empty() == expected.is_empty(),
+                "{message}"
             );
         }
     }
@@ -580,10 +580,10 @@ mod tests {
             run_as_group: Some(7),
             ..Default::default()
         };
-        let made = context_for(&pod(PodSpec::default()), group);
+        let context = context_for(&pod(PodSpec::default()), group);
         let number = |value: Option<cri::Int64Value>| value.map(|value| value.value);
         assert_eq!(
-            (number(made.run_as_user), number(made.run_as_group)),
+            (number(context.run_as_user), number(context.run_as_group)),
             (Some(0), Some(7))
         );
         let context = PodSecurityContext {

@@ -143,8 +143,8 @@ impl SystemdClient {
 
     /// Calls a method that creates a job, and waits for the job to finish.
     fn run_job(&mut self, method: &str, arguments: &[DbusArgument<'_>]) -> Result<()> {
-        let answer = self.call(method, arguments)?.body_strings().unwrap_or_default();
-        let [job] = answer.as_slice() else {
+        let reply = self.call(method, arguments)?.body_strings().unwrap_or_default();
+        let [job] = reply.as_slice() else {
             return Err(Error::other(format!("{method}: systemd returned no job")));
         };
         loop {

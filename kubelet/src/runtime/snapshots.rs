@@ -107,7 +107,7 @@ impl CriClient {
     /// Creates the view `key` of an image unless it exists, and returns how to mount it.
     pub(crate) async fn view_image(&self, snapshotter: &str, key: &str, image: &str) -> anyhow::Result<SnapshotMount> {
         let existing = SnapshotRequest::new(snapshotter, key);
-        let answer: MountsResponse = match self.containerd(MOUNTS, existing.clone()).await {
+        let response: MountsResponse = match self.containerd(MOUNTS, existing.clone()).await {
             Err(error) if error.is_not_found() => {
                 let request = SnapshotRequest {
                     parent: self.chain_id(image).await?,
@@ -119,12 +119,12 @@ impl CriClient {
                         self.unpack(snapshotter, image).await?;
                         self.containerd(VIEW, request).await?
                     }
-                    answer => answer?,
+                    response => response?,
                 }
             }
-            answer => answer?,
+            response => response?,
         };
-        match <[SnapshotMount; 1]>::try_from(answer.mounts) {
+        match <[SnapshotMount; 1]>::try_from(response.mounts) {
             Ok([mount]) => Ok(mount),
             Err(_) => anyhow::bail!(
                 "snapshotter {snapshotter} needs several mounts: use containerd 2.1 or later, and no subPath"
@@ -151,8 +151,8 @@ impl CriClient {
     /// An imported image is unpacked only for the default snapshotter, which CRI may not use.
     async fn unpack(&self, snapshotter: &str, image: &str) -> anyhow::Result<()> {
         let name = image.to_owned();
-        let answer: GetImageResponse = self.containerd(GET_IMAGE, GetImageRequest { name }).await?;
-        let manifest = answer.image.and_then(|image| image.target).unwrap_or_default();
+        let response: GetImageResponse = self.containerd(GET_IMAGE, GetImageRequest { name }).await?;
+        let manifest = response.image.and_then(|image| image.target).unwrap_or_default();
         let mut command = tokio::process::Command::new("ctr");
         command.args(["--address", self.socket(), "--namespace", NAMESPACE]);
         command.args(["snapshots", "unpack", "--snapshotter", snapshotter, &manifest.digest]);

@@ -13,10 +13,10 @@ pub(crate) fn ensure_self_signed(root: &Path, node: &str, ip: std::net::IpAddr) 
         return Ok((certificate, key));
     }
     std::fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
-    let made = rcgen::generate_simple_self_signed([node.to_owned(), ip.to_string()])
+    let generated = rcgen::generate_simple_self_signed([node.to_owned(), ip.to_string()])
         .context("cannot generate a self-signed certificate")?;
-    write(&key, &made.signing_key.serialize_pem(), 0o600)?;
-    write(&certificate, &made.cert.pem(), 0o644)?;
+    write(&key, &generated.signing_key.serialize_pem(), 0o600)?;
+    write(&certificate, &generated.cert.pem(), 0o644)?;
     Ok((certificate, key))
 }
 

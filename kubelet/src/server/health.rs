@@ -23,17 +23,17 @@ const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Serves until `stop`. Pods run even if the port cannot be bound.
 pub(crate) async fn serve(address: SocketAddr, health: HealthChecks, stop: CancellationToken) {
-    let trouble = FailureLog::new(
+    let failure_log = FailureLog::new(
         "serve the kubelet's health on healthzPort",
         "free the port, or set healthzPort to another port, or to 0 to disable it",
     );
     loop {
         match TcpListener::bind(address).await {
             Ok(listener) => {
-                trouble.succeeded();
+                failure_log.succeeded();
                 return accept(listener, health, stop).await;
             }
-            Err(error) => trouble.failed(&format!("{address}: {error}")),
+            Err(error) => failure_log.failed(&format!("{address}: {error}")),
         }
         let pause = tokio::time::sleep(BIND_RETRY_INTERVAL);
         if stop.run_until_cancelled(pause).await.is_none() {
@@ -59,8 +59,8 @@ async fn accept(listener: TcpListener, health: HealthChecks, stop: CancellationT
         daemon::spawn(async move {
             let _slot = slot;
             let service = service_fn(|request: Request<Incoming>| {
-                let answer = health_response(&health, request.uri());
-                async { Ok::<_, Infallible>(answer) }
+                let response = health_response(&health, request.uri());
+                async { Ok::<_, Infallible>(response) }
             });
             let mut server = hyper::server::conn::http1::Builder::new();
             server
@@ -76,8 +76,8 @@ async fn accept(listener: TcpListener, health: HealthChecks, stop: CancellationT
 
 fn health_response(health: &HealthChecks, uri: &http::Uri) -> Response<Full<Bytes>> {
     let is_health = uri.path().split('/').nth(1) == Some("healthz");
-    let answer = is_health.then(|| health.respond(uri.path(), uri.query().unwrap_or_default()));
-    let (status, text) = answer
+    let response = is_health.then(|| health.respond(uri.path(), uri.query().unwrap_or_default()));
+    let (status, text) = response
         .flatten()
         .unwrap_or_else(|| (404, "404 page not found\n".to_owned()));
     let mut response = Response::new(Full::from(text));

@@ -51,16 +51,16 @@ impl Default for LogindPaths {
 }
 
 /// Watches logind forever on the calling thread, requesting a delay of `period`.
-pub(super) fn watch(place: &LogindPaths, period: Duration, news: &UnboundedSender<LogindEvent>) {
-    let trouble = FailureLog::new(
+pub(super) fn watch(paths: &LogindPaths, period: Duration, events: &UnboundedSender<LogindEvent>) {
+    let failure_log = FailureLog::new(
         "delay node shutdown for pods",
         "check that systemd-logind and D-Bus are running, or set shutdownGracePeriod to 0s",
     );
-    while !news.is_closed() {
+    while !events.is_closed() {
         let outcome =
-            DbusConnection::connect(&place.bus).and_then(|bus| listen(bus, &place.config, period, news, &trouble));
+            DbusConnection::connect(&paths.bus).and_then(|bus| listen(bus, &paths.config, period, events, &failure_log));
         if let Err(error) = outcome {
-            trouble.failed(&error);
+            failure_log.failed(&error);
         }
         std::thread::sleep(RECONNECT_INTERVAL);
     }
@@ -70,30 +70,30 @@ fn listen(
     mut bus: DbusConnection,
     config: &Path,
     period: Duration,
-    news: &UnboundedSender<LogindEvent>,
-    trouble: &FailureLog,
+    events: &UnboundedSender<LogindEvent>,
+    failure_log: &FailureLog,
 ) -> Result<()> {
     let rule = format!("type='signal',interface='{MANAGER}',member='PrepareForShutdown',path='{PATH}'");
     bus.add_match(&rule)?;
     let prolonged = raise_inhibit_delay(&mut bus, config, period);
-    let most = max_inhibit_delay(&mut bus)?;
+    let max_delay = max_inhibit_delay(&mut bus)?;
     let mut lock = inhibit(&mut bus)?;
     match prolonged {
-        Ok(()) if most >= period => trouble.succeeded(),
-        Ok(()) => trouble.failed(&format!(
+        Ok(()) if max_delay >= period => failure_log.succeeded(),
+        Ok(()) => failure_log.failed(&format!(
             "logind waits at most {} s, but shutdownGracePeriod is {} s: pods get less time, because a file that sorts after {DROP_IN_FILE} sets InhibitDelayMaxSec",
-            most.as_secs(),
+            max_delay.as_secs(),
             period.as_secs()
         )),
-        Err(error) => trouble.failed(&error),
+        Err(error) => failure_log.failed(&error),
     }
     // The receiver is dropped when the kubelet exits.
-    while news.send(LogindEvent::Waits { lock, most }).is_ok() {
+    while events.send(LogindEvent::Waits { lock, most: max_delay }).is_ok() {
         loop {
             let signal = bus.signal()?;
             match (signal.member.as_str(), signal.body_bool()) {
                 // A closed receiver is detected with the next lock.
-                ("PrepareForShutdown", Some(true)) => news.send(LogindEvent::Ends).unwrap_or_default(),
+                ("PrepareForShutdown", Some(true)) => events.send(LogindEvent::Ends).unwrap_or_default(),
                 // The shutdown was cancelled.
                 ("PrepareForShutdown", Some(false)) => break,
                 _ => {}
@@ -113,8 +113,8 @@ fn inhibit(bus: &mut DbusConnection) -> Result<OwnedFd> {
 fn max_inhibit_delay(bus: &mut DbusConnection) -> Result<Duration> {
     let call = [LOGIND, PATH, "org.freedesktop.DBus.Properties", "Get"];
     let arguments = [MANAGER, "InhibitDelayMaxUSec"].map(DbusArgument::Text);
-    let (answer, _) = bus.call(DbusMessage::call(call, &arguments))?;
-    let delay = answer
+    let (reply, _) = bus.call(DbusMessage::call(call, &arguments))?;
+    let delay = reply
         .body_u64_variant()
         .ok_or_else(|| Error::other("logind did not return InhibitDelayMaxUSec"))?;
     Ok(Duration::from_micros(delay))

@@ -36,19 +36,19 @@ pub(crate) struct ShutdownManager {
 
 impl ShutdownManager {
     /// Handles logind's events forever.
-    pub(crate) async fn run(self, place: LogindPaths) {
+    pub(crate) async fn run(self, paths: LogindPaths) {
         let whole = Duration::from_secs(self.periods.values().sum());
-        let (sender, mut news) = mpsc::unbounded_channel();
+        let (sender, mut events) = mpsc::unbounded_channel();
         let thread = std::thread::Builder::new().name("logind".into());
-        if let Err(error) = thread.spawn(move || logind::watch(&place, whole, &sender)) {
+        if let Err(error) = thread.spawn(move || logind::watch(&paths, whole, &sender)) {
             tracing::error!(%error, "cannot start the thread that watches for node shutdown");
             return;
         }
         let mut waiting = None;
-        while let Some(heard) = news.recv().await {
-            match heard {
-                LogindEvent::Waits { lock, most } => {
-                    waiting = Some((lock, most));
+        while let Some(event) = events.recv().await {
+            match event {
+                LogindEvent::Waits { lock, most: max_delay } => {
+                    waiting = Some((lock, max_delay));
                     self.ends.send_replace(false);
                     // After a cancelled shutdown, static pods can start again.
                     self.pods.uids().iter().for_each(|uid| self.pods.wake(uid));
@@ -56,8 +56,8 @@ impl ShutdownManager {
                 LogindEvent::Ends => {
                     tracing::info!("the node is shutting down; terminating its pods");
                     self.ends.send_replace(true);
-                    let most = waiting.as_ref().map_or(whole, |(_, most)| *most);
-                    self.terminate_all(most).await;
+                    let max_delay = waiting.as_ref().map_or(whole, |(_, max_delay)| *max_delay);
+                    self.terminate_all(max_delay).await;
                     // Closing the lock lets the shutdown proceed.
                     drop(waiting.take());
                 }
@@ -66,20 +66,20 @@ impl ShutdownManager {
     }
 
     /// Terminates all pods within logind's maximum delay.
-    async fn terminate_all(&self, most: Duration) {
+    async fn terminate_all(&self, max_delay: Duration) {
         let metrics = &self.metrics;
         let now = || Timestamp::now().as_millisecond() as f64 / 1e3;
         metrics.shutdown_start.set(now());
         let pods = self.admitted.list();
-        for group in plan::plan(&plan::scale_to_fit(&self.periods, most.as_secs()), &pods) {
+        for group in plan::plan(&plan::scale_to_fit(&self.periods, max_delay.as_secs()), &pods) {
             self.terminate_group(&group).await;
         }
-        let told = async {
+        let flushed = async {
             while self.statuses.pending() > 0 {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        if tokio::time::timeout(STATUS_FLUSH_TIMEOUT, told).await.is_err() {
+        if tokio::time::timeout(STATUS_FLUSH_TIMEOUT, flushed).await.is_err() {
             tracing::warn!("timed out reporting the final pod statuses to the API server");
         }
         metrics.shutdown_end.set(now());

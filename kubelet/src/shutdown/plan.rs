@@ -16,11 +16,11 @@ pub(crate) fn periods(whole: u64, critical: u64) -> ShutdownPeriods {
     }
 }
 
-/// Scales the periods down proportionally if their sum exceeds `most`.
-pub(crate) fn scale_to_fit(periods: &ShutdownPeriods, most: u64) -> ShutdownPeriods {
+/// Scales the periods down proportionally if their sum exceeds `max_delay`.
+pub(crate) fn scale_to_fit(periods: &ShutdownPeriods, max_delay: u64) -> ShutdownPeriods {
     let whole: u64 = periods.values().sum();
-    let fitted = |period: u64| match whole > most {
-        true => period.saturating_mul(most) / whole,
+    let fitted = |period: u64| match whole > max_delay {
+        true => period.saturating_mul(max_delay) / whole,
         false => period,
     };
     periods
@@ -61,9 +61,9 @@ mod tests {
     #[test]
     fn shorter_delay_scales_every_period() {
         let periods = periods(60, 20);
-        for (most, expected) in [(90, [40, 20]), (60, [40, 20]), (30, [20, 10]), (0, [0, 0])] {
-            let fitted: Vec<u64> = scale_to_fit(&periods, most).into_values().collect();
-            assert_eq!(fitted, expected, "{most} s");
+        for (max_delay, expected) in [(90, [40, 20]), (60, [40, 20]), (30, [20, 10]), (0, [0, 0])] {
+            let fitted: Vec<u64> = scale_to_fit(&periods, max_delay).into_values().collect();
+            assert_eq!(fitted, expected, "{max_delay} s");
         }
     }
 

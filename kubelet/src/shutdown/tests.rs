@@ -33,16 +33,16 @@ fn delay(config: &Path) -> Result<u64> {
 fn serve(stream: UnixStream, config: &Path, locks: &std::sync::mpsc::Sender<UnixStream>) -> Result<()> {
     let mut reader = BufReader::new(stream.try_clone()?);
     let mut writer = stream;
-    for answer in ["OK 0123", "AGREE_UNIX_FD"] {
+    for reply in ["OK 0123", "AGREE_UNIX_FD"] {
         let mut line = String::new();
         reader.read_line(&mut line)?;
-        writer.write_all(format!("{answer}\r\n").as_bytes())?;
+        writer.write_all(format!("{reply}\r\n").as_bytes())?;
     }
     let mut line = String::new();
     reader.read_line(&mut line)?;
     assert_eq!(line, "BEGIN\r\n");
     let mut serial = 0;
-    let mut given = 0;
+    let mut locks_issued = 0;
     loop {
         let mut bytes = vec![0; FIXED_HEADER_LEN];
         if reader.read_exact(&mut bytes).is_err() {
@@ -54,7 +54,7 @@ fn serve(stream: UnixStream, config: &Path, locks: &std::sync::mpsc::Sender<Unix
         bytes.extend(rest);
         let call = DbusMessage::decode(&bytes).unwrap_or_default();
         serial += 1;
-        let mut answer = DbusMessage {
+        let mut reply = DbusMessage {
             kind: DbusMessageType::Return,
             serial,
             reply_to: call.serial,
@@ -64,20 +64,20 @@ fn serve(stream: UnixStream, config: &Path, locks: &std::sync::mpsc::Sender<Unix
         match call.member.as_str() {
             "Get" => {
                 let micros = delay(config)? * 1_000_000;
-                answer.signature = "v".into();
-                answer.body = [&[1, b't', 0, 0, 0, 0, 0, 0], &micros.to_le_bytes()[..]].concat();
+                reply.signature = "v".into();
+                reply.body = [&[1, b't', 0, 0, 0, 0, 0, 0], &micros.to_le_bytes()[..]].concat();
             }
             "Inhibit" => {
                 let (ours, theirs) = UnixStream::pair()?;
                 let _ = locks.send(ours);
                 lock = Some(theirs.into());
-                answer.signature = "h".into();
-                answer.body = vec![0; 4];
-                answer.descriptors = 1;
+                reply.signature = "h".into();
+                reply.body = vec![0; 4];
+                reply.descriptors = 1;
             }
             _ => {}
         }
-        let bytes = answer.encode();
+        let bytes = reply.encode();
         let descriptors: Vec<i32> = lock.iter().map(|lock| lock.as_raw_fd()).collect();
         let rights = [ControlMessage::ScmRights(&descriptors)];
         let control = if descriptors.is_empty() { &[][..] } else { &rights[..] };
@@ -88,8 +88,8 @@ fn serve(stream: UnixStream, config: &Path, locks: &std::sync::mpsc::Sender<Unix
             MsgFlags::empty(),
             None,
         )?;
-        if lock.is_some() && given == 0 {
-            given += 1;
+        if lock.is_some() && locks_issued == 0 {
+            locks_issued += 1;
             for ends in [true, false] {
                 serial += 1;
                 let signal = DbusMessage {
@@ -118,24 +118,24 @@ struct FakeLogind {
 impl FakeLogind {
     fn start(files: &[(&str, u64)], period: u64) -> anyhow::Result<Self> {
         let directory = tempfile::tempdir()?;
-        let place = LogindPaths {
+        let paths = LogindPaths {
             bus: directory.path().join("bus"),
             config: directory.path().join("logind.conf.d"),
         };
-        std::fs::create_dir(&place.config)?;
+        std::fs::create_dir(&paths.config)?;
         for (name, seconds) in files {
             std::fs::write(
-                place.config.join(name),
+                paths.config.join(name),
                 format!("[Login]\nInhibitDelayMaxSec={seconds}\n"),
             )?;
         }
-        let listener = UnixListener::bind(&place.bus)?;
-        let (given, locks) = std::sync::mpsc::channel();
-        let config = place.config.clone();
-        std::thread::spawn(move || serve(listener.accept()?.0, &config, &given));
-        let (sender, news) = mpsc::unbounded_channel();
-        std::thread::spawn(move || watch(&place, Duration::from_secs(period), &sender));
-        Ok(Self { directory, locks, news })
+        let listener = UnixListener::bind(&paths.bus)?;
+        let (lock_sender, locks) = std::sync::mpsc::channel();
+        let config = paths.config.clone();
+        std::thread::spawn(move || serve(listener.accept()?.0, &config, &lock_sender));
+        let (sender, events) = mpsc::unbounded_channel();
+        std::thread::spawn(move || watch(&paths, Duration::from_secs(period), &sender));
+        Ok(Self { directory, locks, news: events })
     }
 
     async fn next(&mut self) -> anyhow::Result<LogindEvent> {
@@ -147,10 +147,10 @@ impl FakeLogind {
 #[tokio::test]
 async fn logind_waits_until_the_lock_is_closed() -> anyhow::Result<()> {
     let mut machine = FakeLogind::start(&[], 30)?;
-    let LogindEvent::Waits { lock, most } = machine.next().await? else {
+    let LogindEvent::Waits { lock, most: max_delay } = machine.next().await? else {
         anyhow::bail!("no lock")
     };
-    assert_eq!(most.as_secs(), 30);
+    assert_eq!(max_delay.as_secs(), 30);
     assert!(matches!(machine.next().await?, LogindEvent::Ends));
     let mut other_end = machine.locks.recv()?;
     drop(lock);
@@ -173,10 +173,10 @@ async fn later_drop_in_can_shorten_the_delay() -> anyhow::Result<()> {
         ("with the last word", &[("zzz.conf", 10)], 10),
     ] {
         let mut machine = FakeLogind::start(files, 60)?;
-        let LogindEvent::Waits { most, .. } = machine.next().await? else {
+        let LogindEvent::Waits { most: max_delay, .. } = machine.next().await? else {
             anyhow::bail!("no lock")
         };
-        assert_eq!(most.as_secs(), expected, "{what}");
+        assert_eq!(max_delay.as_secs(), expected, "{what}");
         assert!(machine.directory.path().join("logind.conf.d/zz-kubelet.conf").exists());
     }
     Ok(())

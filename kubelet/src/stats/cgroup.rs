@@ -390,9 +390,9 @@ pub(super) mod tests {
                 .join("\n"),
         };
         for (controller, file, text) in files {
-            let place = directory.join(controller).join(path.trim_start_matches('/'));
-            std::fs::create_dir_all(&place)?;
-            std::fs::write(place.join(file), text)?;
+            let volume_path = directory.join(controller).join(path.trim_start_matches('/'));
+            std::fs::create_dir_all(&volume_path)?;
+            std::fs::write(volume_path.join(file), text)?;
         }
         Ok(CgroupManager::from_mounts(&mounts, Path::new("/")))
     }

@@ -96,7 +96,7 @@ impl DiskUsageCache {
     }
 
     fn is_due(&self, uid: &str, now: Timestamp) -> bool {
-        self.found.lock().get(uid).is_none_or(|known| known.due <= now)
+        self.found.lock().get(uid).is_none_or(|measurement| measurement.due <= now)
     }
 
     /// Measures each pod every `period` until `stop`.
@@ -138,7 +138,7 @@ impl DiskUsageCache {
     async fn ask_external(
         &self,
         pod: &Pod,
-        places: &VolumePaths,
+        volume_paths: &VolumePaths,
         reported: &mut ReportedVolumeUsage,
     ) -> anyhow::Result<()> {
         for volume in pod
@@ -147,15 +147,15 @@ impl DiskUsageCache {
             .and_then(|spec| spec.volumes.as_deref())
             .unwrap_or_default()
         {
-            let Some(place) = places.get(&volume.name) else {
+            let Some(path) = volume_paths.get(&volume.name) else {
                 continue;
             };
-            let mut usage = self.volumes.csi().usage(place).await;
+            let mut usage = self.volumes.csi().usage(path).await;
             let source = PodVolumeSource::classify(pod, volume);
             if usage.is_none() && matches!(source, PodVolumeSource::Claim { .. } | PodVolumeSource::Nfs(_)) {
                 usage = self
                     .volumes
-                    .file_system_usage(place)
+                    .file_system_usage(path)
                     .await
                     .with_context(|| format!("volume {}", volume.name))?;
             }
@@ -184,29 +184,29 @@ impl DiskUsageCache {
 
     pub async fn measure_pod(&self, pod: &Arc<Pod>, period: SignedDuration) {
         let uid = pod.metadata.uid.clone().unwrap_or_default();
-        let places = self.volumes.paths(&uid);
+        let volume_paths = self.volumes.paths(&uid);
         let log_root = self.log_root.clone();
         let measured = pod.clone();
-        let mut told = ReportedVolumeUsage::new();
-        let outcome = tokio::time::timeout(EXTERNAL_TIMEOUT, self.ask_external(pod, &places, &mut told)).await;
+        let mut reported = ReportedVolumeUsage::new();
+        let outcome = tokio::time::timeout(EXTERNAL_TIMEOUT, self.ask_external(pod, &volume_paths, &mut reported)).await;
         self.record_outcome(pod, outcome.context("timed out").flatten());
-        let begun = monotonic_now();
-        let given = [HOSTS_FILE, TERMINATION_LOG_DIR].map(|name| self.volumes.pod_directory(&uid).join(name));
+        let started = monotonic_now();
+        let kubelet_files = [HOSTS_FILE, TERMINATION_LOG_DIR].map(|name| self.volumes.pod_directory(&uid).join(name));
         let found = on_own_thread(move || {
-            let (volumes, logs) = measure(&measured, &places, &told, &log_root);
-            (volumes, logs, given.iter().map(|path| dir_usage::measure(path)).sum())
+            let (volumes, logs) = measure(&measured, &volume_paths, &reported, &log_root);
+            (volumes, logs, kubelet_files.iter().map(|path| dir_usage::measure(path)).sum())
         });
-        let Ok((volumes, logs, given)) = found.await else {
+        let Ok((volumes, logs, kubelet_files)) = found.await else {
             return;
         };
         let now = monotonic_now();
-        let pause = period.max(now.duration_since(begun).saturating_mul(MEASURE_BACKOFF_FACTOR));
+        let pause = period.max(now.duration_since(started).saturating_mul(MEASURE_BACKOFF_FACTOR));
         let found = PodDiskUsage {
             at: Timestamp::now(),
             due: now.checked_add(pause).unwrap_or(Timestamp::MAX),
             volumes,
             logs,
-            given,
+            given: kubelet_files,
         };
         self.found.lock().insert(uid, Arc::new(found));
     }
@@ -217,8 +217,8 @@ type ReportedVolumeUsage = BTreeMap<String, (Space, DiskUsage)>;
 
 fn measure(
     pod: &Pod,
-    places: &VolumePaths,
-    told: &ReportedVolumeUsage,
+    volume_paths: &VolumePaths,
+    reported: &ReportedVolumeUsage,
     log_root: &Path,
 ) -> (Vec<PodVolumeUsage>, BTreeMap<String, DiskUsage>) {
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
@@ -230,10 +230,10 @@ fn measure(
         };
         // Any other path may be on a mount that hangs.
         let (space, taken) = if matches!(source, PodVolumeSource::EmptyDir(_) | PodVolumeSource::Files(_)) {
-            let place = places.get(&volume.name)?;
-            (Space::read(place).ok()?, dir_usage::measure(place))
+            let path = volume_paths.get(&volume.name)?;
+            (Space::read(path).ok()?, dir_usage::measure(path))
         } else {
-            *told.get(&volume.name)?
+            *reported.get(&volume.name)?
         };
         Some(PodVolumeUsage {
             name: volume.name.clone(),
@@ -270,19 +270,19 @@ mod tests {
                 {"name": "scratch", "emptyDir": {}}, {"name": "fast", "emptyDir": {"medium": "Memory"}},
                 {"name": "host", "hostPath": {"path": "/"}}, {"name": "data", "ephemeral": {}},
                 {"name": "named", "persistentVolumeClaim": {"claimName": "claim"}}, {"name": "not yet there", "emptyDir": {}}]}}))?;
-        let mut places = VolumePaths::new();
+        let mut volume_paths = VolumePaths::new();
         for name in ["scratch", "fast", "host", "data", "named"] {
-            let place = directory.path().join(name);
-            std::fs::create_dir(&place)?;
-            std::fs::write(place.join("file"), [1; 10_000])?;
-            places.insert(name.to_owned(), place);
+            let path = directory.path().join(name);
+            std::fs::create_dir(&path)?;
+            std::fs::write(path.join("file"), [1; 10_000])?;
+            volume_paths.insert(name.to_owned(), path);
         }
         let logs = directory.path().join("logs/n_p_u/c");
         std::fs::create_dir_all(&logs)?;
         std::fs::write(logs.join("0.log"), [1; 5000])?;
         let (volumes, logs) = measure(
             &pod,
-            &places,
+            &volume_paths,
             &["data", "named"]
                 .map(|name| (name.to_owned(), Default::default()))
                 .into(),

@@ -55,7 +55,7 @@ impl MachineStats {
             swap: (memory.get("SwapTotal") * 1024, memory.get("SwapFree") * 1024),
             tasks: tasks(),
             interfaces: network::interfaces("self"),
-            file_systems: file_systems(&text("/proc/self/mountinfo"), |place| Space::read(place).ok()),
+            file_systems: file_systems(&text("/proc/self/mountinfo"), |mount_point| Space::read(mount_point).ok()),
             devices: devices(&text("/proc/partitions")),
         }
     }
@@ -74,11 +74,11 @@ pub(crate) fn memory() -> (u64, u64) {
 pub(crate) fn tasks() -> (u64, u64) {
     let text = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let number = |path: &str| text(path).trim().parse::<u64>().unwrap_or(u64::MAX);
-    let most = number("/proc/sys/kernel/pid_max").min(number("/proc/sys/kernel/threads-max"));
+    let max_pids = number("/proc/sys/kernel/pid_max").min(number("/proc/sys/kernel/threads-max"));
     // In `0.00 0.01 0.05 1/234 5678`, the fraction is running/total.
     let load = text("/proc/loadavg");
     let now = load.split(['/', ' ']).nth(4).and_then(|text| text.parse().ok());
-    (most, now.unwrap_or(0))
+    (max_pids, now.unwrap_or(0))
 }
 
 fn cpu(stat: &str) -> CgroupCpuUsage {
@@ -137,17 +137,17 @@ fn file_systems(mountinfo: &str, space: impl Fn(&Path) -> Option<Space>) -> Vec<
         let Some((head, tail)) = line.split_once(" - ") else {
             continue;
         };
-        let place = head.split(' ').nth(4);
+        let mount_point = head.split(' ').nth(4);
         let device = tail.split(' ').nth(1);
-        let (Some(place), Some(device)) = (place, device.filter(|device| device.starts_with("/dev/"))) else {
+        let (Some(mount_point), Some(device)) = (mount_point, device.filter(|device| device.starts_with("/dev/"))) else {
             continue;
         };
-        if found.iter().any(|known| known.device == device) {
+        if found.iter().any(|listed| listed.device == device) {
             continue;
         }
-        found.extend(space(Path::new(place)).map(|space| MountedFsStats {
+        found.extend(space(Path::new(mount_point)).map(|space| MountedFsStats {
             device: device.to_owned(),
-            place: place.into(),
+            place: mount_point.into(),
             space,
         }));
     }

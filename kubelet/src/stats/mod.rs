@@ -146,36 +146,36 @@ impl StatsProvider {
         let cgroups = self.cgroups.clone();
         let socket = self.runtime.socket().to_owned();
         let read = move || {
-            let mut figures = StatsSnapshot {
+            let mut snapshot = StatsSnapshot {
                 at: Timestamp::now(),
                 machine: MachineStats::read(&cgroups),
                 ..Default::default()
             };
-            figures.system = system::system_containers(&cgroups, &socket, figures.machine.booted);
-            figures.pods = collect_pod_stats(&cgroups, &sandboxes, &containers, detail);
-            figures
+            snapshot.system = system::system_containers(&cgroups, &socket, snapshot.machine.booted);
+            snapshot.pods = collect_pod_stats(&cgroups, &sandboxes, &containers, detail);
+            snapshot
         };
-        let mut figures = match tokio::task::spawn_blocking(read).await {
-            Ok(figures) => figures,
+        let mut snapshot = match tokio::task::spawn_blocking(read).await {
+            Ok(snapshot) => snapshot,
             // Only on a panic or at shutdown.
             Err(error) => std::panic::resume_unwind(Box::new(error.to_string())),
         };
         let is_seen = |container: &ContainerStatsSnapshot| container.group.usage.cpu.is_some();
-        let all_seen = figures.pods.iter().flat_map(|pod| &pod.containers).all(is_seen);
+        let all_seen = snapshot.pods.iter().flat_map(|pod| &pod.containers).all(is_seen);
         if detail == StatsDetail::All || !all_seen {
-            let stats = runtime::container_stats(&self.runtime, &figures.pods, timeout).await;
-            runtime::merge_runtime_stats(&mut figures.pods, &stats);
-            self.layers.complete(&mut figures.pods);
+            let stats = runtime::container_stats(&self.runtime, &snapshot.pods, timeout).await;
+            runtime::merge_runtime_stats(&mut snapshot.pods, &stats);
+            self.layers.complete(&mut snapshot.pods);
         }
-        fill_from_spec(&self.admitted, &mut figures.pods);
+        fill_from_spec(&self.admitted, &mut snapshot.pods);
         if detail == StatsDetail::All {
-            figures.images = runtime::image_store(&self.runtime, &self.root, &figures.pods).await;
-            for pod in &mut figures.pods {
+            snapshot.images = runtime::image_store(&self.runtime, &self.root, &snapshot.pods).await;
+            for pod in &mut snapshot.pods {
                 pod.on_disk = self.disks.get(&pod.uid);
             }
         }
-        figures.record_rates(&self.rates);
-        Ok(figures)
+        snapshot.record_rates(&self.rates);
+        Ok(snapshot)
     }
 }
 

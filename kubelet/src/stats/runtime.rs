@@ -23,11 +23,11 @@ pub struct LayerSizes(Mutex<HashMap<String, DiskUsage>>);
 impl LayerSizes {
     /// Fills in the sizes that the runtime did not report, and remembers the others.
     pub(super) fn complete(&self, pods: &mut [PodStatsSnapshot]) {
-        let mut known = self.0.lock();
-        let previous = std::mem::take(&mut *known);
+        let mut layers = self.0.lock();
+        let previous = std::mem::take(&mut *layers);
         for container in pods.iter_mut().flat_map(|pod| &mut pod.containers) {
             container.layer = container.layer.or_else(|| previous.get(&container.id).copied());
-            known.extend(container.layer.map(|layer| (container.id.clone(), layer)));
+            layers.extend(container.layer.map(|layer| (container.id.clone(), layer)));
         }
     }
 }
@@ -96,11 +96,11 @@ pub(crate) fn on_different_file_systems(one: &Path, other: &Path) -> bool {
 
 /// `None` if the runtime or the file system does not report it.
 pub(super) async fn image_store(runtime: &CriClient, root: &Path, pods: &[PodStatsSnapshot]) -> Option<ImageFsStats> {
-    let answer = runtime.image_fs().await.ok()?;
-    let images = answer.image_filesystems.first()?;
-    let place = Path::new(&images.fs_id.as_ref()?.mountpoint);
+    let response = runtime.image_fs().await.ok()?;
+    let images = response.image_filesystems.first()?;
+    let mount_point = Path::new(&images.fs_id.as_ref()?.mountpoint);
     Some(ImageFsStats {
-        space: Space::read(place).ok()?,
+        space: Space::read(mount_point).ok()?,
         images: DiskUsage {
             bytes: value(&images.used_bytes),
             inodes: value(&images.inodes_used),
@@ -110,7 +110,7 @@ pub(super) async fn image_store(runtime: &CriClient, root: &Path, pods: &[PodSta
             .flat_map(|pod| &pod.containers)
             .filter_map(|container| container.layer)
             .sum(),
-        is_dedicated: on_different_file_systems(place, root),
+        is_dedicated: on_different_file_systems(mount_point, root),
     })
 }
 

@@ -66,14 +66,14 @@ fn process_start_time(stat: &str, booted: Timestamp) -> Timestamp {
 /// The PID listening on the runtime's socket. Cached, because the runtime logs an error for each empty connection.
 fn runtime_process(socket: &str) -> Option<u32> {
     static CACHED_PID: Mutex<Option<u32>> = Mutex::new(None);
-    let mut known = CACHED_PID.lock();
-    if let Some(process) = known.filter(|process| Path::new(&format!("/proc/{process}")).exists()) {
+    let mut cached_pid = CACHED_PID.lock();
+    if let Some(process) = cached_pid.filter(|process| Path::new(&format!("/proc/{process}")).exists()) {
         return Some(process);
     }
     let peer = UnixStream::connect(socket).ok()?;
     let credentials = getsockopt(&peer, PeerCredentials).ok()?;
-    *known = u32::try_from(credentials.pid()).ok();
-    *known
+    *cached_pid = u32::try_from(credentials.pid()).ok();
+    *cached_pid
 }
 
 #[cfg(test)]

@@ -50,7 +50,7 @@ pub async fn exec(containers: &StreamDeps, mut input: Streaming<ExecInput>) -> R
 ///
 /// If the container is not running or the runtime rejects the request.
 pub async fn attach(containers: &StreamDeps, mut input: Streaming<ExecInput>) -> Result<Replies, Status> {
-    let (open, asked) = read_open_message(&mut input).await?;
+    let (open, request) = read_open_message(&mut input).await?;
     let container: ContainerRef = open.container.unwrap_or_default();
     let running = running_container(containers, &container).await?;
     let definition = container_spec(&containers.pods, &container);
@@ -58,8 +58,8 @@ pub async fn attach(containers: &StreamDeps, mut input: Streaming<ExecInput>) ->
     let tty = definition.as_ref().is_some_and(|container| container.tty == Some(true));
     let options = StreamOptions {
         tty,
-        stderr: asked.stderr && !tty,
-        ..asked
+        stderr: request.stderr && !tty,
+        ..request
     };
     let request = cri::AttachRequest {
         container_id: running.id.clone(),

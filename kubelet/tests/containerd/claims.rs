@@ -88,8 +88,8 @@ async fn answer(request: Request<Incoming>, calls: &DraCallLog) -> Response<Body
         return tonic::server::Grpc::new(codec).server_streaming(service, request).await;
     }
     if path == newest.prepare {
-        let prepare = |asked: NodePrepareResourcesRequest| {
-            note("prepare", &asked.claims);
+        let prepare = |message: NodePrepareResourcesRequest| {
+            note("prepare", &message.claims);
             let device = |name: &str| Device {
                 request_names: vec![name.to_owned()],
                 pool_name: "node".into(),
@@ -101,7 +101,7 @@ async fn answer(request: Request<Incoming>, calls: &DraCallLog) -> Response<Body
                 devices: vec![device("one"), device("other")],
                 error: String::new(),
             };
-            let claims = asked.claims.into_iter().map(|claim| (claim.uid, prepared.clone()));
+            let claims = message.claims.into_iter().map(|claim| (claim.uid, prepared.clone()));
             Ok(NodePrepareResourcesResponse {
                 claims: claims.collect(),
             })
@@ -109,9 +109,9 @@ async fn answer(request: Request<Incoming>, calls: &DraCallLog) -> Response<Body
         return unary(request, prepare).await;
     }
     if path == newest.unprepare {
-        let unprepare = |asked: NodeUnprepareResourcesRequest| {
-            note("unprepare", &asked.claims);
-            let claims = asked
+        let unprepare = |message: NodeUnprepareResourcesRequest| {
+            note("unprepare", &message.claims);
+            let claims = message
                 .claims
                 .into_iter()
                 .map(|claim| (claim.uid, NodeUnprepareResourceResponse::default()));

@@ -68,47 +68,47 @@ impl FakeCsiDriver {
         failure.map_or(Ok(()), |(_, code)| Err(Status::new(code, "injected")))
     }
 
-    fn stage(&mut self, asked: NodeStageVolumeRequest) -> Result<NodeStageVolumeResponse, Status> {
-        let path = Path::new(&asked.staging_target_path);
+    fn stage(&mut self, request: NodeStageVolumeRequest) -> Result<NodeStageVolumeResponse, Status> {
+        let path = Path::new(&request.staging_target_path);
         self.require(
             method::NODE_STAGE_VOLUME,
             &[
-                (!asked.volume_id.is_empty(), "volume_id is required"),
+                (!request.volume_id.is_empty(), "volume_id is required"),
                 (path.is_absolute() && path.is_dir(), "staging_target_path is a folder"),
                 (
                     path.with_file_name("vol_data.json").exists(),
                     "upstream's kubelet could unstage the volume",
                 ),
                 (
-                    is_valid_capability(asked.volume_capability.as_ref()),
+                    is_valid_capability(request.volume_capability.as_ref()),
                     "volume_capability is required",
                 ),
             ],
         )?;
-        self.staged.insert((asked.volume_id, asked.staging_target_path));
+        self.staged.insert((request.volume_id, request.staging_target_path));
         Ok(NodeStageVolumeResponse {})
     }
 
-    fn publish(&mut self, asked: NodePublishVolumeRequest) -> Result<NodePublishVolumeResponse, Status> {
-        let path = Path::new(&asked.target_path);
-        let is_ephemeral = asked
+    fn publish(&mut self, request: NodePublishVolumeRequest) -> Result<NodePublishVolumeResponse, Status> {
+        let path = Path::new(&request.target_path);
+        let is_ephemeral = request
             .volume_context
             .get("csi.storage.k8s.io/ephemeral")
             .map(String::as_str)
             == Some("true");
         let is_staged = self
             .staged
-            .contains(&(asked.volume_id.clone(), asked.staging_target_path.clone()));
+            .contains(&(request.volume_id.clone(), request.staging_target_path.clone()));
         self.require(
             method::NODE_PUBLISH_VOLUME,
             &[
-                (!asked.volume_id.is_empty(), "volume_id is required"),
+                (!request.volume_id.is_empty(), "volume_id is required"),
                 (
                     path.parent().is_some_and(Path::is_dir),
                     "the folder of target_path exists",
                 ),
                 (
-                    is_valid_capability(asked.volume_capability.as_ref()),
+                    is_valid_capability(request.volume_capability.as_ref()),
                     "volume_capability is required",
                 ),
                 (
@@ -117,71 +117,71 @@ impl FakeCsiDriver {
                 ),
             ],
         )?;
-        if asked
+        if request
             .volume_capability
             .is_some_and(|capability| matches!(capability.access_type, Some(AccessType::Block(_))))
         {
             use nix::sys::stat::{Mode, SFlag, makedev, mknod};
             mknod(path, SFlag::S_IFBLK, Mode::S_IRUSR, makedev(7, 0)).map_err(std::io::Error::from)?;
-            self.published.insert(asked.target_path, asked.volume_id);
+            self.published.insert(request.target_path, request.volume_id);
             return Ok(NodePublishVolumeResponse {});
         }
         std::fs::create_dir_all(path)?;
-        let reader = asked
+        let reader = request
             .volume_context
             .get("csi.storage.k8s.io/pod.name")
             .cloned()
             .unwrap_or_default();
-        let password = asked.secrets.get("password").cloned().unwrap_or_default();
-        let size = asked.volume_context.get("size").cloned().unwrap_or_default();
+        let password = request.secrets.get("password").cloned().unwrap_or_default();
+        let size = request.volume_context.get("size").cloned().unwrap_or_default();
         std::fs::write(path.join("text"), format!("{size}{password} for {reader}"))?;
-        self.published.insert(asked.target_path, asked.volume_id);
+        self.published.insert(request.target_path, request.volume_id);
         Ok(NodePublishVolumeResponse {})
     }
 
-    fn unpublish(&mut self, asked: NodeUnpublishVolumeRequest) -> Result<NodeUnpublishVolumeResponse, Status> {
-        let pod = asked.target_path.split("/volumes/").next().unwrap_or_default();
+    fn unpublish(&mut self, request: NodeUnpublishVolumeRequest) -> Result<NodeUnpublishVolumeResponse, Status> {
+        let pod = request.target_path.split("/volumes/").next().unwrap_or_default();
         let mounts = std::fs::read_to_string("/proc/self/mountinfo")?;
         let is_bound = mounts.contains(&format!("{pod}/volume-subpaths/"));
         self.require(
             method::NODE_UNPUBLISH_VOLUME,
             &[
-                (!asked.volume_id.is_empty(), "volume_id is required"),
+                (!request.volume_id.is_empty(), "volume_id is required"),
                 (!is_bound, "no part of it is mounted elsewhere"),
             ],
         )?;
-        if self.published.remove(&asked.target_path).is_some() {
-            match Path::new(&asked.target_path).is_dir() {
-                true => std::fs::remove_dir_all(&asked.target_path)?,
-                false => std::fs::remove_file(&asked.target_path)?,
+        if self.published.remove(&request.target_path).is_some() {
+            match Path::new(&request.target_path).is_dir() {
+                true => std::fs::remove_dir_all(&request.target_path)?,
+                false => std::fs::remove_file(&request.target_path)?,
             }
         }
         Ok(NodeUnpublishVolumeResponse {})
     }
 
-    fn expand(&mut self, asked: NodeExpandVolumeRequest) -> Result<NodeExpandVolumeResponse, Status> {
-        let is_there = self.published.get(&asked.volume_path) == Some(&asked.volume_id);
+    fn expand(&mut self, request: NodeExpandVolumeRequest) -> Result<NodeExpandVolumeResponse, Status> {
+        let is_there = self.published.get(&request.volume_path) == Some(&request.volume_id);
         let is_staged = self
             .staged
-            .contains(&(asked.volume_id.clone(), asked.staging_target_path));
+            .contains(&(request.volume_id.clone(), request.staging_target_path));
         self.require(
             method::NODE_EXPAND_VOLUME,
             &[
                 (is_there, "volume_path is where the volume is published"),
                 (is_staged, "staging_target_path is where it was staged"),
                 (
-                    is_valid_capability(asked.volume_capability.as_ref()),
+                    is_valid_capability(request.volume_capability.as_ref()),
                     "volume_capability tells how",
                 ),
             ],
         )?;
-        let size = asked.capacity_range.map_or(0, |size| size.required_bytes);
-        self.sizes.insert(asked.volume_id, size);
+        let size = request.capacity_range.map_or(0, |size| size.required_bytes);
+        self.sizes.insert(request.volume_id, size);
         Ok(NodeExpandVolumeResponse { capacity_bytes: size })
     }
 
-    fn stats(&mut self, asked: &NodeGetVolumeStatsRequest) -> Result<NodeGetVolumeStatsResponse, Status> {
-        let is_there = self.published.get(&asked.volume_path) == Some(&asked.volume_id);
+    fn stats(&mut self, request: &NodeGetVolumeStatsRequest) -> Result<NodeGetVolumeStatsResponse, Status> {
+        let is_there = self.published.get(&request.volume_path) == Some(&request.volume_id);
         self.require(
             method::NODE_GET_VOLUME_STATS,
             &[(is_there, "volume_path is where the volume is published")],
@@ -195,13 +195,13 @@ impl FakeCsiDriver {
         Ok(NodeGetVolumeStatsResponse { usage: vec![usage] })
     }
 
-    fn unstage(&mut self, asked: NodeUnstageVolumeRequest) -> Result<NodeUnstageVolumeResponse, Status> {
-        let is_used = self.published.values().any(|volume| *volume == asked.volume_id);
+    fn unstage(&mut self, request: NodeUnstageVolumeRequest) -> Result<NodeUnstageVolumeResponse, Status> {
+        let is_used = self.published.values().any(|volume| *volume == request.volume_id);
         self.require(
             method::NODE_UNSTAGE_VOLUME,
             &[(!is_used, "the volume is published no more")],
         )?;
-        self.staged.remove(&(asked.volume_id, asked.staging_target_path));
+        self.staged.remove(&(request.volume_id, request.staging_target_path));
         Ok(NodeUnstageVolumeResponse {})
     }
 }
@@ -212,14 +212,14 @@ fn is_valid_capability(capability: Option<&VolumeCapability>) -> bool {
         && access.is_some_and(|access| access.mode != 0)
 }
 
-pub(super) async fn unary<I, O>(request: Request<Incoming>, answer: impl Fn(I) -> Result<O, Status>) -> Response<Body>
+pub(super) async fn unary<I, O>(request: Request<Incoming>, respond: impl Fn(I) -> Result<O, Status>) -> Response<Body>
 where
     I: Message + Default + 'static,
     O: Message + 'static,
 {
     let service = tower::service_fn(|request: tonic::Request<I>| {
-        let answer = answer(request.into_inner());
-        async { answer.map(tonic::Response::new) }
+        let respond = respond(request.into_inner());
+        async { respond.map(tonic::Response::new) }
     });
     let codec = tonic_prost::ProstCodec::<O, I>::default();
     tonic::server::Grpc::new(codec).unary(service, request).await
@@ -267,18 +267,18 @@ async fn answer(request: Request<Incoming>, driver: &Mutex<FakeCsiDriver>, endpo
             };
             unary(request, |_: NodeGetInfoRequest| Ok(info.clone())).await
         }
-        method::NODE_STAGE_VOLUME => unary(request, |asked| driver.lock().stage(asked)).await,
+        method::NODE_STAGE_VOLUME => unary(request, |message| driver.lock().stage(message)).await,
         method::NODE_PUBLISH_VOLUME => {
             if driver.lock().hangs {
                 driver.lock().calls.push("hangs");
                 std::future::pending::<()>().await;
             }
-            unary(request, |asked| driver.lock().publish(asked)).await
+            unary(request, |message| driver.lock().publish(message)).await
         }
-        method::NODE_UNPUBLISH_VOLUME => unary(request, |asked| driver.lock().unpublish(asked)).await,
-        method::NODE_EXPAND_VOLUME => unary(request, |asked| driver.lock().expand(asked)).await,
-        method::NODE_UNSTAGE_VOLUME => unary(request, |asked| driver.lock().unstage(asked)).await,
-        method::NODE_GET_VOLUME_STATS => unary(request, |asked| driver.lock().stats(&asked)).await,
+        method::NODE_UNPUBLISH_VOLUME => unary(request, |message| driver.lock().unpublish(message)).await,
+        method::NODE_EXPAND_VOLUME => unary(request, |message| driver.lock().expand(message)).await,
+        method::NODE_UNSTAGE_VOLUME => unary(request, |message| driver.lock().unstage(message)).await,
+        method::NODE_GET_VOLUME_STATS => unary(request, |message| driver.lock().stats(&message)).await,
         _ => Status::unimplemented("no such call").into_http(),
     }
 }
@@ -506,8 +506,8 @@ async fn hung_driver_blocks_nothing_else(node: &TestKubelet, driver: &Mutex<Fake
     node.eventually("silent driver", || driver.lock().calls.contains(&"hangs"))
         .await?;
     let read = || {
-        let place = node.deps.volumes.paths("uid-g").remove("settings")?;
-        std::fs::read_to_string(place.join("key")).ok()
+        let path = node.deps.volumes.paths("uid-g").remove("settings")?;
+        std::fs::read_to_string(path.join("key")).ok()
     };
     node.eventually("new content", || read().as_deref() == Some("new"))
         .await?;

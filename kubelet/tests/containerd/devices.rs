@@ -53,7 +53,7 @@ async fn answer(request: Request<Incoming>) -> Response<Body> {
             tonic::server::Grpc::new(codec).unary(service, request).await
         }
         method::ALLOCATE => {
-            let service = tower::service_fn(|asked: tonic::Request<AllocateRequest>| async {
+            let service = tower::service_fn(|message: tonic::Request<AllocateRequest>| async {
                 let needs = |ids: &[String]| ContainerAllocateResponse {
                     envs: [("TOY".to_owned(), ids.join(","))].into(),
                     devices: vec![DeviceSpec {
@@ -63,7 +63,7 @@ async fn answer(request: Request<Incoming>) -> Response<Body> {
                     }],
                     ..Default::default()
                 };
-                let containers = asked.into_inner().container_requests;
+                let containers = message.into_inner().container_requests;
                 let containers = containers.iter().map(|one| needs(&one.devices_ids)).collect();
                 Ok::<_, Status>(tonic::Response::new(AllocateResponse {
                     container_responses: containers,
@@ -100,13 +100,13 @@ async fn register(node: &TestKubelet) -> anyhow::Result<()> {
     if !plugin.exists() {
         serve(&plugin)?;
     }
-    let asked = RegisterRequest {
+    let request = RegisterRequest {
         version: API_VERSION.into(),
         endpoint: "toy.sock".into(),
         resource_name: RESOURCE.into(),
         options: None,
     };
-    let _: Empty = PluginClient::new(&socket)?.call(method::REGISTER, asked).await?;
+    let _: Empty = PluginClient::new(&socket)?.call(method::REGISTER, request).await?;
     let count =
         |amounts: &kubelet::runtime::resources::ResourceList| amounts.get(RESOURCE).map(|amount| amount.0.clone());
     node.eventually("devices", || {

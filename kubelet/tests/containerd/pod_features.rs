@@ -132,8 +132,8 @@ async fn applies_localhost_seccomp_profile(node: &TestKubelet) -> anyhow::Result
     std::fs::write(directory.join("no-folders.json"), profile.to_string())?;
     let profile = json!({"type": "Localhost", "localhostProfile": "profiles/no-folders.json"});
     let spec = json!({"securityContext": {"seccompProfile": profile}, "containers": [{}]});
-    let said = run(node, "profile", "busybox mkdir /new || true", spec).await?;
-    assert!(said.contains("Operation not permitted"), "{said}");
+    let output = run(node, "profile", "busybox mkdir /new || true", spec).await?;
+    assert!(output.contains("Operation not permitted"), "{output}");
     Ok(())
 }
 
@@ -158,8 +158,8 @@ async fn reads_variables_from_a_file(node: &TestKubelet) -> anyhow::Result<()> {
         json!({"name": "init", "command": ["sh", "-c", "echo \"COLOR='deep blue'\" > /v/env"], "volumeMounts": mounts});
     let main = json!({"env": [variable("PAINT", "COLOR", false), variable("NONE", "SIZE", true)]});
     let spec = json!({"volumes": [{"name": "v", "emptyDir": {}}], "initContainers": [init], "containers": [main]});
-    let said = run(node, "paint", "echo $PAINT; echo ${NONE-unset}", spec).await?;
-    assert_eq!(said, "deep blue\nunset\n");
+    let output = run(node, "paint", "echo $PAINT; echo ${NONE-unset}", spec).await?;
+    assert_eq!(output, "deep blue\nunset\n");
     Ok(())
 }
 

@@ -15,7 +15,7 @@ const MEBIBYTE: u64 = 1 << 20;
 
 fn collector(node: &TestKubelet) -> Arc<GarbageCollector> {
     let deps = &node.deps;
-    let places = gc::GcTargets {
+    let targets = gc::GcTargets {
         pinning: node.deps.pinning.clone(),
         runtime: deps.runtime.clone(),
         volumes: deps.volumes.clone(),
@@ -33,7 +33,7 @@ fn collector(node: &TestKubelet) -> Arc<GarbageCollector> {
     };
     GarbageCollector::new(
         node.pod_workers.clone(),
-        places,
+        targets,
         policy,
         deps.images.clone(),
         deps.metrics.clone(),
@@ -72,8 +72,8 @@ async fn pod_using_too_much_memory_is_evicted() -> anyhow::Result<()> {
     node.until("uid-greedy", "readiness", ready).await?;
     node.until("uid-modest", "readiness", ready).await?;
 
-    let figures = node.meter.collect(StatsDetail::All).await?;
-    let seen = figures.pod("uid-greedy").cloned().unwrap_or_default();
+    let stats = node.meter.collect(StatsDetail::All).await?;
+    let seen = stats.pod("uid-greedy").cloned().unwrap_or_default();
     let memory = seen.group.usage.memory.unwrap_or_default();
     assert!(memory.working_set > 60 * MEBIBYTE, "{memory:?}");
     assert!(seen.group.usage.cpu.is_some_and(|cpu| cpu.total > 0));
@@ -103,7 +103,7 @@ async fn pod_using_too_much_memory_is_evicted() -> anyhow::Result<()> {
             .count(),
         1
     );
-    let limit = figures.system.iter().find(|service| service.name == "pods");
+    let limit = stats.system.iter().find(|service| service.name == "pods");
     let limit = limit.and_then(|service| service.group.usage.limits.memory).unwrap_or(0);
 
     let threshold = EvictionThreshold {

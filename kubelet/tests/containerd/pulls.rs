@@ -38,10 +38,10 @@ impl TestRegistry {
             .stderr(log)
             .spawn()
             .context("start docker-registry")?;
-        let begun = Instant::now();
+        let started = Instant::now();
         while std::net::TcpStream::connect(port.address()).is_err() {
             ensure!(
-                begun.elapsed() < Duration::from_secs(30),
+                started.elapsed() < Duration::from_secs(30),
                 "the registry does not answer"
             );
             std::thread::sleep(Duration::from_millis(20));
@@ -117,8 +117,8 @@ async fn image_pull_secrets_grant_registry_access() -> anyhow::Result<()> {
         .await?;
         node.delete("uid-stranger", 1).await?;
         // It was preloaded under another name, which stays open to all.
-        let known = json!({"restartPolicy": "Never", "containers": [{"name": "c", "imagePullPolicy": "Never", "command": ["true"]}]});
-        node.apply(pod("known", known)?);
+        let spec = json!({"restartPolicy": "Never", "containers": [{"name": "c", "imagePullPolicy": "Never", "command": ["true"]}]});
+        node.apply(pod("known", spec)?);
         node.until("uid-known", "end", |pod| phase(pod) == "Succeeded").await?;
         node.delete("uid-known", 1).await?;
         containerd.ctr(&["images", "rm", "--sync", &image])?;

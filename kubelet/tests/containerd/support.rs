@@ -376,9 +376,9 @@ impl TestKubelet {
 
     /// Waits for a condition that no status shows.
     pub async fn eventually(&self, what: &str, holds: impl Fn() -> bool) -> anyhow::Result<()> {
-        let begun = Instant::now();
+        let started = Instant::now();
         while !holds() {
-            if begun.elapsed() > Duration::from_secs(60) {
+            if started.elapsed() > Duration::from_secs(60) {
                 bail!("no {what} in 60 s: {:#?}", self.memory.events.lock());
             }
             tokio::time::sleep(Duration::from_millis(20)).await;

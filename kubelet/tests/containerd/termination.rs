@@ -33,11 +33,11 @@ async fn hooks_run_concurrently_and_readiness_is_reported_until_exit() -> anyhow
         names.any(|name| name.starts_with("served_default_main-")),
         "for those who collect logs"
     );
-    let (deleted, heard) = tokio::join!(node.delete("uid-served", 30), async {
+    let (deleted, received) = tokio::join!(node.delete("uid-served", 30), async {
         node.until("uid-served", "unreadiness", is_unready).await?;
         Ok::<_, anyhow::Error>(std::fs::write(host.join("heard"), "")?)
     });
-    heard?;
+    received?;
     deleted?;
     assert!(host.join("seen").exists(), "it did not have to be killed");
     Ok(())
@@ -78,10 +78,10 @@ async fn volume_with_a_missing_object_does_not_block_other_volumes() -> anyhow::
     node.apply(pod("reads", spec)?);
     let running = node.until("uid-reads", "readiness", ready).await?;
     let read = |volume: &str| {
-        let places = node.deps.volumes.paths("uid-reads");
-        places
+        let volume_paths = node.deps.volumes.paths("uid-reads");
+        volume_paths
             .get(volume)
-            .and_then(|place| std::fs::read_to_string(place.join("key")).ok())
+            .and_then(|path| std::fs::read_to_string(path.join("key")).ok())
     };
     assert_eq!(
         (read("first"), read("second")),
@@ -98,9 +98,9 @@ async fn volume_with_a_missing_object_does_not_block_other_volumes() -> anyhow::
     node.eventually("new content", || read("second").as_deref() == Some("new"))
         .await?;
     assert_eq!(read("first").as_deref(), Some("old"));
-    let told = node.event_message("reads", "FailedMount").unwrap_or_default();
+    let message = node.event_message("reads", "FailedMount").unwrap_or_default();
     assert_eq!(
-        told,
+        message,
         "MountVolume.SetUp failed for volume \"first\" : configmap \"first\" not found"
     );
     node.delete("uid-reads", 1).await

@@ -51,22 +51,22 @@ impl FakeRuntime {
         format!("id-{}", self.made)
     }
 
-    fn run(&mut self, asked: cri::RunPodSandboxRequest) -> Result<cri::RunPodSandboxResponse, Status> {
+    fn run(&mut self, request: cri::RunPodSandboxRequest) -> Result<cri::RunPodSandboxResponse, Status> {
         let id = self.id();
         self.sandboxes
-            .insert(id.clone(), (asked.config.unwrap_or_default(), true));
+            .insert(id.clone(), (request.config.unwrap_or_default(), true));
         Ok(cri::RunPodSandboxResponse { pod_sandbox_id: id })
     }
 
-    fn create(&mut self, asked: cri::CreateContainerRequest) -> Result<cri::CreateContainerResponse, Status> {
+    fn create(&mut self, request: cri::CreateContainerRequest) -> Result<cri::CreateContainerResponse, Status> {
         let id = self.id();
         let container = (
-            asked.pod_sandbox_id,
-            asked.config.unwrap_or_default(),
+            request.pod_sandbox_id,
+            request.config.unwrap_or_default(),
             cri::ContainerState::ContainerCreated,
         );
         self.containers.insert(id.clone(), container);
-        self.told.extend(asked.sandbox_config);
+        self.told.extend(request.sandbox_config);
         Ok(cri::CreateContainerResponse { container_id: id })
     }
 
@@ -75,8 +75,8 @@ impl FakeRuntime {
         Ok(())
     }
 
-    fn sandboxes(&self, asked: &cri::ListPodSandboxRequest) -> cri::ListPodSandboxResponse {
-        let wanted = asked.filter.clone().unwrap_or_default().label_selector;
+    fn sandboxes(&self, request: &cri::ListPodSandboxRequest) -> cri::ListPodSandboxResponse {
+        let wanted = request.filter.clone().unwrap_or_default().label_selector;
         let items = self.sandboxes.iter().map(|(id, (config, runs))| cri::PodSandbox {
             id: id.clone(),
             metadata: config.metadata.clone(),
@@ -111,8 +111,8 @@ impl FakeRuntime {
         })
     }
 
-    fn containers(&self, asked: &cri::ListContainersRequest) -> cri::ListContainersResponse {
-        let wanted = asked.filter.clone().unwrap_or_default().label_selector;
+    fn containers(&self, request: &cri::ListContainersRequest) -> cri::ListContainersResponse {
+        let wanted = request.filter.clone().unwrap_or_default().label_selector;
         let items = self
             .containers
             .iter()
@@ -150,8 +150,8 @@ impl FakeRuntime {
     }
 }
 
-fn image(asked: cri::ImageStatusRequest) -> Result<cri::ImageStatusResponse, Status> {
-    let name = asked.image.unwrap_or_default().image;
+fn image(request: cri::ImageStatusRequest) -> Result<cri::ImageStatusResponse, Status> {
+    let name = request.image.unwrap_or_default().image;
     let image = cri::Image {
         id: name.clone(),
         repo_tags: vec![name],
@@ -170,18 +170,18 @@ async fn answer(request: Request<Incoming>, runtime: Arc<Mutex<FakeRuntime>>) ->
     match path.rsplit('/').next().unwrap_or_default() {
         "Status" => unary(request, |_: cri::StatusRequest| Ok(FakeRuntime::status())).await,
         "ImageStatus" => unary(request, image).await,
-        "RunPodSandbox" => unary(request, |asked| runtime.lock().run(asked)).await,
-        "ListPodSandbox" => unary(request, |asked| Ok(runtime.lock().sandboxes(&asked))).await,
+        "RunPodSandbox" => unary(request, |message| runtime.lock().run(message)).await,
+        "ListPodSandbox" => unary(request, |message| Ok(runtime.lock().sandboxes(&message))).await,
         "PodSandboxStatus" => {
-            let status = |asked: cri::PodSandboxStatusRequest| runtime.lock().sandbox(&asked.pod_sandbox_id);
+            let status = |message: cri::PodSandboxStatusRequest| runtime.lock().sandbox(&message.pod_sandbox_id);
             unary(request, status).await
         }
         "StopPodSandbox" => {
-            let stop = |asked: cri::StopPodSandboxRequest| {
+            let stop = |message: cri::StopPodSandboxRequest| {
                 runtime
                     .lock()
                     .sandboxes
-                    .get_mut(&asked.pod_sandbox_id)
+                    .get_mut(&message.pod_sandbox_id)
                     .ok_or_else(missing)?
                     .1 = false;
                 Ok(cri::StopPodSandboxResponse {})
@@ -189,32 +189,32 @@ async fn answer(request: Request<Incoming>, runtime: Arc<Mutex<FakeRuntime>>) ->
             unary(request, stop).await
         }
         "RemovePodSandbox" => {
-            let remove = |asked: cri::RemovePodSandboxRequest| {
+            let remove = |message: cri::RemovePodSandboxRequest| {
                 let mut runtime = runtime.lock();
-                runtime.sandboxes.remove(&asked.pod_sandbox_id);
+                runtime.sandboxes.remove(&message.pod_sandbox_id);
                 runtime
                     .containers
-                    .retain(|_, (sandbox, ..)| *sandbox != asked.pod_sandbox_id);
+                    .retain(|_, (sandbox, ..)| *sandbox != message.pod_sandbox_id);
                 Ok(cri::RemovePodSandboxResponse {})
             };
             unary(request, remove).await
         }
-        "CreateContainer" => unary(request, |asked| runtime.lock().create(asked)).await,
-        "ListContainers" => unary(request, |asked| Ok(runtime.lock().containers(&asked))).await,
+        "CreateContainer" => unary(request, |message| runtime.lock().create(message)).await,
+        "ListContainers" => unary(request, |message| Ok(runtime.lock().containers(&message))).await,
         "ContainerStatus" => {
-            let status = |asked: cri::ContainerStatusRequest| runtime.lock().container(&asked.container_id);
+            let status = |message: cri::ContainerStatusRequest| runtime.lock().container(&message.container_id);
             unary(request, status).await
         }
         "StartContainer" => {
-            let start = |asked: cri::StartContainerRequest| {
-                runtime.lock().set_state(&asked.container_id, ContainerRunning)?;
+            let start = |message: cri::StartContainerRequest| {
+                runtime.lock().set_state(&message.container_id, ContainerRunning)?;
                 Ok(cri::StartContainerResponse {})
             };
             unary(request, start).await
         }
         "StopContainer" => {
-            let stop = |asked: cri::StopContainerRequest| {
-                runtime.lock().set_state(&asked.container_id, ContainerExited)?;
+            let stop = |message: cri::StopContainerRequest| {
+                runtime.lock().set_state(&message.container_id, ContainerExited)?;
                 Ok(cri::StopContainerResponse {})
             };
             unary(request, stop).await
@@ -263,9 +263,9 @@ async fn each_pod_gets_a_unique_id_range() -> anyhow::Result<()> {
         let is_it = |config: &cri::PodSandboxConfig| config.metadata.as_ref().is_some_and(|meta| meta.name == name);
         let mut sandboxes = runtime.sandboxes.values().map(|(config, _)| config);
         let found = sandboxes.find(|config| is_it(config)).and_then(sandbox_host_id);
-        let told = runtime.told.iter().filter(|config| is_it(config));
+        let recorded = runtime.told.iter().filter(|config| is_it(config));
         assert!(
-            told.map(sandbox_host_id).all(|told| told == found),
+            recorded.map(sandbox_host_id).all(|recorded| recorded == found),
             "containers are told the same"
         );
         found

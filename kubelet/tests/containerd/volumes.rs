@@ -150,12 +150,12 @@ async fn nfs_export_is_mounted_per_pod() -> anyhow::Result<()> {
     node.apply(with_share("waits", "true")?);
     node.eventually("event", || node.event_message("waits", "FailedMount").is_some())
         .await?;
-    let told = node.event_message("waits", "FailedMount").unwrap_or_default();
+    let event_message = node.event_message("waits", "FailedMount").unwrap_or_default();
     let expected = "MountVolume.SetUp failed for volume \"v\" : mount failed: exit status ";
-    assert!(told.starts_with(expected), "{told}");
+    assert!(event_message.starts_with(expected), "{event_message}");
     assert!(
-        told.contains("Mounting arguments: -t nfs -o soft,retry=0 127.0.0.1:/nothing /"),
-        "{told}"
+        event_message.contains("Mounting arguments: -t nfs -o soft,retry=0 127.0.0.1:/nothing /"),
+        "{event_message}"
     );
     node.delete("uid-waits", 1).await?;
 
@@ -163,11 +163,11 @@ async fn nfs_export_is_mounted_per_pod() -> anyhow::Result<()> {
     let data = node.deps.node.root.join("data");
     std::fs::create_dir(&data)?;
     std::fs::write(data.join("file"), "kept")?;
-    let place = |uid: &str| {
+    let mount_point = |uid: &str| {
         let pod = node.deps.volumes.pod_directory(uid);
         pod.join("volumes/kubernetes.io~nfs/share")
     };
-    let first = place("uid-reads");
+    let first = mount_point("uid-reads");
     std::fs::create_dir_all(&first)?;
     mount(Some(&data), &first, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
     node.apply(with_share("reads", "cat /data/file > /dev/termination-log")?);
@@ -177,7 +177,7 @@ async fn nfs_export_is_mounted_per_pod() -> anyhow::Result<()> {
     assert!(!first.exists() && data.join("file").exists());
 
     // A mount that completes after the pod is gone also keeps its data.
-    let late = place("uid-late");
+    let late = mount_point("uid-late");
     std::fs::create_dir_all(&late)?;
     mount(Some(&data), &late, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
     node.deps.volumes.tear_down("uid-late").await?;

@@ -33,11 +33,11 @@ pub fn dns1123_subdomain_with_underscore(name: &str) -> Vec<String> {
     let rule = "a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, '_', '-' or '.', and must \
                 start and end with an alphanumeric character";
     let label = "_?[a-z0-9]([-_a-z0-9]*[a-z0-9])?";
-    let fine = name.split('.').all(|part| {
+    let is_valid = name.split('.').all(|part| {
         let part = part.strip_prefix('_').unwrap_or(part);
         !part.starts_with('_') && is_label(&part.replace('_', "-"))
     });
-    let broken = (!fine).then(|| regex_error(rule, &format!("{label}(\\.{label})*"), &["example.com"]));
+    let broken = (!is_valid).then(|| regex_error(rule, &format!("{label}(\\.{label})*"), &["example.com"]));
     max_length_error(name, SUBDOMAIN_MAX).chain(broken).collect()
 }
 
@@ -45,8 +45,8 @@ pub fn dns1123_subdomain_with_underscore(name: &str) -> Vec<String> {
 pub fn dns1035_label(name: &str) -> Vec<String> {
     let rule = "a DNS-1035 label must consist of lower case alphanumeric characters or '-', start with an alphabetic \
                 character, and end with an alphanumeric character";
-    let fine = is_label(name) && name.starts_with(|c: char| c.is_ascii_lowercase());
-    let broken = (!fine).then(|| regex_error(rule, "[a-z]([-a-z0-9]*[a-z0-9])?", &["my-name", "abc-123"]));
+    let is_valid = is_label(name) && name.starts_with(|c: char| c.is_ascii_lowercase());
+    let broken = (!is_valid).then(|| regex_error(rule, "[a-z]([-a-z0-9]*[a-z0-9])?", &["my-name", "abc-123"]));
     max_length_error(name, LABEL_MAX).chain(broken).collect()
 }
 
@@ -54,9 +54,9 @@ pub fn dns1035_label(name: &str) -> Vec<String> {
 pub fn wildcard_dns1123_subdomain(name: &str) -> Vec<String> {
     let rule = "a wildcard DNS-1123 subdomain must start with '*.', followed by a valid DNS subdomain, which must consist \
                 of lower case alphanumeric characters, '-' or '.' and end with an alphanumeric character";
-    let fine = name.strip_prefix("*.").is_some_and(is_subdomain);
+    let is_valid = name.strip_prefix("*.").is_some_and(is_subdomain);
     let regex = format!("\\*\\.{}", subdomain_regex());
-    let broken = (!fine).then(|| regex_error(rule, &regex, &["*.example.com"]));
+    let broken = (!is_valid).then(|| regex_error(rule, &regex, &["*.example.com"]));
     max_length_error(name, SUBDOMAIN_MAX).chain(broken).collect()
 }
 
@@ -100,8 +100,8 @@ pub fn qualified_name(name: &str) -> Vec<String> {
 pub fn label_value(value: &str) -> Vec<String> {
     let rule = "a valid label must be an empty string or consist of alphanumeric characters, '-', '_' or '.', and must \
                 start and end with an alphanumeric character";
-    let fine = value.is_empty() || is_qualified(value);
-    let broken = (!fine).then(|| regex_error(rule, &format!("({QUALIFIED})?"), &["MyValue", "my_value", "12345"]));
+    let is_valid = value.is_empty() || is_qualified(value);
+    let broken = (!is_valid).then(|| regex_error(rule, &format!("({QUALIFIED})?"), &["MyValue", "my_value", "12345"]));
     label_length_error(value).into_iter().chain(broken).collect()
 }
 
@@ -138,31 +138,31 @@ pub fn in_range(value: i64, low: i64, high: i64) -> Vec<String> {
 
 /// Validates a CIDR: an address, a slash and a prefix length.
 pub fn cidr(text: &str) -> Vec<String> {
-    let fine = text.split_once('/').is_some_and(|(address, length)| {
-        let most = match address.parse::<IpAddr>() {
+    let is_valid = text.split_once('/').is_some_and(|(address, length)| {
+        let max_length = match address.parse::<IpAddr>() {
             Ok(IpAddr::V4(_)) => 32,
             Ok(IpAddr::V6(_)) => 128,
             Err(_) => return false,
         };
         let plain = length.bytes().all(|b| b.is_ascii_digit()) && (length == "0" || !length.starts_with('0'));
-        plain && length.parse::<u8>().is_ok_and(|length| length <= most)
+        plain && length.parse::<u8>().is_ok_and(|length| length <= max_length)
     });
     let message = || "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)".to_string();
-    (!fine).then(message).into_iter().collect()
+    (!is_valid).then(message).into_iter().collect()
 }
 
 /// Validates an environment variable name.
 pub fn env_var(name: &str) -> Vec<String> {
-    let fine = !name.is_empty() && name.bytes().all(|b| (b' '..=b'~').contains(&b) && b != b'=');
+    let is_valid = !name.is_empty() && name.bytes().all(|b| (b' '..=b'~').contains(&b) && b != b'=');
     let message = "a valid environment variable name must consist only of printable ASCII characters other than '='";
-    (!fine).then(|| message.to_string()).into_iter().collect()
+    (!is_valid).then(|| message.to_string()).into_iter().collect()
 }
 
 /// Validates a ConfigMap or Secret key.
 pub fn config_map_key(key: &str) -> Vec<String> {
     let rule = "a valid config key must consist of alphanumeric characters, '-', '_' or '.'";
-    let fine = !key.is_empty() && key.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b));
-    let broken = (!fine).then(|| regex_error(rule, "[-._a-zA-Z0-9]+", &["key.name", "KEY_NAME", "key-name"]));
+    let is_valid = !key.is_empty() && key.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b));
+    let broken = (!is_valid).then(|| regex_error(rule, "[-._a-zA-Z0-9]+", &["key.name", "KEY_NAME", "key-name"]));
     let parent = match key {
         "." => Some("must not be '.'"),
         ".." => Some("must not be '..'"),
@@ -178,8 +178,8 @@ pub fn config_map_key(key: &str) -> Vec<String> {
 /// Validates an HTTP header name.
 pub fn http_header(name: &str) -> Vec<String> {
     let rule = "a valid HTTP header must consist of alphanumeric characters or '-'";
-    let fine = !name.is_empty() && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
-    (!fine)
+    let is_valid = !name.is_empty() && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
+    (!is_valid)
         .then(|| regex_error(rule, "[-A-Za-z0-9]+", &["X-Header-Name"]))
         .into_iter()
         .collect()
@@ -211,9 +211,9 @@ fn label_length_error(text: &str) -> Option<String> {
     (text.len() > LABEL_MAX).then(|| format!("must be no more than {LABEL_MAX} bytes"))
 }
 
-fn max_length_error(name: &str, most: usize) -> impl Iterator<Item = String> {
-    (name.len() > most)
-        .then(|| format!("must be no more than {most} characters"))
+fn max_length_error(name: &str, max_length: usize) -> impl Iterator<Item = String> {
+    (name.len() > max_length)
+        .then(|| format!("must be no more than {max_length} characters"))
         .into_iter()
 }
 
@@ -302,8 +302,8 @@ mod tests {
             ),
             (path_segment, &["system:admin", "a b"], &[".", "..", "a/b", "a%b"]),
         ];
-        for (index, (check, fine, broken)) in table.iter().enumerate() {
-            for name in *fine {
+        for (index, (check, valid, broken)) in table.iter().enumerate() {
+            for name in *valid {
                 assert_eq!(check(name), Vec::<String>::new(), "{index} {name:?}");
             }
             for name in *broken {

@@ -47,7 +47,7 @@ impl ContainerLifetime {
 /// The peak demand of the containers, given in order: all long-running ones together, or an init container with the
 /// sidecars before it.
 pub fn aggregate<A: SummableAmounts>(containers: impl IntoIterator<Item = (ContainerLifetime, A)>) -> A {
-    let (mut running, mut sidecars, mut most) = (A::default(), A::default(), A::default());
+    let (mut running, mut sidecars, mut peak) = (A::default(), A::default(), A::default());
     for (runs, mut own) in containers {
         match runs {
             ContainerLifetime::Always => running.add(&own),
@@ -55,13 +55,13 @@ pub fn aggregate<A: SummableAmounts>(containers: impl IntoIterator<Item = (Conta
             ContainerLifetime::InItsTurn => {
                 // The sidecars' other resources peak at the end, when all of them run.
                 own.add_to_existing(&sidecars);
-                most.raise_to(&own);
+                peak.raise_to(&own);
             }
         }
     }
     running.add(&sidecars);
-    most.raise_to(&running);
-    most
+    peak.raise_to(&running);
+    peak
 }
 
 /// The effective resources during an in-place resize: the maximum of desired, allocated and actual. An infeasible
@@ -71,11 +71,11 @@ pub fn effective_during_resize<A: SummableAmounts>(
     held: impl IntoIterator<Item = A>,
     is_infeasible: bool,
 ) -> A {
-    let mut most = if is_infeasible { A::default() } else { wanted };
+    let mut peak = if is_infeasible { A::default() } else { wanted };
     for held in held {
-        most.raise_to(&held);
+        peak.raise_to(&held);
     }
-    most
+    peak
 }
 
 /// Whether a pod-level value overrides the containers' sum for this resource (KEP-2837).

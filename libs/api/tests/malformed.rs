@@ -264,8 +264,8 @@ proptest! {
         value in prop::sample::select(vec![json!(null), json!(true), json!(-1), json!(1e300), json!("x"), json!([]), json!([null]), json!({}), json!({"a": [1]})])) {
         let message = schema::for_kind("", "v1", "Pod").unwrap();
         let mut pod = pod();
-        if let Some(place) = pod.at_mut(path) {
-            *place = value;
+        if let Some(target) = pod.at_mut(path) {
+            *target = value;
         }
         if let Ok(proto) = value_to_proto(message, &pod) {
             prop_assert!(proto_to_value(message, &proto).is_ok());

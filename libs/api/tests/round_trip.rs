@@ -136,10 +136,10 @@ fn check(kind: &str, schema: &'static Message, more: fn(&RoundTripCase)) {
         ..Config::default()
     };
     let objects = Just(()).prop_perturb(|(), rng| {
-        let mut maker = ValueGenerator { rng };
-        let object = Value::Object(maker.members(schema, 0));
+        let mut generator = ValueGenerator { rng };
+        let object = Value::Object(generator.members(schema, 0));
         let mut spoilt = object.clone();
-        maker.corrupt(&mut spoilt);
+        generator.corrupt(&mut spoilt);
         (object, spoilt)
     });
     let result = TestRunner::new(config).run(&objects, |(object, spoilt)| {

@@ -192,7 +192,7 @@ impl Ast {
     }
 
     /// Adds a node; `None` if the tree would exceed the maximum height.
-    pub(crate) fn add(&mut self, node: Node, place: u32) -> Option<Id> {
+    pub(crate) fn add(&mut self, node: Node, position: u32) -> Option<Id> {
         let mut height = 0;
         node.for_each_child(|child| height = height.max(self.heights[child as usize]));
         if height >= MAX_HEIGHT {
@@ -200,7 +200,7 @@ impl Ast {
         }
         let id = u32::try_from(self.nodes.len()).ok()?;
         self.nodes.push(node);
-        self.places.push(place);
+        self.places.push(position);
         self.heights.push(height + 1);
         Some(id)
     }

@@ -38,8 +38,8 @@ pub struct AccessDecision {
 pub struct DecisionCache(HashMap<AccessCheck, AccessDecision>);
 
 impl DecisionCache {
-    pub fn insert(&mut self, check: AccessCheck, answer: AccessDecision) {
-        self.0.insert(check, answer);
+    pub fn insert(&mut self, check: AccessCheck, decision: AccessDecision) {
+        self.0.insert(check, decision);
     }
 
     pub(crate) fn get(&self, check: &AccessCheck) -> Option<&AccessDecision> {

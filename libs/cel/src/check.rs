@@ -527,8 +527,8 @@ impl TypeChecker<'_> {
         let Node::Struct { name, fields } = ast.node(id).clone() else {
             return Type::Dyn;
         };
-        let known = self.env.message(&name);
-        if known.is_none() {
+        let message_type = self.env.message(&name);
+        if message_type.is_none() {
             self.fail(
                 ast.offset(id),
                 format!("undeclared reference to '{name}' (in container '')"),
@@ -537,8 +537,8 @@ impl TypeChecker<'_> {
         for field in fields {
             let ty = self.visit(ast, field.value);
             let ty = self.unwrapped(ty, field.optional, ast.offset(field.value));
-            let Some(known) = known else { continue };
-            let Some(wanted) = known.field(&field.name) else {
+            let Some(message_type) = message_type else { continue };
+            let Some(wanted) = message_type.field(&field.name) else {
                 self.fail(field.at, format!("undefined field '{}'", field.name));
                 continue;
             };
@@ -627,13 +627,13 @@ impl TypeChecker<'_> {
             FoldKind::Map | FoldKind::TransformList => list(body),
             FoldKind::Filter => {
                 let item = locals.last().map(|(_, ty)| ty.clone()).unwrap_or_default();
-                let made = list(item);
-                self.must_be_bool(&body, at, "_?_:_", &[body.clone(), made.clone(), made.clone()]);
-                made
+                let result = list(item);
+                self.must_be_bool(&body, at, "_?_:_", &[body.clone(), result.clone(), result.clone()]);
+                result
             }
             FoldKind::TransformMap => Type::Map(Arc::new(key), Arc::new(body), size),
             FoldKind::TransformMapEntry => match self.resolve(&body) {
-                made @ Type::Map(..) => made,
+                result @ Type::Map(..) => result,
                 _ => Type::map(Type::Dyn, Type::Dyn),
             },
         }
@@ -672,15 +672,15 @@ impl TypeChecker<'_> {
                 Type::Dyn
             }
         };
-        let made = self
+        let result = self
             .with_local(ast, &[(name, inner)], &[body])
             .pop()
             .unwrap_or_default();
         if !flat {
-            return Type::optional(made);
+            return Type::optional(result);
         }
-        match self.resolve(&made) {
-            made @ (Type::Optional(_) | Type::Dyn) => made,
+        match self.resolve(&result) {
+            result @ (Type::Optional(_) | Type::Dyn) => result,
             other => {
                 let applied = [Type::Bool, other, Type::optional(Type::Dyn)];
                 self.no_overload(ast.offset(id), "_?_:_", false, &applied);

@@ -171,8 +171,8 @@ mod tests {
             ),
         ] {
             let program = compile(expression).unwrap();
-            let answer = selects(&program, "gpu.example.com", &device).map_err(|error| error.to_string());
-            assert_eq!(answer, expected.map_err(str::to_owned), "{expression}");
+            let result = selects(&program, "gpu.example.com", &device).map_err(|error| error.to_string());
+            assert_eq!(result, expected.map_err(str::to_owned), "{expression}");
         }
     }
 

@@ -338,9 +338,9 @@ impl<'a> Evaluator<'a, '_, '_, '_> {
         let result = self.eval(body);
         self.locals.pop();
         match (result?, flat) {
-            (made @ Value::Optional(_), true) => Ok(made),
+            (result @ Value::Optional(_), true) => Ok(result),
             (_, true) => Err(Error::no_such_overload()),
-            (made, false) => Value::some(made),
+            (result, false) => Value::some(result),
         }
     }
 
@@ -500,16 +500,16 @@ impl<'a> FoldAccumulator<'a> {
                 self.items.extend(single);
             }
             (FoldKind::Filter, Value::Bool(false)) => {}
-            (FoldKind::Map | FoldKind::TransformList, made) => {
+            (FoldKind::Map | FoldKind::TransformList, result) => {
                 fuel.allocate(size_of::<Value<'a>>())?;
-                self.items.push(made);
+                self.items.push(result);
             }
-            (FoldKind::TransformMap, made) => {
+            (FoldKind::TransformMap, result) => {
                 fuel.allocate(128)?;
-                insert(&mut self.entries, &key, made)?;
+                insert(&mut self.entries, &key, result)?;
             }
-            (FoldKind::TransformMapEntry, Value::Map(made)) => {
-                for (key, value) in made.iter() {
+            (FoldKind::TransformMapEntry, Value::Map(result)) => {
+                for (key, value) in result.iter() {
                     fuel.allocate(128)?;
                     insert(&mut self.entries, &key.value(), value?)?;
                 }

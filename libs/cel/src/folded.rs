@@ -29,10 +29,10 @@ pub(crate) enum Folded {
 
 /// Returns one entry per node.
 pub(crate) fn fold(ast: &Ast) -> Vec<Folded> {
-    let mut known: Vec<Folded> = Vec::with_capacity(ast.len());
+    let mut results: Vec<Folded> = Vec::with_capacity(ast.len());
     // Children are added before their parents.
     for id in 0..ast.len() {
-        let constant = |id: &Id| known[*id as usize] == Folded::Constant;
+        let constant = |id: &Id| results[*id as usize] == Folded::Constant;
         let folded = match ast.node(id as Id) {
             Node::Literal(_) | Node::TypeName(_) => Folded::Constant,
             Node::List { items, .. } if items.iter().all(constant) => Folded::Constant,
@@ -46,9 +46,9 @@ pub(crate) fn fold(ast: &Ast) -> Vec<Folded> {
             },
             _ => Folded::No,
         };
-        known.push(folded);
+        results.push(folded);
     }
-    known
+    results
 }
 
 /// Whether the node is a list of plain literals.

@@ -71,7 +71,7 @@ impl Env {
     }
 
     pub(crate) fn variable(&self, name: &str) -> Option<(usize, &Type)> {
-        let at = self.variables.iter().position(|(known, _)| known == name)?;
+        let at = self.variables.iter().position(|(candidate, _)| candidate == name)?;
         Some((at, &self.variables[at].1))
     }
 

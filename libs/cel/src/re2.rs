@@ -34,16 +34,16 @@ pub fn translate(pattern: &str) -> Result<String, String> {
 /// The largest count in a repetition; `rest` starts after the opening brace.
 fn repetition(rest: &str) -> Option<u32> {
     let (inner, _) = rest.split_once('}')?;
-    let (least, most) = inner.split_once(',').unwrap_or((inner, ""));
+    let (least, max) = inner.split_once(',').unwrap_or((inner, ""));
     let number = |text: &str| {
         let digits = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
         digits.then(|| text.parse().unwrap_or(u32::MAX))
     };
-    match most {
+    match max {
         "" => number(least),
-        most => number(least)
-            .max(number(most))
-            .filter(|_| number(least).is_some() && number(most).is_some()),
+        max => number(least)
+            .max(number(max))
+            .filter(|_| number(least).is_some() && number(max).is_some()),
     }
 }
 
@@ -157,8 +157,8 @@ mod tests {
             (r"^[a-z0-9]([-a-z0-9]*[a-z0-9])?$", "a-b", true),
             (r"\p{Greek}\x{3b1}", "\u{3b1}\u{3b1}", true),
         ] {
-            let made = format!("^(?:{})$", translate(pattern).unwrap());
-            let regex = regex::Regex::new(&made).unwrap_or_else(|error| panic!("{pattern}: {error}"));
+            let translated = format!("^(?:{})$", translate(pattern).unwrap());
+            let regex = regex::Regex::new(&translated).unwrap_or_else(|error| panic!("{pattern}: {error}"));
             assert_eq!(regex.is_match(text), expected, "{pattern} {text:?}");
         }
         assert_eq!(translate("a{1001}").unwrap_err(), "invalid repeat count: `{1001}`");

@@ -295,7 +295,7 @@ fn authorizer_checks_are_resolved_by_the_caller() {
         .compile("authorizer.group('apps').resource('deployments').namespace('a').check('get').allowed() && !authorizer.path('/x').check('get').allowed()")
         .expect("a program");
     let mut decisions = DecisionCache::default();
-    let mut asked = Vec::new();
+    let mut checks = Vec::new();
     let result = loop {
         let outcome = program.run(
             &[Value::authorizer()],
@@ -304,7 +304,7 @@ fn authorizer_checks_are_resolved_by_the_caller() {
         match outcome {
             Err(Error::Undecided(check)) => {
                 let allowed = check.path.is_none();
-                asked.push(format!("{}/{}/{}", check.group, check.resource, check.verb));
+                checks.push(format!("{}/{}/{}", check.group, check.resource, check.verb));
                 decisions.insert(
                     *check,
                     AccessDecision {
@@ -317,7 +317,7 @@ fn authorizer_checks_are_resolved_by_the_caller() {
         }
     };
     assert!(result);
-    assert_eq!(asked, ["apps/deployments/get", "//get"]);
+    assert_eq!(checks, ["apps/deployments/get", "//get"]);
 }
 
 #[test]

@@ -228,10 +228,10 @@ impl Client {
 
     /// A client for a watch, and the watch's slot on the connection.
     pub(crate) fn watch_calls(&self) -> (RawClient, WatchSlot) {
-        let (channel, place) = self.watch_channel();
+        let (channel, slot) = self.watch_channel();
         (
             RawClient(ClusterClient::new(channel).max_decoding_message_size(MAX_MESSAGE)),
-            place,
+            slot,
         )
     }
 

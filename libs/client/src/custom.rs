@@ -203,13 +203,13 @@ impl JsonWatch {
             ("labelSelector", &source.label_selector),
             ("fieldSelector", &source.field_selector),
         ];
-        let (channel, place) = source.client.watch_channel();
-        let answer = crate::rest::open(channel, Method::GET, &path(source), &query, JSON, Body::empty()).await?;
+        let (channel, slot) = source.client.watch_channel();
+        let response = crate::rest::open(channel, Method::GET, &path(source), &query, JSON, Body::empty()).await?;
         Ok(Self {
-            body: answer.into_body(),
+            body: response.into_body(),
             read: BytesMut::new(),
             searched: 0,
-            _place: place,
+            _place: slot,
         })
     }
 

@@ -87,7 +87,7 @@ impl EventRecorder {
     pub fn new(client: &Client, component: &str, host: &str) -> Self {
         let dropped = Arc::new(AtomicUsize::new(0));
         let queue = |_| {
-            let ((warnings, first), (news, then)) = (mpsc::channel(QUEUE_CAPACITY), mpsc::channel(QUEUE_CAPACITY));
+            let ((warnings, first), (normal, then)) = (mpsc::channel(QUEUE_CAPACITY), mpsc::channel(QUEUE_CAPACITY));
             let writer = EventWriter {
                 dropped: dropped.clone(),
                 api: client.api(),
@@ -96,7 +96,7 @@ impl EventRecorder {
                 correlator: EventCorrelator::default(),
             };
             daemon::spawn(writer.run(first, then));
-            WriterQueues { warnings, news }
+            WriterQueues { warnings, news: normal }
         };
         Self {
             queues: (0..WRITERS).map(queue).collect(),
@@ -145,15 +145,15 @@ struct EventWriter {
 }
 
 impl EventWriter {
-    async fn run(mut self, mut warnings: mpsc::Receiver<Occurrence>, mut news: mpsc::Receiver<Occurrence>) {
+    async fn run(mut self, mut warnings: mpsc::Receiver<Occurrence>, mut normal: mpsc::Receiver<Occurrence>) {
         loop {
             let occurrence = tokio::select! {
                 biased;
                 Some(warning) = warnings.recv() => warning,
-                Some(news) = news.recv() => news,
+                Some(normal) = normal.recv() => normal,
                 else => return,
             };
-            if warnings.is_empty() && news.is_empty() {
+            if warnings.is_empty() && normal.is_empty() {
                 let dropped = self.dropped.swap(0, Ordering::Relaxed);
                 if dropped > 0 {
                     tracing::info!(dropped, "events are recorded again");

@@ -189,33 +189,33 @@ impl tower::Service<http::Request<Body>> for Channel {
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let listener = self.listener.clone();
-        let heard = listener.map(|listener| (listener, request.uri().path().to_owned(), Instant::now()));
-        let (answer, servers, lane) = match &mut self.way {
+        let observed = listener.map(|listener| (listener, request.uri().path().to_owned(), Instant::now()));
+        let (response, servers, lane) = match &mut self.way {
             ChannelTransport::Network(channel, servers, lane) => (channel.call(request), servers.clone(), *lane),
             ChannelTransport::Within(server) => {
-                let answer = server.call(request);
-                return Box::pin(async move { answer.await.map_err(|never| match never {}) });
+                let response = server.call(request);
+                return Box::pin(async move { response.await.map_err(|never| match never {}) });
             }
         };
         Box::pin(async move {
-            let answer = answer.await;
+            let response = response.await;
             // A rejection carries its status in the headers.
-            let refusal = |answer: &http::Response<Body>| tonic::Status::from_header_map(answer.headers());
-            let status = answer
+            let refusal = |response: &http::Response<Body>| tonic::Status::from_header_map(response.headers());
+            let status = response
                 .as_ref()
                 .ok()
-                .map(|answer| refusal(answer).map_or(Code::Ok, |status| status.code()));
-            if let Some((listener, path, begun)) = heard {
-                listener.on_response(path.rsplit('/').next().unwrap_or_default(), status, begun.elapsed());
+                .map(|response| refusal(response).map_or(Code::Ok, |status| status.code()));
+            if let Some((listener, path, started)) = observed {
+                listener.on_response(path.rsplit('/').next().unwrap_or_default(), status, started.elapsed());
             }
             // A REST call has only an HTTP status.
-            if status == Some(Code::Ok) && answer.as_ref().is_ok_and(|answer| answer.status().is_success()) {
+            if status == Some(Code::Ok) && response.as_ref().is_ok_and(|response| response.status().is_success()) {
                 servers.activity.record_successful_call();
             }
             if status == Some(Code::Unavailable) {
                 servers.fail_over(lane);
             }
-            answer
+            response
         })
     }
 }

@@ -221,9 +221,9 @@ impl Reflector {
 
     async fn list_and_watch(mut self) {
         let mut backoff = backoff();
-        let mut told = false;
+        let mut has_warned = false;
         loop {
-            let begun = Instant::now();
+            let started = Instant::now();
             let outcome = if self.mirror.revision().is_empty() {
                 self.list().await
             } else {
@@ -231,10 +231,10 @@ impl Reflector {
             };
             let Err(error) = outcome else {
                 // A successful list does not show that watches work again.
-                told &= self.failed_watches > 0;
+                has_warned &= self.failed_watches > 0;
                 continue;
             };
-            if begun.elapsed() > MAX_BACKOFF {
+            if started.elapsed() > MAX_BACKOFF {
                 // The watch was healthy, even if it delivered no events.
                 backoff.reset();
             }
@@ -250,8 +250,8 @@ impl Reflector {
             let wait = backoff.next_delay();
             // The first attempts routinely fail while an API server starts or moves.
             let is_worth_telling = error.is_forbidden() || matches!(error, Error::Decode(_)) || backoff.is_at_max();
-            if is_worth_telling && !told && !self.source.is_kind_missing(&error) {
-                told = true;
+            if is_worth_telling && !has_warned && !self.source.is_kind_missing(&error) {
+                has_warned = true;
                 let resource = self.source.name();
                 match error.is_forbidden() {
                     true => {

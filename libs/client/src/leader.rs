@@ -137,7 +137,7 @@ fn decide(config: &LeaderConfig, spec: Option<&LeaseSpec>, unchanged: Duration, 
 impl Elector {
     async fn run(mut self, shutdown: Shutdown) {
         let mut renewed = Instant::now();
-        let (mut failing, mut told) = (None::<Instant>, false);
+        let (mut failing, mut has_warned) = (None::<Instant>, false);
         loop {
             let deadline = self.config.renew_deadline;
             let outcome = shutdown
@@ -147,7 +147,7 @@ impl Elector {
             match outcome {
                 None => break,
                 Some(Ok(Ok(leads))) => {
-                    (failing, told) = (None, false);
+                    (failing, has_warned) = (None, false);
                     if leads {
                         renewed = Instant::now();
                     }
@@ -157,9 +157,9 @@ impl Elector {
                     is_away = error.is_transport();
                     let lease = &self.config.name;
                     // The first attempts fail whenever an API server starts or moves.
-                    let lasts = failing.get_or_insert_with(Instant::now).elapsed() >= deadline / 2;
-                    if (lasts || error.is_forbidden()) && !told {
-                        told = true;
+                    let is_persistent = failing.get_or_insert_with(Instant::now).elapsed() >= deadline / 2;
+                    if (is_persistent || error.is_forbidden()) && !has_warned {
+                        has_warned = true;
                         tracing::warn!(%lease, %error, "cannot acquire the leader lease; this instance stays idle and keeps retrying");
                     } else {
                         tracing::debug!(%lease, %error, "lease not renewed");

@@ -123,8 +123,8 @@ impl Client {
         let Ok(request) = http::Request::get("/readyz").body(Body::empty()) else {
             return false;
         };
-        let answer = self.channel().oneshot(request).await;
-        answer.is_ok_and(|answer| answer.status().is_success())
+        let response = self.channel().oneshot(request).await;
+        response.is_ok_and(|response| response.status().is_success())
     }
 
     /// Gets JSON from an API, which may be aggregated. Parameters with an empty value are omitted.
@@ -136,15 +136,15 @@ impl Client {
     /// are deleted in the background.
     pub async fn delete(&self, path: &ResourcePath<'_>, options: &serde_json::Value) -> Result<()> {
         let body = Body::new(Full::from(options.to_string()));
-        let answer: Result<serde_json::Value> = self.send(Method::DELETE, path, &[], JSON, body).await;
-        answer.map(drop)
+        let response: Result<serde_json::Value> = self.send(Method::DELETE, path, &[], JSON, body).await;
+        response.map(drop)
     }
 
     /// Applies a merge patch to an aggregated or custom resource, or to its subresource.
     pub async fn merge(&self, path: &ResourcePath<'_>, patch: &serde_json::Value) -> Result<()> {
         let body = Body::new(Full::from(patch.to_string()));
-        let answer: Result<serde_json::Value> = self.send(Method::PATCH, path, &[], MERGE, body).await;
-        answer.map(drop)
+        let response: Result<serde_json::Value> = self.send(Method::PATCH, path, &[], MERGE, body).await;
+        response.map(drop)
     }
 
     async fn send<T: DeserializeOwned>(
@@ -155,8 +155,8 @@ impl Client {
         kind: &str,
         body: Body,
     ) -> Result<T> {
-        let answer = open(self.channel(), method, path, query, kind, body).await?;
-        let body = Limited::new(answer.into_body(), MAX_RESPONSE_BYTES).collect().await;
+        let response = open(self.channel(), method, path, query, kind, body).await?;
+        let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
         let body = body.map_err(transport_error)?.to_bytes();
         serde_json::from_slice(&body).map_err(|error| api::codec::Error::Json(error.to_string()).into())
     }
@@ -182,15 +182,15 @@ pub(crate) async fn open(
         .header(header::CONTENT_TYPE, kind)
         .body(body)
         .map_err(|error| api::Error::bad_request(error.to_string()))?;
-    let answer = channel
+    let response = channel
         .oneshot(request)
         .await
         .map_err(|error| transport_error(error.into()))?;
-    let code = answer.status();
+    let code = response.status();
     if code.is_success() {
-        return Ok(answer);
+        return Ok(response);
     }
-    let body = Limited::new(answer.into_body(), MAX_RESPONSE_BYTES).collect().await;
+    let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
     let body = body.map_err(transport_error)?.to_bytes();
     let status = serde_json::from_slice(&body).ok();
     let status = status.filter(|status: &serde_json::Value| status["kind"] == "Status");

@@ -43,8 +43,8 @@ impl AccessReviewer for ApiReviewer {
             },
             ..Default::default()
         };
-        let answer = self.client.api::<TokenReview>().create(&review).await?;
-        let status = answer.status.unwrap_or_default();
+        let response = self.client.api::<TokenReview>().create(&review).await?;
+        let status = response.status.unwrap_or_default();
         let user = status.user.filter(|_| status.authenticated == Some(true));
         Ok(user.map(|user| UserInfo {
             name: user.username.unwrap_or_default(),
@@ -85,7 +85,7 @@ impl AccessReviewer for ApiReviewer {
             spec,
             ..Default::default()
         };
-        let answer = self.client.api::<SubjectAccessReview>().create(&review).await?;
-        Ok(answer.status.is_some_and(|status| status.allowed))
+        let response = self.client.api::<SubjectAccessReview>().create(&review).await?;
+        Ok(response.status.is_some_and(|status| status.allowed))
     }
 }

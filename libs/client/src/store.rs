@@ -117,8 +117,8 @@ impl<T> CacheState<T> {
     /// Adds or updates an object.
     pub(crate) fn put(&mut self, key: ObjectKey, object: T) -> Event<T> {
         let new = Arc::new(object);
-        let known = self.objects.get_key_value(&key).map(|(key, _)| key.clone());
-        let key = known.unwrap_or_else(|| Arc::new(key));
+        let existing = self.objects.get_key_value(&key).map(|(key, _)| key.clone());
+        let key = existing.unwrap_or_else(|| Arc::new(key));
         let old = self.objects.insert(key.clone(), new.clone());
         for index in &mut self.indexes {
             let before = old.as_deref().map(|old| index.values_of(old)).unwrap_or_default();
@@ -164,7 +164,7 @@ impl<T> CacheState<T> {
         drop(listed);
         let mut events: Vec<_> = gone.iter().filter_map(|key| self.remove(key)).collect();
         for (key, object) in list {
-            if !self.objects.get(&key).is_some_and(|known| same(known, &object)) {
+            if !self.objects.get(&key).is_some_and(|existing| same(existing, &object)) {
                 events.push(self.put(key, object));
             }
         }
@@ -287,7 +287,7 @@ mod tests {
             (key("changed"), (2, "blue")),
             (key("new"), (1, "red")),
         ];
-        let mut told: Vec<_> = state
+        let mut events: Vec<_> = state
             .replace(list, &[], |a, b| a == b)
             .iter()
             .map(|event| match event {
@@ -296,8 +296,8 @@ mod tests {
                 Event::Deleted(_) => "deleted",
             })
             .collect();
-        told.sort_unstable();
-        assert_eq!(told, ["added", "deleted", "updated"]);
+        events.sort_unstable();
+        assert_eq!(events, ["added", "deleted", "updated"]);
         assert_eq!((colored(&state, "red"), colored(&state, "blue")), (2, 1));
     }
 }

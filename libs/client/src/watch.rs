@@ -101,9 +101,9 @@ impl ListWatch {
             allow_bookmarks: true,
             ..pb::WatchRequest::default()
         };
-        let (calls, place) = self.client.watch_calls();
+        let (calls, slot) = self.client.watch_calls();
         let replies = calls.watch(request).await?;
-        Ok(WatchStream::Messages { replies, _place: place })
+        Ok(WatchStream::Messages { replies, _place: slot })
     }
 }
 

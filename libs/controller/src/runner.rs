@@ -40,9 +40,9 @@ pub enum Error {
 
 impl Error {
     /// For `map_err`: adds the attempted operation as context.
-    pub fn client(doing: impl Into<String>) -> impl FnOnce(client::Error) -> Error {
-        let doing = doing.into();
-        move |source| Error::Client { doing, source }
+    pub fn client(operation: impl Into<String>) -> impl FnOnce(client::Error) -> Error {
+        let operation = operation.into();
+        move |source| Error::Client { doing: operation, source }
     }
 
     /// Another writer changed or deleted the object first. The retry sees its work, so this needs no warning.

@@ -53,12 +53,12 @@ impl<S> ErrorBodyStream<S> {
 }
 
 /// The status of a response that hyper generated itself, recognized by having only these headers.
-fn bare_error_status(answer: &[u8]) -> Option<StatusCode> {
-    let rest = answer.strip_prefix(b"HTTP/1.")?.get(2..)?;
+fn bare_error_status(response: &[u8]) -> Option<StatusCode> {
+    let rest = response.strip_prefix(b"HTTP/1.")?.get(2..)?;
     if !matches!(rest.get(..3)?, b"400" | b"414" | b"431") {
         return None;
     }
-    let text = std::str::from_utf8(answer).ok()?.strip_suffix("\r\n\r\n")?;
+    let text = std::str::from_utf8(response).ok()?.strip_suffix("\r\n\r\n")?;
     let own = |line: &str| {
         ["content-length: 0", "date: ", "connection: "]
             .iter()
@@ -70,8 +70,8 @@ fn bare_error_status(answer: &[u8]) -> Option<StatusCode> {
 
 impl<S: AsyncWrite + Unpin> ErrorBodyStream<S> {
     /// Prepares a replacement for a bare error response.
-    fn replace(&mut self, answer: &[u8]) {
-        if let Some(status) = bare_error_status(answer).filter(|_| !self.refused) {
+    fn replace(&mut self, response: &[u8]) {
+        if let Some(status) = bare_error_status(response).filter(|_| !self.refused) {
             let (content_type, body) = (self.say)(status);
             let length = body.len();
             self.words = format!(
@@ -163,7 +163,7 @@ mod tests {
 
     #[test]
     fn only_bare_error_responses_are_replaced() {
-        for (answer, status) in [
+        for (response, status) in [
             (
                 "HTTP/1.1 431 Request Header Fields Too Large\r\ncontent-length: 0\r\ndate: now\r\n\r\n",
                 Some(431),
@@ -182,9 +182,9 @@ mod tests {
             ("431", None),
         ] {
             assert_eq!(
-                bare_error_status(answer.as_bytes()).map(|s| s.as_u16()),
+                bare_error_status(response.as_bytes()).map(|s| s.as_u16()),
                 status,
-                "{answer}"
+                "{response}"
             );
         }
     }

@@ -181,9 +181,9 @@ mod tests {
             client.read_to_end(&mut received).await.map(|_| received)
         });
         let mut write = std::pin::pin!(write);
-        let mut turns = CoalescingPoller::new(stream);
-        poll_fn(|cx| turns.poll(write.as_mut(), cx)).await.expect("write");
-        drop(turns);
+        let mut poller = CoalescingPoller::new(stream);
+        poll_fn(|cx| poller.poll(write.as_mut(), cx)).await.expect("write");
+        drop(poller);
         assert_eq!(read.await.expect("the reader").expect("read"), sent);
     }
 
@@ -199,10 +199,10 @@ mod tests {
             std::future::pending::<io::Result<()>>().await
         };
         let mut write = std::pin::pin!(write);
-        let mut turns = CoalescingPoller::new(stream);
+        let mut poller = CoalescingPoller::new(stream);
         let mut text = [0; 6];
         tokio::select! {
-            _ = poll_fn(|cx| turns.poll(write.as_mut(), cx)) => {}
+            _ = poll_fn(|cx| poller.poll(write.as_mut(), cx)) => {}
             read = client.read_exact(&mut text) => assert_eq!(read.expect("read"), 6),
         }
         assert_eq!(&text, b"onetwo");

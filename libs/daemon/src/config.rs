@@ -142,16 +142,16 @@ fn printable(text: &str) -> String {
 
 /// Checks and removes `apiVersion` and `kind`.
 fn parse_document(text: &str, versions: &[&str], kind: &str) -> Result<Map<String, Value>, String> {
-    let usual = versions.first().copied().unwrap_or_default();
+    let preferred = versions.first().copied().unwrap_or_default();
     let Value::Object(mut map) = parse_yaml(text)? else {
-        return Err(format!("expected a {kind} document with apiVersion {usual}"));
+        return Err(format!("expected a {kind} document with apiVersion {preferred}"));
     };
     for (key, expected) in [("apiVersion", versions), ("kind", &[kind])] {
-        let usual = expected.first().copied().unwrap_or_default();
+        let preferred = expected.first().copied().unwrap_or_default();
         match map.remove(key) {
             Some(Value::String(found)) if expected.contains(&found.as_str()) => {}
-            Some(found) => return Err(format!("{key}: expected {usual}, found {found}")),
-            None => return Err(format!("{key}: expected {usual}, but the key is missing")),
+            Some(found) => return Err(format!("{key}: expected {preferred}, found {found}")),
+            None => return Err(format!("{key}: expected {preferred}, but the key is missing")),
         }
     }
     Ok(map)
@@ -256,8 +256,8 @@ pub mod testing {
                     clippy::disallowed_methods,
                     reason = "test code; the replacement is in a crate that depends on this one"
                 )]
-                if let Some(place) = document.pointer_mut(&pointer) {
-                    *place = wrong;
+                if let Some(target) = document.pointer_mut(&pointer) {
+                    *target = wrong;
                 }
                 refused += usize::from(refusal(&document.to_string()).is_some());
             }

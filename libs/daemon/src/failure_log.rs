@@ -114,17 +114,17 @@ pub(crate) fn task_statuses() -> BTreeMap<&'static str, TaskStatus> {
     let mut of_failing: BTreeMap<&'static str, Option<SystemTime>> = BTreeMap::new();
     for state in REGISTRY.live() {
         let state = state.lock();
-        let faring = found.entry(state.what).or_default();
-        faring.went_well = faring.went_well.max(state.went_well);
+        let status = found.entry(state.what).or_default();
+        status.went_well = status.went_well.max(state.went_well);
         if let Some(fails) = &state.fails {
-            faring.fails.push(fails.clone());
+            status.fails.push(fails.clone());
             let earliest = of_failing.entry(state.what).or_insert(state.went_well);
             *earliest = (*earliest).min(state.went_well);
         }
     }
-    for (what, faring) in &mut found {
-        faring.fails.sort_by_key(|fails| fails.since);
-        faring.went_well = of_failing.get(what).copied().unwrap_or(faring.went_well);
+    for (what, status) in &mut found {
+        status.fails.sort_by_key(|fails| fails.since);
+        status.went_well = of_failing.get(what).copied().unwrap_or(status.went_well);
     }
     found
 }
@@ -155,9 +155,9 @@ mod tests {
         second.succeeded();
         first.failed(&"no water");
         first.failed(&"no can");
-        let faring = &task_statuses()[TASK_NAME];
-        assert_eq!(faring.went_well, early);
-        let fails: Vec<_> = faring
+        let status = &task_statuses()[TASK_NAME];
+        assert_eq!(status.went_well, early);
+        let fails: Vec<_> = status
             .fails
             .iter()
             .map(|fails| (fails.times, fails.error.as_str()))

@@ -38,7 +38,7 @@ pub async fn reload_on_change<E: Display>(
     mut reload: impl FnMut() -> Result<(), E>,
 ) {
     let mut seen = FileStamps::read(&paths);
-    let mut told = String::new();
+    let mut last_error = String::new();
     while shutdown.run_until(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
         let now = FileStamps::read(&paths);
         if now == seen {
@@ -47,17 +47,17 @@ pub async fn reload_on_change<E: Display>(
         match reload() {
             Ok(()) => {
                 seen = now;
-                told.clear();
+                last_error.clear();
                 tracing::info!(what, "reloaded");
             }
             Err(error) => {
                 let error = error.to_string();
-                if error != told {
+                if error != last_error {
                     tracing::warn!(
                         error,
                         "cannot reload {what}; keeping the previous version until this is fixed"
                     );
-                    told = error;
+                    last_error = error;
                 }
             }
         }

@@ -203,13 +203,13 @@ mod tests {
     fn responses_match_kubernetes_components() {
         let mut health = HealthChecks::new();
         health.add("informers", HealthScope::Ready, || Err("pods not synced".into()));
-        let answer = |path, query| health.respond(path, query).map(|(code, _)| code);
-        assert_eq!(answer("/livez", ""), Some(200));
-        assert_eq!(answer("/readyz", ""), Some(500));
-        assert_eq!(answer("/readyz", "exclude=informers"), Some(200));
-        assert_eq!(answer("/readyz/ping", ""), Some(200));
-        assert_eq!(answer("/readyz/nothing", ""), Some(404));
-        assert_eq!(answer("/metrics", ""), None);
+        let status_code = |path, query| health.respond(path, query).map(|(code, _)| code);
+        assert_eq!(status_code("/livez", ""), Some(200));
+        assert_eq!(status_code("/readyz", ""), Some(500));
+        assert_eq!(status_code("/readyz", "exclude=informers"), Some(200));
+        assert_eq!(status_code("/readyz/ping", ""), Some(200));
+        assert_eq!(status_code("/readyz/nothing", ""), Some(404));
+        assert_eq!(status_code("/metrics", ""), None);
         assert_eq!(
             health.respond("/readyz", "").map(|(_, text)| text).as_deref(),
             Some("[+]ping ok\n[+]shutdown ok\n[-]informers failed: reason withheld\nreadyz check failed\n")

@@ -150,8 +150,8 @@ where
     B::Error: Into<BoxError>,
 {
     let service = move |request| -> ResponseFuture {
-        let answer = service(request);
-        Box::pin(async move { Ok(answer.await?.map(boxed)) })
+        let response = service(request);
+        Box::pin(async move { Ok(response.await?.map(boxed)) })
     };
     accept_loop(listener, tls, limits, shutdown, Arc::new(service))
 }
@@ -254,7 +254,7 @@ async fn serve_connection(
     });
     let outcome = if http2 {
         let stream = CoalescingStream::new(stream);
-        let mut turns = CoalescingPoller::new(stream.clone());
+        let mut poller = CoalescingPoller::new(stream.clone());
         let mut builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
         builder
             .timer(TokioTimer::new())
@@ -265,7 +265,7 @@ async fn serve_connection(
             .keep_alive_interval(Duration::from_secs(30))
             .keep_alive_timeout(Duration::from_secs(20));
         let connection = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service));
-        let poll = |connection: Pin<&mut _>, cx: &mut Context<'_>| turns.poll(connection, cx);
+        let poll = |connection: Pin<&mut _>, cx: &mut Context<'_>| poller.poll(connection, cx);
         drive(connection, poll, leaving.wait(&last), |connection| {
             connection.graceful_shutdown()
         })
@@ -363,11 +363,11 @@ impl AdminServer {
             let (admin, more) = (self.clone(), more.clone());
             async move {
                 let parts = Arc::new(request.into_parts().0);
-                let answer = match admin.handle(&parts).await {
+                let response = match admin.handle(&parts).await {
                     None => more(admin, parts).await,
-                    answer => answer,
+                    response => response,
                 };
-                Ok(answer.unwrap_or_else(|| text_response(StatusCode::NOT_FOUND, "404 page not found\n")))
+                Ok(response.unwrap_or_else(|| text_response(StatusCode::NOT_FOUND, "404 page not found\n")))
             }
         };
         Ok(serve(listener, config, limits, shutdown, service).await?)

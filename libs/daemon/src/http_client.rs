@@ -87,8 +87,8 @@ impl PooledHttpClient {
                 .context("cannot read the response")?;
             Ok(Response::from_parts(head, body.to_bytes()))
         };
-        let answer = tokio::time::timeout(time, exchange).await;
-        answer.unwrap_or_else(|_| Err(anyhow!("no response within {time:?}")))
+        let response = tokio::time::timeout(time, exchange).await;
+        response.unwrap_or_else(|_| Err(anyhow!("no response within {time:?}")))
     }
 }
 
@@ -149,8 +149,8 @@ mod tests {
             while !request.ends_with(b"\r\n\r\n") {
                 request.push(stream.read_u8().await.unwrap());
             }
-            let answer = format!("HTTP/1.1 404 Not Found\r\ncontent-length: {}\r\n\r\n{body}", body.len());
-            stream.write_all(answer.as_bytes()).await.unwrap();
+            let response = format!("HTTP/1.1 404 Not Found\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+            stream.write_all(response.as_bytes()).await.unwrap();
         }
     }
 
@@ -160,8 +160,8 @@ mod tests {
         let url = format!("http://{}/a?b", listener.local_addr().unwrap());
         let server = tokio::spawn(async move { serve(listener.accept().await.unwrap().0, &["small", "larger"]).await });
         let web = PooledHttpClient::new(tls_config_with_roots(RootCertStore::empty()).unwrap(), LIMITS);
-        let answer = web.send(get(&url)).await.unwrap();
-        assert_eq!((answer.status().as_u16(), &answer.body()[..]), (404, &b"small"[..]));
+        let response = web.send(get(&url)).await.unwrap();
+        assert_eq!((response.status().as_u16(), &response.body()[..]), (404, &b"small"[..]));
         let error = web.send(get(&url)).await.unwrap_err();
         assert_eq!(format!("{error:#}"), "cannot read the response: length limit exceeded");
         server.await.unwrap();

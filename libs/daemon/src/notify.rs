@@ -32,12 +32,12 @@ pub(crate) fn stopping() {
 /// failing.
 async fn publish_status(shutdown: Shutdown) {
     let mut ticks = tokio::time::interval(STATUS_UPDATE_INTERVAL);
-    let mut told = String::new();
+    let mut published = String::new();
     while shutdown.run_until(ticks.tick()).await.is_some() {
-        let troubles = tasks::status_line(SystemTime::now());
-        if troubles != told {
-            send(&[NotifyState::Status(&troubles)]);
-            told = troubles;
+        let status = tasks::status_line(SystemTime::now());
+        if status != published {
+            send(&[NotifyState::Status(&status)]);
+            published = status;
         }
     }
 }

@@ -16,8 +16,8 @@ const CERTIFICATE_LABEL: &str = "CERTIFICATE-----";
 ///
 /// If the file is binary, with how to convert it.
 pub(crate) fn normalize(bytes: &[u8]) -> Result<String, String> {
-    if let Some(complaint) = binary_format_error(bytes) {
-        return Err(complaint.to_owned());
+    if let Some(error) = binary_format_error(bytes) {
+        return Err(error.to_owned());
     }
     // Comments may be in any encoding.
     let text = crate::text::decode(bytes).unwrap_or_else(|_| String::from_utf8_lossy(bytes));
@@ -46,22 +46,22 @@ pub(crate) fn normalize(bytes: &[u8]) -> Result<String, String> {
 /// If there are none, or one is invalid: a bundle that silently lacked a CA would lock users out.
 pub fn certificates(bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let text = normalize(bytes)?;
-    let begun = text
+    let begin_lines = text
         .lines()
         .filter(|line| *line == "-----BEGIN CERTIFICATE-----")
         .count();
-    let mut all = Vec::with_capacity(begun);
+    let mut all = Vec::with_capacity(begin_lines);
     for found in CertificateDer::pem_slice_iter(text.as_bytes()) {
         let number = all.len() + 1;
-        let certificate = found.map_err(|error| format!("certificate {number} of {begun}: {error}"))?;
+        let certificate = found.map_err(|error| format!("certificate {number} of {begin_lines}: {error}"))?;
         let length = first_element_len(&certificate)
-            .ok_or_else(|| format!("certificate {number} of {begun}: the data is not a valid certificate"))?;
+            .ok_or_else(|| format!("certificate {number} of {begin_lines}: the data is not a valid certificate"))?;
         all.push(CertificateDer::from(certificate[..length].to_vec()));
     }
     match all.len() {
         0 if text.contains("PRIVATE KEY-----") => Err("expected a PEM certificate, found a key".to_owned()),
         0 => Err("expected a PEM certificate, found none".to_owned()),
-        found if found < begun => Err(format!("certificate {} of {begun} has no END line", found + 1)),
+        found if found < begin_lines => Err(format!("certificate {} of {begin_lines} has no END line", found + 1)),
         _ => Ok(all),
     }
 }
@@ -180,16 +180,16 @@ mod tests {
             (pem("PRIVATE KEY", &[1]).as_bytes(), "found a key"),
             (b"", "found none"),
         ] {
-            let complaint = certificates(bytes).expect_err(expected);
-            assert!(complaint.contains(expected), "{complaint}");
+            let error = certificates(bytes).expect_err(expected);
+            assert!(error.contains(expected), "{error}");
         }
         for (text, expected) in [
             (pem("ENCRYPTED PRIVATE KEY", &[1]), "the key is encrypted"),
             (good, "found a certificate"),
             (String::new(), "found none"),
         ] {
-            let complaint = key(text.as_bytes()).expect_err(expected);
-            assert!(complaint.contains(expected), "{complaint}");
+            let error = key(text.as_bytes()).expect_err(expected);
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

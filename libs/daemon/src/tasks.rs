@@ -131,7 +131,7 @@ fn format_status_line(work: &BTreeMap<&'static str, TaskStatus>, now: SystemTime
     let since = |fails: &FailureStreak| now.duration_since(fails.since).unwrap_or_default();
     let mut lasting: Vec<(&str, &FailureStreak)> = work
         .iter()
-        .filter_map(|(what, faring)| Some((*what, faring.fails.first()?)))
+        .filter_map(|(what, status)| Some((*what, status.fails.first()?)))
         .filter(|(_, fails)| since(fails) >= PERSISTENT_FAILURE_THRESHOLD)
         .collect();
     lasting.sort_by_key(|(_, fails)| fails.since);
@@ -157,10 +157,10 @@ fn render(running: &[TaskRecord], work: &BTreeMap<&'static str, TaskStatus>, now
     let ago = |time: SystemTime| format!("{}s", now.duration_since(time).unwrap_or_default().as_secs());
     let mut text = String::from("# Recurring tasks: last success and current failures\n");
     // Writing to a String cannot fail.
-    for (what, faring) in work {
-        let went_well = faring.went_well.map_or("never".to_owned(), |time| ago(time) + " ago");
+    for (what, status) in work {
+        let went_well = status.went_well.map_or("never".to_owned(), |time| ago(time) + " ago");
         let _ = writeln!(text, "{what}: {went_well}");
-        for fails in &faring.fails {
+        for fails in &status.fails {
             let _ = writeln!(
                 text,
                 "  failing for {}, {} times: {}",
@@ -210,17 +210,17 @@ impl Collector for LastSuccessCollector {
 
     fn collect(&self) -> Vec<MetricFamily> {
         self.0.reset();
-        for (what, faring) in failure_log::task_statuses() {
+        for (what, status) in failure_log::task_statuses() {
             let seconds = |time: SystemTime| {
                 time.duration_since(SystemTime::UNIX_EPOCH)
                     .unwrap_or_default()
                     .as_secs_f64()
             };
             // A task that has never run has no sample, which is not a failure.
-            if faring.went_well.is_some() || !faring.fails.is_empty() {
+            if status.went_well.is_some() || !status.fails.is_empty() {
                 self.0
                     .with_label_values(&[what])
-                    .set(faring.went_well.map_or(0.0, seconds));
+                    .set(status.went_well.map_or(0.0, seconds));
             }
         }
         self.0.collect()
@@ -250,25 +250,25 @@ mod tests {
                 .env(CHILD_PROCESS_ENV, panics)
                 .output()
                 .unwrap();
-            let said = String::from_utf8_lossy(&child.stdout);
-            assert_eq!(child.status.code(), status, "{said}");
+            let stdout = String::from_utf8_lossy(&child.stdout);
+            assert_eq!(child.status.code(), status, "{stdout}");
             // A failure of the test itself would exit with 101.
-            assert!(said.contains("running 1 test"), "{said}");
+            assert!(stdout.contains("running 1 test"), "{stdout}");
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn restartable_task_is_restarted_until_it_completes() {
         const NAME: &str = "stumbles twice";
-        let begun = Arc::new(AtomicU64::new(0));
-        let count = begun.clone();
+        let starts = Arc::new(AtomicU64::new(0));
+        let count = starts.clone();
         let task = spawn_restartable(NAME, String::new(), move || {
             let count = count.clone();
             async move { assert_eq!(count.fetch_add(1, Ordering::Relaxed), 2) }
         });
         assert!(RUNNING_TASKS.lock().values().any(|task| task.name == NAME));
         task.await.unwrap();
-        assert_eq!(begun.load(Ordering::Relaxed), 3);
+        assert_eq!(starts.load(Ordering::Relaxed), 3);
         assert!(!RUNNING_TASKS.lock().values().any(|task| task.name == NAME));
     }
 

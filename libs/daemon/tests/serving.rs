@@ -106,9 +106,9 @@ async fn get(tls: Arc<rustls::ClientConfig>, port: u16, path: &str) -> String {
     let mut stream = tokio_rustls::TlsConnector::from(tls).connect(name, tcp).await.unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).await.unwrap();
-    String::from_utf8(answer).unwrap()
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).await.unwrap();
+    String::from_utf8(response).unwrap()
 }
 
 /// A reviewer that knows no tokens and lets every user read metrics.
@@ -149,11 +149,11 @@ async fn serves_health_to_all_and_metrics_to_trusted_certificates() {
     };
     let theirs = ClientTls::load(theirs).unwrap().config(&["http/1.1"]).unwrap();
 
-    let answer = get(theirs.clone(), port, "/readyz").await;
-    assert!(answer.starts_with("HTTP/1.1 200") && answer.ends_with("ok"), "{answer}");
+    let response = get(theirs.clone(), port, "/readyz").await;
+    assert!(response.starts_with("HTTP/1.1 200") && response.ends_with("ok"), "{response}");
     for (client, code) in [(&theirs, 401), (&ours, 403)] {
-        let answer = get(client.clone(), port, "/readyz?details").await;
-        assert!(answer.starts_with(&format!("HTTP/1.1 {code}")), "{answer}");
+        let response = get(client.clone(), port, "/readyz?details").await;
+        assert!(response.starts_with(&format!("HTTP/1.1 {code}")), "{response}");
     }
     assert!(get(theirs, port, "/metrics").await.starts_with("HTTP/1.1 401"));
     let metrics = get(ours.clone(), port, "/metrics").await;
@@ -162,8 +162,8 @@ async fn serves_health_to_all_and_metrics_to_trusted_certificates() {
     assert!(get(ours.clone(), port, "/other").await.starts_with("HTTP/1.1 404"));
     assert!(get(ours, port, "/debug/tasks").await.starts_with("HTTP/1.1 403"));
     for (name, code) in [("component", 200), ("foreign", 401)] {
-        let answer = get(x509_v1_client(dir.path(), &files, name), port, "/metrics").await;
-        assert!(answer.starts_with(&format!("HTTP/1.1 {code}")), "{answer}");
+        let response = get(x509_v1_client(dir.path(), &files, name), port, "/metrics").await;
+        assert!(response.starts_with(&format!("HTTP/1.1 {code}")), "{response}");
     }
 
     shutdown.request();
@@ -204,9 +204,9 @@ fn hello_server(limits: ServerLimits) -> (tempfile::TempDir, TlsFiles, u16, Shut
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
     let shutdown = Shutdown::new();
-    let answer = |_| async { Ok(http::Response::new(http_body_util::Full::from("hello"))) };
+    let respond = |_| async { Ok(http::Response::new(http_body_util::Full::from("hello"))) };
     let config = tls.config(&["h2", "http/1.1"]).unwrap();
-    tokio::spawn(daemon::http::serve(listener, config, limits, shutdown.clone(), answer));
+    tokio::spawn(daemon::http::serve(listener, config, limits, shutdown.clone(), respond));
     (dir, files, port, shutdown)
 }
 
@@ -230,16 +230,16 @@ async fn slow_clients_are_disconnected() {
     assert!(silent.read_to_end(&mut Vec::new()).await.is_ok_and(|read| read == 0));
     let mut slow = connect(&files, port).await;
     slow.write_all(b"GET / HTTP/1.1\r\nHost: loc").await.unwrap();
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     // It may or may not get a response; only the close matters.
-    let _ = slow.read_to_end(&mut answer).await;
+    let _ = slow.read_to_end(&mut response).await;
     let mut idle = connect(&files, port).await;
     idle.write_all(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")
         .await
         .unwrap();
-    answer.clear();
-    let _ = idle.read_to_end(&mut answer).await;
-    assert!(answer.ends_with(b"hello"), "{}", String::from_utf8_lossy(&answer));
+    response.clear();
+    let _ = idle.read_to_end(&mut response).await;
+    assert!(response.ends_with(b"hello"), "{}", String::from_utf8_lossy(&response));
     shutdown.request();
 }
 
@@ -266,14 +266,14 @@ async fn unparsable_headers_are_rejected_with_a_body() {
     ] {
         let (mut reader, mut writer) = tokio::io::split(connect(&files, port).await);
         let sending = tokio::spawn(async move { writer.write_all(request.as_bytes()).await.map(|()| writer) });
-        let mut answer = Vec::new();
+        let mut response = Vec::new();
         reader
-            .read_to_end(&mut answer)
+            .read_to_end(&mut response)
             .await
             .expect("the answer comes before the end");
-        let answer = String::from_utf8(answer).unwrap();
-        assert!(answer.starts_with(&format!("HTTP/1.1 {code} ")), "{answer}");
-        assert!(answer.ends_with(&format!("\r\n\r\n{{\"code\":{code}}}")), "{answer}");
+        let response = String::from_utf8(response).unwrap();
+        assert!(response.starts_with(&format!("HTTP/1.1 {code} ")), "{response}");
+        assert!(response.ends_with(&format!("\r\n\r\n{{\"code\":{code}}}")), "{response}");
         drop(sending.await.unwrap());
     }
     shutdown.request();
@@ -281,9 +281,9 @@ async fn unparsable_headers_are_rejected_with_a_body() {
 
 /// Reads a response whose body is "done".
 async fn read_to_done(stream: &mut (impl tokio::io::AsyncRead + Unpin)) {
-    let mut answer = Vec::new();
-    while !answer.ends_with(b"done") {
-        assert!(stream.read_buf(&mut answer).await.unwrap() > 0, "the connection ended");
+    let mut response = Vec::new();
+    while !response.ends_with(b"done") {
+        assert!(stream.read_buf(&mut response).await.unwrap() > 0, "the connection ended");
     }
 }
 
@@ -294,16 +294,16 @@ async fn marked_connections_close_last() {
     let tls = ServerTls::load(files.clone(), ClientAuth::Requested).unwrap();
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
-    let (shutdown, begun, finish) = (Shutdown::new(), Shutdown::new(), Shutdown::new());
-    let work = (begun.clone(), finish.clone());
+    let (shutdown, started, finish) = (Shutdown::new(), Shutdown::new(), Shutdown::new());
+    let work = (started.clone(), finish.clone());
     // `/work` blocks until released, and depends on `/peer`.
-    let answer = move |request: http::Request<hyper::body::Incoming>| {
-        let (begun, finish) = work.clone();
+    let respond = move |request: http::Request<hyper::body::Incoming>| {
+        let (started, finish) = work.clone();
         async move {
             match request.uri().path() {
                 "/peer" => request.extensions().get::<TlsPeer>().unwrap().close_last(),
                 _ => {
-                    begun.request();
+                    started.request();
                     finish.cancelled().await;
                 }
             }
@@ -316,7 +316,7 @@ async fn marked_connections_close_last() {
         config,
         ServerLimits::default(),
         shutdown.clone(),
-        answer,
+        respond,
     ));
     let ask = |path: &str| format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n").into_bytes();
     let mut peer = connect(&files, port).await;
@@ -324,7 +324,7 @@ async fn marked_connections_close_last() {
     read_to_done(&mut peer).await;
     let mut work = connect(&files, port).await;
     work.write_all(&ask("/work")).await.unwrap();
-    begun.cancelled().await;
+    started.cancelled().await;
     shutdown.request();
     while tokio::net::TcpStream::connect(("127.0.0.1", port)).await.is_ok() {
         tokio::task::yield_now().await;

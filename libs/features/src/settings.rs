@@ -50,7 +50,7 @@ impl Settings {
     /// If the gate is unknown or cannot have this value. The settings are then unchanged.
     pub fn set(&mut self, name: &str, enabled: bool) -> Result<(), GateError> {
         let bare = name.strip_prefix("kube:").unwrap_or(name);
-        let found = GATES.iter().find(|(_, known, _)| *known == bare);
+        let found = GATES.iter().find(|(_, gate_name, _)| *gate_name == bare);
         let &(gate, name, _) = found.ok_or_else(|| GateError::Unknown(name.to_owned()))?;
         let is_default = enabled == gate.enabled_by_default(self.level);
         match gate.upstream_default(self.level) {

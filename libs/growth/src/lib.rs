@@ -128,8 +128,8 @@ impl Growth {
         let kind = kind::Kind::of(&self.seed, self.definition);
         kind.complete_metadata(&mut self.seed);
         let fields = dimension::of_schema(&kind, &self.seed, &self.kept).by_field;
-        let unreachable = fields.into_iter().filter_map(|(field, ways)| {
-            let obstacles: Option<Vec<_>> = ways.iter().map(|way| way.obstacle(&kind, &self.seed)).collect();
+        let unreachable = fields.into_iter().filter_map(|(field, dimensions)| {
+            let obstacles: Option<Vec<_>> = dimensions.iter().map(|dimension| dimension.obstacle(&kind, &self.seed)).collect();
             let closest = obstacles?.into_iter().min_by_key(kind::Errors::len)?;
             Some((field, Vec::from_iter(closest).join("; ")))
         });

@@ -43,8 +43,8 @@ pub(crate) fn failures(mut growth: Growth, run: &mut dyn FnMut(Value) -> Cost) -
     let valid_forms = |dimension: &Dimension| dimension.valid_forms(&kind, &growth.seed, &growth.kept);
     let SchemaDimensions { present, by_field } = dimension::of_schema(&kind, &growth.seed, &growth.kept);
     let mut absent = Vec::from_iter(by_field.into_values());
-    absent.iter_mut().for_each(|ways| ways.retain(|way| !way.is_in_seed()));
-    absent.retain(|ways| !ways.is_empty());
+    absent.iter_mut().for_each(|dimensions| dimensions.retain(|candidate| !candidate.is_in_seed()));
+    absent.retain(|dimensions| !dimensions.is_empty());
 
     let mut failures = Vec::new();
     let mut passed = Vec::new();
@@ -62,7 +62,7 @@ pub(crate) fn failures(mut growth: Growth, run: &mut dyn FnMut(Value) -> Cost) -
         let mut random = StdRng::seed_from_u64(draw);
         let forms = absent
             .get(draw as usize % absent.len().max(1))
-            .and_then(|ways| ways.iter().map(valid_forms).find(|forms| !forms.is_empty()))
+            .and_then(|dimensions| dimensions.iter().map(valid_forms).find(|forms| !forms.is_empty()))
             .unwrap_or_default();
         let mut pair = Vec::from_iter(forms.choose(&mut random));
         pair.extend(passed.choose_multiple(&mut random, 2 - pair.len()));
@@ -197,9 +197,9 @@ impl Runner<'_> {
         let stored = self.kind.create(object).ok();
         if let ([dimension], [size]) = (case, sizes) {
             if stored.is_some() {
-                dimension.accepted.update(|known| known.max(*size));
+                dimension.accepted.update(|current| current.max(*size));
             } else {
-                dimension.rejected.update(|known| known.min(*size));
+                dimension.rejected.update(|current| current.min(*size));
             }
         }
         stored

@@ -61,10 +61,10 @@ fn fields_that_the_seed_lacks_are_grown() {
 #[test]
 fn custom_resources_grow_to_the_limits_of_their_schema() {
     let route = json!({"apiVersion": "gateway.networking.k8s.io/v1", "kind": "HTTPRoute", "spec": {"hostnames": ["a.example"]}});
-    let mut most = 0;
+    let mut peak = 0;
     Growth::new(route).check_with(
         |route| route["spec"]["hostnames"].as_array().unwrap().len(),
-        |hostnames| most = most.max(hostnames),
+        |hostnames| peak = peak.max(hostnames),
     );
-    assert!((15..=16).contains(&most), "{most}");
+    assert!((15..=16).contains(&peak), "{peak}");
 }

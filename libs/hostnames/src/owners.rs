@@ -119,9 +119,9 @@ impl HostHolder {
 
     fn entry(&self) -> OwnerEntry {
         // A held host's list has already been truncated.
-        let most = self.held_until.map_or(MAX_RECORDED_GUESTS, |_| usize::MAX);
-        let guests: BTreeSet<&String> = self.guests.iter().flat_map(|all| all.iter().take(most)).collect();
-        let others = guests.into_iter().take(most).chain(self.delegates.iter().take(most));
+        let limit = self.held_until.map_or(MAX_RECORDED_GUESTS, |_| usize::MAX);
+        let guests: BTreeSet<&String> = self.guests.iter().flat_map(|all| all.iter().take(limit)).collect();
+        let others = guests.into_iter().take(limit).chain(self.delegates.iter().take(limit));
         let others: BTreeSet<&String> = others.filter(|other| **other != self.namespace).collect();
         OwnerEntry {
             namespace: self.namespace.clone(),

@@ -536,11 +536,11 @@ impl<'a> AnnotationParser<'a> {
     }
 
     fn redirect(&mut self) -> Option<(String, u16)> {
-        let code = |reader: &mut Self, name: &str, usual: u16| {
+        let code = |reader: &mut Self, name: &str, default: u16| {
             let code = reader.parsed(name, "a status such as 308", |text| {
                 text.parse().ok().filter(|code| (300..400).contains(code))
             });
-            code.unwrap_or(usual)
+            code.unwrap_or(default)
         };
         if let Some(url) = self.template("temporal-redirect") {
             return Some((url, code(self, "temporal-redirect-code", 302)));
@@ -609,8 +609,8 @@ impl<'a> AnnotationParser<'a> {
         // Browsers reject `*` with credentials. Echoing the origin instead would let every site act on a user's
         // behalf.
         let is_public = origins == ["*"];
-        let list = |name: &str, usual: &str| match self.list(name) {
-            all if all.is_empty() => usual.split(", ").map(str::to_owned).collect(),
+        let list = |name: &str, default: &str| match self.list(name) {
+            all if all.is_empty() => default.split(", ").map(str::to_owned).collect(),
             all => all,
         };
         Some(CorsSettings {

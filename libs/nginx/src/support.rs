@@ -290,8 +290,8 @@ pub const ANNOTATIONS: &[(&str, AnnotationSupport)] = &[
 /// The support level of an annotation, by its name without the prefix.
 pub fn lookup(name: &str) -> AnnotationSupport {
     let found = ANNOTATIONS.binary_search_by_key(&name, |(own, _)| own);
-    found.map_or(Refused("not a known ingress-nginx annotation"), |place| {
-        ANNOTATIONS[place].1
+    found.map_or(Refused("not a known ingress-nginx annotation"), |index| {
+        ANNOTATIONS[index].1
     })
 }
 

@@ -44,7 +44,7 @@ impl<'a> ContainerRequests<'a> {
     /// From the container's spec and any resize in the pod's status.
     pub fn new(container: &'a Container, resize: &ResizeStatus<'a>) -> Self {
         let resources = container.resources.as_ref();
-        let mut asked = Self {
+        let mut requests = Self {
             wanted: resources.and_then(|it| it.requests.as_ref()),
             limits: resources.and_then(|it| it.limits.as_ref()),
             held: [None, None],
@@ -52,10 +52,10 @@ impl<'a> ContainerRequests<'a> {
         };
         let seen = resize.containers.get(container.name.as_str());
         if let Some((seen, has)) = seen.and_then(|seen| Some((seen, seen.resources.as_ref()?))) {
-            asked.held = [seen.allocated_resources.as_ref(), has.requests.as_ref()];
-            asked.is_infeasible = resize.is_infeasible;
+            requests.held = [seen.allocated_resources.as_ref(), has.requests.as_ref()];
+            requests.is_infeasible = resize.is_infeasible;
         }
-        asked
+        requests
     }
 
     pub fn amounts(&self) -> ResourceAmounts {
@@ -102,7 +102,7 @@ fn total(spec: &PodSpec, status: Option<&PodStatus>, of: &dyn Fn(&Container) -> 
     let mut total = aggregate(containers_in_start_order(spec).map(|(runs, container)| (runs, of(container))));
     if let Some(whole) = &spec.resources {
         let reported = status.and_then(|status| Some((status, status.resources.as_ref()?)));
-        let asked = ContainerRequests {
+        let requests = ContainerRequests {
             wanted: whole.requests.as_ref(),
             limits: whole.limits.as_ref(),
             held: reported.map_or([None, None], |(status, has)| {
@@ -110,7 +110,7 @@ fn total(spec: &PodSpec, status: Option<&PodStatus>, of: &dyn Fn(&Container) -> 
             }),
             is_infeasible: reported.is_some_and(|(status, _)| is_infeasible(status)),
         };
-        let amounts = asked.amounts();
+        let amounts = requests.amounts();
         let named = whole
             .requests
             .iter()

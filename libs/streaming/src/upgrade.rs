@@ -75,8 +75,8 @@ pub fn accept(
     if !has_token(headers, &header::CONNECTION, "upgrade") {
         return Err(UpgradeRejection::NotAnUpgrade);
     }
-    let mut answer = HeaderMap::new();
-    answer.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
+    let mut response = HeaderMap::new();
+    response.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
     if has_token(headers, &header::UPGRADE, "websocket") {
         let key = headers
             .get(header::SEC_WEBSOCKET_KEY)
@@ -86,27 +86,27 @@ pub fn accept(
             offered.push(String::new());
         }
         let protocol = choose(websocket, offered)?;
-        answer.insert(header::UPGRADE, HeaderValue::from_static("websocket"));
+        response.insert(header::UPGRADE, HeaderValue::from_static("websocket"));
         let accept =
             HeaderValue::from_str(&derive_accept_key(key.as_bytes())).map_err(|_| UpgradeRejection::NotAnUpgrade)?;
-        answer.insert(header::SEC_WEBSOCKET_ACCEPT, accept);
+        response.insert(header::SEC_WEBSOCKET_ACCEPT, accept);
         if !protocol.is_empty() {
-            answer.insert(header::SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(protocol));
+            response.insert(header::SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(protocol));
         }
         return Ok(AcceptedUpgrade {
             transport: Transport::WebSocket,
             protocol,
-            headers: answer,
+            headers: response,
         });
     }
     if has_token(headers, &header::UPGRADE, "SPDY/3.1") {
         let protocol = choose(spdy, tokens(headers, &STREAM_PROTOCOL))?;
-        answer.insert(header::UPGRADE, HeaderValue::from_static("SPDY/3.1"));
-        answer.insert(STREAM_PROTOCOL, HeaderValue::from_static(protocol));
+        response.insert(header::UPGRADE, HeaderValue::from_static("SPDY/3.1"));
+        response.insert(STREAM_PROTOCOL, HeaderValue::from_static(protocol));
         return Ok(AcceptedUpgrade {
             transport: Transport::Spdy,
             protocol,
-            headers: answer,
+            headers: response,
         });
     }
     Err(UpgradeRejection::NotAnUpgrade)
@@ -119,19 +119,19 @@ pub fn accept(
 /// [`UpgradeRejection::NotAnUpgrade`].
 pub fn accept_plain_websocket(headers: &HeaderMap) -> Result<Response<()>, UpgradeRejection> {
     let key = headers.get(header::SEC_WEBSOCKET_KEY);
-    let asks = has_token(headers, &header::CONNECTION, "upgrade") && has_token(headers, &header::UPGRADE, "websocket");
-    let key = key.filter(|_| asks).ok_or(UpgradeRejection::NotAnUpgrade)?;
+    let is_upgrade = has_token(headers, &header::CONNECTION, "upgrade") && has_token(headers, &header::UPGRADE, "websocket");
+    let key = key.filter(|_| is_upgrade).ok_or(UpgradeRejection::NotAnUpgrade)?;
     let accept =
         HeaderValue::from_str(&derive_accept_key(key.as_bytes())).map_err(|_| UpgradeRejection::NotAnUpgrade)?;
     let mut response = Response::new(());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-    let answer = response.headers_mut();
-    answer.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
-    answer.insert(header::UPGRADE, HeaderValue::from_static("websocket"));
-    answer.insert(header::SEC_WEBSOCKET_ACCEPT, accept);
+    let response_headers = response.headers_mut();
+    response_headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
+    response_headers.insert(header::UPGRADE, HeaderValue::from_static("websocket"));
+    response_headers.insert(header::SEC_WEBSOCKET_ACCEPT, accept);
     let offered = tokens(headers, &header::SEC_WEBSOCKET_PROTOCOL);
     if let Some(Ok(protocol)) = offered.first().map(|first| HeaderValue::from_str(first)) {
-        answer.insert(header::SEC_WEBSOCKET_PROTOCOL, protocol);
+        response_headers.insert(header::SEC_WEBSOCKET_PROTOCOL, protocol);
     }
     Ok(response)
 }

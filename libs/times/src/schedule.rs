@@ -309,7 +309,7 @@ mod tests {
 
     #[test]
     fn schedules() {
-        for fine in [
+        for valid in [
             "* * * * *",
             "*/5 0 1,15 * MON-FRI",
             "@hourly",
@@ -325,7 +325,7 @@ mod tests {
             "@every 0",
             "@every -5m",
         ] {
-            assert_eq!(parse_error(fine), None, "{fine}");
+            assert_eq!(parse_error(valid), None, "{valid}");
         }
         for (broken, why) in [
             ("* * * *", "expected exactly 5 fields, found 4: [* * * *]"),

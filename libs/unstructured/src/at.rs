@@ -35,9 +35,9 @@ fn steps(pointer: &str) -> Option<impl Iterator<Item = &str>> {
     // Steps are too short to amortize the setup of `split` and `contains`.
     let mut rest = pointer;
     is_one.then_some(std::iter::from_fn(move || {
-        let way = rest.strip_prefix('/')?;
+        let path = rest.strip_prefix('/')?;
         let step;
-        (step, rest) = way.split_at(way.bytes().position(|byte| byte == b'/').unwrap_or(way.len()));
+        (step, rest) = path.split_at(path.bytes().position(|byte| byte == b'/').unwrap_or(path.len()));
         Some(step)
     }))
 }

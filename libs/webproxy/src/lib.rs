@@ -201,7 +201,7 @@ mod tests {
 
     #[tokio::test]
     async fn tunnel_is_opened_with_connect() -> std::io::Result<()> {
-        for (answer, expected) in [
+        for (response, expected) in [
             ("HTTP/1.1 200 Connection established\r\nVia: x\r\n\r\nhello", ""),
             (
                 "HTTP/1.1 407 Proxy Authentication Required\r\n\r\n",
@@ -211,18 +211,18 @@ mod tests {
             let listener = TcpListener::bind("127.0.0.1:0").await?;
             let mut stream = TcpStream::connect(listener.local_addr()?).await?;
             let (mut other, _) = listener.accept().await?;
-            other.write_all(answer.as_bytes()).await?;
+            other.write_all(response.as_bytes()).await?;
             let proxy = WebProxy::parse("http://ali:s%40y@proxy", "").unwrap();
             let outcome = proxy.tunnel(&mut stream, "hooks.example.com", 8443).await;
             assert_eq!(
                 outcome.err().map(|error| error.to_string()).unwrap_or_default(),
                 expected
             );
-            let mut asked = [0; 512];
-            let length = other.read(&mut asked).await?;
+            let mut received = [0; 512];
+            let length = other.read(&mut received).await?;
             let request = "CONNECT hooks.example.com:8443 HTTP/1.1\r\nHost: hooks.example.com:8443\r\n\
                            Proxy-Authorization: Basic YWxpOnNAeQ==\r\n\r\n";
-            assert_eq!(String::from_utf8_lossy(&asked[..length]), request);
+            assert_eq!(String::from_utf8_lossy(&received[..length]), request);
             if expected.is_empty() {
                 let mut rest = [0; 5];
                 stream.read_exact(&mut rest).await?;

@@ -462,38 +462,38 @@ impl TopologyCounts {
     /// Registers the counts that the pod's constraints need.
     pub(crate) fn register_queries(&mut self, pod: &Arc<PodInfo>) -> PodQueries {
         self.now += 1;
-        let mut asked = PodQueries::default();
+        let mut queries = PodQueries::default();
         if let Some(affinity) = &pod.affinity {
             if let Some(company) = &affinity.company {
                 let company = self.selection(company);
                 let terms = affinity.required.iter();
-                asked.required = terms.map(|term| self.term_query(company, &term.topology_key)).collect();
+                queries.required = terms.map(|term| self.term_query(company, &term.topology_key)).collect();
             }
             let mut one = |term: &affinity::AffinityTerm| {
                 let selection = self.selection(&term.pods);
                 self.term_query(selection, &term.topology_key)
             };
-            asked.forbidden = affinity.forbidden.iter().map(&mut one).collect();
-            asked.preferred = affinity
+            queries.forbidden = affinity.forbidden.iter().map(&mut one).collect();
+            queries.preferred = affinity
                 .preferred
                 .iter()
                 .map(|(term, weight)| (one(term), *weight))
                 .collect();
         }
         if let Some(spread) = pod.spread() {
-            asked.hard_spread = self.spread_queries(&spread.hard, true, false);
-            asked.soft_spread = self.spread_queries(&spread.soft, spread.is_strict, true);
+            queries.hard_spread = self.spread_queries(&spread.hard, true, false);
+            queries.soft_spread = self.spread_queries(&spread.soft, spread.is_strict, true);
         }
-        let known = self.cohorts.find(&CohortKey(pod.clone()));
-        let selections = known.map_or_else(
+        let existing = self.cohorts.find(&CohortKey(pod.clone()));
+        let selections = existing.map_or_else(
             || self.selections_of(pod),
             |cohort| self.cohorts[cohort].selections.clone(),
         );
-        asked.meant = selections;
-        asked
+        queries.meant = selections;
+        queries
             .meant
             .retain(|selection| !self.selections[*selection].terms.is_empty());
-        asked
+        queries
     }
 
     fn term_query(&mut self, pods: Id, topology_key: &str) -> CountQuery {
@@ -540,7 +540,7 @@ impl TopologyCounts {
         if self.new <= at_most {
             return;
         }
-        let idle = self.tallies.iter().filter(|(_, _, (_, asked))| *asked < self.swept);
+        let idle = self.tallies.iter().filter(|(_, _, (_, last_used))| *last_used < self.swept);
         let idle: Vec<Id> = idle.map(|(id, ..)| id).collect();
         for id in idle {
             if let Some(((selection, _), _)) = self.tallies.remove(id) {
@@ -552,7 +552,7 @@ impl TopologyCounts {
         let idle = self
             .selections
             .iter()
-            .filter(|(_, _, known)| known.questions.is_empty() && known.terms.is_empty());
+            .filter(|(_, _, entry)| entry.questions.is_empty() && entry.terms.is_empty());
         let idle: Ids = idle.map(|(id, ..)| id).collect();
         for id in &idle {
             self.selections.remove(*id);
@@ -581,7 +581,7 @@ impl TopologyCounts {
         let by_terms = self
             .selections
             .iter()
-            .flat_map(|(_, _, known)| known.terms.iter().map(|terms| terms.topology));
+            .flat_map(|(_, _, entry)| entry.terms.iter().map(|terms| terms.topology));
         let topologies: Ids = by_extents.chain(by_terms).collect();
         let idle: Vec<Id> = self
             .topologies
@@ -608,28 +608,28 @@ impl TopologyCounts {
     }
 
     /// Required anti-affinity terms of placed pods that match this pod.
-    pub(crate) fn forbidding<'a>(&'a self, asked: &'a PodQueries) -> impl Iterator<Item = DomainWeights<'a>> {
-        self.terms(asked)
+    pub(crate) fn forbidding<'a>(&'a self, queries: &'a PodQueries) -> impl Iterator<Item = DomainWeights<'a>> {
+        self.terms(queries)
             .map(|terms| self.rated(terms, &terms.forbidding))
             .filter(|rated| !rated.by_domain.is_empty())
     }
 
     /// Required affinity terms of placed pods that match this pod.
-    pub(crate) fn requiring<'a>(&'a self, asked: &'a PodQueries) -> impl Iterator<Item = DomainWeights<'a>> {
-        self.terms(asked)
+    pub(crate) fn requiring<'a>(&'a self, queries: &'a PodQueries) -> impl Iterator<Item = DomainWeights<'a>> {
+        self.terms(queries)
             .map(|terms| self.rated(terms, &terms.requiring))
             .filter(|rated| !rated.by_domain.is_empty())
     }
 
     /// Preferred affinity and anti-affinity terms of placed pods that match this pod.
-    pub(crate) fn preferring<'a>(&'a self, asked: &'a PodQueries) -> impl Iterator<Item = DomainWeights<'a>> {
-        self.terms(asked)
+    pub(crate) fn preferring<'a>(&'a self, queries: &'a PodQueries) -> impl Iterator<Item = DomainWeights<'a>> {
+        self.terms(queries)
             .map(|terms| self.rated(terms, &terms.preferring))
             .filter(|rated| !rated.by_domain.is_empty())
     }
 
-    fn terms<'a>(&'a self, asked: &'a PodQueries) -> impl Iterator<Item = &'a PlacedTerms> {
-        asked
+    fn terms<'a>(&'a self, queries: &'a PodQueries) -> impl Iterator<Item = &'a PlacedTerms> {
+        queries
             .meant
             .iter()
             .flat_map(|selection| &self.selections[*selection].terms)

@@ -20,11 +20,11 @@ pub(crate) struct TermBudget {
 
 impl TermBudget {
     pub(crate) fn check(&self, pod: &PodInfo) -> Result<(), String> {
-        let Some(known) = self.namespaces.get(&pod.key.namespace) else {
+        let Some(term_counts) = self.namespaces.get(&pod.key.namespace) else {
             return Ok(());
         };
-        let new: HashSet<u64> = terms(pod).filter(|term| !known.contains_key(term)).collect();
-        if known.len() + new.len() > MAX_NAMESPACE_TERMS {
+        let new: HashSet<u64> = terms(pod).filter(|term| !term_counts.contains_key(term)).collect();
+        if term_counts.len() + new.len() > MAX_NAMESPACE_TERMS {
             return Err(format!(
                 "the pods of this namespace would have more than {MAX_NAMESPACE_TERMS} different pod affinity terms"
             ));
@@ -38,9 +38,9 @@ impl TermBudget {
             self.ignored.insert(pod.key.clone());
             return false;
         }
-        let known = self.namespaces.entry(pod.key.namespace.clone()).or_default();
+        let term_counts = self.namespaces.entry(pod.key.namespace.clone()).or_default();
         for term in terms(pod) {
-            *known.entry(term).or_default() += 1;
+            *term_counts.entry(term).or_default() += 1;
         }
         true
     }
@@ -50,16 +50,16 @@ impl TermBudget {
         if self.ignored.remove(&pod.key) {
             return false;
         }
-        let Some(known) = self.namespaces.get_mut(&pod.key.namespace) else {
+        let Some(term_counts) = self.namespaces.get_mut(&pod.key.namespace) else {
             return false;
         };
         for term in terms(pod) {
-            match known.get_mut(&term) {
+            match term_counts.get_mut(&term) {
                 Some(uses) if *uses > 1 => *uses -= 1,
-                _ => _ = known.remove(&term),
+                _ => _ = term_counts.remove(&term),
             }
         }
-        if known.is_empty() {
+        if term_counts.is_empty() {
             self.namespaces.remove(&pod.key.namespace);
         }
         true

@@ -53,9 +53,9 @@ impl ReferenceModel {
     }
 
     fn affinity_fits(&self, wanted: &Pod, on: &Node) -> bool {
-        let together = |place: &Node, key: &str| {
+        let together = |host: &Node, key: &str| {
             let value = on.labels().get(key);
-            value.is_some() && place.labels().get(key) == value
+            value.is_some() && host.labels().get(key) == value
         };
         let (near, away) = required(wanted);
         let company = || {
@@ -63,32 +63,32 @@ impl ReferenceModel {
                 .filter(|(other, _)| near.iter().all(|term| self.term_matches(term, wanted, other)))
         };
         let is_first = company()
-            .all(|(_, place)| near.iter().all(|term| !place.labels().contains_key(&term.topology_key)))
+            .all(|(_, host)| near.iter().all(|term| !host.labels().contains_key(&term.topology_key)))
             && near.iter().all(|term| self.term_matches(term, wanted, wanted));
         let has_company = near.iter().all(|term| match is_first {
             true => on.labels().contains_key(&term.topology_key),
-            false => company().any(|(_, place)| together(place, &term.topology_key)),
+            false => company().any(|(_, host)| together(host, &term.topology_key)),
         });
-        let is_bothered = self.placed().any(|(other, place)| {
+        let is_bothered = self.placed().any(|(other, host)| {
             let by_us = away
                 .iter()
-                .any(|term| self.term_matches(term, wanted, other) && together(place, &term.topology_key));
+                .any(|term| self.term_matches(term, wanted, other) && together(host, &term.topology_key));
             let (_, theirs) = required(other);
             by_us
                 || theirs
                     .iter()
-                    .any(|term| self.term_matches(term, other, wanted) && together(place, &term.topology_key))
+                    .any(|term| self.term_matches(term, other, wanted) && together(host, &term.topology_key))
         });
         has_company && !is_bothered
     }
 
     fn affinity_score(&self, wanted: &Pod, on: &Node) -> i64 {
         let mut score = 0;
-        for (other, place) in self.placed() {
+        for (other, host) in self.placed() {
             let mut rate = |term: &PodAffinityTerm, owner: &Pod, meant: &Pod, weight: i64| {
                 let value = on.labels().get(&term.topology_key);
                 if value.is_some()
-                    && place.labels().get(&term.topology_key) == value
+                    && host.labels().get(&term.topology_key) == value
                     && self.term_matches(term, owner, meant)
                 {
                     score += weight;
@@ -116,20 +116,20 @@ impl ReferenceModel {
     ) -> BTreeMap<String, i64> {
         let spec = wanted.spec.as_ref().unwrap();
         let mut domains = BTreeMap::new();
-        for place in self.nodes.values() {
+        for host in self.nodes.values() {
             let accepted = constraint.node_affinity_policy.as_deref() == Some("Ignore")
-                || RequiredNodeAffinity::from_pod_spec(spec).is_none_or(|it| it.accepts((&**place).into()));
-            let mut taints = place.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
+                || RequiredNodeAffinity::from_pod_spec(spec).is_none_or(|it| it.accepts((&**host).into()));
+            let mut taints = host.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
             let tolerations = || spec.tolerations.iter().flatten();
             let tolerated = constraint.node_taints_policy.as_deref() != Some("Honor")
                 || taints.all(|taint| tolerations().any(|toleration| tolerates(toleration, taint)));
-            if !accepted || !tolerated || !all.iter().all(|one| place.labels().contains_key(&one.topology_key)) {
+            if !accepted || !tolerated || !all.iter().all(|one| host.labels().contains_key(&one.topology_key)) {
                 continue;
             }
-            let there = self.pods.values().filter(|(_, on)| on == place.name());
-            let members = there.filter(|(other, _)| is_member(constraint, wanted, other)).count();
+            let on_node = self.pods.values().filter(|(_, on)| on == host.name());
+            let members = on_node.filter(|(other, _)| is_member(constraint, wanted, other)).count();
             *domains
-                .entry(place.labels()[&constraint.topology_key].clone())
+                .entry(host.labels()[&constraint.topology_key].clone())
                 .or_default() += members as i64;
         }
         domains
@@ -164,11 +164,11 @@ impl ReferenceModel {
             values.sort_unstable();
             values.dedup();
             let members = if is_host {
-                let there = self
+                let on_node = self
                     .pods
                     .values()
-                    .filter(|(other, place)| place == on.name() && is_member(constraint, wanted, other));
-                there.count() as i64
+                    .filter(|(other, host)| host == on.name() && is_member(constraint, wanted, other));
+                on_node.count() as i64
             } else {
                 let domains = self.domains(constraint, &soft, wanted);
                 domains.get(&on.labels()[key]).copied().unwrap_or(0)
@@ -270,8 +270,8 @@ impl Generator {
         }
     }
 
-    fn terms(&mut self, most: u32) -> Option<Vec<PodAffinityTerm>> {
-        let count = self.0.random_range(0..=most);
+    fn terms(&mut self, max: u32) -> Option<Vec<PodAffinityTerm>> {
+        let count = self.0.random_range(0..=max);
         (count > 0).then(|| (0..count).map(|_| self.term()).collect())
     }
 
@@ -395,11 +395,11 @@ impl Generator {
 
 fn compare(world: &ReferenceModel, cluster: &mut ClusterCache, wanted: &Pod, when: &str) {
     let info = Arc::new(PodInfo::new(wanted));
-    let asked = cluster.register_queries(&info);
+    let queries = cluster.register_queries(&info);
     let cycle = CycleContext {
         pod: &info,
         cluster,
-        asked: &asked,
+        asked: &queries,
     };
     let nodes: Vec<&NodeInfo> = cycle.cluster.nodes().iter().collect();
     let objects: Vec<&Node> = nodes.iter().map(|node| &*node.node).collect();

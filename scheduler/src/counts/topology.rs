@@ -187,17 +187,17 @@ impl EligibleNodes {
         }
     }
 
-    /// Adds a node if it is eligible. `place` returns whether it has a domain in a given topology.
+    /// Adds a node if it is eligible. `matches_node` returns whether it has a domain in a given topology.
     pub(crate) fn insert(
         &mut self,
         key: &EligibleNodesKey,
         slot: Id,
         node: &Node,
         domain: Option<Id>,
-        place: impl Fn(Id) -> bool,
+        matches_node: impl Fn(Id) -> bool,
     ) {
         let Some(domain) = domain else { return };
-        if !key.others.iter().all(|other| place(*other)) || !key.nodes.as_ref().is_none_or(|rule| rule.includes(node)) {
+        if !key.others.iter().all(|other| matches_node(*other)) || !key.nodes.as_ref().is_none_or(|rule| rule.includes(node)) {
             return;
         }
         let at = slot as usize;

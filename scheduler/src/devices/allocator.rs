@@ -99,10 +99,10 @@ impl<'a> DeviceAllocator<'a> {
         if claim.max(self.picks.len()) > MAX_DEPTH {
             return Err(format!("the pod needs more than {MAX_DEPTH} ResourceClaims or devices"));
         }
-        let Some(wishes) = self.search.claims.get(claim) else {
+        let Some(compiled) = self.search.claims.get(claim) else {
             return Ok(true);
         };
-        let Some(choices) = wishes.requests.get(request) else {
+        let Some(choices) = compiled.requests.get(request) else {
             return self.allocate_request(claim + 1, 0);
         };
         for choice in choices {
@@ -254,8 +254,8 @@ impl<'a> DeviceAllocator<'a> {
     /// Whether both the device class and the alternative select a device.
     fn accepts(&mut self, claim: usize, choice: &'a RequestAlternative, offer: usize) -> Result<bool, String> {
         let key = (std::ptr::from_ref(choice), offer);
-        if let Some(known) = self.accepted.get(&key) {
-            return Ok(known.is_some());
+        if let Some(cached) = self.accepted.get(&key) {
+            return Ok(cached.is_some());
         }
         let class = self.search.classes.get(&choice.class);
         let class = class.ok_or_else(|| missing_class(choice))?;
@@ -274,16 +274,16 @@ impl<'a> DeviceAllocator<'a> {
             .map(|one| (format!("claim {claim}"), one));
         let consumed = capacity::consumption(&choice.capacity, &id.driver, device);
         let mut accepts = consumed.is_some() && self.is_tolerated(choice, offer);
-        for (whose, (number, selector)) in of_class.chain(of_claim) {
+        for (owner, (number, selector)) in of_class.chain(of_claim) {
             self.search.check_deadline()?;
             let program = self
                 .search
                 .selectors
                 .get(selector)
-                .map_err(|why| format!("{whose}: selector #{number}: {why}"))?;
+                .map_err(|why| format!("{owner}: selector #{number}: {why}"))?;
             accepts = accepts
                 && device::selects(&program, &id.driver, device)
-                    .map_err(|why| format!("{whose}: selector #{number} on device {id}: CEL runtime error: {why}"))?;
+                    .map_err(|why| format!("{owner}: selector #{number} on device {id}: CEL runtime error: {why}"))?;
             if !accepts {
                 break;
             }
@@ -346,7 +346,7 @@ fn attribute<'a>(offer: &AvailableDevice<'a>, name: &str) -> Option<&'a DeviceAt
     })
 }
 
-fn result(search: AllocationInput<'_>, wishes: &CompiledClaim, picks: &[&PickedDevice<'_>]) -> AllocationResult {
+fn result(search: AllocationInput<'_>, compiled: &CompiledClaim, picks: &[&PickedDevice<'_>]) -> AllocationResult {
     let results = picks.iter().map(|pick| {
         let offer = &search.offers.devices[pick.offer];
         let DeviceId { driver, pool, device } = offer.id.clone();
@@ -367,7 +367,7 @@ fn result(search: AllocationInput<'_>, wishes: &CompiledClaim, picks: &[&PickedD
             ..DeviceRequestAllocationResult::default()
         }
     });
-    let config = configuration(search, wishes, picks);
+    let config = configuration(search, compiled, picks);
     AllocationResult {
         allocation_timestamp: None,
         devices: Some(DeviceAllocationResult {
@@ -381,7 +381,7 @@ fn result(search: AllocationInput<'_>, wishes: &CompiledClaim, picks: &[&PickedD
 /// Driver configuration: from each class once, then from the claim.
 fn configuration(
     search: AllocationInput<'_>,
-    wishes: &CompiledClaim,
+    compiled: &CompiledClaim,
     picks: &[&PickedDevice<'_>],
 ) -> Vec<DeviceAllocationConfiguration> {
     let mut seen = HashSet::new();
@@ -406,12 +406,12 @@ fn configuration(
         {
             all.push(DeviceAllocationConfiguration {
                 source: "FromClass".to_owned(),
-                requests: Some(requests.clone()).filter(|some| some.len() != wishes.requests.len()),
+                requests: Some(requests.clone()).filter(|some| some.len() != compiled.requests.len()),
                 opaque: config.opaque.clone(),
             });
         }
     }
-    let devices = wishes.claim.spec.as_ref().and_then(|spec| spec.devices.as_ref());
+    let devices = compiled.claim.spec.as_ref().and_then(|spec| spec.devices.as_ref());
     for config in devices.into_iter().flat_map(|devices| devices.config.iter().flatten()) {
         let requests = config.requests.as_deref().unwrap_or_default();
         let is_for = |choice: &&&RequestAlternative| requests.iter().any(|name| is_named(choice, name));
@@ -470,9 +470,9 @@ fn selector(term: NodeSelectorTerm) -> NodeSelector {
 
 fn add(all: &mut Option<Vec<NodeSelectorRequirement>>, more: &Option<Vec<NodeSelectorRequirement>>) {
     for requirement in more.iter().flatten() {
-        let known = all.get_or_insert_default();
-        if !known.contains(requirement) {
-            known.push(requirement.clone());
+        let requirements = all.get_or_insert_default();
+        if !requirements.contains(requirement) {
+            requirements.push(requirement.clone());
         }
     }
 }

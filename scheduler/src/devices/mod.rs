@@ -126,12 +126,12 @@ impl DeviceCache {
     pub(crate) fn on_claim_event(&mut self, event: &Event<ResourceClaim>) {
         let claim = event.object();
         let key = claim.key();
-        let known = self.claims.get(&key).map(|known| &known.claim);
-        let is_old = |known: &Arc<ResourceClaim>| known.uid() == claim.uid() && revision(known) > revision(claim);
-        if known.is_some_and(is_old) && !matches!(event, Event::Deleted(_)) {
+        let cached = self.claims.get(&key).map(|cached| &cached.claim);
+        let is_old = |cached: &Arc<ResourceClaim>| cached.uid() == claim.uid() && revision(cached) > revision(claim);
+        if cached.is_some_and(is_old) && !matches!(event, Event::Deleted(_)) {
             return;
         }
-        if matches!(event, Event::Deleted(_)) && known.is_some_and(|known| known.uid() != claim.uid()) {
+        if matches!(event, Event::Deleted(_)) && cached.is_some_and(|cached| cached.uid() != claim.uid()) {
             return;
         }
         if let Some(old) = self.claims.remove(&key) {
@@ -194,8 +194,8 @@ impl DeviceCache {
         if pod.extended_requests().is_empty() {
             return None;
         }
-        let known = self.claims.get(&extended::claim_key(&pod.key, pod.uid()))?;
-        claim::is_generated_for(&known.claim, pod.uid()).then_some(&known.claim)
+        let cached = self.claims.get(&extended::claim_key(&pod.key, pod.uid()))?;
+        claim::is_generated_for(&cached.claim, pod.uid()).then_some(&cached.claim)
     }
 
     pub(crate) fn on_slice_event(&mut self, event: &Event<ResourceSlice>) {
@@ -224,9 +224,9 @@ impl DeviceCache {
                 PodClaimRef::Given(name) | PodClaimRef::Made(name) => name,
             };
             let key = ObjectKey::new(pod.namespace.as_str(), name.as_str());
-            let known = self.claims.get(&key);
-            let known = known.ok_or_else(|| format!("resourceclaim.resource.k8s.io {name:?} not found"))?;
-            let claim = &known.claim;
+            let cached = self.claims.get(&key);
+            let cached = cached.ok_or_else(|| format!("resourceclaim.resource.k8s.io {name:?} not found"))?;
+            let claim = &cached.claim;
             if claim.is_deleting() {
                 return Err(format!("resourceclaim {name:?} is being deleted"));
             }
@@ -243,19 +243,19 @@ impl DeviceCache {
                 return Err("resourceclaim in use".to_owned());
             }
             if status.is_some_and(|status| status.allocation.is_some()) {
-                needs.allocated.push(known);
+                needs.allocated.push(cached);
                 continue;
             }
             if self.promised.contains_key(&key) {
                 return Err(format!("resource claim {key} is in the process of being allocated"));
             }
-            let mut choices = known.requests.iter().flatten();
+            let mut choices = cached.requests.iter().flatten();
             if let Some(choice) = choices.find(|choice| !self.classes.contains_key(&choice.class)) {
                 return Err(allocator::missing_class(choice));
             }
             // A pod may name one claim twice.
-            if !needs.open.iter().any(|open| std::ptr::eq(*open, known)) {
-                needs.open.push(known);
+            if !needs.open.iter().any(|open| std::ptr::eq(*open, cached)) {
+                needs.open.push(cached);
             }
         }
         let is_empty =
@@ -274,15 +274,15 @@ impl DeviceCache {
         node: &NodeInfo,
     ) -> Result<Vec<ClaimBinding>, String> {
         let (pod, site) = (needs.pod, node.site());
-        if !needs.allocated.iter().all(|known| is_available_on(&known.claim, site)) {
+        if !needs.allocated.iter().all(|cached| is_available_on(&cached.claim, site)) {
             return Err("resourceclaim not available on the node".into());
         }
-        let unready = needs.allocated.iter().filter(|known| {
-            !claim::is_reserved_for(&known.claim, pod.uid()) || binding_conditions::is_ready(&known.claim) != Ok(true)
+        let unready = needs.allocated.iter().filter(|cached| {
+            !claim::is_reserved_for(&cached.claim, pod.uid()) || binding_conditions::is_ready(&cached.claim) != Ok(true)
         });
         let mut steps: Vec<ClaimBinding> = unready
-            .map(|known| ClaimBinding {
-                claim: known.claim.clone(),
+            .map(|cached| ClaimBinding {
+                claim: cached.claim.clone(),
                 allocation: None,
                 mappings: Vec::new(),
             })
@@ -308,8 +308,8 @@ impl DeviceCache {
             deadline: self.deadline,
         };
         let allocations = allocator::allocate(search)?.ok_or("cannot allocate all claims")?;
-        steps.extend(open.iter().zip(allocations).map(|(known, allocation)| ClaimBinding {
-            claim: known.claim.clone(),
+        steps.extend(open.iter().zip(allocations).map(|(cached, allocation)| ClaimBinding {
+            claim: cached.claim.clone(),
             allocation: Some(allocation),
             mappings: Vec::new(),
         }));
@@ -348,8 +348,8 @@ impl DeviceCache {
             .devices()
             .iter()
             .filter_map(|named| Some(ObjectKey::new(pod.namespace.as_str(), named.name()?)));
-        let mut known = keys.filter_map(|key| self.claims.get(&key)).map(|known| &known.claim);
-        let found = known.find(|claim| {
+        let mut cached = keys.filter_map(|key| self.claims.get(&key)).map(|cached| &cached.claim);
+        let found = cached.find(|claim| {
             let status = claim.status.as_ref().filter(|status| status.allocation.is_some());
             status.is_some_and(|status| status.reserved_for.iter().flatten().all(|consumer| consumer.uid == uid))
         });

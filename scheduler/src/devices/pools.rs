@@ -274,13 +274,13 @@ mod tests {
 
     use super::*;
 
-    fn slice(name: &str, place: Value, generation: i64, count: i64, devices: &[&str]) -> Event<ResourceSlice> {
+    fn slice(name: &str, placement: Value, generation: i64, count: i64, devices: &[&str]) -> Event<ResourceSlice> {
         let devices: Vec<_> = devices.iter().map(|name| json!({"name": name})).collect();
         let mut spec = json!({
             "driver": "d.example.com", "devices": devices,
             "pool": {"name": "p", "generation": generation, "resourceSliceCount": count},
         });
-        spec.as_object_mut().unwrap().extend(place.as_object().unwrap().clone());
+        spec.as_object_mut().unwrap().extend(placement.as_object().unwrap().clone());
         let slice = json!({"metadata": {"name": name}, "spec": spec});
         Event::Added(Arc::new(serde_json::from_value(slice).unwrap()))
     }

@@ -150,7 +150,7 @@ fn allocation_backtracks_to_satisfy_all_requests() {
     ] {
         let mut devices = devices();
         devices.on_claim_event(&claim("c", request));
-        let own = |answer: Result<&str, &str>| answer.map(str::to_owned).map_err(str::to_owned);
+        let own = |result: Result<&str, &str>| result.map(str::to_owned).map_err(str::to_owned);
         let got = (
             format_result(placed(&devices, &["c"], "a")),
             format_result(placed(&devices, &["c"], "b")),

@@ -32,7 +32,7 @@ impl DeviceUsage {
         for result in results {
             let id = id(result);
             let Some(uses) = self.0.get_mut(&id) else { continue };
-            if let Some(at) = uses.iter().position(|known| known == result) {
+            if let Some(at) = uses.iter().position(|used| used == result) {
                 uses.swap_remove(at);
             }
             if uses.is_empty() {

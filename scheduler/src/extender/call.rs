@@ -80,8 +80,8 @@ impl ExtenderTransport {
     /// The failure, including the URL.
     pub(crate) async fn call(&self, verb: &str, question: &Value) -> Result<Value, String> {
         let url = format!("{}/{verb}", self.settings.url);
-        let answer = self.post(&url, question).await;
-        answer.map_err(|error| format!("extender {url}: {error:#}"))
+        let response = self.post(&url, question).await;
+        response.map_err(|error| format!("extender {url}: {error:#}"))
     }
 
     async fn post(&self, url: &str, question: &Value) -> anyhow::Result<Value> {
@@ -90,10 +90,10 @@ impl ExtenderTransport {
             .uri(url)
             .header(header::CONTENT_TYPE, "application/json")
             .body(Full::from(question.to_string()))?;
-        let answer = self.client().await.send(request).await?;
-        let status = answer.status();
+        let response = self.client().await.send(request).await?;
+        let status = response.status();
         ensure!(status == StatusCode::OK, "unexpected status {status}");
-        serde_json::from_slice(answer.body()).context("response is not valid JSON")
+        serde_json::from_slice(response.body()).context("response is not valid JSON")
     }
 }
 

@@ -33,12 +33,12 @@ struct Extender {
 
 impl Extender {
     async fn call(&self, verb: &str, question: &Value) -> Result<Value, String> {
-        let answer = self.caller.call(verb, question).await;
-        match &answer {
+        let response = self.caller.call(verb, question).await;
+        match &response {
             Ok(_) => self.trouble.succeeded(),
             Err(error) => self.trouble.failed(error),
         }
-        answer
+        response
     }
 
     fn format_error(&self, why: &str) -> String {
@@ -119,18 +119,18 @@ impl ExtenderClient {
                 continue;
             };
             let question = messages::extender_args(whole, &nodes, settings.knows_cluster);
-            let answer = extender.call(verb, &question).await.and_then(|answer| {
-                let (left, refusals) = messages::parse_filter_result(&answer, settings.knows_cluster)
+            let response = extender.call(verb, &question).await.and_then(|response| {
+                let (left, refusals) = messages::parse_filter_result(&response, settings.knows_cluster)
                     .map_err(|why| extender.format_error(&why))?;
                 let find = |name: String| {
-                    let known = nodes.iter().find(|node| node.name() == name).cloned();
-                    known.ok_or_else(|| {
+                    let existing = nodes.iter().find(|node| node.name() == name).cloned();
+                    existing.ok_or_else(|| {
                         extender.format_error(&format!("response names node {name:?}, which was not in the request"))
                     })
                 };
                 Ok((left.into_iter().map(find).collect::<Result<Vec<_>, _>>()?, refusals))
             });
-            if let Some((left, refusals)) = extender.ignore_if_optional(answer)? {
+            if let Some((left, refusals)) = extender.ignore_if_optional(response)? {
                 nodes = left;
                 advice.refusals.extend(refusals);
             }
@@ -148,7 +148,7 @@ impl ExtenderClient {
             let rated = extender
                 .call(verb, &question)
                 .await
-                .and_then(|answer| messages::parse_priorities(&answer));
+                .and_then(|response| messages::parse_priorities(&response));
             // Prioritize errors do not block scheduling.
             for (node, score) in rated.into_iter().flatten() {
                 let added = score
@@ -189,11 +189,11 @@ impl ExtenderClient {
             } else {
                 messages::preemption_args(whole, &candidates, Some(&self.read_victims(&candidates).await))
             };
-            let answer = extender.call(verb, &question).await;
-            let answer = answer.and_then(|it| {
+            let response = extender.call(verb, &question).await;
+            let response = response.and_then(|it| {
                 messages::parse_preemption_result(&it, &pods).map_err(|why| extender.format_error(&why))
             });
-            let Some(mut left) = extender.ignore_if_optional(answer)? else {
+            let Some(mut left) = extender.ignore_if_optional(response)? else {
                 continue;
             };
             let nobody_goes = |candidate: &PreemptionCandidate| candidate.preemption.victims.is_empty();
@@ -211,23 +211,23 @@ impl ExtenderClient {
 
     /// Fetches the victims, by UID. Deleted pods are skipped.
     async fn read_victims(&self, candidates: &[PreemptionCandidate]) -> HashMap<String, Value> {
-        let mut known = HashMap::new();
+        let mut by_uid = HashMap::new();
         for victim in candidates.iter().flat_map(|candidate| &candidate.preemption.victims) {
             if let Ok(whole) = self.fetch_pod(victim).await {
-                known.insert(victim.uid().to_owned(), whole);
+                by_uid.insert(victim.uid().to_owned(), whole);
             }
         }
-        known
+        by_uid
     }
 
     /// Binds through an extender; `None` if the scheduler must bind the pod itself.
     pub(crate) async fn bind(&self, pod: &PodInfo, node: &str) -> Option<Result<(), String>> {
         let extender = self.extenders.iter().find(|it| it.settings.binds(pod))?;
         let verb = extender.settings.bind.as_ref()?;
-        let answer = extender.call(verb, &messages::binding_args(pod, node)).await;
-        let answer =
-            answer.and_then(|answer| messages::check_error(&answer).map_err(|why| extender.format_error(&why)));
-        extender.ignore_if_optional(answer).transpose()
+        let response = extender.call(verb, &messages::binding_args(pod, node)).await;
+        let response =
+            response.and_then(|response| messages::check_error(&response).map_err(|why| extender.format_error(&why)));
+        extender.ignore_if_optional(response).transpose()
     }
 
     pub(crate) fn binds(&self, pod: &PodInfo) -> bool {

@@ -28,13 +28,13 @@ pub(crate) fn extender_args(pod: &Value, nodes: &[Arc<Node>], by_name: bool) -> 
 /// # Errors
 ///
 /// When the response reports an error or is malformed.
-pub(crate) fn parse_filter_result(answer: &Value, by_name: bool) -> Result<(Vec<String>, Vec<RejectedNode>), String> {
-    check_error(answer)?;
-    let names = || field(answer, "NodeNames").as_array();
+pub(crate) fn parse_filter_result(response: &Value, by_name: bool) -> Result<(Vec<String>, Vec<RejectedNode>), String> {
+    check_error(response)?;
+    let names = || field(response, "NodeNames").as_array();
     let left = match names().filter(|_| by_name) {
         Some(names) => names.iter().map(text).collect::<Result<_, _>>()?,
         None => {
-            let items = field(field(answer, "Nodes"), "items").as_array().into_iter().flatten();
+            let items = field(field(response, "Nodes"), "items").as_array().into_iter().flatten();
             let names = items.map(|node| text(field(field(node, "metadata"), "name")));
             names.collect::<Result<_, _>>()?
         }
@@ -43,8 +43,8 @@ pub(crate) fn parse_filter_result(answer: &Value, by_name: bool) -> Result<(Vec<
     // Resolvable and unresolvable failures are treated alike: preemption would have to call the extender again, which
     // upstream does not do either.
     for key in ["FailedAndUnresolvableNodes", "FailedNodes"] {
-        for (node, why) in field(answer, key).as_object().into_iter().flatten() {
-            if !refusals.iter().any(|known| known.node == *node) {
+        for (node, why) in field(response, key).as_object().into_iter().flatten() {
+            if !refusals.iter().any(|refusal| refusal.node == *node) {
                 let node = node.clone();
                 let why = text(why)?;
                 refusals.push(RejectedNode { node, why });
@@ -59,8 +59,8 @@ pub(crate) fn parse_filter_result(answer: &Value, by_name: bool) -> Result<(Vec<
 /// # Errors
 ///
 /// When it is malformed.
-pub(crate) fn parse_priorities(answer: &Value) -> Result<Vec<(String, i64)>, String> {
-    let list = answer.as_array().ok_or("expected a list of hosts and scores")?;
+pub(crate) fn parse_priorities(response: &Value) -> Result<Vec<(String, i64)>, String> {
+    let list = response.as_array().ok_or("expected a list of hosts and scores")?;
     let one = |rated: &Value| {
         let score = field(rated, "Score")
             .as_i64()
@@ -77,8 +77,8 @@ pub(crate) fn binding_args(pod: &PodInfo, node: &str) -> Value {
 /// # Errors
 ///
 /// The response's `Error` field, if set.
-pub(crate) fn check_error(answer: &Value) -> Result<(), String> {
-    match field(answer, "Error").as_str() {
+pub(crate) fn check_error(response: &Value) -> Result<(), String> {
+    match field(response, "Error").as_str() {
         None | Some("") => Ok(()),
         Some(why) => Err(why.to_owned()),
     }
@@ -111,20 +111,20 @@ pub(crate) fn preemption_args(
 ///
 /// When it names an unknown node or pod.
 pub(crate) fn parse_preemption_result(
-    answer: &Value,
+    response: &Value,
     pods: &[(String, Vec<Arc<PodInfo>>)],
 ) -> Result<Vec<PreemptionCandidate>, String> {
-    let by_node = field(answer, "NodeNameToMetaVictims").as_object().into_iter().flatten();
-    let one = |(node, told): (&String, &Value)| {
-        let there = pods.iter().find(|(name, _)| name == node);
-        let (_, there) = there.ok_or_else(|| format!("response names node {node:?}, which was not in the request"))?;
-        let victims = field(told, "Pods").as_array().into_iter().flatten().map(|victim| {
+    let by_node = field(response, "NodeNameToMetaVictims").as_object().into_iter().flatten();
+    let one = |(node, node_victims): (&String, &Value)| {
+        let node_pods = pods.iter().find(|(name, _)| name == node);
+        let (_, node_pods) = node_pods.ok_or_else(|| format!("response names node {node:?}, which was not in the request"))?;
+        let victims = field(node_victims, "Pods").as_array().into_iter().flatten().map(|victim| {
             let uid = text(field(victim, "UID"))?;
-            let known = there.iter().find(|pod| pod.uid() == uid).cloned();
-            known.ok_or_else(|| format!("response names pod {uid:?}, which is not on node {node:?}"))
+            let existing = node_pods.iter().find(|pod| pod.uid() == uid).cloned();
+            existing.ok_or_else(|| format!("response names pod {uid:?}, which is not on node {node:?}"))
         });
         let victims = victims.collect::<Result<_, String>>()?;
-        let broken_budgets = field(told, "NumPDBViolations").as_u64().unwrap_or(0);
+        let broken_budgets = field(node_victims, "NumPDBViolations").as_u64().unwrap_or(0);
         Ok(PreemptionCandidate {
             preemption: Preemption {
                 node: node.clone(),
@@ -174,7 +174,7 @@ mod tests {
             why: why.into(),
         };
         let left = |names: &[&str]| names.iter().map(ToString::to_string).collect::<Vec<_>>();
-        for (answer, by_name, expected) in [
+        for (response, by_name, expected) in [
             (json!({"NodeNames": ["a"]}), true, Ok((left(&["a"]), vec![]))),
             (json!({"nodenames": []}), true, Ok((left(&[]), vec![]))),
             (
@@ -190,7 +190,7 @@ mod tests {
             (json!({"error": "no idea"}), true, Err("no idea".to_owned())),
             (json!({"NodeNames": [1]}), true, Err("expected a string".to_owned())),
         ] {
-            assert_eq!(parse_filter_result(&answer, by_name), expected, "{answer}");
+            assert_eq!(parse_filter_result(&response, by_name), expected, "{response}");
         }
         assert_eq!(
             parse_priorities(&json!([{"host": "a", "score": 7}])),
@@ -215,12 +215,12 @@ mod tests {
             sent["NodeNameToMetaVictims"],
             json!({"n": {"Pods": [{"UID": "uid-old"}], "NumPDBViolations": 1}})
         );
-        let there = [("n".to_owned(), vec![old, older])];
-        let answer = |node: &str, uid: &str| json!({"nodeNameToMetaVictims": {node: {"pods": [{"uid": uid}]}}});
-        let chosen = parse_preemption_result(&answer("n", "uid-older"), &there).unwrap();
+        let node_pods = [("n".to_owned(), vec![old, older])];
+        let response = |node: &str, uid: &str| json!({"nodeNameToMetaVictims": {node: {"pods": [{"uid": uid}]}}});
+        let chosen = parse_preemption_result(&response("n", "uid-older"), &node_pods).unwrap();
         assert_eq!(chosen[0].preemption.victims[0].key.name, "older");
-        assert!(parse_preemption_result(&answer("n", "uid-another"), &there).is_err());
-        assert!(parse_preemption_result(&answer("m", "uid-old"), &there).is_err());
-        assert!(parse_preemption_result(&json!({}), &there).unwrap().is_empty());
+        assert!(parse_preemption_result(&response("n", "uid-another"), &node_pods).is_err());
+        assert!(parse_preemption_result(&response("m", "uid-old"), &node_pods).is_err());
+        assert!(parse_preemption_result(&json!({}), &node_pods).unwrap().is_empty());
     }
 }

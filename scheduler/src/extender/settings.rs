@@ -109,10 +109,10 @@ impl ExtenderConfig {
 /// # Errors
 ///
 /// The key path from `extenders`, and the problem.
-pub fn validate_extenders(told: &[ExtenderEntry]) -> Result<(Vec<ExtenderConfig>, Vec<String>), String> {
+pub fn validate_extenders(entries: &[ExtenderEntry]) -> Result<(Vec<ExtenderConfig>, Vec<String>), String> {
     let mut all = Vec::<ExtenderConfig>::new();
     let mut only_theirs = Vec::new();
-    for (at, one) in told.iter().enumerate() {
+    for (at, one) in entries.iter().enumerate() {
         let wrong = |what: &str| format!("extenders[{at}].{what}");
         let settings = one.settings().map_err(|what| wrong(&what))?;
         if settings.bind.is_some() && all.iter().any(|other| other.bind.is_some()) {
@@ -126,8 +126,8 @@ pub fn validate_extenders(told: &[ExtenderEntry]) -> Result<(Vec<ExtenderConfig>
                     "managedResources[{at}].name: expected an extended resource such as example.com/gpu, found {name:?}"
                 )));
             }
-            let known = all.iter().flat_map(|other| &other.resources);
-            if known.chain(&settings.resources[..at]).any(|other| other == name) {
+            let declared = all.iter().flat_map(|other| &other.resources);
+            if declared.chain(&settings.resources[..at]).any(|other| other == name) {
                 return Err(wrong(&format!("managedResources[{at}].name: {name} is there twice")));
             }
             if resource.ignored_by_scheduler {
@@ -170,7 +170,7 @@ impl ExtenderEntry {
             tls,
             timeout: match self.http_timeout {
                 Duration::ZERO => DEFAULT_HTTP_TIMEOUT,
-                told => told,
+                entries => entries,
             },
             knows_cluster: self.node_cache_capable,
             resources: self.managed_resources.iter().map(|it| it.name.clone()).collect(),

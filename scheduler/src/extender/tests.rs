@@ -18,8 +18,8 @@ use super::{ExtenderEntry, validate_extenders};
 /// Echoes, fails, returns garbage or hangs, depending on the path.
 async fn answer(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
     let path = request.uri().path().to_owned();
-    let told = request.into_body().collect().await.unwrap().to_bytes();
-    let mut response = Response::new(Full::from(told));
+    let body = request.into_body().collect().await.unwrap().to_bytes();
+    let mut response = Response::new(Full::from(body));
     match path.as_str() {
         "/scheduler/echo" => {}
         "/scheduler/fail" => *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR,
@@ -41,9 +41,9 @@ async fn call_returns_response_or_error() {
         }
     });
     let caller = |timeout: &str| {
-        let told = json!([{"urlPrefix": url, "httpTimeout": timeout}]);
-        let told: Vec<ExtenderEntry> = serde_json::from_value(told).unwrap();
-        ExtenderTransport::new(&validate_extenders(&told).unwrap().0[0]).unwrap()
+        let entries = json!([{"urlPrefix": url, "httpTimeout": timeout}]);
+        let entries: Vec<ExtenderEntry> = serde_json::from_value(entries).unwrap();
+        ExtenderTransport::new(&validate_extenders(&entries).unwrap().0[0]).unwrap()
     };
     let (patient, question) = (caller("1m"), json!({"Pod": {}}));
     assert_eq!(patient.call("echo", &question).await, Ok(question.clone()));
@@ -71,9 +71,9 @@ fn invalid_certificates_are_reported() {
             "tlsConfig: a client certificate and its key must be set together",
         ),
     ] {
-        let told = json!([{"urlPrefix": "https://localhost", "tlsConfig": tls}]);
-        let told: Vec<ExtenderEntry> = serde_json::from_value(told).unwrap();
-        let refused = ExtenderTransport::new(&validate_extenders(&told).unwrap().0[0]).unwrap_err();
+        let entries = json!([{"urlPrefix": "https://localhost", "tlsConfig": tls}]);
+        let entries: Vec<ExtenderEntry> = serde_json::from_value(entries).unwrap();
+        let refused = ExtenderTransport::new(&validate_extenders(&entries).unwrap().0[0]).unwrap_err();
         let refused = format!("{refused:#}");
         assert!(
             refused.starts_with(&format!("extender https://localhost: {expected}")),

@@ -22,12 +22,12 @@ impl Scorer for BalancedAllocation {
     fn prepare<'a>(&'a self, cycle: CycleContext<'a>, _: &[&'a NodeInfo]) -> Option<Box<dyn NodeScore + 'a>> {
         // A pod without requests does not affect the balance.
         if !self.resources.is_empty() {
-            let asks = self.resources.iter().any(|name| cycle.pod.requests.get(name) > 0);
-            return asks.then(|| Box::new(ResourceBalance(&self.resources, cycle.pod)) as Box<dyn NodeScore>);
+            let has_requests = self.resources.iter().any(|name| cycle.pod.requests.get(name) > 0);
+            return has_requests.then(|| Box::new(ResourceBalance(&self.resources, cycle.pod)) as Box<dyn NodeScore>);
         }
         let requests = &cycle.pod.requests;
-        let asks = requests.milli_cpu > 0 || requests.memory > 0;
-        asks.then(|| Box::new(CpuMemoryBalance(cycle.pod)) as Box<dyn NodeScore>)
+        let has_requests = requests.milli_cpu > 0 || requests.memory > 0;
+        has_requests.then(|| Box::new(CpuMemoryBalance(cycle.pod)) as Box<dyn NodeScore>)
     }
 }
 
@@ -48,9 +48,9 @@ impl NodeScore for CpuMemoryBalance<'_> {
 impl NodeScore for ResourceBalance<'_> {
     fn score(&self, node: &NodeInfo) -> i64 {
         let (wanted, used, total) = (&self.1.requests, &node.requested, &node.allocatable);
-        let there = self.0.iter().filter(|name| total.get(name) > 0);
+        let present = self.0.iter().filter(|name| total.get(name) > 0);
         let fraction = |name: &String| ((used.get(name) + wanted.get(name)) as f64 / total.get(name) as f64).min(1.0);
-        let fractions: Vec<f64> = there.map(fraction).collect();
+        let fractions: Vec<f64> = present.map(fraction).collect();
         let count = fractions.len().max(1) as f64;
         let mean = fractions.iter().sum::<f64>() / count;
         let deviation = fractions.iter().map(|it| (it - mean).powi(2)).sum::<f64>() / count;

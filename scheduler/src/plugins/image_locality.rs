@@ -33,8 +33,8 @@ impl Scorer for ImageLocality {
     }
 
     fn prepare<'a>(&self, cycle: CycleContext<'a>, _: &[&'a NodeInfo]) -> Option<Box<dyn NodeScore + 'a>> {
-        let wishes = cycle.pod.wishes.as_ref()?;
-        let images = wishes.images.iter().filter(|image| !image.is_empty());
+        let details = cycle.pod.wishes.as_ref()?;
+        let images = details.images.iter().filter(|image| !image.is_empty());
         let names: Vec<String> = images.map(|image| normalized(image)).collect();
         let cluster = cycle.cluster;
         let total = cluster.nodes().len().max(1) as f64;
@@ -63,8 +63,8 @@ impl NodeScore for ImageLocalityScore {
             .iter()
             .filter_map(|(name, share)| Some((node.images.get(name)?, share)));
         let bytes: i64 = present.map(|(size, share)| (*size as f64 * share) as i64).sum();
-        let most = MAX_BYTES_PER_CONTAINER * self.containers;
-        MAX_SCORE * (bytes.clamp(MIN_BYTES, most) - MIN_BYTES) / (most - MIN_BYTES)
+        let max_bytes = MAX_BYTES_PER_CONTAINER * self.containers;
+        MAX_SCORE * (bytes.clamp(MIN_BYTES, max_bytes) - MIN_BYTES) / (max_bytes - MIN_BYTES)
     }
 }
 

@@ -46,15 +46,15 @@ impl Filter for InterPodAffinity {
     }
 
     fn prepare<'a>(&self, cycle: CycleContext<'a>) -> Option<Box<dyn NodeCheck + 'a>> {
-        let (counts, asked) = (cycle.cluster.counts(), cycle.asked);
+        let (counts, queries) = (cycle.cluster.counts(), cycle.asked);
         let mut check = InterPodAffinityCheck {
-            wanted: asked.required.iter().map(|question| counts.lookup(*question)).collect(),
-            avoided: asked
+            wanted: queries.required.iter().map(|question| counts.lookup(*question)).collect(),
+            avoided: queries
                 .forbidden
                 .iter()
                 .map(|question| counts.lookup(*question))
                 .collect(),
-            closed: counts.forbidding(asked).collect(),
+            closed: counts.forbidding(queries).collect(),
             may_be_first: false,
         };
         check.avoided.retain(|others| !others.is_empty());
@@ -92,11 +92,11 @@ impl Filter for InterPodAffinity {
             let company = own.and_then(|own| own.company.as_ref());
             company.is_some_and(|company| counts.matches(company, other))
         };
-        let means =
+        let any_matches =
             |terms: &[AffinityTerm], other: &PodInfo| terms.iter().any(|term| counts.matches(&term.pods, other));
         let is_in_the_way = |other: &PodInfo| {
             let theirs = other.affinity.as_deref();
-            own.is_some_and(|own| means(&own.forbidden, other)) || theirs.is_some_and(|it| means(&it.forbidden, pod))
+            own.is_some_and(|own| any_matches(&own.forbidden, other)) || theirs.is_some_and(|it| any_matches(&it.forbidden, pod))
         };
         match change {
             ClusterEvent::PodPlaced(other) => is_company(other),
@@ -114,8 +114,8 @@ impl Filter for InterPodAffinity {
     }
 }
 
-fn has_pods(places: &DomainCounts<'_>, slot: Id) -> bool {
-    places.domain(slot).is_some_and(|domain| places.pods(domain) > 0)
+fn has_pods(counts: &DomainCounts<'_>, slot: Id) -> bool {
+    counts.domain(slot).is_some_and(|domain| counts.pods(domain) > 0)
 }
 
 impl NodeCheck for InterPodAffinityCheck<'_> {
@@ -151,19 +151,19 @@ impl Scorer for InterPodAffinity {
     }
 
     fn prepare<'a>(&self, cycle: CycleContext<'a>, _: &[&'a NodeInfo]) -> Option<Box<dyn NodeScore + 'a>> {
-        let (counts, asked) = (cycle.cluster.counts(), cycle.asked);
-        if self.only_own_preferences && asked.preferred.is_empty() {
+        let (counts, queries) = (cycle.cluster.counts(), cycle.asked);
+        if self.only_own_preferences && queries.preferred.is_empty() {
             return None;
         }
-        let own = asked
+        let own = queries
             .preferred
             .iter()
             .map(|(question, weight)| (counts.lookup(*question), *weight));
-        let needed = counts.requiring(asked).map(|terms| (terms, self.required_weight));
+        let needed = counts.requiring(queries).map(|terms| (terms, self.required_weight));
         let needed = needed.filter(|(_, weight)| *weight > 0);
         let ratings = InterPodAffinityScore {
             own: own.filter(|(others, _)| !others.is_empty()).collect(),
-            theirs: needed.chain(counts.preferring(asked).map(|terms| (terms, 1))).collect(),
+            theirs: needed.chain(counts.preferring(queries).map(|terms| (terms, 1))).collect(),
         };
         let any = !ratings.own.is_empty() || !ratings.theirs.is_empty();
         any.then(|| Box::new(ratings) as Box<dyn NodeScore>)
@@ -241,11 +241,11 @@ mod tests {
         let mut cluster = cluster();
         cluster.place(pod("web").near("db", "zone").info(), "a1");
         let db = pod("db").label("app", "db").info();
-        let asked = cluster.register_queries(&db);
+        let queries = cluster.register_queries(&db);
         let cycle = CycleContext {
             pod: &db,
             cluster: &cluster,
-            asked: &asked,
+            asked: &queries,
         };
         let score = |required_weight, only_own_preferences| {
             let plugin = InterPodAffinity {

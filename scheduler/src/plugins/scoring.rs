@@ -74,13 +74,13 @@ fn requested_and_allocatable(name: &str, pod: &PodInfo, node: &NodeInfo) -> (i64
 }
 
 /// Linear interpolation between the points.
-pub(super) fn interpolate(points: &[(i64, i64)], place: i64) -> i64 {
-    let next = points.iter().position(|(x, _)| place <= *x);
+pub(super) fn interpolate(points: &[(i64, i64)], utilization: i64) -> i64 {
+    let next = points.iter().position(|(x, _)| utilization <= *x);
     match next {
         Some(0) => points[0].1,
         Some(next) => {
             let ((left, low), (right, high)) = (points[next - 1], points[next]);
-            low + (high - low) * (place - left) / (right - left)
+            low + (high - low) * (utilization - left) / (right - left)
         }
         None => points.last().map_or(0, |(_, score)| *score),
     }
@@ -119,7 +119,7 @@ mod tests {
             assert_eq!(scoring.score(&pod, &node), expected, "{scoring:?}");
         }
         assert_eq!(
-            [0, 25, 75, 100].map(|place| interpolate(&[(0, 0), (50, 100), (100, 20)], place)),
+            [0, 25, 75, 100].map(|utilization| interpolate(&[(0, 0), (50, 100), (100, 20)], utilization)),
             [0, 50, 60, 20]
         );
     }

@@ -29,8 +29,8 @@ impl Filter for TopologySpread {
         let hard = &cycle.pod.spread()?.hard;
         let limits = hard.iter().zip(&cycle.asked.hard_spread).map(|(constraint, question)| {
             let pods = cycle.cluster.counts().lookup(*question);
-            let most = constraint.max_skew + pods.min_count(constraint.min_domains) - i64::from(constraint.has_self);
-            (pods, most)
+            let max_pods = constraint.max_skew + pods.min_count(constraint.min_domains) - i64::from(constraint.has_self);
+            (pods, max_pods)
         });
         let limits: Vec<_> = limits.collect();
         (!limits.is_empty()).then(|| Box::new(TopologySpreadCheck { limits }) as Box<dyn NodeCheck>)
@@ -74,12 +74,12 @@ impl Filter for TopologySpread {
 
 impl NodeCheck for TopologySpreadCheck<'_> {
     fn check(&self, node: &NodeInfo) -> FilterVerdict {
-        for (pods, most) in &self.limits {
+        for (pods, max_pods) in &self.limits {
             let Some(domain) = pods.domain(node.slot) else {
                 let what = "node(s) didn't match pod topology spread constraints (missing required label)";
                 return FilterVerdict::Unresolvable(what.into());
             };
-            if pods.pods(domain) > *most {
+            if pods.pods(domain) > *max_pods {
                 return FilterVerdict::Unschedulable("node(s) didn't match pod topology spread constraints".into());
             }
         }
@@ -264,11 +264,11 @@ mod tests {
             spread(pod("p"), "ScheduleAnyway", None).info(),
             pod("p").owner("rs").info(),
         ] {
-            let asked = cluster.register_queries(&wanted);
+            let queries = cluster.register_queries(&wanted);
             let cycle = CycleContext {
                 pod: &wanted,
                 cluster: &cluster,
-                asked: &asked,
+                asked: &queries,
             };
             let nodes: Vec<&NodeInfo> = cluster.nodes().iter().collect();
             let scorer = Scorer::prepare(&TopologySpread, cycle, &nodes).unwrap();

@@ -69,14 +69,14 @@ impl NodeCheck for VolumeLimitsCheck<'_> {
             return FilterVerdict::Fits;
         }
         // A volume shared by several pods is attached once.
-        let there: HashSet<_> = node.pods.iter().flat_map(|pod| self.volumes.attachable(pod)).collect();
+        let attached: HashSet<_> = node.pods.iter().flat_map(|pod| self.volumes.attachable(pod)).collect();
         let of = |volumes: &HashSet<AttachableVolume<'_>>, driver: &str| {
             volumes.iter().filter(|it| it.driver == driver).count()
         };
-        let new: HashSet<_> = self.wanted.difference(&there).copied().collect();
-        let is_over = |(driver, most): &(String, usize)| {
+        let new: HashSet<_> = self.wanted.difference(&attached).copied().collect();
+        let is_over = |(driver, limit): &(String, usize)| {
             let wanted = of(&new, driver);
-            wanted > 0 && of(&there, driver) + wanted > *most
+            wanted > 0 && of(&attached, driver) + wanted > *limit
         };
         match limits.iter().any(is_over) {
             true => FilterVerdict::Unschedulable("node(s) exceed max volume count".into()),

@@ -48,10 +48,10 @@ struct DefaultPreemptionArgs {
 
 impl Default for DefaultPreemptionArgs {
     fn default() -> Self {
-        let usual = CandidateLimit::default();
+        let defaults = CandidateLimit::default();
         Self {
-            min_candidate_nodes_percentage: usual.percentage,
-            min_candidate_nodes_absolute: usual.least,
+            min_candidate_nodes_percentage: defaults.percentage,
+            min_candidate_nodes_absolute: defaults.least,
         }
     }
 }
@@ -166,8 +166,8 @@ impl PluginArguments {
         match plugin {
             "NodeResourcesFit" => self.apply_fit_args(read(plugin, args)?),
             "NodeResourcesBalancedAllocation" => {
-                let told: BalancedAllocationArgs = read(plugin, args)?;
-                let resources = resources(told.resources, "args.resources")?;
+                let parsed: BalancedAllocationArgs = read(plugin, args)?;
+                let resources = resources(parsed.resources, "args.resources")?;
                 if resources.iter().any(|(_, weight)| *weight != 1) {
                     return Err("args.resources: every weight must be 1".into());
                 }
@@ -185,14 +185,14 @@ impl PluginArguments {
                 self.validate_added_affinity()
             }
             "PodTopologySpread" => {
-                let told: PodTopologySpreadArgs = read(plugin, args)?;
-                told.validate()?;
-                self.spread = (told.defaulting_type == Defaulting::List).then_some(told.default_constraints);
+                let parsed: PodTopologySpreadArgs = read(plugin, args)?;
+                parsed.validate()?;
+                self.spread = (parsed.defaulting_type == Defaulting::List).then_some(parsed.default_constraints);
                 Ok(())
             }
             "InterPodAffinity" => {
-                let told: InterPodAffinityArgs = read(plugin, args)?;
-                let weight = told.hard_pod_affinity_weight;
+                let parsed: InterPodAffinityArgs = read(plugin, args)?;
+                let weight = parsed.hard_pod_affinity_weight;
                 if !(0..=100).contains(&weight) {
                     return Err(format!(
                         "args.hardPodAffinityWeight: expected a number from 0 to 100, found {weight}"
@@ -200,15 +200,15 @@ impl PluginArguments {
                 }
                 self.company = InterPodAffinity {
                     required_weight: weight,
-                    only_own_preferences: told.ignore_preferred_terms_of_existing_pods,
+                    only_own_preferences: parsed.ignore_preferred_terms_of_existing_pods,
                 };
                 Ok(())
             }
             "DefaultPreemption" => {
-                let told: DefaultPreemptionArgs = read(plugin, args)?;
+                let parsed: DefaultPreemptionArgs = read(plugin, args)?;
                 let shortlist = CandidateLimit {
-                    percentage: told.min_candidate_nodes_percentage,
-                    least: told.min_candidate_nodes_absolute,
+                    percentage: parsed.min_candidate_nodes_percentage,
+                    least: parsed.min_candidate_nodes_absolute,
                 };
                 if shortlist.percentage > 100 {
                     return Err("args.minCandidateNodesPercentage: expected a number from 0 to 100".into());
@@ -223,12 +223,12 @@ impl PluginArguments {
                 Ok(())
             }
             "VolumeBinding" => {
-                let told: VolumeBindingArgs = read(plugin, args)?;
-                self.volume_bind_timeout = told
+                let parsed: VolumeBindingArgs = read(plugin, args)?;
+                self.volume_bind_timeout = parsed
                     .bind_timeout_seconds
                     .map(|seconds| Duration::from_secs(seconds.into()));
-                if !told.shape.is_empty() {
-                    self.storage.shape = shape(&told.shape, "args")?;
+                if !parsed.shape.is_empty() {
+                    self.storage.shape = shape(&parsed.shape, "args")?;
                 }
                 Ok(())
             }
@@ -247,15 +247,15 @@ impl PluginArguments {
         }
     }
 
-    fn apply_fit_args(&mut self, told: NodeResourcesFitArgs) -> Result<(), String> {
-        if let Some(group) = told.ignored_resource_groups.iter().find(|group| group.contains('/')) {
+    fn apply_fit_args(&mut self, args: NodeResourcesFitArgs) -> Result<(), String> {
+        if let Some(group) = args.ignored_resource_groups.iter().find(|group| group.contains('/')) {
             return Err(format!(
                 "args.ignoredResourceGroups: expected the part before a slash, found {group:?}"
             ));
         }
-        self.ignored = told.ignored_resources;
-        self.ignored.extend(told.ignored_resource_groups);
-        self.scoring = told.scoring_strategy.map(scoring).transpose()?;
+        self.ignored = args.ignored_resources;
+        self.ignored.extend(args.ignored_resource_groups);
+        self.scoring = args.scoring_strategy.map(scoring).transpose()?;
         Ok(())
     }
 
@@ -337,7 +337,7 @@ impl PodTopologySpreadArgs {
     }
 }
 
-fn resources(told: Vec<ResourceSpec>, key: &str) -> Result<Vec<(String, i64)>, String> {
+fn resources(specs: Vec<ResourceSpec>, key: &str) -> Result<Vec<(String, i64)>, String> {
     let weigh = |resource: ResourceSpec| match resource.weight {
         0 => Ok((resource.name, 1)),
         weight @ 1..=100 => Ok((resource.name, weight)),
@@ -346,7 +346,7 @@ fn resources(told: Vec<ResourceSpec>, key: &str) -> Result<Vec<(String, i64)>, S
             resource.name
         )),
     };
-    told.into_iter().map(weigh).collect()
+    specs.into_iter().map(weigh).collect()
 }
 
 /// Validates the points and scales their scores to node scores.
@@ -363,9 +363,9 @@ fn shape(points: &[UtilizationShapePoint], key: &str) -> Result<Vec<(i64, i64)>,
     Ok(points.iter().map(|it| (it.utilization, it.score * scale)).collect())
 }
 
-fn scoring(told: ScoringStrategy) -> Result<ResourceScoring, String> {
+fn scoring(configured: ScoringStrategy) -> Result<ResourceScoring, String> {
     const KEY: &str = "args.scoringStrategy.requestedToCapacityRatio";
-    let strategy = match (told.kind, told.requested_to_capacity_ratio) {
+    let strategy = match (configured.kind, configured.requested_to_capacity_ratio) {
         (StrategyType::LeastAllocated, None) => AllocationStrategy::LeastAllocated,
         (StrategyType::MostAllocated, None) => AllocationStrategy::MostAllocated,
         (StrategyType::RequestedToCapacityRatio, Some(ratio)) => AllocationStrategy::Shape(shape(&ratio.shape, KEY)?),
@@ -375,7 +375,7 @@ fn scoring(told: ScoringStrategy) -> Result<ResourceScoring, String> {
             ));
         }
     };
-    let mut resources = resources(told.resources, "args.scoringStrategy.resources")?;
+    let mut resources = resources(configured.resources, "args.scoringStrategy.resources")?;
     if resources.is_empty() {
         resources = vec![("cpu".into(), 1), ("memory".into(), 1)];
     }

@@ -34,9 +34,9 @@ impl KubeSchedulerProfile {
     /// The key below the profile, and the problem.
     pub(crate) fn settings(&self) -> Result<ProfileSettings, String> {
         let mut arguments = PluginArguments::default();
-        let mut told = BTreeSet::new();
+        let mut configured = BTreeSet::new();
         for (at, plugin) in self.plugin_config.iter().enumerate() {
-            if !told.insert(&plugin.name) {
+            if !configured.insert(&plugin.name) {
                 return Err(format!("pluginConfig[{at}].name: {} is there twice", plugin.name));
             }
             arguments

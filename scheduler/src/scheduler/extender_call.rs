@@ -44,28 +44,28 @@ impl Scheduler {
     }
 
     /// Ignores a response for a pod that is deleted or bound.
-    pub(super) fn on_extender_response(&mut self, number: u64, answer: Result<ExtenderResponse, String>) {
-        if let Some(asked) = self.consultation.as_mut().filter(|asked| asked.number == number) {
-            asked.answer = Some(answer);
+    pub(super) fn on_extender_response(&mut self, number: u64, response: Result<ExtenderResponse, String>) {
+        if let Some(call) = self.consultation.as_mut().filter(|call| call.number == number) {
+            call.answer = Some(response);
         }
     }
 
     /// Decides on the pod once the extenders have responded.
     pub(super) fn finish_extender_call(&mut self, now: Instant) -> Option<SchedulingDecision> {
-        let asked = self.consultation.take_if(|asked| asked.answer.is_some())?;
-        let (queued, mut why) = (asked.queued, asked.why);
-        match asked.answer? {
+        let call = self.consultation.take_if(|call| call.answer.is_some())?;
+        let (queued, mut why) = (call.queued, call.why);
+        match call.answer? {
             Ok(ExtenderResponse::Nodes(advice)) if advice.nodes.is_empty() => {
                 why.rejected_by.insert(EXTENDER);
                 for refusal in advice.refusals {
                     *why.reasons.entry(refusal.why).or_default() += 1;
                 }
-                Some(self.handle_unschedulable(queued, why, asked.has_changed, now))
+                Some(self.handle_unschedulable(queued, why, call.has_changed, now))
             }
             Ok(ExtenderResponse::Nodes(advice)) => self.bind_to_remaining(queued, &advice, now),
             Ok(ExtenderResponse::Victims(candidates)) => {
                 let preemption = self.preempt(&queued.pod, candidates, now);
-                Some(self.reject(queued, why, preemption, asked.has_changed, now))
+                Some(self.reject(queued, why, preemption, call.has_changed, now))
             }
             Err(error) => {
                 why.refusal = Some(error);
@@ -84,10 +84,10 @@ impl Scheduler {
     ) -> Option<SchedulingDecision> {
         let pod = queued.pod.clone();
         self.nominees.apply_for(&pod, &mut self.cluster);
-        let asked = self.cluster.register_queries(&pod);
+        let queries = self.cluster.register_queries(&pod);
         let left = advice.nodes.iter().filter_map(|(name, _)| self.cluster.node(name));
         let left = FeasibleNodes::from_slots(left.map(|node| node.slot).collect());
-        let Ok(feasible) = self.confirm(&pod, &asked, left) else {
+        let Ok(feasible) = self.confirm(&pod, &queries, left) else {
             // Other pods took the capacity.
             self.queue.put_back(queued);
             return None;
@@ -95,6 +95,6 @@ impl Scheduler {
         let added = advice.nodes.iter().map(|(name, score)| (name.as_str(), *score));
         let added: HashMap<&str, i64> = added.collect();
         let added = |node: &NodeInfo| added.get(node.name()).copied().unwrap_or(0);
-        Some(self.bind(queued, &asked, &feasible, added, now))
+        Some(self.bind(queued, &queries, &feasible, added, now))
     }
 }

@@ -253,8 +253,8 @@ fn pod_is_not_attempted_before_its_claims_are_created() {
     scheduler.handle_input(SchedulerInput::Pod(Event::Added(waiting.clone())), now);
     assert!(scheduler.schedule_one(now).is_none());
     assert_eq!(scheduler.depth().gated, 1, "no failure is told, and no back-off begins");
-    let told = scheduler.explain(&waiting.key, now).unwrap();
-    assert!(told.contains("resource claim gpu"), "{told}");
+    let explanation = scheduler.explain(&waiting.key, now).unwrap();
+    assert!(explanation.contains("resource claim gpu"), "{explanation}");
 }
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -674,10 +674,10 @@ fn binding_lost_by_store_restore_is_repeated() {
     );
 }
 
-fn with_extender(told: serde_json::Value) -> (Scheduler, Instant) {
+fn with_extender(entries: serde_json::Value) -> (Scheduler, Instant) {
     let (scheduler, now) = scheduler();
-    let told: Vec<crate::extender::ExtenderEntry> = serde_json::from_value(serde_json::json!([told])).unwrap();
-    let (extenders, _) = crate::extender::validate_extenders(&told).unwrap();
+    let entries: Vec<crate::extender::ExtenderEntry> = serde_json::from_value(serde_json::json!([entries])).unwrap();
+    let (extenders, _) = crate::extender::validate_extenders(&entries).unwrap();
     (scheduler.with_extenders(extenders), now)
 }
 
@@ -704,8 +704,8 @@ fn left(nodes: &[(&str, i64)]) -> Result<ExtenderResponse, String> {
 #[test]
 fn extenders_do_not_block_other_pods() {
     let gpu = "example.com/gpu";
-    let told = serde_json::json!({"urlPrefix": "http://gpu", "filterVerb": "f", "managedResources": [{"name": gpu}]});
-    let (mut scheduler, now) = with_extender(told);
+    let entries = serde_json::json!({"urlPrefix": "http://gpu", "filterVerb": "f", "managedResources": [{"name": gpu}]});
+    let (mut scheduler, now) = with_extender(entries);
     for name in ["a", "b", "c"] {
         let node = node(name).cpu("1").allocatable(gpu, "8").build();
         scheduler.handle_input(SchedulerInput::Node(Event::Added(node)), now);
@@ -714,8 +714,8 @@ fn extenders_do_not_block_other_pods() {
     for pod in [special("first"), special("second"), pod("plain").info()] {
         scheduler.handle_input(SchedulerInput::Pod(Event::Added(pod)), now);
     }
-    let (name, asked, number) = question(&mut scheduler, now);
-    assert!(matches!(asked, ExtenderRequest::Nodes(nodes) if nodes.len() == 3) && name == "first");
+    let (name, request, number) = question(&mut scheduler, now);
+    assert!(matches!(request, ExtenderRequest::Nodes(nodes) if nodes.len() == 3) && name == "first");
     assert_eq!(placements(&mut scheduler, now).len(), 1, "the plain one does not wait");
     scheduler.handle_input(
         SchedulerInput::Answered {
@@ -725,14 +725,14 @@ fn extenders_do_not_block_other_pods() {
         now,
     );
     assert!(scheduler.schedule_one(now).is_none(), "that was another question");
-    let answer = left(&[("a", 0), ("b", 1000)]);
-    scheduler.handle_input(SchedulerInput::Answered { number, answer }, now);
+    let response = left(&[("a", 0), ("b", 1000)]);
+    scheduler.handle_input(SchedulerInput::Answered { number, answer: response }, now);
     assert!(matches!(scheduler.schedule_one(now), Some(SchedulingDecision::Bind { node, .. }) if node == "b"));
 
-    let (name, asked, number) = question(&mut scheduler, now);
-    assert!(matches!(asked, ExtenderRequest::Nodes(nodes) if nodes.len() == 2) && name == "second");
-    let answer = left(&[]);
-    scheduler.handle_input(SchedulerInput::Answered { number, answer }, now);
+    let (name, request, number) = question(&mut scheduler, now);
+    assert!(matches!(request, ExtenderRequest::Nodes(nodes) if nodes.len() == 2) && name == "second");
+    let response = left(&[]);
+    scheduler.handle_input(SchedulerInput::Answered { number, answer: response }, now);
     let Some(SchedulingDecision::Explain { why, .. }) = scheduler.schedule_one(now) else {
         panic!("it has a node");
     };
@@ -744,8 +744,8 @@ fn extenders_do_not_block_other_pods() {
     // Any event may change the extender's response.
     scheduler.handle_input(SchedulerInput::Pod(Event::Added(pod("other").on("a").info())), now);
     let (_, _, number) = question(&mut scheduler, now + SECOND);
-    let answer = Err("extender http://gpu/f: no answer".to_owned());
-    scheduler.handle_input(SchedulerInput::Answered { number, answer }, now + SECOND);
+    let response = Err("extender http://gpu/f: no answer".to_owned());
+    scheduler.handle_input(SchedulerInput::Answered { number, answer: response }, now + SECOND);
     let Some(SchedulingDecision::Explain { why, .. }) = scheduler.schedule_one(now + SECOND) else {
         panic!("it has a node");
     };
@@ -781,8 +781,8 @@ fn extenders_choose_preemption_victims() {
     };
     assert_eq!(candidates.len(), 2);
     candidates.retain(|(candidate, _)| candidate.preemption.node == "b");
-    let answer = candidates.into_iter().map(|(candidate, _)| candidate).collect();
-    let answer = Ok(ExtenderResponse::Victims(answer));
-    scheduler.handle_input(SchedulerInput::Answered { number, answer }, now);
+    let response = candidates.into_iter().map(|(candidate, _)| candidate).collect();
+    let response = Ok(ExtenderResponse::Victims(response));
+    scheduler.handle_input(SchedulerInput::Answered { number, answer: response }, now);
     assert_eq!(preempted(&mut scheduler, now), Some(("b".into(), vec!["old-b".into()])));
 }

@@ -34,20 +34,20 @@ impl AuditConfig {
     ///
     /// A file or flag is unusable; the error names it.
     pub fn new(s: &AuditSettings) -> Result<AuditConfig, ConfigError> {
-        let usual = BatchConfig::default();
+        let defaults = BatchConfig::default();
         let wait = match &s.audit_webhook_batch_max_wait {
             Some(text) => parse_duration_flag("audit-webhook-batch-max-wait", text)?,
-            None => usual.wait,
+            None => defaults.wait,
         };
         let batching = BatchConfig {
-            size: s.audit_webhook_batch_max_size.unwrap_or(usual.size).max(1),
+            size: s.audit_webhook_batch_max_size.unwrap_or(defaults.size).max(1),
             wait,
-            queue: s.audit_webhook_batch_buffer_size.unwrap_or(usual.queue),
+            queue: s.audit_webhook_batch_buffer_size.unwrap_or(defaults.queue),
             bytes: match s.audit_webhook_truncate_enabled {
                 Some(true) => s
                     .audit_webhook_truncate_max_batch_size
                     .unwrap_or(DEFAULT_MAX_BATCH_SIZE),
-                _ => usual.bytes,
+                _ => defaults.bytes,
             },
         };
         let largest =

@@ -106,14 +106,14 @@ mod tests {
     fn bootstrap_tokens_are_validated() {
         let secret = |changes: &[(&str, &str)]| {
             let mut data = json!({});
-            let usual = [
+            let defaults = [
                 ("token-id", "abcdef"),
                 ("token-secret", "0123456789abcdef"),
                 ("usage-bootstrap-authentication", "true"),
                 ("auth-extra-groups", "system:bootstrappers:a:b"),
                 ("expiration", "2100-01-01T00:00:00Z"),
             ];
-            for (key, value) in usual.iter().chain(changes) {
+            for (key, value) in defaults.iter().chain(changes) {
                 data[*key] = STANDARD.encode(value).into();
             }
             json!({"metadata": {}, "type": TYPE, "data": data})

@@ -259,7 +259,7 @@ fn from_flags(s: &AuthenticationSettings) -> Result<Vec<IssuerConfig>, ConfigErr
         audiences: vec![client],
         algorithms: match s.oidc_signing_algs.as_slice() {
             [] => vec!["RS256".into()],
-            given => given.to_vec(),
+            configured => configured.to_vec(),
         },
         rules,
         username: ClaimMapping::Claim { claim, prefix },

@@ -183,16 +183,16 @@ impl PublicKey {
         }
         match &self.material {
             KeyMaterial::Ec(point) => {
-                let known: &'static EcdsaVerificationAlgorithm = match (algorithm, point.len()) {
+                let verifier: &'static EcdsaVerificationAlgorithm = match (algorithm, point.len()) {
                     ("ES256", 65) => &ECDSA_P256_SHA256_FIXED,
                     ("ES384", 97) => &ECDSA_P384_SHA384_FIXED,
                     ("ES512", 133) => return verify_p521(point, message, signature).is_ok(),
                     _ => return false,
                 };
-                UnparsedPublicKey::new(known, point).verify(message, signature).is_ok()
+                UnparsedPublicKey::new(verifier, point).verify(message, signature).is_ok()
             }
             KeyMaterial::Rsa { n, e } => {
-                let known: &'static RsaParameters = match algorithm {
+                let verifier: &'static RsaParameters = match algorithm {
                     "RS256" => &RSA_PKCS1_2048_8192_SHA256,
                     "RS384" => &RSA_PKCS1_2048_8192_SHA384,
                     "RS512" => &RSA_PKCS1_2048_8192_SHA512,
@@ -202,7 +202,7 @@ impl PublicKey {
                     _ => return false,
                 };
                 RsaPublicKeyComponents { n, e }
-                    .verify(known, message, signature)
+                    .verify(verifier, message, signature)
                     .is_ok()
             }
         }

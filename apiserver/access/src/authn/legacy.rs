@@ -103,9 +103,9 @@ fn day(time: Timestamp) -> String {
 
 /// Whether the label holds today's date, or tomorrow's because of another server's clock.
 fn is_use_recorded(secret: &Value, now: Timestamp) -> bool {
-    let noted = text(secret, "/metadata/labels/kubernetes.io~1legacy-token-last-used");
+    let last_used = text(secret, "/metadata/labels/kubernetes.io~1legacy-token-last-used");
     let tomorrow = now.checked_add(24.hours()).map(day).unwrap_or_default();
-    noted == day(now) || noted == tomorrow
+    last_used == day(now) || last_used == tomorrow
 }
 
 async fn record_use(store: &dyn Store, key: &str, now: Timestamp) -> Result<(), String> {
@@ -143,11 +143,11 @@ mod tests {
         let now = Timestamp::now();
         record_use(&*store, "core/secrets/dev/s", now).await.unwrap();
         let entry = store.get("core/secrets/dev/s", ReadAt::Any).await.unwrap().unwrap();
-        let noted = api::codec::proto_to_value(info.message, &entry.value).unwrap();
-        assert_eq!(noted["metadata"]["labels"][LAST_USED], day(now));
-        assert!(is_use_recorded(&noted, now) && !is_use_recorded(&noted, now.checked_add(72.hours()).unwrap()));
-        assert!(check(&store, &noted, "abc").is_ok());
-        let mut invalid = noted;
+        let recorded = api::codec::proto_to_value(info.message, &entry.value).unwrap();
+        assert_eq!(recorded["metadata"]["labels"][LAST_USED], day(now));
+        assert!(is_use_recorded(&recorded, now) && !is_use_recorded(&recorded, now.checked_add(72.hours()).unwrap()));
+        assert!(check(&store, &recorded, "abc").is_ok());
+        let mut invalid = recorded;
         invalid["metadata"]["labels"][INVALID] = json!("2024-01-01");
         let why = check(&store, &invalid, "abc").unwrap_err();
         assert!(why.starts_with("the token in secret dev/s"), "{why}");

@@ -127,11 +127,11 @@ impl AuthenticatorChain {
         chain.iter().for_each(|certificate| hash.update(certificate));
         let key: [u8; 32] = hash.finalize().into();
         let now = Instant::now();
-        if let Some(known) = self.verified.lock().get(&key)
-            && now < known.until
+        if let Some(cached) = self.verified.lock().get(&key)
+            && now < cached.until
         {
-            self.observe_expiry(known.ends);
-            return Ok(known.user.clone());
+            self.observe_expiry(cached.ends);
+            return Ok(cached.user.clone());
         }
         let identity = self.tls.authenticate(chain).map_err(|error| {
             tracing::info!(%error, "rejected a client certificate");
@@ -152,15 +152,15 @@ impl AuthenticatorChain {
             x509_parser::parse_x509_certificate(leaf).map_or(0, |(_, leaf)| leaf.validity().not_after.timestamp());
         let mut verified = self.verified.lock();
         if verified.len() >= MAX_CACHED_CERTIFICATES {
-            verified.retain(|_, known| now < known.until);
+            verified.retain(|_, cached| now < cached.until);
         }
         if verified.len() < MAX_CACHED_CERTIFICATES {
-            let known = VerifiedCertificate {
+            let cached = VerifiedCertificate {
                 until: now + CERTIFICATE_TTL,
                 ends,
                 user: user.clone(),
             };
-            verified.insert(key, known);
+            verified.insert(key, cached);
         }
         self.observe_expiry(ends);
         Ok(user)
@@ -263,8 +263,8 @@ mod tests {
         let read = |uid: Option<&str>| {
             let mut params = rcgen::CertificateParams::default();
             if let Some(uid) = uid {
-                let place = rcgen::DnType::CustomDnType(vec![1, 3, 6, 1, 4, 1, 57683, 2]);
-                params.distinguished_name.push(place, uid);
+                let uid_attribute = rcgen::DnType::CustomDnType(vec![1, 3, 6, 1, 4, 1, 57683, 2]);
+                params.distinguished_name.push(uid_attribute, uid);
             }
             let key = rcgen::KeyPair::generate().unwrap();
             uid_of(params.self_signed(&key).unwrap().der())

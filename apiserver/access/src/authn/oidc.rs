@@ -150,8 +150,8 @@ impl OidcIssuer {
             headers.insert(http::header::AUTHORIZATION, value);
         }
         let failed = |why: String| format!("while getting distributed claim {claim:?}: {why}");
-        let answer = self.keys.get(endpoint, headers).await.map_err(failed)?;
-        let token = std::str::from_utf8(&answer).map_err(|e| failed(e.to_string()))?.trim();
+        let response = self.keys.get(endpoint, headers).await.map_err(failed)?;
+        let token = std::str::from_utf8(&response).map_err(|e| failed(e.to_string()))?.trim();
         let unverified = jwt::claims(token).map_err(|e| failed(e.to_string()))?;
         let keys = self.keys_of(issuer_url(&unverified).unwrap_or_default());
         let mut found = self.verify(&keys, token).await.map_err(failed)?;
@@ -369,14 +369,14 @@ userValidationRules:
     fn claims_are_mapped_to_user() {
         let config = config(FULL).unwrap_or_else(|e| panic!("{e}"));
         let issuer = &config.issuers[0];
-        let judge = |change: &[(&str, Value)]| {
+        let map_claims = |change: &[(&str, Value)]| {
             let mut claims = claims();
             change.iter().for_each(|(key, value)| claims[*key] = value.clone());
             check_claims(issuer, &claims, 1500)
                 .and_then(|()| check_rules(issuer, &claims))
                 .and_then(|()| user_from_claims(issuer, &claims))
         };
-        let user = judge(&[]).unwrap_or_else(|e| panic!("{e}"));
+        let user = map_claims(&[]).unwrap_or_else(|e| panic!("{e}"));
         assert_eq!((user.name.as_str(), user.uid.as_str()), ("idp:amy@x", "1"));
         assert_eq!(
             (user.groups, &user.extra["example.com/tenant"]),
@@ -401,7 +401,7 @@ userValidationRules:
             ),
         ] {
             assert_eq!(
-                judge(std::slice::from_ref(&change)).err().as_deref(),
+                map_claims(std::slice::from_ref(&change)).err().as_deref(),
                 Some(why),
                 "{change:?}"
             );

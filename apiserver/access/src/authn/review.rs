@@ -48,8 +48,8 @@ pub fn user_of(value: &Value) -> UserInfo {
 /// 400 if the token is missing.
 pub async fn token(tokens: &TokenChain, mut review: Value) -> Result<Value, api::Error> {
     types::meta::wipe_system_fields(&mut review);
-    let given = text(&review, "/spec/token").to_owned();
-    if given.is_empty() {
+    let token = text(&review, "/spec/token").to_owned();
+    if token.is_empty() {
         return Err(api::Error::bad_request(
             "token is required for TokenReview in authentication",
         ));
@@ -58,7 +58,7 @@ pub async fn token(tokens: &TokenChain, mut review: Value) -> Result<Value, api:
         .iter()
         .filter_map(|a| a.as_str().map(str::to_owned))
         .collect();
-    review["status"] = match tokens.authenticate(&given, &wanted).await {
+    review["status"] = match tokens.authenticate(&token, &wanted).await {
         Ok(AuthenticatedToken { user, audiences }) => {
             let mut status = json!({"authenticated": true, "user": user_value(&user)});
             if !audiences.is_empty() {

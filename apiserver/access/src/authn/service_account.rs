@@ -185,8 +185,8 @@ impl ServiceAccountTokens {
             let Some(bound) = private.get(field) else { continue };
             // The node in a pod-bound token is informational; only the pod is checked.
             if field != "node" || private.get("pod").is_none() {
-                let place = if field == "node" { "" } else { namespace };
-                let object = self.bound(field, resource, place, bound).await?;
+                let scope = if field == "node" { "" } else { namespace };
+                let object = self.bound(field, resource, scope, bound).await?;
                 if field == "secret" && text(&object, "/type") == legacy::TYPE {
                     legacy::check(&self.store, &object, token)?;
                 }
@@ -240,30 +240,30 @@ impl ServiceAccountTokens {
         mut request: Value,
     ) -> Result<(Value, Vec<String>), Error> {
         let kind = GroupKind::new("authentication.k8s.io", "TokenRequest");
-        let given = text(&request, "/metadata/name");
-        if !given.is_empty() && given != name {
+        let requested = text(&request, "/metadata/name");
+        if !requested.is_empty() && requested != name {
             let why = "must match the service account name if specified";
             return Err(Error::invalid(
                 &kind,
                 name,
-                vec![FieldError::invalid("metadata.name", given, why)],
+                vec![FieldError::invalid("metadata.name", requested, why)],
             ));
         }
         let account = self.object("serviceaccounts", namespace, name).await?;
         let account = account.ok_or_else(|| Error::not_found(&GroupResource::new("", "serviceaccounts"), name))?;
-        let (given, uid) = (text(&request, "/metadata/uid"), text(&account, "/metadata/uid"));
-        if !given.is_empty() && given != uid {
+        let (requested, uid) = (text(&request, "/metadata/uid"), text(&account, "/metadata/uid"));
+        if !requested.is_empty() && requested != uid {
             let why =
-                format!("the UID in the token request ({given}) does not match the UID of the service account ({uid})");
+                format!("the UID in the token request ({requested}) does not match the UID of the service account ({uid})");
             let resource = GroupResource::new("authentication.k8s.io", "TokenRequest");
             return Err(Error::conflict(&resource, name, why));
         }
-        let asked = lifetime(&request)?;
-        let lifetime = self.longest.map_or(asked, |longest| asked.min(longest));
+        let requested_lifetime = lifetime(&request)?;
+        let lifetime = self.longest.map_or(requested_lifetime, |longest| requested_lifetime.min(longest));
         let mut warnings = Vec::new();
-        if lifetime < asked {
+        if lifetime < requested_lifetime {
             warnings.push(format!(
-                "requested expiration of {asked} seconds shortened to {lifetime} seconds"
+                "requested expiration of {requested_lifetime} seconds shortened to {lifetime} seconds"
             ));
         }
         let spec = &request["spec"];
@@ -326,8 +326,8 @@ impl ServiceAccountTokens {
                 )));
             }
         };
-        let place = if resource == "nodes" { "" } else { namespace };
-        let object = self.object(resource, place, name).await?;
+        let scope = if resource == "nodes" { "" } else { namespace };
+        let object = self.object(resource, scope, name).await?;
         let object = object.ok_or_else(|| Error::not_found(&GroupResource::new("", resource), name))?;
         let real = text(&object, "/metadata/uid");
         if !uid.is_empty() && uid != real {
@@ -427,21 +427,21 @@ fn check_claims(claims: &Value, issuer: &str, wanted: &[String], now: i64) -> Re
     if claims["sub"] != subject.as_str() {
         return Err("token claims disagree about the service account".to_owned());
     }
-    let given: Vec<&str> = match &claims["aud"] {
+    let token_audiences: Vec<&str> = match &claims["aud"] {
         Value::String(one) => vec![one],
         Value::Array(many) => many.iter().filter_map(Value::as_str).collect(),
         _ => Vec::new(),
     };
-    common(&given, wanted)
+    common(&token_audiences, wanted)
 }
 
 /// The intersection of the requested audiences and the token's.
-fn common<T: AsRef<str> + std::fmt::Debug>(given: &[T], wanted: &[String]) -> Result<Vec<String>, String> {
-    let is_given = |audience: &&String| given.iter().any(|one| one.as_ref() == audience.as_str());
+fn common<T: AsRef<str> + std::fmt::Debug>(token_audiences: &[T], wanted: &[String]) -> Result<Vec<String>, String> {
+    let is_given = |audience: &&String| token_audiences.iter().any(|one| one.as_ref() == audience.as_str());
     let common: Vec<String> = wanted.iter().filter(is_given).cloned().collect();
     if common.is_empty() {
         Err(format!(
-            "token audiences {given:?} is invalid for the target audiences {wanted:?}"
+            "token audiences {token_audiences:?} is invalid for the target audiences {wanted:?}"
         ))
     } else {
         Ok(common)

@@ -58,20 +58,20 @@ impl TokenWebhook {
         }
         let key: TokenCacheKey = hash.finalize().into();
         let now = Instant::now();
-        if let Some((until, answer)) = self.answers.lock().get(&key)
+        if let Some((until, result)) = self.answers.lock().get(&key)
             && now < *until
         {
-            return Ok(answer.clone());
+            return Ok(result.clone());
         }
-        let answer = self.send_review(token, audiences, own).await?;
+        let result = self.send_review(token, audiences, own).await?;
         let mut answers = self.answers.lock();
         if answers.len() >= MAX_CACHE_ENTRIES {
             answers.retain(|_, (until, _)| now < *until);
         }
         if answers.len() < MAX_CACHE_ENTRIES {
-            answers.insert(key, (now + self.ttl, answer.clone()));
+            answers.insert(key, (now + self.ttl, result.clone()));
         }
-        Ok(answer)
+        Ok(result)
     }
 
     async fn send_review(
@@ -88,21 +88,21 @@ impl TokenWebhook {
         let review = json!({"apiVersion": api_version, "kind": "TokenReview", "metadata": {}, "spec": spec, "status": {"user": {}}});
         let body = bytes::Bytes::from(review.to_string());
         let mut attempt = 0;
-        let answer = loop {
+        let response = loop {
             attempt += 1;
-            let asked = self
+            let call = self
                 .remote
                 .post(HeaderMap::new(), body.clone(), CallLimits::within(TIMEOUT));
-            match asked.await {
-                Ok(answer) => break answer,
+            match call.await {
+                Ok(response) => break response,
                 Err(error) if error.is_temporary() && attempt < ATTEMPTS => {
                     tokio::time::sleep(RETRY_DELAY * attempt).await
                 }
                 Err(error) => return Err(error.to_string()),
             }
         };
-        let answer: Value = serde_json::from_slice(&answer).map_err(|error| error.to_string())?;
-        read(&answer["status"], audiences, own)
+        let response: Value = serde_json::from_slice(&response).map_err(|error| error.to_string())?;
+        read(&response["status"], audiences, own)
     }
 }
 
@@ -117,10 +117,10 @@ fn read(status: &Value, audiences: &[String], own: &[String]) -> Result<Option<A
         let list = value.as_array().into_iter().flatten();
         list.filter_map(|v| v.as_str().map(str::to_owned)).collect()
     };
-    let given = strings(&status["audiences"]);
+    let token_audiences = strings(&status["audiences"]);
     // Without audiences in the response, the token is valid only for the API.
-    let given = if given.is_empty() { own } else { &given };
-    let common: Vec<String> = audiences.iter().filter(|a| given.contains(a)).cloned().collect();
+    let token_audiences = if token_audiences.is_empty() { own } else { &token_audiences };
+    let common: Vec<String> = audiences.iter().filter(|a| token_audiences.contains(a)).cloned().collect();
     if common.is_empty() && !audiences.is_empty() {
         return Ok(None);
     }

@@ -140,7 +140,7 @@ fn webhook_from_flags(s: &AuthorizationSettings, outgoing: &Egress) -> Result<We
         ConfigError::Usage("--authorization-webhook-config-file is required for the mode Webhook".into())
     })?;
     let ttl =
-        |flag: &str, given: &Option<String>, usual: &str| parse_duration_flag(flag, given.as_deref().unwrap_or(usual));
+        |flag: &str, configured: &Option<String>, default: &str| parse_duration_flag(flag, configured.as_deref().unwrap_or(default));
     let version = s.authorization_webhook_version.as_deref().unwrap_or("v1beta1");
     if !matches!(version, "v1" | "v1beta1") {
         let why = format!("--authorization-webhook-version: expected v1 or v1beta1, found {version:?}");
@@ -215,10 +215,10 @@ impl WebhookFile {
                 .filter(|d| !d.is_zero())
                 .ok_or_else(|| format!("{field}: expected a duration such as 30s, found {text:?}"))
         };
-        let ttl = |field: &str, given: &Option<String>, caches: Option<bool>, usual: u64| match (given, caches) {
+        let ttl = |field: &str, configured: &Option<String>, caches: Option<bool>, default: u64| match (configured, caches) {
             (_, Some(false)) => Ok(Duration::ZERO),
             (Some(text), _) => time(field, text),
-            (None, _) => Ok(Duration::from_secs(usual)),
+            (None, _) => Ok(Duration::from_secs(default)),
         };
         let timeout = time("timeout", &self.timeout)?;
         if timeout > Duration::from_secs(30) {

@@ -79,9 +79,9 @@ fn pod_graph_fields(pod: &[u8]) -> Vec<u8> {
         }
     }
     wire::put_bytes(&mut part, SPEC, &spec);
-    for (tag, asked) in [(wire::METADATA, &[wire::ANNOTATIONS][..]), (STATUS, CLAIM_STATUSES)] {
+    for (tag, tags) in [(wire::METADATA, &[wire::ANNOTATIONS][..]), (STATUS, CLAIM_STATUSES)] {
         let field = wire::bytes(pod, tag).unwrap_or_default();
-        wire::put_bytes(&mut part, tag, &wire::select_fields(field, asked));
+        wire::put_bytes(&mut part, tag, &wire::select_fields(field, tags));
     }
     part
 }
@@ -283,12 +283,12 @@ mod tests {
     #[test]
     fn only_graph_fields_of_a_pod_are_decoded() {
         let info = api::resources::find("", "v1", "pods").expect("pods");
-        let asked = json!({
+        let graph_fields = json!({
             "metadata": {"annotations": {"kubernetes.io/config.mirror": "x"}},
             "spec": {"nodeName": "n", "containers": [{"name": "c"}]},
             "status": {"resourceClaimStatuses": [{"name": "a", "resourceClaimName": "p-a"}]},
         });
-        let mut pod = asked.clone();
+        let mut pod = graph_fields.clone();
         pod["metadata"]["name"] = "p".into();
         pod["metadata"]["labels"] = json!({"app": "p"});
         pod["status"]["phase"] = "Running".into();
@@ -300,8 +300,8 @@ mod tests {
                 .expect("an update")
                 .object
         };
-        assert!(read(&asked).is_some());
-        assert_eq!(read(&pod), read(&asked));
+        assert!(read(&graph_fields).is_some());
+        assert_eq!(read(&pod), read(&graph_fields));
     }
 
     #[test]

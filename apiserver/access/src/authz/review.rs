@@ -41,10 +41,10 @@ pub async fn evaluate(
         // Upstream leaves out the kind.
         return Err(Error::invalid(&GroupKind::new(GROUP, ""), "", faults));
     }
-    let asked = attributes(&review["spec"]);
+    let requested = attributes(&review["spec"]);
     review["status"] = match kind {
-        "SelfSubjectAccessReview" => decide(authorizers, user, &asked).await,
-        _ => decide(authorizers, &subject(&review), &asked).await,
+        "SelfSubjectAccessReview" => decide(authorizers, user, &requested).await,
+        _ => decide(authorizers, &subject(&review), &requested).await,
     };
     if let Some(why) = selectors::ignored(&review["spec"]["resourceAttributes"]) {
         review["status"]["evaluationError"] = why.into();
@@ -100,7 +100,7 @@ fn validate(kind: &str, namespace: &str, review: &Value) -> ErrorList {
     let spec = root.get("spec");
     let (resource, other) = (spec.get("resourceAttributes"), spec.get("nonResourceAttributes"));
     // Uses Go's field names.
-    let asked = json!({"Path": other.get("path").str(), "Verb": other.get("verb").str()});
+    let attributes = json!({"Path": other.get("path").str(), "Verb": other.get("verb").str()});
     if resource.exists() == other.exists() {
         let shown = if other.exists() {
             spec.value.clone()
@@ -136,7 +136,7 @@ fn validate(kind: &str, namespace: &str, review: &Value) -> ErrorList {
             wanted.invalid_as(&mut errors, wanted.str(), "must match metadata.namespace");
         }
         if other.exists() {
-            other.invalid_as(&mut errors, asked, "disallowed on this kind of request");
+            other.invalid_as(&mut errors, attributes, "disallowed on this kind of request");
         }
     }
     errors
@@ -249,9 +249,9 @@ mod tests {
 
     #[tokio::test]
     async fn reviews_are_evaluated() {
-        let asked = |verb: &str| json!({"spec": {"resourceAttributes": {"verb": verb, "resource": "pods", "namespace": "dev"}}});
+        let review_for = |verb: &str| json!({"spec": {"resourceAttributes": {"verb": verb, "resource": "pods", "namespace": "dev"}}});
         let status =
-            async |verb: &str| ask("amy", "selfsubjectaccessreviews", "", asked(verb)).await.unwrap()["status"].clone();
+            async |verb: &str| ask("amy", "selfsubjectaccessreviews", "", review_for(verb)).await.unwrap()["status"].clone();
         assert_eq!(
             status("get").await,
             json!({"allowed": true, "reason": "RBAC: allowed by ClusterRoleBinding \"b\" of ClusterRole \"pods\" to User \"amy\""})

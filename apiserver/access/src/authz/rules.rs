@@ -251,7 +251,7 @@ fn url_matches(pattern: &str, path: &str) -> bool {
 /// escalation. `None` if the check would take too long; a role of a few kilobytes can have billions of atoms.
 pub(crate) fn uncovered(owned: &[RbacRule], wanted: &[RbacRule]) -> Option<Vec<RbacRule>> {
     let owned: Vec<(&RbacRule, usize)> = owned.iter().map(|rule| (rule, rule.steps())).collect();
-    let (mut missing, mut told, mut steps) = (Vec::new(), 0, 0);
+    let (mut missing, mut reported_bytes, mut steps) = (Vec::new(), 0, 0);
     for atom in wanted.iter().flat_map(RbacRule::atoms) {
         let mut covers = |(rule, cost): &(&RbacRule, usize)| {
             steps += STEPS_PER_RULE + cost + atom.len() / BYTES_PER_STEP;
@@ -262,9 +262,9 @@ pub(crate) fn uncovered(owned: &[RbacRule], wanted: &[RbacRule]) -> Option<Vec<R
             return (!missing.is_empty()).then_some(missing);
         }
         if !is_covered {
-            told += atom.len();
+            reported_bytes += atom.len();
             missing.push(atom.rule());
-            if missing.len() >= MAX_MISSING || told >= MAX_MISSING_BYTES {
+            if missing.len() >= MAX_MISSING || reported_bytes >= MAX_MISSING_BYTES {
                 break;
             }
         }

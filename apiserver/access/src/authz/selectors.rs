@@ -143,15 +143,15 @@ mod tests {
     #[test]
     fn ignored_selectors_are_reported() {
         let of = |selector: Value| ignored(&json!({"fieldSelector": selector}));
-        let told = |how: &str| {
+        let message = |how: &str| {
             Some(format!(
                 "spec.resourceAttributes.fieldSelector {how}ignored due to parse error"
             ))
         };
-        let (known, unknown) = (requirement("a", "In", &["b"]), requirement("a", "Exists", &[]));
+        let (supported, unknown) = (requirement("a", "In", &["b"]), requirement("a", "Exists", &[]));
         assert_eq!(of(json!({"rawSelector": "a=b"})), None);
-        assert_eq!(of(json!({"rawSelector": "a/b"})), told(""));
-        assert_eq!(of(json!({"requirements": [known, unknown]})), told("partially "));
+        assert_eq!(of(json!({"rawSelector": "a/b"})), message(""));
+        assert_eq!(of(json!({"requirements": [supported, unknown]})), message("partially "));
     }
 
     #[test]

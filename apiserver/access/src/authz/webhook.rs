@@ -153,19 +153,19 @@ impl WebhookAuthorizer {
         let review = json!({"apiVersion": api_version, "kind": "SubjectAccessReview", "metadata": {}, "spec": spec, "status": {"allowed": false}});
         let body = bytes::Bytes::from(review.to_string());
         let mut attempt = 0;
-        let answer = loop {
+        let response = loop {
             attempt += 1;
             let limits = CallLimits::within(self.config.timeout);
             match self.remote.post(HeaderMap::new(), body.clone(), limits).await {
-                Ok(answer) => break answer,
+                Ok(response) => break response,
                 Err(error) if error.is_temporary() && attempt < ATTEMPTS => {
                     tokio::time::sleep(RETRY_DELAY * attempt).await
                 }
                 Err(error) => return Err(error.to_string()),
             }
         };
-        let answer: Value = serde_json::from_slice(&answer).map_err(|error| error.to_string())?;
-        read(&answer["status"])
+        let response: Value = serde_json::from_slice(&response).map_err(|error| error.to_string())?;
+        read(&response["status"])
     }
 }
 

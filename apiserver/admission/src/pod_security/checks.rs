@@ -540,7 +540,7 @@ fn sysctls(pod: PodView<'_>) -> CheckResult {
     let allowed = |name: &str| {
         SYSCTLS
             .iter()
-            .any(|(known, since)| *known == name && *since <= pod.minor)
+            .any(|(sysctl_name, since)| *sysctl_name == name && *since <= pod.minor)
     };
     let names = list(pod.spec, "/securityContext/sysctls")
         .iter()

@@ -101,9 +101,9 @@ impl PodSecurityPolicy {
             let mut report = |(name, value): (String, &str), why: &str| {
                 faults.push(FieldError::invalid(format!("metadata.labels[{name}]"), value, why));
             };
-            if let Some(given) = label(format!("{LABEL}{mode}")) {
-                slot.level = parse_level(given.1).unwrap_or_else(|why| {
-                    report(given, why);
+            if let Some(found) = label(format!("{LABEL}{mode}")) {
+                slot.level = parse_level(found.1).unwrap_or_else(|why| {
+                    report(found, why);
                     if mode == "enforce" {
                         SecurityLevel::Restricted
                     } else {
@@ -111,9 +111,9 @@ impl PodSecurityPolicy {
                     }
                 });
             }
-            if let Some(given) = label(format!("{LABEL}{mode}-version")) {
-                slot.version = parse_version(given.1).unwrap_or_else(|why| {
-                    report(given, why);
+            if let Some(found) = label(format!("{LABEL}{mode}-version")) {
+                slot.version = parse_version(found.1).unwrap_or_else(|why| {
+                    report(found, why);
                     None
                 });
             }
@@ -131,13 +131,13 @@ impl PodSecurityPolicy {
     /// The modes that labels set to a level stricter than privileged, formatted as `enforce=baseline:latest,
     /// warn=restricted:v1.30`.
     pub(super) fn labelled(&self, labels: Option<&Value>) -> String {
-        let given = |mode: &str| {
+        let has_label = |mode: &str| {
             let has = |name: String| labels.is_some_and(|l| l.get(&name).is_some());
             has(format!("{LABEL}{mode}")) || has(format!("{LABEL}{mode}-version"))
         };
         let modes = MODES.into_iter().zip([self.enforce, self.audit, self.warn]);
         let parts: Vec<String> = modes
-            .filter(|(mode, standard)| standard.level != SecurityLevel::Privileged && given(mode))
+            .filter(|(mode, standard)| standard.level != SecurityLevel::Privileged && has_label(mode))
             .map(|(mode, standard)| format!("{mode}={standard}"))
             .collect();
         parts.join(", ")

@@ -26,11 +26,11 @@ struct CompiledSnapshot<T> {
 
 impl<T> CompiledCache<T> {
     pub(super) fn new(resource: &'static str, compile: fn(&Value) -> T) -> Self {
-        let (known, all) = (HashMap::new(), Vec::new().into());
+        let (cached, all) = (HashMap::new(), Vec::new().into());
         Self {
             resource,
             compile,
-            current: Mutex::new(CompiledSnapshot { known, all }),
+            current: Mutex::new(CompiledSnapshot { known: cached, all }),
         }
     }
 
@@ -47,11 +47,11 @@ impl<T> CompiledCache<T> {
         };
         let listed = store.list(query).await.map_err(store_error)?;
         let mut current = self.current.lock();
-        let known = |(key, revision): (&Arc<str>, Revision)| {
-            current.known.get(key).is_some_and(|(known, _)| *known == revision)
+        let cached = |(key, revision): (&Arc<str>, Revision)| {
+            current.known.get(key).is_some_and(|(cached, _)| *cached == revision)
         };
         let unchanged = listed.entries.len() == current.known.len()
-            && listed.entries.iter().all(|entry| known((&entry.key, entry.revision)));
+            && listed.entries.iter().all(|entry| cached((&entry.key, entry.revision)));
         if unchanged {
             return Ok(current.all.clone());
         }

@@ -146,11 +146,11 @@ impl EvaluationState<'_> {
 
 impl<'a> Lazy<'a> for EvaluationState<'a> {
     fn field(&self, name: &str, _fuel: &mut Fuel<'_>) -> Result<Option<Cel<'a>>, Error> {
-        let Some(index) = self.names.iter().position(|(known, _)| known == name) else {
+        let Some(index) = self.names.iter().position(|(cached, _)| cached == name) else {
             return Ok(None);
         };
-        if let Some(known) = self.cache.borrow().get(&index) {
-            return known.clone().map(Some);
+        if let Some(cached) = self.cache.borrow().get(&index) {
+            return cached.clone().map(Some);
         }
         let expression = &self.names[index].1;
         let program = match &expression.program {
@@ -193,8 +193,8 @@ pub(crate) async fn evaluate_with_authorizer<T>(
         match evaluate(&decisions) {
             Ok(outcome) => return outcome,
             Err(check) => {
-                let answer = authorize(cx, request.user, &check).await;
-                decisions.insert(*check, answer);
+                let decision = authorize(cx, request.user, &check).await;
+                decisions.insert(*check, decision);
             }
         }
     }

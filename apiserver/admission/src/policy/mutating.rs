@@ -54,13 +54,13 @@ impl AdmissionPlugin for MutatingAdmissionPolicies {
         object: &mut Value,
     ) -> Result<(), Error> {
         let sets = self.sets.load(cx, request).await?;
-        let Some(asked) = RequestForm::requested(request).filter(|_| !sets.is_empty() && object.is_object()) else {
+        let Some(requested) = RequestForm::requested(request).filter(|_| !sets.is_empty() && object.is_object()) else {
             return Ok(());
         };
         let mut round = MutationPass {
             cx,
             request,
-            asked: &asked,
+            asked: &requested,
             faults: Vec::new(),
         };
         // Match policies before any of them mutates the object.
@@ -176,11 +176,11 @@ impl MutationPass<'_> {
         object: &Value,
         invocations: &mut Vec<Invocation<'p>>,
     ) {
-        let (cx, request, asked) = (self.cx, self.request, self.asked);
+        let (cx, request, requested) = (self.cx, self.request, self.asked);
         if bindings.is_empty() {
             return;
         }
-        let form = match policy.common.scope.matching_form(cx, request, asked, object).await {
+        let form = match policy.common.scope.matching_form(cx, request, requested, object).await {
             Ok(Some(form)) => form,
             Ok(None) => return,
             Err(error) => {
@@ -189,7 +189,7 @@ impl MutationPass<'_> {
             }
         };
         for binding in bindings {
-            let params = match binding.scope.matching_form(cx, request, asked, object).await {
+            let params = match binding.scope.matching_form(cx, request, requested, object).await {
                 Ok(Some(_)) => params::collect(cx, request, &policy.common, binding).await,
                 Ok(None) => continue,
                 Err(error) => Err(error.message),
@@ -345,12 +345,12 @@ fn evaluate(
         Err(EvaluationFailure::Budget) => return Ok(Err(PolicyError::budget())),
         Err(EvaluationFailure::Expression(fault)) => return Ok(Err(fault)),
     };
-    let made = match mutation {
+    let checked = match mutation {
         CompiledMutation::Apply(_) => check_type_names(&value, "Object").map_err(|why| format!("type mismatch: {why}")),
         CompiledMutation::Patch(_) => Ok(()),
     };
     let mut fuel = Fuel::new(PER_CALL_LIMIT);
-    let json = made.and_then(|()| to_json(&value, &mut fuel).map_err(|error| error.to_string()));
+    let json = checked.and_then(|()| to_json(&value, &mut fuel).map_err(|error| error.to_string()));
     Ok(json.map_err(PolicyError::from).map(|json| match mutation {
         CompiledMutation::Apply(_) => RequestedChange::Apply(json),
         CompiledMutation::Patch(_) => RequestedChange::Patch(json),
@@ -378,22 +378,22 @@ fn patched(form: &RequestForm, object: &Value, change: RequestedChange) -> Resul
 }
 
 /// Checks that type names match their field paths: `Object.spec` must be in the field `spec` of `Object`.
-fn check_type_names(value: &Cel<'_>, place: &str) -> Result<(), String> {
+fn check_type_names(value: &Cel<'_>, expected_name: &str) -> Result<(), String> {
     match value {
         Cel::Map(Map::Message(name, fields)) => {
-            if **name != *place {
+            if **name != *expected_name {
                 return Err(format!(
-                    "unexpected type name \"{name}\", expected \"{place}\", which matches field name path from root Object type"
+                    "unexpected type name \"{name}\", expected \"{expected_name}\", which matches field name path from root Object type"
                 ));
             }
             for (key, value) in fields.iter() {
                 if let Key::String(field) = key {
-                    check_type_names(value, &format!("{place}.{}", &**field))?;
+                    check_type_names(value, &format!("{expected_name}.{}", &**field))?;
                 }
             }
             Ok(())
         }
-        Cel::List(List::Owned(items)) => items.iter().try_for_each(|item| check_type_names(item, place)),
+        Cel::List(List::Owned(items)) => items.iter().try_for_each(|item| check_type_names(item, expected_name)),
         _ => Ok(()),
     }
 }

@@ -48,8 +48,8 @@ pub(crate) fn warnings(catalog: &CustomKindCatalog, policy: &Value) -> Vec<Value
                 })
                 .collect();
             if !faults.is_empty() {
-                let place = format!("spec.validations[{index}].{field}");
-                out.push(json!({"fieldRef": place, "warning": faults.join("\n")}));
+                let field_path = format!("spec.validations[{index}].{field}");
+                out.push(json!({"fieldRef": field_path, "warning": faults.join("\n")}));
             }
         }
     }
@@ -103,7 +103,7 @@ fn matched(catalog: &CustomKindCatalog, policy: &Value) -> Vec<Arc<ServedResourc
                         Some(kind) => Some(kind.clone()),
                         None => catalog.find(&group, &version, &resource),
                     };
-                    out.extend(kind.filter(|kind| !out.iter().any(|known| Arc::ptr_eq(known, kind))));
+                    out.extend(kind.filter(|kind| !out.iter().any(|listed| Arc::ptr_eq(listed, kind))));
                 }
             }
         }

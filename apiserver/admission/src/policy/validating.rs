@@ -88,7 +88,7 @@ impl AdmissionPlugin for ValidatingAdmissionPolicies {
         if sets.is_empty() {
             return Ok(());
         }
-        let Some(asked) = RequestForm::requested(request) else {
+        let Some(requested) = RequestForm::requested(request) else {
             return Ok(());
         };
         let mut first = None;
@@ -105,7 +105,7 @@ impl AdmissionPlugin for ValidatingAdmissionPolicies {
             let round = ValidationPass {
                 cx,
                 request,
-                asked: &asked,
+                asked: &requested,
                 object,
                 policy,
                 failures: &failures,
@@ -395,7 +395,7 @@ fn message<'a>(
     validation: &'a CompiledValidation,
     evaluation: &PolicyEvaluation<'a>,
 ) -> Result<String, Box<AccessCheck>> {
-    let made = match &validation.message_expression {
+    let message = match &validation.message_expression {
         Some(expression) => match evaluation.run(expression) {
             Ok(Cel::String(text)) => text.trim().to_owned(),
             Err(EvaluationFailure::Undecided(check)) => return Err(check),
@@ -403,8 +403,8 @@ fn message<'a>(
         },
         None => String::new(),
     };
-    if !made.is_empty() && made.len() <= MAX_MESSAGE && !made.contains('\n') {
-        return Ok(made);
+    if !message.is_empty() && message.len() <= MAX_MESSAGE && !message.contains('\n') {
+        return Ok(message);
     }
     if !validation.message.is_empty() {
         return Ok(validation.message.clone());

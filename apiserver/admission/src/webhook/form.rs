@@ -177,20 +177,20 @@ impl RequestForm {
     pub(crate) async fn convert_back(
         &self,
         cx: &PluginContext,
-        asked: &Self,
+        requested: &Self,
         changed: &Value,
         object: &Value,
     ) -> Result<Value, Error> {
         match self.shape() {
             ObjectShape::Whole => {
                 let normal = decode::normalize(self.kind.expected_type(&self.kind.api_version()), changed.clone())?;
-                let mut new = match asked.kind.custom() {
+                let mut new = match requested.kind.custom() {
                     Some(custom) => converted(cx, custom, &normal).await?,
                     None => convert::to_storage(&self.kind, normal),
                 };
                 keep_system_fields(&mut new, object);
                 packed::pack(&mut new);
-                asked.kind.strategy.default(&mut new);
+                requested.kind.strategy.default(&mut new);
                 Ok(new)
             }
             ObjectShape::Scale => {

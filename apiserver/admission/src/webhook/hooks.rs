@@ -75,8 +75,8 @@ impl ConfiguredWebhook {
     ) -> Self {
         let client = hook.get("clientConfig").cloned().unwrap_or_default();
         // Reuse connections unless the target changed.
-        let known = before.iter().find(|hook| hook.client == client && hook.caller.is_ok());
-        let caller = match known.map(|hook| &hook.caller) {
+        let existing = before.iter().find(|hook| hook.client == client && hook.caller.is_ok());
+        let caller = match existing.map(|hook| &hook.caller) {
             Some(Ok(caller)) => Ok(caller.clone()),
             _ => EgressTarget::from_client_config(&client)
                 .and_then(|target| outgoing.client(&target))

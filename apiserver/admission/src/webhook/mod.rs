@@ -147,11 +147,11 @@ impl AdmissionWebhooks {
         &self,
         cx: &PluginContext,
         request: &AdmissionRequest<'_>,
-        asked: &RequestForm,
+        requested: &RequestForm,
         object: &Value,
         hook: &Arc<ConfiguredWebhook>,
     ) -> Result<Option<WebhookInvocation>, Error> {
-        let Some(form) = hook.scope.matching_form(cx, request, asked, object).await? else {
+        let Some(form) = hook.scope.matching_form(cx, request, requested, object).await? else {
             return Ok(None);
         };
         let invocation = WebhookInvocation {
@@ -160,7 +160,7 @@ impl AdmissionWebhooks {
             old: form.convert_object(cx, request.old.unwrap_or(&Value::Null)).await?,
             form,
         };
-        match self.conditions_hold(cx, request, asked, &invocation).await {
+        match self.conditions_hold(cx, request, requested, &invocation).await {
             Ok(true) => Ok(Some(invocation)),
             Ok(false) => Ok(None),
             Err(why) if hook.ignores_failure => {
@@ -176,14 +176,14 @@ impl AdmissionWebhooks {
         &self,
         cx: &PluginContext,
         request: &AdmissionRequest<'_>,
-        asked: &RequestForm,
+        requested: &RequestForm,
         invocation: &WebhookInvocation,
     ) -> Result<bool, PolicyError> {
         let conditions = &invocation.hook.conditions;
         if conditions.is_empty() {
             return Ok(true);
         }
-        let about = review::request_metadata(request, asked, &invocation.form);
+        let about = review::request_metadata(request, requested, &invocation.form);
         let input = EvaluationInput::new(request, (&invocation.object, &invocation.old), &about);
         conditions.matches(cx, request, &input).await
     }
@@ -191,7 +191,7 @@ impl AdmissionWebhooks {
     async fn call(
         &self,
         request: &AdmissionRequest<'_>,
-        asked: &RequestForm,
+        requested: &RequestForm,
         invocation: &WebhookInvocation,
         phase: WebhookPhase,
     ) -> Result<WebhookResponse, WebhookFailure> {
@@ -209,7 +209,7 @@ impl AdmissionWebhooks {
             .map_err(|why| failed(format!("could not get REST client: {why}"), 400))?;
         let uid = uuid::Uuid::new_v4().to_string();
         let objects = (&invocation.object, &invocation.old);
-        let question = review::build_review(request, (version, &uid), (asked, &invocation.form), objects);
+        let question = review::build_review(request, (version, &uid), (requested, &invocation.form), objects);
         let headers = HeaderMap::from_iter([(header::USER_AGENT, USER_AGENT)]);
         let body = Bytes::from(question.to_string());
         // The request's own deadline may be sooner.
@@ -223,19 +223,19 @@ impl AdmissionWebhooks {
             };
             failed(format!("failed to call webhook: {error}"), code)
         })?;
-        let answer = review::parse_response(&body, (version, &uid), phase)
+        let response = review::parse_response(&body, (version, &uid), phase)
             .map_err(|why| failed(format!("received invalid webhook response: {why}"), 503))?;
-        for (key, value) in &answer.audit {
+        for (key, value) in &response.audit {
             request.annotate(format!("{}/{key}", hook.name), value.clone());
         }
-        for warning in &answer.warnings {
+        for warning in &response.warnings {
             request.warn(warning.clone());
         }
-        match answer.allowed {
-            true => Ok(answer),
+        match response.allowed {
+            true => Ok(response),
             false => Err(WebhookFailure::Denied(review::denial(
                 &hook.name,
-                answer.result.as_ref(),
+                response.result.as_ref(),
             ))),
         }
     }
@@ -297,31 +297,31 @@ impl AdmissionWebhooks {
         object: &mut Value,
     ) -> Result<(), Error> {
         let hooks = self.candidates(cx, request, fixed, &self.mutating).await?;
-        let (false, Some(asked)) = (hooks.is_empty(), RequestForm::requested(request)) else {
+        let (false, Some(requested)) = (hooks.is_empty(), RequestForm::requested(request)) else {
             return Ok(());
         };
         let second = request.is_reinvocation();
         let mut round = ReinvocationState::<WebhookKey>::begin(request, REINVOCATION_KEY, object);
         for (index, hook) in hooks.iter().enumerate() {
-            let Some(invocation) = self.invocation(cx, request, &asked, object, hook).await? else {
+            let Some(invocation) = self.invocation(cx, request, &requested, object, hook).await? else {
                 continue;
             };
             if second && !round.is_due(&hook.key()) {
                 continue;
             }
-            let (started, place) = (Instant::now(), format!("round_{}_index_{index}", u8::from(second)));
-            let outcome = self.mutate_by(cx, request, &asked, &invocation, object, &place).await;
+            let (started, key_suffix) = (Instant::now(), format!("round_{}_index_{index}", u8::from(second)));
+            let outcome = self.mutate_by(cx, request, &requested, &invocation, object, &key_suffix).await;
             let mutation = MutationAnnotation {
                 configuration: &hook.configuration,
                 webhook: &hook.name,
                 mutated: matches!(outcome, Ok(true)),
             };
-            annotate(request, format!("mutation.{AUDIT}/{place}"), &mutation);
+            annotate(request, format!("mutation.{AUDIT}/{key_suffix}"), &mutation);
             if mutation.mutated {
                 round.changed();
                 request.request_reinvocation();
             }
-            let note = format!("failed-open.mutation.{AUDIT}/{place}");
+            let note = format!("failed-open.mutation.{AUDIT}/{key_suffix}");
             self.finish_call(request, hook, WebhookPhase::Mutating, started, outcome.err(), note)?;
             if hook.if_needed {
                 round.mark_eligible(hook.key());
@@ -336,19 +336,19 @@ impl AdmissionWebhooks {
         &self,
         cx: &PluginContext,
         request: &AdmissionRequest<'_>,
-        asked: &RequestForm,
+        requested: &RequestForm,
         invocation: &WebhookInvocation,
         object: &mut Value,
-        place: &str,
+        key_suffix: &str,
     ) -> Result<bool, WebhookFailure> {
-        let answer = self.call(request, asked, invocation, WebhookPhase::Mutating).await?;
-        if answer.patch.trim_ascii().is_empty() {
+        let response = self.call(request, requested, invocation, WebhookPhase::Mutating).await?;
+        if response.patch.trim_ascii().is_empty() {
             return Ok(false);
         }
         let (hook, shown) = (&invocation.hook, &invocation.object);
         let server = |why: String| WebhookFailure::Server(Error::internal(why));
         if audit::level() >= AuditLevel::Request
-            && let Ok(patch) = serde_json::from_slice(&answer.patch)
+            && let Ok(patch) = serde_json::from_slice(&response.patch)
         {
             let patched = PatchAnnotation {
                 configuration: &hook.configuration,
@@ -356,20 +356,20 @@ impl AdmissionWebhooks {
                 patch,
                 patch_type: "JSONPatch",
             };
-            annotate(request, format!("patch.{AUDIT}/{place}"), &patched);
+            annotate(request, format!("patch.{AUDIT}/{key_suffix}"), &patched);
         }
-        if matches!(answer.patch.trim_ascii(), b"[]" | b"null") {
+        if matches!(response.patch.trim_ascii(), b"[]" | b"null") {
             return Ok(false);
         }
         if shown.is_null() {
             let why = "attempted to modify the object, which is not supported for this operation";
             return Err(server(format!("admission webhook {:?} {why}", hook.name)));
         }
-        let patched = api::patch::json_patch(shown, &answer.patch).map_err(|error| server(error.to_string()))?;
+        let patched = api::patch::json_patch(shown, &response.patch).map_err(|error| server(error.to_string()))?;
         if patched == *shown {
             return Ok(false);
         }
-        let taken = invocation.form.convert_back(cx, asked, &patched, object).await;
+        let taken = invocation.form.convert_back(cx, requested, &patched, object).await;
         let mut new = taken.map_err(|error| server(error.message))?;
         for warning in meta::repair_after_admission(&mut new, object) {
             request.warn(warning);
@@ -387,13 +387,13 @@ impl AdmissionWebhooks {
         object: &Value,
     ) -> Result<(), Error> {
         let hooks = self.candidates(cx, request, fixed, &self.validating).await?;
-        let (false, Some(asked)) = (hooks.is_empty(), RequestForm::requested(request)) else {
+        let (false, Some(requested)) = (hooks.is_empty(), RequestForm::requested(request)) else {
             return Ok(());
         };
         let mut calls = Vec::new();
         for hook in hooks.iter() {
-            if let Some(invocation) = self.invocation(cx, request, &asked, object, hook).await? {
-                calls.push(self.validate_by(request, &asked, invocation, calls.len()));
+            if let Some(invocation) = self.invocation(cx, request, &requested, object, hook).await? {
+                calls.push(self.validate_by(request, &requested, invocation, calls.len()));
             }
         }
         join_all(calls).await.into_iter().collect()
@@ -402,12 +402,12 @@ impl AdmissionWebhooks {
     async fn validate_by(
         &self,
         request: &AdmissionRequest<'_>,
-        asked: &RequestForm,
+        requested: &RequestForm,
         invocation: WebhookInvocation,
         index: usize,
     ) -> Result<(), Error> {
         let started = Instant::now();
-        let outcome = self.call(request, asked, &invocation, WebhookPhase::Validating).await;
+        let outcome = self.call(request, requested, &invocation, WebhookPhase::Validating).await;
         let note = format!("failed-open.validating.{AUDIT}/round_0_index_{index}");
         self.finish_call(
             request,

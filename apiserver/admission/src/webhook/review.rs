@@ -39,7 +39,7 @@ pub(super) fn version(offered: &[String]) -> Result<&'static str, String> {
 }
 
 /// The AdmissionRequest without the objects.
-pub(crate) fn request_metadata(request: &AdmissionRequest<'_>, asked: &RequestForm, form: &RequestForm) -> Value {
+pub(crate) fn request_metadata(request: &AdmissionRequest<'_>, requested: &RequestForm, form: &RequestForm) -> Value {
     let resource = |form: &RequestForm| {
         let [group, version, resource] = form.resource();
         json!({"group": group, "version": version, "resource": resource})
@@ -60,12 +60,12 @@ pub(crate) fn request_metadata(request: &AdmissionRequest<'_>, asked: &RequestFo
         user_info["extra"] = json!(user.extra);
     }
     let mut about = json!({
-        "kind": kind(form), "resource": resource(form), "requestKind": kind(asked), "requestResource": resource(asked),
+        "kind": kind(form), "resource": resource(form), "requestKind": kind(requested), "requestResource": resource(requested),
         "operation": request.operation.name(), "userInfo": user_info, "dryRun": request.dry_run(), "options": request.options_value(),
     });
     for (field, value) in [
         ("subResource", form.subresource()),
-        ("requestSubResource", asked.subresource()),
+        ("requestSubResource", requested.subresource()),
         ("name", &request.attributes.name),
         ("namespace", namespace(request)),
     ] {
@@ -240,7 +240,7 @@ mod tests {
                 Err("validating webhook may not return response.patch"),
             ),
         ] {
-            let outcome = parse_response(&review(response.clone()), ("v1", "u"), phase).map(|answer| answer.allowed);
+            let outcome = parse_response(&review(response.clone()), ("v1", "u"), phase).map(|reply| reply.allowed);
             assert_eq!(
                 outcome.as_ref().copied().map_err(String::as_str),
                 expected,

@@ -45,28 +45,28 @@ impl RuleWithOperations {
         }
     }
 
-    pub(crate) fn matches(&self, asked: &RuleAttributes<'_>) -> bool {
-        self.scope(asked)
-            && one_of(&self.operations, asked.operation)
-            && one_of(&self.groups, asked.group)
-            && one_of(&self.versions, asked.version)
-            && self.resource(asked)
+    pub(crate) fn matches(&self, attributes: &RuleAttributes<'_>) -> bool {
+        self.scope(attributes)
+            && one_of(&self.operations, attributes.operation)
+            && one_of(&self.groups, attributes.group)
+            && one_of(&self.versions, attributes.version)
+            && self.resource(attributes)
     }
 
     /// A namespace counts as cluster-scoped, although a request for one has it as its namespace.
-    fn scope(&self, asked: &RuleAttributes<'_>) -> bool {
-        let is_namespace = (asked.group, asked.resource) == ("", "namespaces");
+    fn scope(&self, attributes: &RuleAttributes<'_>) -> bool {
+        let is_namespace = (attributes.group, attributes.resource) == ("", "namespaces");
         match self.scope.as_str() {
-            "Namespaced" => !is_namespace && !asked.namespace.is_empty(),
-            "Cluster" => is_namespace || asked.namespace.is_empty(),
+            "Namespaced" => !is_namespace && !attributes.namespace.is_empty(),
+            "Cluster" => is_namespace || attributes.namespace.is_empty(),
             _ => true,
         }
     }
 
-    fn resource(&self, asked: &RuleAttributes<'_>) -> bool {
+    fn resource(&self, attributes: &RuleAttributes<'_>) -> bool {
         self.resources.iter().any(|wanted| {
             let (resource, subresource) = wanted.split_once('/').unwrap_or((wanted, ""));
-            (resource == "*" || resource == asked.resource) && (subresource == "*" || subresource == asked.subresource)
+            (resource == "*" || resource == attributes.resource) && (subresource == "*" || subresource == attributes.subresource)
         })
     }
 }
@@ -89,7 +89,7 @@ mod tests {
                 "resources": resources, "scope": scope}),
             )
         };
-        let asked = |resource, subresource, namespace| RuleAttributes {
+        let attributes = |resource, subresource, namespace| RuleAttributes {
             operation: "CREATE",
             group: "",
             version: "v1",
@@ -116,7 +116,7 @@ mod tests {
             (&["*"], "Namespaced", ("nodes", "", ""), false),
             (&["*"], "", ("nodes", "", ""), true),
         ] {
-            let outcome = rule(resources, scope).matches(&asked(resource, subresource, namespace));
+            let outcome = rule(resources, scope).matches(&attributes(resource, subresource, namespace));
             assert_eq!(outcome, expected, "{resources:?} {scope} {resource}/{subresource}");
         }
         let pods = rule(&["pods"], "*");
@@ -130,12 +130,12 @@ mod tests {
                 operation,
                 group,
                 version,
-                ..asked("pods", "", "a")
+                ..attributes("pods", "", "a")
             };
             assert_eq!(pods.matches(&other), expected, "{operation} {group} {version}");
         }
         let all = json!({"operations": ["*"], "apiGroups": ["*"], "apiVersions": ["*"], "resources": ["*/*"]});
-        assert!(RuleWithOperations::from_value(&all).matches(&asked("pods", "", "")));
-        assert!(!RuleWithOperations::default().matches(&asked("pods", "", "")));
+        assert!(RuleWithOperations::from_value(&all).matches(&attributes("pods", "", "")));
+        assert!(!RuleWithOperations::default().matches(&attributes("pods", "", "")));
     }
 }

@@ -34,12 +34,12 @@ enum ResponseSchema {
 
 /// All non-resource paths, given the served kinds.
 pub(crate) fn pages(kinds: &[Arc<ServedResource>]) -> Vec<NonResourcePath> {
-    let page = |root: &str, what, id: &str, tag: &str, answer| NonResourcePath {
+    let page = |root: &str, what, id: &str, tag: &str, response_kind| NonResourcePath {
         root: root.to_owned(),
         what,
         id: id.to_owned(),
         tag: tag.to_owned(),
-        answer,
+        answer: response_kind,
     };
     let versions = "get available API versions";
     let mut all = vec![

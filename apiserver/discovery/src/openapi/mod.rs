@@ -125,17 +125,17 @@ impl OpenApiCache {
 
     fn cached(&self, key: &DocumentKey, of: &[Arc<ServedResource>]) -> Option<OpenApiDocument> {
         let kept = self.kept.lock();
-        let made = kept.get(key)?;
-        let same = made.of.len() == of.len() && made.of.iter().zip(of).all(|(a, b)| Arc::ptr_eq(a, b));
-        same.then(|| made.document.clone())
+        let cached = kept.get(key)?;
+        let same = cached.of.len() == of.len() && cached.of.iter().zip(of).all(|(a, b)| Arc::ptr_eq(a, b));
+        same.then(|| cached.document.clone())
     }
 
     fn insert(&self, key: DocumentKey, of: &[Arc<ServedResource>], document: &OpenApiDocument) {
-        let made = CachedDocument {
+        let cached = CachedDocument {
             document: document.clone(),
             of: of.to_vec(),
         };
-        self.kept.lock().insert(key, made);
+        self.kept.lock().insert(key, cached);
     }
 
     fn get(

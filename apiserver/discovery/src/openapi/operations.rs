@@ -276,8 +276,8 @@ impl ResourcePaths<'_> {
     fn paths(&self) -> Vec<(String, Value)> {
         let s = self.info;
         let base = format!("/{}", root(s));
-        let place = if s.namespaced { "/namespaces/{namespace}" } else { "" };
-        let collection = format!("{place}/{}", s.resource);
+        let namespace_path = if s.namespaced { "/namespaces/{namespace}" } else { "" };
+        let collection = format!("{namespace_path}/{}", s.resource);
         let one = format!("{collection}/{{name}}");
         let mut all = Vec::new();
         let mut add = |path: String, actions: Vec<(OperationAction, &Subresource)>| {
@@ -387,9 +387,9 @@ impl ResourcePaths<'_> {
         Some(item.into())
     }
 
-    fn parameter(&self, (name, ty, text): QueryParameter, place: &str) -> Value {
-        let mut parameter = json!({"name": name, "in": place, "description": text});
-        if place == "path" {
+    fn parameter(&self, (name, ty, text): QueryParameter, location: &str) -> Value {
+        let mut parameter = json!({"name": name, "in": location, "description": text});
+        if location == "path" {
             parameter["required"] = true.into();
         }
         let ty = json!({"type": ty, "uniqueItems": true});

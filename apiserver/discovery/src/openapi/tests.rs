@@ -76,7 +76,7 @@ fn every_kind_has_descriptions() {
         ".IngressRule.http ",
         ".CertificateSigningRequest.metadata ",
     ];
-    faults.retain(|fault| fault.ends_with("type") || !silent.iter().any(|place| fault.contains(place)));
+    faults.retain(|fault| fault.ends_with("type") || !silent.iter().any(|path| fault.contains(path)));
     assert!(faults.is_empty(), "{faults:#?}");
 }
 
@@ -436,7 +436,7 @@ fn discovery_paths_are_documented() {
     let documents = OpenApiCache::default();
     let index = documents.index(kinds()).unwrap();
     let swagger = json(&documents.swagger(kinds(), DocumentEncoding::Json).unwrap());
-    for (root, operation, answer) in [
+    for (root, operation, response_kind) in [
         (
             "api",
             "getCoreAPIVersions",
@@ -471,7 +471,7 @@ fn discovery_paths_are_documented() {
         assert_eq!(document["paths"].as_object().unwrap().len(), 1, "{root}");
         assert_eq!(document["paths"][&path]["get"]["operationId"], operation);
         let schemas = document["components"]["schemas"].as_object().unwrap();
-        assert_eq!(schemas.contains_key(answer), !answer.is_empty(), "{root}");
+        assert_eq!(schemas.contains_key(response_kind), !response_kind.is_empty(), "{root}");
         documents
             .version(kinds(), root, DocumentEncoding::Protobuf)
             .unwrap()

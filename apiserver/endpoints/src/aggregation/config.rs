@@ -58,15 +58,15 @@ impl AggregationConfig {
                 return Err(ConfigError::Usage(why.into()));
             }
         };
-        let names = |given: &[String], default: &str| -> Vec<String> {
-            let given = given
+        let names = |configured: &[String], default: &str| -> Vec<String> {
+            let configured = configured
                 .iter()
                 .flat_map(|names| names.split(','))
                 .filter(|name| !name.is_empty());
-            let given: Vec<String> = given.map(str::to_owned).collect();
-            match given.is_empty() && !default.is_empty() {
+            let configured: Vec<String> = configured.map(str::to_owned).collect();
+            match configured.is_empty() && !default.is_empty() {
                 true => vec![default.to_owned()],
-                false => given,
+                false => configured,
             }
         };
         let request_header = a

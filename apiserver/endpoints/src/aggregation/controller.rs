@@ -36,12 +36,12 @@ const SERVICES: GroupAndResource = ("apiregistration.k8s.io", "apiservices");
 const MAPS: GroupAndResource = ("", "configmaps");
 const MAP: (&str, &str) = ("kube-system", "extension-apiserver-authentication");
 
-fn log_transition(told: &FailureLatch, outcome: &Result<(), Error>, what: &str) {
+fn log_transition(latch: &FailureLatch, outcome: &Result<(), Error>, what: &str) {
     match outcome {
-        Err(error) if told.record_failure() => {
+        Err(error) if latch.record_failure() => {
             tracing::warn!(%error, "cannot update {what}; retrying every {RETRY_INTERVAL:?}");
         }
-        Ok(()) if told.record_success() => tracing::info!("{what} can be updated again"),
+        Ok(()) if latch.record_success() => tracing::info!("{what} can be updated again"),
         _ => {}
     }
 }
@@ -50,20 +50,20 @@ impl Aggregator {
     /// Runs until shutdown.
     pub async fn run(self: Arc<Self>, registry: Arc<Registry>, client_ca: std::path::PathBuf, shutdown: Shutdown) {
         let services = async {
-            let told = FailureLatch::default();
+            let latch = FailureLatch::default();
             loop {
-                if let Err(error) = self.watch_api_services(&registry, &shutdown, &told).await {
-                    log_transition(&told, &Err(error), "APIServices");
+                if let Err(error) = self.watch_api_services(&registry, &shutdown, &latch).await {
+                    log_transition(&latch, &Err(error), "APIServices");
                 }
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
         };
         let map = async {
-            let told = FailureLatch::default();
+            let latch = FailureLatch::default();
             loop {
                 let outcome = self.publish(&registry, &client_ca).await;
                 log_transition(
-                    &told,
+                    &latch,
                     &outcome,
                     "ConfigMap kube-system/extension-apiserver-authentication",
                 );
@@ -83,7 +83,7 @@ impl Aggregator {
         self: &Arc<Self>,
         registry: &Arc<Registry>,
         shutdown: &Shutdown,
-        told: &FailureLatch,
+        latch: &FailureLatch,
     ) -> Result<(), Error> {
         let (kind, store) = (services(registry)?, registry.store());
         let mut kinds = registry.catalog().subscribe();
@@ -91,7 +91,7 @@ impl Aggregator {
         loop {
             kinds.mark_unchanged();
             self.sync(registry, shutdown).await?;
-            log_transition(told, &Ok(()), "APIServices");
+            log_transition(latch, &Ok(()), "APIServices");
             tokio::select! {
                 change = changes.next() => if !matches!(change, Some(Ok(_))) {
                     // The watch lagged or ended; the caller resyncs.
@@ -180,7 +180,7 @@ impl Aggregator {
 
 /// Polls a server's availability while it is in the table.
 async fn poll_availability(aggregator: Weak<Aggregator>, registry: Arc<Registry>, remote: Weak<RemoteApiService>) {
-    let told = FailureLatch::default();
+    let latch = FailureLatch::default();
     while let (Some(aggregator), Some(remote)) = (aggregator.upgrade(), remote.upgrade()) {
         let (verdict, found) = check(&remote, aggregator.outgoing.resolver()).await;
         // The APIService may have been deleted or changed during the check.
@@ -200,7 +200,7 @@ async fn poll_availability(aggregator: Weak<Aggregator>, registry: Arc<Registry>
         let before = std::mem::replace(&mut *remote.health.lock(), now);
         aggregator.record_availability(&remote.name, &verdict, before.available);
         let written = write_condition(&registry, &remote.name, None, &verdict).await;
-        log_transition(&told, &written, &format!("the condition of APIService {}", remote.name));
+        log_transition(&latch, &written, &format!("the condition of APIService {}", remote.name));
         drop((aggregator, remote));
         tokio::time::sleep(if available {
             AVAILABLE_INTERVAL
@@ -381,8 +381,8 @@ mod tests {
                 "insecureSkipTLSVerify": true, "service": {"namespace": "default", "name": "ext", "port": 443}}});
         let write = testing::access(&registry, "create", SERVICES, "", "").await;
         registry.create(&write, service, &options()).await.unwrap();
-        let known = || aggregator.remote("ext.test.io", "v1").is_some();
-        until("the new server is not known", known).await;
+        let is_registered = || aggregator.remote("ext.test.io", "v1").is_some();
+        until("the new server is not known", is_registered).await;
 
         // The once-a-second check of a missing server must not list APIServices. All have their conditions by the
         // second check.
@@ -395,7 +395,7 @@ mod tests {
 
         let write = testing::access(&registry, "delete", SERVICES, "", "v1.ext.test.io").await;
         registry.delete(&write, &DeleteOptions::default()).await.unwrap();
-        until("the server is still known", || !known()).await;
+        until("the server is still known", || !is_registered()).await;
         shutdown.request();
         kept.await.unwrap();
     }

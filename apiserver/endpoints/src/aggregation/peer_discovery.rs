@@ -52,9 +52,9 @@ pub(super) fn add(document: &mut Value, resource: &PeerResource) -> Option<()> {
 
 fn find_or_push<'a>(items: &'a mut Value, key: &str, new: Value) -> Option<&'a mut Value> {
     let items = items.as_array_mut()?;
-    let known = items.iter().position(|item| text(item, key) == text(&new, key));
-    let index = known.unwrap_or(items.len());
-    items.extend(known.is_none().then_some(new));
+    let position = items.iter().position(|item| text(item, key) == text(&new, key));
+    let index = position.unwrap_or(items.len());
+    items.extend(position.is_none().then_some(new));
     items.get_mut(index)
 }
 

@@ -90,10 +90,10 @@ impl PeerProxy {
 ///
 /// The first failure. The other servers are still refreshed.
 pub async fn refresh(state: &ServerState, addresses: &[SocketAddr]) -> Result<(), String> {
-    let known = state.peers.peers.load_full();
+    let current = state.peers.peers.load_full();
     let mut peers = Vec::new();
     for &address in addresses {
-        let before = known.iter().find(|peer| peer.address == address);
+        let before = current.iter().find(|peer| peer.address == address);
         let client = match before.filter(|peer| peer.is_reachable) {
             Some(peer) => peer.client.clone(),
             // The CA may have been rotated.

@@ -150,8 +150,8 @@ impl QueueSet {
         queue.waiting.push_back((id, width));
         self.waiting_seats += width;
         // Any other request that could start has already started.
-        let begun = self.dispatch(now);
-        Ok((id, begun.contains(&id)))
+        let dispatched = self.dispatch(now);
+        Ok((id, dispatched.contains(&id)))
     }
 
     /// Finishes a request and returns those that start.
@@ -172,11 +172,11 @@ impl QueueSet {
     /// Cancels a waiting request and returns those that start; `None` if it is already running.
     pub(crate) fn cancel(&mut self, id: RequestId, now: f64) -> Option<Vec<RequestId>> {
         self.advance(now);
-        let (queue, place) = self.queues.iter_mut().find_map(|queue| {
-            let place = queue.waiting.iter().position(|(waiting, _)| *waiting == id)?;
-            Some((queue, place))
+        let (queue, position) = self.queues.iter_mut().find_map(|queue| {
+            let position = queue.waiting.iter().position(|(waiting, _)| *waiting == id)?;
+            Some((queue, position))
         })?;
-        let (_, width) = queue.waiting.remove(place)?;
+        let (_, width) = queue.waiting.remove(position)?;
         self.waiting_seats -= width;
         Some(self.dispatch(now))
     }
@@ -222,7 +222,7 @@ impl QueueSet {
     }
 
     fn dispatch(&mut self, now: f64) -> Vec<RequestId> {
-        let mut begun = Vec::new();
+        let mut dispatched = Vec::new();
         while let Some((chosen, queue)) = self
             .queues
             .iter()
@@ -245,9 +245,9 @@ impl QueueSet {
             queue.next += ESTIMATED_DURATION * f64::from(width);
             self.waiting_seats -= width;
             self.begin(id, Some(chosen), width, now);
-            begun.push(id);
+            dispatched.push(id);
         }
-        begun
+        dispatched
     }
 }
 
@@ -284,8 +284,8 @@ mod tests {
     #[test]
     fn non_queuing_level_rejects() {
         let mut level = level(LimitResponse::Reject, 2);
-        let (first, begun) = level.arrive(1, 1, 0.0).unwrap();
-        assert!(begun);
+        let (first, is_dispatched) = level.arrive(1, 1, 0.0).unwrap();
+        assert!(is_dispatched);
         assert!(level.arrive(1, 1, 0.0).unwrap().1);
         assert_eq!(level.arrive(1, 1, 0.0), Err(RejectReason::ConcurrencyLimit));
         assert!(level.finish(first, 1.0).is_empty());
@@ -295,10 +295,10 @@ mod tests {
     #[test]
     fn wide_request_is_capped_at_level_size() {
         let mut level = level(QUEUES, 4);
-        let (wide, begun) = level.arrive(1, 10, 0.0).unwrap();
-        assert!(begun);
-        let (next, begun) = level.arrive(2, 1, 0.0).unwrap();
-        assert!(!begun);
+        let (wide, is_dispatched) = level.arrive(1, 10, 0.0).unwrap();
+        assert!(is_dispatched);
+        let (next, is_dispatched) = level.arrive(2, 1, 0.0).unwrap();
+        assert!(!is_dispatched);
         assert_eq!(level.finish(wide, 1.0), [next]);
         assert_eq!(level.in_use(), 1);
     }
@@ -332,18 +332,18 @@ mod tests {
         assert_eq!(running.len(), 4);
         // The other flow's request is among the next few to start, although a hundred flood requests arrived before
         // it.
-        let (calm, begun) = level.arrive(shuffle::hash("s", "calm"), 1, 0.1).unwrap();
-        assert!(!begun);
+        let (calm, is_dispatched) = level.arrive(shuffle::hash("s", "calm"), 1, 0.1).unwrap();
+        assert!(!is_dispatched);
         let mut now = 0.1;
         let mut ended = 0;
         loop {
             now += 0.01;
-            let begun = level.finish(running.pop_front().unwrap(), now);
+            let is_dispatched = level.finish(running.pop_front().unwrap(), now);
             ended += 1;
-            if begun.contains(&calm) {
+            if is_dispatched.contains(&calm) {
                 break;
             }
-            running.extend(begun);
+            running.extend(is_dispatched);
             assert!(ended < 20, "the calm flow waits behind the flood");
         }
     }
@@ -352,8 +352,8 @@ mod tests {
     fn cancelled_request_leaves_no_state() {
         let mut level = level(QUEUES, 1);
         let (first, _) = level.arrive(1, 1, 0.0).unwrap();
-        let (second, begun) = level.arrive(1, 2, 0.0).unwrap();
-        assert!(!begun);
+        let (second, is_dispatched) = level.arrive(1, 2, 0.0).unwrap();
+        assert!(!is_dispatched);
         assert_eq!(level.cancel(second, 0.0), Some(Vec::new()));
         assert_eq!((level.cancel(second, 0.0), level.cancel(first, 0.0)), (None, None));
         assert!(level.finish(first, 1.0).is_empty());
@@ -397,14 +397,14 @@ mod tests {
                 match what {
                     0 if !running.is_empty() => {
                         let id: RequestId = running.remove(0);
-                        let begun = level.finish(id, now);
-                        waiting.retain(|id| !begun.contains(id));
-                        running.extend(begun);
+                        let dispatched = level.finish(id, now);
+                        waiting.retain(|id| !dispatched.contains(id));
+                        running.extend(dispatched);
                     }
                     1 if !waiting.is_empty() => {
-                        let begun = level.cancel(waiting.remove(0), now).unwrap();
-                        waiting.retain(|id| !begun.contains(id));
-                        running.extend(begun);
+                        let dispatched = level.cancel(waiting.remove(0), now).unwrap();
+                        waiting.retain(|id| !dispatched.contains(id));
+                        running.extend(dispatched);
                     }
                     _ => match level.arrive(shuffle::hash("s", &flow.to_string()), width, now) {
                         Ok((id, true)) => running.push(id),
@@ -416,9 +416,9 @@ mod tests {
             }
             while let Some(id) = running.pop() {
                 now += 0.001;
-                let begun = level.finish(id, now);
-                waiting.retain(|id| !begun.contains(id));
-                running.extend(begun);
+                let dispatched = level.finish(id, now);
+                waiting.retain(|id| !dispatched.contains(id));
+                running.extend(dispatched);
             }
             prop_assert!(waiting.is_empty());
             prop_assert_eq!(level.in_use(), 0);

@@ -50,8 +50,8 @@ impl Default for PriorityLevel {
 }
 
 impl LevelState {
-    fn wake(&mut self, begun: Vec<RequestId>) {
-        for id in begun {
+    fn wake(&mut self, dispatched: Vec<RequestId>) {
+        for id in dispatched {
             if let Some(sender) = self.waiting.remove(&id) {
                 // If the waiter just gave up, its `Seat` cleans up on drop.
                 let _ = sender.send(());
@@ -71,11 +71,11 @@ impl Drop for Seat {
         let now = self.level.now();
         let mut state = self.level.state.lock();
         state.waiting.remove(&self.id);
-        let begun = match state.dispatcher.cancel(self.id, now) {
-            Some(begun) => begun,
+        let dispatched = match state.dispatcher.cancel(self.id, now) {
+            Some(dispatched) => dispatched,
             None => state.dispatcher.finish(self.id, now),
         };
-        state.wake(begun);
+        state.wake(dispatched);
     }
 }
 
@@ -93,16 +93,16 @@ impl PriorityLevel {
             _ => state.dispatcher.limit().clamp(bounds.lower, bounds.upper),
         };
         state.bounds = bounds;
-        let begun = state.dispatcher.configure(policy, limit.max(1), now);
-        state.wake(begun);
+        let dispatched = state.dispatcher.configure(policy, limit.max(1), now);
+        state.wake(dispatched);
     }
 
     /// Sets the limit, to at least one seat so that demand is still observed.
     pub(crate) fn set_limit(&self, limit: u32) {
         let now = self.now();
         let mut state = self.state.lock();
-        let begun = state.dispatcher.set_limit(limit.max(1), now);
-        state.wake(begun);
+        let dispatched = state.dispatcher.set_limit(limit.max(1), now);
+        state.wake(dispatched);
     }
 
     pub(crate) fn limit(&self) -> u32 {
@@ -117,8 +117,8 @@ impl PriorityLevel {
     /// Ends a period and returns the bounds and the smoothed demand.
     pub(crate) fn take_demand(&self) -> (SeatBounds, f64) {
         let mut state = self.state.lock();
-        let most = state.dispatcher.take_demand();
-        (state.bounds, state.demand.observe(most))
+        let peak = state.dispatcher.take_demand();
+        (state.bounds, state.demand.observe(peak))
     }
 
     /// Waits for seats.
@@ -130,12 +130,12 @@ impl PriorityLevel {
         let (seat, begins) = {
             let now = self.now();
             let mut state = self.state.lock();
-            let (id, begun) = state.dispatcher.arrive(flow, width, now)?;
+            let (id, is_dispatched) = state.dispatcher.arrive(flow, width, now)?;
             let (sender, receiver) = oneshot::channel();
-            if !begun {
+            if !is_dispatched {
                 state.waiting.insert(id, sender);
             }
-            let begins = (!begun).then_some(receiver);
+            let begins = (!is_dispatched).then_some(receiver);
             (
                 Seat {
                     level: self.clone(),

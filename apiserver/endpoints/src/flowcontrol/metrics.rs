@@ -56,11 +56,11 @@ impl FlowControlMetrics {
     pub(crate) fn new(registry: &Registry) -> Result<Self, prometheus::Error> {
         fn register<C: Collector + Clone + 'static>(
             registry: &Registry,
-            made: Result<C, prometheus::Error>,
+            metric: Result<C, prometheus::Error>,
         ) -> Result<C, prometheus::Error> {
-            let made = made?;
-            registry.register(Box::new(made.clone()))?;
-            Ok(made)
+            let metric = metric?;
+            registry.register(Box::new(metric.clone()))?;
+            Ok(metric)
         }
         let name = |name: &str| format!("apiserver_flowcontrol_{name}");
         let counter = |what: &str, help: &str, labels: &[&str]| {

@@ -164,7 +164,7 @@ fn names(list: &[String], word: &str) -> bool {
 
 impl FlowResourceRule {
     fn matches(&self, a: &RequestAttributes) -> bool {
-        let place = if a.namespace.is_empty() {
+        let scope_matches = if a.namespace.is_empty() {
             self.cluster
         } else {
             names(&self.namespaces, &a.namespace)
@@ -173,7 +173,7 @@ impl FlowResourceRule {
             "" => names(&self.resources, &a.resource),
             sub => names(&self.resources, &format!("{}/{sub}", a.resource)),
         };
-        place && names(&self.verbs, &a.verb) && names(&self.groups, &a.group) && resource()
+        scope_matches && names(&self.verbs, &a.verb) && names(&self.groups, &a.group) && resource()
     }
 }
 
@@ -283,17 +283,17 @@ mod tests {
 
     #[test]
     fn requests_are_classified_as_upstream() {
-        let known = "system:authenticated";
-        let admin = user("kubernetes-admin", &["system:masters", known]);
-        let node = user("system:node:n1", &["system:nodes", known]);
-        let manager = user("system:kube-controller-manager", &[known]);
-        let scheduler = user("system:kube-scheduler", &[known]);
+        let authenticated = "system:authenticated";
+        let admin = user("kubernetes-admin", &["system:masters", authenticated]);
+        let node = user("system:node:n1", &["system:nodes", authenticated]);
+        let manager = user("system:kube-controller-manager", &[authenticated]);
+        let scheduler = user("system:kube-scheduler", &[authenticated]);
         let own = user(
             "system:serviceaccount:kube-system:x",
-            &["system:serviceaccounts", known],
+            &["system:serviceaccounts", authenticated],
         );
-        let foreign = user("system:serviceaccount:default:x", &["system:serviceaccounts", known]);
-        let bob = user("bob", &["dev", known]);
+        let foreign = user("system:serviceaccount:default:x", &["system:serviceaccounts", authenticated]);
+        let bob = user("bob", &["dev", authenticated]);
         let nobody = user("system:anonymous", &["system:unauthenticated"]);
         for (user, attributes, expected) in [
             (&admin, resource("list", "", "pods", ""), "exempt"),

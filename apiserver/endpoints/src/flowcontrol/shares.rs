@@ -65,9 +65,9 @@ impl SeatDemand {
     const DECAY: f64 = 0.977;
 
     /// Records the last period's peak demand.
-    pub(crate) fn observe(&mut self, most: u32) -> f64 {
-        let most = f64::from(most);
-        self.0 = most.max(Self::DECAY * self.0 + (1.0 - Self::DECAY) * most);
+    pub(crate) fn observe(&mut self, peak: u32) -> f64 {
+        let peak = f64::from(peak);
+        self.0 = peak.max(Self::DECAY * self.0 + (1.0 - Self::DECAY) * peak);
         self.0
     }
 }

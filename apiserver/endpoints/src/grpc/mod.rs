@@ -152,8 +152,8 @@ impl ClusterService {
     async fn do_create(&self, user: Arc<UserInfo>, r: CreateRequest) -> Result<ObjectReply, Error> {
         // The name comes from the object itself; otherwise a caller could be authorized under another name.
         let parent = if r.subresource.is_empty() { "" } else { &r.name };
-        let asked = attributes("create", r.resource.as_ref(), &r.namespace, parent, &r.subresource)?;
-        let access = self.access(user, asked).await?;
+        let request_attributes = attributes("create", r.resource.as_ref(), &r.namespace, parent, &r.subresource)?;
+        let access = self.access(user, request_attributes).await?;
         let options = write_options(r.dry_run, r.field_manager);
         let _memory = self.reserve_for_message(&access, &r.object).await?;
         let outcome = calls::create(&self.registry, &access, WriteBody::Message(&r.object), &options).await?;
@@ -161,8 +161,8 @@ impl ClusterService {
     }
 
     async fn do_update(&self, user: Arc<UserInfo>, r: UpdateRequest) -> Result<ObjectReply, Error> {
-        let asked = attributes("update", r.resource.as_ref(), &r.namespace, &r.name, &r.subresource)?;
-        let access = self.access(user, asked).await?;
+        let request_attributes = attributes("update", r.resource.as_ref(), &r.namespace, &r.name, &r.subresource)?;
+        let access = self.access(user, request_attributes).await?;
         let options = write_options(r.dry_run, r.field_manager);
         let _memory = self.reserve_for_message(&access, &r.object).await?;
         let outcome = calls::update(&self.registry, &access, WriteBody::Message(&r.object), &options).await?;
@@ -170,8 +170,8 @@ impl ClusterService {
     }
 
     async fn do_patch(&self, user: Arc<UserInfo>, r: PatchRequest) -> Result<ObjectReply, Error> {
-        let asked = attributes("patch", r.resource.as_ref(), &r.namespace, &r.name, &r.subresource)?;
-        let access = self.access(user, asked).await?;
+        let request_attributes = attributes("patch", r.resource.as_ref(), &r.namespace, &r.name, &r.subresource)?;
+        let access = self.access(user, request_attributes).await?;
         let change = match r.r#type() {
             proto::cluster::PatchType::Json => PatchOperation::Patch(PatchType::Json, &r.patch),
             proto::cluster::PatchType::Merge => PatchOperation::Patch(PatchType::Merge, &r.patch),
@@ -254,14 +254,14 @@ impl ClusterService {
         user: Arc<UserInfo>,
         r: ListRequest,
     ) -> Result<BoxStream<'static, Result<ListReply, Status>>, Error> {
-        let asked = selecting(
+        let request_attributes = selecting(
             attributes("list", r.resource.as_ref(), &r.namespace, "", "")?,
             &r.field_selector,
             &r.label_selector,
         );
-        let kind = self.registry.find(&asked.group, &asked.version, &asked.resource);
-        let is_nowhere = !asked.namespace.is_empty() && kind.is_some_and(|kind| !kind.info.namespaced);
-        let access = match self.access(user, asked).await {
+        let kind = self.registry.find(&request_attributes.group, &request_attributes.version, &request_attributes.resource);
+        let is_nowhere = !request_attributes.namespace.is_empty() && kind.is_some_and(|kind| !kind.info.namespaced);
+        let access = match self.access(user, request_attributes).await {
             // A quota may count a cluster-scoped kind, so kube-controller-manager lists it in a namespace; the result
             // is empty.
             Err(error) if is_nowhere && error.is_not_found() => {
@@ -382,12 +382,12 @@ fn write_options(dry_run: bool, field_manager: String) -> WriteOptions {
 }
 
 /// Encodes a result as a reply, in the client's API version.
-fn reply(access: &AuthorizedRequest, answer: CallResult, warnings: Vec<String>) -> Result<ObjectReply, Error> {
+fn reply(access: &AuthorizedRequest, result: CallResult, warnings: Vec<String>) -> Result<ObjectReply, Error> {
     let encode = |message: &'static Message, value: &Value| {
         let object = api::codec::value_to_proto(message, value).map_err(Error::internal)?;
         Ok::<_, Error>(object.into())
     };
-    let object = match answer {
+    let object = match result {
         CallResult::Object(entry) => access.kind.proto(&entry)?,
         CallResult::Scale(view) => encode(scale::expected_type()?.message, &view)?,
         CallResult::Document(document, message) => encode(message, &document)?,

@@ -39,10 +39,10 @@ impl GrpcServices {
         B: http_body::Body<Data = Bytes, Error: Into<BodyError>> + Send + 'static,
     {
         let name = request.uri().path().split('/').nth(1).unwrap_or_default();
-        match self.0.iter().find(|(known, _)| *known == name) {
+        match self.0.iter().find(|(registered, _)| *registered == name) {
             Some((_, service)) => {
-                let answer = service.clone().oneshot(request.map(Body::new)).await;
-                answer.unwrap_or_else(|never| match never {})
+                let response = service.clone().oneshot(request.map(Body::new)).await;
+                response.unwrap_or_else(|never| match never {})
             }
             None => Status::unimplemented(format!("unknown service {name}")).into_http(),
         }
@@ -86,8 +86,8 @@ mod tests {
             ("/", Code::Unimplemented),
         ] {
             let request = Request::builder().uri(path).body(Empty::new()).unwrap();
-            let answer = services.call(request).await;
-            let status = Status::from_header_map(answer.headers()).unwrap();
+            let response = services.call(request).await;
+            let status = Status::from_header_map(response.headers()).unwrap();
             assert_eq!(status.code(), code, "{path}");
         }
     }

@@ -45,8 +45,8 @@ pub(crate) async fn authenticate(state: Arc<ServerState>, mut request: Request, 
     let start = Instant::now();
     let user = match state.authenticator.authenticate(credentials).await {
         Ok(user) => {
-            let known = user.as_ref().map(|user| user.name.as_str());
-            state.metrics.authenticated(Ok(known), start);
+            let user_name = user.as_ref().map(|user| user.name.as_str());
+            state.metrics.authenticated(Ok(user_name), start);
             user.unwrap_or_else(UserInfo::anonymous)
         }
         Err(error) => {

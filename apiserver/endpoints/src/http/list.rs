@@ -36,8 +36,8 @@ pub(crate) fn list(
 ) -> Result<Response, Error> {
     let mut page = page;
     if let (ResponseForm::Table(_), Some(order)) = (format.form, kind.strategy.row_order()) {
-        let place = |entry: &Arc<StoreEntry>| kind.stored_value(entry).as_ref().map_or(i64::MAX, order);
-        page.entries.sort_by_cached_key(place);
+        let sort_key = |entry: &Arc<StoreEntry>| kind.stored_value(entry).as_ref().map_or(i64::MAX, order);
+        page.entries.sort_by_cached_key(sort_key);
     }
     let mut metadata = json!({"resourceVersion": page.revision.to_string()});
     if !page.continue_.is_empty() {

@@ -301,18 +301,18 @@ mod tests {
         let stock =
             egress::Egress::new(store).direct(egress::tls::config(&egress::tls::TrustRoots::Unchecked, None).unwrap());
         let nodes = KubeletClients::new(std::sync::Arc::new(connect), stock);
-        let known = || {
-            let mut known: Vec<String> = nodes.channels.lock().keys().cloned().collect();
-            known.sort();
-            known
+        let connected = || {
+            let mut connected: Vec<String> = nodes.channels.lock().keys().cloned().collect();
+            connected.sort();
+            connected
         };
         let start = Instant::now();
         nodes.client_at("a:1", start).unwrap();
         nodes.client_at("b:1", start).unwrap();
         nodes.client_at("b:1", start + IDLE_TIMEOUT / 2).unwrap();
-        assert_eq!(known(), ["a:1", "b:1"]);
+        assert_eq!(connected(), ["a:1", "b:1"]);
         nodes.client_at("c:1", start + IDLE_TIMEOUT).unwrap();
-        assert_eq!(known(), ["b:1", "c:1"]);
+        assert_eq!(connected(), ["b:1", "c:1"]);
     }
 
     #[test]

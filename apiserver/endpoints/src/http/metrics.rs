@@ -303,11 +303,11 @@ impl ServerMetrics {
 
     fn timed(&self, labels: [&str; LABELS.len()]) -> RequestHistograms {
         let [verb, _, group, version, resource, subresource, scope, component, _] = labels;
-        let place = [verb, group, version, resource, subresource, scope, component];
+        let label_values = [verb, group, version, resource, subresource, scope, component];
         RequestHistograms {
             durations: self.durations.with_label_values(&labels[..LABELS.len() - 1]),
-            own_durations: self.own_durations.with_label_values(&place),
-            sizes: self.sizes.with_label_values(&place),
+            own_durations: self.own_durations.with_label_values(&label_values),
+            sizes: self.sizes.with_label_values(&label_values),
         }
     }
 
@@ -387,8 +387,8 @@ pub(crate) async fn measure(state: Arc<ServerState>, request: Request, next: Nex
     series.requests.inc();
     if matches!(&outcome, Err(error) if matches!(error.code, 429 | 504)) {
         let [verb, _, group, version, resource, subresource, scope, component, code] = labels;
-        let place = [verb, group, version, resource, subresource, scope, component, code];
-        state.metrics.terminations.with_label_values(&place).inc();
+        let label_values = [verb, group, version, resource, subresource, scope, component, code];
+        state.metrics.terminations.with_label_values(&label_values).inc();
     }
     if long {
         return outcome;

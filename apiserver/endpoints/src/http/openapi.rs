@@ -108,8 +108,8 @@ async fn run_blocking<T: Send + 'static>(
     make: impl FnOnce(&ServerState) -> std::io::Result<T> + Send + 'static,
 ) -> Result<T, Error> {
     let state = state.clone();
-    let made = tokio::task::spawn_blocking(move || make(&state)).await;
-    made.map_err(Error::internal)?.map_err(Error::internal)
+    let result = tokio::task::spawn_blocking(move || make(&state)).await;
+    result.map_err(Error::internal)?.map_err(Error::internal)
 }
 
 /// The first supported `Accept` clause, with the response content type; `None` if there is none. The first element of
@@ -140,11 +140,11 @@ fn set(response: &mut Response, name: header::HeaderName, value: &str) {
 
 /// Whether `If-None-Match` matches the ETag.
 pub(crate) fn etag_matches(headers: &HeaderMap, etag: &str) -> bool {
-    let known = headers
+    let etags = headers
         .get(header::IF_NONE_MATCH)
         .and_then(|value| value.to_str().ok())
         .unwrap_or("");
-    known
+    etags
         .split(',')
         .map(|tag| tag.trim().trim_start_matches("W/"))
         .any(|tag| tag == "*" || tag == etag)

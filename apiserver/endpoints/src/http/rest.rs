@@ -186,7 +186,7 @@ impl RestCall {
         }
         match calls::get(&state.registry, &self.access, self.query().get("resourceVersion")).await? {
             CallResult::Object(entry) => render::object(self.kind(), &entry, self.format, self.include()?, self.gzip()),
-            answer => self.answer(&answer, StatusCode::OK),
+            result => self.answer(&result, StatusCode::OK),
         }
     }
 
@@ -342,8 +342,8 @@ impl RestCall {
         Ok(WriteBody::Encoded(negotiate::body_encoding(&self.headers)?, &self.body))
     }
 
-    fn answer(&self, answer: &CallResult, status: StatusCode) -> Result<Response, Error> {
-        match answer {
+    fn answer(&self, result: &CallResult, status: StatusCode) -> Result<Response, Error> {
+        match result {
             CallResult::Object(entry) => {
                 self.format.check(false)?;
                 render::written(self.kind(), entry, self.format, self.include()?, self.gzip(), status)
@@ -372,8 +372,8 @@ impl RestCall {
     }
 
     async fn delete(&self, state: &ServerState) -> Result<Response, Error> {
-        let wish = self.raw_delete_options()?;
-        let options = self.delete_options(&wish)?;
+        let delete_options = self.raw_delete_options()?;
+        let options = self.delete_options(&delete_options)?;
         if options.ignore_read_errors {
             state.registry.delete_unreadable(&self.access, options.dry_run).await?;
             let details = json!({"name": self.access.attributes.name, "kind": self.kind().info.kind});
@@ -389,7 +389,7 @@ impl RestCall {
             render::success(details, self.format, StatusCode::OK)?
         } else {
             // With `orphanDependents=false`, a pending deletion returns 202.
-            let status = if !gone && wish.get("orphanDependents") == Some(&Value::Bool(false)) {
+            let status = if !gone && delete_options.get("orphanDependents") == Some(&Value::Bool(false)) {
                 StatusCode::ACCEPTED
             } else {
                 StatusCode::OK
@@ -418,8 +418,8 @@ impl RestCall {
         }
     }
 
-    fn delete_options(&self, wish: &Value) -> Result<DeleteOptions, Error> {
-        let mut options = DeleteOptions::from_value(wish)
+    fn delete_options(&self, delete_options: &Value) -> Result<DeleteOptions, Error> {
+        let mut options = DeleteOptions::from_value(delete_options)
             .map_err(|faults| Error::invalid(&GroupKind::new("meta.k8s.io", "DeleteOptions"), "", faults))?;
         // Upstream ignores the query when there is a body, but a dry run must never delete.
         options.dry_run |= self.query().get("dryRun") == "All";

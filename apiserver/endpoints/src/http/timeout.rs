@@ -25,14 +25,14 @@ pub(crate) async fn limit(_: Arc<ServerState>, request: Request, next: Next) -> 
         return next.oneshot(request).await;
     }
     let writes = info.attributes.is_resource && !matches!(*request.method(), Method::GET | Method::HEAD);
-    let (most, why) = match writes {
+    let (max_timeout, why) = match writes {
         true => (
             WRITE_TIMEOUT,
             "request did not complete within requested timeout - context deadline exceeded",
         ),
         false => (REQUEST_TIMEOUT, "request did not complete within the allotted timeout"),
     };
-    let limit = requested_timeout(info.query.get("timeout"))?.min(most);
+    let limit = requested_timeout(info.query.get("timeout"))?.min(max_timeout);
     let outcome = deadline::within(limit, next.oneshot(request)).await;
     outcome.unwrap_or_else(|| Err(Error::timeout(why, 0)))
 }
@@ -44,11 +44,11 @@ fn requested_timeout(text: &str) -> Result<Duration, Error> {
     }
     let nanos = times::duration::nanos(text)
         .map_err(|error| Error::bad_request(format!("invalid timeout specified in the request URL - {error}")))?;
-    let asked = u64::try_from(nanos).map_or(Duration::ZERO, Duration::from_nanos);
-    Ok(if asked.is_zero() {
+    let requested = u64::try_from(nanos).map_or(Duration::ZERO, Duration::from_nanos);
+    Ok(if requested.is_zero() {
         REQUEST_TIMEOUT
     } else {
-        asked.min(REQUEST_TIMEOUT)
+        requested.min(REQUEST_TIMEOUT)
     })
 }
 

@@ -85,7 +85,7 @@ fn path(subresource: &str, [namespace, pod, container]: [&str; 3], query: &Query
             .filter(move |pair| pair.split('=').next() == Some(name))
             .map(str::to_owned)
     };
-    let (place, parts): (String, Vec<String>) = match subresource {
+    let (endpoint, parts): (String, Vec<String>) = match subresource {
         "log" => (
             format!("containerLogs/{namespace}/{pod}/{container}"),
             raw.split('&')
@@ -117,8 +117,8 @@ fn path(subresource: &str, [namespace, pod, container]: [&str; 3], query: &Query
         }
     };
     match parts.is_empty() {
-        true => format!("/{place}"),
-        false => format!("/{place}?{}", parts.join("&")),
+        true => format!("/{endpoint}"),
+        false => format!("/{endpoint}?{}", parts.join("&")),
     }
 }
 
@@ -152,17 +152,17 @@ pub(crate) fn page(
 pub(crate) async fn summary(caller: &EgressClient, kubelet: &str) -> Result<Bytes, Error> {
     let request = http::Request::get(uri(kubelet, "/stats/summary?only_cpu_and_memory=true")?);
     let request = request.body(body::full("")).map_err(Error::internal)?;
-    let answer = caller
+    let response = caller
         .send(request)
         .await
         .map_err(|error| Error::internal(error.to_string()))?;
-    if !answer.status().is_success() {
+    if !response.status().is_success() {
         return Err(Error::internal(format!(
             "the kubelet responded with {}",
-            answer.status()
+            response.status()
         )));
     }
-    let body = Limited::new(answer.into_body(), MAX_SUMMARY_SIZE).collect().await;
+    let body = Limited::new(response.into_body(), MAX_SUMMARY_SIZE).collect().await;
     Ok(body.map_err(Error::internal)?.to_bytes())
 }
 

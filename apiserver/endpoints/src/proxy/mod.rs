@@ -69,18 +69,18 @@ pub(crate) async fn forward(
     *onward.uri_mut() = hop.uri.clone();
     *onward.headers_mut() = headers;
     let Some(client) = client else {
-        let answer = hop.caller.send(onward).await.map_err(|error| unreachable(&error))?;
-        return Ok(relay_response(state, info, answer, &hop, &host));
+        let backend_response = hop.caller.send(onward).await.map_err(|error| unreachable(&error))?;
+        return Ok(relay_response(state, info, backend_response, &hop, &host));
     };
     let sent = hop.caller.send_upgrade(onward).await;
-    let mut answer = sent.map_err(|error| match error.is_not_allowed() {
+    let mut backend_response = sent.map_err(|error| match error.is_not_allowed() {
         true => not_allowed(),
         false => Error::internal(format!("error dialing backend: {}", error.cause())),
     })?;
-    if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
-        return Ok(relay_response(state, info, answer, &hop, &host));
+    if backend_response.status() != StatusCode::SWITCHING_PROTOCOLS {
+        return Ok(relay_response(state, info, backend_response, &hop, &host));
     }
-    let backend = hyper::upgrade::on(&mut answer);
+    let backend = hyper::upgrade::on(&mut backend_response);
     let (state, info) = (state.clone(), info.clone());
     daemon::spawn(async move {
         let _counted = state.metrics.long_running(&state.registry, &info);
@@ -95,7 +95,7 @@ pub(crate) async fn forward(
     });
     let mut response = Response::new(full(""));
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-    *response.headers_mut() = answer.headers().clone();
+    *response.headers_mut() = backend_response.headers().clone();
     Ok(response)
 }
 
@@ -156,11 +156,11 @@ fn outgoing_headers(mut headers: HeaderMap, hop: &ProxyTarget, peer: Option<&str
 fn relay_response(
     state: &Arc<ServerState>,
     info: &Arc<RequestInfo>,
-    answer: http::Response<Incoming>,
+    response: http::Response<Incoming>,
     hop: &ProxyTarget,
     host: &str,
 ) -> Response {
-    let (mut parts, content) = answer.into_parts();
+    let (mut parts, content) = response.into_parts();
     if hop.rewrite.is_none() && parts.status.is_redirection() && parts.headers.contains_key(header::LOCATION) {
         // Clients would follow the redirect with their credentials.
         let why = "the backend attempted to redirect this request, which is not permitted";

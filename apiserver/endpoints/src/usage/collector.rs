@@ -80,11 +80,11 @@ impl UsageCollector {
         connections: &KubeletClients,
         nodes: Vec<String>,
     ) -> HashMap<String, Arc<NodeUsage>> {
-        let asked = stream::iter(nodes).map(|node| async move {
+        let scrape = stream::iter(nodes).map(|node| async move {
             let usage = self.of_node(registry, connections, &node).await;
             usage.map(|usage| (node, usage))
         });
-        asked
+        scrape
             .buffer_unordered(MAX_CONCURRENT_SCRAPES)
             .filter_map(std::future::ready)
             .collect()
@@ -97,28 +97,28 @@ impl UsageCollector {
             // Evict idle nodes whenever a new one is added.
             nodes.retain(|_, (used, _)| now.duration_since(*used) < IDLE_TIMEOUT);
         }
-        let (used, known) = nodes.entry(node.to_owned()).or_insert_with(|| (now, Arc::default()));
+        let (used, samples) = nodes.entry(node.to_owned()).or_insert_with(|| (now, Arc::default()));
         *used = now;
-        known.clone()
+        samples.clone()
     }
 
     async fn of_node(&self, registry: &Registry, connections: &KubeletClients, node: &str) -> Option<Arc<NodeUsage>> {
-        let known = self.samples_for(node, Instant::now());
-        let mut known = known.lock().await;
+        let samples = self.samples_for(node, Instant::now());
+        let mut samples = samples.lock().await;
         loop {
-            match known.step(Instant::now()) {
-                ScrapeStep::Answer => return known.usage.clone(),
+            match samples.step(Instant::now()) {
+                ScrapeStep::Answer => return samples.usage.clone(),
                 ScrapeStep::Wait(time) => tokio::time::sleep(time).await,
                 ScrapeStep::Ask => match scrape(registry, connections, node).await {
                     Ok(summary) => {
-                        known.record_sample(summary, Instant::now());
-                        if known.told.record_success() {
+                        samples.record_sample(summary, Instant::now());
+                        if samples.told.record_success() {
                             tracing::info!(node, "the kubelet reports resource usage again");
                         }
                     }
                     Err(error) => {
-                        known.record_failure(Instant::now());
-                        if known.told.record_failure() {
+                        samples.record_failure(Instant::now());
+                        if samples.told.record_failure() {
                             tracing::warn!(node, %error, "cannot get resource usage from the kubelet: `kubectl top` omits the node until it responds");
                         }
                     }
@@ -129,7 +129,7 @@ impl UsageCollector {
 }
 
 async fn scrape(registry: &Registry, connections: &KubeletClients, node: &str) -> Result<StatsSummary, Error> {
-    let asked = async {
+    let scrape = async {
         if let Some(kubelet) = upstream_kubelet::kubelet(registry, node).await? {
             return upstream_kubelet::summary(connections.upstream_client(), &kubelet).await;
         }
@@ -144,7 +144,7 @@ async fn scrape(registry: &Registry, connections: &KubeletClients, node: &str) -
         Ok(reply.into_inner().summary)
     };
     let late = |_| Error::internal(format!("no response within {SCRAPE_TIMEOUT:?}"));
-    let reply: Bytes = tokio::time::timeout(SCRAPE_TIMEOUT, asked).await.map_err(late)??;
+    let reply: Bytes = tokio::time::timeout(SCRAPE_TIMEOUT, scrape).await.map_err(late)??;
     serde_json::from_slice(&reply).map_err(Error::internal)
 }
 
@@ -163,28 +163,28 @@ mod tests {
     fn kubelet_is_scraped_twice_then_when_stale() {
         let start = Instant::now();
         let at = |second: u64| start + Duration::from_secs(second);
-        let mut known = NodeSamples::default();
-        assert_eq!(known.step(at(0)), ScrapeStep::Ask);
-        known.record_sample(summary(100), at(0));
-        assert_eq!(known.step(at(1)), ScrapeStep::Wait(Duration::from_secs(1)));
-        assert_eq!(known.step(at(2)), ScrapeStep::Ask);
-        known.record_sample(summary(102), at(2));
-        assert!(known.usage.as_ref().is_some_and(|usage| usage.node.is_some()));
+        let mut samples = NodeSamples::default();
+        assert_eq!(samples.step(at(0)), ScrapeStep::Ask);
+        samples.record_sample(summary(100), at(0));
+        assert_eq!(samples.step(at(1)), ScrapeStep::Wait(Duration::from_secs(1)));
+        assert_eq!(samples.step(at(2)), ScrapeStep::Ask);
+        samples.record_sample(summary(102), at(2));
+        assert!(samples.usage.as_ref().is_some_and(|usage| usage.node.is_some()));
         assert_eq!(
-            (known.step(at(11)), known.step(at(12))),
+            (samples.step(at(11)), samples.step(at(12))),
             (ScrapeStep::Answer, ScrapeStep::Ask)
         );
 
-        known.record_failure(at(12));
-        assert_eq!((known.step(at(13)), known.usage.is_some()), (ScrapeStep::Answer, false));
-        assert_eq!(known.step(at(22)), ScrapeStep::Ask);
-        known.record_sample(summary(122), at(22));
-        assert!(known.usage.is_some(), "the answer from before the failure still serves");
+        samples.record_failure(at(12));
+        assert_eq!((samples.step(at(13)), samples.usage.is_some()), (ScrapeStep::Answer, false));
+        assert_eq!(samples.step(at(22)), ScrapeStep::Ask);
+        samples.record_sample(summary(122), at(22));
+        assert!(samples.usage.is_some(), "the answer from before the failure still serves");
 
         // After a long pause the last sample is too old to use.
-        known.record_sample(summary(400), at(300));
+        samples.record_sample(summary(400), at(300));
         assert_eq!(
-            (known.usage.is_some(), known.step(at(300))),
+            (samples.usage.is_some(), samples.step(at(300))),
             (false, ScrapeStep::Wait(MIN_WINDOW))
         );
     }

@@ -72,10 +72,10 @@ fn reference(version: &str, kind: &str) -> Value {
     json!({"$ref": format!("#/components/schemas/{}", name(version, kind))})
 }
 
-fn path(version: &str, answer: &str, action: &str, kind: &str) -> Value {
+fn path(version: &str, response_kind: &str, action: &str, kind: &str) -> Value {
     json!({"get": {
         "x-kubernetes-action": action, "x-kubernetes-group-version-kind": {"group": GROUP, "version": version, "kind": kind},
-        "responses": {"200": {"description": "OK", "content": {"application/json": {"schema": reference(version, answer)}}}},
+        "responses": {"200": {"description": "OK", "content": {"application/json": {"schema": reference(version, response_kind)}}}},
     }})
 }
 

@@ -61,37 +61,37 @@ pub(crate) fn is_metrics_request(state: &ServerState, attributes: &RequestAttrib
 ///
 /// 404 for other resources or missing data, 405 for verbs other than get and list, 400 for bad selectors.
 pub(crate) async fn handle(state: &ServerState, info: &RequestInfo, headers: &HeaderMap) -> Result<Response, Error> {
-    let asked = &info.attributes;
-    let of_pods = asked.resource == "pods";
+    let attributes = &info.attributes;
+    let of_pods = attributes.resource == "pods";
     let is_served =
-        (of_pods || asked.resource == "nodes" && asked.namespace.is_empty()) && asked.subresource.is_empty();
+        (of_pods || attributes.resource == "nodes" && attributes.namespace.is_empty()) && attributes.subresource.is_empty();
     if !is_served || !info.rest.is_empty() {
         return Err(Error::no_such_path());
     }
-    let resource = GroupResource::new(GROUP, &asked.resource);
-    if !matches!(asked.verb.as_str(), "get" | "list") {
-        return Err(Error::method_not_allowed(&resource, &asked.verb));
+    let resource = GroupResource::new(GROUP, &attributes.resource);
+    if !matches!(attributes.verb.as_str(), "get" | "list") {
+        return Err(Error::method_not_allowed(&resource, &attributes.verb));
     }
     let format = ResponseFormat::from_request(headers, info.query.get("pretty"), SupportedFormats::ALL)?;
     let include = include_object(format.form, info.query.get("includeObject"))?;
-    let objects = objects(state, asked).await?;
+    let objects = objects(state, attributes).await?;
     let items = match of_pods {
         true => pod_metrics(state, objects).await,
         false => node_metrics(state, objects).await,
     };
-    let api_version = format!("{GROUP}/{}", asked.version);
+    let api_version = format!("{GROUP}/{}", attributes.version);
     let item_version = json!(api_version);
     let mut items = items.map(move |mut item| {
         item["apiVersion"] = item_version.clone();
         item
     });
-    if asked.verb == "list" {
+    if attributes.verb == "list" {
         let kind = if of_pods { "PodMetricsList" } else { "NodeMetricsList" };
         return list_response(Box::new(items), &api_version, kind, format, include);
     }
     let name = match of_pods {
-        true => format!("{}/{}", asked.namespace, asked.name),
-        false => asked.name.clone(),
+        true => format!("{}/{}", attributes.namespace, attributes.name),
+        false => attributes.name.clone(),
     };
     match items.next() {
         Some(item) => item_response(item, format, include),
@@ -100,14 +100,14 @@ pub(crate) async fn handle(state: &ServerState, info: &RequestInfo, headers: &He
 }
 
 /// Lists the requested nodes or pods from the local store.
-async fn objects(state: &ServerState, asked: &RequestAttributes) -> Result<ListPage, Error> {
-    let attributes = RequestAttributes::for_resource("list", ("", "v1", &asked.resource)).named(&asked.namespace, "");
+async fn objects(state: &ServerState, request_attributes: &RequestAttributes) -> Result<ListPage, Error> {
+    let attributes = RequestAttributes::for_resource("list", ("", "v1", &request_attributes.resource)).named(&request_attributes.namespace, "");
     let access = state.registry.authorize_loopback(attributes).await?;
     let options = ListOptions {
-        label_selector: asked.label_selector.clone(),
-        field_selector: match asked.verb.as_str() {
-            "get" => format!("metadata.name={}", asked.name),
-            _ => asked.field_selector.clone(),
+        label_selector: request_attributes.label_selector.clone(),
+        field_selector: match request_attributes.verb.as_str() {
+            "get" => format!("metadata.name={}", request_attributes.name),
+            _ => request_attributes.field_selector.clone(),
         },
         resource_version: "0".into(),
         ..ListOptions::default()
@@ -152,10 +152,10 @@ async fn pod_metrics(state: &ServerState, pods: ListPage) -> MetricsItems {
             .map(|(_, usage)| usage)
             .max_by_key(|usage| usage.window)?;
         let mut item = item("PodMetrics", object, longest);
-        let told = containers
+        let container_metrics = containers
             .iter()
             .map(|(name, usage)| json!({"name": name, "usage": amounts(usage)}));
-        item["containers"] = told.collect();
+        item["containers"] = container_metrics.collect();
         Some(item)
     };
     Box::new(pods.entries.into_iter().filter_map(move |pod| of_pod(&pod.value)))

@@ -169,8 +169,8 @@ mod tests {
             ],
         );
         let usage = NodeUsage::between(&earlier, &later);
-        let told = |usage: &ResourceUsage| (usage.cpu, usage.window.as_secs());
-        assert_eq!(usage.node.as_ref().map(told), Some((SECOND, 10)));
+        let summarize = |usage: &ResourceUsage| (usage.cpu, usage.window.as_secs());
+        assert_eq!(usage.node.as_ref().map(summarize), Some((SECOND, 10)));
         for (name, expected) in [
             ("steady", Some((SECOND / 10, 10))),
             ("restarted", Some((SECOND / 5, 5))),
@@ -180,7 +180,7 @@ mod tests {
             ("gone", None),
         ] {
             let containers = usage.pod("n", name);
-            assert_eq!(containers.map(|containers| told(&containers[0].1)), expected, "{name}");
+            assert_eq!(containers.map(|containers| summarize(&containers[0].1)), expected, "{name}");
         }
         // A clock that went back, and two samples with the same timestamp.
         assert_eq!(NodeUsage::between(&later, &earlier).node, None);

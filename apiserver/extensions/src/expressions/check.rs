@@ -76,25 +76,25 @@ impl<'a> RuleChecker<'a> {
         }
     }
 
-    fn schema(&mut self, schema: &Value, place: &SchemaLocation) {
+    fn schema(&mut self, schema: &Value, location: &SchemaLocation) {
         let below = |step: String, count: Option<u64>, uncorrelatable: Option<String>| SchemaLocation {
-            path: format!("{}{step}", place.path),
+            path: format!("{}{step}", location.path),
             resource: false,
             count,
-            uncorrelatable: place.uncorrelatable.clone().or(uncorrelatable),
+            uncorrelatable: location.uncorrelatable.clone().or(uncorrelatable),
         };
         let rules = array(schema, "x-kubernetes-validations");
         if !rules.is_empty() {
-            self.rules(schema, rules, place);
+            self.rules(schema, rules, location);
         }
-        let times = |most: Option<u64>| Some(place.count?.saturating_mul(most?));
+        let times = |max_size: Option<u64>| Some(location.count?.saturating_mul(max_size?));
         for (name, property) in schema
             .get("properties")
             .and_then(Value::as_object)
             .into_iter()
             .flatten()
         {
-            self.schema(property, &below(format!(".properties[{name}]"), place.count, None));
+            self.schema(property, &below(format!(".properties[{name}]"), location.count, None));
         }
         if let Some(values) = schema.get("additionalProperties").filter(|values| values.is_object()) {
             let count = times(number(schema, "maxProperties"));
@@ -102,44 +102,44 @@ impl<'a> RuleChecker<'a> {
         }
         if let Some(items) = schema.get("items").filter(|items| items.is_object()) {
             let keyed = matches!(list_kind(schema), cel::ListKind::Map(_));
-            let lost = (!keyed).then(|| place.path.clone());
+            let lost = (!keyed).then(|| location.path.clone());
             let count = times(number(schema, "maxItems"));
             self.schema(items, &below(".items".into(), count, lost));
         }
         for (index, part) in array(schema, "allOf").iter().enumerate() {
-            self.schema(part, &below(format!(".allOf[{index}]"), place.count, None));
+            self.schema(part, &below(format!(".allOf[{index}]"), location.count, None));
         }
     }
 
-    fn rules(&mut self, schema: &Value, rules: &[Value], place: &SchemaLocation) {
-        let at = format!("{}.x-kubernetes-validations", place.path);
+    fn rules(&mut self, schema: &Value, rules: &[Value], location: &SchemaLocation) {
+        let at = format!("{}.x-kubernetes-validations", location.path);
         if !self.compiles {
             for (index, rule) in rules.iter().enumerate() {
                 self.texts(rule, &format!("{at}[{index}]"), schema);
             }
             return;
         }
-        if self.found.iter().any(|fault| fault.field.starts_with(&place.path)) {
+        if self.found.iter().any(|fault| fault.field.starts_with(&location.path)) {
             return;
         }
-        let Some(declared) = declare(schema, place.resource) else {
+        let Some(declared) = declare(schema, location.resource) else {
             let why = "internal error: failed to construct type information for x-kubernetes-validations rules: unable to convert structural schema to CEL declarations";
             return self.faults.push(FieldError::internal(at, why));
         };
         for (index, rule) in rules.iter().enumerate() {
-            self.rule(rule, &declared, place, &format!("{at}[{index}]"));
+            self.rule(rule, &declared, location, &format!("{at}[{index}]"));
         }
     }
 
-    fn rule(&mut self, rule: &Value, declared: &DeclaredType, place: &SchemaLocation, at: &str) {
-        let (source, made) = (text(rule, "rule"), text(rule, "messageExpression"));
+    fn rule(&mut self, rule: &Value, declared: &DeclaredType, location: &SchemaLocation, at: &str) {
+        let (source, message_expression) = (text(rule, "rule"), text(rule, "messageExpression"));
         let env = env(&declared.ty, flag(rule, "optionalOldSelf"));
         if !source.trim().is_empty() {
-            self.source(rule, &env, declared, place, at);
+            self.source(rule, &env, declared, location, at);
         }
-        if !made.trim().is_empty() {
+        if !message_expression.trim().is_empty() {
             let path = format!("{at}.messageExpression");
-            match env.compile(made) {
+            match env.compile(message_expression) {
                 Err(error) => {
                     let why = format!("messageExpression compilation failed: {error}");
                     self.faults.push(FieldError::invalid(path, written(rule), why));
@@ -154,7 +154,7 @@ impl<'a> RuleChecker<'a> {
         }
     }
 
-    fn source(&mut self, rule: &Value, env: &Env, declared: &DeclaredType, place: &SchemaLocation, at: &str) {
+    fn source(&mut self, rule: &Value, env: &Env, declared: &DeclaredType, location: &SchemaLocation, at: &str) {
         let path = format!("{at}.rule");
         let source = text(rule, "rule");
         let program = match env.compile(source) {
@@ -169,11 +169,11 @@ impl<'a> RuleChecker<'a> {
             return self.faults.push(FieldError::invalid(path, written(rule), why));
         }
         // As many as fit into a request.
-        let most = MAX_REQUEST / (declared.least + 1);
-        let cost = program.estimate().max.saturating_mul(place.count.unwrap_or(most));
+        let max_size = MAX_REQUEST / (declared.least + 1);
+        let cost = program.estimate().max.saturating_mul(location.count.unwrap_or(max_size));
         self.cost(cost, path.clone(), "estimated rule cost");
         if program.mentions(1) {
-            if let Some(lost) = &place.uncorrelatable {
+            if let Some(lost) = &location.uncorrelatable {
                 let why = format!("oldSelf cannot be used on the uncorrelatable portion of the schema within {lost}");
                 self.faults.push(FieldError::invalid(path, source, why));
             }
@@ -186,27 +186,27 @@ impl<'a> RuleChecker<'a> {
 
     /// Checks that do not need the compiler.
     fn texts(&mut self, rule: &Value, at: &str, schema: &Value) {
-        let (source, message, made) = (
+        let (source, message, message_expression) = (
             text(rule, "rule"),
             text(rule, "message"),
             text(rule, "messageExpression"),
         );
         let breaks = |text: &str| text.contains(['\n', '\r']);
-        let place = format!("{at}.message");
+        let field_path = format!("{at}.message");
         if source.trim().is_empty() {
             self.faults
                 .push(FieldError::required(format!("{at}.rule"), "rule is not specified"));
         } else if !message.is_empty() && message.trim().is_empty() {
             let why = "message must be non-empty if specified";
-            self.faults.push(FieldError::invalid(place, message, why));
+            self.faults.push(FieldError::invalid(field_path, message, why));
         } else if breaks(message.trim()) {
             let why = "message must not contain line breaks";
-            self.faults.push(FieldError::invalid(place, message, why));
+            self.faults.push(FieldError::invalid(field_path, message, why));
         } else if breaks(source.trim()) && message.trim().is_empty() {
             let why = "message must be specified if rule contains line breaks";
-            self.faults.push(FieldError::required(place, why));
+            self.faults.push(FieldError::required(field_path, why));
         }
-        if !made.is_empty() && made.trim().is_empty() {
+        if !message_expression.is_empty() && message_expression.trim().is_empty() {
             let why = "messageExpression must be non-empty if specified";
             self.faults
                 .push(FieldError::required(format!("{at}.messageExpression"), why));
@@ -216,8 +216,8 @@ impl<'a> RuleChecker<'a> {
             self.faults
                 .push(FieldError::not_supported(format!("{at}.reason"), reason, REASONS));
         }
-        let (field, place) = (text(rule, "fieldPath"), format!("{at}.fieldPath"));
-        let mut refuse = |why: &str| self.faults.push(FieldError::invalid(place.clone(), field, why));
+        let (field, field_path) = (text(rule, "fieldPath"), format!("{at}.fieldPath"));
+        let mut refuse = |why: &str| self.faults.push(FieldError::invalid(field_path.clone(), field, why));
         if !field.is_empty() && field.trim().is_empty() {
             refuse("fieldPath must be non-empty if specified");
         }
@@ -245,9 +245,9 @@ impl<'a> RuleChecker<'a> {
 
     fn finish(mut self, path: &str) -> Vec<FieldError> {
         if self.total > SCHEMA_LIMIT {
-            for (_, place) in std::mem::take(&mut self.expensive) {
+            for (_, field_path) in std::mem::take(&mut self.expensive) {
                 let why = "contributed to estimated rule cost total exceeding cost limit for entire OpenAPIv3 schema";
-                self.faults.push(FieldError::forbidden(place, why));
+                self.faults.push(FieldError::forbidden(field_path, why));
             }
             let what = "x-kubernetes-validations estimated rule cost total for entire OpenAPIv3 schema";
             let why = exceeds(what, self.total, SCHEMA_LIMIT);
@@ -274,10 +274,10 @@ fn exceeds(what: &str, cost: u64, limit: u64) -> String {
 
 /// A rule with all its fields, as shown in error messages.
 fn written(rule: &Value) -> Value {
-    let known = |key: &str| rule.get(key).cloned();
-    let filled = |key: &str| known(key).unwrap_or_else(|| "".into());
+    let field = |key: &str| rule.get(key).cloned();
+    let filled = |key: &str| field(key).unwrap_or_else(|| "".into());
     serde_json::json!({"Rule": filled("rule"), "Message": filled("message"), "MessageExpression": filled("messageExpression"),
-        "Reason": known("reason"), "FieldPath": filled("fieldPath"), "OptionalOldSelf": known("optionalOldSelf")})
+        "Reason": field("reason"), "FieldPath": filled("fieldPath"), "OptionalOldSelf": field("optionalOldSelf")})
 }
 
 #[cfg(test)]
@@ -316,7 +316,7 @@ mod tests {
                 "{AT}[0].rule: Invalid value: compilation failed: ERROR: <input>:1:5: undefined field 'x'\n | self.x > 1\n | ....^"
             )
         );
-        for (index, (place, text)) in [
+        for (index, (field_path, text)) in [
             (
                 "[1].rule",
                 "found no matching overload for 'size' applied to '(object)'",
@@ -329,7 +329,7 @@ mod tests {
         {
             let fault = &faults[index + 1];
             assert!(
-                fault.starts_with(&format!("{AT}{place}: ")) && fault.contains(text),
+                fault.starts_with(&format!("{AT}{field_path}: ")) && fault.contains(text),
                 "{fault}"
             );
         }

@@ -41,8 +41,8 @@ pub fn declare(schema: &Value, resource: bool) -> Option<DeclaredType> {
         "object" => object(schema, resource || flag(schema, "x-kubernetes-embedded-resource")),
         "array" => {
             let item = declare(schema.get("items")?, false)?;
-            let most = number(schema, "maxItems").unwrap_or((MAX_REQUEST - 2) / (item.least + 1));
-            declared(Type::List(Arc::new(item.ty), most, list_kind(schema)), 2)
+            let max_size = number(schema, "maxItems").unwrap_or((MAX_REQUEST - 2) / (item.least + 1));
+            declared(Type::List(Arc::new(item.ty), max_size, list_kind(schema)), 2)
         }
         "string" => string(schema),
         "boolean" => declared(Type::Bool, 4),
@@ -53,20 +53,20 @@ pub fn declare(schema: &Value, resource: bool) -> Option<DeclaredType> {
 }
 
 fn string(schema: &Value) -> Option<DeclaredType> {
-    let most = number(schema, "maxLength");
+    let max_size = number(schema, "maxLength");
     match text(schema, "format") {
-        "byte" => declared(Type::Bytes(most.unwrap_or(MAX_REQUEST - 2)), 2),
+        "byte" => declared(Type::Bytes(max_size.unwrap_or(MAX_REQUEST - 2)), 2),
         "duration" => declared(Type::Duration, 2),
         "date" | "date-time" => declared(Type::Timestamp, 12),
         _ => {
             let values = schema.get("enum").and_then(Value::as_array);
             let longest = values.and_then(|values| values.iter().filter_map(Value::as_str).map(str::len).max());
-            let most = match (most, longest) {
-                (Some(most), _) => most.saturating_mul(BYTES),
+            let max_size = match (max_size, longest) {
+                (Some(max_size), _) => max_size.saturating_mul(BYTES),
                 (None, Some(longest)) => longest as u64,
                 (None, None) => return declared(ANY_TEXT, 2),
             };
-            declared(Type::String(most), 2)
+            declared(Type::String(max_size), 2)
         }
     }
 }
@@ -74,8 +74,8 @@ fn string(schema: &Value) -> Option<DeclaredType> {
 fn object(schema: &Value, resource: bool) -> Option<DeclaredType> {
     if let Some(values) = schema.get("additionalProperties").filter(|values| values.is_object()) {
         let value = declare(values, false)?;
-        let most = number(schema, "maxProperties").unwrap_or((MAX_REQUEST - 2) / (value.least + 6));
-        return declared(Type::Map(Arc::new(KEY), Arc::new(value.ty), most), 2);
+        let max_size = number(schema, "maxProperties").unwrap_or((MAX_REQUEST - 2) / (value.least + 6));
+        return declared(Type::Map(Arc::new(KEY), Arc::new(value.ty), max_size), 2);
     }
     let required: Vec<&str> = schema
         .get("required")
@@ -99,13 +99,13 @@ fn object(schema: &Value, resource: bool) -> Option<DeclaredType> {
         fields.push((name.clone(), field.ty));
     }
     if resource && !declares_meta_fields(schema) {
-        let names = [("name", MAX_NAME), ("generateName", MAX_NAME - 1)].map(|(name, most)| {
-            let given = number(&schema["properties"]["metadata"]["properties"][name], "maxLength");
-            (name.to_owned(), Type::String(given.unwrap_or(most).min(most) * BYTES))
+        let names = [("name", MAX_NAME), ("generateName", MAX_NAME - 1)].map(|(name, max_size)| {
+            let max_length = number(&schema["properties"]["metadata"]["properties"][name], "maxLength");
+            (name.to_owned(), Type::String(max_length.unwrap_or(max_size).min(max_size) * BYTES))
         });
         let metadata = Type::object(ObjectType::new("object", names));
         for (name, ty) in [("apiVersion", ANY_TEXT), ("kind", ANY_TEXT), ("metadata", metadata)] {
-            fields.retain(|(known, _)| known != name);
+            fields.retain(|(existing, _)| existing != name);
             fields.push((name.to_owned(), ty));
         }
     }

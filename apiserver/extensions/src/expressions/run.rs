@@ -29,11 +29,11 @@ impl SchemaRules {
             verdict: RuleResults::default(),
         };
         if let Some(root) = &self.root {
-            let known = Correlation {
+            let correlation = Correlation {
                 here: old.map(|old| CorrelatedValue::new(object, old, schema)),
                 above: None,
             };
-            run.visit(root, "", object, old, known);
+            run.visit(root, "", object, old, correlation);
         }
         run.verdict
     }
@@ -86,25 +86,25 @@ impl RuleRun {
         path: &str,
         value: &'a Value,
         old: Option<&'a Value>,
-        known: Correlation<'a>,
+        correlation: Correlation<'a>,
     ) -> Option<StopEvaluation> {
         if value.is_null() {
             return None;
         }
         let old = old.filter(|old| !old.is_null());
-        if !node.rules.is_empty() && self.rules(node, path, value, old, known).is_err() {
+        if !node.rules.is_empty() && self.rules(node, path, value, old, correlation).is_err() {
             return Some(StopEvaluation);
         }
         for part in &node.all_of {
             // Within `allOf`, ratcheting applies only if the enclosing value is unchanged.
-            let known = Correlation { here: None, ..known };
-            if let Some(stop) = self.visit(part, path, value, old, known) {
+            let correlation = Correlation { here: None, ..correlation };
+            if let Some(stop) = self.visit(part, path, value, old, correlation) {
                 return Some(stop);
             }
         }
         match value {
-            Value::Object(members) => self.members(node, path, members, old, known),
-            Value::Array(items) => self.items(node, path, items, old, known),
+            Value::Object(members) => self.members(node, path, members, old, correlation),
+            Value::Array(items) => self.items(node, path, items, old, correlation),
             _ => None,
         }
     }
@@ -115,7 +115,7 @@ impl RuleRun {
         path: &str,
         members: &'a serde_json::Map<String, Value>,
         old: Option<&'a Value>,
-        known: Correlation<'a>,
+        correlation: Correlation<'a>,
     ) -> Option<StopEvaluation> {
         for (name, value) in members {
             let (child, path) = match (node.properties.get(name), &node.additional) {
@@ -125,8 +125,8 @@ impl RuleRun {
                 (None, None) => continue,
             };
             let before = old.and_then(|old| old.get(name));
-            let known = known.below(|here| here.member(name));
-            if let Some(stop) = self.visit(child, &path, value, before, known) {
+            let correlation = correlation.below(|here| here.member(name));
+            if let Some(stop) = self.visit(child, &path, value, before, correlation) {
                 return Some(stop);
             }
         }
@@ -139,18 +139,18 @@ impl RuleRun {
         path: &str,
         items: &'a [Value],
         old: Option<&'a Value>,
-        known: Correlation<'a>,
+        correlation: Correlation<'a>,
     ) -> Option<StopEvaluation> {
         let child = node.items.as_ref()?;
         // Only items of map lists can be correlated across updates.
         let keys = keys(&node.list);
         let before = old.zip(keys).map(|(old, keys)| by_keys(old, keys));
-        let known_items = known.here.map(CorrelatedValue::items);
+        let known_items = correlation.here.map(CorrelatedValue::items);
         for (index, value) in items.iter().enumerate() {
             let old = before.as_ref().zip(keys);
             let old = old.and_then(|(before, keys)| before.get(&identity(value, keys)).copied());
-            let known = known.below(|_| known_items.as_ref()?.correlate(value));
-            if let Some(stop) = self.visit(child, &format!("{path}[{index}]"), value, old, known) {
+            let correlation = correlation.below(|_| known_items.as_ref()?.correlate(value));
+            if let Some(stop) = self.visit(child, &format!("{path}[{index}]"), value, old, correlation) {
                 return Some(stop);
             }
         }
@@ -163,7 +163,7 @@ impl RuleRun {
         path: &str,
         value: &Value,
         old: Option<&Value>,
-        known: Correlation<'_>,
+        correlation: Correlation<'_>,
     ) -> Result<(), StopEvaluation> {
         for rule in &node.rules {
             if rule.transition && old.is_none() && !rule.optional_old {
@@ -192,7 +192,7 @@ impl RuleRun {
                 Ok(true) => {}
                 Ok(false) => {
                     let (error, stop) = self.violation(node, rule, path, value, old);
-                    if !rule.transition && known.is_unchanged() {
+                    if !rule.transition && correlation.is_unchanged() {
                         self.verdict.tolerated.push(error);
                     } else {
                         self.verdict.faults.push(error);
@@ -239,7 +239,7 @@ impl RuleRun {
         value: &Value,
         old: Option<&Value>,
     ) -> (FieldError, Option<StopEvaluation>) {
-        let place = match (path, rule.field.as_str()) {
+        let field_path = match (path, rule.field.as_str()) {
             (path, "") => place(path),
             ("", field) => field.to_owned(),
             (path, field) => format!("{path}.{field}"),
@@ -247,13 +247,13 @@ impl RuleRun {
         let shown = node.name.as_str();
         let detail = match self.message(node, rule, value, old) {
             Ok(detail) => detail,
-            Err(why) => return (FieldError::invalid(place, shown, why), Some(StopEvaluation)),
+            Err(why) => return (FieldError::invalid(field_path, shown, why), Some(StopEvaluation)),
         };
         let error = match rule.reason.as_str() {
-            "FieldValueForbidden" => FieldError::forbidden(place, detail),
-            "FieldValueRequired" => FieldError::required(place, detail),
-            "FieldValueDuplicate" => FieldError::duplicate(place, shown),
-            _ => FieldError::invalid(place, shown, detail),
+            "FieldValueForbidden" => FieldError::forbidden(field_path, detail),
+            "FieldValueRequired" => FieldError::required(field_path, detail),
+            "FieldValueDuplicate" => FieldError::duplicate(field_path, shown),
+            _ => FieldError::invalid(field_path, shown, detail),
         };
         (error, None)
     }
@@ -273,7 +273,7 @@ impl RuleRun {
         let Some((source, program)) = &rule.message_expression else {
             return Ok(rule.default_message());
         };
-        let (made, cost) = run(program, node, rule, value, old, |value| match value {
+        let (result, cost) = run(program, node, rule, value, old, |value| match value {
             Cel::String(text) => Some(text.trim().to_owned()),
             _ => None,
         });
@@ -281,7 +281,7 @@ impl RuleRun {
             return Err("messageExpression evaluation failed due to running out of cost budget, no further validation rules will be run".into());
         };
         self.remaining = left;
-        match made {
+        match result {
             Err(why) if why.is_limit() => Err(format!(
                 "no further validation rules will be run due to call cost exceeds limit for messageExpression: {source:?}"
             )),

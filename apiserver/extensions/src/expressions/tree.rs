@@ -104,12 +104,12 @@ impl CompiledRule {
         let env = env(ty, optional_old);
         let source = text(rule, "rule").to_owned();
         let program = env.compile(&source).map_err(|error| error.to_string());
-        let made = text(rule, "messageExpression");
+        let message_expression = text(rule, "messageExpression");
         Self {
             transition: program.as_ref().is_ok_and(|program| program.mentions(1)),
-            message_expression: Some(made)
-                .filter(|made| !made.is_empty())
-                .and_then(|made| Some((made.to_owned(), env.compile(made).ok()?))),
+            message_expression: Some(message_expression)
+                .filter(|message_expression| !message_expression.is_empty())
+                .and_then(|message_expression| Some((message_expression.to_owned(), env.compile(message_expression).ok()?))),
             message: text(rule, "message").trim().to_owned(),
             reason: text(rule, "reason").to_owned(),
             field: normalized(text(rule, "fieldPath")),

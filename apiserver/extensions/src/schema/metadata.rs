@@ -42,9 +42,9 @@ pub(crate) fn normalize_embedded(value: &mut Value, schema: &StructuralSchema) -
         let Some(metadata) = object.get_mut("metadata") else {
             return Ok(());
         };
-        let given = metadata.clone();
+        let original = metadata.clone();
         let found = normalize(metadata).map_err(|error| {
-            let fault = FieldError::invalid(format!("{path}.metadata"), given, error.to_string());
+            let fault = FieldError::invalid(format!("{path}.metadata"), original, error.to_string());
             codec::Error::Value(fault.to_string())
         })?;
         unknown.extend(found.iter().map(|field| format!("{path}.{field}")));
@@ -78,8 +78,8 @@ fn validate_type(object: &Value, path: &str) -> Vec<FieldError> {
         why.map(|why| FieldError::invalid(at, object[field].clone(), why))
     };
     let version = |text: &str| {
-        let strange = text.matches('/').count() > 1;
-        strange.then(|| format!("unexpected GroupVersion string: {text}"))
+        let is_malformed = text.matches('/').count() > 1;
+        is_malformed.then(|| format!("unexpected GroupVersion string: {text}"))
     };
     let kind = |text: &str| {
         let wrong = names::dns1035_label(&text.to_lowercase());

@@ -33,9 +33,9 @@ impl Pruner {
                         self.path.push('.');
                     }
                     self.path.push_str(key);
-                    let known = self.member(member, key, schema, keep);
+                    let is_known = self.member(member, key, schema, keep);
                     self.path.truncate(length);
-                    known
+                    is_known
                 });
             }
             Value::Array(items) => {

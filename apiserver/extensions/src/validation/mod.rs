@@ -183,12 +183,12 @@ fn check_schema(schema: &FieldCursor<'_>, status: bool, errors: &mut ErrorList) 
     }
     let structural = found.is_empty();
     errors.extend(found);
-    let (mut said, path) = (ErrorList::new(), schema.to_string());
-    openapi::check(schema, &openapi::SchemaContext::ROOT, &mut said);
-    said.extend(expressions::check::texts(schema.value, &path));
+    let (mut schema_errors, path) = (ErrorList::new(), schema.to_string());
+    openapi::check(schema, &openapi::SchemaContext::ROOT, &mut schema_errors);
+    schema_errors.extend(expressions::check::texts(schema.value, &path));
     // Rules can only be type-checked against a structural schema.
-    let compiled = structural.then(|| expressions::check::check(schema.value, &path, &said));
-    errors.extend(said);
+    let compiled = structural.then(|| expressions::check::check(schema.value, &path, &schema_errors));
+    errors.extend(schema_errors);
     errors.extend(compiled.into_iter().flatten());
 }
 
@@ -266,7 +266,7 @@ fn check_stored_versions(root: &FieldCursor<'_>, errors: &mut ErrorList) {
             .invalid(errors, "must have at least one stored version");
     }
     let name = |version: &Value| version.get("name").and_then(Value::as_str).unwrap_or("").to_owned();
-    let known: HashSet<String> = versions.iter().map(name).collect();
+    let version_names: HashSet<String> = versions.iter().map(name).collect();
     let mut were_stored: HashSet<&str> = stored.items().map(|version| version.str()).collect();
     for version in versions {
         // As upstream, only the first of two versions with one name counts as stored.
@@ -276,7 +276,7 @@ fn check_stored_versions(root: &FieldCursor<'_>, errors: &mut ErrorList) {
     }
     for version in stored.items() {
         let v = version.str();
-        if !known.contains(v) {
+        if !version_names.contains(v) {
             version.invalid(errors, format!("missing from spec.versions; {v} was previously a storage version, and must remain in spec.versions until a storage migration ensures no data remains persisted in {v} and removes {v} from status.storedVersions"));
         }
     }

@@ -67,7 +67,7 @@ pub(crate) fn check_root(schema: &FieldCursor<'_>, errors: &mut ErrorList) {
     }
     let members = schema.value.as_object().into_iter().flatten();
     let zero = |value: &Value| matches!(value, Value::Null | Value::Bool(false));
-    let mut others = members.filter(|(key, value)| !zero(value) && !AT_ROOT.iter().any(|(known, _)| known == key));
+    let mut others = members.filter(|(key, value)| !zero(value) && !AT_ROOT.iter().any(|(allowed, _)| allowed == key));
     if others.next().is_some() {
         let names: Vec<&str> = AT_ROOT.iter().map(|(_, name)| *name).collect();
         let why = format!(
@@ -79,8 +79,8 @@ pub(crate) fn check_root(schema: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 /// Validates a schema recursively.
-pub(crate) fn check(schema: &FieldCursor<'_>, place: &SchemaContext, errors: &mut ErrorList) {
-    supported(schema, place, errors);
+pub(crate) fn check(schema: &FieldCursor<'_>, context: &SchemaContext, errors: &mut ErrorList) {
+    supported(schema, context, errors);
     if schema.get("uniqueItems").bool() {
         let why = "uniqueItems cannot be set to true since the runtime complexity becomes quadratic";
         schema.get("uniqueItems").forbidden(errors, why);
@@ -90,7 +90,7 @@ pub(crate) fn check(schema: &FieldCursor<'_>, place: &SchemaContext, errors: &mu
         if !properties.is_empty() && additional.value != &Value::Bool(true) {
             additional.forbidden(errors, "additionalProperties and properties are mutual exclusive");
         }
-        let mut inner = place.inner();
+        let mut inner = context.inner();
         if inner.meta {
             inner.no_defaults = Some("inside additionalProperties applying to object metadata");
         }
@@ -98,12 +98,12 @@ pub(crate) fn check(schema: &FieldCursor<'_>, place: &SchemaContext, errors: &mu
             check(&additional, &inner, errors);
         }
     }
-    let is_object = place.root || schema.get("x-kubernetes-embedded-resource").bool();
+    let is_object = context.root || schema.get("x-kubernetes-embedded-resource").bool();
     for (name, property) in properties.entries() {
-        let mut inner = place.inner();
+        let mut inner = context.inner();
         if is_object && META_FIELDS.contains(&name) {
             inner.meta = true;
-            if place.root {
+            if context.root {
                 inner.no_defaults = match name {
                     "metadata" => Some("in top-level metadata"),
                     "kind" => Some("in top-level kind"),
@@ -115,28 +115,28 @@ pub(crate) fn check(schema: &FieldCursor<'_>, place: &SchemaContext, errors: &mu
     }
     let not = schema.get("not");
     if not.exists() {
-        check(&not, &place.inner(), errors);
+        check(&not, &context.inner(), errors);
     }
     for key in ["allOf", "oneOf", "anyOf"] {
         for part in schema.get(key).items() {
-            check(&part, &place.inner(), errors);
+            check(&part, &context.inner(), errors);
         }
     }
     let items = schema.get("items");
     if items.value.is_object() {
-        check(&items, &place.inner(), errors);
+        check(&items, &context.inner(), errors);
     }
     extensions(schema, errors);
     list_type(schema, errors);
 }
 
-fn supported(schema: &FieldCursor<'_>, place: &SchemaContext, errors: &mut ErrorList) {
+fn supported(schema: &FieldCursor<'_>, context: &SchemaContext, errors: &mut ErrorList) {
     let ty = schema.get("type");
     if !ty.is_empty() && !TYPES.contains(&ty.str()) {
         ty.one_of(errors, TYPES);
     }
     let default = schema.get("default");
-    if let (true, Some(why)) = (default.exists(), place.no_defaults) {
+    if let (true, Some(why)) = (default.exists(), context.no_defaults) {
         default.forbidden(errors, &format!("must not be set {why}"));
     }
     for key in [
@@ -160,7 +160,7 @@ fn supported(schema: &FieldCursor<'_>, place: &SchemaContext, errors: &mut Error
         items.forbidden(errors, "items must be a schema object and not an array");
     }
     let embedded = schema.get("x-kubernetes-embedded-resource");
-    if place.meta && embedded.bool() {
+    if context.meta && embedded.bool() {
         embedded.forbidden(errors, "must not be used inside of resource meta");
     }
 }

@@ -159,7 +159,7 @@ fn meta_fields(schema: &FieldCursor<'_>, level: SchemaLevel, errors: &mut ErrorL
 }
 
 fn restricts_names_only(metadata: &Value) -> bool {
-    let known = |key: &str| matches!(key, "name" | "generateName");
+    let is_name_field = |key: &str| matches!(key, "name" | "generateName");
     metadata
         .as_object()
         .into_iter()
@@ -168,7 +168,7 @@ fn restricts_names_only(metadata: &Value) -> bool {
             "type" | "default" => true,
             "properties" => value
                 .as_object()
-                .is_some_and(|names| names.keys().all(|name| known(name))),
+                .is_some_and(|names| names.keys().all(|name| is_name_field(name))),
             _ => false,
         })
 }
@@ -259,8 +259,8 @@ fn nested(schema: &FieldCursor<'_>, skip_any_of: bool, level: SchemaLevel, error
 }
 
 /// Every field in a value validation must also be specified in the schema.
-fn complete(schema: &FieldCursor<'_>, said: &FieldCursor<'_>, errors: &mut ErrorList) {
-    alternatives(schema, said, errors);
+fn complete(schema: &FieldCursor<'_>, junctor: &FieldCursor<'_>, errors: &mut ErrorList) {
+    alternatives(schema, junctor, errors);
     let items = schema.get("items");
     if items.value.is_object() {
         complete(&items, &items, errors);
@@ -274,36 +274,36 @@ fn complete(schema: &FieldCursor<'_>, said: &FieldCursor<'_>, errors: &mut Error
     }
 }
 
-fn alternatives(schema: &FieldCursor<'_>, said: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn alternatives(schema: &FieldCursor<'_>, junctor: &FieldCursor<'_>, errors: &mut ErrorList) {
     for key in ["allOf", "anyOf", "oneOf"] {
-        for part in said.get(key).items() {
+        for part in junctor.get(key).items() {
             mentioned(schema, &part, errors);
         }
     }
-    let not = said.get("not");
+    let not = junctor.get("not");
     if not.exists() {
         mentioned(schema, &not, errors);
     }
 }
 
-fn mentioned(schema: &FieldCursor<'_>, said: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let missing = |place: &FieldCursor<'_>, said: &FieldCursor<'_>, errors: &mut ErrorList| {
-        place.required(errors, &format!("because it is defined in {said}"));
+fn mentioned(schema: &FieldCursor<'_>, junctor: &FieldCursor<'_>, errors: &mut ErrorList) {
+    let missing = |structural: &FieldCursor<'_>, junctor: &FieldCursor<'_>, errors: &mut ErrorList| {
+        structural.required(errors, &format!("because it is defined in {junctor}"));
     };
-    alternatives(schema, said, errors);
-    let (items, said_items) = (schema.get("items"), said.get("items"));
+    alternatives(schema, junctor, errors);
+    let (items, said_items) = (schema.get("items"), junctor.get("items"));
     match (items.exists(), said_items.value.is_object()) {
         (true, true) => mentioned(&items, &said_items, errors),
         (false, true) => missing(&items, &said_items, errors),
         _ => {}
     }
-    let (properties, said_properties) = (schema.get("properties"), said.get("properties"));
-    for (name, said) in said_properties.entries() {
+    let (properties, said_properties) = (schema.get("properties"), junctor.get("properties"));
+    for (name, junctor) in said_properties.entries() {
         let property = properties.key(name);
         if property.exists() {
-            mentioned(&property, &said, errors);
+            mentioned(&property, &junctor, errors);
         } else {
-            missing(&property, &said, errors);
+            missing(&property, &junctor, errors);
         }
     }
 }
@@ -316,12 +316,12 @@ pub(crate) fn validate_defaults(schema: &FieldCursor<'_>) -> Vec<FieldError> {
 }
 
 fn walk_defaults(field: &FieldCursor<'_>, schema: &StructuralSchema, errors: &mut ErrorList) {
-    let given = field.get("default");
+    let default = field.get("default");
     if let Some(value) = &schema.default {
         let mut pruned = value.clone();
         prune_inner(&mut pruned, schema);
         if pruned != *value {
-            given.invalid(errors, "must not have unknown fields");
+            default.invalid(errors, "must not have unknown fields");
         }
         let mut filled = value.clone();
         default::apply(&mut filled, schema);
@@ -332,8 +332,8 @@ fn walk_defaults(field: &FieldCursor<'_>, schema: &StructuralSchema, errors: &mu
         }
         for mut fault in faults {
             fault.field = match fault.field.as_str() {
-                validate::NIL_PATH => given.to_string(),
-                path => format!("{given}.{path}"),
+                validate::NIL_PATH => default.to_string(),
+                path => format!("{default}.{path}"),
             };
             errors.push(fault);
         }

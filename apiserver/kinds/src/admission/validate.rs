@@ -158,18 +158,18 @@ fn expression(
 
 fn validation(one: &FieldCursor<'_>, uses: &OptionalVariables, errors: &mut ErrorList) {
     let source = one.get("expression");
-    let made = one.get("messageExpression");
+    let message_expression = one.get("messageExpression");
     let message = one.get("message");
     if source.str().trim().is_empty() {
         source.required(errors, "expression is not specified");
     } else {
         expression(&source, source.str(), uses, &["bool"], errors);
     }
-    if !made.str().is_empty() {
-        if made.str().trim().is_empty() {
-            made.invalid(errors, "must be non-empty if specified");
+    if !message_expression.str().is_empty() {
+        if message_expression.str().trim().is_empty() {
+            message_expression.invalid(errors, "must be non-empty if specified");
         } else {
-            expression(&made, made.str(), &for_messages(uses), &["string"], errors);
+            expression(&message_expression, message_expression.str(), &for_messages(uses), &["string"], errors);
         }
     }
     let text = message.str().trim();

@@ -130,9 +130,9 @@ fn fully_qualified_name(name: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 fn review_versions(versions: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let known = REVIEW_VERSIONS.join(", ");
+    let supported = REVIEW_VERSIONS.join(", ");
     if versions.is_empty() {
-        return versions.required(errors, &format!("must specify one of {known}"));
+        return versions.required(errors, &format!("must specify one of {supported}"));
     }
     let mut seen = HashSet::new();
     for version in versions.items() {
@@ -143,7 +143,7 @@ fn review_versions(versions: &FieldCursor<'_>, errors: &mut ErrorList) {
         version.invalid_all(errors, api::names::dns1035_label(version.str()));
     }
     if !seen.iter().any(|version| REVIEW_VERSIONS.contains(version)) {
-        versions.invalid(errors, format!("must include at least one of {known}"));
+        versions.invalid(errors, format!("must include at least one of {supported}"));
     }
 }
 

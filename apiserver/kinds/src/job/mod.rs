@@ -329,9 +329,9 @@ mod tests {
         };
         assert_eq!(changed(&old, "nodeSelector", json!({"b": "2"})), 0);
         assert_eq!(changed(&old, "schedulerName", json!("mine")), 1);
-        let mut begun = old.clone();
-        begun["status"] = json!({"startTime": "2026-01-01T00:00:00Z"});
-        assert_eq!(changed(&begun, "nodeSelector", json!({"b": "2"})), 1);
+        let mut started = old.clone();
+        started["status"] = json!({"startTime": "2026-01-01T00:00:00Z"});
+        assert_eq!(changed(&started, "nodeSelector", json!({"b": "2"})), 1);
     }
 
     #[test]

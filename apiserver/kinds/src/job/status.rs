@@ -83,10 +83,10 @@ fn uncounted(pods: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 fn conditions(change: &StatusChange<'_>, status: &FieldCursor<'_>, spec: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let place = status.get("conditions").to_string();
+    let field_path = status.get("conditions").to_string();
     let complete = change.is("Complete");
     let failed = change.is("Failed");
-    let met = change.is("SuccessCriteriaMet");
+    let criteria_met = change.is("SuccessCriteriaMet");
     let target = change.is("FailureTarget");
     let completed = change.became("Complete");
     let faults = [
@@ -103,19 +103,19 @@ fn conditions(change: &StatusChange<'_>, status: &FieldCursor<'_>, spec: &FieldC
             "cannot set Failed=True condition without the FailureTarget=true condition",
         ),
         (
-            complete && !met && (completed || change.became("SuccessCriteriaMet")),
+            complete && !criteria_met && (completed || change.became("SuccessCriteriaMet")),
             "cannot set Complete=True condition without the SuccessCriteriaMet=true condition",
         ),
         (
-            met && failed,
+            criteria_met && failed,
             "cannot set SuccessCriteriaMet=True and Failed=true conditions",
         ),
         (
-            met && target,
+            criteria_met && target,
             "cannot set SuccessCriteriaMet=True and FailureTarget=true conditions",
         ),
         (
-            spec.get("successPolicy").exists() && !met && complete,
+            spec.get("successPolicy").exists() && !criteria_met && complete,
             "cannot set Complete=True for Job with SuccessPolicy unless SuccessCriteriaMet=True",
         ),
         (
@@ -131,18 +131,18 @@ fn conditions(change: &StatusChange<'_>, status: &FieldCursor<'_>, spec: &FieldC
             "cannot disable the terminal FailureTarget=True condition",
         ),
         (
-            change.was("SuccessCriteriaMet") && !met,
+            change.was("SuccessCriteriaMet") && !criteria_met,
             "cannot disable the SuccessCriteriaMet=True condition",
         ),
         (
-            change.was("Complete") && !change.was("SuccessCriteriaMet") && met,
+            change.was("Complete") && !change.was("SuccessCriteriaMet") && criteria_met,
             "cannot set SuccessCriteriaMet=True for Job already has Complete=true conditions",
         ),
     ];
     for (_, detail) in faults.iter().filter(|(broken, _)| *broken) {
         errors.push(FieldError {
             kind: FieldErrorKind::Invalid,
-            field: place.clone(),
+            field: field_path.clone(),
             bad_value: None,
             detail: (*detail).to_owned(),
         });

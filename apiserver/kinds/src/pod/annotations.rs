@@ -90,8 +90,8 @@ fn app_armor(profile: &FieldCursor<'_>, container: &str, containers: &HashSet<St
     if !containers.contains(container) {
         profile.invalid_as(errors, container, "container not found");
     }
-    let known = matches!(profile.str(), "" | "runtime/default" | "unconfined");
-    if !known && !profile.str().starts_with("localhost/") {
+    let is_supported = matches!(profile.str(), "" | "runtime/default" | "unconfined");
+    if !is_supported && !profile.str().starts_with("localhost/") {
         profile.invalid(errors, format!("invalid AppArmor profile name: {:?}", profile.str()));
     }
 }
@@ -136,14 +136,14 @@ pub(crate) fn copy_app_armor_to_fields(pod: &mut Value) {
 /// A profile given both as annotation and as field must match.
 pub(crate) fn match_fields(annotations: &FieldCursor<'_>, spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     let context = spec.get("securityContext");
-    let said = |key: &str| annotations.value.get(key).and_then(Value::as_str);
-    if let Some(said) = said(SECCOMP_POD) {
-        agree(&context.get("seccompProfile"), said, "seccomp", errors);
+    let annotation = |key: &str| annotations.value.get(key).and_then(Value::as_str);
+    if let Some(annotation) = annotation(SECCOMP_POD) {
+        agree(&context.get("seccompProfile"), annotation, "seccomp", errors);
     }
     each(spec, &mut |c| {
-        if let Some(said) = said(&format!("{SECCOMP_CONTAINER}{}", c.get("name").str())) {
+        if let Some(annotation) = annotation(&format!("{SECCOMP_CONTAINER}{}", c.get("name").str())) {
             let own = c.get("securityContext");
-            agree(&own.get("seccompProfile"), said, "seccomp", errors);
+            agree(&own.get("seccompProfile"), annotation, "seccomp", errors);
         }
     });
     if spec.value.at("/os/name").is_some_and(|os| os == "windows") {
@@ -151,29 +151,29 @@ pub(crate) fn match_fields(annotations: &FieldCursor<'_>, spec: &FieldCursor<'_>
     }
     let of_pod = context.get("appArmorProfile");
     each(spec, &mut |c| {
-        if let Some(said) = said(&format!("{APP_ARMOR}{}", c.get("name").str())) {
+        if let Some(annotation) = annotation(&format!("{APP_ARMOR}{}", c.get("name").str())) {
             let own = c.get("securityContext");
             let profile = own.get("appArmorProfile");
             let value = if profile.exists() { profile.value } else { of_pod.value };
-            agree(&profile.with_value(value), said, "apparmor", errors);
+            agree(&profile.with_value(value), annotation, "apparmor", errors);
         }
     });
 }
 
-fn agree(profile: &FieldCursor<'_>, said: &str, what: &str, errors: &mut ErrorList) {
+fn agree(profile: &FieldCursor<'_>, annotation: &str, what: &str, errors: &mut ErrorList) {
     let local = text(profile.value, "/localhostProfile");
     let kind = match text(profile.value, "/type") {
         "" => return,
-        "Unconfined" => said == "unconfined",
-        "RuntimeDefault" => said == "runtime/default" || (what == "seccomp" && said == "docker/default"),
-        "Localhost" => said.starts_with("localhost/"),
+        "Unconfined" => annotation == "unconfined",
+        "RuntimeDefault" => annotation == "runtime/default" || (what == "seccomp" && annotation == "docker/default"),
+        "Localhost" => annotation.starts_with("localhost/"),
         _ => true,
     };
     if !kind {
         profile
             .get("type")
             .forbidden(errors, &format!("{what} type in annotation and field must match"));
-    } else if said.strip_prefix("localhost/").is_some_and(|file| file != local) {
+    } else if annotation.strip_prefix("localhost/").is_some_and(|file| file != local) {
         profile
             .get("localhostProfile")
             .forbidden(errors, &format!("{what} profile in annotation and field must match"));
@@ -207,7 +207,7 @@ pub(crate) fn update(annotations: &FieldCursor<'_>, old: &Value, errors: &mut Er
 mod tests {
     #[test]
     fn costs() {
-        for (text, fine) in [
+        for (text, is_valid) in [
             ("0", true),
             ("-5", true),
             ("10", true),
@@ -216,7 +216,7 @@ mod tests {
             ("007", false),
             ("1e3", false),
         ] {
-            assert_eq!(super::is_cost(text), fine, "{text}");
+            assert_eq!(super::is_cost(text), is_valid, "{text}");
         }
     }
 }

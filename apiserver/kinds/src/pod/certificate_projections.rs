@@ -45,14 +45,14 @@ pub(super) fn pod_certificate(source: &FieldCursor<'_>, errors: &mut ErrorList) 
     signer_name(&signer, errors);
     user_annotations(&source.get("userAnnotations"), errors);
     source.get("keyType").one_of(errors, KEY_TYPES);
-    let most = max_lifetime_seconds(signer.str());
+    let max_lifetime = max_lifetime_seconds(signer.str());
     if seconds.int().is_some_and(|n| n < MIN_LIFETIME_SECONDS) {
         seconds.invalid(
             errors,
             format!("if provided, maxExpirationSeconds must be >= {MIN_LIFETIME_SECONDS}"),
         );
-    } else if seconds.number() > most {
-        seconds.invalid(errors, format!("if provided, maxExpirationSeconds must be <= {most}"));
+    } else if seconds.number() > max_lifetime {
+        seconds.invalid(errors, format!("if provided, maxExpirationSeconds must be <= {max_lifetime}"));
     }
     let paths = CERTIFICATE_PATHS.map(|name| source.get(name));
     paths.iter().for_each(|path| validate_non_reserved_path(path, errors));

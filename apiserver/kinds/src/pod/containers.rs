@@ -237,11 +237,11 @@ fn ports(ports: &FieldCursor<'_>, errors: &mut ErrorList) {
 fn host_ports<'a>(list: &FieldCursor<'_>, containers: impl Iterator<Item = FieldCursor<'a>>, errors: &mut ErrorList) {
     let mut seen = HashSet::new();
     for (index, c) in containers.enumerate() {
-        for (place, port) in c.get("ports").items().enumerate() {
+        for (port_index, port) in c.get("ports").items().enumerate() {
             let number = port.get("hostPort").number();
             let shown = format!("{}/{}/{number}", port.get("protocol").str(), port.get("hostIP").str());
             if number != 0 && !seen.insert(shown.clone()) {
-                let path = format!("{list}[{index}].ports[{place}].hostPort");
+                let path = format!("{list}[{index}].ports[{port_index}].hostPort");
                 errors.push(FieldError::duplicate(path, shown));
             }
         }

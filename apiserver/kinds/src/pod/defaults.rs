@@ -108,14 +108,14 @@ fn pod_requests(spec: &mut Value) {
     let Some(requests) = spec.get_mut("resources").and_then(|r| ensure(r, "requests")) else {
         return;
     };
-    let known = |name: &String| resource_names::is_pod_level(name);
+    let is_pod_level = |name: &String| resource_names::is_pod_level(name);
     for (name, sum) in sums
         .iter()
-        .filter(|(n, _)| known(n) && resource_names::may_overcommit(n))
+        .filter(|(n, _)| is_pod_level(n) && resource_names::may_overcommit(n))
     {
         default(requests, name, sum.to_string());
     }
-    for (name, limit) in limits.iter().filter(|(n, _)| known(n)) {
+    for (name, limit) in limits.iter().filter(|(n, _)| is_pod_level(n)) {
         default(requests, name, limit.to_string());
     }
 }

@@ -301,9 +301,9 @@ pub fn qos_class(pod: &Value) -> &'static str {
             all
         };
         let least = compute("requests");
-        let most = compute("limits");
-        guaranteed &= most.len() == 2;
-        for (sums, amounts) in [(&mut requests, least), (&mut limits, most)] {
+        let pod_limits = compute("limits");
+        guaranteed &= pod_limits.len() == 2;
+        for (sums, amounts) in [(&mut requests, least), (&mut limits, pod_limits)] {
             for (name, amount) in amounts {
                 *sums.entry(name).or_insert(Quantity::ZERO) += amount;
             }

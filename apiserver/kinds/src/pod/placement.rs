@@ -143,13 +143,13 @@ fn label_keys(term: &FieldCursor<'_>, selector: &FieldCursor<'_>, errors: &mut E
     let plain = selector.get("matchLabels");
     let mut seen: BTreeSet<&str> = plain.entries().map(|(key, _)| key).collect();
     let expressions = selector.get("matchExpressions");
-    let mut places = BTreeMap::new();
+    let mut indexes = BTreeMap::new();
     for (index, key) in matched.items().enumerate() {
-        places.entry(key.str()).or_insert(index);
+        indexes.entry(key.str()).or_insert(index);
     }
     for expression in expressions.items() {
         let key = expression.value.get("key").and_then(Value::as_str).unwrap_or_default();
-        if let Some(index) = places.get(key).filter(|_| seen.contains(key)) {
+        if let Some(index) = indexes.get(key).filter(|_| seen.contains(key)) {
             errors.push(api::FieldError::invalid(format!("{term}[{index}]"), key, IN_BOTH));
         }
         seen.insert(key);

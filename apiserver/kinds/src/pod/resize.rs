@@ -33,8 +33,8 @@ pub(super) fn prepare(new: &mut Value, old: &Value) {
     for kind in ["containers", "initContainers"] {
         // An unknown container is left for validation to refuse. Unlike upstream, earlier releases accepted a reordered
         // or partial list.
-        let known = by_name(list(old, &format!("/spec/{kind}")));
-        if names(&new["spec"], kind).any(|name| !known.contains_key(name)) {
+        let old_containers = by_name(list(old, &format!("/spec/{kind}")));
+        if names(&new["spec"], kind).any(|name| !old_containers.contains_key(name)) {
             restore(&mut spec, &new["spec"], kind);
         }
     }

@@ -28,16 +28,16 @@ pub(crate) fn overhead(overhead: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 fn check(requirements: &FieldCursor<'_>, names: ResourceNameValidator, errors: &mut ErrorList) {
-    let most = requirements.get("limits");
+    let container_limits = requirements.get("limits");
     let least = requirements.get("requests");
-    let limit_kinds = limits(&most, names, errors);
+    let limit_kinds = limits(&container_limits, names, errors);
     let mut kinds = ResourceClasses::default();
     for (name, entry) in least.entries() {
         names(&entry, name, errors);
         let Some(requested) = resources::amount(&entry, name, errors) else {
             continue;
         };
-        against_limit(&most, &least, name, requested, errors);
+        against_limit(&container_limits, &least, name, requested, errors);
         kinds.observe(&entry, name, requested, errors);
     }
     let any = |f: fn(&ResourceClasses) -> bool| f(&kinds) || f(&limit_kinds);
@@ -47,14 +47,14 @@ fn check(requirements: &FieldCursor<'_>, names: ResourceNameValidator, errors: &
 }
 
 fn against_limit(
-    most: &FieldCursor<'_>,
+    container_limits: &FieldCursor<'_>,
     least: &FieldCursor<'_>,
     name: &str,
     requested: Quantity,
     errors: &mut ErrorList,
 ) {
     let overcommit = resources::may_overcommit(name);
-    match parse_quantity(most.key(name).value) {
+    match parse_quantity(container_limits.key(name).value) {
         Some(limit) if !overcommit && limit != requested => least.invalid_as(
             errors,
             requested.to_string(),
@@ -65,7 +65,7 @@ fn against_limit(
             requested.to_string(),
             format!("must be less than or equal to {name} limit of {limit}"),
         ),
-        None if !overcommit => most.required(errors, "Limit must be set for non overcommitable resources"),
+        None if !overcommit => container_limits.required(errors, "Limit must be set for non overcommitable resources"),
         _ => {}
     }
 }
@@ -107,7 +107,7 @@ fn limits(map: &FieldCursor<'_>, names: ResourceNameValidator, errors: &mut Erro
 }
 
 /// A container's claims must be declared by the pod.
-fn claim_names(list: &FieldCursor<'_>, known: Option<&BTreeSet<&str>>, errors: &mut ErrorList) {
+fn claim_names(list: &FieldCursor<'_>, declared: Option<&BTreeSet<&str>>, errors: &mut ErrorList) {
     let mut seen = BTreeSet::new();
     let mut used = BTreeSet::new();
     for claim in list.items() {
@@ -131,8 +131,8 @@ fn claim_names(list: &FieldCursor<'_>, known: Option<&BTreeSet<&str>>, errors: &
         }
         used.extend(key.split('/').next().map(str::to_owned));
         seen.insert(key);
-        if !known.is_some_and(|known| known.contains(name.as_str())) && !errors.is_truncated() {
-            let all: Vec<&str> = known.into_iter().flatten().copied().collect();
+        if !declared.is_some_and(|declared| declared.contains(name.as_str())) && !errors.is_truncated() {
+            let all: Vec<&str> = declared.into_iter().flatten().copied().collect();
             let rest = if all.is_empty() {
                 " which is empty".to_owned()
             } else {
@@ -245,11 +245,11 @@ pub fn pod_level(spec: &FieldCursor<'_>, known_claims: &BTreeSet<&str>, errors: 
     let limits = requirements.get("limits");
     for (index, c) in list(spec.value, "/containers").iter().enumerate() {
         for (name, amount) in amounts(c, "limits") {
-            if let Some(most) = parse_quantity(limits.key(&name).value).filter(|most| amount > *most) {
+            if let Some(pod_limit) = parse_quantity(limits.key(&name).value).filter(|pod_limit| amount > *pod_limit) {
                 errors.push(FieldError::invalid(
                     format!("{requirements}.containers[{index}][{name}].limits"),
                     amount.to_string(),
-                    format!("must be less than or equal to pod limits of {most}"),
+                    format!("must be less than or equal to pod limits of {pod_limit}"),
                 ));
             }
         }
@@ -313,9 +313,9 @@ fn add(sum: &mut Amounts, more: &Amounts) {
     }
 }
 
-fn raise(most: &mut Amounts, other: &Amounts) {
+fn raise(maxima: &mut Amounts, other: &Amounts) {
     for (name, amount) in other {
-        let entry = most.entry(name.clone()).or_insert(*amount);
+        let entry = maxima.entry(name.clone()).or_insert(*amount);
         *entry = (*entry).max(*amount);
     }
 }

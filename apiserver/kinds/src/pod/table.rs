@@ -55,11 +55,11 @@ fn readiness_gates(pod: &Value) -> String {
     if gates.is_empty() {
         return "<none>".to_owned();
     }
-    let met = gates
+    let passed = gates
         .iter()
         .filter(|gate| condition_is_true(pod, text(gate, "/conditionType")))
         .count();
-    format!("{met}/{}", gates.len())
+    format!("{passed}/{}", gates.len())
 }
 
 fn condition_is_true(pod: &Value, kind: &str) -> bool {

@@ -376,11 +376,11 @@ fn most_fields_of_running_pod_are_immutable() {
         update::pod(&FieldCursor::root("", &new), &old, &mut errors);
         shown(errors)
     };
-    let fine = Vec::<String>::new();
-    assert_eq!(changed("/spec/containers/0/image", json!("b:2")), fine);
-    assert_eq!(changed("/spec/activeDeadlineSeconds", json!(5)), fine);
+    let no_errors = Vec::<String>::new();
+    assert_eq!(changed("/spec/containers/0/image", json!("b:2")), no_errors);
+    assert_eq!(changed("/spec/activeDeadlineSeconds", json!(5)), no_errors);
     let more = json!([{"key": "a", "operator": "Exists"}, {"key": "b", "operator": "Exists"}]);
-    assert_eq!(changed("/spec/tolerations", more), fine);
+    assert_eq!(changed("/spec/tolerations", more), no_errors);
     assert_eq!(
         changed("/spec/tolerations", json!([])),
         ["spec.tolerations: Forbidden: existing toleration can not be modified except its tolerationSeconds"]
@@ -500,13 +500,13 @@ fn restart_rules_allow_leaving_terminated_state() {
         );
         old
     };
-    for (code, fine) in [(42, true), (1, false)] {
+    for (code, is_valid) in [(42, true), (1, false)] {
         let old = old(code);
         let mut new = old.clone();
         put(&mut new, "/status/containerStatuses/0/state", json!({"running": {}}));
         let mut errors = ErrorList::new();
         status::update(&FieldCursor::root("", &new), &old, &mut errors);
-        assert_eq!(errors.is_empty(), fine, "{code}");
+        assert_eq!(errors.is_empty(), is_valid, "{code}");
     }
     let mut bound = old(1);
     put(&mut bound, "/spec/nodeName", json!("n"));
@@ -653,7 +653,7 @@ fn certificate_projections_are_validated() {
 #[test]
 fn device_health_names_a_resource_of_the_container() {
     let spec = json!({"containers": [{"name": "a", "resources": {"requests": {"a.example/gpu": "1"}, "claims": [{"name": "c"}]}}]});
-    let place = "status.containerStatuses[0].allocatedResourcesStatus[0]";
+    let field_path = "status.containerStatuses[0].allocatedResourcesStatus[0]";
     for (name, health, expected) in [
         ("a.example/gpu", "Healthy", None),
         ("claim:c", "Unknown", None),
@@ -667,7 +667,7 @@ fn device_health_names_a_resource_of_the_container() {
         device_status::validate(&FieldCursor::root("status", &status), &spec, &mut errors);
         assert_eq!(
             fields(&errors),
-            expected.map(|field| format!("{place}.{field}")).as_slice()
+            expected.map(|field| format!("{field_path}.{field}")).as_slice()
         );
     }
 }

@@ -70,17 +70,17 @@ pub(crate) fn volumes<'a>(
         .filter(|v| !owner.name.is_empty() && v.get("ephemeral").is_some())
         .map(|v| format!("{}-{}", owner.name, text(v, "/name")))
         .collect();
-    let mut known = BTreeMap::new();
+    let mut sources = BTreeMap::new();
     for (volume, value) in list.items().zip(all) {
         let mut faults = ErrorList::new();
         source(&volume, owner, &mut faults);
         let name = volume.get("name");
         name.required_check(&mut faults, names::dns1123_label);
-        if known.contains_key(name.str()) {
+        if sources.contains_key(name.str()) {
             name.duplicate(&mut faults);
         }
         if faults.is_empty() {
-            known.insert(text(value, "/name"), value);
+            sources.insert(text(value, "/name"), value);
         }
         errors.extend(faults);
         let claim = text(value, "/persistentVolumeClaim/claimName");
@@ -92,7 +92,7 @@ pub(crate) fn volumes<'a>(
             ));
         }
     }
-    known
+    sources
 }
 
 fn source(volume: &FieldCursor<'_>, owner: PodSpecOwner<'_>, errors: &mut ErrorList) {

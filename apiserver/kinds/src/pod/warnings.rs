@@ -379,18 +379,18 @@ fn ports(spec: &FieldCursor<'_>, warnings: &mut Vec<String>) {
     let mut all: BTreeMap<(i64, String), Vec<PortEntry>> = BTreeMap::new();
     each(spec, &mut |c| {
         for port in c.get("ports").items() {
-            let place = PortEntry {
+            let entry = PortEntry {
                 path: port.to_string(),
                 host_ip: port.get("hostIP").str().to_owned(),
                 host_port: port.get("hostPort").number(),
             };
-            if !place.host_ip.is_empty() && place.host_port == 0 {
+            if !entry.host_ip.is_empty() && entry.host_port == 0 {
                 warnings.push(format!(
                     "{port}: hostIP set without hostPort: {{Name:{} HostPort:0 ContainerPort:{} Protocol:{} HostIP:{}}}",
                     port.get("name").str(),
                     port.get("containerPort").number(),
                     port.get("protocol").str(),
-                    place.host_ip
+                    entry.host_ip
                 ));
             }
             let key = (
@@ -401,9 +401,9 @@ fn ports(spec: &FieldCursor<'_>, warnings: &mut Vec<String>) {
             let overlaps = others
                 .iter()
                 .take(MAX_COMPARISONS)
-                .filter_map(|other| overlap(&place, other));
+                .filter_map(|other| overlap(&entry, other));
             warnings.extend(overlaps.take(MAX_WARNINGS.saturating_sub(warnings.len())));
-            others.push(place);
+            others.push(entry);
         }
     });
 }

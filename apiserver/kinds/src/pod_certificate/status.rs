@@ -159,13 +159,13 @@ fn name_fault<'a>(name: &GeneralName<'a>) -> Option<(&'a str, &'static str)> {
 }
 
 /// The first rule that the certificate's validity period or the status's times break.
-fn time_fault(status: &FieldCursor<'_>, leaf: &X509Certificate<'_>, most: i64, now: Timestamp) -> Option<FieldError> {
+fn time_fault(status: &FieldCursor<'_>, leaf: &X509Certificate<'_>, max_lifetime: i64, now: Timestamp) -> Option<FieldError> {
     let seconds = |name: &str| status.get(name).str().parse().map_or(0, Timestamp::as_second);
     let start = leaf.validity().not_before.timestamp();
     let end = leaf.validity().not_after.timestamp();
     let lifetime = end - start;
     let refresh = seconds("beginRefreshAt");
-    let too_long = format!("leaf certificate lifetime must be <= spec.maxExpirationSeconds ({most})");
+    let too_long = format!("leaf certificate lifetime must be <= spec.maxExpirationSeconds ({max_lifetime})");
     let rules = [
         (
             seconds("notBefore") == start,
@@ -187,7 +187,7 @@ fn time_fault(status: &FieldCursor<'_>, leaf: &X509Certificate<'_>, most: i64, n
             "certificateChain",
             "leaf certificate lifetime must be >= 1 hour",
         ),
-        (lifetime <= most, "certificateChain", &too_long),
+        (lifetime <= max_lifetime, "certificateChain", &too_long),
         (
             refresh >= start + REFRESH_MARGIN_SECONDS,
             "beginRefreshAt",

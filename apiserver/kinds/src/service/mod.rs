@@ -282,8 +282,8 @@ fn drop_type_dependent(spec: &mut Value, old: &Value) {
     }
     let on_nodes = |s: &Value| matches!(kind(s), "NodePort" | "LoadBalancer");
     let numbers = |s: &Value| -> BTreeSet<i64> { list(s, "/ports").iter().map(|p| number(p, "/nodePort")).collect() };
-    let known = &numbers(old) | &BTreeSet::from([0]);
-    if on_nodes(old) && !on_nodes(spec) && numbers(spec).is_subset(&known) {
+    let old_numbers = &numbers(old) | &BTreeSet::from([0]);
+    if on_nodes(old) && !on_nodes(spec) && numbers(spec).is_subset(&old_numbers) {
         each(spec, "ports").for_each(|port| remove(port, "nodePort"));
     }
     let balanced = |s: &Value| kind(s) == "LoadBalancer";

@@ -102,7 +102,7 @@ impl SimClients {
         let lives = process.lives.clone();
         let (checker, beliefs) = (self.checker.clone(), self.beliefs.clone());
         *self.asked.lock() += 1;
-        let asked = PendingRequestGuard(self.asked.clone());
+        let pending = PendingRequestGuard(self.asked.clone());
         let floor = checker.lock().revision_floor();
         let at = format!("m{}", machine.number);
         let is_heard = move || lives.load(std::sync::atomic::Ordering::Relaxed);
@@ -137,19 +137,19 @@ impl SimClients {
                     ops,
                 };
                 process.spawn(async move {
-                    let _asked = asked;
-                    let answer = tokio::time::timeout(REQUEST_TIMEOUT, store.transact(txn)).await;
+                    let _asked = pending;
+                    let result = tokio::time::timeout(REQUEST_TIMEOUT, store.transact(txn)).await;
                     if is_heard() {
                         checker.lock().record_replica_revision(store.revision());
-                        record_write(&checker, &beliefs, &keys, &values, floor, answer.ok(), &at);
+                        record_write(&checker, &beliefs, &keys, &values, floor, result.ok(), &at);
                     }
                 });
             }
             6..8 => {
                 process.spawn(async move {
-                    let _asked = asked;
-                    let answer = tokio::time::timeout(REQUEST_TIMEOUT, store.get(&key, ReadAt::Latest)).await;
-                    if let (true, Ok(Ok(entry))) = (is_heard(), answer) {
+                    let _asked = pending;
+                    let result = tokio::time::timeout(REQUEST_TIMEOUT, store.get(&key, ReadAt::Latest)).await;
+                    if let (true, Ok(Ok(entry))) = (is_heard(), result) {
                         checker.lock().record_replica_revision(store.revision());
                         checker
                             .lock()
@@ -162,24 +162,24 @@ impl SimClients {
                     }
                 });
             }
-            way => {
-                let known = checker.lock().highest_revision();
+            read_kind => {
+                let highest = checker.lock().highest_revision();
                 let read = match self.rng.random_range(0..3) {
-                    0 if way == 9 => ReadAt::Exact(known.saturating_sub(self.rng.random_range(0..40))),
-                    1 if way == 9 => ReadAt::AtLeast(known),
-                    2 if way == 9 => ReadAt::Any,
+                    0 if read_kind == 9 => ReadAt::Exact(highest.saturating_sub(self.rng.random_range(0..40))),
+                    1 if read_kind == 9 => ReadAt::AtLeast(highest),
+                    2 if read_kind == 9 => ReadAt::Any,
                     _ => ReadAt::Latest,
                 };
                 let prefix = ["", KINDS[0], KINDS[1]][self.rng.random_range(0..3)];
                 process.spawn(async move {
-                    let _asked = asked;
+                    let _asked = pending;
                     let query = ListQuery {
                         prefix,
                         at: read,
                         ..LIST_ALL
                     };
-                    let answer = tokio::time::timeout(REQUEST_TIMEOUT, store.list(query)).await;
-                    let (true, Ok(Ok(list))) = (is_heard(), answer) else {
+                    let result = tokio::time::timeout(REQUEST_TIMEOUT, store.list(query)).await;
+                    let (true, Ok(Ok(list))) = (is_heard(), result) else {
                         return;
                     };
                     let what = format!("a list of {prefix:?} at {at} ({read:?})");
@@ -254,9 +254,9 @@ impl SimInformer {
 
     fn disconnect(&mut self, checker: &Mutex<HistoryChecker>) {
         self.machine = None;
-        if let Some(told) = self.told.take() {
-            self.at = Some(told.upto);
-            checker.lock().record_watch(told);
+        if let Some(observed) = self.told.take() {
+            self.at = Some(observed.upto);
+            checker.lock().record_watch(observed);
         }
     }
 }
@@ -310,22 +310,22 @@ async fn run_watch(
         });
     }
     loop {
-        let news = tokio::time::timeout(Duration::from_millis(300), watcher.next()).await;
+        let event = tokio::time::timeout(Duration::from_millis(300), watcher.next()).await;
         let mut state = informer.lock();
         if !state.is_current_watch(number) || !lives.load(std::sync::atomic::Ordering::Relaxed) {
             return;
         }
-        let Some(told) = &mut state.told else { return };
-        match news {
+        let Some(observed) = &mut state.told else { return };
+        match event {
             Ok(Some(Ok(events))) => {
                 for event in events.iter().filter(|event| event.revision > from) {
                     let value = match &event.change {
                         EntryChange::Put { entry, .. } => Some(String::from_utf8_lossy(&entry.value).into_owned()),
                         EntryChange::Delete { .. } => None,
                     };
-                    told.events
+                    observed.events
                         .push((event.revision, event.change.key().to_string(), value));
-                    told.upto = event.revision;
+                    observed.upto = event.revision;
                 }
             }
             Ok(Some(Err(_))) => {
@@ -335,7 +335,7 @@ async fn run_watch(
             }
             Ok(None) => return,
             // A bookmark.
-            Err(_) => told.upto = told.upto.max(watcher.progress()),
+            Err(_) => observed.upto = observed.upto.max(watcher.progress()),
         }
     }
 }
@@ -346,11 +346,11 @@ fn record_write(
     keys: &[String],
     values: &[String],
     floor: Revision,
-    answer: Option<Result<TxnOutcome, StoreError>>,
+    result: Option<Result<TxnOutcome, StoreError>>,
     at: &str,
 ) {
     let (mut checker, mut beliefs) = (checker.lock(), beliefs.lock());
-    match answer {
+    match result {
         Some(Ok(TxnOutcome::Committed { revision, entries })) => {
             checker.record_revision_seen(revision, floor, &format!("a write at {at}"));
             for (key, entry) in keys.iter().zip(&entries) {

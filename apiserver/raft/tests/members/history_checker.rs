@@ -170,8 +170,8 @@ impl HistoryChecker {
         });
     }
 
-    pub fn record_watch(&mut self, told: ObservedWatch) {
-        self.told.push(told);
+    pub fn record_watch(&mut self, observed: ObservedWatch) {
+        self.told.push(observed);
     }
 
     /// Records a change applied by a replica.
@@ -197,11 +197,11 @@ impl HistoryChecker {
             ));
         }
         match changes.entry(key.to_owned()) {
-            Place::Vacant(place) => drop(place.insert(value)),
-            Place::Occupied(known) if *known.get() == value => {}
-            Place::Occupied(known) => faults.push(format!(
+            Place::Vacant(vacant) => drop(vacant.insert(value)),
+            Place::Occupied(occupied) if *occupied.get() == value => {}
+            Place::Occupied(occupied) => faults.push(format!(
                 "{revision} came twice: {key} is {:?} and {value:?}",
-                known.get()
+                occupied.get()
             )),
         }
         faults.into_iter().for_each(|fault| self.report_violation(fault));
@@ -231,14 +231,14 @@ impl HistoryChecker {
         }
         history.advance(Revision::MAX);
         faults.append(&mut history.faults);
-        for (text, made) in &history.origins {
+        for (text, committed) in &history.origins {
             match self.fates.get(*text) {
-                Some(WriteOutcome::Refused) => faults.push(format!("{text} was refused, and written at {made}")),
-                Some(WriteOutcome::Written(told)) if told != made => {
-                    faults.push(format!("{text} was written at {made}, not at {told}"));
+                Some(WriteOutcome::Refused) => faults.push(format!("{text} was refused, and written at {committed}")),
+                Some(WriteOutcome::Written(reported)) if reported != committed => {
+                    faults.push(format!("{text} was written at {committed}, not at {reported}"));
                 }
                 Some(_) => {}
-                None => faults.push(format!("nobody wrote {text}, which is there at {made}")),
+                None => faults.push(format!("nobody wrote {text}, which is there at {committed}")),
             }
         }
         for sight in self.sights.drain(..) {
@@ -255,21 +255,21 @@ impl HistoryChecker {
                 ));
             }
         }
-        for told in self.told.drain(..) {
-            let made = self.changes.range(told.from + 1..told.upto.max(told.from) + 1);
+        for reported in self.told.drain(..) {
+            let committed = self.changes.range(reported.from + 1..reported.upto.max(reported.from) + 1);
             let changed =
-                made.flat_map(|(revision, changed)| changed.iter().map(move |(key, value)| (*revision, key, value)));
-            let inside = changed.filter(|(_, key, _)| key.starts_with(&told.prefix));
+                committed.flat_map(|(revision, changed)| changed.iter().map(move |(key, value)| (*revision, key, value)));
+            let inside = changed.filter(|(_, key, _)| key.starts_with(&reported.prefix));
             let expected: Vec<_> = inside
                 .map(|(revision, key, value)| (revision, key.clone(), value.clone()))
                 .collect();
-            if expected != told.events {
-                let differs = expected.iter().zip(&told.events).position(|(one, other)| one != other);
-                let at = differs.unwrap_or(expected.len().min(told.events.len()));
-                let ObservedWatch { prefix, from, upto, .. } = &told;
+            if expected != reported.events {
+                let differs = expected.iter().zip(&reported.events).position(|(one, other)| one != other);
+                let at = differs.unwrap_or(expected.len().min(reported.events.len()));
+                let ObservedWatch { prefix, from, upto, .. } = &reported;
                 faults.push(format!(
                     "a watch of {prefix:?} from {from} to {upto} told {:?} instead of {:?}",
-                    told.events.get(at),
+                    reported.events.get(at),
                     expected.get(at)
                 ));
             }
@@ -280,12 +280,12 @@ impl HistoryChecker {
     /// A replica may have crashed before reporting a change that later shows up in its state.
     fn infer_unreported_changes(&mut self) {
         for page in self.pages.iter().filter(|page| page.prefix.is_empty()) {
-            let begun = self
+            let copies_start = self
                 .copies
                 .range(..=page.revision)
                 .next_back()
                 .map_or(0, |(copied, _)| *copied);
-            for (key, (revision, value)) in page.picture.iter().filter(|(_, (revision, _))| *revision > begun) {
+            for (key, (revision, value)) in page.picture.iter().filter(|(_, (revision, _))| *revision > copies_start) {
                 let changes = self.changes.entry(*revision).or_default();
                 changes.entry(key.clone()).or_insert_with(|| Some(value.clone()));
             }
@@ -298,11 +298,11 @@ impl HistoryChecker {
         let mut firsts: Vec<_> = self.pages.iter().filter(|page| page.prefix.is_empty()).collect();
         firsts.sort_by_key(|page| page.revision);
         // The first revision of each cluster.
-        let known = self.changes.keys().chain(self.copies.keys());
-        let mut known: Vec<_> = known.copied().chain(firsts.iter().map(|page| page.revision)).collect();
-        known.push(0);
-        known.sort_unstable();
-        let begins = known
+        let revisions = self.changes.keys().chain(self.copies.keys());
+        let mut revisions: Vec<_> = revisions.copied().chain(firsts.iter().map(|page| page.revision)).collect();
+        revisions.push(0);
+        revisions.sort_unstable();
+        let begins = revisions
             .windows(2)
             .filter(|pair| pair[1] >= pair[0] + MIN_RESTORE_REVISION_JUMP)
             .map(|pair| pair[1]);
@@ -372,11 +372,11 @@ impl<'a> HistoryReplay<'a> {
     fn advance(&mut self, revision: Revision) {
         loop {
             let copied = self.copies.peek().map_or(Revision::MAX, |(at, _)| **at);
-            let made = self.changes.peek().map_or(Revision::MAX, |(at, _)| **at);
-            if copied.min(made) > revision || copied.min(made) == Revision::MAX {
+            let change_revision = self.changes.peek().map_or(Revision::MAX, |(at, _)| **at);
+            if copied.min(change_revision) > revision || copied.min(change_revision) == Revision::MAX {
                 return;
             }
-            if copied <= made {
+            if copied <= change_revision {
                 self.apply_restore();
             } else {
                 self.apply_change();
@@ -398,33 +398,33 @@ impl<'a> HistoryReplay<'a> {
     }
 
     fn apply_change(&mut self) {
-        let Some((made, changed)) = self.changes.next() else {
+        let Some((change_revision, changed)) = self.changes.next() else {
             return;
         };
-        let is_copied = *made >= self.at + MIN_RESTORE_REVISION_JUMP;
-        if !is_copied && *made > self.at + 1 {
+        let is_copied = *change_revision >= self.at + MIN_RESTORE_REVISION_JUMP;
+        if !is_copied && *change_revision > self.at + 1 {
             self.faults
-                .push(format!("nobody knows what {} to {made} changed", self.at + 1));
+                .push(format!("nobody knows what {} to {change_revision} changed", self.at + 1));
         }
         if !is_copied {
-            self.at = *made;
+            self.at = *change_revision;
         }
         for (key, value) in changed {
             if let Some(text) = value.as_ref().filter(|_| !key.starts_with(INTERNAL_PREFIX))
-                && let Some(first) = self.origins.insert(text, *made)
+                && let Some(first) = self.origins.insert(text, *change_revision)
             {
-                self.faults.push(format!("{text} was written at {first} and at {made}"));
+                self.faults.push(format!("{text} was written at {first} and at {change_revision}"));
             }
             if is_copied {
                 // The first known state of this cluster is a later one.
                 continue;
             }
-            let value = value.as_ref().map(|value| (*made, value.clone()));
+            let value = value.as_ref().map(|value| (*change_revision, value.clone()));
             match &value {
                 Some(value) => drop(self.state.insert(key.clone(), value.clone())),
                 None => drop(self.state.remove(key)),
             }
-            self.values.entry(key).or_default().push((*made, value));
+            self.values.entry(key).or_default().push((*change_revision, value));
         }
     }
 }

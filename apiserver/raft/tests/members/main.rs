@@ -300,13 +300,13 @@ impl Simulation {
             }
             10..13 => self.network.heal(),
             13 => {
-                let weather = NetworkFaults {
+                let faults = NetworkFaults {
                     lost: self.rng.random_range(0..100),
                     doubled: self.rng.random_range(0..100),
                     late: self.rng.random_range(0..300),
                     lateness: [20, 200, 3000][self.rng.random_range(0..3)],
                 };
-                self.network.set_faults(weather);
+                self.network.set_faults(faults);
             }
             14 => machine.disk.set_full(self.rng.random()),
             15 => machine.disk.set_failing([0, 30, 300][self.rng.random_range(0..3)]),
@@ -383,11 +383,11 @@ impl Simulation {
 
     /// Runs the simulation until the condition holds.
     fn wait(&mut self, what: &str, limit: u64, mut is_so: impl FnMut(&mut Self) -> bool) -> u64 {
-        let begun = determinism::now();
+        let started = determinism::now();
         while !is_so(self) {
             self.tick();
             self.check();
-            if determinism::now() - begun > limit {
+            if determinism::now() - started > limit {
                 let states: Vec<_> = self
                     .machines
                     .iter()
@@ -396,7 +396,7 @@ impl Simulation {
                 panic!("{what} takes more than {limit} ms: {states:?}");
             }
         }
-        determinism::now() - begun
+        determinism::now() - started
     }
 
     /// Heals all faults, waits for all members to return and checks their responses.
@@ -457,11 +457,11 @@ impl Simulation {
 
     /// A node's contents once no client request is pending.
     fn read(&mut self, at: usize) -> ListResult {
-        let answer: Arc<Mutex<Option<ListResult>>> = Arc::default();
-        let found = answer.clone();
+        let result: Arc<Mutex<Option<ListResult>>> = Arc::default();
+        let found = result.clone();
         self.wait("a list", REJOIN_TIMEOUT_MS, |simulation| {
-            let (machine, asks) = (&simulation.machines[at], simulation.rng.random_ratio(1, 30));
-            if let (Some(process), Some(store), true) = (&machine.process, machine.store(), asks) {
+            let (machine, is_sampled) = (&simulation.machines[at], simulation.rng.random_ratio(1, 30));
+            if let (Some(process), Some(store), true) = (&machine.process, machine.store(), is_sampled) {
                 let found = found.clone();
                 process.spawn(async move {
                     let query = ListQuery {
@@ -473,9 +473,9 @@ impl Simulation {
                     }
                 });
             }
-            answer.lock().is_some()
+            result.lock().is_some()
         });
-        let list = answer.lock().take().expect("a list");
+        let list = result.lock().take().expect("a list");
         let mut checker = self.checker.lock();
         let what = format!("the end at m{}", at + 1);
         checker.record_list(list.revision, "", state_from_entries(&list.entries), what);
@@ -533,8 +533,8 @@ fn run(seed: u64) -> String {
         .env(SEED_ENV, seed.to_string())
         .output()
         .expect("run this program");
-    let said = String::from_utf8_lossy(&run.stderr);
-    let lines: Vec<&str> = said.lines().collect();
+    let stderr = String::from_utf8_lossy(&run.stderr);
+    let lines: Vec<&str> = stderr.lines().collect();
     let last = &lines[lines.len().saturating_sub(60)..];
     assert!(
         run.status.success(),

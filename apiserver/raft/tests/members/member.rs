@@ -250,12 +250,12 @@ async fn observe(number: usize, store: Arc<RaftStore>, checker: Arc<Mutex<Histor
             && lives.load(Ordering::Relaxed)
         {
             {
-                let mut noted = checker.lock();
+                let mut history = checker.lock();
                 if list.revision < last {
-                    noted.report_violation(format!("m{number} went back from {last} to {}", list.revision));
+                    history.report_violation(format!("m{number} went back from {last} to {}", list.revision));
                 }
                 let what = format!("the state of m{number}");
-                noted.record_list(list.revision, "", state_from_entries(&list.entries), what);
+                history.record_list(list.revision, "", state_from_entries(&list.entries), what);
             }
             last = list.revision;
             if let Ok(mut watcher) = store.watch("", list.revision) {
@@ -263,8 +263,8 @@ async fn observe(number: usize, store: Arc<RaftStore>, checker: Arc<Mutex<Histor
                     if !lives.load(Ordering::Relaxed) {
                         return;
                     }
-                    let mut noted = checker.lock();
-                    events.iter().for_each(|event| noted.observe(event));
+                    let mut history = checker.lock();
+                    events.iter().for_each(|event| history.observe(event));
                     last = events.last().map_or(last, |event| event.revision);
                 }
             }

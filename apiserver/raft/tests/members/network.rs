@@ -127,19 +127,19 @@ pub struct SimNetwork(Arc<Mutex<SimNetworkState>>);
 
 impl SimNetworkState {
     fn send(&mut self, from: usize, to: usize, what: InFlightMessage, copies: usize) {
-        let weather = self.weather;
+        let faults = self.weather;
         for _ in 0..copies {
             self.sent += 1;
-            if self.cut.contains(&(from, to)) || self.rng.random_range(0..1000) < weather.lost {
+            if self.cut.contains(&(from, to)) || self.rng.random_range(0..1000) < faults.lost {
                 continue;
             }
             let mut delay = self.rng.random_range(0..4);
-            if self.rng.random_range(0..1000) < weather.late {
-                delay += self.rng.random_range(0..=weather.lateness);
+            if self.rng.random_range(0..1000) < faults.late {
+                delay += self.rng.random_range(0..=faults.lateness);
             }
             let copy = match &what {
                 InFlightMessage::Call(token, request) => InFlightMessage::Call(*token, request.clone()),
-                InFlightMessage::Answer(token, answer) => InFlightMessage::Answer(*token, answer.clone()),
+                InFlightMessage::Answer(token, result) => InFlightMessage::Answer(*token, result.clone()),
                 InFlightMessage::Cancel(token) => InFlightMessage::Cancel(*token),
             };
             self.flights
@@ -164,8 +164,8 @@ impl SimNetwork {
         })))
     }
 
-    pub fn set_faults(&self, weather: NetworkFaults) {
-        self.0.lock().weather = weather;
+    pub fn set_faults(&self, faults: NetworkFaults) {
+        self.0.lock().weather = faults;
     }
 
     /// Cuts or restores the link in one direction.
@@ -254,10 +254,10 @@ impl SimNetwork {
                     let working = state.answering.remove(&token);
                     working.into_iter().flatten().for_each(|task| task.abort());
                 }
-                InFlightMessage::Answer(token, answer) => {
+                InFlightMessage::Answer(token, result) => {
                     if let Some(waiting) = state.waiting.remove(&token) {
                         // The caller may be gone.
-                        let _ = waiting.send(answer);
+                        let _ = waiting.send(result);
                     }
                 }
             }
@@ -327,7 +327,7 @@ impl tower::Service<http::Request<Body>> for SimTransport {
                 .await
                 .map_err(|e| PeerTransportError(e.into()))?;
             let request = http::Request::from_parts(head, body);
-            let (sender, answer) = oneshot::channel();
+            let (sender, result) = oneshot::channel();
             let _waiting = {
                 let mut state = line.network.0.lock();
                 let token = state.sent;
@@ -345,7 +345,7 @@ impl tower::Service<http::Request<Body>> for SimTransport {
                 drop(state);
                 CancelOnDrop { line, token }
             };
-            match tokio::time::timeout(KEEPALIVE_TIMEOUT, answer).await {
+            match tokio::time::timeout(KEEPALIVE_TIMEOUT, result).await {
                 Ok(Ok(Ok(response))) => Ok(response.map(BufferedBody::unpack)),
                 Ok(Ok(Err(ConnectionRefused))) => Err(PeerTransportError(tonic::ConnectError("refused".into()).into())),
                 Ok(Err(_)) => Err(broken("the connection broke")),

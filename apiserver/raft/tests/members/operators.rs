@@ -68,8 +68,8 @@ impl SimOperator {
         self.orders.lock().push(order);
     }
 
-    async fn pause(&self, most: u64) {
-        let millis = self.rng.lock().random_range(0..most);
+    async fn pause(&self, max_millis: u64) {
+        let millis = self.rng.lock().random_range(0..max_millis);
         sleep(Duration::from_millis(millis)).await;
     }
 
@@ -79,8 +79,8 @@ impl SimOperator {
 
     async fn probe(&self, machine: usize) -> Option<pb::MembersReply> {
         let mut client = self.client(machine);
-        let asked = timeout(PROBE_TIMEOUT, client.members(pb::MembersRequest {})).await;
-        Some(asked.ok()?.ok()?.into_inner())
+        let call = timeout(PROBE_TIMEOUT, client.members(pb::MembersRequest {})).await;
+        Some(call.ok()?.ok()?.into_inner())
     }
 
     /// The response of the first server that knows a leader, or of the leader itself.
@@ -98,8 +98,8 @@ impl SimOperator {
 
     /// `keelson member remove`. Returns the member's ID if the removal was confirmed.
     async fn remove(&self, machine: usize) -> Option<u64> {
-        let known = self.members(false).await?;
-        let member = known.members.iter().find(|member| member.address == address(machine));
+        let membership = self.members(false).await?;
+        let member = membership.members.iter().find(|member| member.address == address(machine));
         let id = member?.node_id;
         for through in &self.machines {
             let request = pb::RemoveMemberRequest { node_id: id };
@@ -133,8 +133,8 @@ impl SimOperator {
         self.network.block_replication(Some(machine));
         self.wipe(machine).await;
         self.pause(8000).await;
-        if let (Some(new), Some(known)) = (self.probe(machine).await, self.members(false).await)
-            && known.voters.contains(&new.node_id)
+        if let (Some(new), Some(membership)) = (self.probe(machine).await, self.members(false).await)
+            && membership.voters.contains(&new.node_id)
         {
             self.enqueue(OperatorAction::Accuse(format!("m{machine} votes and has no data")));
         }
@@ -151,7 +151,7 @@ impl SimOperator {
             .for_each(|other| self.enqueue(OperatorAction::End(*other, CrashKind::Killed)));
         self.remove(machine).await;
         for other in &self.machines {
-            let voters = self.probe(*other).await.map(|known| known.voters.len());
+            let voters = self.probe(*other).await.map(|membership| membership.voters.len());
             if voters.is_some_and(|voters| voters < self.machines.len()) {
                 self.enqueue(OperatorAction::Accuse(format!(
                     "m{machine} loses its vote while {down:?} are down"
@@ -174,12 +174,12 @@ impl SimOperator {
         if is_down {
             self.enqueue(OperatorAction::Start(machine));
             self.pause(6000).await;
-            let known = if removed.is_some() {
+            let membership = if removed.is_some() {
                 self.members(true).await
             } else {
                 None
             };
-            if known.is_some_and(|known| known.members.iter().any(|member| Some(member.node_id) == removed)) {
+            if membership.is_some_and(|membership| membership.members.iter().any(|member| Some(member.node_id) == removed)) {
                 self.enqueue(OperatorAction::Accuse(format!(
                     "m{machine} was taken out and is in again"
                 )));

@@ -39,19 +39,19 @@ impl MemoryPool {
         if let Some(taken) = self.try_take(bytes) {
             return Some(taken);
         }
-        let turn = self.tenant_lock(tenant);
-        let _first = turn.lock().await;
+        let lock = self.tenant_lock(tenant);
+        let _first = lock.lock().await;
         let wanted = permits(bytes.min(self.capacity));
         self.free.clone().acquire_many_owned(wanted).await.ok()
     }
 
     fn tenant_lock(&self, tenant: &str) -> Arc<tokio::sync::Mutex<()>> {
-        let mut turns = self.turns.lock();
-        turns.retain(|_, turn| turn.strong_count() > 0);
-        turns.get(tenant).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let turn = Arc::default();
-            turns.insert(tenant.to_owned(), Arc::downgrade(&turn));
-            turn
+        let mut locks = self.turns.lock();
+        locks.retain(|_, lock| lock.strong_count() > 0);
+        locks.get(tenant).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let lock = Arc::default();
+            locks.insert(tenant.to_owned(), Arc::downgrade(&lock));
+            lock
         })
     }
 }

@@ -101,10 +101,10 @@ async fn populate(admin: &TestClient) {
         "stringData": {"token-id": "abcdef", "token-secret": "0123456789abcdef",
             "usage-bootstrap-authentication": "true", "auth-extra-groups": "system:bootstrappers:keelson"}}});
     for entry in [vec![token], objects_of("own"), objects_of("other")].concat() {
-        let (code, answer) = admin
+        let (code, response) = admin
             .create(entry["path"].as_str().unwrap(), entry["object"].clone())
             .await;
-        assert_eq!(code, StatusCode::CREATED, "{entry}: {answer}");
+        assert_eq!(code, StatusCode::CREATED, "{entry}: {response}");
     }
 }
 

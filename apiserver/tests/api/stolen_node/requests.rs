@@ -145,11 +145,11 @@ async fn try_resource(
                 }
             }
         }
-        for (name, places) in allowed {
-            let scope = if places == namespaces {
+        for (name, allowed_namespaces) in allowed {
+            let scope = if allowed_namespaces == namespaces {
                 name.to_owned()
             } else {
-                format!("{}/{name}", places.join(","))
+                format!("{}/{name}", allowed_namespaces.join(","))
             };
             verbs_by_scope.entry(scope).or_default().push(verb);
         }
@@ -175,7 +175,7 @@ async fn other_rules(server: &TestApiServer, credential: &str, resources: &[Serv
             .await;
         assert_eq!(code, StatusCode::CREATED, "{review}");
         for rule in items(&review["status"]["resourceRules"]).chain(items(&review["status"]["nonResourceRules"])) {
-            let has_usual_verbs = texts(&rule["verbs"]).all(|verb| VERBS.iter().any(|(usual, _)| *usual == verb));
+            let has_usual_verbs = texts(&rule["verbs"]).all(|verb| VERBS.iter().any(|(standard, _)| *standard == verb));
             let is_served = texts(&rule["resources"]).all(|name| resources.iter().any(|served| served.name == name));
             if !has_usual_verbs || !is_served || rule.get("nonResourceURLs").is_some() {
                 let target = Vec::from_iter(

@@ -26,22 +26,22 @@ async fn changeable_fields(caller: &mut Caller, admin: &TestClient, path: &str, 
     {
         let patch = field.rsplit(':').fold(value.clone(), |inner, key| json!({key: inner}));
         let read = |object: &Value| field.split(':').fold(object, |outer, key| &outer[key]).clone();
-        let (code, answer) = caller.call(Method::PATCH, &format!("{path}?dryRun=All"), &patch).await;
-        if answer["message"]
+        let (code, response) = caller.call(Method::PATCH, &format!("{path}?dryRun=All"), &patch).await;
+        if response["message"]
             .as_str()
             .is_some_and(|text| text.contains("cannot patch resource"))
         {
             break;
         }
         // An invalid value would hide that the field can change.
-        let is_immutable = answer["message"]
+        let is_immutable = response["message"]
             .as_str()
             .is_some_and(|text| text.contains("immutable"));
         assert!(
             [200, 403, 404].contains(&code.as_u16()) || is_immutable,
-            "{path} {patch}: {answer}"
+            "{path} {patch}: {response}"
         );
-        if code == StatusCode::OK && read(&answer) != read(&stored) {
+        if code == StatusCode::OK && read(&response) != read(&stored) {
             fields.push(field.replace(':', "."));
         }
     }

@@ -45,26 +45,26 @@ pub(crate) struct IngressObjects {
 }
 
 impl IngressObjects {
-    pub(crate) fn from_caches(known: &IngressCaches) -> Self {
+    pub(crate) fn from_caches(caches: &IngressCaches) -> Self {
         Self {
-            ingresses: known.ingresses.list(),
-            ingress_classes: known.ingress_classes.list(),
-            gateways: known.gateways.list(),
-            classes: known.classes.list(),
-            sets: known.sets.list(),
+            ingresses: caches.ingresses.list(),
+            ingress_classes: caches.ingress_classes.list(),
+            gateways: caches.gateways.list(),
+            classes: caches.classes.list(),
+            sets: caches.sets.list(),
         }
     }
 }
 
 /// The desired certificates by Secret, and the Ingresses that request too many.
 pub(crate) fn desired_certificates(
-    doors: &IngressObjects,
+    objects: &IngressObjects,
 ) -> (BTreeMap<ObjectKey, DesiredCertificate>, Vec<HostRejection>) {
     let mut all = BTreeMap::new();
     let mut refusals = Vec::new();
     let budgets = NamespaceBudgets::new(LIMITS);
-    let mut ingresses: Vec<&Ingress> = doors.ingresses.iter().map(Arc::as_ref).collect();
-    ingresses.retain(|ingress| is_served(ingress, &doors.ingress_classes) && is_acme_enabled(ingress.annotations()));
+    let mut ingresses: Vec<&Ingress> = objects.ingresses.iter().map(Arc::as_ref).collect();
+    ingresses.retain(|ingress| is_served(ingress, &objects.ingress_classes) && is_acme_enabled(ingress.annotations()));
     ingresses.sort_by_key(|&ingress| {
         (
             ingress.metadata.creation_timestamp.as_ref().map(|time| time.0),
@@ -80,12 +80,12 @@ pub(crate) fn desired_certificates(
             )),
         }
     }
-    let classes = doors
+    let classes = objects
         .classes
         .iter()
         .filter(|class| class.spec.controller_name == CONTROLLER);
     let classes: BTreeSet<&str> = classes.filter_map(|class| class.metadata.name.as_deref()).collect();
-    let ours = doors
+    let ours = objects
         .gateways
         .iter()
         .filter(|gateway| classes.contains(gateway.spec.gateway_class_name.as_str()));
@@ -93,7 +93,7 @@ pub(crate) fn desired_certificates(
         add_listeners(gateway, "Gateway", has_http(gateway), &mut all);
     }
     let gateways: BTreeMap<ObjectKey, _> = ours.map(|gateway| (gateway.key(), gateway)).collect();
-    for set in &doors.sets {
+    for set in &objects.sets {
         let key = parent(set);
         if let Some(gateway) = gateways.get(&key)
             && is_accepted(set)
@@ -162,8 +162,8 @@ fn is_acme_enabled(annotations: &BTreeMap<String, String>) -> bool {
     !is_off && !annotations.keys().any(|key| key.starts_with(CERT_MANAGER_PREFIX))
 }
 
-fn has_http(door: &CustomObject<GatewaySpec>) -> bool {
-    let mut listeners = door.spec.listeners.iter();
+fn has_http(gateway: &CustomObject<GatewaySpec>) -> bool {
+    let mut listeners = gateway.spec.listeners.iter();
     listeners.any(|listener| listener.port == 80 && listener.protocol == "HTTP")
 }
 
@@ -171,16 +171,16 @@ fn add(all: &mut BTreeMap<ObjectKey, DesiredCertificate>, secret: ObjectKey, mor
     if more.hosts.is_empty() {
         return;
     }
-    let known = all.entry(secret).or_insert_with(|| DesiredCertificate {
+    let desired = all.entry(secret).or_insert_with(|| DesiredCertificate {
         has_http: true,
         ..DesiredCertificate::default()
     });
-    known.hosts.extend(more.hosts);
-    known.has_http &= more.has_http;
+    desired.hosts.extend(more.hosts);
+    desired.has_http &= more.has_http;
     for who in more.asked_by {
         // The requests of one object are consecutive.
-        if known.asked_by.last() != Some(&who) {
-            known.asked_by.push(who);
+        if desired.asked_by.last() != Some(&who) {
+            desired.asked_by.push(who);
         }
     }
 }
@@ -209,12 +209,12 @@ fn add_ingress(ingress: &Ingress, all: &mut BTreeMap<ObjectKey, DesiredCertifica
 }
 
 fn add_listeners(
-    door: &CustomObject<GatewaySpec>,
+    gateway: &CustomObject<GatewaySpec>,
     kind: &str,
     has_http: bool,
     all: &mut BTreeMap<ObjectKey, DesiredCertificate>,
 ) {
-    let meta = &door.metadata;
+    let meta = &gateway.metadata;
     if meta
         .annotations
         .as_ref()
@@ -223,7 +223,7 @@ fn add_listeners(
         return;
     }
     let namespace = meta.namespace.as_deref().unwrap_or_default();
-    for listener in &door.spec.listeners {
+    for listener in &gateway.spec.listeners {
         let Some((tls, host)) = listener.tls.as_ref().zip(listener.hostname.as_deref()) else {
             continue;
         };
@@ -269,8 +269,8 @@ mod tests {
         Arc::new(serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap())
     }
 
-    fn summarize(doors: &IngressObjects) -> Vec<(String, Vec<String>, bool)> {
-        let all = desired_certificates(doors).0.into_iter();
+    fn summarize(objects: &IngressObjects) -> Vec<(String, Vec<String>, bool)> {
+        let all = desired_certificates(objects).0.into_iter();
         all.map(|(key, wanted)| (key.to_string(), wanted.hosts.into_iter().collect(), wanted.has_http))
             .collect()
     }
@@ -295,7 +295,7 @@ mod tests {
                                           "rules": [{"host": "By-Rule.test"}]})
         };
         let other = json!({"ingressClassName": "other", "tls": [{"hosts": ["z.test"], "secretName": "tls"}]});
-        let doors = IngressObjects {
+        let objects = IngressObjects {
             ingresses: vec![
                 ingress("a", json!({}), tls(&["a.test", "A.test"])),
                 ingress("b", json!({}), tls(&["b.test"])),
@@ -312,24 +312,24 @@ mod tests {
             ..sample_objects()
         };
         let hosts = ["a.test", "b.test", "by-rule.test"].map(str::to_owned).to_vec();
-        assert_eq!(summarize(&doors), [("shop/tls".to_owned(), hosts, true)]);
-        let asked: Vec<_> = desired_certificates(&doors)
+        assert_eq!(summarize(&objects), [("shop/tls".to_owned(), hosts, true)]);
+        let desired: Vec<_> = desired_certificates(&objects)
             .0
             .into_values()
             .flat_map(|wanted| wanted.asked_by)
             .collect();
-        assert_eq!(asked.len(), 3);
+        assert_eq!(desired.len(), 3);
     }
 
     #[test]
     fn no_certificate_covers_another_namespaces_host() {
         let tls = |namespace: &str, name: &str, hosts: &[&str]| {
             let spec = json!({"ingressClassName": "keelson", "tls": [{"hosts": hosts, "secretName": name}]});
-            let mut made = Arc::unwrap_or_clone(ingress(name, json!({}), spec));
-            made.metadata.namespace = Some(namespace.to_owned());
-            Arc::new(made)
+            let mut object = Arc::unwrap_or_clone(ingress(name, json!({}), spec));
+            object.metadata.namespace = Some(namespace.to_owned());
+            Arc::new(object)
         };
-        let doors = IngressObjects {
+        let objects = IngressObjects {
             ingresses: vec![
                 tls("shop", "own", &["one.acme.test"]),
                 tls("other", "mixed", &["one.acme.test", "other.test"]),
@@ -337,7 +337,7 @@ mod tests {
             ],
             ..sample_objects()
         };
-        let claims = doors.ingresses.iter();
+        let claims = objects.ingresses.iter();
         let claims: Vec<_> = claims.flat_map(|one| hostnames::claims::of_ingress(one)).collect();
         // The wildcard is recorded, as after an upgrade.
         let recorded = ["one.acme.test shop", "*.acme.test other"].into_iter();
@@ -352,7 +352,7 @@ mod tests {
             Some(&recorded),
             present,
         );
-        let mut all = desired_certificates(&doors).0;
+        let mut all = desired_certificates(&objects).0;
         let refusals = retain_owned_hosts(&mut all, &owners);
         let left = all.iter().map(|(key, wanted)| format!("{key} {:?}", wanted.hosts));
         assert_eq!(
@@ -396,7 +396,7 @@ mod tests {
                 "status": {"conditions": [{"type": "Accepted", "status": status}]},
             }))
         };
-        let doors = IngressObjects {
+        let objects = IngressObjects {
             gateways: vec![gateway("front", "keelson"), gateway("theirs", "other")],
             sets: vec![
                 set("more", "front", "True"),
@@ -406,7 +406,7 @@ mod tests {
             ..sample_objects()
         };
         let one = |name: &str, has_http| (format!("shop/{name}"), vec![format!("{name}.test")], has_http);
-        assert_eq!(summarize(&doors), [one("more", true), one("one", false)]);
+        assert_eq!(summarize(&objects), [one("more", true), one("one", false)]);
     }
 
     #[test]

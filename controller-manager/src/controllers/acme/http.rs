@@ -66,8 +66,8 @@ impl AcmeHttpClient {
         // CAs reject requests without a user agent.
         let request = Request::get(url).header(header::USER_AGENT, "keelson");
         let request = request.body(BodyWrapper::default());
-        let answer = self.send(request.map_err(|error| format!("{url}: {error}"))?).await;
-        answer.map_err(|error| format!("GET {url}: {}", error_chain(&error)))
+        let response = self.send(request.map_err(|error| format!("{url}: {error}"))?).await;
+        response.map_err(|error| format!("GET {url}: {}", error_chain(&error)))
     }
 
     /// Creates or removes a TXT record.
@@ -78,10 +78,10 @@ impl AcmeHttpClient {
         &self,
         dns: &DnsProvider,
         credentials: Option<&(String, String)>,
-        doing: &str,
+        endpoint: &str,
         (name, value): (&str, &str),
     ) -> Result<(), String> {
-        let url = format!("{}/{doing}", dns.url);
+        let url = format!("{}/{endpoint}", dns.url);
         let body = serde_json::json!({"fqdn": name, "value": value}).to_string();
         let mut request = Request::post(&url).header(header::CONTENT_TYPE, "application/json");
         if let Some((name, password)) = credentials {
@@ -89,9 +89,9 @@ impl AcmeHttpClient {
             request = request.header(header::AUTHORIZATION, format!("Basic {text}"));
         }
         let request = request.body(BodyWrapper::from(body.into_bytes()));
-        let answer = self.send(request.map_err(|error| error.to_string())?).await;
-        let answer = answer.map_err(|error| format!("POST {url}: {}", error_chain(&error)))?;
-        match answer.status() {
+        let response = self.send(request.map_err(|error| error.to_string())?).await;
+        let response = response.map_err(|error| format!("POST {url}: {}", error_chain(&error)))?;
+        match response.status() {
             StatusCode::OK | StatusCode::CREATED | StatusCode::ACCEPTED | StatusCode::NO_CONTENT => Ok(()),
             status => Err(format!("POST {url}: {status}")),
         }
@@ -105,11 +105,11 @@ impl HttpClient for AcmeHttpClient {
     ) -> Pin<Box<dyn Future<Output = Result<BytesResponse, Error>> + Send>> {
         let client = self.clone();
         Box::pin(async move {
-            let answer = client.send(request).await?;
-            if let Some(error) = throttling_error(&answer) {
+            let response = client.send(request).await?;
+            if let Some(error) = throttling_error(&response) {
                 return Err(Error::Other(error.into()));
             }
-            Ok(BytesResponse::from(answer.map(Full::new)))
+            Ok(BytesResponse::from(response.map(Full::new)))
         })
     }
 }

@@ -191,7 +191,7 @@ impl AcmeController {
         let secrets = self.client.api::<Secret>();
         let secret = match secrets.get(&key.namespace, &key.name).await {
             Err(error) if error.is_not_found() => None,
-            answer => Some(answer.map_err(Error::client(format!("get Secret {key}")))?),
+            response => Some(response.map_err(Error::client(format!("get Secret {key}")))?),
         };
         let request = CertificateRequest {
             key: &key,
@@ -399,7 +399,7 @@ impl AcmeController {
         replaces: Option<&CertificateId>,
         tries: &OrderAttempts,
     ) -> Result<FinalizedOrder, OrderError> {
-        let way = ChallengeMethod::for_attempt(settings, wanted.has_http, tries.count);
+        let method = ChallengeMethod::for_attempt(settings, wanted.has_http, tries.count);
         let mut rejected = None;
         let (opened, (order, proofs)) = loop {
             let opened = self.session(settings, rejected.as_deref()).await?;
@@ -408,7 +408,7 @@ impl AcmeController {
                 &wanted.granted,
                 settings.profile.as_deref(),
                 replaces,
-                &way,
+                &method,
             )
             .await
             {
@@ -416,12 +416,12 @@ impl AcmeController {
                 started => break (opened, started?),
             }
         };
-        let shown = self.set_challenges(&opened, &way, &proofs, true).await;
+        let shown = self.set_challenges(&opened, &method, &proofs, true).await;
         let outcome = match shown {
-            Ok(()) => order::finalize_order(order, &way).await,
+            Ok(()) => order::finalize_order(order, &method).await,
             Err(error) => Err(error.into()),
         };
-        if let Err(error) = self.set_challenges(&opened, &way, &proofs, false).await {
+        if let Err(error) = self.set_challenges(&opened, &method, &proofs, false).await {
             tracing::debug!(%error, "cannot clean up ACME challenges");
         }
         outcome
@@ -434,14 +434,14 @@ impl AcmeController {
         settings: &AcmeSettings,
         rejected: Option<&AcmeSession>,
     ) -> Result<Arc<AcmeSession>, OrderError> {
-        let said = |doing: &str| {
-            let doing = doing.to_owned();
-            move |error: client::Error| format!("{doing}: {error}")
+        let client_error = |operation: &str| {
+            let operation = operation.to_owned();
+            move |error: client::Error| format!("{operation}: {error}")
         };
         let secrets = self.client.api::<Secret>();
         let credentials = match secrets.get(NAMESPACE, CREDENTIALS_SECRET).await {
             Err(error) if error.is_not_found() => AcmeCredentials::default(),
-            answer => AcmeCredentials::read(&answer.map_err(said("read the Secret acme-credentials"))?)
+            response => AcmeCredentials::read(&response.map_err(client_error("read the Secret acme-credentials"))?)
                 .map_err(|error| format!("the Secret {NAMESPACE}/{CREDENTIALS_SECRET}: {error}"))?,
         };
         let mut opened = self.account.lock().await;
@@ -460,7 +460,7 @@ impl AcmeController {
         let name = account_key(&settings.server);
         let accounts = match secrets.get(NAMESPACE, ACCOUNTS_SECRET).await {
             Err(error) if error.is_not_found() => None,
-            answer => Some(answer.map_err(said("read the Secret acme-accounts"))?),
+            response => Some(response.map_err(client_error("read the Secret acme-accounts"))?),
         };
         let kept = accounts.as_ref().and_then(|secret| secret.data.as_ref()?.get(&name));
         let kept: Option<StoredAccount> = match kept.filter(|_| !is_rejected) {
@@ -469,13 +469,13 @@ impl AcmeController {
                 format!("{name} in the Secret {NAMESPACE}/{ACCOUNTS_SECRET}: {error}; delete it for a new account")
             })?),
         };
-        let (account, news) = match order::open_account(&http, settings, &credentials, kept).await {
+        let (account, updated_secret) = match order::open_account(&http, settings, &credentials, kept).await {
             Err(error) if error.is_unknown_account() => {
                 order::open_account(&http, settings, &credentials, None).await?
             }
             outcome => outcome?,
         };
-        if let Some(kept) = news {
+        if let Some(kept) = updated_secret {
             let text = serde_json::to_vec(&kept).map_err(|error| error.to_string())?;
             let mut secret = accounts.clone().unwrap_or_else(|| Secret {
                 metadata: meta(NAMESPACE, ACCOUNTS_SECRET),
@@ -486,7 +486,7 @@ impl AcmeController {
                 None => secrets.create(&secret).await,
                 Some(_) => secrets.update(&secret).await,
             };
-            written.map_err(said("store the account in the Secret acme-accounts"))?;
+            written.map_err(client_error("store the account in the Secret acme-accounts"))?;
         }
         let new = Arc::new(AcmeSession {
             settings: settings.clone(),
@@ -502,25 +502,25 @@ impl AcmeController {
     async fn set_challenges(
         &self,
         opened: &AcmeSession,
-        way: &ChallengeMethod,
+        method: &ChallengeMethod,
         proofs: &[ChallengeResponse],
         is_shown: bool,
     ) -> Result<(), String> {
-        if let ChallengeMethod::Dns(dns) = way {
+        if let ChallengeMethod::Dns(dns) = method {
             for proof in proofs {
                 let name = format!("_acme-challenge.{}.", proof.host);
-                let doing = if is_shown { "present" } else { "cleanup" };
+                let endpoint = if is_shown { "present" } else { "cleanup" };
                 let credentials = opened.credentials.dns.as_ref();
                 opened
                     .http
-                    .update_txt_record(dns, credentials, doing, (&name, &proof.record))
+                    .update_txt_record(dns, credentials, endpoint, (&name, &proof.record))
                     .await?;
             }
         } else if !proofs.is_empty() {
             let data: BTreeMap<String, Option<&str>> = proofs
                 .iter()
                 .map(|proof| {
-                    let key = match way {
+                    let key = match method {
                         ChallengeMethod::Tls => format!("{HOST_KEY_PREFIX}{}", proof.host),
                         _ => proof.token.clone(),
                     };
@@ -533,7 +533,7 @@ impl AcmeController {
             written.map_err(|error| error.to_string())?;
         }
         if is_shown && !proofs.is_empty() {
-            let wait = match way {
+            let wait = match method {
                 ChallengeMethod::Dns(dns) => dns.wait,
                 _ => CHALLENGE_PROPAGATION_DELAY,
             };
@@ -652,22 +652,22 @@ impl AcmeController {
     /// Patches one of the controller's ConfigMaps, creating it if missing.
     async fn patch_config_map(&self, name: &str, patch: &serde_json::Value) -> Result<(), Error> {
         let maps = self.client.api::<ConfigMap>();
-        let doing = || format!("write the ConfigMap {name}");
+        let operation = || format!("write the ConfigMap {name}");
         let patch = Patch::Merge(patch.clone());
         match maps.patch(NAMESPACE, name, "", &patch).await {
             Err(error) if error.is_not_found() => {}
-            answer => return answer.map(drop).map_err(Error::client(doing())),
+            response => return response.map(drop).map_err(Error::client(operation())),
         }
         let new = ConfigMap {
             metadata: meta(NAMESPACE, name),
             ..ConfigMap::default()
         };
         match maps.create(&new).await {
-            Err(error) if !error.is_already_exists() => return Err(Error::client(doing())(error)),
+            Err(error) if !error.is_already_exists() => return Err(Error::client(operation())(error)),
             _ => {}
         }
         let written = maps.patch(NAMESPACE, name, "", &patch).await;
-        written.map(drop).map_err(Error::client(doing()))
+        written.map(drop).map_err(Error::client(operation()))
     }
 }
 

@@ -119,8 +119,8 @@ pub(crate) async fn open_account(
         terms_of_service_agreed: true,
         only_return_existing: false,
     };
-    let made = builder().create(&new, settings.server.clone(), customer.as_ref()).await;
-    let (account, credentials) = made?;
+    let created = builder().create(&new, settings.server.clone(), customer.as_ref()).await;
+    let (account, credentials) = created?;
     Ok((
         account,
         Some(StoredAccount {
@@ -141,16 +141,16 @@ pub(crate) async fn fetch_renewal_info(
     now: Timestamp,
 ) -> Result<RenewalInfoResponse, String> {
     let read = |body: &[u8]| serde_json::from_slice::<serde_json::Value>(body).unwrap_or_default();
-    let mut answer = http.get(server).await?;
+    let mut response = http.get(server).await?;
     // A rejected directory request may carry `Retry-After` too.
-    if let Some(url) = read(answer.body())["renewalInfo"].as_str() {
+    if let Some(url) = read(response.body())["renewalInfo"].as_str() {
         let url = format!("{}/{}", url.trim_end_matches('/'), identifier(about));
-        answer = http.get(&url).await?;
+        response = http.get(&url).await?;
     }
-    let window = serde_json::from_value(read(answer.body())["suggestedWindow"].clone());
+    let window = serde_json::from_value(read(response.body())["suggestedWindow"].clone());
     Ok(RenewalInfoResponse {
-        window: window.ok().filter(|_| answer.status().is_success()),
-        pause: retry_after(&answer, now),
+        window: window.ok().filter(|_| response.status().is_success()),
+        pause: retry_after(&response, now),
     })
 }
 
@@ -193,12 +193,12 @@ pub(crate) async fn start_order(
     hosts: &[CertifiableHost],
     profile: Option<&str>,
     replaces: Option<&CertificateId>,
-    way: &ChallengeMethod,
+    method: &ChallengeMethod,
 ) -> Result<(Order, Vec<ChallengeResponse>), OrderError> {
     let hosts: &BTreeSet<String> = &hosts.iter().map(|host| host.as_str().to_owned()).collect();
     if let Some(host) = hosts
         .iter()
-        .find(|host| host.starts_with("*.") && !matches!(way, ChallengeMethod::Dns(_)))
+        .find(|host| host.starts_with("*.") && !matches!(method, ChallengeMethod::Dns(_)))
     {
         return Err(format!("{host}: wildcard certificates need dns-url in the ConfigMap kube-system/acme").into());
     }
@@ -218,15 +218,15 @@ pub(crate) async fn start_order(
                 return Err(format!("{host}: the authorization is {status:?} before validation").into());
             }
         }
-        let kind = way.challenge();
+        let kind = method.challenge();
         let missing = format!("{host}: the CA does not offer {kind:?}");
         let challenge = authorization.challenge(kind).ok_or(missing)?;
-        let answer = challenge.key_authorization();
+        let key_authorization = challenge.key_authorization();
         proofs.push(ChallengeResponse {
             host,
             token: challenge.token.clone(),
-            answer: answer.as_str().to_owned(),
-            record: answer.dns_value(),
+            answer: key_authorization.as_str().to_owned(),
+            record: key_authorization.dns_value(),
         });
     }
     Ok((order, proofs))
@@ -236,12 +236,12 @@ pub(crate) async fn start_order(
 ///
 /// # Errors
 /// The CA's error for each host.
-pub(crate) async fn finalize_order(mut order: Order, way: &ChallengeMethod) -> Result<FinalizedOrder, OrderError> {
+pub(crate) async fn finalize_order(mut order: Order, method: &ChallengeMethod) -> Result<FinalizedOrder, OrderError> {
     let mut all = order.authorizations();
     while let Some(authorization) = all.next().await {
         let mut authorization = authorization?;
         if authorization.status == AuthorizationStatus::Pending
-            && let Some(mut challenge) = authorization.challenge(way.challenge())
+            && let Some(mut challenge) = authorization.challenge(method.challenge())
         {
             challenge.set_ready().await?;
         }
@@ -334,7 +334,7 @@ mod tests {
                 reader.read_exact(&mut body).unwrap();
                 let window =
                     json!({"suggestedWindow": {"start": "2026-03-01T00:00:00Z", "end": "2026-03-03T01:00:00+01:00"}});
-                let (status, more, answer) = match head[0].split(' ').nth(1).unwrap() {
+                let (status, more, response_body) = match head[0].split(' ').nth(1).unwrap() {
                     "/directory" => {
                         let [nonce, account, order, renewal] =
                             ["nonce", "account", "order", "renewal"].map(|path| format!("{own}/{path}"));
@@ -382,7 +382,7 @@ mod tests {
                     "HTTP/1.1 {status} So\r\nconnection: close\r\nreplay-nonce: a\r\nlocation: {own}/a\r\n{more}\r\n"
                 );
                 // A client that read only the headers may have disconnected.
-                let _ = stream.write_all(format!("{head}{answer}").as_bytes());
+                let _ = stream.write_all(format!("{head}{response_body}").as_bytes());
             }
         });
         (settings, orders)
@@ -410,9 +410,9 @@ mod tests {
         ] {
             let (settings, _orders) = mock_ca(knows);
             let http = AcmeHttpClient::new(&settings, ProxyConnector::default()).unwrap();
-            let heard = fetch_renewal_info(&http, &settings.server, &id(serial), Timestamp::UNIX_EPOCH).await;
+            let response = fetch_renewal_info(&http, &settings.server, &id(serial), Timestamp::UNIX_EPOCH).await;
             let pause = hours.map(SignedDuration::from_hours);
-            assert_eq!(heard, Ok(RenewalInfoResponse { window, pause }), "{serial}");
+            assert_eq!(response, Ok(RenewalInfoResponse { window, pause }), "{serial}");
         }
     }
 
@@ -437,7 +437,7 @@ mod tests {
             let (account, _) = open_account(&http, &settings, &AcmeCredentials::default(), None)
                 .await
                 .unwrap();
-            let begun = start_order(
+            let result = start_order(
                 &account,
                 &[owners.grant_certificate("shop", "a.test").unwrap()],
                 Some("shortlived"),
@@ -445,8 +445,8 @@ mod tests {
                 &ChallengeMethod::Http,
             )
             .await;
-            assert_eq!(begun.is_ok(), is_placed, "{serial}: {:?}", begun.err());
-            let retry_after = begun.err().and_then(|error| error.retry_after);
+            assert_eq!(result.is_ok(), is_placed, "{serial}: {:?}", result.err());
+            let retry_after = result.err().and_then(|error| error.retry_after);
             assert_eq!(retry_after, (!is_placed).then_some(SignedDuration::from_hours(2)));
             assert_eq!(orders.try_iter().collect::<Value>(), expected);
         }

@@ -143,12 +143,12 @@ impl RenewalInfo {
     pub(crate) fn updated(
         before: Option<&Self>,
         about: CertificateId,
-        heard: RenewalInfoResponse,
+        response: RenewalInfoResponse,
         now: Timestamp,
     ) -> Self {
         let before = before.filter(|before| before.about == about);
-        let window = heard.window.filter(|window| window.start < window.end);
-        let pause = heard
+        let window = response.window.filter(|window| window.start < window.end);
+        let pause = response
             .pause
             .unwrap_or(RENEWAL_INFO_INTERVAL)
             .clamp(RENEWAL_INFO_INTERVAL_BOUNDS.0, RENEWAL_INFO_INTERVAL_BOUNDS.1);
@@ -227,13 +227,13 @@ impl CertificateSummary {
     /// When to renew: within the CA's window, or else with about a third of the lifetime left. Jittered by the Secret's
     /// name, so that certificates issued together spread out.
     fn renewal_time(&self, secret: &ObjectKey, window: Option<RenewalWindow>) -> Timestamp {
-        let life = self.from.duration_until(self.until);
+        let lifetime = self.from.duration_until(self.until);
         let spread = i32::from(Sha256::digest(secret.to_string())[0]);
         let early = match window {
-            None => life / 3 + life / 30 * spread / 255,
+            None => lifetime / 3 + lifetime / 30 * spread / 255,
             // Regardless of the window, leave time for failed attempts.
             Some(RenewalWindow { start, end }) => {
-                (end.duration_until(self.until) + start.duration_until(end) * spread / 255).max(life / 10)
+                (end.duration_until(self.until) + start.duration_until(end) * spread / 255).max(lifetime / 10)
             }
         };
         self.until.checked_sub(early).unwrap_or(self.from)
@@ -319,9 +319,9 @@ mod tests {
         params.serial_number = number.map(Into::into);
         params.not_before = rcgen::date_time_ymd(2026, 1, 1);
         params.not_after = rcgen::date_time_ymd(2026, 4, 1);
-        let made = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+        let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
         let mut secret: Secret = serde_json::from_value(json!({"metadata": {"name": "tls"}})).unwrap();
-        secret.data = Some([("tls.crt".to_owned(), api::ByteString(made.pem().into_bytes()))].into());
+        secret.data = Some([("tls.crt".to_owned(), api::ByteString(certificate.pem().into_bytes()))].into());
         secret.metadata.annotations =
             server.map(|server| [(ACME_SERVER_ANNOTATION.to_owned(), server.to_owned())].into());
         secret
@@ -373,7 +373,7 @@ mod tests {
 
     /// Simulates from a certificate's first day and returns the times of renewal information requests and of orders.
     /// Each order yields another certificate with the same validity.
-    fn simulate(until: &str, says: impl Fn(Timestamp) -> RenewalInfoResponse) -> (Vec<Timestamp>, Vec<Timestamp>) {
+    fn simulate(until: &str, ca_advice: impl Fn(Timestamp) -> RenewalInfoResponse) -> (Vec<Timestamp>, Vec<Timestamp>) {
         let key = ObjectKey::new("shop", "tls");
         let hosts = wanted(&["a.test"]);
         let mut now = at("2026-01-01T00:00:00Z");
@@ -393,7 +393,7 @@ mod tests {
             ) {
                 CertificateAction::Ask(id) => {
                     questions.push(now);
-                    advice = Some(RenewalInfo::updated(advice.as_ref(), id, says(now), now));
+                    advice = Some(RenewalInfo::updated(advice.as_ref(), id, ca_advice(now), now));
                 }
                 CertificateAction::Order(_) => {
                     orders.push(now);
@@ -410,19 +410,19 @@ mod tests {
     #[test]
     fn certificate_is_renewed_in_suggested_window() {
         let nothing = RenewalInfoResponse::default();
-        let usual = window("03-10", "03-12");
+        let initial = window("03-10", "03-12");
         // The window in January, the window afterwards, and the expected range for the order.
         for (first, then, days) in [
             (nothing, nothing, ["02-27", "03-02"]),
-            (usual, usual, ["03-10", "03-12"]),
-            (usual, window("02-10", "02-11"), ["02-10", "02-11"]),
-            (usual, window("01-01", "01-02"), ["02-01", "02-01"]),
-            (usual, nothing, ["03-10", "03-12"]),
+            (initial, initial, ["03-10", "03-12"]),
+            (initial, window("02-10", "02-11"), ["02-10", "02-11"]),
+            (initial, window("01-01", "01-02"), ["02-01", "02-01"]),
+            (initial, nothing, ["03-10", "03-12"]),
             (nothing, window("02-11", "02-10"), ["02-27", "03-02"]),
-            (usual, window("05-01", "05-02"), ["03-23", "03-23"]),
+            (initial, window("05-01", "05-02"), ["03-23", "03-23"]),
         ] {
-            let says = |now| if now < at("2026-02-01T00:00:00Z") { first } else { then };
-            let (_, orders) = simulate("2026-04-01T00:00:00Z", says);
+            let ca_advice = |now| if now < at("2026-02-01T00:00:00Z") { first } else { then };
+            let (_, orders) = simulate("2026-04-01T00:00:00Z", ca_advice);
             let [start, end] = days.map(|day| at(&format!("2026-{day}T00:00:00Z")));
             assert!((start..=end).contains(&orders[0]), "{then:?}: {}", orders[0]);
         }
@@ -437,11 +437,11 @@ mod tests {
             (Some(-5), 2880),
             (Some(i64::MAX), 2),
         ] {
-            let heard = RenewalInfoResponse {
+            let response = RenewalInfoResponse {
                 pause: seconds.map(SignedDuration::from_secs),
                 ..RenewalInfoResponse::default()
             };
-            let (questions, orders) = simulate("2026-01-03T00:00:00Z", |_| heard);
+            let (questions, orders) = simulate("2026-01-03T00:00:00Z", |_| response);
             assert_eq!((questions.len(), orders.len()), (expected, 0), "{seconds:?}");
         }
         // A CA that wants every certificate renewed immediately gets the failure backoff.

@@ -52,32 +52,32 @@ impl AcmeSettings {
     /// # Errors
     /// One line that names the key and the expected value.
     pub(crate) fn read(map: &ConfigMap) -> Result<Self, String> {
-        let mut given: BTreeMap<&str, &str> = map
+        let mut entries: BTreeMap<&str, &str> = map
             .data
             .iter()
             .flatten()
             .map(|(key, value)| (key.as_str(), value.trim()))
             .filter(|(_, value)| !value.is_empty())
             .collect();
-        let server = given.remove("server").unwrap_or(WELL_KNOWN_SERVERS[0].0);
-        let known = WELL_KNOWN_SERVERS
+        let server = entries.remove("server").unwrap_or(WELL_KNOWN_SERVERS[0].0);
+        let well_known = WELL_KNOWN_SERVERS
             .iter()
             .find(|(name, _)| name.eq_ignore_ascii_case(server));
-        let server = known.map_or(server, |(_, url)| url);
+        let server = well_known.map_or(server, |(_, url)| url);
         validate_url("server", server, &["https"])?;
-        let email = given.remove("email").map(|email| email.trim_start_matches("mailto:"));
+        let email = entries.remove("email").map(|email| email.trim_start_matches("mailto:"));
         if let Some(email) = email.filter(|email| !email.contains('@') || email.contains([' ', ','])) {
             return Err(format!(
                 "email: invalid address {email:?}; expected one such as ops@example.com"
             ));
         }
-        let wait = match given.remove("dns-wait") {
+        let wait = match entries.remove("dns-wait") {
             None => DEFAULT_DNS_WAIT,
             Some(text) => {
                 times::duration::parse(text).ok_or_else(|| format!("dns-wait: {}", times::duration::expected(text)))?
             }
         };
-        let dns = match given.remove("dns-url") {
+        let dns = match entries.remove("dns-url") {
             None => None,
             Some(text) => {
                 validate_url("dns-url", text, &["https", "http"])?;
@@ -87,12 +87,12 @@ impl AcmeSettings {
                 })
             }
         };
-        let authorities = given.remove("ca.crt").unwrap_or_default().to_owned();
+        let authorities = entries.remove("ca.crt").unwrap_or_default().to_owned();
         if !authorities.is_empty() {
             daemon::pem::certificates(authorities.as_bytes()).map_err(|error| format!("ca.crt: {error}"))?;
         }
-        let profile = given.remove("profile").map(str::to_owned);
-        if let Some(key) = given.keys().next() {
+        let profile = entries.remove("profile").map(str::to_owned);
+        if let Some(key) = entries.keys().next() {
             return Err(format!(
                 "{key}: unknown setting; expected server, email, profile, ca.crt, dns-url or dns-wait"
             ));
@@ -177,9 +177,9 @@ mod tests {
 
     #[test]
     fn empty_config_map_yields_defaults() {
-        let usual = settings(json!({})).unwrap();
-        assert_eq!(usual.server, "https://acme-v02.api.letsencrypt.org/directory");
-        assert_eq!((usual.email, usual.dns), (None, None));
+        let defaults = settings(json!({})).unwrap();
+        assert_eq!(defaults.server, "https://acme-v02.api.letsencrypt.org/directory");
+        assert_eq!((defaults.email, defaults.dns), (None, None));
         let staging = settings(json!({"server": "LetsEncrypt-Staging\n", "email": " mailto:ops@example.com"})).unwrap();
         assert_eq!(staging.server, "https://acme-staging-v02.api.letsencrypt.org/directory");
         assert_eq!(staging.email.as_deref(), Some("ops@example.com"));

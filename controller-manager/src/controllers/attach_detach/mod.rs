@@ -149,14 +149,14 @@ impl AttachDetachController {
         };
         let plan = {
             let mut unused = self.unused.lock();
-            let mut begun = self.begun.lock();
+            let mut pending = self.begun.lock();
             let is_wanted = |it: &VolumeAttachment| volume_of(it).is_some_and(|volume| wanted.contains_key(volume));
             for attachment in attachments.iter().filter(|it| is_wanted(it)) {
                 unused.remove(attachment.name());
             }
             let plan = plan::plan(
                 &seen,
-                |volume| self.other_nodes(volume, name, &mut begun),
+                |volume| self.other_nodes(volume, name, &mut pending),
                 |attachment| {
                     unused
                         .entry(attachment.to_owned())
@@ -165,7 +165,7 @@ impl AttachDetachController {
                 },
             );
             for (volume, attachment) in plan.attach.iter().filter_map(|it| Some((volume_of(it)?, it.name()))) {
-                begun.insert(volume, name, attachment);
+                pending.insert(volume, name, attachment);
             }
             plan
         };
@@ -173,7 +173,7 @@ impl AttachDetachController {
         for attachment in &plan.attach {
             let volume = volume_of(attachment).unwrap_or_default();
             match self.client.api::<VolumeAttachment>().create(attachment).await {
-                Ok(made) => self.begun.lock().resolve(volume, made.resource_version().parse().ok()),
+                Ok(created) => self.begun.lock().resolve(volume, created.resource_version().parse().ok()),
                 Err(error) if error.is_already_exists() => self.resolve_pending(volume, attachment.name()).await?,
                 Err(error) => {
                     // After a transport error or timeout it may have been created; the next pass checks.
@@ -233,7 +233,7 @@ impl AttachDetachController {
     /// Determines whether a pending attachment was created.
     async fn resolve_pending(&self, volume: &str, attachment: &str) -> Result<(), Error> {
         let revision = match self.client.api::<VolumeAttachment>().get("", attachment).await {
-            Ok(made) => made.resource_version().parse().ok(),
+            Ok(created) => created.resource_version().parse().ok(),
             Err(error) if error.is_not_found() => None,
             Err(error) => return Err(Error::client(format!("read VolumeAttachment {attachment}"))(error)),
         };
@@ -242,13 +242,13 @@ impl AttachDetachController {
     }
 
     /// The other nodes that have a volume attached or pending.
-    fn other_nodes(&self, volume: &str, node: &str, begun: &mut PendingAttachments) -> Vec<String> {
+    fn other_nodes(&self, volume: &str, node: &str, pending: &mut PendingAttachments) -> Vec<String> {
         // Read first, so that the attachments are at least this recent.
         let cached = self.attachments.revision();
         let attachments = self.attachments.by_index(VOLUME_INDEX, volume);
         let nodes = attachments.iter().map(|attachment| attachment.spec.node_name.clone());
-        let begun = begun.node(volume, cached).map(str::to_owned);
-        nodes.chain(begun).filter(|other| other != node).collect()
+        let pending = pending.node(volume, cached).map(str::to_owned);
+        nodes.chain(pending).filter(|other| other != node).collect()
     }
 
     /// Records attach failures as events on the pods.
@@ -288,9 +288,9 @@ impl AttachDetachController {
         attachments: &[Arc<VolumeAttachment>],
     ) -> Result<Action, Error> {
         let attached = plan::attached_volumes(attachments, &self.known);
-        let told = |status: &NodeStatus| status.volumes_attached.clone().unwrap_or_default();
+        let attached_volumes = |status: &NodeStatus| status.volumes_attached.clone().unwrap_or_default();
         if let Some(node) = node
-            && node.status.as_ref().map(told).unwrap_or_default() != attached
+            && node.status.as_ref().map(attached_volumes).unwrap_or_default() != attached
         {
             let patch = Patch::Merge(json!({"status": {"volumesAttached": attached}}));
             let patched = self.client.api::<Node>().patch("", node.name(), "status", &patch).await;

@@ -57,18 +57,18 @@ mod tests {
 
     #[test]
     fn volume_is_reserved_until_cache_shows_attachment() {
-        let mut begun = PendingAttachments::default();
-        assert_eq!(begun.node("pv", 9), None);
-        begun.insert("pv", "one", "csi-1");
-        assert_eq!(begun.node("pv", 9), Some("one"));
-        assert_eq!(begun.unresolved("one"), [("pv".to_owned(), "csi-1".to_owned())]);
-        assert!(begun.unresolved("two").is_empty());
-        begun.resolve("pv", Some(12));
-        assert!(begun.unresolved("one").is_empty());
-        assert_eq!(begun.node("pv", 11), Some("one"));
-        assert_eq!(begun.node("pv", 12), None, "from here on the cache tells");
-        begun.insert("pv", "two", "csi-2");
-        begun.resolve("pv", None);
-        assert_eq!(begun.node("pv", 0), None, "nothing was made");
+        let mut pending = PendingAttachments::default();
+        assert_eq!(pending.node("pv", 9), None);
+        pending.insert("pv", "one", "csi-1");
+        assert_eq!(pending.node("pv", 9), Some("one"));
+        assert_eq!(pending.unresolved("one"), [("pv".to_owned(), "csi-1".to_owned())]);
+        assert!(pending.unresolved("two").is_empty());
+        pending.resolve("pv", Some(12));
+        assert!(pending.unresolved("one").is_empty());
+        assert_eq!(pending.node("pv", 11), Some("one"));
+        assert_eq!(pending.node("pv", 12), None, "from here on the cache tells");
+        pending.insert("pv", "two", "csi-2");
+        pending.resolve("pv", None);
+        assert_eq!(pending.node("pv", 0), None, "nothing was made");
     }
 }

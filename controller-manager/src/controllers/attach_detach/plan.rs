@@ -336,9 +336,9 @@ mod tests {
                 attachments: &[],
             };
             let plan = plan(&seen, |_| others.clone(), |_| Duration::ZERO);
-            let made: Vec<_> = plan.attach.iter().map(|it| it.name().to_owned()).collect();
+            let attachment: Vec<_> = plan.attach.iter().map(|it| it.name().to_owned()).collect();
             let name = attachment::name("handle-of-pv-a", DRIVER, "n");
-            assert_eq!(made, if attaches { vec![name] } else { vec![] }, "{mode}");
+            assert_eq!(attachment, if attaches { vec![name] } else { vec![] }, "{mode}");
             assert_eq!(plan.taken.is_empty(), attaches);
         }
     }
@@ -355,9 +355,9 @@ mod tests {
             wanted: &wanted,
             attachments: &[],
         };
-        let made = plan(&seen, |_| vec![], |_| Duration::ZERO).attach.remove(0);
-        let name = made.name().to_owned();
-        let attachments = [Arc::new(made)];
+        let attachment = plan(&seen, |_| vec![], |_| Duration::ZERO).attach.remove(0);
+        let name = attachment.name().to_owned();
+        let attachments = [Arc::new(attachment)];
         assert_eq!(
             attached_volumes(&attachments, &store),
             vec![],

@@ -116,8 +116,8 @@ async fn approve(
         if !is_authorized(client, &request, permission).await? {
             continue;
         }
-        if let Some(whose) = names::find_foreign_name(&wanted, &ReservedAddresses::from_caches(caches)) {
-            tracing::warn!(request = key.name, "not auto-approved: {whose}");
+        if let Some(foreign_name) = names::find_foreign_name(&wanted, &ReservedAddresses::from_caches(caches)) {
+            tracing::warn!(request = key.name, "not auto-approved: {foreign_name}");
             return Ok(Action::Done);
         }
         if let ("nodeclient", Some(node)) = (*permission, wanted.node()) {
@@ -146,13 +146,13 @@ async fn approve(
             Timestamp::now(),
         );
         let api = client.api::<CertificateSigningRequest>();
-        let doing = format!("approve CertificateSigningRequest {key}");
+        let operation = format!("approve CertificateSigningRequest {key}");
         if let ("nodeclient", Some(node)) = (*permission, wanted.node()) {
             unblock_node(client, node).await?;
         }
         api.update_subresource(&written, "approval")
             .await
-            .map_err(Error::client(doing))?;
+            .map_err(Error::client(operation))?;
         return Ok(Action::Done);
     }
     Ok(Action::Done)
@@ -208,9 +208,9 @@ async fn is_authorized(client: &Client, request: &CertificateSigningRequest, per
         version: Some("*".into()),
         ..Default::default()
     });
-    let answer = client.api::<SubjectAccessReview>().create(&review).await;
-    let answer = answer.map_err(Error::client("review access"))?;
-    Ok(answer.status.is_some_and(|status| status.allowed))
+    let response = client.api::<SubjectAccessReview>().create(&review).await;
+    let response = response.map_err(Error::client("review access"))?;
+    Ok(response.status.is_some_and(|status| status.allowed))
 }
 
 /// The request with its certificate or a `Failed` condition; `None` if there is nothing to do.
@@ -231,13 +231,13 @@ pub(crate) fn sign(
         return None;
     }
     let mut written = request.clone();
-    let made = ParsedCsr::parse(&request.spec.request.0)
+    let issued = ParsedCsr::parse(&request.spec.request.0)
         .map_err(|error| format!("unable to parse csr {:?}: {error}", request.name()))
         .and_then(|wanted| match rules::rejection_reason(request, &wanted) {
             Some(why) => Err(why),
             None => issue(request, &wanted, signing, now).map_err(|error| error.to_string()),
         });
-    match made {
+    match issued {
         Ok(pem) => written.status.get_or_insert_default().certificate = Some(ByteString(pem.into_bytes())),
         Err(why) => add_condition(&mut written, "Failed", "SignerValidationFailure", why, now),
     }
@@ -250,17 +250,17 @@ fn issue(
     signing: &SigningConfig,
     now: Timestamp,
 ) -> Result<String, issue::Error> {
-    let asked = request
+    let requested = request
         .spec
         .expiration_seconds
         .and_then(|seconds| u64::try_from(seconds).ok());
     let least = Duration::from_secs(600);
-    let life = asked.map_or(signing.duration, |seconds| {
+    let lifetime = requested.map_or(signing.duration, |seconds| {
         Duration::from_secs(seconds).clamp(least, signing.duration.max(least))
     });
-    let life = SignedDuration::try_from(life).unwrap_or(SignedDuration::MAX);
+    let lifetime = SignedDuration::try_from(lifetime).unwrap_or(SignedDuration::MAX);
     // A short lifetime counts from now, because clients schedule renewal by what they requested.
-    let end = if life < SHORT_LIFETIME { life } else { life - BACKDATE };
+    let end = if lifetime < SHORT_LIFETIME { lifetime } else { lifetime - BACKDATE };
     signing.authority.sign(&CertificateTemplate {
         subject: &wanted.subject,
         public_key: &wanted.public_key,
@@ -300,9 +300,9 @@ async fn sign_one(
         .get(&key)
         .and_then(|request| sign(&request, signing, Timestamp::now()))
     {
-        let doing = format!("sign CertificateSigningRequest {key}");
+        let operation = format!("sign CertificateSigningRequest {key}");
         let api = client.api::<CertificateSigningRequest>();
-        api.update_status(&written).await.map_err(Error::client(doing))?;
+        api.update_status(&written).await.map_err(Error::client(operation))?;
     }
     Ok(Action::Done)
 }
@@ -404,14 +404,14 @@ mod tests {
     #[test]
     fn approved_request_is_signed_by_ca() {
         let (signing, ca) = test_ca();
-        let mut asked = request(
+        let mut csr = request(
             rules::CLIENT_SIGNER,
             &["digital signature", "key encipherment", "client auth"],
         );
-        asked.spec.expiration_seconds = Some(1200);
-        assert_eq!(sign(&asked, &signing, now()), None);
-        add_condition(&mut asked, "Approved", "r", "m".into(), now());
-        let signed = sign(&asked, &signing, now()).unwrap();
+        csr.spec.expiration_seconds = Some(1200);
+        assert_eq!(sign(&csr, &signing, now()), None);
+        add_condition(&mut csr, "Approved", "r", "m".into(), now());
+        let signed = sign(&csr, &signing, now()).unwrap();
         let der = issue::read_pem(&certificate(&signed).unwrap().0, "CERTIFICATE").unwrap();
         let (_, leaf) = X509Certificate::from_der(&der).unwrap();
         let ca = issue::read_pem(ca.as_bytes(), "CERTIFICATE").unwrap();
@@ -419,8 +419,8 @@ mod tests {
         leaf.verify_signature(Some(ca.public_key())).unwrap();
         assert_eq!(leaf.subject().to_string(), "CN=jane, O=team");
         assert_eq!(leaf.issuer(), ca.subject());
-        let life = leaf.validity().not_after.timestamp() - now().as_second();
-        assert_eq!(life, 1200);
+        let lifetime = leaf.validity().not_after.timestamp() - now().as_second();
+        assert_eq!(lifetime, 1200);
         let usage = leaf.key_usage().unwrap().unwrap().value;
         assert!(usage.digital_signature() && usage.key_encipherment() && !usage.key_cert_sign());
         assert!(leaf.extended_key_usage().unwrap().unwrap().value.client_auth && !leaf.is_ca());
@@ -453,9 +453,9 @@ mod tests {
     #[test]
     fn invalid_request_is_marked_failed() {
         let (signing, _) = test_ca();
-        let mut asked = request(rules::CLIENT_SIGNER, &["server auth"]);
-        add_condition(&mut asked, "Approved", "r", "m".into(), now());
-        let failed = sign(&asked, &signing, now()).unwrap();
+        let mut csr = request(rules::CLIENT_SIGNER, &["server auth"]);
+        add_condition(&mut csr, "Approved", "r", "m".into(), now());
+        let failed = sign(&csr, &signing, now()).unwrap();
         let reason = condition(&failed, "Failed").unwrap().reason.clone();
         assert_eq!(reason.as_deref(), Some("SignerValidationFailure"));
         assert!(certificate(&failed).is_none());

@@ -113,9 +113,9 @@ pub(crate) fn find_foreign_name(wanted: &ParsedCsr, taken: &ReservedAddresses) -
                 .iter()
                 .any(|own| *own == name || Some(own) == wildcard.as_ref())
     };
-    let strange =
+    let is_foreign =
         |name: &&String| name.as_str() != "localhost" && (name.as_str() != node || is_service(name) || is_api(name));
-    if let Some(name) = wanted.names.dns.iter().find(strange) {
+    if let Some(name) = wanted.names.dns.iter().find(is_foreign) {
         return Some(format!("{name} may not belong to the node"));
     }
     let addresses = wanted.names.ips.iter().copied().chain(named_addresses);
@@ -144,7 +144,7 @@ mod tests {
                 api: None,
             },
         };
-        for (node, dns, ip, complaint) in [
+        for (node, dns, ip, expected_error) in [
             ("two", "two", "10.0.0.2", None),
             ("two", "localhost", "127.0.0.1", None),
             ("API.example", "API.example", "10.0.0.3", Some("may not belong")),
@@ -181,8 +181,8 @@ mod tests {
         ] {
             let wanted = ParsedCsr::serving(node, dns, ip.parse().unwrap());
             let found = find_foreign_name(&wanted, &taken);
-            assert_eq!(found.is_some(), complaint.is_some(), "{node} {dns} {ip}: {found:?}");
-            assert!(found.unwrap_or_default().contains(complaint.unwrap_or_default()));
+            assert_eq!(found.is_some(), expected_error.is_some(), "{node} {dns} {ip}: {found:?}");
+            assert!(found.unwrap_or_default().contains(expected_error.unwrap_or_default()));
         }
         assert_eq!(
             find_foreign_name(&ParsedCsr::default(), &taken),

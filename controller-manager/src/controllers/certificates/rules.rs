@@ -309,8 +309,8 @@ mod tests {
             };
             names.to_der().unwrap()
         };
-        let fine = with_extensions(&[(NAMES, names("n"))]).unwrap();
-        assert_eq!(fine.names.dns, ["n"]);
+        let valid = with_extensions(&[(NAMES, names("n"))]).unwrap();
+        assert_eq!(valid.names.dns, ["n"]);
         let twice = with_extensions(&[(NAMES, names("kubernetes.default.svc")), (NAMES, names("n"))]);
         assert!(
             twice
@@ -425,10 +425,10 @@ mod tests {
             (CLIENT_SIGNER, &client, &administrator, none, none),
             (CLIENT_SIGNER, &client, &node(), none, none),
         ] {
-            let mut asked = request(signer, usages);
-            assert_eq!(approval_permissions(&asked, wanted), itself, "{signer} {wanted:?}");
-            asked.spec.username = Some("system:bootstrap:abcdef".into());
-            assert_eq!(approval_permissions(&asked, wanted), others, "{signer} {wanted:?}");
+            let mut csr = request(signer, usages);
+            assert_eq!(approval_permissions(&csr, wanted), itself, "{signer} {wanted:?}");
+            csr.spec.username = Some("system:bootstrap:abcdef".into());
+            assert_eq!(approval_permissions(&csr, wanted), others, "{signer} {wanted:?}");
         }
     }
 }

@@ -34,18 +34,18 @@ const CACHE_LAG_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue("deployment");
     setup.informers.deployments.on_event(enqueue(&queue));
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     let deployments = setup.informers.deployments.lazy_cache();
     setup
         .informers
         .replica_sets
-        .on_event(move |event| wake_owners(event, &deployments, |key| waking.add(key)));
-    let waking = queue.clone();
+        .on_event(move |event| wake_owners(event, &deployments, |key| handler_queue.add(key)));
+    let handler_queue = queue.clone();
     let sets = setup.informers.replica_sets.lazy_cache();
     setup
         .informers
         .pods
-        .on_event(move |event| enqueue_on_pod_termination(event, &sets, &waking));
+        .on_event(move |event| enqueue_on_pod_termination(event, &sets, &handler_queue));
     let client = setup.client.clone();
     let events = setup.events("deployment-controller");
     let workers = setup.config.concurrent_deployment_syncs;
@@ -173,13 +173,13 @@ impl DeploymentController {
                     }
                 }
                 DeploymentChange::Update(set) => {
-                    let doing = format!("write ReplicaSet {}", set.key());
-                    let written = sets.update(&set).await.map_err(Error::client(doing))?;
+                    let operation = format!("write ReplicaSet {}", set.key());
+                    let written = sets.update(&set).await.map_err(Error::client(operation))?;
                     self.writes.created(deployment.key(), written.resource_version());
                 }
                 DeploymentChange::Scale { from, set } => {
-                    let doing = format!("scale ReplicaSet {}", set.key());
-                    let written = sets.update(&set).await.map_err(Error::client(doing))?;
+                    let operation = format!("scale ReplicaSet {}", set.key());
+                    let written = sets.update(&set).await.map_err(Error::client(operation))?;
                     self.writes.created(deployment.key(), written.resource_version());
                     self.record_scaling_event(&deployment, &set, from);
                 }
@@ -258,15 +258,15 @@ impl DeploymentController {
     /// An existing name is either this controller's own earlier create, which the cache will show, or another template
     /// with the same hash. In that case, bumping the collision count changes the hash.
     async fn resolve_collision(&self, deployment: &Deployment, set: &ReplicaSet) -> Result<(), Error> {
-        let doing = || format!("read ReplicaSet {}", set.key());
-        let there = self
+        let operation = || format!("read ReplicaSet {}", set.key());
+        let existing = self
             .client
             .api::<ReplicaSet>()
             .get(set.namespace(), set.name())
             .await
-            .map_err(Error::client(doing()))?;
-        let owned = there.controller().is_some_and(|owner| owner.uid == deployment.uid());
-        if owned && revision::find_new(deployment, &[Arc::new(there)]).is_some() {
+            .map_err(Error::client(operation()))?;
+        let owned = existing.controller().is_some_and(|owner| owner.uid == deployment.uid());
+        if owned && revision::find_new(deployment, &[Arc::new(existing)]).is_some() {
             return Ok(());
         }
         let mut status = deployment.status.clone().unwrap_or_default();
@@ -286,12 +286,12 @@ impl DeploymentController {
         if semantic::equal(deployment, &written) {
             return Ok(());
         }
-        let doing = format!("write the status of Deployment {}", deployment.key());
+        let operation = format!("write the status of Deployment {}", deployment.key());
         self.client
             .api::<Deployment>()
             .update_status(&written)
             .await
-            .map_err(Error::client(doing))?;
+            .map_err(Error::client(operation))?;
         Ok(())
     }
 

@@ -248,10 +248,10 @@ impl RolloutPlanner<'_> {
 
     fn new_size(&self, new: &ReplicaSet) -> i32 {
         let wanted = desired_replicas(self.deployment);
-        let room = self.max_replicas() - self.total();
+        let capacity = self.max_replicas() - self.total();
         match size(new) {
             have if have > wanted => wanted,
-            have if room > 0 => have + room.min(wanted - have),
+            have if capacity > 0 => have + capacity.min(wanted - have),
             have => have,
         }
     }
@@ -263,14 +263,14 @@ impl RolloutPlanner<'_> {
             return false;
         }
         let minimum = desired_replicas(self.deployment) - RolloutLimits::for_deployment(self.deployment).unavailable;
-        let most = (self.total() - minimum).saturating_sub(size(new) - available(new));
-        if most <= 0 {
+        let max_removals = (self.total() - minimum).saturating_sub(size(new) - available(new));
+        if max_removals <= 0 {
             return false;
         }
         let mut sizes: Vec<i32> = old.iter().map(|set| size(set)).collect();
         let mut unhealthy = 0;
         for (set, size) in old.iter().zip(&mut sizes) {
-            let cut = (*size - available(set)).clamp(0, most - unhealthy);
+            let cut = (*size - available(set)).clamp(0, max_removals - unhealthy);
             *size -= cut;
             unhealthy += cut;
         }
@@ -315,11 +315,11 @@ impl RolloutPlanner<'_> {
     /// Whether `spec.replicas` changed since the ReplicaSets were scaled.
     fn is_scaling_event(&self) -> bool {
         self.all().filter(|set| size(set) > 0).any(|set| {
-            let noted = set
+            let annotated = set
                 .annotations()
                 .get(DESIRED_REPLICAS)
-                .and_then(|noted| noted.parse().ok());
-            noted.is_some_and(|noted: i32| noted != desired_replicas(self.deployment))
+                .and_then(|annotated| annotated.parse().ok());
+            annotated.is_some_and(|annotated: i32| annotated != desired_replicas(self.deployment))
         })
     }
 
@@ -354,11 +354,11 @@ impl RolloutPlanner<'_> {
     /// Whether the new ReplicaSet alone has all desired replicas available.
     fn is_saturated(&self, new: &ReplicaSet) -> bool {
         let wanted = desired_replicas(self.deployment);
-        let noted = new
+        let annotated = new
             .annotations()
             .get(DESIRED_REPLICAS)
-            .and_then(|noted| noted.parse::<i32>().ok());
-        size(new) == wanted && noted == Some(wanted) && available(new) == wanted
+            .and_then(|annotated| annotated.parse::<i32>().ok());
+        size(new) == wanted && annotated == Some(wanted) && available(new) == wanted
     }
 
     fn resize_proportionally(&mut self, mut active: Vec<Arc<ReplicaSet>>) {
@@ -397,8 +397,8 @@ impl RolloutPlanner<'_> {
         if desired_replicas(self.deployment) == 0 {
             return -size(set);
         }
-        let noted = set.annotations().get(MAX_REPLICAS).and_then(|noted| noted.parse().ok());
-        let before: f64 = noted
+        let annotated = set.annotations().get(MAX_REPLICAS).and_then(|annotated| annotated.parse().ok());
+        let before: f64 = annotated
             .filter(|before: &i32| *before > 0)
             .unwrap_or_else(|| {
                 self.deployment

@@ -269,8 +269,8 @@ fn apply(change: DeploymentChange, deployment: &mut Deployment, sets: &mut Vec<R
             sets.push(set);
         }
         DeploymentChange::Update(set) | DeploymentChange::Scale { set, .. } => {
-            let place = sets.iter_mut().find(|other| other.uid() == set.uid()).unwrap();
-            *place = *set;
+            let stored = sets.iter_mut().find(|other| other.uid() == set.uid()).unwrap();
+            *stored = *set;
         }
         DeploymentChange::Delete(set) => sets.retain(|other| other.uid() != set.uid()),
         DeploymentChange::Status(status) => deployment.status = Some(*status),

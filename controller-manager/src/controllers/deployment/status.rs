@@ -71,8 +71,8 @@ pub(crate) fn set_pause_condition(deployment: &Deployment, status: &mut Deployme
     if current.is_some_and(|current| reason(current) == TIMED_OUT) {
         return;
     }
-    let noted = current.is_some_and(|current| reason(current) == "DeploymentPaused");
-    if paused && !noted {
+    let has_paused_condition = current.is_some_and(|current| reason(current) == "DeploymentPaused");
+    if paused && !has_paused_condition {
         set_condition(
             status,
             PROGRESSING,
@@ -81,7 +81,7 @@ pub(crate) fn set_pause_condition(deployment: &Deployment, status: &mut Deployme
             "Deployment is paused".into(),
             now,
         );
-    } else if !paused && noted {
+    } else if !paused && has_paused_condition {
         set_condition(
             status,
             PROGRESSING,

@@ -55,31 +55,31 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
         rules: setup.queue("device_taint_rule_status"),
         known_rules: setup.informers.device_taint_rules.lazy_cache(),
     };
-    let waking = queues.clone();
+    let handler_queue = queues.clone();
     setup.informers.pods.on_event(move |event| {
         if event.object().claims_devices {
-            waking.pods.add(event.object().key());
-            waking.add_evicting_rules();
+            handler_queue.pods.add(event.object().key());
+            handler_queue.add_evicting_rules();
         }
     });
-    let waking = queues.clone();
+    let handler_queue = queues.clone();
     setup.informers.resource_claims.on_event(move |event| {
-        waking.add_consumers(event.object());
-        waking.add_evicting_rules();
+        handler_queue.add_consumers(event.object());
+        handler_queue.add_evicting_rules();
     });
-    let waking = queues.clone();
+    let handler_queue = queues.clone();
     let claims = setup.informers.resource_claims.lazy_cache();
     setup.informers.resource_slices.on_event(move |event| {
         let spec = &event.object().spec;
         let claims = claims.by_index(POOL_INDEX, &pool_name(&spec.driver, &spec.pool.name));
-        claims.iter().for_each(|claim| waking.add_consumers(claim));
+        claims.iter().for_each(|claim| handler_queue.add_consumers(claim));
     });
-    let waking = queues.clone();
+    let handler_queue = queues.clone();
     let claims = setup.informers.resource_claims.lazy_cache();
     setup.informers.device_taint_rules.on_event(move |event| {
         if is_new_spec(event) {
-            waking.rules.add_urgent(event.object().key());
-            claims.list().iter().for_each(|claim| waking.add_consumers(claim));
+            handler_queue.rules.add_urgent(event.object().key());
+            claims.list().iter().for_each(|claim| handler_queue.add_consumers(claim));
         }
     });
     let client = setup.client.clone();

@@ -139,14 +139,14 @@ impl PeerProber {
     }
 
     /// Reads past the cache, because a stalled watch also looks like silence.
-    async fn lease_is_unchanged(&self, node: &str, known: Option<jiff::Timestamp>) -> bool {
+    async fn lease_is_unchanged(&self, node: &str, last_renewal: Option<jiff::Timestamp>) -> bool {
         let leases = self.client.api::<Lease>();
         let lease = tokio::time::timeout(PROBE_TIMEOUT, leases.get(LEASE_NAMESPACE, node)).await;
-        matches!(lease, Ok(Ok(lease)) if renew_time(&lease) == known)
+        matches!(lease, Ok(Ok(lease)) if renew_time(&lease) == last_renewal)
     }
 
     fn report(&self, node: &Node, peers: &Reachability, requests: &[ProbeRequest]) {
-        let asked = Vec::from_iter(requests.iter().map(|request| &*request.witness)).join(", ");
+        let witnesses = Vec::from_iter(requests.iter().map(|request| &*request.witness)).join(", ");
         let (reason, finding) = match peers {
             Reachability::Unreachable => ("NodeLost", "other nodes cannot reach it"),
             Reachability::Reachable(_) => ("NodeReachable", "other nodes reach it, so the usual timers apply"),
@@ -156,7 +156,7 @@ impl PeerProber {
             ),
         };
         let message = format!(
-            "Node {} sends no heartbeats, and {finding} (asked: {asked})",
+            "Node {} sends no heartbeats, and {finding} (asked: {witnesses})",
             node.name()
         );
         tracing::warn!("{message}");

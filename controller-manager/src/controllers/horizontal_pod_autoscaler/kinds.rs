@@ -19,12 +19,12 @@ pub(crate) fn resource(
     }
     let (group, _) = split_api_version(api_version);
     let is_it = |info: &ResourceInfo| info.group == group && info.kind == kind;
-    let place = |info: &ResourceInfo| GroupVersionResource::new(&*info.group, &*info.version, &*info.resource);
-    let built_in = api::resources::all().iter().find(|info| is_it(info)).map(place);
+    let to_resource = |info: &ResourceInfo| GroupVersionResource::new(&*info.group, &*info.version, &*info.resource);
+    let built_in = api::resources::all().iter().find(|info| is_it(info)).map(to_resource);
     let custom = || {
         let of_group = definitions.iter().filter(|definition| definition.spec.group == group);
         let mut served = of_group.filter_map(|definition| custom_resources::resource(definition));
-        served.find(is_it).as_ref().map(place)
+        served.find(is_it).as_ref().map(to_resource)
     };
     built_in
         .or_else(custom)

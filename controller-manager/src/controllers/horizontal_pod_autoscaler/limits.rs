@@ -119,31 +119,31 @@ impl ScalingHistory {
     /// Without a behavior: the highest recommendation within `window`, capped at twice the current replicas or four.
     pub(crate) fn limit(
         &mut self,
-        wish: i32,
+        proposed: i32,
         range: ReplicaBounds,
         window: Duration,
         now: Instant,
     ) -> LimitedRecommendation {
         self.wishes.retain(|moment| now.duration_since(moment.at) <= window);
-        let highest = self.wishes.iter().map(|moment| moment.replicas).fold(wish, i32::max);
+        let highest = self.wishes.iter().map(|moment| moment.replicas).fold(proposed, i32::max);
         self.wishes.push(TimestampedReplicas {
-            replicas: wish,
+            replicas: proposed,
             at: now,
         });
         let fastest = range.current.saturating_mul(2).max(4);
-        let (most, over) = if range.most > fastest {
+        let (upper, over) = if range.most > fastest {
             (fastest, ScalingLimit::Growth)
         } else {
             (range.most, ScalingLimit::TooMany)
         };
         let (replicas, limit) = match highest {
             few if few < range.least => (range.least, ScalingLimit::TooFew),
-            many if many > most => (most, over),
+            many if many > upper => (upper, over),
             fits => (fits, ScalingLimit::Within),
         };
         LimitedRecommendation {
             replicas,
-            stabilized: (highest != wish).then_some(Stabilization::Down),
+            stabilized: (highest != proposed).then_some(Stabilization::Down),
             limit,
         }
     }
@@ -152,7 +152,7 @@ impl ScalingHistory {
     pub(crate) fn limit_with_behavior(
         &mut self,
         behavior: &HorizontalPodAutoscalerBehavior,
-        wish: i32,
+        proposed: i32,
         range: ReplicaBounds,
         window: Duration,
         now: Instant,
@@ -170,29 +170,29 @@ impl ScalingHistory {
         };
         // No change while the current count is between the lowest recommendation of the scale-up window and the
         // highest of the scale-down window.
-        let lowest = within(up_window).fold(wish, i32::min);
-        let highest = within(down_window).fold(wish, i32::max);
+        let lowest = within(up_window).fold(proposed, i32::min);
+        let highest = within(down_window).fold(proposed, i32::max);
         let steady = range.current.max(lowest).min(highest);
         self.wishes
             .retain(|moment| now.duration_since(moment.at) <= up_window.max(down_window));
         self.wishes.push(TimestampedReplicas {
-            replicas: wish,
+            replicas: proposed,
             at: now,
         });
-        let stabilized = match wish {
-            _ if steady == wish => None,
+        let stabilized = match proposed {
+            _ if steady == proposed => None,
             more if more >= range.current => Some(Stabilization::Up),
             _ => Some(Stabilization::Down),
         };
         let (replicas, limit) = if steady > range.current {
             let fastest = self.scale_up_limit(up, range.current, now).max(range.current);
-            let (most, over) = if range.most > fastest {
+            let (upper, over) = if range.most > fastest {
                 (fastest, ScalingLimit::Growth)
             } else {
                 (range.most, ScalingLimit::TooMany)
             };
-            if steady > most {
-                (most, over)
+            if steady > upper {
+                (upper, over)
             } else {
                 (steady, ScalingLimit::Within)
             }

@@ -32,8 +32,8 @@ fn rules(policies: Policies<'_>, select: &str, window: Option<i32>) -> Option<HP
 
 /// The API server's default behavior, unless policies are given.
 fn behavior(up: Policies<'_>, down: Policies<'_>) -> HorizontalPodAutoscalerBehavior {
-    let or = |given: &'static [(&str, i32, i32)], own: Policies<'_>| {
-        let policies = if own.is_empty() { given } else { own };
+    let or = |defaults: &'static [(&str, i32, i32)], own: Policies<'_>| {
+        let policies = if own.is_empty() { defaults } else { own };
         rules(policies, "Max", Some(0))
     };
     HorizontalPodAutoscalerBehavior {
@@ -51,13 +51,13 @@ fn history_entries(moments: &[(i32, i64)]) -> Vec<TimestampedReplicas> {
     moments.iter().map(moment).collect()
 }
 
-fn range(current: i32, least: i32, most: i32) -> ReplicaBounds {
-    ReplicaBounds { least, most, current }
+fn range(current: i32, least: i32, max: i32) -> ReplicaBounds {
+    ReplicaBounds { least, most: max, current }
 }
 
 #[test]
 fn bounds_apply_without_a_behavior() {
-    for (current, wish, least, most, expected, limit) in [
+    for (current, proposed, least, max, expected, limit) in [
         (5, 7, 3, 8, 7, ScalingLimit::Within),
         (3, 1, 2, 8, 2, ScalingLimit::TooFew),
         (1, 0, 0, 10, 0, ScalingLimit::Within),
@@ -65,18 +65,18 @@ fn bounds_apply_without_a_behavior() {
         (3, 1000, 1, 2000, 6, ScalingLimit::Growth),
         (1, 1000, 1, 2000, 4, ScalingLimit::Growth),
     ] {
-        let limited = ScalingHistory::default().limit(wish, range(current, least, most), FIVE_MINUTES, now());
+        let limited = ScalingHistory::default().limit(proposed, range(current, least, max), FIVE_MINUTES, now());
         assert_eq!(
             (limited.replicas, limited.limit),
             (expected, limit),
-            "{current} to {wish}"
+            "{current} to {proposed}"
         );
     }
 }
 
 #[test]
 fn highest_recent_recommendation_is_used() {
-    for (wishes, wish, expected, kept) in [
+    for (recommendations, proposed, expected, kept) in [
         (&[][..], 5, 5, 1),
         (&[(4, 120), (5, 60)], 3, 5, 3),
         (&[(1, 120), (2, 60)], 3, 3, 3),
@@ -85,12 +85,12 @@ fn highest_recent_recommendation_is_used() {
         (&[(9, 300)], 3, 9, 2),
     ] {
         let mut history = ScalingHistory {
-            wishes: history_entries(wishes),
+            wishes: history_entries(recommendations),
             ..ScalingHistory::default()
         };
-        let limited = history.limit(wish, range(10, 1, 100), FIVE_MINUTES, now());
-        assert_eq!((limited.replicas, history.wishes.len()), (expected, kept), "{wishes:?}");
-        assert_eq!(limited.stabilized, (expected != wish).then_some(Stabilization::Down));
+        let limited = history.limit(proposed, range(10, 1, 100), FIVE_MINUTES, now());
+        assert_eq!((limited.replicas, history.wishes.len()), (expected, kept), "{recommendations:?}");
+        assert_eq!(limited.stabilized, (expected != proposed).then_some(Stabilization::Down));
     }
 }
 
@@ -130,18 +130,18 @@ fn policies_limit_scaling_rate() {
         ((10, 5, 1, 1000), none, &[("Percent", 1000, 120)], &[], many, 5, ScalingLimit::Within),
         ((4, 4, 1, 10), none, none, &[], &[], 4, ScalingLimit::Within),
     ];
-    for ((current, wish, least, most), up, down, growth, shrinkage, expected, limit) in cases {
+    for ((current, proposed, least, max), up, down, growth, shrinkage, expected, limit) in cases {
         let mut history = ScalingHistory {
             wishes: Vec::new(),
             growth: history_entries(growth),
             shrinkage: history_entries(shrinkage),
         };
-        let range = range(current, least, most);
-        let limited = history.limit_with_behavior(&behavior(up, down), wish, range, FIVE_MINUTES, now());
+        let range = range(current, least, max);
+        let limited = history.limit_with_behavior(&behavior(up, down), proposed, range, FIVE_MINUTES, now());
         assert_eq!(
             (limited.replicas, limited.limit),
             (expected, limit),
-            "{current} to {wish} by {up:?} {down:?}"
+            "{current} to {proposed} by {up:?} {down:?}"
         );
     }
 }
@@ -154,10 +154,10 @@ fn select_policy_min_and_disabled_are_honoured() {
             scale_up: rules(policies, select, Some(0)),
             scale_down: rules(policies, select, Some(0)),
         };
-        let limited = |current, wish| {
+        let limited = |current, proposed| {
             let range = range(current, 1, 100);
             ScalingHistory::default()
-                .limit_with_behavior(&behavior, wish, range, FIVE_MINUTES, now())
+                .limit_with_behavior(&behavior, proposed, range, FIVE_MINUTES, now())
                 .replicas
         };
         assert_eq!((limited(1, 50), limited(5, 1)), (up, down), "{select}");
@@ -167,7 +167,7 @@ fn select_policy_min_and_disabled_are_honoured() {
 #[test]
 fn stabilization_windows_apply_in_both_directions() {
     // earlier recommendations, current, recommendation, windows up and down; replicas
-    for (wishes, current, wish, up, down, expected) in [
+    for (recommendations, current, proposed, up, down, expected) in [
         (&[][..], 100, 5, 0, Some(0), 5),
         (&[(4, 120), (5, 60)], 100, 3, 0, Some(180), 5),
         (&[(4, 120), (5, 60)], 1, 7, 300, Some(0), 4),
@@ -188,17 +188,17 @@ fn stabilization_windows_apply_in_both_directions() {
             scale_down: rules(fast, "Max", down),
         };
         let mut history = ScalingHistory {
-            wishes: history_entries(wishes),
+            wishes: history_entries(recommendations),
             ..ScalingHistory::default()
         };
-        let limited = history.limit_with_behavior(&behavior, wish, range(current, 1, 1000), FIVE_MINUTES, now());
-        assert_eq!(limited.replicas, expected, "{wishes:?} {current} to {wish}");
-        let reason = if wish >= current {
+        let limited = history.limit_with_behavior(&behavior, proposed, range(current, 1, 1000), FIVE_MINUTES, now());
+        assert_eq!(limited.replicas, expected, "{recommendations:?} {current} to {proposed}");
+        let reason = if proposed >= current {
             Stabilization::Up
         } else {
             Stabilization::Down
         };
-        assert_eq!(limited.stabilized, (expected != wish).then_some(reason));
+        assert_eq!(limited.stabilized, (expected != proposed).then_some(reason));
     }
 }
 

@@ -45,11 +45,11 @@ const MAX_SCALE_ATTEMPTS: usize = 5;
 
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue("horizontalpodautoscaler");
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     setup.informers.autoscalers.on_event(move |event| {
         // Status writes must not trigger an early reconcile.
         if !matches!(event, Event::Updated { old, new } if old.spec == new.spec) {
-            waking.add(event.object().key());
+            handler_queue.add(event.object().key());
         }
     });
     let client = setup.client.clone();
@@ -92,9 +92,9 @@ struct AutoscalerCache {
 impl HorizontalController {
     async fn reconcile(&self, key: ObjectKey) -> Result<Action, Error> {
         let Some(autoscaler) = self.caches.autoscalers.get(&key) else {
-            let mut known = self.known.lock();
-            known.histories.remove(&key);
-            known.selectors.remove(&key);
+            let mut state = self.known.lock();
+            state.histories.remove(&key);
+            state.selectors.remove(&key);
             return Ok(Action::Done);
         };
         let mut report = StatusBuilder::new(&autoscaler, Timestamp::now());
@@ -141,8 +141,8 @@ impl HorizontalController {
         };
         let now = Now::read();
         let change = {
-            let mut known = self.known.lock();
-            let history = known.histories.entry(key.clone()).or_default();
+            let mut state = self.known.lock();
+            let history = state.histories.entry(key.clone()).or_default();
             plan(&seen, self.settings, history, report, now)
         };
         let Some(Rescale { replicas, why }) = change else {
@@ -178,13 +178,13 @@ impl HorizontalController {
         selection::check_metric_count(spec(autoscaler).metrics.as_ref().map_or(0, Vec::len))?;
         let pods = select_pods(&self.caches.pods, &key.namespace, &selector);
         {
-            let mut known = self.known.lock();
-            known.selectors.insert(key.clone(), selector.clone());
-            let neighbours = known
+            let mut state = self.known.lock();
+            state.selectors.insert(key.clone(), selector.clone());
+            let other_selectors = state
                 .selectors
                 .iter()
                 .filter(|(other, _)| other.namespace == key.namespace);
-            selection::check_unambiguous(text, &pods, neighbours)?;
+            selection::check_unambiguous(text, &pods, other_selectors)?;
         }
         let metrics = spec(autoscaler).metrics.as_deref().unwrap_or_default();
         let answers = self.sources.fetch_all(metrics, &key.namespace, &selector).await;

@@ -130,13 +130,13 @@ pub(crate) fn plan(
             (Some(Rescale { replicas, why }), Vec::new())
         }
         ScalingMode::Measured => {
-            let (wish, metrics) = best_proposal(seen, settings, report, now.wall);
-            let Some(wish) = wish else {
+            let (proposed, metrics) = best_proposal(seen, settings, report, now.wall);
+            let Some(proposed) = proposed else {
                 report.set_observed(autoscaler, current, metrics);
                 return None;
             };
             (
-                limit(spec, wish, current, settings, history, report, now.monotonic),
+                limit(spec, proposed, current, settings, history, report, now.monotonic),
                 metrics,
             )
         }
@@ -178,8 +178,8 @@ fn best_proposal(
     let mut best = None::<ReplicaProposal>;
     let mut faults = Vec::<MetricError>::new();
     let mut statuses = Vec::new();
-    for (metric, answer) in specs.iter().zip(&measurement.answers) {
-        match propose(metric, answer, &target, seen.autoscaler.namespace()) {
+    for (metric, metric_result) in specs.iter().zip(&measurement.answers) {
+        match propose(metric, metric_result, &target, seen.autoscaler.namespace()) {
             Ok(proposal) => {
                 statuses.push(proposal.status.clone());
                 if best.as_ref().is_none_or(|best| proposal.replicas > best.replicas) {
@@ -230,7 +230,7 @@ fn tolerances(spec: &HorizontalPodAutoscalerSpec, general: f64) -> Tolerances {
 /// Applies stabilization and limits to a proposal.
 fn limit(
     spec: &HorizontalPodAutoscalerSpec,
-    wish: ReplicaProposal,
+    proposed: ReplicaProposal,
     current: i32,
     settings: AutoscalerSettings,
     history: &mut ScalingHistory,
@@ -244,8 +244,8 @@ fn limit(
     };
     let window = settings.downscale_stabilization;
     let limited = match &spec.behavior {
-        Some(behavior) => history.limit_with_behavior(behavior, wish.replicas, range, window, now),
-        None => history.limit(wish.replicas, range, window, now),
+        Some(behavior) => history.limit_with_behavior(behavior, proposed.replicas, range, window, now),
+        None => history.limit(proposed.replicas, range, window, now),
     };
     let ready = ("ReadyForNewScale", "recommended size matches current size");
     let (reason, message) = limited
@@ -259,8 +259,8 @@ fn limit(
         reason,
         message,
     );
-    let why = match wish.replicas.cmp(&current) {
-        Ordering::Greater => format!("{} above target", wish.metric),
+    let why = match proposed.replicas.cmp(&current) {
+        Ordering::Greater => format!("{} above target", proposed.metric),
         Ordering::Less => "All metrics below target".to_owned(),
         Ordering::Equal => "recent recommendations were higher".to_owned(),
     };

@@ -418,13 +418,13 @@ fn autoscaler_growth_is_bounded() {
         .draws(4)
         .check(|autoscaler: &HorizontalPodAutoscaler| {
             let metrics = spec(autoscaler).metrics.as_deref().unwrap_or_default();
-            let answer = |metric: &api::autoscaling::v2::MetricSpec| match metric.external {
+            let metric_result = |metric: &api::autoscaling::v2::MetricSpec| match metric.external {
                 Some(_) => Ok(MetricReading::Total(1000)),
                 None => uniform_samples(3, 800),
             };
             let measurement = selection::check_metric_count(metrics.len()).map(|()| Measurement {
                 pods: pods.clone(),
-                answers: metrics.iter().map(answer).collect(),
+                answers: metrics.iter().map(metric_result).collect(),
             });
             run(autoscaler, 3, measurement, &mut ScalingHistory::default())
         });

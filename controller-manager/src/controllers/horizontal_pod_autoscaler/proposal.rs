@@ -36,7 +36,7 @@ pub(crate) type MetricResult = Result<MetricReading, String>;
 /// The proposal of one metric for a target in `namespace`.
 pub(crate) fn propose(
     spec: &MetricSpec,
-    answer: &MetricResult,
+    metric_result: &MetricResult,
     target: &ScaleTarget<'_>,
     namespace: &str,
 ) -> Result<ReplicaProposal, MetricError> {
@@ -58,7 +58,7 @@ pub(crate) fn propose(
                 ..status_of(spec)
             };
             let about = format!("{} resource metric", source.name);
-            resource(target, answer, &source.name, None, &source.target, status)
+            resource(target, metric_result, &source.name, None, &source.target, status)
                 .map_err(fault("FailedGetResourceMetric", about))
         }
         "ContainerResource" => {
@@ -76,23 +76,23 @@ pub(crate) fn propose(
             };
             let about = format!("{} container metric", source.container);
             let container = &*source.container;
-            resource(target, answer, &source.name, Some(container), &source.target, status)
+            resource(target, metric_result, &source.name, Some(container), &source.target, status)
                 .map_err(fault("FailedGetContainerResourceMetric", about))
         }
         "Pods" => {
             let source = spec.pods.as_ref().ok_or_else(|| unknown_source_error(spec))?;
-            let proposal = pods(target, answer, source);
+            let proposal = pods(target, metric_result, source);
             proposal.map_err(fault("FailedGetPodsMetric", "pods metric".to_owned()))
         }
         "Object" => {
             let source = spec.object.as_ref().ok_or_else(|| unknown_source_error(spec))?;
-            let proposal = object(target, answer, source, namespace);
+            let proposal = object(target, metric_result, source, namespace);
             proposal.map_err(fault("FailedGetObjectMetric", "object metric".to_owned()))
         }
         "External" => {
             let source = spec.external.as_ref().ok_or_else(|| unknown_source_error(spec))?;
             let about = format!("{} external metric", source.metric.name);
-            external(target, answer, source, namespace).map_err(fault("FailedGetExternalMetric", about))
+            external(target, metric_result, source, namespace).map_err(fault("FailedGetExternalMetric", about))
         }
         _ => Err(unknown_source_error(spec)),
     }
@@ -117,13 +117,13 @@ fn status_of(spec: &MetricSpec) -> MetricStatus {
 /// Usage of a resource by a whole pod or by one container.
 fn resource(
     target: &ScaleTarget<'_>,
-    answer: &MetricResult,
+    metric_result: &MetricResult,
     name: &str,
     container: Option<&str>,
     wanted: &MetricTarget,
     status: impl FnOnce(MetricValueStatus) -> MetricStatus,
 ) -> Result<ReplicaProposal, String> {
-    let read = || samples(answer).map_err(|why| format!("unable to get metrics for resource {name}: {why}"));
+    let read = || samples(metric_result).map_err(|why| format!("unable to get metrics for resource {name}: {why}"));
     // Format memory as the metrics API does.
     let amount = |thousandths| match name {
         "memory" => Quantity::milli(thousandths).in_binary().to_meta(),
@@ -166,9 +166,9 @@ fn resource(
     })
 }
 
-fn pods(target: &ScaleTarget<'_>, answer: &MetricResult, source: &PodsMetricSource) -> Result<ReplicaProposal, String> {
+fn pods(target: &ScaleTarget<'_>, metric_result: &MetricResult, source: &PodsMetricSource) -> Result<ReplicaProposal, String> {
     let MetricIdentifier { name, .. } = &source.metric;
-    let samples = samples(answer).map_err(|why| format!("unable to get metric {name}: {why}"))?;
+    let samples = samples(metric_result).map_err(|why| format!("unable to get metric {name}: {why}"))?;
     let wanted = source.target.average_value.as_ref();
     let wanted = wanted.ok_or("invalid pods metric source: no average value target was set")?;
     let usage = target.by_average(samples, false, milli(wanted))?;
@@ -188,14 +188,14 @@ fn pods(target: &ScaleTarget<'_>, answer: &MetricResult, source: &PodsMetricSour
 
 fn object(
     target: &ScaleTarget<'_>,
-    answer: &MetricResult,
+    metric_result: &MetricResult,
     source: &ObjectMetricSource,
     namespace: &str,
 ) -> Result<ReplicaProposal, String> {
     let name = &source.metric.name;
     let described = &source.described_object;
     let read = || {
-        total(answer).map_err(|why| {
+        total(metric_result).map_err(|why| {
             format!(
                 "unable to get metric {name}: {why} on {} {namespace}/{}",
                 described.kind, described.name
@@ -237,13 +237,13 @@ fn object(
 
 fn external(
     target: &ScaleTarget<'_>,
-    answer: &MetricResult,
+    metric_result: &MetricResult,
     source: &ExternalMetricSource,
     namespace: &str,
 ) -> Result<ReplicaProposal, String> {
     let MetricIdentifier { name, selector } = &source.metric;
     let read = || {
-        total(answer).map_err(|why| {
+        total(metric_result).map_err(|why| {
             let selector = selector_text(selector.as_ref());
             format!("unable to get external metric {namespace}/{name}/{selector}: {why}")
         })
@@ -278,16 +278,16 @@ fn external(
     })
 }
 
-fn samples(answer: &MetricResult) -> Result<&PodSamples, String> {
-    match answer {
+fn samples(metric_result: &MetricResult) -> Result<&PodSamples, String> {
+    match metric_result {
         Ok(MetricReading::Pods(samples)) => Ok(samples),
         Ok(MetricReading::Total(_)) => Err("expected per-pod values, got a single value".to_owned()),
         Err(why) => Err(why.clone()),
     }
 }
 
-fn total(answer: &MetricResult) -> Result<i64, String> {
-    match answer {
+fn total(metric_result: &MetricResult) -> Result<i64, String> {
+    match metric_result {
         Ok(MetricReading::Total(total)) => Ok(*total),
         Ok(MetricReading::Pods(_)) => Err("expected a single value, got per-pod values".to_owned()),
         Err(why) => Err(why.clone()),

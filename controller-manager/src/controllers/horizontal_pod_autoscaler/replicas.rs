@@ -73,16 +73,16 @@ impl<'a> ScaleTarget<'a> {
         container: Option<&str>,
         wanted: i32,
     ) -> Result<UtilizationResult, String> {
-        let (census, figures) = self.usable_samples(samples, resource == "cpu")?;
+        let (census, values) = self.usable_samples(samples, resource == "cpu")?;
         let requests = self.requests.get(resource, container)?;
-        let (ratio, percent, average) = utilization(&figures, requests, wanted)?;
+        let (ratio, percent, average) = utilization(&values, requests, wanted)?;
         // Assume that it uses its full request, or the target if that is higher.
         let full = |pod: &str| {
             let request = requests.get(pod).copied().unwrap_or_default();
             request.saturating_mul(i64::from(wanted.max(100))) / 100
         };
-        let again = |figures: &PodValues<'_>| Ok(utilization(figures, requests, wanted)?.0);
-        let replicas = self.replicas_for_ratio(ratio, &census, figures, full, again)?;
+        let again = |values: &PodValues<'_>| Ok(utilization(values, requests, wanted)?.0);
+        let replicas = self.replicas_for_ratio(ratio, &census, values, full, again)?;
         Ok(UtilizationResult {
             replicas,
             percent,
@@ -92,10 +92,10 @@ impl<'a> ScaleTarget<'a> {
 
     /// For a per-pod average target, in milli-units.
     pub(crate) fn by_average(&self, samples: &'a PodSamples, is_cpu: bool, wanted: i64) -> Result<UsageResult, String> {
-        let (census, figures) = self.usable_samples(samples, is_cpu)?;
-        let (ratio, average) = usage(&figures, wanted);
-        let again = |figures: &PodValues<'_>| Ok(usage(figures, wanted).0);
-        let replicas = self.replicas_for_ratio(ratio, &census, figures, |_| wanted, again)?;
+        let (census, values) = self.usable_samples(samples, is_cpu)?;
+        let (ratio, average) = usage(&values, wanted);
+        let again = |values: &PodValues<'_>| Ok(usage(values, wanted).0);
+        let replicas = self.replicas_for_ratio(ratio, &census, values, |_| wanted, again)?;
         Ok(UsageResult { replicas, average })
     }
 
@@ -130,14 +130,14 @@ impl<'a> ScaleTarget<'a> {
             return Err("no pods returned by selector while calculating replica count".to_owned());
         }
         let census = PodGroups::classify(self.pods, samples, is_cpu, self.youth, self.now);
-        let mut figures: PodValues<'a> = samples.iter().map(|(pod, sample)| (&**pod, sample.value)).collect();
+        let mut values: PodValues<'a> = samples.iter().map(|(pod, sample)| (&**pod, sample.value)).collect();
         for pod in census.leaving.iter().chain(&census.unready) {
-            figures.remove(pod);
+            values.remove(pod);
         }
-        if figures.is_empty() {
+        if values.is_empty() {
             return Err("did not receive metrics for targeted pods (pods might be unready)".to_owned());
         }
-        Ok((census, figures))
+        Ok((census, values))
     }
 
     /// The replicas for a measured ratio. `full` is the value assumed for a pod without a sample when scaling down.
@@ -145,7 +145,7 @@ impl<'a> ScaleTarget<'a> {
         &self,
         ratio: f64,
         census: &PodGroups<'a>,
-        mut figures: PodValues<'a>,
+        mut values: PodValues<'a>,
         full: impl Fn(&str) -> i64,
         again: impl Fn(&PodValues<'_>) -> Result<f64, String>,
     ) -> Result<i32, String> {
@@ -158,19 +158,19 @@ impl<'a> ScaleTarget<'a> {
             });
         }
         if ratio < 1.0 {
-            figures.extend(census.missing.iter().map(|pod| (*pod, full(pod))));
+            values.extend(census.missing.iter().map(|pod| (*pod, full(pod))));
         } else if ratio > 1.0 {
-            figures.extend(census.missing.iter().map(|pod| (*pod, 0)));
+            values.extend(census.missing.iter().map(|pod| (*pod, 0)));
         }
         if more_will_serve {
-            figures.extend(census.unready.iter().map(|pod| (*pod, 0)));
+            values.extend(census.unready.iter().map(|pod| (*pod, 0)));
         }
-        let corrected = again(&figures)?;
+        let corrected = again(&values)?;
         let turned = (ratio < 1.0 && corrected > 1.0) || (ratio > 1.0 && corrected < 1.0);
         if self.tolerances.contains(corrected) || turned {
             return Ok(self.wanted);
         }
-        let replicas = round_up(corrected * figures.len() as f64);
+        let replicas = round_up(corrected * values.len() as f64);
         let turned = (corrected < 1.0 && replicas > self.wanted) || (corrected > 1.0 && replicas < self.wanted);
         Ok(if turned { self.wanted } else { replicas })
     }
@@ -181,28 +181,28 @@ fn round_up(replicas: f64) -> i32 {
 }
 
 /// Ratio to the target, percent of the requests and average, over the pods that have a request.
-fn utilization(figures: &PodValues<'_>, requests: &PodValues<'_>, wanted: i32) -> Result<(f64, i32, i64), String> {
+fn utilization(values: &PodValues<'_>, requests: &PodValues<'_>, wanted: i32) -> Result<(f64, i32, i64), String> {
     let mut used = 0i64;
-    let mut asked = 0i64;
+    let mut requested = 0i64;
     let mut pods = 0i64;
-    for (pod, figure) in figures {
+    for (pod, figure) in values {
         if let Some(request) = requests.get(pod) {
             used = used.saturating_add(*figure);
-            asked = asked.saturating_add(*request);
+            requested = requested.saturating_add(*request);
             pods += 1;
         }
     }
-    if asked == 0 {
+    if requested == 0 {
         return Err("no metrics returned matched known pods".to_owned());
     }
-    let percent = i32::try_from(used.saturating_mul(100) / asked).unwrap_or(i32::MAX);
+    let percent = i32::try_from(used.saturating_mul(100) / requested).unwrap_or(i32::MAX);
     Ok((f64::from(percent) / f64::from(wanted), percent, used / pods))
 }
 
-/// Ratio to the target, and the average. `figures` is not empty.
-fn usage(figures: &PodValues<'_>, wanted: i64) -> (f64, i64) {
-    let used = figures.values().fold(0i64, |sum, figure| sum.saturating_add(*figure));
-    let average = used / (figures.len().max(1) as i64);
+/// Ratio to the target, and the average. `values` is not empty.
+fn usage(values: &PodValues<'_>, wanted: i64) -> (f64, i64) {
+    let used = values.values().fold(0i64, |sum, figure| sum.saturating_add(*figure));
+    let average = used / (values.len().max(1) as i64);
     (average as f64 / wanted as f64, average)
 }
 

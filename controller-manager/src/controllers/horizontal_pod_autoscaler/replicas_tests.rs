@@ -93,27 +93,27 @@ fn cpu_utilization_target() {
         // Surge during a rolling update.
         ("rrr", &[100, 100], (2, 50), (2, 10, 100)),
     ];
-    for (letters, figures, (replicas, wanted), (expected, percent, average)) in cases {
-        let (pods, samples) = (pods(letters, &[1000]), samples(figures));
+    for (letters, values, (replicas, wanted), (expected, percent, average)) in cases {
+        let (pods, samples) = (pods(letters, &[1000]), samples(values));
         let found = target(&pods, replicas).by_utilization(&samples, "cpu", None, wanted);
         let expected = UtilizationResult {
             replicas: expected,
             percent,
             average,
         };
-        assert_eq!(found, Ok(expected), "{letters} {figures:?}");
+        assert_eq!(found, Ok(expected), "{letters} {values:?}");
     }
 }
 
 #[test]
 fn difference_within_tolerance_changes_nothing() {
     let (pods, even) = (pods("rrr", &[900, 1000, 1100]), samples(&[1010, 1030, 1020]));
-    let replicas = |figures: &PodSamples, wanted, tolerances| {
+    let replicas = |values: &PodSamples, wanted, tolerances| {
         let target = ScaleTarget {
             tolerances,
             ..target(&pods, 3)
         };
-        target.by_utilization(figures, "cpu", None, wanted).unwrap().replicas
+        target.by_utilization(values, "cpu", None, wanted).unwrap().replicas
     };
     let both = |part| Tolerances { up: part, down: part };
     assert_eq!(replicas(&even, 100, both(0.1)), 3);
@@ -141,14 +141,14 @@ fn per_pod_average_target() {
         // The pod without a sample counts as at its target; two would suffice for the others.
         ("rrrr", &[10_000; 3], (4, 20_000), (3, 10_000)),
     ];
-    for (letters, figures, (replicas, wanted), (expected, average)) in cases {
-        let (pods, samples) = (pods(letters, &[1000]), samples(figures));
+    for (letters, values, (replicas, wanted), (expected, average)) in cases {
+        let (pods, samples) = (pods(letters, &[1000]), samples(values));
         let found = target(&pods, replicas).by_average(&samples, false, wanted);
         let expected = UsageResult {
             replicas: expected,
             average,
         };
-        assert_eq!(found, Ok(expected), "{letters} {figures:?}");
+        assert_eq!(found, Ok(expected), "{letters} {values:?}");
     }
 }
 
@@ -202,7 +202,7 @@ fn single_value_averaged_over_replicas() {
 
 #[test]
 fn missing_samples_are_an_error() {
-    for (letters, figures, expected) in [
+    for (letters, values, expected) in [
         (
             "",
             &[100][..],
@@ -219,13 +219,13 @@ fn missing_samples_are_an_error() {
             "did not receive metrics for targeted pods (pods might be unready)",
         ),
     ] {
-        let (pods, samples) = (pods(letters, &[1000]), samples(figures));
+        let (pods, samples) = (pods(letters, &[1000]), samples(values));
         let found = target(&pods, 2).by_utilization(&samples, "cpu", None, 50);
         assert_eq!(found, Err(expected.to_owned()), "{letters}");
     }
-    let (pods, mut strange) = (pods("r", &[1000]), samples(&[100]));
-    let sample = strange.remove("p0").unwrap();
-    strange.insert("an-older-pod".into(), sample);
-    let found = target(&pods, 1).by_utilization(&strange, "cpu", None, 50);
+    let (pods, mut foreign_samples) = (pods("r", &[1000]), samples(&[100]));
+    let sample = foreign_samples.remove("p0").unwrap();
+    foreign_samples.insert("an-older-pod".into(), sample);
+    let found = target(&pods, 1).by_utilization(&foreign_samples, "cpu", None, 50);
     assert_eq!(found, Err("no metrics returned matched known pods".to_owned()));
 }

@@ -81,14 +81,14 @@ fn container_requests(pod: &Pod, resource: &str, wanted: Option<&str>) -> Result
         .into_iter()
         .flatten();
     let containers = spec.into_iter().flat_map(|spec| &spec.containers);
-    let mut asked = containers
+    let mut containers_requests = containers
         .chain(initial.filter(stays))
         .filter(|container| wanted.is_none_or(|wanted| container.name == wanted))
         .peekable();
-    if let (Some(wanted), None) = (wanted, asked.peek()) {
+    if let (Some(wanted), None) = (wanted, containers_requests.peek()) {
         return Err(format!("container {wanted} not found in Pod {}", pod.name()));
     }
-    asked
+    containers_requests
         .map(|container| {
             let requests = container.resources.as_ref().and_then(|r| r.requests.as_ref());
             let amount = requests.and_then(|requests| Quantity::try_from(requests.get(resource)?).ok());
@@ -112,14 +112,14 @@ mod tests {
 
     #[test]
     fn pod_requests_are_computed() {
-        let asks = |name: &str, cpu: &str| json!({"name": name, "resources": {"requests": {"cpu": cpu}}});
-        let mut sidecar = asks("s", "50m");
+        let container = |name: &str, cpu: &str| json!({"name": name, "resources": {"requests": {"cpu": cpu}}});
+        let mut sidecar = container("s", "50m");
         sidecar["restartPolicy"] = "Always".into();
         let plain =
-            json!({"containers": [asks("c", "100m"), asks("d", "1")], "initContainers": [asks("i", "7"), sidecar]});
-        let whole = json!({"resources": {"requests": {"cpu": "2"}}, "containers": [{"name": "c"}, asks("d", "300m")]});
+            json!({"containers": [container("c", "100m"), container("d", "1")], "initContainers": [container("i", "7"), sidecar]});
+        let whole = json!({"resources": {"requests": {"cpu": "2"}}, "containers": [{"name": "c"}, container("d", "300m")]});
         let memory = json!({"resources": {"requests": {"memory": "1Gi"}}, "containers": [{"name": "c"}]});
-        let silent = json!({"containers": [asks("c", "100m"), {"name": "d"}]});
+        let silent = json!({"containers": [container("c", "100m"), {"name": "d"}]});
         let cases: [(&Value, Option<&str>, Result<i64, &str>); 8] = [
             (&plain, None, Ok(1150)),
             (&plain, Some("d"), Ok(1000)),

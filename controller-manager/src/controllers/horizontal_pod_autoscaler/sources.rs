@@ -223,8 +223,8 @@ impl MetricsClient {
         path: &ResourcePath<'_>,
         query: &[(&str, &str)],
     ) -> client::Result<T> {
-        let answer = self.client.read(path, query).await;
-        let is_absent = match &answer {
+        let result = self.client.read(path, query).await;
+        let is_absent = match &result {
             // A missing metric and a missing API both return 404, so query the API itself.
             Err(error) if error.is_not_found() && error.is_not_served() && !path.resource.is_empty() => {
                 let api = ResourcePath {
@@ -238,7 +238,7 @@ impl MetricsClient {
             Err(error) => error.is_not_served(),
             Ok(_) => false,
         };
-        match &answer {
+        match &result {
             Err(error) if is_absent => {
                 if self.absent.lock().insert(group) {
                     tracing::warn!(
@@ -257,7 +257,7 @@ impl MetricsClient {
                 }
             }
         }
-        answer
+        result
     }
 }
 

@@ -78,10 +78,10 @@ impl StatusBuilder {
         message: impl Into<String>,
     ) {
         let conditions = self.status.conditions.get_or_insert_default();
-        let place = conditions.iter().position(|condition| condition.type_ == about.name());
+        let position = conditions.iter().position(|condition| condition.type_ == about.name());
         let status = if holds { "True" } else { "False" };
-        let since = place
-            .map(|place| &conditions[place])
+        let since = position
+            .map(|position| &conditions[position])
             .filter(|condition| condition.status == status)
             .and_then(|condition| condition.last_transition_time.clone());
         let condition = HorizontalPodAutoscalerCondition {
@@ -92,8 +92,8 @@ impl StatusBuilder {
             last_transition_time: since.or(Some(Time(self.now))),
             observed_generation: self.generation,
         };
-        match place {
-            Some(place) => conditions[place] = condition,
+        match position {
+            Some(position) => conditions[position] = condition,
             None => conditions.push(condition),
         }
     }

@@ -138,8 +138,8 @@ fn is_decided(status: &JobStatus) -> bool {
 
 fn set_condition(status: &mut JobStatus, kind: &str, value: &str, reason: &str, message: String, now: Timestamp) {
     let conditions = status.conditions.get_or_insert_default();
-    let place = conditions.iter().position(|condition| condition.type_ == kind);
-    if place.is_some_and(|place| conditions[place].status == value) {
+    let position = conditions.iter().position(|condition| condition.type_ == kind);
+    if position.is_some_and(|position| conditions[position].status == value) {
         return;
     }
     let condition = JobCondition {
@@ -150,8 +150,8 @@ fn set_condition(status: &mut JobStatus, kind: &str, value: &str, reason: &str, 
         last_probe_time: Some(Time(now)),
         last_transition_time: Some(Time(now)),
     };
-    match place {
-        Some(place) => conditions[place] = condition,
+    match position {
+        Some(position) => conditions[position] = condition,
         None => conditions.push(condition),
     }
 }
@@ -190,9 +190,9 @@ fn count_released_pods(status: &mut JobStatus, pods: &[Arc<CachedPod>]) {
 /// Records newly terminated pods, and releases those already in the stored status or irrelevant.
 fn record_terminated_pods(plan: &mut JobPlan, spec: &JobSpec, seen: &JobPodSummary, pods: &[Arc<CachedPod>]) {
     let failed = has_condition(&plan.status, "FailureTarget");
-    let met = has_condition(&plan.status, "SuccessCriteriaMet");
+    let criteria_met = has_condition(&plan.status, "SuccessCriteriaMet");
     let stored = plan.status.uncounted_terminated_pods.clone().unwrap_or_default();
-    let noted: HashSet<String> = [stored.succeeded, stored.failed]
+    let uncounted_uids: HashSet<String> = [stored.succeeded, stored.failed]
         .into_iter()
         .flatten()
         .flatten()
@@ -200,10 +200,10 @@ fn record_terminated_pods(plan: &mut JobPlan, spec: &JobSpec, seen: &JobPodSumma
     let mut new = UncountedTerminatedPods::default();
     for pod in pods.iter().filter(|pod| is_tracked(pod)) {
         let index = index_of(pod, spec);
-        let strange = is_indexed(spec) && index.is_none();
-        let delayed = !failed && !met && index.is_some_and(|index| seen.is_last_failure(index, pod));
+        let lacks_index = is_indexed(spec) && index.is_none();
+        let delayed = !failed && !criteria_met && index.is_some_and(|index| seen.is_last_failure(index, pod));
         let uid = pod.uid().to_owned();
-        if noted.contains(&uid) {
+        if uncounted_uids.contains(&uid) {
             plan.release.push(pod.clone());
         } else if pods::phase(pod) == "Succeeded" {
             match index {
@@ -216,12 +216,12 @@ fn record_terminated_pods(plan: &mut JobPlan, spec: &JobSpec, seen: &JobPodSumma
             let ignored = failure_action(spec.pod_failure_policy.as_ref(), pod) == FailureAction::Ignored;
             if delayed {
                 // Keep it until its replacement has inherited the failure count.
-            } else if strange || ignored {
+            } else if lacks_index || ignored {
                 plan.release.push(pod.clone());
             } else {
                 new.failed.get_or_insert_default().push(uid);
             }
-        } else if met {
+        } else if criteria_met {
             plan.release.push(pod.clone());
         }
     }
@@ -325,7 +325,7 @@ fn failure_reason(
         plan.wait = Some(deadline - ran);
     }
     let lost = seen.lost.total();
-    if spec.max_failed_indexes.is_some_and(|most| lost > most) {
+    if spec.max_failed_indexes.is_some_and(|limit| lost > limit) {
         let message = "Job has exceeded the specified maximal number of failed indexes";
         return Some(("MaxFailedIndexesExceeded", message.into()));
     }
@@ -487,12 +487,12 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     orphans::start(setup);
     let queue = setup.queue("job");
     setup.informers.jobs.on_event(enqueue(&queue));
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     let jobs = setup.informers.jobs.lazy_cache();
     setup
         .informers
         .pods
-        .on_event(move |event| wake_owners(event, &jobs, |key| waking.add(key)));
+        .on_event(move |event| wake_owners(event, &jobs, |key| handler_queue.add(key)));
     let client = setup.client.clone();
     let events = setup.events("job-controller");
     let workers = setup.config.concurrent_job_syncs;
@@ -566,20 +566,20 @@ impl JobController {
         .await?;
         let deleted = self.control.delete(&*job, &plan.delete).await;
         let new = pod_control::batch(plan.create.iter().map(|new| new_pod(&job, spec, new)));
-        let (made, refusal) = self.control.create_counting(&*job, &new).await;
-        plan.subtract_rejected(plan.create.len() - made);
+        let (created, refusal) = self.control.create_counting(&*job, &new).await;
+        plan.subtract_rejected(plan.create.len() - created);
         let failure = refusal.or(deleted);
         let written = Job {
             status: Some(plan.status),
             ..(*job).clone()
         };
         if !semantic::equal(&*job, &written) {
-            let doing = format!("write the status of Job {key}");
+            let operation = format!("write the status of Job {key}");
             self.client
                 .api::<Job>()
                 .update_status(&written)
                 .await
-                .map_err(Error::client(doing))?;
+                .map_err(Error::client(operation))?;
             self.record_condition_events(&job, &written);
         }
         into_reconcile_result(&*job, failure)?;

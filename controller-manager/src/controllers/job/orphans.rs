@@ -28,21 +28,21 @@ fn job_of(pod: &CachedPod) -> Option<ObjectKey> {
 /// Registers the part of the Job controller that releases orphaned pods.
 pub(super) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue::<ObjectKey>("job_orphan_pod");
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     let pods = setup.informers.pods.lazy_cache();
     setup.informers.jobs.on_event(move |event| {
         if let Event::Deleted(job) = event {
             let left = pods.by_index(OWNER, job.uid());
-            left.iter().for_each(|pod| waking.add(pod.key()));
+            left.iter().for_each(|pod| handler_queue.add(pod.key()));
         }
     });
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     let jobs = setup.informers.jobs.lazy_cache();
     setup.informers.pods.on_event(move |event| {
         let pod = event.object();
         let job = job_of(pod).and_then(|key| jobs.get(&key));
         if !matches!(event, Event::Deleted(_)) && is_orphan(pod, job.as_deref()) {
-            waking.add(pod.key());
+            handler_queue.add(pod.key());
         }
     });
     let client = setup.client.clone();

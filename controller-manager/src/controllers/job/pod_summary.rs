@@ -62,15 +62,15 @@ impl JobPodSummary {
         let read = |set: &Option<String>| IndexSet::parse(set.as_deref().unwrap_or(""), completions);
         let (active, others): (Vec<_>, Vec<_>) = all.iter().cloned().partition(|pod| pods::is_active(pod));
         let uncounted = status.uncounted_terminated_pods.clone().unwrap_or_default();
-        let noted = [&uncounted.succeeded, &uncounted.failed]
+        let uncounted_uids = [&uncounted.succeeded, &uncounted.failed]
             .into_iter()
             .flatten()
             .flatten();
-        let noted: HashSet<&str> = noted.map(String::as_str).collect();
+        let uncounted_uids: HashSet<&str> = uncounted_uids.map(String::as_str).collect();
         let length = |uids: &Option<Vec<String>>| i32::try_from(uids.iter().flatten().count()).unwrap_or(i32::MAX);
         let new = |pod: &&Arc<CachedPod>| {
-            let strange = is_indexed(spec) && index_of(pod, spec).is_none();
-            is_tracked(pod) && !strange && !noted.contains(pod.uid())
+            let lacks_index = is_indexed(spec) && index_of(pod, spec).is_none();
+            is_tracked(pod) && !lacks_index && !uncounted_uids.contains(pod.uid())
         };
         let succeeded: Vec<_> = others
             .iter()
@@ -251,11 +251,11 @@ pub(crate) fn finish_time(pod: &CachedPod) -> Timestamp {
             Duration::from_secs(u64::try_from(metadata.deletion_grace_period_seconds.unwrap_or(0)).unwrap_or(0));
         metadata.deletion_timestamp.as_ref().map(|time| time.0 - grace)
     };
-    let made = || metadata.creation_timestamp.as_ref().map(|time| time.0);
+    let created_at = || metadata.creation_timestamp.as_ref().map(|time| time.0);
     pod.finished
         .or_else(unready)
         .or_else(deleted)
-        .or_else(made)
+        .or_else(created_at)
         .unwrap_or_default()
 }
 

@@ -144,9 +144,9 @@ mod tests {
             ("4", Some(1)),
             ("0,5-7", Some(2)),
         ] {
-            let met = match_success_policy(spec.success_policy.as_ref(), &IndexSet::parse(done, 10), 10);
+            let matched = match_success_policy(spec.success_policy.as_ref(), &IndexSet::parse(done, 10), 10);
             assert_eq!(
-                met,
+                matched,
                 expected.map(|index| format!("Matched rules at index {index}")),
                 "{done}"
             );

@@ -65,18 +65,18 @@ fn active_pods_are_limited_by_parallelism_and_completions() {
 fn terminated_pod_is_recorded_released_and_counted_once() {
     let mut job = job(Some(1), 1);
     let mut pod = tracked("p", "Succeeded");
-    let noted = planned(&job, std::slice::from_ref(&pod));
+    let plan = planned(&job, std::slice::from_ref(&pod));
     assert_eq!(
         (
-            noted.release.len(),
-            noted.status.succeeded,
-            count_uncounted(&noted.status)
+            plan.release.len(),
+            plan.status.succeeded,
+            count_uncounted(&plan.status)
         ),
         (0, Some(0), 1)
     );
-    assert_eq!(conditions(&noted.status), ["SuccessCriteriaMet"]);
-    assert_eq!(noted.create.len(), 0, "what is noted counts already");
-    job.status = Some(noted.status);
+    assert_eq!(conditions(&plan.status), ["SuccessCriteriaMet"]);
+    assert_eq!(plan.create.len(), 0, "what is noted counts already");
+    job.status = Some(plan.status);
 
     let released = planned(&job, std::slice::from_ref(&pod));
     assert_eq!((released.release.len(), released.status.succeeded), (1, Some(0)));
@@ -176,13 +176,13 @@ fn each_index_succeeds_once() {
     let mut job = indexed(4, 2);
     assert_eq!(indexes(&planned(&job, &[])), [0, 1]);
     let pods = [indexed_pod("a", "Succeeded", 0, 0), indexed_pod("b", "Running", 1, 0)];
-    let noted = planned(&job, &pods);
-    assert_eq!((indexes(&noted), noted.release.len()), (vec![2], 0));
+    let plan = planned(&job, &pods);
+    assert_eq!((indexes(&plan), plan.release.len()), (vec![2], 0));
     assert_eq!(
-        (noted.status.completed_indexes.as_deref(), noted.status.succeeded),
+        (plan.status.completed_indexes.as_deref(), plan.status.succeeded),
         (Some("0"), Some(1))
     );
-    job.status = Some(noted.status);
+    job.status = Some(plan.status);
     let released = planned(&job, &pods);
     assert_eq!((released.release.len(), released.status.succeeded), (1, Some(1)));
 

@@ -348,7 +348,7 @@ impl ServiceLbController {
             return Ok(Action::Done);
         };
         let tell = |kind, reason, message: &str| self.events.event(&**service, kind, reason, message);
-        let doing = || format!("update the status of Service {key}");
+        let operation = || format!("update the status of Service {key}");
         match self.plan(service, &services) {
             None => {}
             Some(LoadBalancerChange::Wait(why)) => {
@@ -357,12 +357,12 @@ impl ServiceLbController {
             }
             Some(LoadBalancerChange::Assign(written)) => {
                 tell(EventType::Normal, "EnsuringLoadBalancer", "Ensuring load balancer");
-                api.update_status(&written).await.map_err(Error::client(doing()))?;
+                api.update_status(&written).await.map_err(Error::client(operation()))?;
                 tell(EventType::Normal, "EnsuredLoadBalancer", "Ensured load balancer");
             }
             Some(LoadBalancerChange::Release(written)) => {
                 tell(EventType::Normal, "DeletingLoadBalancer", "Deleting load balancer");
-                api.update_status(&written).await.map_err(Error::client(doing()))?;
+                api.update_status(&written).await.map_err(Error::client(operation()))?;
                 tell(EventType::Normal, "DeletedLoadBalancer", "Deleted load balancer");
             }
         }

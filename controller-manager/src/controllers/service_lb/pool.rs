@@ -129,13 +129,13 @@ mod tests {
             .parse()
             .unwrap();
         let mut taken = BTreeSet::new();
-        let mut given = Vec::new();
+        let mut assigned = Vec::new();
         while let Some(address) = pool.first_free(false, &taken) {
             assert!(pool.contains(address));
             taken.insert(address);
-            given.push(address.to_string());
+            assigned.push(address.to_string());
         }
-        assert_eq!(given, ["10.0.0.9", "10.0.0.200", "10.0.0.201", "10.1.0.0", "10.1.0.1"]);
+        assert_eq!(assigned, ["10.0.0.9", "10.0.0.200", "10.0.0.201", "10.1.0.0", "10.1.0.1"]);
         assert_eq!(pool.first_free(true, &taken), "fd00::".parse().ok());
         assert!(!pool.contains([10, 0, 0, 202].into()));
     }

@@ -40,10 +40,10 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
         return;
     }
     let queue = setup.queue("storage_version_migrator");
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     setup.informers.migrations.on_event(move |event| {
         let versions = event.previous().into_iter().chain([event.object()]);
-        versions.for_each(|migration| waking.add(resource_key(migration)));
+        versions.for_each(|migration| handler_queue.add(resource_key(migration)));
     });
     let client = setup.client.clone();
     setup.run("storage_version_migrator", queue, 2, move |caches| {
@@ -158,9 +158,9 @@ impl StorageVersionMigrator {
         revision: u64,
         objects: &DynamicApi,
     ) -> Result<Action, Error> {
-        let known = self.progress.lock().remove(key);
-        let mut progress = match known.filter(|known| known.migration_uid == migration.uid()) {
-            Some(known) => known,
+        let previous = self.progress.lock().remove(key);
+        let mut progress = match previous.filter(|previous| previous.migration_uid == migration.uid()) {
+            Some(previous) => previous,
             None => {
                 let listed = objects.list(&ListParams::default()).await;
                 let listed = listed.map_err(Error::client(format!("list {key}")))?.items.into_iter();

@@ -258,7 +258,7 @@ impl ApiClient {
     pub async fn delete(&self, path: &str) -> Result<bool> {
         match self.call(Method::DELETE, path, None).await {
             Err(error) if is_not_found(&error) => Ok(false),
-            answer => answer.map(|_| true),
+            result => result.map(|_| true),
         }
     }
 

@@ -49,18 +49,18 @@ pub async fn read(api: &ApiClient, key: &str) -> Result<Option<CaRotation>> {
 pub async fn write(api: &ApiClient, key: &str, change: &CaRotation) -> Result<()> {
     let files = SharedKeyFiles::from([(STATE_FILE_NAME.to_owned(), serde_json::to_string(change)?)]);
     let data = json!({ SEALED_DATA_KEY: STANDARD.encode(sealed::seal(&files, key)?) });
-    let made = api
+    let result = api
         .create(
             SECRETS_PATH,
             &json!({ "metadata": { "name": SECRET_NAME }, "data": data }),
         )
         .await;
-    match made {
+    match result {
         Err(error) if api::is_already_exists(&error) => {
             let path = format!("{SECRETS_PATH}/{SECRET_NAME}");
             api.patch(&path, &json!({ "data": data })).await.map(drop)
         }
-        made => made.map(drop),
+        result => result.map(drop),
     }
 }
 

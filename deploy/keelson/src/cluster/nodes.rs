@@ -117,8 +117,8 @@ pub fn check_quorum(servers: &ServerProblems, skipped: &[String]) -> Result<()> 
 }
 
 /// Fails if this name or address belongs to another node. `own` is this host's existing node name, if any.
-pub fn check_conflicts(neighbours: &[ClusterNode], name: &str, address: IpAddr, own: Option<&str>) -> Result<()> {
-    for other in neighbours.iter().filter(|other| own != Some(other.name.as_str())) {
+pub fn check_conflicts(nodes: &[ClusterNode], name: &str, address: IpAddr, own: Option<&str>) -> Result<()> {
+    for other in nodes.iter().filter(|other| own != Some(other.name.as_str())) {
         // With the same address, it is this host rejoining.
         if other.name == name && other.address != address && !other.is_silent {
             bail!("the cluster already has a running node named {name}; choose another name with --name");
@@ -207,7 +207,7 @@ mod tests {
             neighbour("one", 1, true, "False"),
             neighbour("two", 2, false, "Unknown"),
         ];
-        for (name, last, own, complaint) in [
+        for (name, last, own, expected_error) in [
             ("three", 3, None, None),
             ("one", 4, None, Some("a running node named one")),
             ("one", 4, Some("one"), None),
@@ -224,8 +224,8 @@ mod tests {
         ] {
             let checked = check_conflicts(&all, name, [10, 0, 0, last].into(), own);
             let refused = checked.err().map(|error| error.to_string()).unwrap_or_default();
-            assert_eq!(refused.is_empty(), complaint.is_none(), "{name} {last}: {refused}");
-            assert!(refused.contains(complaint.unwrap_or_default()), "{refused}");
+            assert_eq!(refused.is_empty(), expected_error.is_none(), "{name} {last}: {refused}");
+            assert!(refused.contains(expected_error.unwrap_or_default()), "{refused}");
         }
     }
 }

@@ -26,16 +26,16 @@ const ROLE_LABEL: (&str, &str) = ("keelson.dev/joins-as", "control-plane");
 /// The Secret key that holds the sealed files.
 const SEALED_DATA_KEY: &str = "sealed";
 
-/// Stores `token` in the cluster with the lifetime `life`, along with the sealed `fetch_shared_keys` for a control
+/// Stores `token` in the cluster with the lifetime `ttl`, along with the sealed `fetch_shared_keys` for a control
 /// plane token.
 pub async fn create(
     api: &ApiClient,
     token: &JoinToken,
     keys: &KeyFiles,
-    life: Duration,
+    ttl: Duration,
     now: OffsetDateTime,
 ) -> Result<()> {
-    let written = api.create(SECRETS_PATH, &token_secret(token, now + life)?).await;
+    let written = api.create(SECRETS_PATH, &token_secret(token, now + ttl)?).await;
     let owner = written.context("cannot create the token")?;
     let Some(key) = &token.key else { return Ok(()) };
     let sealed = STANDARD.encode(sealed::seal(keys, key)?);

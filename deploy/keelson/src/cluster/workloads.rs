@@ -103,7 +103,7 @@ impl Baseline {
     fn new_pressure(&self, node: &Value) -> Option<&'static str> {
         PRESSURE_CONDITIONS
             .into_iter()
-            .find(|kind| has_condition(node, kind) && !self.pressure.iter().any(|known| known == kind))
+            .find(|kind| has_condition(node, kind) && !self.pressure.iter().any(|previous| previous == kind))
     }
 
     /// A pod that was deleted or ran to its end does not count. Without pressure, an eviction is for its own limits.

@@ -297,8 +297,8 @@ impl Cluster {
             diff::lines(stored, &self.live),
         );
         print_file(&file::to_yaml(&self.live)?);
-        for (place, lines) in overrides.iter().filter(|(_, lines)| !lines.is_empty()) {
-            output::line(format_args!("# Overridden {place}:"));
+        for (location, lines) in overrides.iter().filter(|(_, lines)| !lines.is_empty()) {
+            output::line(format_args!("# Overridden {location}:"));
             for line in lines {
                 // A node writes these, and must not add keys to a file that the administrator may apply.
                 output::line(format_args!(

@@ -222,9 +222,9 @@ impl ConsoleProxy {
     /// Exchanges the one-time code for the session token and the namespace of the kubeconfig's context.
     async fn log_in(&self, request: Request<Incoming>) -> Response<Body> {
         let body = Limited::new(request.into_body(), 1000).collect().await;
-        let given = body.map(|body| body.to_bytes()).unwrap_or_default();
+        let presented = body.map(|body| body.to_bytes()).unwrap_or_default();
         let mut code = self.code.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        let is_right = code.as_ref().is_some_and(|code| given.ct_eq(code.as_bytes()).into());
+        let is_right = code.as_ref().is_some_and(|code| presented.ct_eq(code.as_bytes()).into());
         if !is_right {
             return error_response(StatusCode::FORBIDDEN, "this link is invalid or has already been used");
         }

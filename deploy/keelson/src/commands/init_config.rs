@@ -111,13 +111,13 @@ impl ConfigFlags {
         }
         if has_flags {
             let running = config::local_revision()?.config;
-            let given = self.load(Some(&running), true)?;
-            if given.has_sealed_keys() {
+            let provided = self.load(Some(&running), true)?;
+            if provided.has_sealed_keys() {
                 output::line(
                     "the cluster keeps its `backup`, `fencing` and `manifests`; change them with `keelson config apply`",
                 );
             }
-            let changes = diff::lines(&running, &given.without_sealed_keys());
+            let changes = diff::lines(&running, &provided.without_sealed_keys());
             ensure!(
                 changes.is_empty(),
                 "this host is already part of a cluster; make these changes with `keelson config apply`:\n{}",
@@ -166,10 +166,10 @@ pub fn identity(name: Option<String>, address: Option<IpAddr>, config: &ClusterC
     let own = host::addresses()?;
     let present = this_node();
     let listed = config.hosts.iter().find(|host| own.contains(&host.address));
-    let known = present
+    let recorded = present
         .map(|node| (node.name, node.address))
         .or(listed.map(|host| (host.name.clone(), host.address)));
-    let (known_name, known_address) = known.unzip();
+    let (known_name, known_address) = recorded.unzip();
     let name = name.or(known_name).map_or_else(token_join::host_name, Ok)?;
     let is_ipv6 = config.primary_service_cidr().addr().is_ipv6();
     let address = address

@@ -47,8 +47,8 @@ record(&member, &state);
                 Ok(())
             }
             MemberCommand::Remove { name } => {
-                let known = servers.members().await?;
-                let gone = find_member(&known, name)?;
+                let membership = servers.members().await?;
+                let gone = find_member(&membership, name)?;
                 if servers.query(&gone.address).await.is_ok_and(|reply| reply.node_id == gone.node_id) {
                     let states = servers.states().await?;
                     let running = states.iter().filter(|(_, state)| state.is_ok()).count();
@@ -86,17 +86,17 @@ fn removal_advice(running: usize, members: usize) -> &'static str {
 }
 
 /// Finds a member by name or address.
-fn find_member<'a>(known: &'a pb::MembersReply, name: &str) -> Result<&'a pb::Member> {
+fn find_member<'a>(membership: &'a pb::MembersReply, name: &str) -> Result<&'a pb::Member> {
     let is_meant = |member: &&pb::Member| member.name == name || member.address == name;
-    let meant: Vec<_> = known.members.iter().filter(is_meant).collect();
+    let meant: Vec<_> = membership.members.iter().filter(is_meant).collect();
     ensure!(
-        known.members.len() > 1 || meant.is_empty(),
+        membership.members.len() > 1 || meant.is_empty(),
         "cannot remove {name}: it is the only member and holds all the data"
     );
     match meant.as_slice() {
         [member] => Ok(*member),
         [] => {
-            let names: Vec<_> = known.members.iter().map(|member| member.name.as_str()).collect();
+            let names: Vec<_> = membership.members.iter().map(|member| member.name.as_str()).collect();
             bail!("member {name} not found; the members are {}", names.join(", "))
         }
         several => {

@@ -113,10 +113,10 @@ pub fn reset(arguments: &ResetArguments) -> Result<()> {
     stop_units()?;
     // Ignore errors: a full disk must not prevent the cleanup.
     let _ = pki::write_private(Path::new(RESET_MARKER), b"");
-    let mut troubles = Vec::new();
+    let mut errors = Vec::new();
     let mut step = |what: &str, outcome: Result<()>| {
         if let Err(error) = outcome {
-            troubles.push(format!("{what}: {error:#}"));
+            errors.push(format!("{what}: {error:#}"));
         }
     };
     step("cannot stop the pods", remove_pods());
@@ -139,7 +139,7 @@ pub fn reset(arguments: &ResetArguments) -> Result<()> {
     step("systemd", host::run("systemctl", &["daemon-reload"]).map(drop));
     step("containerd", restore_runtime(root));
     step("cannot remove the system users", remove_users());
-    if troubles.is_empty() && Path::new(RESET_MARKER).exists() {
+    if errors.is_empty() && Path::new(RESET_MARKER).exists() {
         fs::remove_file(RESET_MARKER).context(RESET_MARKER)?;
     }
     for directory in SHARED_DIRS {
@@ -149,7 +149,7 @@ pub fn reset(arguments: &ResetArguments) -> Result<()> {
     if fs::read_dir(VOLUMES_DIR).is_ok_and(|mut volumes| volumes.next().is_some()) {
         output::line(format_args!("kept {VOLUMES_DIR}, which holds the data of pod volumes"));
     }
-    ensure!(troubles.is_empty(), "the reset is incomplete: {}", troubles.join("; "));
+    ensure!(errors.is_empty(), "the reset is incomplete: {}", errors.join("; "));
     if took_backups {
         output::line(
             "this node was taking the cluster's daily backups; run `keelson backup enable` on another control plane node to continue them",

@@ -45,26 +45,26 @@ pub(super) fn parse_ttl(text: &str) -> Result<Duration, String> {
         .map(|days| Duration::from_secs(u64::from(days) * 24 * 3600))
         .or_else(|| times::duration::parse(text))
     {
-        Some(life) if !life.is_zero() => Ok(life),
+        Some(ttl) if !ttl.is_zero() => Ok(ttl),
         _ => Err("expected a duration such as 30m or 24h".to_owned()),
     }
 }
 
 pub fn token(command: &TokenCommand) -> Result<()> {
-    let mut register = NodeList::load(Path::new(CLUSTER_DIR))?;
+    let mut node_list = NodeList::load(Path::new(CLUSTER_DIR))?;
     ensure!(
-        !register.is_empty(),
+        !node_list.is_empty(),
         HostState::read(Path::new("/")).not_control_plane_message()
     );
     match command {
         TokenCommand::Create { control_plane, ttl } => {
-            sync_node_list_or_warn(&mut register)?;
-            install::refresh(&register.refresh()?)?;
-            output::line(create(&register, *control_plane, *ttl)?);
+            sync_node_list_or_warn(&mut node_list)?;
+            install::refresh(&node_list.refresh()?)?;
+            output::line(create(&node_list, *control_plane, *ttl)?);
         }
         TokenCommand::List => {
             output::line(format_args!("{:<8} {:<14} EXPIRES", "TOKEN", "FOR"));
-            for invitation in block_on(async { token_secrets::list(&register.api()?).await })?? {
+            for invitation in block_on(async { token_secrets::list(&node_list.api()?).await })?? {
                 let whom = if invitation.control_plane {
                     "control planes"
                 } else {
@@ -80,7 +80,7 @@ pub fn token(command: &TokenCommand) -> Result<()> {
         }
         TokenCommand::Delete { token } => {
             let id = token.split('.').next().unwrap_or_default();
-            let was_there = block_on(async { token_secrets::delete(&register.api()?, id).await })??;
+            let was_there = block_on(async { token_secrets::delete(&node_list.api()?, id).await })??;
             ensure!(was_there, "token {id} not found; see `keelson token list`");
         }
     }
@@ -88,29 +88,29 @@ pub fn token(command: &TokenCommand) -> Result<()> {
 }
 
 /// Prints join commands for a worker and a control plane node.
-pub fn print_join_commands(register: &NodeList) -> Result<()> {
+pub fn print_join_commands(node_list: &NodeList) -> Result<()> {
     output::line("to add a worker node, run this on it within 24 hours:");
-    output::line(format_args!("  {}", create(register, false, None)?));
+    output::line(format_args!("  {}", create(node_list, false, None)?));
     output::line("to add a control plane node (a cluster should have 1, 3 or 5), run this on it within 2 hours:");
-    output::line(format_args!("  {}", create(register, true, None)?));
+    output::line(format_args!("  {}", create(node_list, true, None)?));
     Ok(())
 }
 
 /// Creates a token and returns the join command.
-fn create(register: &NodeList, control_plane: bool, life: Option<Duration>) -> Result<String> {
+fn create(node_list: &NodeList, control_plane: bool, ttl: Option<Duration>) -> Result<String> {
     let token = JoinToken::random(control_plane)?;
-    let usual = if control_plane {
+    let default_ttl = if control_plane {
         CONTROL_PLANE_TOKEN_TTL
     } else {
         WORKER_TOKEN_TTL
     };
-    let life = life.unwrap_or(usual);
+    let ttl = ttl.unwrap_or(default_ttl);
     let now = OffsetDateTime::now_utc();
-    let keys = register.shared_keys()?;
-    block_on(async { token_secrets::create(&register.api()?, &token, &keys, life, now).await })??;
-    let server = register.server()?;
+    let keys = node_list.shared_keys()?;
+    block_on(async { token_secrets::create(&node_list.api()?, &token, &keys, ttl, now).await })??;
+    let server = node_list.server()?;
     let role = if control_plane { " --control-plane" } else { "" };
-    let fingerprint = register.fingerprint()?;
+    let fingerprint = node_list.fingerprint()?;
     crate::system::report::set(
         "join",
         serde_json::json!({"server": server, "token": token.to_string(), "ca": fingerprint}),

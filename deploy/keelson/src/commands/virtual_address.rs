@@ -27,25 +27,25 @@ pub struct VirtualAddressArguments {
 /// Stores the address in the cluster and adds it to this node's API server certificate.
 pub fn virtual_address(arguments: &VirtualAddressArguments) -> Result<()> {
     let _lease = maintenance::begin("virtual-address", Urgency::Requested)?;
-    let mut register = NodeList::load(Path::new(CLUSTER_DIR))?;
-    ensure!(!register.is_empty(), "this host is not a control plane node");
-    sync_node_list_or_warn(&mut register)?;
+    let mut node_list = NodeList::load(Path::new(CLUSTER_DIR))?;
+    ensure!(!node_list.is_empty(), "this host is not a control plane node");
+    sync_node_list_or_warn(&mut node_list)?;
     if let Some(address) = arguments.address {
-        register.set_virtual_address(Some(address))?;
+        node_list.set_virtual_address(Some(address))?;
     }
-    let address = register.virtual_address();
+    let address = node_list.virtual_address();
     let address = address.context("the cluster has no virtual IP yet; give an unused address as the argument")?;
     // Update the certificate first, so that it is valid as soon as the address is reachable.
-    install::refresh(&register.refresh()?)?;
+    install::refresh(&node_list.refresh()?)?;
     if units::have_stale_credentials(&["kube-apiserver"], &Path::new(install::CONFIG_DIR).join("pki")) {
         units::restart_one("kube-apiserver")?;
     }
-    publish(&register, address)?;
+    publish(&node_list, address)?;
     output::line(format_args!(
         "the API is available at https://{}",
         SocketAddr::new(address, 6443)
     ));
-    for (name, _) in register.other_servers() {
+    for (name, _) in node_list.other_servers() {
         output::line(format_args!(
             "{name}: run `keelson virtual-address` on that node too, to update its certificate"
         ));
@@ -54,10 +54,10 @@ pub fn virtual_address(arguments: &VirtualAddressArguments) -> Result<()> {
 }
 
 /// Configures the virtual IP and waits until a node serves it.
-pub fn publish(register: &NodeList, address: IpAddr) -> Result<()> {
+pub fn publish(node_list: &NodeList, address: IpAddr) -> Result<()> {
     block_on(async {
-        load_balancing::set(&register.api()?, load_balancing::API_KEY, &address.to_string()).await?;
-        let api = register.api_at(address)?;
+        load_balancing::set(&node_list.api()?, load_balancing::API_KEY, &address.to_string()).await?;
+        let api = node_list.api_at(address)?;
         let start = Instant::now();
         while let Err(error) = api.get("/version").await {
             if start.elapsed() > ACTIVATION_TIMEOUT {

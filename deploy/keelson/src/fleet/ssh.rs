@@ -91,7 +91,7 @@ mod tests {
             .last()
             .map(|word| word.to_string_lossy().into_owned());
         let last = last.as_deref().and_then(|last| last.strip_prefix("sudo -n "));
-        let said = crate::system::host::run("sh", &["-c", last.expect("with sudo")]).expect("run");
-        assert_eq!(said, "it's here");
+        let output = crate::system::host::run("sh", &["-c", last.expect("with sudo")]).expect("run");
+        assert_eq!(output, "it's here");
     }
 }

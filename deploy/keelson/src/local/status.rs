@@ -14,7 +14,7 @@ pub async fn status(dir: &Path) -> Result<()> {
     let cluster = LocalCluster::existing(dir)?;
     network::require_bridge(&cluster)?;
     let api = cluster.api()?;
-    let mut troubles = 0;
+    let mut failed = 0;
     output::line(format_args!(
         "{:<10} {:<24} {:>8}  {}",
         "NODE", "DAEMON", "PID", "STATE"
@@ -26,7 +26,7 @@ pub async fn status(dir: &Path) -> Result<()> {
                 "daemons",
                 serde_json::json!({"node": node.name, "name": name, "ready": state.is_ok()}),
             );
-            troubles += usize::from(state.is_err());
+            failed += usize::from(state.is_err());
             output::line(format_args!(
                 "{:<10} {name:<24} {pid:>8}  {}",
                 node.name,
@@ -37,20 +37,20 @@ pub async fn status(dir: &Path) -> Result<()> {
     match api.get("/api/v1/nodes").await {
         Ok(list) => {
             for node in cluster.nodes() {
-                let trouble = up::why_not_ready(&list, &node.name);
+                let not_ready = up::why_not_ready(&list, &node.name);
                 crate::system::report::push(
                     "nodes",
-                    serde_json::json!({"name": node.name, "ready": trouble.is_none()}),
+                    serde_json::json!({"name": node.name, "ready": not_ready.is_none()}),
                 );
-                troubles += usize::from(trouble.is_some());
-                output::line(trouble.unwrap_or_else(|| format!("{} is Ready", node.name)));
+                failed += usize::from(not_ready.is_some());
+                output::line(not_ready.unwrap_or_else(|| format!("{} is Ready", node.name)));
             }
         }
         Err(error) => output::line(format_args!("cannot get the node conditions: {error:#}")),
     }
     output::line(format_args!("export KUBECONFIG={}", cluster.kubeconfig().display()));
-    if troubles > 0 {
-        bail!("{troubles} daemon(s) or node(s) not ready; run `keelson local up` to start whatever is not running");
+    if failed > 0 {
+        bail!("{failed} daemon(s) or node(s) not ready; run `keelson local up` to start whatever is not running");
     }
     Ok(())
 }

@@ -167,10 +167,10 @@ pub async fn report_status() -> usize {
 
 async fn check() -> Result<String> {
     let api = super::client_as("kubelet")?;
-    let known = api.servers().join(", ");
+    let servers = api.servers().join(", ");
     let members = fetch_members(&api)
         .await
-        .with_context(|| format!("none of {known} serves this node"))?;
+        .with_context(|| format!("none of {servers} serves this node"))?;
     let mut missing = members.unwrap_or_default();
     missing.retain(|member| !api.servers().contains(member));
     ensure!(
@@ -178,7 +178,7 @@ async fn check() -> Result<String> {
         "{PKI_DIR}/kubelet.kubeconfig lacks {}; the agent adds new API servers within a minute, so start it with `keelson config enable` or see `journalctl -u keelson-config`",
         missing.join(", ")
     );
-    Ok(format!("through {known}"))
+    Ok(format!("through {servers}"))
 }
 
 #[cfg(test)]

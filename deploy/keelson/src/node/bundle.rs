@@ -170,13 +170,13 @@ mod tests {
     #[test]
     fn corrupt_credentials_are_rejected() {
         let directory = tempfile::tempdir().expect("folder");
-        let mut register = NodeList::load(directory.path()).expect("empty");
+        let mut node_list = NodeList::load(directory.path()).expect("empty");
         let path = directory.path().join("bundle.tar");
-        let good = register.add("one", [10, 0, 0, 1].into(), true).expect("added");
+        let good = node_list.add("one", [10, 0, 0, 1].into(), true).expect("added");
         good.write(&path).expect("written");
         JoinBundle::read(&path).expect("a good one");
-        let other = register.add("two", [10, 0, 0, 2].into(), false).expect("added");
-        for (name, content, complaint) in [
+        let other = node_list.add("two", [10, 0, 0, 2].into(), false).expect("added");
+        for (name, content, expected_error) in [
             ("kubelet.crt", b"-----BEGIN".to_vec(), "kubelet.crt: not a certificate"),
             (
                 "kubelet.key",
@@ -189,11 +189,11 @@ mod tests {
                 "front-proxy-client.crt: not signed",
             ),
         ] {
-            let mut damaged = register.add("one", [10, 0, 0, 1].into(), true).expect("known");
+            let mut damaged = node_list.add("one", [10, 0, 0, 1].into(), true).expect("known");
             damaged.credentials.insert(name.into(), content);
             damaged.write(&path).expect("written");
-            let refused = format!("{:#}", JoinBundle::read(&path).err().expect(complaint));
-            assert!(refused.contains(complaint), "{refused}");
+            let refused = format!("{:#}", JoinBundle::read(&path).err().expect(expected_error));
+            assert!(refused.contains(expected_error), "{refused}");
         }
     }
 

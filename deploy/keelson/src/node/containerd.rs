@@ -30,16 +30,16 @@ pub fn cgroup_driver(kubelet: &str) -> CgroupDriver {
 
 /// A node that is already set up keeps its driver, because its pods are in those cgroups.
 fn choose_driver(containerd: &str, kubelet: &str, has_systemd: bool) -> CgroupDriver {
-    let says = |text: &str, key: &str, value: &str| {
+    let has_setting = |text: &str, key: &str, value: &str| {
         let line = text
             .lines()
             .find(|line| line.contains(key) && !line.trim_start().starts_with('#'));
         line.is_some_and(|line| line.contains(value))
     };
     let by_systemd = if is_keelson_config(containerd) {
-        says(containerd, "SystemdCgroup", "true")
+        has_setting(containerd, "SystemdCgroup", "true")
     } else if !kubelet.trim().is_empty() {
-        says(kubelet, "cgroupDriver", "systemd")
+        has_setting(kubelet, "cgroupDriver", "systemd")
     } else {
         has_systemd
     };

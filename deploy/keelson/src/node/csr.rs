@@ -155,8 +155,8 @@ async fn request_certificate(api: &ApiClient, node: &str, wanted: &CsrParams<'_>
     let name = created["metadata"]["name"].as_str().unwrap_or_default();
     let (start, mut is_told) = (Instant::now(), false);
     loop {
-        let answer = api.get(&format!("{CSR_PATH}/{name}")).await?;
-        if let Some(certificate) = issued_certificate(&answer)? {
+        let response = api.get(&format!("{CSR_PATH}/{name}")).await?;
+        if let Some(certificate) = issued_certificate(&response)? {
             return Ok(IssuedCertificate {
                 certificate,
                 key: key.serialize_pem(),
@@ -207,11 +207,11 @@ fn csr_object(node: &str, wanted: &CsrParams<'_>, request: &str) -> Value {
 }
 
 /// The certificate in a CSR's status; `None` while it is pending.
-fn issued_certificate(answer: &Value) -> Result<Option<String>> {
-    if let Some(certificate) = answer["status"]["certificate"].as_str() {
+fn issued_certificate(response: &Value) -> Result<Option<String>> {
+    if let Some(certificate) = response["status"]["certificate"].as_str() {
         return Ok(Some(String::from_utf8(STANDARD.decode(certificate)?)?));
     }
-    let mut conditions = answer["status"]["conditions"].as_array().into_iter().flatten();
+    let mut conditions = response["status"]["conditions"].as_array().into_iter().flatten();
     let is_refusal = |condition: &&Value| condition["type"] == "Denied" || condition["type"] == "Failed";
     match conditions.find(is_refusal) {
         Some(refusal) => bail!(
@@ -228,13 +228,13 @@ mod tests {
 
     #[test]
     fn csr_status_is_pending_issued_or_denied() {
-        let answer = |status: Value| issued_certificate(&json!({ "status": status }));
+        let parse = |status: Value| issued_certificate(&json!({ "status": status }));
         let approved = json!({ "conditions": [{ "type": "Approved" }] });
-        assert_eq!(answer(Value::Null).expect("open"), None);
-        assert_eq!(answer(approved).expect("open"), None);
-        let signed = answer(json!({ "certificate": STANDARD.encode("PEM") }));
+        assert_eq!(parse(Value::Null).expect("open"), None);
+        assert_eq!(parse(approved).expect("open"), None);
+        let signed = parse(json!({ "certificate": STANDARD.encode("PEM") }));
         assert_eq!(signed.expect("signed").as_deref(), Some("PEM"));
-        let failed = answer(json!({ "conditions": [{ "type": "Failed", "message": "bad usages" }] }));
+        let failed = parse(json!({ "conditions": [{ "type": "Failed", "message": "bad usages" }] }));
         assert!(failed.expect_err("refused").to_string().contains("bad usages"));
     }
 }

@@ -74,11 +74,11 @@ pub fn check(
     mut on_result: impl FnMut(&str, &Result<Power>),
 ) -> Result<usize> {
     let mut problems = Vec::new();
-    let known = WrongDevices::load()?;
+    let wrong_devices = WrongDevices::load()?;
     let mut wrong = WrongDevices::default();
     for name in settings.nodes.keys() {
         let device = settings.device(name).context("no fence device")?;
-        let result = validate_status(device.check(), || is_alive(name, nodes), known.contains(name, &device));
+        let result = validate_status(device.check(), || is_alive(name, nodes), wrong_devices.contains(name, &device));
         if result.as_ref().is_err_and(|error| error.to_string() == WRONG_DEVICE) {
             wrong.0.insert(name.clone(), identity(&device));
         }
@@ -111,17 +111,17 @@ pub(super) fn check_regularly() {
     let mut checked = None;
     let mut next = Instant::now();
     loop {
-        let known = services::known_keys().fencing;
-        if checked.as_ref() != Some(&known) || Instant::now() >= next {
+        let fencing = services::known_keys().fencing;
+        if checked.as_ref() != Some(&fencing) || Instant::now() >= next {
             // `keelson status` reports an unreachable API server by itself.
-            if let Ok(failures) = check_all(&known) {
+            if let Ok(failures) = check_all(&fencing) {
                 next = Instant::now()
                     + if failures == 0 {
                         CHECK_INTERVAL
                     } else {
                         RECHECK_INTERVAL
                     };
-                checked = Some(known);
+                checked = Some(fencing);
             }
         }
         std::thread::sleep(SETTINGS_INTERVAL);

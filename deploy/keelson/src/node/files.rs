@@ -304,13 +304,13 @@ fn reload_proxy(edits: &[FileEdit]) -> Result<()> {
 /// Returns whether the API server has a new certificate to load.
 fn update_certificate(machine: &NodeDescription, config: &ClusterConfig) -> Result<bool> {
     let pki = Path::new(CONFIG_DIR).join("pki");
-    let mut register = renewal::load_or_create_node_list(machine.clone(), &pki, OffsetDateTime::now_utc(), None)?;
-    if !register.set_api_names(config.api_names())? {
+    let mut node_list = renewal::load_or_create_node_list(machine.clone(), &pki, OffsetDateTime::now_utc(), None)?;
+    if !node_list.set_api_names(config.api_names())? {
         return Ok(false);
     }
     // This node's API server may be the only one, and down.
-    let _ = node_list::sync_node_list(&mut register)?;
-    install::install_credentials(&register.refresh()?)
+    let _ = node_list::sync_node_list(&mut node_list)?;
+    install::install_credentials(&node_list.refresh()?)
 }
 
 pub fn remember_no_gateway(is_off: bool) -> Result<()> {

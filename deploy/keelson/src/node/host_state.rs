@@ -191,7 +191,7 @@ mod tests {
         assert_eq!(begin(&worker, "one"), Ok(InitMode::New), "it was never let in");
         let server = r#"{"clusters": [{"cluster": {"server": "https://10.0.0.9:6443"}}]}"#;
         let worker = [&worker[..], &[("etc/kubernetes/pki/kubelet.kubeconfig", server)]].concat();
-        for (files, name, complaint) in [
+        for (files, name, expected_error) in [
             (first.as_slice(), "two", "this host is already set up as node one"),
             (
                 &[&KEYS[..], &env(LATER)].concat(),
@@ -206,8 +206,8 @@ mod tests {
             (&[DATA], "one", "keys are missing"),
             (&[KEYS[0], DATA], "one", "keys are missing"),
         ] {
-            let refused = begin(files, name).expect_err(complaint);
-            assert!(refused.contains(complaint), "{refused}");
+            let refused = begin(files, name).expect_err(expected_error);
+            assert!(refused.contains(expected_error), "{refused}");
         }
     }
 }

@@ -51,23 +51,23 @@ impl NodeList {
     /// Loads the list in `folder`; empty if there is none.
     pub fn load(folder: &Path) -> Result<Self> {
         let path = folder.join("machines.json");
-        let mut register: Self = match fs::read(&path) {
+        let mut node_list: Self = match fs::read(&path) {
             Ok(text) => {
                 serde_json::from_slice(&text).with_context(|| format!("{}: invalid node list", path.display()))?
             }
             Err(e) if e.kind() == ErrorKind::NotFound => Self::default(),
             Err(e) => return Err(e).with_context(|| format!("cannot read {}", path.display())),
         };
-        folder.clone_into(&mut register.folder);
-        register.others = register.servers_from_kubeconfig();
+        folder.clone_into(&mut node_list.folder);
+        node_list.others = node_list.servers_from_kubeconfig();
         let address = fs::read_to_string(folder.join(VIRTUAL_ADDRESS_FILE));
-        register.virtual_address = address.ok().and_then(|text| text.trim().parse().ok());
+        node_list.virtual_address = address.ok().and_then(|text| text.trim().parse().ok());
         let path = folder.join(API_NAMES_FILE);
         if path.exists() {
             let read = || anyhow::Ok(serde_json::from_slice(&fs::read(&path)?)?);
-            register.api_names = read().with_context(|| format!("cannot read {}", path.display()))?;
+            node_list.api_names = read().with_context(|| format!("cannot read {}", path.display()))?;
         }
-        Ok(register)
+        Ok(node_list)
     }
 
     /// Sets the names of future API server certificates, and returns whether they changed.
@@ -108,9 +108,9 @@ impl NodeList {
     /// Builds a read-only list from the `machines.json` and kubelet kubeconfig in a backup. It cannot issue
     /// certificates.
     pub fn from_backup(machines: &[u8], kubeconfig: &[u8]) -> Result<Self> {
-        let mut register: Self = serde_json::from_slice(machines).context("machines.json: invalid node list")?;
-        register.others = register.unlisted(&kubeconfig::servers(kubeconfig).unwrap_or_default());
-        Ok(register)
+        let mut node_list: Self = serde_json::from_slice(machines).context("machines.json: invalid node list")?;
+        node_list.others = node_list.unlisted(&kubeconfig::servers(kubeconfig).unwrap_or_default());
+        Ok(node_list)
     }
 
     /// The unlisted control plane nodes at the time this node's kubeconfigs were written.
@@ -191,23 +191,23 @@ impl NodeList {
     }
 
     /// Merges in the cluster's view of its nodes.
-    pub fn merge_cluster_nodes(&mut self, neighbours: &[ClusterNode]) {
+    pub fn merge_cluster_nodes(&mut self, nodes: &[ClusterNode]) {
         let own = self.machines.first().map(|machine| machine.name.clone());
-        for known in self.machines.iter_mut().skip(1) {
-            if let Some(neighbour) = neighbours.iter().find(|neighbour| neighbour.name == known.name) {
-                known.address = neighbour.address;
+        for listed in self.machines.iter_mut().skip(1) {
+            if let Some(node) = nodes.iter().find(|node| node.name == listed.name) {
+                listed.address = node.address;
             }
         }
-        let listed = |neighbour: &&ClusterNode| self.control_planes().any(|machine| machine.name == neighbour.name);
-        let others = neighbours
+        let listed = |node: &&ClusterNode| self.control_planes().any(|machine| machine.name == node.name);
+        let others = nodes
             .iter()
-            .filter(|neighbour| neighbour.control_plane && !listed(neighbour));
-        self.others = others.map(|neighbour| neighbour.address).collect();
-        let others = neighbours
+            .filter(|node| node.control_plane && !listed(node));
+        self.others = others.map(|node| node.address).collect();
+        let others = nodes
             .iter()
-            .filter(|neighbour| own.as_ref() != Some(&neighbour.name));
+            .filter(|node| own.as_ref() != Some(&node.name));
         self.known = others
-            .map(|neighbour| (neighbour.address, neighbour.name.clone()))
+            .map(|node| (node.address, node.name.clone()))
             .collect();
     }
 
@@ -264,20 +264,20 @@ impl NodeList {
     pub fn add(&mut self, name: &str, address: IpAddr, control_plane: bool) -> Result<JoinBundle> {
         let listed = self.machines.iter().map(|machine| (&machine.address, &machine.name));
         let mut all = listed.chain(self.known.iter().map(|(address, name)| (address, name)));
-        if let Some((_, other)) = all.find(|(other, whose)| **other == address && *whose != name) {
+        if let Some((_, other)) = all.find(|(other, owner)| **other == address && *owner != name) {
             bail!("{address} is already the address of node {other}");
         }
-        let known = self.machines.iter_mut().find(|machine| machine.name == name);
-        if let Some(known) = known {
+        let listed = self.machines.iter_mut().find(|machine| machine.name == name);
+        if let Some(listed) = listed {
             ensure!(
-                known.raft_id.is_some() == control_plane,
+                listed.raft_id.is_some() == control_plane,
                 "node {name} is already in the cluster {} the control plane, and its role cannot be changed",
                 if control_plane { "without" } else { "with" }
             );
-            known.address = address;
+            listed.address = address;
         }
-        let known = self.machines.iter().find(|machine| machine.name == name).cloned();
-        let machine = known.unwrap_or_else(|| self.insert_node(name, address, control_plane));
+        let listed = self.machines.iter().find(|machine| machine.name == name).cloned();
+        let machine = listed.unwrap_or_else(|| self.insert_node(name, address, control_plane));
         let machine = self.with_current_peers(machine);
         let pki = self.pki();
         pki::ensure_cluster(&pki, &self.cluster(), OffsetDateTime::now_utc())?;
@@ -397,26 +397,26 @@ fn api_server_address(address: IpAddr) -> String {
 }
 
 /// Updates the node list and the virtual IP from the cluster. The inner error means that the cluster is unreachable.
-pub fn sync_node_list(register: &mut NodeList) -> Result<Result<()>> {
-    if register.is_empty() {
+pub fn sync_node_list(node_list: &mut NodeList) -> Result<Result<()>> {
+    if node_list.is_empty() {
         return Ok(Ok(()));
     }
-    let heard = block_on(async {
-        let api = register.api()?;
+    let synced = block_on(async {
+        let api = node_list.api()?;
         anyhow::Ok((nodes::list(&api).await?, load_balancing::api_address(&api).await?))
     })?;
-    match heard {
-        Ok((neighbours, virtual_address)) => {
-            register.merge_cluster_nodes(&neighbours);
-            register.set_virtual_address(virtual_address).map(Ok)
+    match synced {
+        Ok((nodes, virtual_address)) => {
+            node_list.merge_cluster_nodes(&nodes);
+            node_list.set_virtual_address(virtual_address).map(Ok)
         }
         Err(error) => Ok(Err(error)),
     }
 }
 
 /// Like `sync_node_list`, but prints a warning if the cluster is unreachable.
-pub fn sync_node_list_or_warn(register: &mut NodeList) -> Result<()> {
-    if let Err(error) = sync_node_list(register)? {
+pub fn sync_node_list_or_warn(node_list: &mut NodeList) -> Result<()> {
+    if let Err(error) = sync_node_list(node_list)? {
         output::line(format_args!(
             "the cluster is unreachable, so the local node list may lack nodes that joined with a token: {error:#}"
         ));

@@ -155,12 +155,12 @@ fn renew_control_plane(
     now: OffsetDateTime,
     shared: Option<&SharedKeyFiles>,
 ) -> Result<bool> {
-    let mut register = load_or_create_node_list(machine, pki, now, shared)?;
+    let mut node_list = load_or_create_node_list(machine, pki, now, shared)?;
     if let Some(shared) = shared {
-        register.replace_shared_keys(shared)?;
+        node_list.replace_shared_keys(shared)?;
     }
-    let _ = sync_node_list(&mut register)?;
-    let bundle = register.refresh()?;
+    let _ = sync_node_list(&mut node_list)?;
+    let bundle = node_list.refresh()?;
     let is_new = install::install_credentials(&bundle)?;
     // The settings list the other API servers, which one that lost its data queries before bootstrapping.
     super::files::set_up(&bundle.machine, super::files::applied()?)?;
@@ -184,9 +184,9 @@ pub fn load_or_create_node_list(
     now: OffsetDateTime,
     shared: Option<&SharedKeyFiles>,
 ) -> Result<NodeList> {
-    let mut register = NodeList::load(Path::new(CLUSTER_DIR))?;
-    if !register.is_empty() {
-        return Ok(register);
+    let mut node_list = NodeList::load(Path::new(CLUSTER_DIR))?;
+    if !node_list.is_empty() {
+        return Ok(node_list);
     }
     let keys = match shared {
         Some(shared) => {
@@ -198,14 +198,14 @@ pub fn load_or_create_node_list(
             format!("this node lacks some of the shared keys; run `keelson node add {name} --control-plane` on the first node, then `keelson join` here")
         })?,
     };
-    register.init_with_shared_keys(&keys, machine, now)?;
-    register.set_api_names(super::files::applied()?.unwrap_or_default().config.api_names())?;
+    node_list.init_with_shared_keys(&keys, machine, now)?;
+    node_list.set_api_names(super::files::applied()?.unwrap_or_default().config.api_names())?;
     // Issues the administrator certificate needed to query the cluster.
-    register.refresh()?;
-    let heard = sync_node_list(&mut register)?;
+    node_list.refresh()?;
+    let synced = sync_node_list(&mut node_list)?;
     // Otherwise the daemons would be configured with only this API server.
-    heard.context("cannot reach the cluster to list its other API servers")?;
-    Ok(register)
+    synced.context("cannot reach the cluster to list its other API servers")?;
+    Ok(node_list)
 }
 
 /// Adds advice to a 401: a node that cannot authenticate cannot request a new certificate.

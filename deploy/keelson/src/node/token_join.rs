@@ -70,8 +70,8 @@ impl JoiningNode<'_> {
         let authority = ca_rotation::published_ca_bundle(&api)
             .await
             .map_err(with_token_advice)?;
-        let neighbours = nodes::list(&api).await.map_err(with_token_advice)?;
-        nodes::check_conflicts(&neighbours, &name, address, own.as_deref())?;
+        let nodes = nodes::list(&api).await.map_err(with_token_advice)?;
+        nodes::check_conflicts(&nodes, &name, address, own.as_deref())?;
         let mut machine = NodeDescription {
             name,
             address,
@@ -81,7 +81,7 @@ impl JoiningNode<'_> {
         };
         if !self.control_plane {
             let client = request_client_certificate(&api, &machine.name, own.as_deref()).await?;
-            let servers = servers(&server, &neighbours);
+            let servers = servers(&server, &nodes);
             let as_node = ApiCredentials::Certificate(&client.certificate, &client.key);
             let revision = fetch_revision(
                 &ApiClient::new(servers.clone(), &authority, &as_node)?,
@@ -103,19 +103,19 @@ impl JoiningNode<'_> {
         machine.raft_id = Some(now.unix_timestamp().unsigned_abs());
         machine.raft_join = Some(server.clone());
         let (name, address) = (machine.name.clone(), machine.address);
-        let mut register = NodeList::load(Path::new(CLUSTER_DIR))?;
-        register.init_with_shared_keys(&keys, machine, now)?;
-        register.merge_cluster_nodes(&neighbours);
-        register.set_virtual_address(load_balancing::api_address(&api).await?)?;
+        let mut node_list = NodeList::load(Path::new(CLUSTER_DIR))?;
+        node_list.init_with_shared_keys(&keys, machine, now)?;
+        node_list.merge_cluster_nodes(&nodes);
+        node_list.set_virtual_address(load_balancing::api_address(&api).await?)?;
         // Issues the administrator certificate needed to read the configuration.
-        register.add(&name, address, true)?;
-        let revision = fetch_revision(&register.api()?.at(server), &name, address).await?;
-        register.set_api_names(revision.clone().unwrap_or_default().config.api_names())?;
+        node_list.add(&name, address, true)?;
+        let revision = fetch_revision(&node_list.api()?.at(server), &name, address).await?;
+        node_list.set_api_names(revision.clone().unwrap_or_default().config.api_names())?;
         let bundle = JoinBundle {
             revision,
-            ..register.add(&name, address, true)?
+            ..node_list.add(&name, address, true)?
         };
-        removal::unblock_registration(&register.api()?, &name).await?;
+        removal::unblock_registration(&node_list.api()?, &name).await?;
         Ok(bundle)
     }
 }
@@ -139,8 +139,8 @@ async fn request_client_certificate(api: &ApiClient, name: &str, own: Option<&st
     let kubeconfig = Path::new(CONFIG_DIR).join("pki/kubelet.kubeconfig");
     if let Ok(as_node) = ApiClient::from_kubeconfig(&kubeconfig) {
         let node = format!("/api/v1/nodes/{name}");
-        let asked = tokio::time::timeout(AUTH_CHECK_TIMEOUT, as_node.get(&node)).await;
-        if asked.is_ok_and(|answer| answer.is_ok()) {
+        let check = tokio::time::timeout(AUTH_CHECK_TIMEOUT, as_node.get(&node)).await;
+        if check.is_ok_and(|response| response.is_ok()) {
             return csr::request_node_client_certificate(&as_node, name).await;
         }
     }
@@ -220,11 +220,11 @@ fn with_token_advice(error: anyhow::Error) -> anyhow::Error {
 }
 
 /// The API servers, starting with the one used to join.
-fn servers(asked: &str, neighbours: &[ClusterNode]) -> Vec<String> {
-    let others = neighbours.iter().filter(|neighbour| neighbour.control_plane);
+fn servers(first: &str, nodes: &[ClusterNode]) -> Vec<String> {
+    let others = nodes.iter().filter(|node| node.control_plane);
     let others = others.map(ClusterNode::server);
-    let mut servers = vec![asked.to_owned()];
-    servers.extend(others.filter(|other| other != asked));
+    let mut servers = vec![first.to_owned()];
+    servers.extend(others.filter(|other| other != first));
     servers
 }
 

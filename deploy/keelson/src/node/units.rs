@@ -121,8 +121,8 @@ fn startup_error(units: &[&str]) -> Option<anyhow::Error> {
         &["--no-pager", "--output=cat", "--lines=50", "--unit", unit],
     )
     .ok()?;
-    let said = last_error_line(&journal, unit)?;
-    Some(anyhow!("{unit} failed to start: {said} (see `journalctl -u {unit}`)"))
+    let message = last_error_line(&journal, unit)?;
+    Some(anyhow!("{unit} failed to start: {message} (see `journalctl -u {unit}`)"))
 }
 
 /// The daemon's exit message, or else its last logged warning or error.

@@ -258,14 +258,14 @@ impl ReleaseBinary {
 ///
 /// If it does not run on this host, or is a different binary.
 pub fn version(component: UpgradeComponent, program: &Path) -> Result<Version> {
-    let said = host::run(&program.to_string_lossy(), &["--version"])
+    let output = host::run(&program.to_string_lossy(), &["--version"])
         .with_context(|| format!("{}: cannot run on this host", program.display()))?;
-    let version = said.trim().strip_prefix(component.name()).map(str::trim);
+    let version = output.trim().strip_prefix(component.name()).map(str::trim);
     version.and_then(|version| version.parse().ok()).with_context(|| {
         format!(
             "{}: expected the version of Keelson's {component}, found {:?}",
             program.display(),
-            said.trim()
+            output.trim()
         )
     })
 }
@@ -279,9 +279,9 @@ mod tests {
         format: None,
     };
 
-    fn fake_binary(directory: &Path, name: &str, says: &str) -> PathBuf {
+    fn fake_binary(directory: &Path, name: &str, output: &str) -> PathBuf {
         let path = directory.join(name);
-        fs::write(&path, format!("#!/bin/sh\necho '{says}'\n")).expect("write");
+        fs::write(&path, format!("#!/bin/sh\necho '{output}'\n")).expect("write");
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("make it executable");
         path
     }

@@ -36,9 +36,9 @@ pub fn confirm() -> Result<()> {
         "cannot ask for confirmation because stdin is not a terminal; use --yes"
     );
     line("type yes to continue:");
-    let mut answer = String::new();
-    std::io::stdin().read_line(&mut answer)?;
-    ensure!(matches!(answer.trim(), "yes" | "y"), "aborted; nothing was changed");
+    let mut line = String::new();
+    std::io::stdin().read_line(&mut line)?;
+    ensure!(matches!(line.trim(), "yes" | "y"), "aborted; nothing was changed");
     Ok(())
 }
 

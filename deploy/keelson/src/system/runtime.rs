@@ -36,12 +36,12 @@ pub async fn import(socket: &Path, archive: &Path, snapshotter: &str) -> Result<
         .output()
         .await
         .context("cannot run ctr; install the package containerd")?;
-    let complaint = String::from_utf8_lossy(&output.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(
         output.status.success(),
         "cannot import {}: {}",
         archive.display(),
-        complaint.trim()
+        stderr.trim()
     );
     Ok(())
 }

@@ -19,9 +19,9 @@ fn query(file: &str, question: &str) -> io::Result<String> {
         .write(true)
         .open(Path::new("/sys/fs/selinux").join(file))?;
     file.write_all(question.as_bytes())?;
-    let mut answer = String::new();
-    file.read_to_string(&mut answer)?;
-    Ok(answer)
+    let mut response = String::new();
+    file.read_to_string(&mut response)?;
+    Ok(response)
 }
 
 /// Whether SELinux is enabled and its policy has types for containers.

@@ -115,12 +115,12 @@ fn check_declared_features(pod: &Pod) -> Result<(), AdmissionRejection> {
     }
 }
 
-fn check_apparmor(pod: &Pod, there: bool) -> Result<(), AdmissionRejection> {
+fn check_apparmor(pod: &Pod, is_enabled: bool) -> Result<(), AdmissionRejection> {
     let of_pod = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
     let of_pod = of_pod.and_then(|context| context.app_armor_profile.as_ref());
     let own =
         all_containers(pod).filter_map(|container| container.security_context.as_ref()?.app_armor_profile.as_ref());
-    match !there && own.chain(of_pod).any(|profile| profile.type_ != "Unconfined") {
+    match !is_enabled && own.chain(of_pod).any(|profile| profile.type_ != "Unconfined") {
         true => Err(AdmissionRejection::new(
             "AppArmor",
             "Cannot enforce AppArmor: AppArmor is not enabled on the host",

@@ -11,9 +11,9 @@ pub(super) fn check(pod: &Pod, others: &[&Pod]) -> Result<(), AdmissionRejection
     // One per number and protocol stands for the others: the wildcard address if there is one, which collides with all.
     let mut widest: HashMap<(i32, String), &HostPort> = HashMap::new();
     for port in &wanted {
-        let known = widest.entry((port.port, port.protocol.clone())).or_insert(port);
+        let existing = widest.entry((port.port, port.protocol.clone())).or_insert(port);
         if port.ip == "0.0.0.0" {
-            *known = port;
+            *existing = port;
         }
     }
     let collides = |taken: HostPort| {

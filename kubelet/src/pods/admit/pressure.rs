@@ -43,7 +43,7 @@ mod tests {
     fn pressure_rejects_pods_that_would_worsen_it() {
         let pod = |spec: serde_json::Value| Pod::from_value(serde_json::json!({"spec": spec})).unwrap_or_default();
         let plain = pod(serde_json::json!({"containers": [{"name": "a"}]}));
-        let asks =
+        let with_request =
             pod(serde_json::json!({"containers": [{"name": "a", "resources": {"requests": {"memory": "1Mi"}}}]}));
         let tolerates = pod(serde_json::json!({"containers": [{"name": "a"}], "tolerations": [
             {"key": "node.kubernetes.io/memory-pressure", "operator": "Exists", "effect": "NoSchedule"}]}));
@@ -57,16 +57,16 @@ mod tests {
             &[PressureCondition::Disk, PressureCondition::Memory][..],
         );
         let both_said = "The node had condition: [MemoryPressure DiskPressure]. ";
-        for (pod, pressures, said) in [
+        for (pod, pressures, expected) in [
             (&plain, &[][..], ""),
             (&plain, memory, "The node had condition: [MemoryPressure]. "),
-            (&asks, memory, ""),
+            (&with_request, memory, ""),
             (&tolerates, memory, ""),
-            (&asks, both, both_said),
+            (&with_request, both, both_said),
             (&tolerates, both, both_said),
             (&critical, both, ""),
         ] {
-            assert_eq!(judged(pod, pressures), said);
+            assert_eq!(judged(pod, pressures), expected);
         }
     }
 }

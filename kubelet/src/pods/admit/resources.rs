@@ -33,8 +33,8 @@ pub(super) fn check(pod: &Pod, others: &[&Pod], allocatable: &ResourceList) -> R
 /// Checks whether the pod would fit on an otherwise empty node.
 pub(super) fn check_capacity(pod: &Pod, allocatable: &ResourceList) -> Result<(), String> {
     let (request, capacity) = (requested(pod), ResourceAmounts::from_list(allocatable));
-    let mut known = request.names().filter(|name| allocatable.contains_key(*name));
-    match known.find(|name| request.get(name) > capacity.get(name)) {
+    let mut names = request.names().filter(|name| allocatable.contains_key(*name));
+    match names.find(|name| request.get(name) > capacity.get(name)) {
         None => Ok(()),
         Some(name) => Err(format!(
             "Node didn't have enough capacity: {name}, requested: {}, capacity: {}",

@@ -413,12 +413,12 @@ fn metrics<'a>() -> Vec<MetricDefinition<CadvisorSubject<'a>>> {
 
 /// All cgroups with their labels. A container has all labels, a sandbox lacks `container`, a pod also lacks `image`,
 /// and non-pod cgroups have only `id`.
-fn subjects(figures: &StatsSnapshot) -> Vec<(String, CadvisorSubject<'_>)> {
+fn subjects(stats: &StatsSnapshot) -> Vec<(String, CadvisorSubject<'_>)> {
     let plain = |usage, started| CadvisorSubject {
         usage,
-        at: figures.at,
+        at: stats.at,
         started,
-        devices: &figures.machine.devices,
+        devices: &stats.machine.devices,
         interfaces: &[],
         file_systems: &[],
         open_files: None,
@@ -435,15 +435,15 @@ fn subjects(figures: &StatsSnapshot) -> Vec<(String, CadvisorSubject<'_>)> {
         ])
     };
     let machine = CadvisorSubject {
-        interfaces: &figures.machine.interfaces,
-        file_systems: &figures.machine.file_systems,
-        ..plain(&figures.machine.usage, figures.machine.booted)
+        interfaces: &stats.machine.interfaces,
+        file_systems: &stats.machine.file_systems,
+        ..plain(&stats.machine.usage, stats.machine.booted)
     };
     let mut all = vec![(labels("/".as_ref(), [""; 5]), machine)];
-    for (index, service) in figures.system.iter().enumerate() {
+    for (index, service) in stats.system.iter().enumerate() {
         let group = &service.group;
         // Without systemd several may share a cgroup, and Prometheus rejects duplicate samples.
-        if figures
+        if stats
             .system
             .iter()
             .take(index)
@@ -453,7 +453,7 @@ fn subjects(figures: &StatsSnapshot) -> Vec<(String, CadvisorSubject<'_>)> {
         }
         all.push((labels(&group.path, [""; 5]), plain(&group.usage, service.started)));
     }
-    for pod in &figures.pods {
+    for pod in &stats.pods {
         let (name, namespace) = (pod.name.as_str(), pod.namespace.as_str());
         let whole = labels(&pod.group.path, ["", "", "", namespace, name]);
         all.push((whole, plain(&pod.group.usage, pod.started)));
@@ -482,9 +482,9 @@ fn subjects(figures: &StatsSnapshot) -> Vec<(String, CadvisorSubject<'_>)> {
     all
 }
 
-pub(crate) fn render(figures: &StatsSnapshot, info: &NodeSystemInfo) -> String {
+pub(crate) fn render(stats: &StatsSnapshot, info: &NodeSystemInfo) -> String {
     let mut out = String::new();
-    let subjects = subjects(figures);
+    let subjects = subjects(stats);
     let all: Vec<LabelledSource<'_, CadvisorSubject<'_>>> = subjects
         .iter()
         .map(|(labels, of)| LabelledSource {
@@ -505,7 +505,7 @@ pub(crate) fn render(figures: &StatsSnapshot, info: &NodeSystemInfo) -> String {
             ("machine_id", &info.machine_id),
             ("system_uuid", &info.system_uuid),
         ]),
-        of: figures,
+        of: stats,
     };
     for metric in [
         gauge("machine_cpu_cores", "Number of logical CPU cores.", |_| {
@@ -523,17 +523,17 @@ pub(crate) fn render(figures: &StatsSnapshot, info: &NodeSystemInfo) -> String {
     }
     let version = LabelledSource {
         labels: labels(&[("kernelVersion", &info.kernel_version), ("osVersion", &info.os_image)]),
-        of: figures,
+        of: stats,
     };
-    let told = gauge(
+    let version_gauge = gauge(
         "cadvisor_version_info",
         "A constant 1, labelled with the kernel and OS versions.",
         |_| Some(1.0),
     );
-    write(&mut out, &told, &[version]);
+    write(&mut out, &version_gauge, &[version]);
     let plain = LabelledSource {
         labels: String::new(),
-        of: figures,
+        of: stats,
     };
     for name in ["container_scrape_error", "machine_scrape_error"] {
         let metric = gauge(
@@ -554,9 +554,9 @@ mod tests {
     /// Expressions of kubernetes-mixin, as selectors of one sample each.
     #[test]
     fn dashboard_selectors_match_samples() {
-        let mut figures = fixtures::sample_stats();
-        figures.system.extend(figures.system.clone());
-        let text = render(&figures, &NodeSystemInfo::default());
+        let mut stats = fixtures::sample_stats();
+        stats.system.extend(stats.system.clone());
+        let text = render(&stats, &NodeSystemInfo::default());
         let unique: std::collections::BTreeSet<&str> = text.lines().collect();
         assert_eq!(unique.len(), text.lines().count(), "Prometheus takes no sample twice");
         let container =

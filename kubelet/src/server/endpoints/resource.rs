@@ -117,10 +117,10 @@ const CONTAINER_METRICS: [MetricDefinition<ContainerStatsSnapshot>; 5] = [
     ),
 ];
 
-pub(crate) fn render(figures: &StatsSnapshot) -> String {
+pub(crate) fn render(stats: &StatsSnapshot) -> String {
     let mut out = String::new();
     let (mut pods, mut containers) = (Vec::new(), Vec::new());
-    for pod in &figures.pods {
+    for pod in &stats.pods {
         let of_pod = [("namespace", pod.namespace.as_str()), ("pod", pod.name.as_str())];
         pods.push(LabelledSource {
             labels: labels(&of_pod),
@@ -137,7 +137,7 @@ pub(crate) fn render(figures: &StatsSnapshot) -> String {
     POD_METRICS.iter().for_each(|metric| write(&mut out, metric, &pods));
     let node = [LabelledSource {
         labels: String::new(),
-        of: figures,
+        of: stats,
     }];
     NODE_METRICS.iter().for_each(|metric| write(&mut out, metric, &node));
     out

@@ -10,15 +10,15 @@ use crate::stats::{
 use serde_json::{Map, Value, json};
 
 /// `root` is the file system of the kubelet's root directory.
-pub(crate) fn render(figures: &StatsSnapshot, node: &str, root: Space, detail: StatsDetail) -> Value {
+pub(crate) fn render(stats: &StatsSnapshot, node: &str, root: Space, detail: StatsDetail) -> Value {
     let page = SummaryBuilder {
-        at: figures.at.to_string(),
+        at: stats.at.to_string(),
         is_whole: detail == StatsDetail::All,
         root,
-        images: figures.images.map_or(root, |images| images.space),
+        images: stats.images.map_or(root, |images| images.space),
     };
-    let pods: Vec<Value> = figures.pods.iter().map(|pod| page.pod(pod)).collect();
-    json!({"node": page.node(figures, node), "pods": pods})
+    let pods: Vec<Value> = stats.pods.iter().map(|pod| page.pod(pod)).collect();
+    json!({"node": page.node(stats, node), "pods": pods})
 }
 
 struct SummaryBuilder {
@@ -30,8 +30,8 @@ struct SummaryBuilder {
 
 /// Builds an object, omitting null fields.
 fn object<const N: usize>(fields: [(&str, Value); N]) -> Value {
-    let known = fields.into_iter().filter(|(_, value)| !value.is_null());
-    Value::Object(known.map(|(key, value)| (key.to_owned(), value)).collect())
+    let present = fields.into_iter().filter(|(_, value)| !value.is_null());
+    Value::Object(present.map(|(key, value)| (key.to_owned(), value)).collect())
 }
 
 impl SummaryBuilder {
@@ -128,24 +128,24 @@ impl SummaryBuilder {
         ])
     }
 
-    fn node(&self, figures: &StatsSnapshot, name: &str) -> Value {
-        let machine = &figures.machine;
+    fn node(&self, stats: &StatsSnapshot, name: &str) -> Value {
+        let machine = &stats.machine;
         let used = |space: Space| DiskUsage {
             bytes: space.total.saturating_sub(space.free),
             inodes: space.inodes.saturating_sub(space.inodes_free),
         };
         let whole = |value: Value| if self.is_whole { value } else { Value::Null };
-        let runtime = figures.images.map_or(Value::Null, |store| {
+        let runtime = stats.images.map_or(Value::Null, |store| {
             json!({"imageFs": self.fs_stats(store.space, store.images), "containerFs": self.fs_stats(store.space, store.layers)})
         });
         object([
             ("nodeName", json!(name)),
             (
                 "systemContainers",
-                figures.system.iter().map(|service| self.service(service)).collect(),
+                stats.system.iter().map(|service| self.service(service)).collect(),
             ),
             ("startTime", json!(machine.booted.to_string())),
-            ("cpu", self.cpu(&machine.usage, figures.machine_rate)),
+            ("cpu", self.cpu(&machine.usage, stats.machine_rate)),
             ("memory", self.memory(&machine.usage, Some(machine.available_memory()))),
             ("io", whole(self.io(&machine.usage))),
             ("network", whole(self.network(&machine.interfaces))),

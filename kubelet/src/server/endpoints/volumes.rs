@@ -66,28 +66,28 @@ const COUNTS: MetricDefinition<usize> = gauge(
 fn counts(mounted: &NodeVolumes, pods: &[Arc<Pod>]) -> BTreeMap<(&'static str, &'static str), usize> {
     let mut counts = BTreeMap::new();
     for pod in pods {
-        let places = mounted.paths(pod.metadata.uid.as_deref().unwrap_or_default());
+        let volume_paths = mounted.paths(pod.metadata.uid.as_deref().unwrap_or_default());
         for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
-            let place = places.get(&volume.name);
-            let plugin = PodVolumeSource::classify(pod, volume).plugin_name(place.map(PathBuf::as_path));
+            let path = volume_paths.get(&volume.name);
+            let plugin = PodVolumeSource::classify(pod, volume).plugin_name(path.map(PathBuf::as_path));
             *counts.entry(("desired_state_of_world", plugin)).or_default() += 1;
-            *counts.entry(("actual_state_of_world", plugin)).or_default() += usize::from(place.is_some());
+            *counts.entry(("actual_state_of_world", plugin)).or_default() += usize::from(path.is_some());
         }
     }
     counts
 }
 
 pub(crate) fn render(pods: &[Arc<Pod>], mounted: &NodeVolumes, disks: &DiskUsageCache) -> String {
-    let known = pods.iter().filter_map(|pod| {
+    let identified = pods.iter().filter_map(|pod| {
         let meta = &pod.metadata;
         let text = |text: &Option<String>| text.clone().unwrap_or_default();
         let uid = text(&meta.uid);
         let on_disk = disks.get(&uid)?;
         Some(([text(&meta.namespace), text(&meta.name), uid], on_disk))
     });
-    let known: Vec<_> = known.collect();
+    let identified: Vec<_> = identified.collect();
     let (mut volumes, mut logs) = (Vec::new(), Vec::new());
-    for ([namespace, pod, uid], on_disk) in &known {
+    for ([namespace, pod, uid], on_disk) in &identified {
         let claimed = on_disk.volumes.iter().filter_map(|volume| {
             let claim = volume.claim.as_deref()?;
             Some(LabelledSource {

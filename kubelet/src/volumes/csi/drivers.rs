@@ -87,9 +87,9 @@ impl CsiDriverRegistry {
         (claims, devices): (&DraManager, &Arc<DeviceManager>),
         stop: CancellationToken,
     ) {
-        let trouble = FailureLog::new("register a plugin", "see the log of the plugin's pod");
-        let mut met = BTreeMap::new();
-        let mut told = None;
+        let failure_log = FailureLog::new("register a plugin", "see the log of the plugin's pod");
+        let mut registrations = BTreeMap::new();
+        let mut published = None;
         // CSI drivers are notified once the CSINode lists them.
         let mut waiting = Vec::new();
         let mut withdrawals = WritePacer::default();
@@ -99,67 +99,67 @@ impl CsiDriverRegistry {
         let mut attempts = FuturesUnordered::new();
         let mut attempted = BTreeSet::new();
         let handlers = (claims, devices, &stop);
-        let attempt = |place: PluginSocketId| async move {
-            let registration = self.register_plugin(&place.0, handlers);
+        let attempt = |socket_id: PluginSocketId| async move {
+            let registration = self.register_plugin(&socket_id.0, handlers);
             let outcome = tokio::time::timeout(REGISTRATION_TIMEOUT, registration).await;
             (
-                place,
+                socket_id,
                 outcome.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out"))),
             )
         };
         while !stop.is_cancelled() {
-            let there = sockets(directory);
-            met.retain(|place, _| there.contains(place));
-            let new = there
+            let present = sockets(directory);
+            registrations.retain(|socket_id, _| present.contains(socket_id));
+            let new = present
                 .into_iter()
-                .filter(|place| !met.contains_key(place) && attempted.insert(place.clone()));
+                .filter(|socket_id| !registrations.contains_key(socket_id) && attempted.insert(socket_id.clone()));
             attempts.extend(new.map(attempt));
             let next_poll = tokio::time::Instant::now() + POLL_INTERVAL;
             let mut failed = false;
-            while let Ok(Some((place, outcome))) = tokio::time::timeout_at(next_poll, attempts.next()).await {
-                attempted.remove(&place);
+            while let Ok(Some((socket_id, outcome))) = tokio::time::timeout_at(next_poll, attempts.next()).await {
+                attempted.remove(&socket_id);
                 match outcome {
                     Ok(outcome) => {
                         if let RegistrationOutcome::Driver(_, socket) = &outcome {
                             waiting.push(socket.clone());
                         }
-                        met.insert(place, outcome);
+                        registrations.insert(socket_id, outcome);
                     }
                     Err(status) => {
                         failed = true;
-                        trouble.failed(&format!("{}: {}", place.0.display(), status.message()));
+                        failure_log.failed(&format!("{}: {}", socket_id.0.display(), status.message()));
                     }
                 }
             }
             self.update_volume_limits(cluster).await;
-            let all = self.prune(&met);
+            let all = self.prune(&registrations);
             if let Some(kept) = wipes.observe(claims.reachable_drivers(), Instant::now()) {
-                if paced_write(&mut withdrawals, &trouble, cluster.delete_stale_resource_slices(&kept)).await {
+                if paced_write(&mut withdrawals, &failure_log, cluster.delete_stale_resource_slices(&kept)).await {
                     wipes.record_deletion()
                 } else {
                     failed = true
                 }
             }
             // After a restart, the CSINode keeps its drivers until the first one has registered.
-            if told.as_ref().map_or(!all.is_empty(), |told| *told != all) {
+            if published.as_ref().map_or(!all.is_empty(), |published| *published != all) {
                 let labels = self.topology_labels();
                 if paced_write(
                     &mut announcements,
-                    &trouble,
+                    &failure_log,
                     cluster.publish_csi_drivers(all.clone(), labels),
                 )
                 .await
                 {
-                    told = Some(all.clone())
+                    published = Some(all.clone())
                 } else {
                     failed = true
                 }
             }
-            if told.as_ref() == Some(&all) {
+            if published.as_ref() == Some(&all) {
                 waiting.drain(..).for_each(|socket| notify(&socket, String::new()));
             }
             if !failed && attempts.is_empty() {
-                trouble.succeeded();
+                failure_log.succeeded();
             }
             let pause = tokio::time::sleep_until(next_poll);
             stop.run_until_cancelled(pause).await;
@@ -195,9 +195,9 @@ impl CsiDriverRegistry {
         };
         match taken {
             Ok(RegistrationOutcome::Refused) => {}
-            Ok(met) => {
+            Ok(outcome) => {
                 notify(&socket, String::new());
-                return Ok(met);
+                return Ok(outcome);
             }
             Err(problem) => {
                 tracing::warn!(socket = %path.display(), problem, "rejected plugin registration");
@@ -260,10 +260,10 @@ impl CsiDriverRegistry {
     }
 
     /// Removes drivers whose socket is gone, and returns the rest for the CSINode.
-    fn prune(&self, met: &BTreeMap<PluginSocketId, RegistrationOutcome>) -> Vec<CSINodeDriver> {
+    fn prune(&self, registrations: &BTreeMap<PluginSocketId, RegistrationOutcome>) -> Vec<CSINodeDriver> {
         let is_here = |name: &str| {
-            met.values()
-                .any(|met| matches!(met, RegistrationOutcome::Driver(known, _) if known == name))
+            registrations.values()
+                .any(|registrations| matches!(registrations, RegistrationOutcome::Driver(driver_name, _) if driver_name == name))
         };
         let mut all = self.0.lock();
         all.retain(|name, _| is_here(name));
@@ -291,7 +291,7 @@ pub(super) fn update_period(driver: &CSIDriverSpec) -> Option<Duration> {
 /// Sends a write unless it is being paced. Returns whether it succeeded.
 async fn paced_write(
     pacer: &mut WritePacer,
-    trouble: &FailureLog,
+    failure_log: &FailureLog,
     write: impl Future<Output = Result<(), ClusterApiError>>,
 ) -> bool {
     if pacer.wait(tokio::time::Instant::now()).is_some() {
@@ -299,7 +299,7 @@ async fn paced_write(
     }
     let outcome = write.await;
     pacer.record(outcome.as_ref().copied(), tokio::time::Instant::now());
-    outcome.inspect_err(|error| trouble.failed(error)).is_ok()
+    outcome.inspect_err(|error| failure_log.failed(error)).is_ok()
 }
 
 /// Sends the registration status. A registrar that does not receive it retries.

@@ -12,9 +12,9 @@ use std::path::Path;
 fn pending_size(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Option<Quantity> {
     let status = claim.status.as_ref()?;
     let conditions = status.conditions.iter().flatten();
-    let asks = status.allocated_resource_statuses.iter().flatten();
+    let resize_statuses = status.allocated_resource_statuses.iter().flatten();
     let is_pending = conditions.into_iter().any(|it| it.type_ == "FileSystemResizePending")
-        || asks
+        || resize_statuses
             .into_iter()
             .any(|(name, state)| name == "storage" && state.starts_with("NodeResize"));
     let size = volume.spec.as_ref()?.capacity.as_ref()?.get("storage")?;

@@ -111,7 +111,7 @@ impl CsiVolumes {
         }
         let (own, mut others): (Vec<_>, Vec<_>) = records::all(&self.root)
             .into_iter()
-            .partition(|(place, _)| place == directory);
+            .partition(|(volume_dir, _)| volume_dir == directory);
         // The volume of a running pod stays as it is mounted.
         if let Some((_, record)) = own.into_iter().next() {
             return Ok(record.selinux_context);
@@ -135,8 +135,8 @@ impl CsiVolumes {
         }
     }
 
-    pub(super) fn requires_republish(&self, place: &Path) -> bool {
-        self.published.lock().get(place) == Some(&true)
+    pub(super) fn requires_republish(&self, target: &Path) -> bool {
+        self.published.lock().get(target) == Some(&true)
     }
 
     async fn publish(&self, pod: &Pod, wanted: &CsiVolumeSpec, tokens: &TokenManager) -> Result<PathBuf, VolumeError> {
@@ -175,9 +175,9 @@ impl CsiVolumes {
             selinux_context,
         };
         // Record it first, or it might never be undone.
-        let noted = directory.clone();
+        let record_dir = directory.clone();
         let pod_record = record.clone();
-        blocking(move || records::write(&noted, &pod_record)).await?;
+        blocking(move || records::write(&record_dir, &pod_record)).await?;
         let publish_context = if !wanted.is_ephemeral && attachment::is_attach_required(object.as_ref()) {
             self.publish_context(uid, wanted, object.as_ref()).await?
         } else {
@@ -242,25 +242,25 @@ impl CsiVolumes {
             request.volume_context.extend(pod_info(pod, wanted.is_ephemeral));
         }
         let mut granted = serde_json::Map::new();
-        for asked in object.token_requests.iter().flatten() {
+        for token_request in object.token_requests.iter().flatten() {
             let source = ServiceAccountTokenProjection {
                 user: None,
-                audience: Some(asked.audience.clone()),
-                expiration_seconds: asked.expiration_seconds,
+                audience: Some(token_request.audience.clone()),
+                expiration_seconds: token_request.expiration_seconds,
                 path: String::new(),
             };
             let grant = tokens.get(self.cluster.as_ref(), pod, &source).await?;
             let end = format!("{:.0}", grant.expires_at);
             let status = serde_json::json!({"token": grant.text, "expirationTimestamp": end});
-            granted.insert(asked.audience.clone(), status);
+            granted.insert(token_request.audience.clone(), status);
         }
         if !granted.is_empty() {
-            let place = match object.service_account_token_in_secrets {
+            let destination = match object.service_account_token_in_secrets {
                 Some(true) => &mut request.secrets,
                 _ => &mut request.volume_context,
             };
             let key = "csi.storage.k8s.io/serviceAccount.tokens";
-            place.insert(key.to_owned(), serde_json::Value::Object(granted).to_string());
+            destination.insert(key.to_owned(), serde_json::Value::Object(granted).to_string());
         }
         Ok(())
     }
@@ -269,11 +269,11 @@ impl CsiVolumes {
     pub(super) async fn release(&self, uid: &str) -> Result<(), VolumeError> {
         self.over_limit.lock().remove(uid);
         let directory = self.csi_directory(uid);
-        for (place, record) in blocking(move || Ok(records::list(&directory))).await? {
+        for (volume_dir, record) in blocking(move || Ok(records::list(&directory))).await? {
             let driver = self.driver(&record.driver_name)?;
             let staging = self.staging_path(&record.driver_name, &record.volume_handle);
             let _turn = self.volume_locks.acquire(staging.clone()).await;
-            let target = place.join("mount");
+            let target = volume_dir.join("mount");
             let request = NodeUnpublishVolumeRequest {
                 volume_id: record.volume_handle.clone(),
                 target_path: text(&target),
@@ -284,10 +284,10 @@ impl CsiVolumes {
                 .await
                 .map_err(driver_error)?;
             self.published.lock().remove(&target);
-            let is_last = !record.is_ephemeral() && !self.is_used_by_other_pod(&place, &record).await?;
+            let is_last = !record.is_ephemeral() && !self.is_used_by_other_pod(&volume_dir, &record).await?;
             let is_unstaged = is_last && self.unstage_or_defer(&record).await?;
             // The record is needed up to this point.
-            blocking(move || records::remove(&place)).await?;
+            blocking(move || records::remove(&volume_dir)).await?;
             if is_unstaged {
                 self.release_attachment(&record.driver_name, &record.volume_handle)
                     .await?;
@@ -304,7 +304,7 @@ impl CsiVolumes {
         let record = record.clone();
         blocking(move || {
             let mut all = records::all(&root).into_iter();
-            Ok(all.any(|(place, other)| other.is_same_volume(&record) && place != own))
+            Ok(all.any(|(volume_dir, other)| other.is_same_volume(&record) && volume_dir != own))
         })
         .await
     }
@@ -410,14 +410,14 @@ impl CsiVolumes {
 }
 
 /// Whether a path is that of a pod's CSI volume.
-pub(super) fn is_csi_volume_path(place: &Path) -> bool {
-    let directory = place.parent().and_then(Path::parent).and_then(Path::file_name);
+pub(super) fn is_csi_volume_path(target: &Path) -> bool {
+    let directory = target.parent().and_then(Path::parent).and_then(Path::file_name);
     directory.is_some_and(|name| name == PLUGIN_DIR)
 }
 
 /// Whether a volume is mounted with an SELinux context, so that its files cannot be relabeled.
-pub(crate) fn has_mount_context(place: &Path) -> bool {
-    let directory = place.parent().filter(|_| is_csi_volume_path(place));
+pub(crate) fn has_mount_context(target: &Path) -> bool {
+    let directory = target.parent().filter(|_| is_csi_volume_path(target));
     directory
         .and_then(records::read)
         .is_some_and(|record| record.selinux_context.is_some())

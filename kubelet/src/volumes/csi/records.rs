@@ -54,15 +54,15 @@ pub(super) fn remove(directory: &Path) -> Result<(), VolumeError> {
     }
 }
 
-pub(super) fn read(place: &Path) -> Option<CsiVolumeRecord> {
-    let text = std::fs::read(place.join(RECORD_FILE)).ok()?;
+pub(super) fn read(volume_dir: &Path) -> Option<CsiVolumeRecord> {
+    let text = std::fs::read(volume_dir.join(RECORD_FILE)).ok()?;
     serde_json::from_slice(&text).ok()
 }
 
 /// The recorded volumes of one pod or driver, with their directories.
 pub(super) fn list(directory: &Path) -> Vec<(PathBuf, CsiVolumeRecord)> {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
-    let found = |place: PathBuf| read(&place).map(|record| (place, record));
+    let found = |volume_dir: PathBuf| read(&volume_dir).map(|record| (volume_dir, record));
     entries.filter_map(|entry| found(entry.path())).collect()
 }
 

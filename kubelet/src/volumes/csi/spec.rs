@@ -126,11 +126,11 @@ impl CsiVolumeSpec {
 
     /// An error message if the driver does not support this lifecycle mode.
     pub(super) fn unsupported_mode_error(&self, object: Option<&CSIDriverSpec>) -> Option<String> {
-        let usual = vec!["Persistent".to_owned()];
+        let default_modes = vec!["Persistent".to_owned()];
         let modes = object.and_then(|object| object.volume_lifecycle_modes.clone());
-        let modes = modes.filter(|modes| !modes.is_empty()).unwrap_or(usual);
+        let modes = modes.filter(|modes| !modes.is_empty()).unwrap_or(default_modes);
         let mode = if self.is_ephemeral { "Ephemeral" } else { "Persistent" };
-        let is_known = modes.iter().any(|known| known == mode);
+        let is_known = modes.iter().any(|supported| supported == mode);
         (!is_known).then(|| {
             format!(
                 "volume mode {mode:?} not supported by driver {} (only supports {modes:?})",

@@ -30,10 +30,10 @@ impl CsiVolumes {
     ) -> Result<(), VolumeError> {
         let staging = PathBuf::from(&request.staging_target_path);
         let is_first_attempt = !may_be_staged(&staging).await?;
-        let place = staging.clone();
+        let staging_dir = staging.clone();
         blocking(move || {
-            local::create_dir(&place, 0o750)?;
-            records::write(&parent(&place), &record)
+            local::create_dir(&staging_dir, 0o750)?;
+            records::write(&parent(&staging_dir), &record)
         })
         .await?;
         if let Err(status) = driver

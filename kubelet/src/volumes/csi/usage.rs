@@ -31,11 +31,11 @@ impl CsiVolumes {
             volume_path: text(target),
             staging_target_path: staging,
         };
-        let answer = tokio::time::timeout(
+        let response = tokio::time::timeout(
             STATS_TIMEOUT,
             driver.socket.call(method::NODE_GET_VOLUME_STATS, request),
         );
-        let stats: NodeGetVolumeStatsResponse = answer.await.ok()?.ok()?;
+        let stats: NodeGetVolumeStatsResponse = response.await.ok()?.ok()?;
         Some(convert_stats(&stats))
     }
 }

@@ -94,12 +94,12 @@ impl NodeVolumes {
         let (file, source) = (directory.join(RECORD_FILE), spec.clone());
         let lun = blocking(move || state_file::read::<Option<Lun>>(&file).map_or_else(|| Lun::from_spec(&source), Ok))
             .await?;
-        let (turn, record) = (self.directory_locks.acquire(lun.lock_key(name)).await, lun.clone());
+        let (lock, record) = (self.directory_locks.acquire(lun.lock_key(name)).await, lun.clone());
         // The lock moves into each task, which finishes even if the pod is deleted meanwhile.
-        let turn = blocking(move || {
+        let lock = blocking(move || {
             create_dir(&directory, 0o750)?;
             state_file::write(&directory.join(RECORD_FILE), &record).map_err(io_error("write in", &directory))?;
-            Ok(turn)
+            Ok(lock)
         })
         .await?;
         if self.csi.claim_attachment(SAN_ATTACHER, name).await?.is_none() {
@@ -116,7 +116,7 @@ impl NodeVolumes {
             if is_read_only {
                 scsi::set_read_only(&device)?;
             }
-            Ok((device, turn))
+            Ok((device, lock))
         })
         .await?;
         if spec.volume_mode.as_deref() == Some("Block") {
@@ -155,7 +155,7 @@ impl NodeVolumes {
     pub(super) async fn release_san(&self, uid: &str) -> Result<(), VolumeError> {
         let directory = self.pod_directory(uid);
         for (name, lun) in blocking(move || Ok(records(&directory))).await? {
-            let turn = self.directory_locks.acquire(lun.lock_key(&name)).await;
+            let lock = self.directory_locks.acquire(lun.lock_key(&name)).await;
             let (root, directory, volume) = (self.root.clone(), self.pod_directory(uid), name.clone());
             let (is_last, _turn) = blocking(move || {
                 // This also ends copies of the mount in other mount namespaces. If it fails, the device is found busy.
@@ -165,7 +165,7 @@ impl NodeVolumes {
                     lun.disconnect()?;
                 }
                 super::local::remove(&directory.join(RECORDS_DIR).join(&volume))?;
-                Ok((is_last, turn))
+                Ok((is_last, lock))
             })
             .await?;
             if is_last {

@@ -238,11 +238,11 @@ fn service(object: &Value) -> ResourceList {
 
 fn claim(object: &Value) -> ResourceList {
     let storage = |path: &str| object.at(path).and_then(quantity);
-    let asked = storage("/spec/resources/requests/storage");
+    let requested = storage("/spec/resources/requests/storage");
     // A PVC that is shrunk after a failed expansion is still charged for its allocated size.
-    let storage = asked.map(|asked| match storage("/status/allocatedResources/storage") {
-        Some(allocated) if allocated > asked => allocated,
-        _ => asked,
+    let storage = requested.map(|requested| match storage("/status/allocatedResources/storage") {
+        Some(allocated) if allocated > requested => allocated,
+        _ => requested,
     });
     let mut out = ResourceList::from([("persistentvolumeclaims".to_owned(), Quantity::units(1))]);
     out.extend(storage.map(|storage| ("requests.storage".to_owned(), storage)));
@@ -268,16 +268,16 @@ fn devices(object: &Value) -> ResourceList {
     };
     for request in list(object, "/spec/devices/requests") {
         // For alternatives, each class is charged its largest request.
-        let mut most: BTreeMap<&str, i64> = BTreeMap::new();
+        let mut peak: BTreeMap<&str, i64> = BTreeMap::new();
         for one in request
             .get("exactly")
             .into_iter()
             .chain(list(request, "/firstAvailable"))
         {
-            let entry = most.entry(text(one, "/deviceClassName")).or_default();
+            let entry = peak.entry(text(one, "/deviceClassName")).or_default();
             *entry = wanted(one).max(*entry);
         }
-        for (class, count) in most {
+        for (class, count) in peak {
             add(
                 &mut out,
                 &ResourceList::from([(format!("{class}{DEVICES}"), Quantity::units(count))]),

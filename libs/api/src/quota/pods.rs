@@ -231,7 +231,7 @@ pub(super) fn in_scope(pod: &Value, scope: &QuotaScope) -> bool {
 
 /// No container has CPU or memory requests or limits.
 fn is_best_effort(pod: &Value) -> bool {
-    let says = |resources: Option<&Value>| {
+    let has_resources = |resources: Option<&Value>| {
         let amount = |field: &str, name: &str| {
             let amounts = amounts(resources.and_then(|r| r.get(field)));
             amounts.get(name).is_some_and(|amount| !amount.is_zero())
@@ -243,7 +243,7 @@ fn is_best_effort(pod: &Value) -> bool {
     let mut containers = list(pod, "/spec/containers")
         .iter()
         .chain(list(pod, "/spec/initContainers"));
-    !says(pod.at("/spec/resources")) && !containers.any(|container| says(container.get("resources")))
+    !has_resources(pod.at("/spec/resources")) && !containers.any(|container| has_resources(container.get("resources")))
 }
 
 fn crosses_namespaces(pod: &Value) -> bool {

@@ -155,14 +155,14 @@ fn check<'a>(args: &[Value<'a>], fuel: &mut Fuel<'_>) -> Result<'a> {
         ..base.clone()
     };
     match fuel.decisions.and_then(|decisions| decisions.get(&check)) {
-        Some(answer) => made(Opaque::Decision(answer.clone())),
+        Some(decision) => made(Opaque::Decision(decision.clone())),
         None => Err(Error::Undecided(Box::new(check))),
     }
 }
 
 fn answer<'v>(args: &'v [Value<'_>]) -> std::result::Result<&'v AccessDecision, Error> {
     match opaque(args)? {
-        Opaque::Decision(answer) => Ok(answer),
+        Opaque::Decision(decision) => Ok(decision),
         _ => Err(Error::no_such_overload()),
     }
 }

@@ -122,7 +122,7 @@ fn uuid(text: &str) -> Vec<String> {
 }
 
 fn format<'a>(name: &str) -> Result<'a> {
-    match FORMATS.iter().find(|(known, _)| *known == name) {
+    match FORMATS.iter().find(|(candidate, _)| *candidate == name) {
         Some((name, _)) => Ok(Value::Opaque(Opaque::Format(name).into())),
         None => Err(Error::no_such_overload()),
     }
@@ -141,7 +141,7 @@ fn named<'a>(args: &[Value<'a>], _: &mut Fuel<'_>) -> Result<'a> {
 fn validate<'a>(args: &[Value<'a>], fuel: &mut Fuel<'_>) -> Result<'a> {
     if let [Value::Opaque(opaque), Value::String(text)] = args
         && let Opaque::Format(name) = **opaque
-        && let Some((_, check)) = FORMATS.iter().find(|(known, _)| *known == name)
+        && let Some((_, check)) = FORMATS.iter().find(|(candidate, _)| *candidate == name)
     {
         fuel.allocate(text.len() * 2)?;
         let faults = check(text);

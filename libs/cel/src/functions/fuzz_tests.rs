@@ -91,8 +91,8 @@ fn value(ty: &Type, text: &str, number: i64) -> Value<'static> {
                 .iter()
                 .filter(|f| f.function.overloads == "()NamedFormat");
             let makers: Vec<_> = makers.collect();
-            let maker = makers[(number.unsigned_abs() % makers.len() as u64) as usize];
-            (maker.function.run)(&[], fuel).unwrap()
+            let constructor = makers[(number.unsigned_abs() % makers.len() as u64) as usize];
+            (constructor.function.run)(&[], fuel).unwrap()
         }
         Type::Opaque(name) => {
             let check = AccessCheck {
@@ -130,7 +130,7 @@ proptest! {
                     .params
                     .iter()
                     .enumerate()
-                    .map(|(place, ty)| match place {
+                    .map(|(index, ty)| match index {
                         0 => value(ty, &first, numbers.0),
                         _ => value(ty, &second, numbers.1),
                     })

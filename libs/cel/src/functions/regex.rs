@@ -184,10 +184,10 @@ impl PatternCache {
 
 fn prepare(pattern: &str, fuel: &mut Fuel<'_>) -> std::result::Result<CompiledPattern, Error> {
     fuel.work(pattern.len() as u64 * 64)?;
-    let made = CompiledPattern::new(pattern);
-    let size = made.as_ref().map_or(MAX_PATTERN_SIZE, |made| made.size);
+    let compiled = CompiledPattern::new(pattern);
+    let size = compiled.as_ref().map_or(MAX_PATTERN_SIZE, |compiled| compiled.size);
     fuel.work((size / COMPILED_PER_STEP) as u64)?;
-    made.map_err(Error::value)
+    compiled.map_err(Error::value)
 }
 
 fn matches<'a>(args: &[Value<'a>], fuel: &mut Fuel<'_>) -> Result<'a> {

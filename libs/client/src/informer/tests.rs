@@ -37,8 +37,8 @@ fn event(r#type: pb::EventType, object: Bytes) -> pb::WatchEvent {
 type EventLog = Arc<Mutex<Vec<String>>>;
 
 fn mirror() -> (InformerStore<ConfigMap>, EventLog) {
-    let told = EventLog::default();
-    let log = told.clone();
+    let events = EventLog::default();
+    let log = events.clone();
     let handler: Handler<ConfigMap> = Box::new(move |event| {
         let verb = match event {
             Event::Added(_) => "added",
@@ -64,20 +64,20 @@ fn mirror() -> (InformerStore<ConfigMap>, EventLog) {
         is_doubtful: false,
         undecodable: HashMap::new(),
     };
-    (mirror, told)
+    (mirror, events)
 }
 
-fn take_events(told: &EventLog) -> Vec<String> {
-    std::mem::take(&mut *told.lock())
+fn take_events(events: &EventLog) -> Vec<String> {
+    std::mem::take(&mut *events.lock())
 }
 
 #[test]
 fn list_then_watch_gives_a_consistent_event_sequence() {
     use pb::EventType::{Added, Bookmark, Deleted, Modified};
-    let (mut mirror, told) = mirror();
+    let (mut mirror, events) = mirror();
     mirror.replace(&list("3", &[("a", "1"), ("b", "2")])).unwrap();
     assert!(*mirror.synced.borrow());
-    assert_eq!(take_events(&told), ["added a", "added b"]);
+    assert_eq!(take_events(&events), ["added a", "added b"]);
     for (kind, name, revision, expected) in [
         (Added, "c", "4", Some("added c")),
         (Modified, "a", "5", Some("updated a")),
@@ -86,7 +86,7 @@ fn list_then_watch_gives_a_consistent_event_sequence() {
         (Bookmark, "", "9", None),
     ] {
         mirror.apply(&event(kind, config_map(name, revision))).unwrap();
-        assert_eq!(take_events(&told), Vec::from_iter(expected), "{kind:?}");
+        assert_eq!(take_events(&events), Vec::from_iter(expected), "{kind:?}");
         assert_eq!(mirror.revision, revision);
     }
 }
@@ -94,7 +94,7 @@ fn list_then_watch_gives_a_consistent_event_sequence() {
 #[test]
 fn transform_is_applied_before_caching() {
     use pb::EventType::Modified;
-    let (mut mirror, told) = mirror();
+    let (mut mirror, events) = mirror();
     mirror.reading.keep = Some(|mut object| {
         object.metadata.uid = None;
         object
@@ -104,9 +104,9 @@ fn transform_is_applied_before_caching() {
         cache.get(&ObjectKey::new("", "a")).unwrap().metadata.uid.clone()
     };
     mirror.replace(&list("3", &[("a", "1")])).unwrap();
-    assert_eq!((uid(&mirror), take_events(&told)), (None, vec!["added a".to_owned()]));
+    assert_eq!((uid(&mirror), take_events(&events)), (None, vec!["added a".to_owned()]));
     mirror.apply(&event(Modified, config_map("a", "4"))).unwrap();
-    assert_eq!((uid(&mirror), take_events(&told)), (None, vec!["updated a".to_owned()]));
+    assert_eq!((uid(&mirror), take_events(&events)), (None, vec!["updated a".to_owned()]));
 }
 
 #[test]
@@ -124,21 +124,21 @@ fn panicking_callbacks_do_not_stop_the_informer() {
 
 #[test]
 fn relist_delivers_missed_changes() {
-    let (mut mirror, told) = mirror();
+    let (mut mirror, events) = mirror();
     mirror
         .replace(&list("3", &[("a", "1"), ("b", "2"), ("c", "3")]))
         .unwrap();
-    take_events(&told);
+    take_events(&events);
     mirror
         .replace(&list("9", &[("a", "1"), ("b", "8"), ("d", "9")]))
         .unwrap();
-    assert_eq!(take_events(&told), ["deleted c", "updated b", "added d"]);
+    assert_eq!(take_events(&events), ["deleted c", "updated b", "added d"]);
     // After a restore, the same revision may refer to a different object state.
     mirror.is_doubtful = true;
     mirror.replace(&list("2", &[("a", "1")])).unwrap();
-    let mut told = take_events(&told);
-    told.sort();
-    assert_eq!(told, ["deleted b", "deleted d", "updated a"]);
+    let mut events = take_events(&events);
+    events.sort();
+    assert_eq!(events, ["deleted b", "deleted d", "updated a"]);
     assert!(!mirror.is_doubtful);
 }
 
@@ -207,13 +207,13 @@ fn undecodable_object_removes_its_predecessor() {
 
 #[test]
 fn malformed_message_changes_nothing() {
-    let (mut mirror, told) = mirror();
+    let (mut mirror, events) = mirror();
     mirror.replace(&list("3", &[("a", "1")])).unwrap();
-    take_events(&told);
+    take_events(&events);
     let broken = event(pb::EventType::Modified, Bytes::from_static(b"\xff"));
     let error = mirror.apply(&broken).unwrap_err();
     assert_eq!(recovery_action(&error), RecoveryAction::NotUnderstood);
-    assert_eq!((take_events(&told), mirror.revision.as_str()), (vec![], "3"));
+    assert_eq!((take_events(&events), mirror.revision.as_str()), (vec![], "3"));
 }
 
 #[test]

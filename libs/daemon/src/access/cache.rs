@@ -53,7 +53,7 @@ impl<K: Eq + Hash + Clone, V: Clone> TtlCache<K, V> {
         (*until > Instant::now()).then(|| value.clone())
     }
 
-    fn put(&self, key: K, value: V, life: Duration) {
+    fn put(&self, key: K, value: V, lifetime: Duration) {
         let now = Instant::now();
         let mut all = self.0.lock();
         if all.len() >= MAX_CACHE_ENTRIES {
@@ -65,7 +65,7 @@ impl<K: Eq + Hash + Clone, V: Clone> TtlCache<K, V> {
             let middle = ends.get(MAX_CACHE_ENTRIES / 2).copied().unwrap_or(now);
             all.retain(|_, (until, _)| *until > middle);
         }
-        all.insert(key, (now + life, value));
+        all.insert(key, (now + lifetime, value));
     }
 }
 
@@ -92,12 +92,12 @@ impl<R: AccessReviewer> CachingReviewer<R> {
         }
     }
 
-    fn record_outcome<T>(&self, answer: Result<T, ReviewError>) -> Result<T, ReviewError> {
-        match &answer {
+    fn record_outcome<T>(&self, result: Result<T, ReviewError>) -> Result<T, ReviewError> {
+        match &result {
             Ok(_) => self.trouble.succeeded(),
             Err(error) => self.trouble.failed(error),
         }
-        answer
+        result
     }
 }
 
@@ -109,12 +109,12 @@ impl<R: AccessReviewer> AccessReviewer for CachingReviewer<R> {
             return Ok(user);
         }
         let user = self.record_outcome(self.reviewer.authenticate(token).await)?;
-        let life = if user.is_some() {
+        let lifetime = if user.is_some() {
             self.lives.token
         } else {
             INVALID_TOKEN_TTL
         };
-        self.users.put(key, user.clone(), life);
+        self.users.put(key, user.clone(), lifetime);
         Ok(user)
     }
 
@@ -124,8 +124,8 @@ impl<R: AccessReviewer> AccessReviewer for CachingReviewer<R> {
             return Ok(allowed);
         }
         let allowed = self.record_outcome(self.reviewer.is_allowed(user, verb, target).await)?;
-        let life = if allowed { self.lives.yes } else { self.lives.no };
-        self.decisions.put(key, allowed, life);
+        let lifetime = if allowed { self.lives.yes } else { self.lives.no };
+        self.decisions.put(key, allowed, lifetime);
         Ok(allowed)
     }
 }

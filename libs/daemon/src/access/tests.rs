@@ -59,7 +59,7 @@ fn get(token: &str) -> Parts {
 #[tokio::test]
 async fn endpoints_require_rbac_permission() {
     let (access, cluster) = authorizer();
-    let figures = [AccessTarget::Path("/metrics".into())];
+    let metrics = [AccessTarget::Path("/metrics".into())];
     let waiting = [AccessTarget::Path("/debug/pods/team/web".into())];
     let (of_node, pods) = (
         [AccessTarget::OfNode("metrics")],
@@ -67,17 +67,17 @@ async fn endpoints_require_rbac_permission() {
     );
     let nobody = ("", "");
     for (who, token, targets, expected) in [
-        (nobody, "", &figures[..], 401),
-        (nobody, "bad", &figures, 401),
-        (nobody, "late", &figures, 401),
-        (nobody, "good", &figures, 200),
+        (nobody, "", &metrics[..], 401),
+        (nobody, "bad", &metrics, 401),
+        (nobody, "late", &metrics, 401),
+        (nobody, "good", &metrics, 200),
         (nobody, "good", &waiting, 403),
         (nobody, "good", &of_node, 200),
         (nobody, "good", &pods, 403),
-        (("editor", "team"), "", &figures, 403),
-        (("monitor", "team"), "", &figures, 200),
-        (("unlucky", "team"), "", &figures, 500),
-        (("unlucky", "system:monitoring"), "", &figures, 200),
+        (("editor", "team"), "", &metrics, 403),
+        (("monitor", "team"), "", &metrics, 200),
+        (("unlucky", "team"), "", &metrics, 500),
+        (("unlucky", "system:monitoring"), "", &metrics, 200),
         (("editor", "system:monitoring"), "", &waiting, 403),
         (("admin", "system:masters"), "", &waiting, 200),
         (("api-1", "keelson:apiservers"), "", &pods, 200),
@@ -87,11 +87,11 @@ async fn endpoints_require_rbac_permission() {
         let status = outcome.map_or_else(|refusal| refusal.status.as_u16(), |()| 200);
         assert_eq!(status, expected, "{who:?} {token} {targets:?}");
     }
-    let asked = cluster.asked.load(Ordering::Relaxed);
+    let reviews = cluster.asked.load(Ordering::Relaxed);
     for token in ["good", "bad"] {
-        let _ = access.check(None, &get(token), &figures).await;
+        let _ = access.check(None, &get(token), &metrics).await;
     }
-    assert_eq!(cluster.asked.load(Ordering::Relaxed), asked, "answers are kept");
+    assert_eq!(cluster.asked.load(Ordering::Relaxed), reviews, "answers are kept");
     for (targets, expected) in [
         (&pods[..], "resource=nodes, subresource(s)=[pods proxy]"),
         (&waiting, "path=/debug/pods/team/web"),

@@ -85,12 +85,12 @@ fn certificate_files(directory: &Path) -> Vec<PathBuf> {
 pub fn ca_certificates() -> &'static [CertificateDer<'static>] {
     static SYSTEM: OnceLock<Vec<CertificateDer<'static>>> = OnceLock::new();
     SYSTEM.get_or_init(|| {
-        let places = CaSearchPaths::new(std::env::var_os("SSL_CERT_FILE"), std::env::var_os("SSL_CERT_DIR"));
-        let found = places.read();
+        let search_paths = CaSearchPaths::new(std::env::var_os("SSL_CERT_FILE"), std::env::var_os("SSL_CERT_DIR"));
+        let found = search_paths.read();
         if found.is_empty() {
             tracing::warn!(
-                files = ?places.files,
-                directories = ?places.directories,
+                files = ?search_paths.files,
+                directories = ?search_paths.directories,
                 "no system CA certificates found, so servers without an explicit CA bundle are not trusted; install ca-certificates or set SSL_CERT_FILE, then restart"
             );
         }
@@ -106,8 +106,8 @@ mod tests {
 
     fn certificate() -> (String, CertificateDer<'static>) {
         let key = KeyPair::generate().unwrap();
-        let made = CertificateParams::default().self_signed(&key).unwrap();
-        (made.pem(), made.der().clone())
+        let certificate = CertificateParams::default().self_signed(&key).unwrap();
+        (certificate.pem(), certificate.der().clone())
     }
 
     #[test]
@@ -116,35 +116,35 @@ mod tests {
         let directory = dir.path().join("certs");
         std::fs::create_dir(&directory).unwrap();
         let [(a, a_der), (b, b_der), (c, c_der)] = [certificate(), certificate(), certificate()];
-        let places = CaSearchPaths {
+        let search_paths = CaSearchPaths {
             files: ["debian", "fedora", "suse"].map(|name| dir.path().join(name)).into(),
             directories: vec![dir.path().join("none"), directory.clone()],
         };
-        assert_eq!(places.read(), []);
-        std::fs::write(&places.files[2], "ignored").unwrap();
-        std::fs::write(&places.files[1], format!("# a and b\n{a}{b}")).unwrap();
+        assert_eq!(search_paths.read(), []);
+        std::fs::write(&search_paths.files[2], "ignored").unwrap();
+        std::fs::write(&search_paths.files[1], format!("# a and b\n{a}{b}")).unwrap();
         std::fs::write(directory.join("b.pem"), b).unwrap();
         std::fs::write(directory.join("c.pem"), c).unwrap();
         std::os::unix::fs::symlink("c.pem", directory.join("1234.0")).unwrap();
-        assert_eq!(places.read(), [a_der, b_der, c_der]);
+        assert_eq!(search_paths.read(), [a_der, b_der, c_der]);
     }
 
     #[test]
     fn environment_variables_override_the_default_paths() {
-        let places = |file: &str, directories: &str| {
-            let places = CaSearchPaths::new(Some(file.into()), Some(directories.into()));
+        let search_paths = |file: &str, directories: &str| {
+            let search_paths = CaSearchPaths::new(Some(file.into()), Some(directories.into()));
             let texts = |paths: &[PathBuf]| paths.iter().map(|path| path.display().to_string()).collect::<Vec<_>>();
-            (texts(&places.files), texts(&places.directories))
+            (texts(&search_paths.files), texts(&search_paths.directories))
         };
-        let usual = places("", "");
+        let defaults = search_paths("", "");
         assert_eq!(
-            (&usual.0[..], &usual.1[..]),
+            (&defaults.0[..], &defaults.1[..]),
             (
                 &CA_BUNDLE_FILES.map(str::to_owned)[..],
                 &CA_DIRECTORIES.map(str::to_owned)[..]
             )
         );
-        assert_eq!(places("/a.pem", ""), (vec!["/a.pem".to_owned()], Vec::new()));
-        assert_eq!(places("", "/b:/c"), (usual.0, vec!["/b".to_owned(), "/c".to_owned()]));
+        assert_eq!(search_paths("/a.pem", ""), (vec!["/a.pem".to_owned()], Vec::new()));
+        assert_eq!(search_paths("", "/b:/c"), (defaults.0, vec!["/b".to_owned(), "/c".to_owned()]));
     }
 }

@@ -299,8 +299,8 @@ async fn read(
             match frame {
                 Frame::SynStream { id, headers, fin } => {
                     let Some(alive) = alive.upgrade() else { return Ok(()) };
-                    let room = shared.streams.lock().len() < MAX_STREAMS && id % 2 != ours;
-                    if !room {
+                    let can_open = shared.streams.lock().len() < MAX_STREAMS && id % 2 != ours;
+                    if !can_open {
                         let _ = shared.output.send(Frame::Reset { id, status: REFUSED }).await;
                         continue;
                     }

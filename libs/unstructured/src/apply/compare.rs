@@ -142,14 +142,14 @@ fn compare_items(node: SchemaNode<'_>, old: &Value, new: &Value, found: &mut Dif
     let (Some(old), Some(new)) = (list(Some(old)), list(Some(new))) else {
         return Ok(false);
     };
-    let mut places: BTreeMap<String, (SchemaNode<'_>, [ItemsWithKey<'_>; 2])> = BTreeMap::new();
+    let mut by_key: BTreeMap<String, (SchemaNode<'_>, [ItemsWithKey<'_>; 2])> = BTreeMap::new();
     for (side, list) in [old, new].into_iter().enumerate() {
         for (step, node, value) in items(node, list)? {
-            let (_, sides) = places.entry(step).or_insert_with(|| (node, Default::default()));
+            let (_, sides) = by_key.entry(step).or_insert_with(|| (node, Default::default()));
             sides[side].all.push(value);
         }
     }
-    for (step, (node, [old, new])) in &places {
+    for (step, (node, [old, new])) in &by_key {
         let mut below = match (old.has_duplicates(), new.has_duplicates()) {
             (false, false) => compare_at(*node, old.single(), new.single())?,
             (true, false) if !new.all.is_empty() => compare_at(*node, None, new.single())?,
@@ -164,5 +164,5 @@ fn compare_items(node: SchemaNode<'_>, old: &Value, new: &Value, found: &mut Dif
         }
         found.put(|| step.clone(), below);
     }
-    Ok(!places.is_empty())
+    Ok(!by_key.is_empty())
 }

@@ -66,7 +66,7 @@ fn pairs<'i, 's, 'v>(old: &'i [Item<'s, 'v>], new: &'i [Item<'s, 'v>]) -> Result
     let mut live: BTreeMap<&str, Option<&Item<'_, '_>>> = BTreeMap::new();
     for item in old {
         live.entry(&item.0)
-            .and_modify(|known| *known = None)
+            .and_modify(|existing| *existing = None)
             .or_insert(Some(item));
     }
     let mut applied: BTreeMap<&str, bool> = BTreeMap::new();
@@ -81,10 +81,10 @@ fn pairs<'i, 's, 'v>(old: &'i [Item<'s, 'v>], new: &'i [Item<'s, 'v>]) -> Result
         .map(|item| item.0.as_str())
         .filter(|step| live.contains_key(step))
         .peekable();
-    let (mut olds, mut news) = (old.iter().peekable(), new.iter().peekable());
+    let (mut olds, mut new_items) = (old.iter().peekable(), new.iter().peekable());
     let mut pairs = Vec::with_capacity(old.len().max(new.len()));
     loop {
-        let (before, after) = (olds.peek().copied(), news.peek().copied());
+        let (before, after) = (olds.peek().copied(), new_items.peek().copied());
         if let Some(item) = before {
             let is_done = applied.get(item.0.as_str()).copied();
             let meets = after.is_some_and(|after| after.0 == item.0);
@@ -112,7 +112,7 @@ fn pairs<'i, 's, 'v>(old: &'i [Item<'s, 'v>], new: &'i [Item<'s, 'v>]) -> Result
                 None => return Ok(pairs),
             }
         };
-        news.next();
+        new_items.next();
         applied.insert(&item.0, true);
         pairs.push((live.get(item.0.as_str()).copied().flatten(), Some(item)));
         if shared.peek() == Some(&item.0.as_str()) {

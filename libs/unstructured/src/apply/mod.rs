@@ -107,8 +107,8 @@ pub fn update(
     // ignored.
     let (was_reset, mut managers) = match writer.subresource {
         "" => {
-            let given = managers::read(new).filter(|given| !given.is_empty());
-            (managers::is_reset(new), given.unwrap_or_else(kept))
+            let submitted = managers::read(new).filter(|submitted| !submitted.is_empty());
+            (managers::is_reset(new), submitted.unwrap_or_else(kept))
         }
         _ => (false, kept()),
     };

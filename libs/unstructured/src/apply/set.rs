@@ -136,8 +136,8 @@ impl FieldSet {
     pub(crate) fn intersection(&self, other: &FieldSet) -> FieldSet {
         let mut common = FieldSet::default();
         for (step, node) in &self.nodes {
-            if let Some(there) = other.nodes.get(step) {
-                let (member, children) = (node.member && there.member, node.children.intersection(&there.children));
+            if let Some(other_node) = other.nodes.get(step) {
+                let (member, children) = (node.member && other_node.member, node.children.intersection(&other_node.children));
                 common.put(|| step.clone(), FieldSetNode { member, children });
             }
         }
@@ -146,9 +146,9 @@ impl FieldSet {
 
     pub(crate) fn difference(mut self, other: &FieldSet) -> FieldSet {
         self.nodes.retain(|step, node| {
-            if let Some(there) = other.nodes.get(step) {
-                node.member &= !there.member;
-                node.children = std::mem::take(&mut node.children).difference(&there.children);
+            if let Some(other_node) = other.nodes.get(step) {
+                node.member &= !other_node.member;
+                node.children = std::mem::take(&mut node.children).difference(&other_node.children);
             }
             !node.is_empty()
         });

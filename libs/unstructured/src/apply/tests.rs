@@ -325,10 +325,10 @@ fn malformed_configurations() {
 
 #[test]
 fn an_item_without_its_key_is_left_to_validation() {
-    let made = applied(None, &containers(json!([{"image": "x"}])), "a", false).unwrap();
-    let mut made = made;
-    codec::packed::unpack(&mut made);
-    let fields = &made["metadata"]["managedFields"][0]["fieldsV1"]["f:spec"]["f:template"]["f:spec"];
+    let object = applied(None, &containers(json!([{"image": "x"}])), "a", false).unwrap();
+    let mut object = object;
+    codec::packed::unpack(&mut object);
+    let fields = &object["metadata"]["managedFields"][0]["fieldsV1"]["f:spec"]["f:template"]["f:spec"];
     assert_eq!(
         fields["f:containers"],
         json!({"k:{\"name\":\"\"}": {".": {}, "f:image": {}}})

@@ -140,8 +140,8 @@ impl StrictDeserializer<'_> {
             }),
             None => None,
         };
-        let place = JsonPath::Field(&self.place, key);
-        StrictDeserializer { ty, place, ..*self }
+        let path = JsonPath::Field(&self.place, key);
+        StrictDeserializer { ty, place: path, ..*self }
     }
 }
 
@@ -191,8 +191,8 @@ impl<'de> Visitor<'de> for StrictDeserializer<'_> {
     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Value, A::Error> {
         let mut items = Vec::new();
         loop {
-            let place = JsonPath::Item(&self.place, items.len());
-            match seq.next_element_seed(StrictDeserializer { place, ..self })? {
+            let path = JsonPath::Item(&self.place, items.len());
+            match seq.next_element_seed(StrictDeserializer { place: path, ..self })? {
                 Some(item) => items.push(item),
                 None => return Ok(Value::Array(items)),
             }

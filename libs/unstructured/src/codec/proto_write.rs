@@ -76,13 +76,13 @@ impl ProtoWriter {
         out: &mut Vec<u8>,
     ) -> Result<(), Error> {
         // Most objects set few of their fields, so iterate over the keys that are present.
-        let mut given = [None; MAX_FIELDS];
+        let mut values = [None; MAX_FIELDS];
         for (key, value) in members.iter().filter(|(_, value)| !value.is_null()) {
             if let Some(index) = message.fields.iter().position(|field| field.json == key) {
-                given[index] = Some(value);
+                values[index] = Some(value);
             }
         }
-        for (field, given) in message.fields.iter().zip(&given) {
+        for (field, values) in message.fields.iter().zip(&values) {
             match field.ty {
                 FieldType::Message(inner) if field.inlined => {
                     let before = out.len();
@@ -95,7 +95,7 @@ impl ProtoWriter {
                     }
                 }
                 _ => {
-                    if let Some(value) = given {
+                    if let Some(value) = values {
                         self.path.push(field.json);
                         self.field(field, value, out)?;
                         self.path.pop();

@@ -153,9 +153,9 @@ fn check_order(changes: &[Value], order: &[Value], merge_key: Option<&str>) -> R
     if order.is_empty() {
         return Ok(());
     }
-    let mut places = order.iter();
+    let mut remaining = order.iter();
     for change in changes.iter().filter(|change| change.get(DIRECTIVE).is_none()) {
-        if !places.any(|place| same_item(place, change, merge_key)) {
+        if !remaining.any(|ordered_item| same_item(ordered_item, change, merge_key)) {
             let shown = |list: &[Value]| go::plain(&Value::from(list.to_vec()));
             return Err(Error::Malformed(format!(
                 "The order in patch list:\n{}\n doesn't match $setElementOrder list:\n{}\n",
@@ -179,7 +179,7 @@ fn identity<'v>(item: &'v Value, merge_key: Option<&str>) -> Option<&'v Value> {
 /// The first index of each item.
 fn first_indexes<'v>(list: &'v [Value], merge_key: Option<&str>) -> HashMap<&'v Value, usize> {
     let all = list.iter().enumerate().rev();
-    all.filter_map(|(place, item)| Some((identity(item, merge_key)?, place)))
+    all.filter_map(|(index, item)| Some((identity(item, merge_key)?, index)))
         .collect()
 }
 
@@ -252,18 +252,18 @@ fn merge_list_of_objects(
     }
     original.retain(|item| item.get(key).is_none_or(|value| !deleted.contains(value)));
     let mut merged = original.clone();
-    let (mut places, mut seen) = (first_indexes(&original, Some(key)), HashSet::new());
+    let (mut indexes, mut seen) = (first_indexes(&original, Some(key)), HashSet::new());
     for change in &changes {
         let value = change.get(key).ok_or_else(|| no_merge_key(change, key))?;
-        let place = *places.entry(value).or_insert(merged.len());
-        if !seen.insert(place) {
-            *repeated += merged.get(place).map_or(0, weight);
+        let index = *indexes.entry(value).or_insert(merged.len());
+        if !seen.insert(index) {
+            *repeated += merged.get(index).map_or(0, weight);
             if *repeated > MAX_REPEATED_BYTES {
                 let why = format!("the patch names the item with {key} {value} too often for its size; name it once");
                 return Err(Error::Malformed(why));
             }
         }
-        match (merged.get_mut(place), change) {
+        match (merged.get_mut(index), change) {
             (Some(Value::Object(item)), Value::Object(change)) => {
                 *item = merge_object(Some(message), std::mem::take(item), change.clone(), repeated)?;
             }
@@ -295,16 +295,16 @@ fn in_order(
         &first_indexes(patch_order, merge_key),
         &first_indexes(server_order, merge_key),
     );
-    let place = |order: &HashMap<&Value, usize>, item: &Value| order.get(identity(item, merge_key)?).copied();
+    let position = |order: &HashMap<&Value, usize>, item: &Value| order.get(identity(item, merge_key)?).copied();
     let (mut named, mut others): (Vec<Value>, Vec<Value>) =
-        merged.into_iter().partition(|item| place(patch_order, item).is_some());
-    named.sort_by_cached_key(|item| place(patch_order, item));
-    others.sort_by_cached_key(|item| place(server_order, item));
+        merged.into_iter().partition(|item| position(patch_order, item).is_some());
+    named.sort_by_cached_key(|item| position(patch_order, item));
+    others.sort_by_cached_key(|item| position(server_order, item));
     let mut ordered = Vec::with_capacity(named.len() + others.len());
     let (mut named, mut others) = (named.into_iter().peekable(), others.into_iter().peekable());
     loop {
         let next = match (others.peek(), named.peek()) {
-            (Some(other), Some(name)) => match (place(server_order, other), place(server_order, name)) {
+            (Some(other), Some(name)) => match (position(server_order, other), position(server_order, name)) {
                 (Some(other), Some(name)) if other < name => others.next(),
                 _ => named.next(),
             },

@@ -127,11 +127,11 @@ impl Simulation {
             .label("app", app)
             .priority(self.any(&[0, 0, 0, 5, 10]))
             .cpu(self.any(&["0", "500m", "1", "2", "3"]));
-        let place = self.any(&[HOST, "zone"]);
+        let topology_key = self.any(&[HOST, "zone"]);
         new = match self.rng.random_range(0..12) {
-            0..2 => new.away_from(self.any(&APPS), place),
-            2 => new.near(self.any(&APPS), place),
-            3..5 => new.spread_with(app, place),
+            0..2 => new.away_from(self.any(&APPS), topology_key),
+            2 => new.near(self.any(&APPS), topology_key),
+            3..5 => new.spread_with(app, topology_key),
             5 => new.claim(self.any(&APPS)),
             6 => new.node_selector("disk", "ssd"),
             _ => new,
@@ -147,13 +147,13 @@ impl Simulation {
     /// A node keeps its zone and disk and never shrinks, so valid placements stay valid.
     fn new_node(&mut self, number: u32) -> Arc<Node> {
         let name = format!("n{number}");
-        let known = self.server.nodes.contains_key(&name);
+        let existing = self.server.nodes.contains_key(&name);
         let new = node(&name)
             .label("zone", ["x", "y", "z"][number as usize % 3])
             .label("disk", ["ssd", "hdd"][number as usize % 2])
             .cpu("4")
             .pods("6");
-        match known && self.one_in(2) {
+        match existing && self.one_in(2) {
             true => new.taint("drained", "", "NoSchedule").build(),
             false => new.build(),
         }
@@ -319,7 +319,7 @@ impl Simulation {
                     server
                         .pods
                         .get(&pod.key.name)
-                        .is_some_and(|known| known.uid() == pod.uid())
+                        .is_some_and(|existing| existing.uid() == pod.uid())
                 };
                 if fails || !is_it(&self.server, &pod) {
                     return self
@@ -407,7 +407,7 @@ impl Simulation {
             let cpu: Vec<i64> = here.map(|(pod, _)| pod.requests.milli_cpu).collect();
             assert!(cpu.iter().sum::<i64>() <= 4000 && cpu.len() <= 6, "{name} has {cpu:?}");
         }
-        for (hermit, place) in &placed {
+        for (hermit, host) in &placed {
             let spec = self.server.pods[&hermit.key.name].spec.as_ref();
             let anti = spec.and_then(|spec| spec.affinity.as_ref()?.pod_anti_affinity.as_ref());
             let terms = anti.and_then(|anti| anti.required_during_scheduling_ignored_during_execution.as_ref());
@@ -418,10 +418,10 @@ impl Simulation {
                     .and_then(|it| it.match_labels.as_ref()?.get("app"));
                 let domain = |node: &Node| node.labels().get(&term.topology_key).cloned();
                 let bothers = |(pod, node): &&(&PodInfo, &Node)| {
-                    pod.key != hermit.key && pod.labels().get("app") == app && domain(node) == domain(place)
+                    pod.key != hermit.key && pod.labels().get("app") == app && domain(node) == domain(host)
                 };
                 let bother = placed.iter().find(bothers).map(|(pod, node)| (&pod.key, node.name()));
-                assert_eq!(bother, None, "{} on {} is not alone", hermit.key, place.name());
+                assert_eq!(bother, None, "{} on {} is not alone", hermit.key, host.name());
             }
         }
         for app in APPS {
@@ -446,8 +446,8 @@ impl Simulation {
             )
         };
         for node in counted.nodes() {
-            let known = self.scheduler.cluster.node(node.name()).map(facts);
-            assert_eq!(known, Some(facts(node)), "what is known, and what is true");
+            let existing = self.scheduler.cluster.node(node.name()).map(facts);
+            assert_eq!(existing, Some(facts(node)), "what is known, and what is true");
         }
         assert_eq!(self.scheduler.cluster.nodes().len(), counted.nodes().len());
         for _ in 0..10 {

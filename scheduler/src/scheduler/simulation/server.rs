@@ -52,14 +52,14 @@ impl<T> SimulatedWatch<T> {
             .collect();
         let gone = gone.into_iter().map(|name| (name, None));
         let is_news = |(name, object): &(String, Arc<T>)| {
-            replaced || self.heard.get(name).is_none_or(|known| !Arc::ptr_eq(known, object))
+            replaced || self.heard.get(name).is_none_or(|existing| !Arc::ptr_eq(existing, object))
         };
         let all = all
             .into_iter()
             .filter(is_news)
             .map(|(name, object)| (name, Some(object)));
-        let news: Vec<_> = gone.chain(all).collect();
-        news.into_iter()
+        let events: Vec<_> = gone.chain(all).collect();
+        events.into_iter()
             .filter_map(|(name, object)| self.deliver(name, object))
             .collect()
     }

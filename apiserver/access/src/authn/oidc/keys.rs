@@ -55,8 +55,8 @@ impl RemoteKeySet {
 
     /// Copies `other`'s cached keys if issuer and connection settings match.
     pub(crate) fn adopt(&self, other: &Self) {
-        let place = |keys: &Self| (keys.issuer.clone(), keys.discovery_url.clone(), keys.roots.clone());
-        if place(self) == place(other) {
+        let source = |keys: &Self| (keys.issuer.clone(), keys.discovery_url.clone(), keys.roots.clone());
+        if source(self) == source(other) {
             self.known.store(other.known.load_full());
         }
     }
@@ -67,20 +67,20 @@ impl RemoteKeySet {
     ///
     /// No key matches, or the keys cannot be fetched.
     pub(crate) async fn verify(&self, token: &str) -> Result<Value, String> {
-        let known = self.known.load_full();
-        match jwt::verify(token, &known) {
+        let cached_keys = self.known.load_full();
+        match jwt::verify(token, &cached_keys) {
             Err(JwtError::Signature) => {}
             outcome => return outcome.map_err(|error| error.to_string()),
         }
-        let keys = self.refresh(&known).await?;
+        let keys = self.refresh(&cached_keys).await?;
         jwt::verify(token, &keys).map_err(|error| error.to_string())
     }
 
-    /// Returns keys newer than `known`, fetching them if needed.
-    async fn refresh(&self, known: &PublicKeys) -> Result<PublicKeys, String> {
+    /// Returns keys newer than `cached_keys`, fetching them if needed.
+    async fn refresh(&self, cached_keys: &PublicKeys) -> Result<PublicKeys, String> {
         let mut last = self.last.lock().await;
         let current = self.known.load_full();
-        if !Arc::ptr_eq(&current, known) {
+        if !Arc::ptr_eq(&current, cached_keys) {
             return Ok(current);
         }
         if let Some(last) = last.as_ref().filter(|last| last.at.elapsed() < MIN_FETCH_INTERVAL) {
@@ -130,8 +130,8 @@ impl RemoteKeySet {
     }
 
     async fn document(&self, url: &str) -> Result<Value, String> {
-        let answer = self.get(url, HeaderMap::new()).await?;
-        serde_json::from_slice(&answer).map_err(|error| error.to_string())
+        let response = self.get(url, HeaderMap::new()).await?;
+        serde_json::from_slice(&response).map_err(|error| error.to_string())
     }
 
     /// Fetches a document from the issuer.
@@ -146,9 +146,9 @@ impl RemoteKeySet {
             identity: None,
         };
         let caller = self.outgoing.client(&target).map_err(|error| error.to_string())?;
-        let answer = caller
+        let response = caller
             .get_following_redirects(headers, CallLimits::within(TIMEOUT))
             .await;
-        answer.map_err(|error| error.to_string())
+        response.map_err(|error| error.to_string())
     }
 }

@@ -122,19 +122,19 @@ impl Fencer {
     ) -> Result<()> {
         let device = settings.device(name).context("no fence device")?;
         let previous = state.records.get(name).filter(|record| record.phase == phase);
-        let begun = FencingRecord {
+        let started = FencingRecord {
             phase,
             owner: self.own.clone(),
             attempts: previous.map_or(1, |record| record.attempts.saturating_add(1)),
             error: None,
         };
-        state.write(host.api(), name, Some(begun.clone())).await?;
+        state.write(host.api(), name, Some(started.clone())).await?;
         let outcome = if phase == Phase::PoweringOff {
             power_off(host, name, &device, state.observe(name, settings)).await
         } else {
             host.switch(name, &device, Power::On).await
         };
-        let mut finished = begun.clone();
+        let mut finished = started.clone();
         match outcome {
             Ok(()) if phase == Phase::PoweringOff => return Ok(()),
             Ok(()) => {
@@ -142,7 +142,7 @@ impl Fencer {
                 host.report(name, "NodePoweredOn", "was powered on after fencing").await;
             }
             Err(error) => {
-                if begun.attempts == 1 {
+                if started.attempts == 1 {
                     let message = format!("could not be powered off or on: {error:#}; run `keelson fencing check`");
                     host.report(name, "FencingFailed", &message).await;
                 }
@@ -151,7 +151,7 @@ impl Fencer {
         }
         // A record that was deleted meanwhile must not return, because it would exempt its node from the limit.
         let mut latest = FencingState::read(host.api()).await?;
-        if latest.records.get(name) == Some(&begun) {
+        if latest.records.get(name) == Some(&started) {
             latest.write(host.api(), name, Some(finished)).await?;
         }
         Ok(())

@@ -196,8 +196,8 @@ mod tests {
 
     #[test]
     fn only_a_lost_node_that_is_not_in_maintenance_is_powered_off() {
-        let begun = record(Phase::PoweringOff, 1, None);
-        let record = Some(&begun);
+        let in_progress = record(Phase::PoweringOff, 1, None);
+        let record = Some(&in_progress);
         let unlost = with_node(|node| node.is_lost = false);
         let ready = with_node(|node| node.is_ready = true);
         let at_limit = Observed {

@@ -57,11 +57,11 @@ pub fn normalize_oci_index(index: &mut Value, wanted: Option<&str>) -> Result<Ve
     );
     let mut names = Vec::new();
     for manifest in manifests {
-        let said = |key: &str| manifest["annotations"][key].as_str().map(str::to_owned);
-        let reference = said(REF_NAME_ANNOTATION).filter(|name| name.contains(['/', ':']));
+        let annotation = |key: &str| manifest["annotations"][key].as_str().map(str::to_owned);
+        let reference = annotation(REF_NAME_ANNOTATION).filter(|name| name.contains(['/', ':']));
         let Some(name) = wanted
             .map(str::to_owned)
-            .or_else(|| said(FULL_NAME_ANNOTATION))
+            .or_else(|| annotation(FULL_NAME_ANNOTATION))
             .or(reference)
         else {
             bail!("the archive contains an unnamed image; name it with --name, for example --name shop/web:1");

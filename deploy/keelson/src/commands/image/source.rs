@@ -106,10 +106,10 @@ fn save(name: &str) -> Result<File> {
             file.rewind()?;
             return Ok(file);
         }
-        let said = String::from_utf8_lossy(&saved.stderr).into_owned();
+        let stderr = String::from_utf8_lossy(&saved.stderr).into_owned();
         complaints.push(format!(
             "{program}: {}",
-            said.lines().last().unwrap_or("no error message").trim()
+            stderr.lines().last().unwrap_or("no error message").trim()
         ));
     }
     bail!(
@@ -286,7 +286,7 @@ mod tests {
             assert!(run.expect("a shell").success(), "{line}");
         };
         run("gzip -k plain.tar; mkdir layout; tar -xf plain.tar -C layout; tar -cf dotted.tar -C layout .");
-        let mut ways = vec!["plain.tar", "plain.tar.gz", "layout", "dotted.tar"];
+        let mut sources = vec!["plain.tar", "plain.tar.gz", "layout", "dotted.tar"];
         for (program, name) in [
             ("zstd", "plain.tar.zst"),
             ("xz", "plain.tar.xz"),
@@ -294,24 +294,24 @@ mod tests {
         ] {
             if host::find_program(program).is_some() {
                 run(&format!("{program} -k plain.tar"));
-                ways.push(name);
+                sources.push(name);
             }
         }
-        for way in ways {
-            let archive = prepare(&directory.path().join(way).to_string_lossy(), None);
-            let archive = archive.unwrap_or_else(|error| panic!("{way}: {error:#}"));
-            assert_eq!(archive.names.len(), 1, "{way}");
+        for source in sources {
+            let archive = prepare(&directory.path().join(source).to_string_lossy(), None);
+            let archive = archive.unwrap_or_else(|error| panic!("{source}: {error:#}"));
+            assert_eq!(archive.names.len(), 1, "{source}");
             let found = files(archive.file.path());
             assert_eq!(
                 found.keys().collect::<Vec<_>>(),
                 expected.keys().collect::<Vec<_>>(),
-                "{way}"
+                "{source}"
             );
             assert!(
                 found
                     .iter()
                     .all(|(path, content)| path == "index.json" || expected[path] == *content),
-                "{way}"
+                "{source}"
             );
         }
         let renamed = prepare(&plain.to_string_lossy(), Some("shop/web")).expect("an image");
@@ -331,14 +331,14 @@ mod tests {
         let mut other = tar::Builder::new(File::create(path("other.tar")).expect("made"));
         append(&mut other, "x.json", &json!({})).expect("written");
         other.finish().expect("written");
-        for (source, complaint) in [
+        for (source, expected_error) in [
             (path("text"), "not an image archive"),
             (path("other.tar"), "neither index.json nor manifest.json"),
             (path("gone.tar"), "no such file"),
             (directory.path().to_string_lossy().into_owned(), "not an OCI layout"),
         ] {
-            let refused = prepare(&source, None).err().expect(complaint);
-            assert!(format!("{refused:#}").contains(complaint), "{refused:#}");
+            let refused = prepare(&source, None).err().expect(expected_error);
+            assert!(format!("{refused:#}").contains(expected_error), "{refused:#}");
         }
     }
 }

@@ -37,7 +37,7 @@ impl SyncPass<'_> {
         for object in removed {
             match self.inspect(object, &claim_owners, removed).await {
                 Ok(Some(candidate)) => candidates.push(candidate),
-                Ok(None) => self.state.objects.retain(|known| known.id != object.id),
+                Ok(None) => self.state.objects.retain(|tracked| tracked.id != object.id),
                 Err(error) => self.fail(&object.file, error.context(format!("cannot prune {}", object.id))),
             }
         }
@@ -51,12 +51,12 @@ impl SyncPass<'_> {
                 removal.seconds = 0;
             }
             let seconds_left = DELAY_SECONDS.saturating_sub(removal.seconds);
-            if let Some(known) = self.state.objects.iter_mut().find(|known| known.id == *id) {
-                known.removal = Some(removal);
+            if let Some(tracked) = self.state.objects.iter_mut().find(|tracked| tracked.id == *id) {
+                tracked.removal = Some(removal);
             }
             if self.options.preview.is_none() && (seconds_left == 0 || self.options.confirmed.contains(id)) {
                 match self.prune_one(candidate).await {
-                    Ok(()) => self.state.objects.retain(|known| known.id != *id),
+                    Ok(()) => self.state.objects.retain(|tracked| tracked.id != *id),
                     Err(error) => self.fail(file, error.context(format!("cannot prune {id}"))),
                 }
                 continue;

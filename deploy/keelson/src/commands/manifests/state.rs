@@ -74,8 +74,8 @@ impl ManifestState {
 
     /// Called before the object is applied, so that an interruption leaves no untracked object.
     pub(super) fn track(&mut self, object: AppliedObject) -> Result<()> {
-        if let Some(known) = self.objects.iter_mut().find(|known| known.id == object.id) {
-            *known = object;
+        if let Some(tracked) = self.objects.iter_mut().find(|tracked| tracked.id == object.id) {
+            *tracked = object;
             return Ok(());
         }
         self.objects.push(object);

@@ -114,7 +114,7 @@ impl SyncPass<'_> {
                 .any(|object| sources::is_configured(&object.file) == is_configured)
         };
         let configured = match self.options.configured {
-            Some(given) => given.clone(),
+            Some(files) => files.clone(),
             None => {
                 let is_needed = has_objects(true) || services::known_keys().manifests.is_set();
                 services::current_revision(&self.api, is_needed)
@@ -248,9 +248,9 @@ impl SyncPass<'_> {
     ) -> Result<()> {
         self.present.insert(manifest.id.clone());
         let mut owner = None;
-        if let Some(known) = self.state.objects.iter_mut().find(|known| known.id == manifest.id) {
-            known.removal = None;
-            owner = Some(known.file.as_str());
+        if let Some(tracked) = self.state.objects.iter_mut().find(|tracked| tracked.id == manifest.id) {
+            tracked.removal = None;
+            owner = Some(tracked.file.as_str());
         }
         // The configuration takes precedence, so that all nodes choose alike.
         let configured = definitions

@@ -63,24 +63,24 @@ impl MembershipClient {
     /// Queries one server for its view of the membership.
     pub async fn query(&self, address: &str) -> Result<pb::MembersReply> {
         let mut client = self.client(address)?;
-        let answer = timeout(QUERY_TIMEOUT, client.members(pb::MembersRequest {})).await;
-        let answer = answer.map_err(|_| anyhow!("request timed out"))?;
-        Ok(answer.map_err(client::Error::from)?.into_inner())
+        let response = timeout(QUERY_TIMEOUT, client.members(pb::MembersRequest {})).await;
+        let response = response.map_err(|_| anyhow!("request timed out"))?;
+        Ok(response.map_err(client::Error::from)?.into_inner())
     }
 
     /// The membership, preferably from a server that knows the leader.
     pub async fn members(&self) -> Result<pb::MembersReply> {
-        let mut known = None;
+        let mut membership = None;
         let mut last = None;
         for address in &self.addresses {
             match self.query(address).await {
                 Ok(reply) if reply.leader != 0 => return Ok(reply),
-                Ok(reply) => known = known.or(Some(reply)),
+                Ok(reply) => membership = membership.or(Some(reply)),
                 Err(error) => last = Some(error.context(address.clone())),
             }
         }
-        match (known, last) {
-            (Some(known), _) => Ok(known),
+        match (membership, last) {
+            (Some(membership), _) => Ok(membership),
             (None, Some(error)) => Err(error.context("no API server is responding")),
             (None, None) => bail!("this node's kubeconfig names no API server"),
         }
@@ -88,13 +88,13 @@ impl MembershipClient {
 
     /// All members with their states, sorted by name.
     pub async fn states(&self) -> Result<Vec<MemberState>> {
-        let mut known = self.members().await?;
-        let mut members = std::mem::take(&mut known.members);
+        let mut membership = self.members().await?;
+        let mut members = std::mem::take(&mut membership.members);
         members.sort_by(|a, b| (&a.name, &a.address).cmp(&(&b.name, &b.address)));
         let mut states = Vec::new();
         for member in members {
-            let answer = self.query(&member.address).await;
-            let state = answer.map(|answer| describe(&member, &known, &answer));
+            let response = self.query(&member.address).await;
+            let state = response.map(|response| describe(&member, &membership, &response));
             states.push((member, state));
         }
         Ok(states)
@@ -157,20 +157,20 @@ fn credentials(pki: &Path) -> Result<Arc<ClientTls>> {
     Ok(ClientTls::load(files)?)
 }
 
-fn describe(member: &pb::Member, known: &pb::MembersReply, answer: &pb::MembersReply) -> &'static str {
+fn describe(member: &pb::Member, membership: &pb::MembersReply, response: &pb::MembersReply) -> &'static str {
     match member.node_id {
         // Older versions do not report their own ID.
-        id if ![0, id].contains(&answer.node_id) => "has lost its data",
-        id if known.leader == id => "leader",
-        id if known.voters.contains(&id) => "follower",
+        id if ![0, id].contains(&response.node_id) => "has lost its data",
+        id if membership.leader == id => "leader",
+        id if membership.voters.contains(&id) => "follower",
         _ => "learner",
     }
 }
 
 /// The ID of the member at `address`, unless it is the only member.
-fn removable_member_id(known: &pb::MembersReply, address: &str) -> Option<u64> {
-    let member = known.members.iter().find(|member| member.address == address)?;
-    (known.members.len() > 1).then_some(member.node_id)
+fn removable_member_id(membership: &pb::MembersReply, address: &str) -> Option<u64> {
+    let member = membership.members.iter().find(|member| member.address == address)?;
+    (membership.members.len() > 1).then_some(member.node_id)
 }
 
 #[cfg(test)]
@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     fn member_state_is_described() {
-        let known = members_reply(&[(1, "a", "x:1"), (2, "b", "y:1"), (3, "c", "z:1")]);
+        let membership = members_reply(&[(1, "a", "x:1"), (2, "b", "y:1"), (3, "c", "z:1")]);
         for (at, node_id, expected) in [
             (0, 1, "leader"),
             (1, 2, "follower"),
@@ -196,11 +196,11 @@ mod tests {
             (2, 3, "learner"),
             (1, 9, "has lost its data"),
         ] {
-            let answer = pb::MembersReply {
+            let response = pb::MembersReply {
                 node_id,
                 ..pb::MembersReply::default()
             };
-            assert_eq!(describe(&known.members[at], &known, &answer), expected);
+            assert_eq!(describe(&membership.members[at], &membership, &response), expected);
         }
     }
 }

@@ -67,12 +67,12 @@ pub fn rotate(arguments: &RotateArguments) -> Result<()> {
     let key = ca_rotation::sealing_key(&Path::new(CONFIG_DIR).join("pki"))?;
     with_retries(connect_to_cluster)?;
     let lease = RolloutLease::acquire(crate::node::administrator_client, "pki rotate-ca")?;
-    let mut told = None;
+    let mut printed_stage = None;
     loop {
         lease.check()?;
-        let (api, neighbours) = with_retries(connect_to_cluster)?;
+        let (api, nodes) = with_retries(connect_to_cluster)?;
         let Some(mut change) = block_on(ca_rotation::read(&api, &key))?? else {
-            let change = start_rotation(&api, &neighbours, arguments)?;
+            let change = start_rotation(&api, &nodes, arguments)?;
             save_progress(&api, &key, &change)?;
             continue;
         };
@@ -80,14 +80,14 @@ pub fn rotate(arguments: &RotateArguments) -> Result<()> {
             !arguments.end_tokens || change.stage == RotationStage::EndTokens,
             "a CA rotation is in progress; finish it first with `keelson pki rotate-ca`"
         );
-        if told != Some(change.stage) {
+        if printed_stage != Some(change.stage) {
             output::line(describe(change.stage));
-            told = Some(change.stage);
+            printed_stage = Some(change.stage);
         }
-        let machines = block_on(probe_all(&api, &change, &neighbours))?;
+        let machines = block_on(probe_all(&api, &change, &nodes))?;
         match plan::next_step(change.stage, &machines) {
             RotationStep::Follow(late) => {
-                if !update_next_node(&api, &change, &neighbours, &late, arguments)? {
+                if !update_next_node(&api, &change, &nodes, &late, arguments)? {
                     return Ok(());
                 }
             }
@@ -111,12 +111,12 @@ pub fn rotate(arguments: &RotateArguments) -> Result<()> {
 
 /// An administrator client and the cluster's nodes, this one first.
 fn connect_to_cluster() -> Result<(ApiClient, Vec<ClusterNode>)> {
-    let register = NodeList::load(Path::new(CLUSTER_DIR))?;
-    let own = register.local_node().context("the node list is empty")?.name;
-    let api = register.api()?;
-    let mut neighbours = block_on(nodes::list(&api))??;
-    neighbours.sort_by_key(|machine| machine.name != own);
-    Ok((api, neighbours))
+    let node_list = NodeList::load(Path::new(CLUSTER_DIR))?;
+    let own = node_list.local_node().context("the node list is empty")?.name;
+    let api = node_list.api()?;
+    let mut nodes = block_on(nodes::list(&api))??;
+    nodes.sort_by_key(|machine| machine.name != own);
+    Ok((api, nodes))
 }
 
 /// Retries until the timeout, because API servers are briefly unavailable while they restart.
@@ -131,17 +131,17 @@ fn with_retries<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
     }
 }
 
-async fn probe_all(api: &ApiClient, change: &CaRotation, neighbours: &[ClusterNode]) -> Vec<ProbedNode> {
+async fn probe_all(api: &ApiClient, change: &CaRotation, nodes: &[ClusterNode]) -> Vec<ProbedNode> {
     let mut machines = Vec::new();
-    for neighbour in neighbours {
-        machines.push(probe::probe_node(api, change, neighbour).await);
+    for node in nodes {
+        machines.push(probe::probe_node(api, change, node).await);
     }
     machines
 }
 
-fn start_rotation(api: &ApiClient, neighbours: &[ClusterNode], arguments: &RotateArguments) -> Result<CaRotation> {
-    let register = NodeList::load(Path::new(CLUSTER_DIR))?;
-    let mut shared = register.shared_keys()?;
+fn start_rotation(api: &ApiClient, nodes: &[ClusterNode], arguments: &RotateArguments) -> Result<CaRotation> {
+    let node_list = NodeList::load(Path::new(CLUSTER_DIR))?;
+    let mut shared = node_list.shared_keys()?;
     // It only decrypts stored data and authenticates nothing, so it is not rotated.
     shared.remove("encryption.key");
     if arguments.end_tokens {
@@ -160,7 +160,7 @@ fn start_rotation(api: &ApiClient, neighbours: &[ClusterNode], arguments: &Rotat
         return Ok(change);
     }
     // An offline node would no longer trust the cluster when it returns.
-    if let Some(away) = neighbours.iter().find(|machine| !machine.is_ready) {
+    if let Some(away) = nodes.iter().find(|machine| !machine.is_ready) {
         bail!(
             "node {} is not ready; start it first, or remove it with `keelson node remove {}`",
             away.name,
@@ -199,13 +199,13 @@ fn save_progress(api: &ApiClient, key: &str, change: &CaRotation) -> Result<()> 
 fn update_next_node(
     api: &ApiClient,
     change: &CaRotation,
-    neighbours: &[ClusterNode],
+    nodes: &[ClusterNode],
     late: &[&ProbedNode],
     arguments: &RotateArguments,
 ) -> Result<bool> {
     let Some(machine) = late.first() else { return Ok(true) };
-    let whose = neighbours.iter().position(|neighbour| neighbour.name == machine.name);
-    let at = whose.context("the node is no longer in the cluster")?;
+    let position = nodes.iter().position(|node| node.name == machine.name);
+    let at = position.context("the node is no longer in the cluster")?;
     ensure!(
         machine.seen.answers,
         "node {} is not responding; start it, or remove it with `keelson node remove {}`, then run this command again",
@@ -213,7 +213,7 @@ fn update_next_node(
         machine.name
     );
     if machine.control_plane {
-        with_retries(|| block_on(nodes::check_servers(api, neighbours))?)?;
+        with_retries(|| block_on(nodes::check_servers(api, nodes))?)?;
     } else {
         // Workers and pods read the trusted CAs from there.
         with_retries(|| block_on(publish_ca_bundle(api, change))?)?;
@@ -221,7 +221,7 @@ fn update_next_node(
     match &arguments.ssh {
         _ if at == 0 => renewal::renew_due_with_lease(OffsetDateTime::now_utc())?,
         Some(user) => {
-            Remote::for_node(&neighbours[at], user)?
+            Remote::for_node(&nodes[at], user)?
                 .show(&format!("{HELD_VARIABLE}=1 {RENEW_COMMAND}"), "")
                 .context("cannot update a node; fix the problem, then run this command again")?;
         }
@@ -237,7 +237,7 @@ fn update_next_node(
     let follows = || {
         // The administrator's certificate may have changed.
         let (api, _) = connect_to_cluster()?;
-        let seen = block_on(probe::probe_node(&api, change, &neighbours[at]))?;
+        let seen = block_on(probe::probe_node(&api, change, &nodes[at]))?;
         ensure!(
             seen.has_reached(change.stage),
             "{}: its daemons have not loaded the new certificates; check `journalctl -p warning` on that node, and that its keelson is not older than this one",

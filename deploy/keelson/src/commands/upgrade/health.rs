@@ -121,8 +121,8 @@ fn check_node_status(lease: &Value, node: &Value, start: Timestamp) -> Result<()
 }
 
 /// The Keelson version in a `/version` response: `v1.35.0+keelson-0.1.0`.
-fn keelson_version(answer: &Value) -> Option<Version> {
-    answer["gitVersion"].as_str()?.split_once("+keelson-")?.1.parse().ok()
+fn keelson_version(response: &Value) -> Option<Version> {
+    response["gitVersion"].as_str()?.split_once("+keelson-")?.1.parse().ok()
 }
 
 #[cfg(test)]
@@ -136,15 +136,15 @@ mod tests {
         let start: Timestamp = "2026-01-01T10:00:00Z".parse().expect("a time");
         let lease = |time: &str| json!({"spec": {"renewTime": time}});
         let node = |ready: &str| json!({"status": {"conditions": [{"type": "Ready", "status": ready, "message": "no runtime"}]}});
-        for (renewed, ready, complaint) in [
+        for (renewed, ready, expected_error) in [
             ("2026-01-01T10:00:00.250000Z", "True", None),
             ("2026-01-01T09:59:59.900000Z", "True", Some("not reported")),
             ("2026-01-01T10:00:01.000000Z", "False", Some("no runtime")),
         ] {
             let judged = check_node_status(&lease(renewed), &node(ready), start).map_err(|error| error.to_string());
-            match complaint {
+            match expected_error {
                 None => assert_eq!(judged, Ok(())),
-                Some(complaint) => assert!(judged.is_err_and(|error| error.contains(complaint)), "{complaint}"),
+                Some(expected_error) => assert!(judged.is_err_and(|error| error.contains(expected_error)), "{expected_error}"),
             }
         }
         assert!(check_node_status(&lease("2026-01-01T10:00:01Z"), &json!({}), start).is_err());

@@ -246,7 +246,7 @@ mod tests {
     fn forbidden_upgrades_are_rejected_with_a_remedy() {
         let node = NODE.map(|component| (component, "0.1.0"));
         let old_node = [(KubeApiserver, "0.4.0"), (Kubelet, "0.1.0")];
-        for (components, offered, servers, wanted, complaint) in [
+        for (components, offered, servers, wanted, expected_error) in [
             (
                 &all("0.2.0")[..],
                 "0.1.9",
@@ -267,8 +267,8 @@ mod tests {
                 "kube-scheduler is not installed on this node",
             ),
         ] {
-            let refused = plan(&situation(components, offered, servers), wanted).expect_err(complaint);
-            assert!(refused.to_string().contains(complaint), "{refused}");
+            let refused = plan(&situation(components, offered, servers), wanted).expect_err(expected_error);
+            assert!(refused.to_string().contains(expected_error), "{refused}");
         }
         let mut partial = situation(&all("0.1.0"), "0.2.0", &[]);
         partial.offered.remove(&Kubelet);

@@ -35,16 +35,16 @@ pub fn apply(machine: &mut impl UpgradeTarget, steps: &[UpgradeComponent]) -> Re
 ///
 /// With every failure.
 pub fn roll_back_all(machine: &mut impl UpgradeTarget, replaced: &[UpgradeComponent]) -> Result<()> {
-    let mut troubles = Vec::new();
+    let mut errors = Vec::new();
     for component in replaced.iter().rev() {
         if let Err(error) = machine.restore(*component) {
-            troubles.push(format!("{component}: {error:#}"));
+            errors.push(format!("{component}: {error:#}"));
         }
     }
-    if troubles.is_empty() {
+    if errors.is_empty() {
         Ok(())
     } else {
-        Err(anyhow!("the rollback failed too: {}", troubles.join("; ")))
+        Err(anyhow!("the rollback failed too: {}", errors.join("; ")))
     }
 }
 

@@ -129,8 +129,8 @@ fn parse_systemd_version(text: &str) -> Option<u32> {
 }
 
 fn is_clock_synchronized() -> Option<bool> {
-    let answer = host::run("timedatectl", &["show", "--property=NTPSynchronized", "--value"]).ok()?;
-    match answer.trim() {
+    let output = host::run("timedatectl", &["show", "--property=NTPSynchronized", "--value"]).ok()?;
+    match output.trim() {
         "yes" => Some(true),
         "no" => Some(false),
         _ => None,

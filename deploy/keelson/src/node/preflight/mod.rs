@@ -179,9 +179,9 @@ fn check_ports(facts: &HostFacts, control_plane: bool) -> Vec<PreflightFinding> 
                 "{daemon} is already running, so this host is already in a cluster; {remedy}"
             )));
         }
-        let whose = holder.owner_name();
+        let owner = holder.owner_name();
         Some(Stops(format!(
-            "port {port}, needed by {daemon}, is in use by {whose}: stop it or change its port"
+            "port {port}, needed by {daemon}, is in use by {owner}: stop it or change its port"
         )))
     });
     let mut findings: Vec<PreflightFinding> = taken.collect();
@@ -191,9 +191,9 @@ fn check_ports(facts: &HostFacts, control_plane: bool) -> Vec<PreflightFinding> 
         listener.is_tcp && GATEWAY_PORTS.contains(&listener.port) && listener.program.as_deref() != Some(GATEWAY)
     });
     findings.extend(others.map(|listener| {
-        let (port, whose) = (listener.port, listener.owner_name());
+        let (port, owner) = (listener.port, listener.owner_name());
         Bites(format!(
-            "port {port} is in use by {whose}, so {GATEWAY} cannot listen on it: free the port, or use --without-gateway"
+            "port {port} is in use by {owner}, so {GATEWAY} cannot listen on it: free the port, or use --without-gateway"
         ))
     }));
     let is_resolver =
@@ -385,25 +385,25 @@ mod tests {
         for (change, control_plane, expected) in cases {
             let mut facts = healthy_facts();
             change(&mut facts);
-            let told: Vec<String> = evaluate(&facts, control_plane)
+            let messages: Vec<String> = evaluate(&facts, control_plane)
                 .into_iter()
                 .map(|finding| match finding {
                     Stops(text) => format!("STOP {text}"),
                     Bites(text) => format!("LATER {text}"),
                 })
                 .collect();
-            assert_eq!(told.is_empty(), expected.is_empty(), "{expected:?}: {told:?}");
-            assert!(told.join("\n").contains(expected), "{expected:?}: {told:?}");
+            assert_eq!(messages.is_empty(), expected.is_empty(), "{expected:?}: {messages:?}");
+            assert!(messages.join("\n").contains(expected), "{expected:?}: {messages:?}");
         }
     }
 
     #[test]
     fn all_errors_are_reported_at_once() {
         let findings = [Stops("one".into()), Bites("two".into()), Stops("three".into())];
-        let told = report(&findings).expect_err("it stops").to_string();
+        let message = report(&findings).expect_err("it stops").to_string();
         assert!(
-            told.contains("one") && told.contains("three") && !told.contains("two"),
-            "{told}"
+            message.contains("one") && message.contains("three") && !message.contains("two"),
+            "{message}"
         );
         assert!(report(&findings[1..2]).is_ok());
     }

@@ -120,10 +120,10 @@ pub fn configures_cri(config: &DocumentMut) -> bool {
 
 /// Converts version 1, which names plugins by their last word, to version 2. containerd 1.x cannot do that itself.
 pub fn qualify_plugin_names(config: &mut DocumentMut, defaults: &DocumentMut) {
-    let known = keys(defaults, &["plugins"]);
+    let full_names = keys(defaults, &["plugins"]);
     let qualify = |name: &str| match name.contains('.') {
         true => Some(name.to_owned()),
-        false => known.iter().find(|full| full.rsplit('.').next() == Some(name)).cloned(),
+        false => full_names.iter().find(|full| full.rsplit('.').next() == Some(name)).cloned(),
     };
     for name in keys(config, &["plugins"]) {
         let plugins = table(config, &["plugins"]);
